@@ -17,7 +17,10 @@ from msgspec import Meta
 from .frame import (
     CUT_BYTES,
     FRAME_BYTES,
+    HEADER,
     HEADER_BYTES,
+    MAGIC,
+    VERSION,
     Kind,
     Malformed,
     pack,
@@ -29,6 +32,8 @@ T = TypeVar("T")
 
 OPERATIONS = 10_000
 """The most operations in a `RequestFrame`, and results in a `ResponseFrame`."""
+
+_PEER, _REQUEST, _RESPONSE = Kind.PEER, Kind.REQUEST, Kind.RESPONSE
 
 Count = Annotated[int, Meta(ge=0)]
 Name = Annotated[str, Meta(max_length=255)]
@@ -160,6 +165,7 @@ class Codec:
         self.versioned = frozenset(kind for kind in requests if hasattr(kind, "__since__"))
         """The request types that older nodes may not understand (`protocols.versions.since`)."""
         self._trim = {kind: kind.__trimmed__ for kind in requests if hasattr(kind, "__trimmed__")}
+        self._trimmed = frozenset(self._trim)
         for name, types in types_by_plugin.items():
             code = plugin_code(name)
             if code in self._names:
@@ -192,11 +198,8 @@ class Codec:
         messages: Sequence[Any],
     ) -> list[bytes]:
         """Frames of about 1 MiB with all messages in their order. Raises `TooLarge`."""
-
-        def envelope(start: int, stop: int) -> Envelope:
-            return PeerFrame(sender, incarnation, to_incarnation, list(messages[start:stop]))
-
-        return self._frames(Kind.PEER, plugin, cluster, messages, len(messages), envelope)
+        head = (sender, incarnation, to_incarnation)
+        return self._frames(_PEER, plugin, cluster, head, (list(messages),), len(messages))
 
     def encode_request(
         self,
@@ -213,17 +216,11 @@ class Codec:
     ) -> list[bytes]:
         """Frames of about 1 MiB and at most 10,000 operations. Raises `TooLarge`."""
         trim = self._trim
-        if trim and not trim.keys().isdisjoint(map(type, operations)):
+        if not self._trimmed.isdisjoint(map(type, operations)):
             operations = [trim[type(o)](o) if type(o) in trim else o for o in operations]
-
-        def envelope(start: int, stop: int) -> Envelope:
-            numbers, requested = list(sequences[start:stop]), list(operations[start:stop])
-            who = list(principals[start:stop])
-            return RequestFrame(
-                client, session, group, done_below, not_after_us, numbers, requested, who
-            )
-
-        return self._frames(Kind.REQUEST, plugin, cluster, operations, OPERATIONS, envelope)
+        head = (client, session, group, done_below, not_after_us)
+        columns = ([*sequences], [*operations], [*principals])
+        return self._frames(_REQUEST, plugin, cluster, head, columns, OPERATIONS)
 
     def encode_response(
         self,
@@ -234,23 +231,15 @@ class Codec:
         results: Sequence[Any],
     ) -> list[bytes]:
         """Frames of about 1 MiB and at most 10,000 results. Raises `TooLarge`."""
-
-        def envelope(start: int, stop: int) -> Envelope:
-            return ResponseFrame(group, list(sequences[start:stop]), list(results[start:stop]))
-
-        return self._frames(Kind.RESPONSE, plugin, cluster, results, OPERATIONS, envelope)
+        columns = ([*sequences], [*results])
+        return self._frames(_RESPONSE, plugin, cluster, (group,), columns, OPERATIONS)
 
     def encode_notification(
         self, plugin: str, cluster: int, notifications: Sequence[Any]
     ) -> list[bytes]:
         """Frames of about 1 MiB with the notifications in order. Raises `TooLarge`."""
-
-        def envelope(start: int, stop: int) -> Envelope:
-            return NotificationFrame(list(notifications[start:stop]))
-
-        return self._frames(
-            Kind.NOTIFICATION, plugin, cluster, notifications, len(notifications), envelope
-        )
+        columns = (list(notifications),)
+        return self._frames(Kind.NOTIFICATION, plugin, cluster, (), columns, len(notifications))
 
     def encode_publish(
         self,
@@ -274,18 +263,20 @@ class Codec:
         kind: Kind,
         plugin: str,
         cluster: int,
-        items: Sequence[Any],
+        head: tuple[Any, ...],
+        columns: tuple[list[Any], ...],
         most: int,
-        envelope: Callable[[int, int], Envelope],
     ) -> list[bytes]:
-        header = pack(kind, self._codes[plugin], cluster)
-        if len(items) <= most:
-            body = self._encode(envelope(0, len(items)))
+        """`head` and `columns` are the envelope's fields, as which a tuple is encoded. The columns
+        are cut together. The messages are in the only one, or else in the second."""
+        header = HEADER.pack(MAGIC, VERSION, kind, self._codes[plugin], cluster)
+        if len(columns[0]) <= most:
+            body = self._encode(head + columns)
             if len(body) <= CUT_BYTES:
                 return [header + body]
         frames: list[bytes] = []
-        for start, stop in self._cuts(items, most):
-            frame = header + self._encode(envelope(start, stop))
+        for start, stop in self._cuts(columns[:2][-1], most):
+            frame = header + self._encode((*head, *(column[start:stop] for column in columns)))
             if len(frame) > FRAME_BYTES[kind]:
                 raise TooLarge(len(frame), FRAME_BYTES[kind])
             frames.append(frame)
@@ -322,27 +313,25 @@ class Codec:
         if kind not in kinds:
             raise Malformed("role", f"no {kind.name} is taken here")
         theirs = int.from_bytes(frame[8:16], "big")
-        unknown = not theirs or not cluster
-        if not first_contact if unknown else theirs != cluster:
+        if theirs != cluster if theirs and cluster else not first_contact:
             raise Malformed("cluster", f"of cluster {theirs:x}, this is {cluster:x}")
         if len(frame) > FRAME_BYTES[kind]:
             raise Malformed("oversize", f"{len(frame)} bytes")
         try:
-            envelope = decode(memoryview(frame)[HEADER_BYTES:])
+            envelope: Any = decode(memoryview(frame)[HEADER_BYTES:])
         except Exception as error:  # also UnicodeDecodeError, RecursionError, …
             raise Malformed("body", str(error)) from error
-        if kind is Kind.REQUEST or kind is Kind.RESPONSE:
-            self._check_lengths(envelope)
+        if kind is _REQUEST:
+            count = len(envelope.operations)
+            if envelope.principals and len(envelope.principals) != count:
+                raise Malformed("body", f"{len(envelope.principals)} principals for {count} items")
+        elif kind is _RESPONSE:
+            count = len(envelope.results)
+        else:
+            return plugin, theirs, envelope
+        if len(envelope.sequences) != count:
+            raise Malformed("body", f"{len(envelope.sequences)} numbers for {count} items")
         return plugin, theirs, envelope
-
-    @staticmethod
-    def _check_lengths(envelope: Any) -> None:
-        items = envelope.operations if type(envelope) is RequestFrame else envelope.results
-        if len(items) != len(envelope.sequences):
-            raise Malformed("body", f"{len(envelope.sequences)} numbers for {len(items)} items")
-        if type(envelope) is RequestFrame and len(envelope.principals) not in (0, len(items)):
-            text = f"{len(envelope.principals)} principals for {len(items)} items"
-            raise Malformed("body", text)
 
     def _refusal(self, frame: bytes) -> Malformed:
         try:

@@ -8,17 +8,16 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable
-from typing import Any
 
 import zmq
-from zmq.backend import Socket, zmq_poll
+from zmq.backend import zmq_poll
 
 from . import resolver
 from .frame import DIRECT_ROUTE, PEER_FRAME_BYTES
+from .loop_socket import raw_send
 from .options import RawContext, RawSocket, connect, new_socket
 
 _NOBLOCK, _POLLIN = int(zmq.NOBLOCK), int(zmq.POLLIN)
-_send: Any = Socket.send  # without pyzmq's Python wrapper
 
 
 class DirectSockets:
@@ -45,7 +44,7 @@ class DirectSockets:
 
     def send(self, endpoint: str, frame: bytes) -> None:
         self.outstanding += 1
-        _send(self.open[endpoint], frame, _NOBLOCK)
+        raw_send(self.open[endpoint], frame, _NOBLOCK)
 
     def receive(self, endpoint: str, timeout_ms: int) -> bytes:
         """Return the response, or b"" on timeout."""

@@ -16,6 +16,7 @@ from time import monotonic
 from typing import Any
 
 import zmq
+from zmq.backend import Socket
 
 from .credentials import Credentials
 from .monitor import Monitor
@@ -23,6 +24,9 @@ from .options import RawContext, RawSocket
 
 NOBLOCK, SNDMORE, EVENTS, RCVMORE = int(zmq.NOBLOCK), int(zmq.SNDMORE), zmq.EVENTS, zmq.RCVMORE
 POLLIN, POLLOUT = int(zmq.POLLIN), int(zmq.POLLOUT)
+
+raw_send: Any = Socket.send
+"""Without pyzmq's Python wrapper."""
 
 DISCARDED_PER_POLL = 256
 
@@ -132,6 +136,8 @@ class LoopSocket:
         self._writable = False
         self._owner = owner
         self._prefixed = prefixed
+        self._routed = self.raw.get(zmq.TYPE) == zmq.ROUTER
+        """libzmq adds the prefix, so another part is sure to follow."""
         self._prefix = b""
         self._mid_message = False
         """True while more of a message is to be received."""
@@ -211,10 +217,10 @@ class LoopSocket:
     def _send(self, parts: Sequence[bytes]) -> bool:
         """Returns False if the connection closed mid-message. Raises `zmq.Again` if nothing was
         sent."""
-        send, last, whole = self.raw.send, len(parts) - 1, True
+        raw, last, whole = self.raw, len(parts) - 1, True
         for place, part in enumerate(parts):
             try:
-                send(part, NOBLOCK | SNDMORE if place < last else NOBLOCK)
+                raw_send(raw, part, NOBLOCK | SNDMORE if place < last else NOBLOCK)
             except zmq.Again:
                 if not place:
                     raise
@@ -252,7 +258,9 @@ class LoopSocket:
     def send_to(self, prefix: bytes, part: bytes) -> bool:
         """Send to a route or topic. Returns False if the receiver is gone or its queue is full."""
         try:
-            return self._send((prefix, part))
+            raw_send(self.raw, prefix, NOBLOCK | SNDMORE)
+            raw_send(self.raw, part, NOBLOCK)
+            return True
         except zmq.Again:
             self._owner.counters["send_full"] += 1
         except zmq.ZMQError as error:
@@ -286,7 +294,7 @@ class LoopSocket:
                     if new or self.authenticated or self.on_message:
                         frame = self._receive_with_origin()
                     else:
-                        frame = receive(NOBLOCK) if get(RCVMORE) else b""
+                        frame = receive(NOBLOCK) if self._routed or get(RCVMORE) else b""
                 self._taken = self._taken + 1 if self._mid_message else 1
                 self._mid_message = bool(get(RCVMORE))
                 if self._taken > MESSAGE_FRAMES_MAX:

@@ -231,8 +231,8 @@ class NodeSockets(SocketSet):
         retries and gets the stored response."""
         if self._keys is not None:
             route = route[:-KEY_LENGTH]
-        for message in messages(frames):
-            if not self._client_router.send_to(route, bundle(message)):
+        for part in frames if len(frames) == 1 else map(bundle, messages(frames)):
+            if not self._client_router.send_to(route, part):
                 return False
         for frame in frames:
             self._clients_traffic.sent(frame)

@@ -11,7 +11,7 @@ import msgspec
 
 from ...protocols.plugin import Message
 from .control.calls import ControlCalls
-from .outbox import UNSENDABLE, Header, Outbox
+from .outbox import PREVALIDATED, UNSENDABLE, Outbox
 from .partitions.calls import PartitionCalls
 from .partitions.routing import PartitionMap
 from .policy import LOG_TIME_AGE_S, NOT_AFTER_US
@@ -75,22 +75,26 @@ class DirectRequests:
 
     def encode(self, attempt: Attempt) -> bytes:
         """Return the frame, or b"" if the operation is invalid. The core then reports why."""
-        header = Header(
-            attempt.call.plugin,
-            attempt.group,
-            session=attempt.session.number if attempt.session else 0,
-            done_below=attempt.sequence,  # nothing older is pending
-            not_after_us=attempt.not_after_us,
-        )
-        return self._encode(header, [attempt.sequence], attempt.operation)
+        outbox, operation, sequence = self.outbox, attempt.operation, attempt.sequence
+        session = attempt.session.number if attempt.session else 0
+        try:
+            frame = outbox.codec.encode_request(
+                attempt.call.plugin, outbox.nodes.cluster, outbox.client, session, attempt.group,
+                sequence,  # as `done_below`: nothing older is pending
+                attempt.not_after_us, (sequence,), (operation,),
+            )[0]  # fmt: skip
+            return frame if type(operation) in PREVALIDATED else outbox.validated(frame)
+        except UNSENDABLE:
+            return b""
 
     def encode_read(self, call: Call, sequences: list[int]) -> bytes:
         """As `encode`. A read needs no `prepare` or `adopt`: it can be submitted afresh."""
-        return self._encode(Header(call.plugin), sequences, call.operation)
-
-    def _encode(self, header: Header, sequences: list[int], operation: Message) -> bytes:
+        outbox, query = self.outbox, call.operation
         try:
-            return self.outbox.encode(header, sequences, [operation])[0]
+            frame = outbox.codec.encode_request(
+                call.plugin, outbox.nodes.cluster, outbox.client, 0, 0, 0, 0, sequences, (query,)
+            )[0]
+            return frame if type(query) in PREVALIDATED else outbox.validated(frame)
         except UNSENDABLE:
             return b""
 

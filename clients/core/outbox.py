@@ -311,7 +311,7 @@ class Outbox:
         operations: Sequence[object],
         principals: Sequence[int] = (),
     ) -> list[bytes]:
-        """Thread-safe. Raises one of `UNSENDABLE`."""
+        """Raises one of `UNSENDABLE`."""
         frames = self.codec.encode_request(
             header.plugin,
             self.nodes.cluster,
@@ -326,8 +326,13 @@ class Outbox:
         )
         if not PREVALIDATED.issuperset(map(type, operations)):
             for frame in frames:
-                self.codec.decode(frame, self.nodes.cluster, (Kind.REQUEST,), first_contact=True)
+                self.validated(frame)
         return frames
+
+    def validated(self, frame: bytes) -> bytes:
+        """Raise `Malformed` if a node would drop the frame. Thread-safe."""
+        self.codec.decode(frame, self.nodes.cluster, (Kind.REQUEST,), first_contact=True)
+        return frame
 
     def _encode_or_reject(
         self,

@@ -39,7 +39,12 @@ WARM_UP = 16
 """Calls made through the loop first, so that a short-lived client opens no extra connections."""
 
 PAUSE = 256
-"""Calls made through the loop after a timeout, or after two threads met here: it batches them."""
+"""Calls made through the loop after two threads met here, because it batches them, or after
+repeated timeouts."""
+
+SHORT_PAUSE, HEALTHY = 8, 32
+"""The pause after a timeout that followed so many responses. A call through the loop costs three
+times as much, and one stall of a busy node makes all its clients time out."""
 
 FRAME_BYTES_MAX = 64 * 1024
 """A larger request gains little and would be costly to send twice."""
@@ -84,6 +89,8 @@ class DirectPath:
         self._user: dict[int, object] = {}
         """A try-lock that records its holder, under the key 0, in the same atomic step."""
         self._skip = WARM_UP
+        self._responses = HEALTHY
+        """Since the last timeout."""
         self._read_numbers = itertools.count(1 << 62)
         self._closed = False
 
@@ -195,12 +202,14 @@ class DirectPath:
         if frame:
             reply: Any = core.direct.outbox.codec.decode(frame, core.nodes.cluster, _RESPONSES)[2]
             if reply.sequences == sequences:
+                self._responses += 1
                 return reply.results[0]
         self._pause()
         return None
 
     def _pause(self) -> None:
-        self._skip = PAUSE
+        self._skip = min(SHORT_PAUSE, PAUSE) if self._responses >= HEALTHY else PAUSE
+        self._responses = 0
         self._sockets.close()
 
 

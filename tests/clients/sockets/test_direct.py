@@ -96,6 +96,14 @@ def test_a_write_whose_response_is_lost_is_applied_once(client, name, intercept)
     intercept(lambda: cache["n"], lambda _: b"")
 
 
+def test_only_repeated_timeouts_pause_direct_calls_for_long(client, name, intercept, monkeypatch):
+    path, cache = client._thread._direct, client.cache(name)
+    monkeypatch.setattr(direct, "PAUSE", 20)
+    for pause in direct.SHORT_PAUSE, 20:
+        intercept(lambda: cache.incr("n"), lambda _: b"")
+        assert path._skip == pause
+
+
 def test_writes_resent_while_still_in_flight_are_applied_once(client, name, monkeypatch):
     monkeypatch.setattr(direct, "PATIENCE_MS", 1)
     for number in range(1, 21):
