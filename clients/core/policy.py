@@ -14,7 +14,7 @@ from ...protocols.errors import Code
 KEEPALIVE_S = 0.333
 """Interval of keepalives and of the checks for stalled requests."""
 
-QUIET_SESSION_S, QUIET_CONSUMER_S = 2.0, 3.0
+QUIET_SESSION_S, QUIET_CONSUMER_S = 2.0, 4.0
 """Intervals of keepalives while nothing changes and the nodes push what does (`leader_watch.py`).
 They bound the delay after a notification that was lost on a live connection."""
 

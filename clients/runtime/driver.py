@@ -53,6 +53,9 @@ BATCH_MIN, BATCH_MAX = 64, 512
 Without that, client and cluster would alternate instead of working in parallel (the early flush
 adds 20 % throughput at 256 tasks)."""
 
+EARLY_S = 1.0
+"""A timer stays set if it is at most this early. Most deadlines move again before it fires."""
+
 CLOSE_S = 2.0
 """How long `close` waits for the cluster to confirm that the session ended."""
 
@@ -580,7 +583,7 @@ class Driver:
             self._teardown()
             return
         deadline = core.deadline()
-        if deadline is not None and deadline < self._timer_at:
+        if deadline is not None and not self._timer_at <= deadline <= self._timer_at + EARLY_S:
             self._arm(deadline)
         sockets.poll()
 

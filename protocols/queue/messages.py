@@ -31,7 +31,7 @@ ACK, NACK, RELEASE, REJECTED, EXTEND, BEGIN = 0, 1, 2, 3, 4, 5
 DONE, STALE = 0, 1
 """How a settlement ended. STALE: the message was leased again since, or is gone."""
 
-PARKED_TTL_S = 7.0
+PARKED_TTL_S = 9.0
 """How long a `ParkConsumers` lasts."""
 
 ROOM, DRAINED = 1, 2

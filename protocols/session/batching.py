@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from ..plugin import Request
 
-LINGER_MIN_S, LINGER_MAX_S = 0.01, 0.1
+LINGER_MIN_S, LINGER_MAX_S = 0.01, 0.25
 """The limits of the time between batches. A client chooses within them."""
 
 HELD_MAX = 256

@@ -104,24 +104,24 @@ class Fleet(Simulation):
             return worker.core.deadline() or float("inf")
 
         living = [worker for worker in self.workers.values() if not worker.crashed]
-        self.until(lambda: all(next_at(worker) > worker.now() + 1 for worker in living), 10)
+        self.until(lambda: all(next_at(worker) > worker.now() + 1 for worker in living), 20)
 
 
 def test_quiet_clients_send_few_requests_and_share_entries():
     fleet, calls = Fleet(), []
-    for number in range(40):
+    for number in range(20):
         worker = fleet.worker()
-        calls += [worker.call(Acquire(f"lock{number % 20}", wait=True)), worker.get()]
-        fleet.wait(0.0475)
+        calls += [worker.call(Acquire(f"lock{number % 10}", wait=True)), worker.get()]
+        fleet.wait(0.0875)
     fleet.wait(3)
     control = fleet.leader(0).engine
     applied, reads = control.replicas[0].applied, control.reads
     fleet.requests.clear()
-    fleet.wait(5.7)
+    fleet.wait(5.25)
     assert fleet.requests.keys() == {"KeepAliveRequest", "ParkConsumers"}
-    assert fleet.requests["KeepAliveRequest"] <= 40 * 4 and fleet.requests["ParkConsumers"] <= 80
-    assert control.replicas[0].applied - applied <= 60 and control.reads == reads
-    assert sum(call.completed for call in calls) == 20 and fleet.consumers() == 40
+    assert fleet.requests["KeepAliveRequest"] <= 20 * 4 and fleet.requests["ParkConsumers"] <= 40
+    assert control.replicas[0].applied - applied <= 25 and control.reads == reads
+    assert sum(call.completed for call in calls) == 10 and fleet.consumers() == 20
 
 
 def test_clients_keep_polling_a_cluster_that_cannot_push():

@@ -297,7 +297,7 @@ class ControlChannel:
             self._discovery.start(now)
         self._calls.park_old_waits()
         if self._nodes.leader is not None:
-            self._sessions.send_keepalive(now, quiet=quiet_until is not None)
+            self._tick_at += self._sessions.send_keepalive(now, quiet=quiet_until is not None)
             self._changed = bool(in_flight)
             self._retries.resend_stalled(in_flight, now)
 

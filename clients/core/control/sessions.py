@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from ....protocols.errors import Code
 from ....protocols.plugin import Failure
+from ....protocols.session.batching import LINGER_MAX_S
 from ....protocols.session.messages import (
     FAILED,
     GONE,
@@ -33,11 +34,9 @@ from .calls import ControlCalls
 
 LOST_AFTER = 0.95
 
-QUIET_RENEWAL, LINGER = 0.19, 0.01
+QUIET_RENEWAL, LINGER = 0.175, 0.025
 """Fractions of the ttl: a quiet session's time between renewals, and how long the leader may hold
-one back for others to share its log entry."""
-
-LINGER_MAX_S = 0.1
+one back for others to share its log entry. At the default ttl they add up to 2 s."""
 
 
 class SessionManager:
@@ -121,19 +120,19 @@ class SessionManager:
 
     # Keepalives
 
-    def send_keepalive(self, now: float, *, quiet: bool = False, renew: bool = False) -> None:
-        """Nobody waits for a `quiet` one. With `renew`, it renews even a fresh session."""
+    def send_keepalive(self, now: float, *, quiet: bool = False, renew: bool = False) -> float:
+        """With `renew`, renew even a fresh session. Nobody waits for a `quiet` keepalive: return
+        how long the leader may hold it back."""
         session = self._calls.session
         if session is None or self._nodes.leader is None:
-            return
+            return 0.0
         renews = renew or now - session.confirmed_at > session.ttl_s / 6
-        linger_s = 0.0
-        if quiet and self._nodes.response_s < LINGER_MAX_S:  # or the leader would be suspected
-            linger_s = min(LINGER * session.ttl_s, LINGER_MAX_S)
+        linger_s = min(LINGER * session.ttl_s, LINGER_MAX_S) if quiet else 0.0
         self._unanswered = self._outbox.keepalive(session, renews, linger_s, now)
         for sequence, keepalive in self._unanswered.items():
             remember(self._keepalives, sequence, keepalive, KEEPALIVES_MAX)
         self.keepalive_at = now
+        return linger_s
 
     def quiet_until(self, session: Session) -> float:
         """When the next keepalive is due if nothing needs polling."""

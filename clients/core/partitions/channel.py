@@ -64,10 +64,11 @@ class PartitionChannel:
             else:
                 self._outbox.send_partition(group, group.log_time_us + not_after_us, now)
         plugins.send_requested(now)
-        if self._tick_at == NEVER and (
-            calls.active or calls.unrouted or plugins.needs_keepalives()
-        ):
-            self._tick_at = now + KEEPALIVE_S
+        if calls.active or calls.unrouted or plugins.needs_keepalives():
+            if self._tick_at == NEVER:
+                self._tick_at = now + KEEPALIVE_S
+        elif not self._discovery.missing:  # only a tick ends a search
+            self._tick_at = NEVER
 
     def on_response(self, endpoint: str, response: ResponseFrame[Message], now: float) -> None:
         group = self._routes.groups.get(response.group)

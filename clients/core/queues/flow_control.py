@@ -9,7 +9,7 @@ messages, so it needs a keepalive only every few seconds.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterator
 
 from ....protocols.plugin import GroupId
 from ....protocols.queue.messages import (
@@ -41,6 +41,9 @@ LOST_S = 0.1
 PARK_AFTER_S = 0.9
 """A stream that has not changed for this long is parked by its next keepalive."""
 
+EARLY_S = 1.5
+"""Parked streams send their keepalive this early if the client has a turn anyway."""
+
 ROWS_MAX = 1_000
 KEEPALIVES_MAX = 256
 
@@ -67,6 +70,8 @@ class FlowControl:
 
     def flush(self, now: float) -> None:
         """Serve the receivers of each changed stream, then update its credit."""
+        if now + EARLY_S >= self.refresh_at:
+            self.refresh(now)
         for stream in self._streams.take_changed():
             self._receivers.dispatch(stream, now)
             self._update_credit(stream, now)
@@ -88,14 +93,13 @@ class FlowControl:
         elif not wanted and not stream.lingers and not stream.open and not stream.buffer:
             self._streams.drop(stream)
 
-    def groups(self) -> Iterable[GroupId]:
-        """Return the partitions that have active streams."""
-        groups: dict[GroupId, None] = {}
+    def groups(self) -> Iterator[GroupId]:
+        """Yield the partitions that have active streams. A turn takes only the first."""
+        seen: dict[GroupId, None] = {0: None}
         for stream in self._streams.active():
-            if not stream.idle:
-                groups[self._registry.group_of(stream.queue)] = None
-        groups.pop(0, None)
-        return groups
+            if not stream.idle and (group := self._registry.group_of(stream.queue)) not in seen:
+                seen[group] = None
+                yield group
 
     def keepalive(self, group: GroupId, now: float) -> UpdateCredit | None:
         """Build the credit update for a partition's streams."""

@@ -230,8 +230,6 @@ class QueueClientPlugin:
             elif type(request) is Receiver:
                 self._receivers.expire(request, now)
         self._leases.on_deadline(now)
-        if now >= self._flow.refresh_at:
-            self._flow.refresh(now)
 
     # Shutdown
 
