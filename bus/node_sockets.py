@@ -31,6 +31,7 @@ from .descriptors import FOR_CLIENTS, FOR_PEERS
 from .frame import CLIENT_FRAME_BYTES, PEER_FRAME_BYTES
 from .keys import KEY_LENGTH, KeyFile, Keys
 from .loop_socket import (
+    MESSAGE_BYTES_MAX,
     LoopSocket,
     NotLoopback,
     SendOnly,
@@ -43,6 +44,7 @@ from .options import RawContext, RawSocket, new_socket
 from .peer_link import WANTS_ACKS, Acknowledger, PeerLink
 from .reconnect import Connector, Listener, out_of_descriptors
 from .routes import name_of
+from .send_limit import SendLimit
 from .traffic import Traffic
 
 _RECIPIENT = b"to "
@@ -88,6 +90,7 @@ class NodeSockets(SocketSet):
         self._peers: dict[str, PeerLink] = {}
         self._clients_traffic, self._peers_traffic = Traffic(), Traffic()
         self._published_traffic = Traffic()
+        self._send_limit = SendLimit()
         router = partial(LoopSocket, self, prefixed=True)
         publisher = partial(SendOnly, self, cause="subscriptions")
         self._keys = keys
@@ -135,8 +138,14 @@ class NodeSockets(SocketSet):
     def track_clients(
         self, known: Container[bytes], on_new_route: Callable[[bytes, int], None]
     ) -> None:
-        """Report the route and descriptor of each message whose route is not `known`."""
-        self._client_router.known_routes, self._client_router.on_new_route = known, on_new_route
+        """Report the route and descriptor of each message whose route is not `known`. This
+        also turns on the `SendLimit`, which needs the descriptors."""
+
+        def report(route: bytes, descriptor: int) -> None:
+            self._send_limit.on_route(route, descriptor)
+            on_new_route(route, descriptor)
+
+        self._client_router.known_routes, self._client_router.on_new_route = known, report
 
     def client_connection(self, descriptor: int) -> int | None:
         """A number that no other connection has, or None if the descriptor has no client."""
@@ -229,10 +238,12 @@ class NodeSockets(SocketSet):
     def send_client(self, route: bytes, *frames: bytes) -> bool:
         """Returns False if the client is gone or not reading. Nothing is buffered: the client
         retries and gets the stored response."""
-        if self._keys is not None:
-            route = route[:-KEY_LENGTH]
+        routing_id = route if self._keys is None else route[:-KEY_LENGTH]
         for part in frames if len(frames) == 1 else map(bundle, messages(frames)):
-            if not self._client_router.send_to(route, part):
+            if len(part) > MESSAGE_BYTES_MAX and not self._send_limit.admit(route, len(part)):
+                self.counters["send_full"] += 1
+                return False
+            if not self._client_router.send_to(routing_id, part):
                 return False
         for frame in frames:
             self._clients_traffic.sent(frame)

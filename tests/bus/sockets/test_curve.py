@@ -11,7 +11,7 @@ import sys
 import pytest
 import zmq
 
-from coterie.bus import keys
+from coterie.bus import keys, send_limit
 from coterie.bus.client_sockets import ClientSockets
 from coterie.bus.monitor import HANDSHAKE_FAILED, close_events, open_events, read_event
 from coterie.bus.node_sockets import NodeSockets
@@ -272,6 +272,30 @@ async def test_a_message_without_end_closes_only_its_connection(rig):
                 await rig.checked()
     assert rig.node.counters["message_too_long"] >= 3
     await rig.assert_serves(other)
+
+
+@linux
+@with_rig
+async def test_a_client_that_does_not_read_gets_a_bounded_backlog(rig):
+    rig.stack.enter_context(pytest.MonkeyPatch.context()).setattr(
+        send_limit, "BACKLOG_BYTES", 2**21
+    )
+    rig.node, routes = rig.listen(None), {}
+    rig.node.track_clients(routes, routes.__setitem__)
+    with rig.context.socket(zmq.DEALER) as raw:
+        raw.linger, raw.rcvhwm, raw.rcvbuf = 0, 1, 2**16
+        raw.connect(rig.node.clients_endpoint)
+        raw.send(b"request")
+        ((route, _),) = await rig.receive()
+        assert 3 <= sum(rig.node.send_client(route, MIB) for _ in range(50)) < 10
+        assert rig.node.send_client(route, b"small")
+
+        def has_room():
+            if raw.poll(0):
+                raw.recv()
+            return rig.node.send_client(route, MIB)
+
+        await eventually(has_room, "it has caught up")
 
 
 @linux
