@@ -80,12 +80,9 @@ class Dispatcher:
             self.parked.remove(key)
             return -1
         if not self.registry.note_sequence(key, sequence):
-            # An overtaken request neither unregisters a consumer, nor registers one that may have
-            # closed since and would not notice a lost delivery.
-            if consumer is None:
-                return self._depart(queue, None, client, request)
-            if request.credit == 0 or park:
-                return consumer.sent
+            # An overtaken request changes nothing. Its consumer may have used that credit or closed
+            # since, and would not notice a lost delivery.
+            return self._depart(queue, None, client, request) if consumer is None else consumer.sent
         if park and request.credit:
             return self._park(queue, consumer, client, request)
         if consumer is None:

@@ -814,3 +814,16 @@ def test_an_overtaken_request_neither_parks_nor_wakes_a_consumer(env: Harness) -
     env.send(put(b"b"))
     env.rest()
     assert [body for _, _, bodies in env.notified() for body in bodies] == [b"a", b"b"]
+
+
+def test_an_overtaken_request_does_not_restore_used_credit(env: Harness) -> None:
+    env.port.request([update_credit()], first=20)
+    env.send(put(b"a", b"b"))
+    env.rest()
+    ((_, delivered),) = env.notifications()
+    (delivery,) = delivered.deliveries
+    env.send(Settle("q", (Settlement(delivery.id, delivery.token, ACK),)))
+    env.rest()
+    env.port.request([update_credit(resend=True)], first=10)
+    env.rest()
+    assert not env.notified()
