@@ -57,6 +57,8 @@ class SimulatedClient:
         self.pace_s = source.choice((0.02, 0.1, 0.3))
         self.clock = Clock(source)
         self._inbox: deque[tuple[str, bytes]] = deque(maxlen=INBOX_FRAMES)
+        self._completed: list[Call] = []
+        """Calls that a flush completed. Their workloads go on in the next turn."""
         self._wake_s = float("inf")
         self.before_flush: Callable[[], None] | None = None
         """Runs between a turn's input and its output, as the application's tasks may."""
@@ -129,7 +131,7 @@ class SimulatedClient:
             core.on_deadline(now)
         if self.before_flush is not None:
             self.before_flush()
-        completed = core.take_completed()
+        completed, self._completed = self._completed + core.take_completed(), []
         while completed:
             for call in completed:
                 if call.future is not None:
@@ -144,7 +146,8 @@ class SimulatedClient:
         send = self.network.send
         for endpoint, frame in core.flush(now):
             send(self.scheduler.now, self.name, endpoint, frame)
-        deadline = core.deadline()
+        self._completed = core.take_completed()
+        deadline = now if self._completed else core.deadline()
         if deadline is not None:
             self._wake(max(self.scheduler.now + 1e-6, self.clock.when(deadline)))
 

@@ -32,6 +32,7 @@ PATHS = {
     "redelivery": "a message was delivered again",
     "dead_letter": "a message was dead-lettered",
     "parked_consumer": "a leader had parked a waiting consumer",
+    "consumer_woken": "a parked consumer was told of a message",
     "prefetched_job": "a long job began from a prefetch buffer",
     "mixed_cache_modes": "one home held durable and volatile values",
     "external_store": "the external store accepted a cache write",

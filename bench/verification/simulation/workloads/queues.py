@@ -22,12 +22,13 @@ from .....clients.core.queues.records import (
     Unsubscribe,
 )
 from .....protocols.errors import Code
-from .....protocols.plugin import Failure
+from .....protocols.plugin import Failure, Notification
 from .....protocols.queue.messages import (
     ACK,
     NACK,
     REJECTED,
     RELEASE,
+    MessagesReady,
     Row,
     Settlement,
 )
@@ -47,6 +48,10 @@ BACKLOG, FAST_S = 50, 0.008
 
 JOB_MAX_S, BREAK_MAX_S = 12.0, 4.0
 
+LULL_S, CYCLE_S = 2.2, 3.5
+"""In half of the runs, producers pause for this part of each cycle, and consumers wait that much
+longer. They are then parked, and woken."""
+
 
 class QueueWorkload(Workload):
     """Several producer and consumer loops on one client."""
@@ -58,11 +63,13 @@ class QueueWorkload(Workload):
         self.checker = checkers.queues
         self.settings = client.scenario.queues
         self.queues = QueueClientPlugin(client.core)
+        self.queues.on_notification = self._on_notification  # type: ignore[method-assign]
         client.core.add_plugin(self.queues)
         self.checker.puts_in_flight[self.client] = 0
         self._tap: Subscription | None = None
         self._fast = source.random() < 0.35
         self._had_backlog = False
+        self._lull_s = client.scenario.stream("lulls").choice((0.0, LULL_S))
 
     @classmethod
     def draw(cls, scenario: Scenario, source: random.Random) -> int:
@@ -89,6 +96,9 @@ class QueueWorkload(Workload):
     def _put(self) -> None:
         if self.client.finishing:
             self.client.ended()
+            return
+        if -self.client.scheduler.now % CYCLE_S < self._lull_s:
+            self.client.later(self._put)
             return
         name = self._name()
         rows, notes = [], []
@@ -151,7 +161,7 @@ class QueueWorkload(Workload):
             name = self.random.choice(left)
         receiver = Receiver(
             key=name, defaults=self.settings[name], max_messages=self.random.choice((1, 1, 4)),
-            deadline=client.now() + self.random.random() * 2.0, waits=True,
+            deadline=self._deadline(), waits=True,
         )  # fmt: skip
         self._submit(receiver, lambda call: self._has_got(name, call.result, None))
 
@@ -177,9 +187,18 @@ class QueueWorkload(Workload):
             return
         receiver = Receiver(
             key=tap.name, defaults=tap.defaults, subscription=tap,
-            deadline=client.now() + self.random.random() * 2.0, waits=True,
+            deadline=self._deadline(), waits=True,
         )  # fmt: skip
         self._submit(receiver, lambda call: self._has_got(tap.name, call.result, tap))
+
+    def _deadline(self) -> float:
+        lull_s = 0.0 if self.client.finishing else self._lull_s
+        return self.client.now() + lull_s + self.random.random() * 2.0
+
+    def _on_notification(self, notification: Notification, now: float) -> None:
+        if type(notification) is MessagesReady:
+            self.checkers.reached.add("consumer_woken")
+        QueueClientPlugin.on_notification(self.queues, notification, now)
 
     def _has_got(self, name: str, result: Any, tap: Subscription | None) -> None:
         if isinstance(result, list):
