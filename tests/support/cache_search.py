@@ -135,6 +135,7 @@ SMALL = (
         tick_s=TAKEOVER_S + 0.01,
     ),
     IDLE("idle", reads=3),
+    IDLE("idle delays", reads=2, ticks=1, tick_s=1.2),
     IDLE("idle clears", reads=2, writes=0, clears=1),
     IDLE("idle old clients", reads=2, by_node=False, keys="kl"),
     DIRTY("idle owners", reads=2, writes=0, lapsed=True, keys="kl"),

@@ -163,19 +163,30 @@ class Cacher:
         """Whether the line lacks only a lease, which is then requested."""
         return now < line.until and not line.owned and self.renewer.request(line.lease, now)
 
-    def _unpark(self, group: int) -> None:
-        """Serve the readers whose lines are valid again, and fetch the other lines."""
+    def _unpark(self, group: int, renewed: Lease | None = None, number: int = 0) -> None:
+        """Serve the readers whose lines are valid again, and fetch the other lines.
+
+        A lease that was `renewed` in response to message `number` may have expired on arrival. Its
+        lines were still current at some time after that message, which serves earlier readers.
+        """
         now = self._clock()
         for flight in self.fetches.unpark(group):
             lru = self.lines.of(flight.name)
             line = lru.lines.get(flight.name)
-            if line is None or line.owned or now >= line.lease.until or now >= line.until:
+            valid = line is not None and now < line.lease.until
+            if (
+                line is None
+                or line.owned
+                or now >= line.until
+                or not (valid or line.lease is renewed)
+            ):
                 self.fetches.resend(flight)
                 continue
             self.counts["revalidated"] += 1
             lru.mark_used(flight.name, line)
             entry = Entry(line.version, line.value or b"", line.state)
-            self.completed += [(one.requester, entry) for one in flight.take_completed(0, True)]
+            for waiter in flight.take_completed(number, valid):
+                self.completed.append((waiter.requester, entry))
             self.fetches.finish(flight)
         if not self.fetches.parked:
             self._unpark_at = FOREVER
@@ -265,7 +276,7 @@ class Cacher:
             if lease is not None and sent is not None:
                 self.renewer.extend(lease, sent)
             if group in parked:
-                self._unpark(group)
+                self._unpark(group, lease, response.number)
         for group in response.refused:
             self.renewer.refused(group)
             self._unpark(group)
@@ -408,8 +419,8 @@ class Cacher:
         """Return the renewals to send after `flush`, as (node, message)."""
         if not self.renewer.by_node:
             return []
-        due = self.renewer.take_by_node(now)
-        return [(node, RenewLeases(self._next_number(now), groups)) for node, groups in due]
+        due, self.renewer.by_node = self.renewer.by_node, {}
+        return [(node, RenewLeases(self._next_number(now), tuple(due[node]))) for node in due]
 
     def _line_requests(
         self, group: int, flights: list[InFlightFetch], renew: bool, now: float

@@ -32,8 +32,8 @@ class Renewer:
         self, leases: dict[int, Lease], lines: LineTable, dirty: DirtyLines, node_of: NodeOf | None
     ) -> None:
         self.check_at = FOREVER
-        self.by_node: dict[str, dict[int, Lease]] = {}
-        """The leases to renew in this turn."""
+        self.by_node: dict[str, list[int]] = {}
+        """The groups whose leases are renewed in this turn."""
         self._by_group: dict[int, None] = {}
         self._hits = 0
         """As of the last check."""
@@ -61,18 +61,19 @@ class Renewer:
         node_of = self._node_of
         if node_of is None or self._leases.get(lease.group) is not lease:
             return False
+        if now < lease.sent_at + RECENT_S:
+            return True
         node = node_of(lease.group)
         if node is None:
             return False
-        if node not in self.by_node and now >= lease.sent_at + RECENT_S:
-            self.by_node[node] = {
-                group: one
-                for group, one in self._leases.items()
-                if one.lines > 0 and node_of(group) == node
-            }
-        if node in self.by_node:
-            self.by_node[node][lease.group] = lease
+        for group, one in self._leases.items():
+            if one.lines > 0 and now >= one.sent_at + RECENT_S and node_of(group) == node:
+                self._add(node, one, now)
         return True
+
+    def _add(self, node: str, lease: Lease, now: float) -> None:
+        lease.sent_at = now
+        self.by_node.setdefault(node, []).append(lease.group)
 
     def take_by_group(self, now: float) -> dict[int, None]:
         """Return the groups whose lease is to be renewed by a `LineRequests`."""
@@ -80,13 +81,6 @@ class Renewer:
             self._check(now)
         groups, self._by_group = self._by_group, {}
         return groups
-
-    def take_by_node(self, now: float) -> list[tuple[str, tuple[int, ...]]]:
-        due, self.by_node = self.by_node, {}
-        for leases in due.values():
-            for lease in leases.values():
-                lease.sent_at = now
-        return [(node, tuple(leases)) for node, leases in due.items()]
 
     def _check(self, now: float) -> None:
         hits, self._hits = self._hits, self._lines.hits()
@@ -102,5 +96,5 @@ class Renewer:
             if node is None:
                 self._by_group[group] = None
             else:
-                self.by_node.setdefault(node, {})[group] = lease
+                self._add(node, lease, now)
         self.check_at = now + RENEW_S if now + RENEW_S < last_end else FOREVER

@@ -16,6 +16,9 @@ from .outbox import Outbox
 RESEND_S, RESEND_MAX_S = 0.05, 0.2
 """First and longest delay before an unacknowledged invalidation is resent."""
 
+CROWD = 100
+"""With more holders, the first delay doubles: a resend would only slow down their acks."""
+
 UNICAST_MAX = 8
 """Broadcast only above this many holders: a broadcast wakes every subscriber of the cache."""
 
@@ -74,6 +77,8 @@ class InvalidationTracker:
         if not key or many:
             self._outbox.broadcast(name, floor, holders)
         self.counts["invalidated"] += len(holders)
+        if len(holders) > CROWD:
+            invalidation.backoff_s = RESEND_S
         self._schedule(invalidation, now)
         return invalidation
 

@@ -67,6 +67,21 @@ def test_one_round_trip_revalidates_all_lines():
     assert not harness.wire and harness.home.counts["fetches"] == fetches
 
 
+def test_a_late_renewal_serves_only_the_readers_that_preceded_it():
+    harness = lapsed()
+    harness.reads.clear()
+    harness.read("a")
+    harness.deliver()
+    harness.confirm()
+    harness.tick(2.0, wake=False)
+    write(harness, 10)
+    harness.read("a")
+    harness.deliver()
+    assert [version for _, version, _ in harness.reads] == [harness.results[99, 0].version]
+    harness.run()
+    assert harness.reads[-1][1] == harness.results[99, 10].version
+
+
 def test_a_renewal_drops_only_the_lines_that_changed():
     harness = lapsed()
     write(harness, 10)
