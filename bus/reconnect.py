@@ -13,6 +13,7 @@ import asyncio
 import errno
 import random
 from collections.abc import Callable
+from time import monotonic
 
 import zmq
 
@@ -58,6 +59,36 @@ class _Backoff:
     def cancel(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
+
+
+class _Unreachable:
+    """The endpoints whose last connection from this process failed. Its connectors take turns at
+    them, because an attempt costs as much as several requests. Threads may race here harmlessly."""
+
+    PAUSE_S, ENDPOINTS_MAX = RETRY_MIN_S / 2, 1_024
+
+    def __init__(self) -> None:
+        self._tried_at: dict[str, float] = {}
+
+    def record(self, endpoint: str, *, reached: bool) -> None:
+        if reached:
+            self._tried_at.pop(endpoint, None)
+            return
+        if len(self._tried_at) >= self.ENDPOINTS_MAX:
+            self._tried_at.clear()
+        self._tried_at.setdefault(endpoint, 0.0)
+
+    def take_turn(self, endpoint: str) -> bool:
+        tried_at = self._tried_at.get(endpoint)
+        if tried_at is None:
+            return True
+        if monotonic() < tried_at + self.PAUSE_S:
+            return False
+        self._tried_at[endpoint] = monotonic()
+        return True
+
+
+_unreachable = _Unreachable()
 
 
 class Connector:
@@ -132,13 +163,20 @@ class Connector:
         elif not self._handshake_failed:  # keep the counts: the name may have another address
             self._owner.credentials.refusals.pop(self._endpoint, None)
         self._owner.on_attempt(self._endpoint, connected)
+        _unreachable.record(self._endpoint, reached=connected or self._handshake_failed)
         if connected:
             self._backoff.delay_s = RETRY_MIN_S
             if self._address != self._endpoint:
                 self._backoff.after(RECHECK_S, self._recheck)
         else:
             resolver.demote(self._endpoint, self._address)
-            self._backoff.schedule(self._reconnect)
+            self._backoff.schedule(self._retry)
+
+    def _retry(self) -> None:
+        if _unreachable.take_turn(self._endpoint):
+            self._reconnect()
+        else:
+            self._backoff.schedule(self._retry)
 
     def _reconnect(self) -> None:
         try:

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import zmq
 
+from coterie.bus import reconnect
 from coterie.bus.client_sockets import ClientSockets
 from coterie.bus.node_sockets import NodeSockets
 from coterie.nodes.admin import probe as probes
@@ -232,3 +233,29 @@ def test_probe_recreates_a_socket_after_a_protocol_error():
             handshake(connection, b"PUB")
             asyncio.run(eventually(lambda: probe._socket(endpoint) is not first, "a new socket"))
         server.accept()[0].close()
+
+
+def test_the_clients_of_a_process_take_turns_at_a_dead_node(monkeypatch):
+    monkeypatch.setattr(reconnect, "monotonic", lambda: 1_000.0)  # the first turn never ends
+    monkeypatch.setattr(reconnect, "_unreachable", reconnect._Unreachable())
+    retries, attempts = [], []
+    for name, calls in (("_retry", retries), ("_reconnect", attempts)):
+
+        def spy(connector, calls=calls, method=getattr(reconnect.Connector, name)):  # noqa: B008
+            calls.append(connector._endpoint)
+            method(connector)
+
+        monkeypatch.setattr(reconnect.Connector, name, spy)
+
+    async def test(rig):
+        dead = rig.stack.enter_context(socket.socket())
+        dead.bind(("127.0.0.1", 0))
+        endpoint = f"tcp://127.0.0.1:{dead.getsockname()[1]}"
+        for _ in range(5):
+            client = ClientSockets(rig.sockets._context, rig.sockets.loop, lambda: None)
+            rig.stack.callback(client.close)
+            client.connect(endpoint)
+        await eventually(lambda: retries.count(endpoint) >= 10, "retries")
+        assert attempts.count(endpoint) == 1
+
+    run("client dealer", test)
