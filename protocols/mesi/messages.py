@@ -589,19 +589,23 @@ Owed: TypeAlias = tuple[tuple[str, str, int], ...]
 @since(3)
 class RenewLeases(Query, frozen=True, tag=54):
     """Renew a cacher's leases, expired or not, with the homes of `groups` on one node. The frame
-    goes to group 0. `number` is as in `LineRequests`."""
+    goes to group 0. `number` is as in `LineRequests`. With `may_shorten`, slightly shorter leases
+    will do."""
 
     number: int
     groups: tuple[int, ...]
+    may_shorten: bool = False
 
 
 class LeasesRenewed(Result, frozen=True, tag=55):
     """`leases` are (group, term, session, the invalidations that the session has missed). The
-    cacher must apply those before it uses the lease. The `refused` groups need a `LineRequests`."""
+    cacher must apply those before it uses the lease. The `refused` groups need a `LineRequests`.
+    All leases are `shortened_us` shorter than usual."""
 
     number: int
     leases: tuple[tuple[int, int, int, Owed], ...]
     refused: tuple[int, ...] = ()
+    shortened_us: int = 0
 
 
 class NodeRenewal(Message, frozen=True, tag=56):

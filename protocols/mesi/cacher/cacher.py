@@ -274,7 +274,7 @@ class Cacher:
                 self._invalidate(group, missed)
             lease = self._lease(group, term, session)
             if lease is not None and sent is not None:
-                self.renewer.extend(lease, sent)
+                self.renewer.extend(lease, sent - response.shortened_us / 1e6)
             if group in parked:
                 self._unpark(group, lease, response.number)
         for group in response.refused:
@@ -420,7 +420,11 @@ class Cacher:
         if not self.renewer.by_node:
             return []
         due, self.renewer.by_node = self.renewer.by_node, {}
-        return [(node, RenewLeases(self._next_number(now), tuple(due[node]))) for node in due]
+        renewals = []
+        for node, groups in due.items():
+            expired = self.leases[groups[0]].until <= now  # so the cache is read only now and then
+            renewals.append((node, RenewLeases(self._next_number(now), tuple(groups), expired)))
+        return renewals
 
     def _line_requests(
         self, group: int, flights: list[InFlightFetch], renew: bool, now: float
@@ -485,6 +489,7 @@ class Cacher:
     def drop(self) -> None:
         """Forget all lines, leases and requests. Message numbers keep rising."""
         self.leases.clear()
+        self.renewer.by_node.clear()
         self.fetches.clear()
         self.writes.clear()
         self.lines.reset()

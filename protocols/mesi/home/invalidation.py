@@ -140,8 +140,10 @@ class InvalidationTracker:
             for holder in list(invalidation.owing):
                 if holder.until <= now:
                     del invalidation.owing[holder]
-                    self._directory.end(holder)
-                    self.counts["lease_waits"] += 1
+                    # An idle holder's lease may end while its ack is on the way.
+                    _, since = holder.owes.pop(invalidation.name, (0, now))
+                    self.counts["lease_waits"] += now >= since + RESEND_S
+                    self._directory.miss(holder, invalidation.name, invalidation.floor)
                 else:
                     self.counts["resent"] += 1
                     self._outbox.to_holder(holder).owed[invalidation.name] = invalidation.floor

@@ -15,6 +15,7 @@ from coterie.protocols.mesi.messages import (
     LineRequests,
     Set,
 )
+from coterie.protocols.mesi.timing import HOME_LEASE_S, LEASE_S, ROUND_S
 
 from support.cache_harness import CACHE, CacheHarness
 
@@ -80,6 +81,31 @@ def test_a_late_renewal_serves_only_the_readers_that_preceded_it():
     assert [version for _, version, _ in harness.reads] == [harness.results[99, 0].version]
     harness.run()
     assert harness.reads[-1][1] == harness.results[99, 10].version
+
+
+@pytest.mark.parametrize(("late_s", "rounds"), [(0.15, 0), (0.25, 1)])
+def test_a_lease_ends_within_what_a_read_round_covers(late_s, rounds):
+    harness = lapsed(("a", "b"))
+    harness.read("b")
+    harness.run()
+    harness.tick(ROUND_S + late_s)
+    harness.read("a")
+    harness.deliver()
+    assert len(harness.home.port.reads) == rounds
+    harness.run()
+    assert harness.now < harness.readers["a"].cacher.leases[1].until <= harness.home.until + LEASE_S
+
+
+def test_a_holder_whose_lease_ends_during_a_write_keeps_its_other_lines():
+    harness = warm()
+    harness.tick(HOME_LEASE_S - 0.01)
+    harness.set(b"new", 10)
+    harness.run(lose="grants")
+    harness.tick(0.02)
+    assert (99, 10) in harness.results and not harness.home.invalidations.counts["lease_waits"]
+    harness.read("a", "l")
+    harness.run()
+    assert harness.read("a", "m").value == b"old" and harness.read("a", "k") is None
 
 
 def test_a_renewal_drops_only_the_lines_that_changed():

@@ -28,7 +28,7 @@ def test_it_resends_to_a_silent_holder_until_the_lease_expires():
         outbox.flush()
     assert now == HOME_LEASE_S
     assert set(sent[2:]) == {"b"}
-    assert list(directory.holders) == ["a"]
+    assert [holder.name for holder in directory.holders.values() if holder.missed] == ["b"]
 
 
 def test_an_acknowledgement_on_a_slow_link_does_not_cost_the_lease():
