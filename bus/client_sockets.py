@@ -12,6 +12,7 @@ from functools import partial
 
 import zmq
 
+from . import descriptors
 from .bundle import unbundle
 from .credentials import Credentials
 from .frame import PEER_FRAME_BYTES
@@ -27,6 +28,10 @@ OUTBOX_MESSAGES = 16
 
 SUBSCRIPTIONS_QUEUED = 10_000
 """Subscription changes queued for an unreachable node. Further ones are lost."""
+
+SUBSCRIBE_BELOW = 2 / 3
+"""No subscription starts once this part of the process's descriptors is in use. Requests need the
+rest, and publications only save time."""
 
 LINGER_MS = 500
 """How long a closed client still tries to send its last frames (the end of its session)."""
@@ -66,7 +71,7 @@ class ClientSockets(SocketSet):
         self._subscribers: dict[str, Connector] = {}
         """What keeps each of `_publishers` connected."""
         self._invalid: set[str] = set()
-        """Publishers whose endpoint ZeroMQ rejected."""
+        """Publishers whose endpoint ZeroMQ rejected, or for which descriptors were short."""
         self._topics: dict[bytes, None] = {}
 
     @property
@@ -181,6 +186,10 @@ class ClientSockets(SocketSet):
         self.touch()
 
     def _listen_to(self, endpoint: str) -> None:
+        if descriptors.lowest_free() >= SUBSCRIBE_BELOW * descriptors.limit():
+            self._invalid.add(endpoint)
+            return
+
         def create() -> RawSocket:
             raw = new_socket(
                 self._context, zmq.SUB, endpoint,

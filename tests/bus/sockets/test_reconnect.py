@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import zmq
 
-from coterie.bus import reconnect
+from coterie.bus import descriptors, reconnect
 from coterie.bus.client_sockets import ClientSockets
 from coterie.bus.node_sockets import NodeSockets
 from coterie.nodes.admin import probe as probes
@@ -257,5 +257,14 @@ def test_the_clients_of_a_process_take_turns_at_a_dead_node(monkeypatch):
             client.connect(endpoint)
         await eventually(lambda: retries.count(endpoint) >= 10, "retries")
         assert attempts.count(endpoint) == 1
+
+    run("client dealer", test)
+
+
+def test_a_client_that_is_short_of_descriptors_does_not_subscribe(monkeypatch):
+    async def test(rig):
+        monkeypatch.setattr(descriptors, "lowest_free", lambda: descriptors.limit() * 3 // 4)
+        rig.sockets.listen({rig.endpoint: None}, {b"t": None})
+        assert rig.sockets._sockets == [rig.link]
 
     run("client dealer", test)
