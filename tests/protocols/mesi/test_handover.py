@@ -4,7 +4,7 @@ import pytest
 
 from coterie.protocols.errors import Code
 from coterie.protocols.mesi.handover import manager, outgoing, values
-from coterie.protocols.mesi.messages import Delete, HandoverDone, Increment, Set
+from coterie.protocols.mesi.messages import Delete, HandoverDone, Increment, LineRequests, Set
 from coterie.protocols.mesi.timing import HOME_LEASE_S, TAKEOVER_S
 
 from support.cache_harness import CACHE, GROUP, CacheHarness
@@ -304,6 +304,29 @@ def test_a_dirty_line_is_stored_before_the_move(external):
     harness.read("2")
     harness.run()
     assert harness.read("2").value == b"dirty"
+
+
+def test_the_new_home_waits_for_a_write_back_that_the_old_one_did_not_commit():
+    harness = CacheHarness(("1",), handovers=True)
+    harness.set_owned("1", b"owned")
+    harness.run()
+    assert harness.set_owned("1", b"dirty")
+    harness.hand_over()
+    while harness.wire:
+        harness.deliver()
+    assert harness.home.port.proposals
+    move(harness)
+    assert not harness.home.serving
+
+
+def test_an_acknowledgement_from_before_a_fetch_ends_no_lease(harness):
+    harness.cut_off = ("a",)
+    harness.hand_over()
+    harness.run()
+    number = harness.home.directory.holders["a"].newest
+    harness.home.on_line_requests("a", "a", LineRequests(number, 1, acks=((CACHE, "", 1 << 40),)))
+    harness.settle(harness.home)
+    assert not node(harness).transferring
 
 
 def test_there_is_no_handover_before_cluster_version_3(harness):
