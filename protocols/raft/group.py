@@ -137,6 +137,7 @@ class Group:
         self.first_of_term = 0  # index of the no-op that opened our term
         self.acknowledged = False  # a match index rose: recompute the commit index
         self.heartbeat_due = False
+        self.heartbeat_sent = False  # to all peers, since the group last hibernated
         self.send_pending = False
         self.appended_at = 0.0
         self.uncommitted_bytes = 0

@@ -27,7 +27,7 @@ from .clocks import DRIFT_US, POLL_US, Clocks
 from .group import FOREVER, Group
 from .links import FollowerLink, LeaderLink, token_of
 from .messages import ClockReading, Heartbeat, NodeHeartbeat, NodeHeartbeatResponse, ReadClock
-from .progress import REPLICATE, Progress
+from .progress import PAUSED, REPLICATE, Progress
 from .timers import Timers
 from .turn import Turn
 
@@ -97,7 +97,11 @@ class LeaderHibernation:
         """Whether the peer needs nothing more, or cannot be reached. A partition's learner may
         become promotable without any event in that partition."""
         turn = self._turn
-        return peer.link.silent or (
+        if peer.link.silent:
+            # It may still hear us. It could not report a digest that differs, and would take a
+            # late probe as proof that we hear it.
+            return group.heartbeat_sent and (peer.state is PAUSED or peer.sending is not None)
+        return (
             peer.round == group.reads.round
             and peer.match == group.log.last_index
             and peer.state is REPLICATE
@@ -153,7 +157,8 @@ class LeaderHibernation:
             if incarnation in offsets_us:
                 link.expect_offset(offsets_us[incarnation])
         del turn.awake[number]
-        group.hibernating, group.heartbeat_due, group.standbys = True, False, []
+        group.hibernating, group.standbys = True, []
+        group.heartbeat_due = group.heartbeat_sent = False
         ticks = group.replica.deadlines_pending()
         group.deadline = group.appended_at + group.settings.tick_s if ticks else FOREVER
         self._timers.schedule(group)

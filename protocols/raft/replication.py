@@ -300,6 +300,7 @@ def send(group: Group) -> None:
     if beat or has_reads:
         reads.start_round(max(group.commit, group.first_of_term))
         group.heartbeat_due = False
+        group.heartbeat_sent |= beat
     time_us, last_index = group.clock() if beat or has_reads else 0, group.log.last_index
     for peer in group.peers.values():
         if peer in group.standbys or (peer.node in group.observers and not beat):

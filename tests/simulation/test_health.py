@@ -29,6 +29,10 @@ class Cluster:
         for node in self.nodes.values():
             node.start()
         self.until_healthy()
+        self.until(self.is_idle)  # the first clock marks are written
+
+    def is_idle(self):
+        return all(g.hibernating for name in self.nodes for g in self.raft(name).groups.values())
 
     def raft(self, name):
         return self.nodes[name].engine.log

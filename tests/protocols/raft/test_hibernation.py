@@ -211,14 +211,17 @@ def test_a_follower_that_is_not_heard_follows_and_knows_that_it_may_be_behind():
     cluster = idle()
     cluster.cut = lambda packet: packet.sender == "n3"
     cluster.advance(1.0)
-    cluster.propose("n1", "a", group=1)
+    for text in "abc":
+        cluster.propose("n1", text, group=1)
+        cluster.settle()
+        cluster.advance(0.2)
     cluster.advance(3.0)
     unheard, heard = cluster.group("n3", 1), cluster.group("n2", 1)
     assert unheard.leader == "n1" and awake(cluster) == []
     assert unheard.last_append_at < cluster.time - 2.0 < heard.last_append_at
     cluster.cut = lambda packet: False
     cluster.advance(0.3)
-    assert cluster.texts("n3", 1) == ["a"]
+    assert cluster.texts("n3", 1) == ["a", "b", "c"]
 
 
 def test_a_restarted_follower_catches_up_and_lifts_its_vote_guard():
