@@ -201,6 +201,9 @@ def begin(scenario: Scenario) -> CacheHarness:
         harness.set_owned("1", b"owned")
         harness.run()
         assert harness.set_owned("1", b"dirty")
+    if scenario.direct:  # Until a round is confirmed, the home serves no `Get`.
+        harness.home.read_barrier(lambda confirmed: None)
+        harness.run()
     if scenario.lapsed:
         harness.tick(HOME_LEASE_S, wake=False)
     if scenario.handovers:
