@@ -505,7 +505,9 @@ class MesiPlugin:
 
     def is_idle(self) -> bool:
         """Whether `flush` has no incremental work left; see the engine's scheduler."""
-        return not self._partly_flushed and all(home.is_idle() for home in self.homes.values())
+        if self._partly_flushed or self.cacher.fetches.unsent:  # They wait for the partition count.
+            return False
+        return all(home.is_idle() for home in self.homes.values())
 
     # Diagnostics
 

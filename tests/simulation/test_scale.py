@@ -9,6 +9,10 @@ from coterie.bench.verification.simulation.network import Conditions
 from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Simulation
 from coterie.bench.verification.simulation.violation import Violation
+from coterie.protocols.mesi.messages import Read
+from coterie.protocols.placement.balance import place_evenly
+from coterie.protocols.placement.plugin import PlacementPlugin
+from coterie.protocols.plugin import Request
 from coterie.protocols.raft.settings import Settings
 
 
@@ -71,3 +75,23 @@ def test_only_a_node_that_requires_another_partition_count_stops():
     with pytest.raises(Violation, match="--partitions is 5, but this cluster was created with 4"):
         node.start()
         settle(sim)
+
+
+def test_a_node_without_partitions_sends_an_early_read_once_it_knows_their_count(monkeypatch):
+    sim = Simulation(1, Options(seconds=60, nodes=4, groups=2))
+    sim.network.conditions = Conditions()
+    sim.scenario.settings = Settings(partitions=1)
+    for node in sim.nodes.values():
+        node.start()
+    with monkeypatch.context() as patch:  # let the election pass, which wakes every plugin
+        patch.setattr(PlacementPlugin, "_bootstrap", lambda *_: None)
+        sim.scheduler.run_until(1.5)
+    (holders,) = place_evenly(tuple(sim.nodes), 1, 3)
+    (engine,) = (node.engine for name, node in sim.nodes.items() if name not in holders)
+    engine.on_request(Request("mesi", 7, 0, 0, 0, 0, [1], [Read("cache", "key")]))
+    while not engine.status()["placement"]["partitions"]:
+        assert sim.scheduler.now < 2.5
+        sim.scheduler.run_until(sim.scheduler.now + 0.01)
+    sim.scheduler.run_until(sim.scheduler.now + 0.15)
+    (fetch,) = engine.called("mesi").cacher.flights.values()
+    assert fetch.tries
