@@ -6,6 +6,7 @@ A node that is cut off from group 0 may still lead partitions. It would never le
 from __future__ import annotations
 
 from ...protocols.raft.group import Group
+from ...protocols.raft.replication import IDLE_APPENDS_VERSION, VERIFY_EVERY_BEATS
 
 STALE_S = 1.0
 """With a near cache's lease of a second, this bounds a removal at two seconds."""
@@ -31,10 +32,20 @@ class Freshness:
         # A heartbeat's commit index is capped at what we have, so it hides what we missed.
         informed = leads or group.last_append_at > self._lost_at or now > self._lost_at + REJOIN_S
         if self._goal is None and informed and group.log.term_at(group.commit) == group.term:
-            self._goal = max(group.commit, group.leader_commit), last_contact_at
+            as_of = now if leads else _heard_as_of(group)
+            self._goal = max(group.commit, group.leader_commit), as_of
             self._check_goal(group)
 
     def _check_goal(self, group: Group) -> None:
         if self._goal is not None and group.replica.applied >= self._goal[0]:
             self.until = self._goal[1] + max(STALE_S, group.settings.election_timeout_max_s)
             self._goal = None
+
+
+def _heard_as_of(group: Group) -> float:
+    """A leader that does not hear a follower sends it heartbeats, but no entries. Only appends show
+    that it does. In a group that is awake but idle they are rare, and one may be lost."""
+    if group.replica.moment.cluster_version < IDLE_APPENDS_VERSION:
+        return group.last_contact_at
+    gap_s = 0.0 if group.hibernating else 2 * VERIFY_EVERY_BEATS * group.settings.heartbeat_s
+    return min(group.last_contact_at, group.last_append_at + gap_s)

@@ -14,7 +14,7 @@ from ...protocols.placement.machine import Placed, PlacementTable
 from ...protocols.plugin import CONTROL, GroupId
 from ...protocols.raft.group import FOREVER, Group, Role
 from ...protocols.raft.plugin import Raft
-from ...protocols.raft.replication import VERIFY_EVERY_BEATS
+from ...protocols.raft.replication import IDLE_APPENDS_VERSION, VERIFY_EVERY_BEATS
 from ...protocols.records import VOTERS_MAX, Member
 from .reasons import Cause, Reason, foreign_cluster, group_reasons, unresponsive_peers
 
@@ -26,9 +26,6 @@ ELECTION_TIMEOUTS = 8
 
 LAG_S = 5.0
 """How far a replica that had caught up may fall behind."""
-
-IDLE_APPENDS_VERSION = 2
-"""Below this cluster version, a leader may send an idle follower nothing but heartbeats."""
 
 
 class _Progress:

@@ -26,6 +26,9 @@ from .progress import PROBE, REPLICATE, Progress
 VERIFY_EVERY_BEATS = 20
 """How often a leader checks that an idle follower still has what it acknowledged."""
 
+IDLE_APPENDS_VERSION = 2
+"""Below this cluster version, a leader may send an idle follower nothing but heartbeats."""
+
 _match = attrgetter("match")
 _round = attrgetter("round")
 _last_contact_beat = attrgetter("last_contact_beat")

@@ -54,3 +54,27 @@ def test_heartbeats_alone_do_not_end_an_outage_at_once():
     assert engine.log.leader(0)[0] and not engine.access.is_current()
     run.scheduler.run_until(6)
     assert engine.access.is_current()
+
+
+@pytest.mark.parametrize(("busy", "within_s"), [(False, 1.5), (True, 3.5)])
+def test_a_node_that_the_leader_does_not_hear_serves_no_users(busy, within_s):
+    """It gets heartbeats, but no entries."""
+    run = Simulation(1, Options(seconds=60, groups=1, users=True))
+    run.network.conditions = Conditions()
+    for node in run.nodes.values():
+        node.start()
+    run.scheduler.run_until(3)
+    (leader,) = (name for name, node in run.nodes.items() if node.leads())
+    unheard, heard = (name for name in run.nodes if name != leader)
+    run.network.cut(unheard, leader, until=10)
+    raft = run.nodes[leader].engine.log
+    if busy:
+        raft.as_leader._is_idle = lambda group: False
+    while run.scheduler.now < 8:
+        run.scheduler.run_until(run.scheduler.now + 0.02)
+        assert run.nodes[heard].engine.access.is_current()
+        if run.scheduler.now > 3 + within_s:
+            assert not run.nodes[unheard].engine.access.is_current()
+    assert run.nodes[unheard].engine.log.leader(0)[0] == leader
+    run.scheduler.run_until(10.5)
+    assert run.nodes[unheard].engine.access.is_current()
