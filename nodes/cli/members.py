@@ -80,10 +80,12 @@ def joined_peers(sources: Sources, dry_run: bool) -> str:
     try:
         address = own_address(sources.given("bind"), sources.given("advertise"))
         alone = sources.flags["peers"] = f"{parse_name(name)}={address}"
-        NodeConfiguration.from_sources(sources)
+        required = NodeConfiguration.from_sources(sources).partitions
         if dry_run:
             return alone
         with administration(",".join(sources.join), sources.given("keys")) as cluster:
+            if required is not None and (present := cluster.ring().partitions) not in (0, required):
+                raise sources.wrong("partitions", f"this cluster has {present}; leave it out")
             return join_cluster(cluster, name, address, directory)
     except ConfigurationError:
         raise

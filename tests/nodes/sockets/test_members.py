@@ -267,6 +267,15 @@ def test_invalid_requests_exit_64(
     assert reported in notified
 
 
+def test_a_node_that_requires_another_partition_count_is_not_added(
+    three: coterie.LocalCluster, tmp_path: Path
+) -> None:
+    where = ("--join", three.endpoints[0][6:], "--bind", f"127.0.0.1:{free_base(1)}")
+    code, reported = typed(three, tmp_path, "node", "--name", "n4", *where, "--partitions", "5")
+    assert code == 64 and "this cluster has 12" in reported
+    assert "n4" not in rows(three)
+
+
 def test_waiting_for_an_absent_node_times_out(tmp_path: Path) -> None:
     port = free_base(1)
     address = f"127.0.0.1:{port}"
