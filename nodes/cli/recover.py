@@ -10,6 +10,7 @@ import click
 from ...clients.cli.common import WrongUsage
 from ...clients.cli.values import ShellPath
 from ...protocols.plugin import CONTROL
+from ...protocols.raft.settings import PARTITIONS_MAX
 from ...protocols.snapshot import DamagedSnapshot
 from ..admin.status import aligned
 from ..monitoring.reasons import describe_groups
@@ -31,8 +32,18 @@ COLUMNS = ("GROUP", "FROM", "TERM", "LAST ENTRY", "UNCOMMITTED")
     metavar="SURVIVOR_DIR...",
 )
 @new_cluster_options
+@click.option(
+    "--partitions",
+    type=click.IntRange(1, PARTITIONS_MAX),
+    help="Partitions of the old cluster. Needed only if damage has erased the count.",
+)
 def recover(
-    survivors: tuple[Path, ...], data: Path, nodes: int | None, port: int | None, peers: str | None
+    survivors: tuple[Path, ...],
+    data: Path,
+    nodes: int | None,
+    port: int | None,
+    peers: str | None,
+    partitions: int | None,
 ) -> None:
     """Create a new cluster in --data after a majority of the nodes lost their data.
 
@@ -46,7 +57,7 @@ def recover(
             raise WrongUsage(f"--data: give a new directory outside {survivor}")
     with cluster.creating():
         try:
-            report = recover_cluster(survivors, data, cluster.peers)
+            report = recover_cluster(survivors, data, cluster.peers, partitions)
         except (CannotRecover, InUse) as error:
             raise click.ClickException(str(error)) from None
         except (DamagedSnapshot, ForeignLog) as error:

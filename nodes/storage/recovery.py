@@ -8,23 +8,28 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from ...protocols.plugin import CONTROL
-from ...protocols.raft.settings import Settings
+from ...protocols.raft.settings import PARTITIONS
 from ...protocols.records import Configuration, GroupId
 from ...protocols.replica import Replica, Replicas
 from ...protocols.restoring import restore
 from ...protocols.snapshot import DamagedSnapshot, UnknownFormat
+from ...protocols.versions import cluster_version
 from ..config.configuration import Peer
 from .restore import create_cluster, partition_count, place_partitions
 from .survivors import Copy, Survivor, node_directories
 from .verify import LOG, blocks, read_lock
 
+ANY_COUNT_VERSION = 3
+"""A cluster that was created at a lower cluster version has the default number of partitions."""
+
 
 class CannotRecover(Exception):
-    """The directories do not hold exactly one cluster."""
+    """The directories do not hold exactly one cluster with a known number of partitions."""
 
 
 class Source(NamedTuple):
@@ -59,7 +64,7 @@ class RecoveryReport(NamedTuple):
 
 
 def recover_cluster(
-    inputs: Sequence[Path], directory: Path, peers: Sequence[Peer]
+    inputs: Sequence[Path], directory: Path, peers: Sequence[Peer], partitions: int | None = None
 ) -> RecoveryReport:
     """Create a new subdirectory of `directory` for each peer. Raises `CannotRecover`, `InUse`,
     `ForeignLog` and the errors of `create_cluster`."""
@@ -77,7 +82,7 @@ def recover_cluster(
                 f" surviving nodes, or restore a backup{problems}"
             )
         saved = sources[CONTROL].configuration
-        groups = create_cluster(directory, peers, saved, lambda new: _replay(sources, new))
+        groups = create_cluster(directory, peers, saved, partial(_replay, sources, partitions))
     return RecoveryReport(survivors, sources, [g for g in range(groups) if g not in sources])
 
 
@@ -113,7 +118,24 @@ def _choose_sources(survivors: Sequence[Survivor]) -> dict[GroupId, Source]:
     return sources
 
 
-def _replay(sources: Mapping[GroupId, Source], replicas: Replicas) -> Iterator[tuple[Replica, int]]:
+def _unrecorded_count(sources: Mapping[GroupId, Source], given: int | None) -> int:
+    """With a wrong count, clients would look for queues and keys in the wrong partitions."""
+    highest = max(sources)
+    any_count = cluster_version(sources[CONTROL].configuration.plugins) >= ANY_COUNT_VERSION
+    if given is None and any_count and highest != CONTROL:
+        raise CannotRecover(
+            "no usable copy of group 0 records the number of partitions; give it as --partitions"
+            f" ({PARTITIONS} unless the cluster was created with another)"
+        )
+    count = given or PARTITIONS
+    if count < highest:
+        raise CannotRecover(f"the survivors hold partition {highest}; correct --partitions")
+    return count
+
+
+def _replay(
+    sources: Mapping[GroupId, Source], given_count: int | None, replicas: Replicas
+) -> Iterator[tuple[Replica, int]]:
     partitions = highest = 0
     for group, (copy, configuration) in sources.items():
         replica = replicas.make(group)
@@ -124,8 +146,11 @@ def _replay(sources: Mapping[GroupId, Source], replicas: Replicas) -> Iterator[t
             replica.take_notifications()
         if group == CONTROL:
             if not partition_count(replica):  # this copy ends before they were created
-                place_partitions(replica, configuration.members, Settings().partitions)
+                count = _unrecorded_count(sources, given_count)
+                place_partitions(replica, configuration.members, count)
             partitions = partition_count(replica)
+            if given_count not in (None, partitions):
+                raise CannotRecover(f"this cluster has {partitions} partitions; omit --partitions")
         highest = max(highest, replica.number)
         yield replica, copy.last.term
     for group in range(1, partitions + 1):

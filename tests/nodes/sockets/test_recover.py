@@ -218,3 +218,17 @@ def test_wrong_input_creates_nothing(old, new, tmp_path):
     assert "different clusters" in run(old, other, to=new, code=1)
     (other / "node1/node.json").write_text(json.dumps({}))
     assert "different clusters" in run(old, other, to=new, code=1)
+
+
+def test_the_partition_count_is_not_guessed(old, new):
+    def recover_with(*options):
+        arguments = [old / "node1", "--data", new, "--nodes", 1, "--port", free_base(), *options]
+        result = CliRunner().invoke(recover, list(map(str, arguments)), catch_exceptions=False)
+        assert result.exit_code == (0 if any(new.iterdir()) else 1)
+        return result.output
+
+    assert "this cluster has 12 partitions" in recover_with("--partitions", 24)
+    append(old / "node1", [EntryRecord(0, Entry(2, 99, 0, NOOP))])  # cuts group 0 short
+    assert "give it as --partitions" in recover_with()
+    assert "hold partition 12" in recover_with("--partitions", 4)
+    assert "no survivor holds groups 13, 14:" in recover_with("--partitions", 14)
