@@ -129,7 +129,7 @@ class Directory:
         return not holder.missed and self.renew_lease(holder, now)
 
     def renew_lease(self, holder: Holder, now: float) -> bool:
-        """As `extend_lease`, for a response that carries all of `holder.missed`."""
+        """As `extend_lease`, but only a response with all of `holder.missed` may report it."""
         if holder.is_overdue(now):
             return False
         holder.until = max(holder.until, now + HOME_LEASE_S)

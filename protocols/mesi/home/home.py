@@ -304,12 +304,22 @@ class Home:
         if holder is None:
             return None
         grants = self.outbox.to_holder(holder)
-        if self.directory.extend_lease(holder, now):
+        if self._extend_or_remind(holder, now):
             grants.leased = max(grants.leased, number)
-        else:
+        return holder
+
+    def _extend_or_remind(self, holder: Holder, now: float) -> bool:
+        """True if the holder may be told that its lease is extended."""
+        if self.directory.extend_lease(holder, now):
+            return True
+        # Writes wait for it from now on. Otherwise it could miss another before each request.
+        self.directory.renew_lease(holder, now)
+        grants = self.outbox.to_holder(holder)
+        if not grants.reminded:  # Once per turn, which may hold thousands of its writes.
+            grants.reminded = True
             grants.owed.update((name, floor) for name, (_, floor) in holder.missed.items())
             grants.owed.update((name, floor) for name, (floor, _) in holder.owes.items())
-        return holder
+        return False
 
     def _record_reader(self, fetch: Fetch, as_of: int) -> bool:
         """Record the cacher as a holder of the line. True if it is the only one."""
@@ -345,7 +355,7 @@ class Home:
         """As `_grant_to_writer`, and let the writer modify the line. It need not have a lease."""
         client, now = write.request.client, self.port.clock()
         holder = self.directory.holder(str(client), client, capacity, now)
-        if holder is None or not self.directory.extend_lease(holder, now):
+        if holder is None or not self._extend_or_remind(holder, now):
             return result
         if not self._grant_to_writer(write, result).term:
             return result

@@ -28,7 +28,7 @@ Publish: TypeAlias = Callable[[Invalidate], None]
 class PendingGrants:
     """The `LineGrants` being built for one cacher, and the `requests` that they answer."""
 
-    __slots__ = ("fills", "leased", "owed", "requests", "route", "session", "shared")
+    __slots__ = ("fills", "leased", "owed", "reminded", "requests", "route", "session", "shared")
 
     def __init__(self, route: Route) -> None:
         self.route = route
@@ -36,6 +36,8 @@ class PendingGrants:
         self.leased = 0
         self.fills: list[Fill] = []
         self.owed: dict[Name, int] = {}
+        self.reminded = False
+        """`owed` has all that the cacher has yet to acknowledge."""
         self.shared: list[Name] = []
         self.requests: list[tuple[Request, int]] = []
 

@@ -161,6 +161,30 @@ def test_an_older_client_gets_no_lease_before_it_has_dropped_what_it_missed():
     assert not grants.leased and [row[1] for row in grants.owed] == ["k"]
 
 
+@pytest.mark.parametrize("by_node", [False, True])
+def test_a_key_that_changes_between_all_reads_does_not_prevent_a_lease(by_node):
+    harness = lapsed(by_node=by_node)
+    for sequence in range(10, 13):
+        harness.set(b"new", sequence)
+        harness.run()
+        harness.readers["a"].lru.drop((CACHE, "k"), "capacity")
+        for key in "kx":
+            harness.read("a", key)
+        harness.run()
+        harness.tick(0.05)
+    assert harness.read("a", "x") is not None
+
+
+def test_a_client_that_only_writes_owns_lines_again_after_a_missed_invalidation():
+    harness = lapsed(("1",))
+    write(harness, 10, "l")
+    for _ in range(2):
+        assert not harness.set_owned("1", b"owned")
+        harness.run()
+    assert harness.set_owned("1", b"local")
+    assert harness.read("1", "l") is None
+
+
 def test_an_earlier_acknowledgement_does_not_settle_a_missed_invalidation():
     harness = lapsed()
     write(harness, 10)
