@@ -653,7 +653,7 @@ class HandoverDone(Message, frozen=True, tag=59):
 
     The copy is valid if it has the first `chunks` chunks, and once `removed` is dropped from it.
     `offset` is the last version offset used. `windows` has the results of the volatile writes that
-    were first sent from term `first_term` on.
+    were first sent from term `first_term` on. The caches in `taken` have since become durable.
     """
 
     group: int
@@ -665,6 +665,7 @@ class HandoverDone(Message, frozen=True, tag=59):
     offset: int
     first_term: int
     windows: tuple[CopiedWindow, ...]
+    taken: tuple[str, ...] = ()
 
 
 MESSAGES: tuple[type[Message], ...] = (

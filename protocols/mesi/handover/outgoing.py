@@ -90,6 +90,7 @@ class OutgoingHandover:
             offset=volatile.offset,
             first_term=home.term + 1 if windows is None else first_term,
             windows=windows or (),
+            taken=tuple(sorted(volatile.taken)),
         )
         home.port.send(self.target, done)
 

@@ -48,6 +48,7 @@ class ValueSender:
 
     def on_changed(self, name: Name) -> None:
         self._changed[name] = None
+        self._changed.move_to_end(name)  # A value must follow the clear that preceded it.
         if len(self._changed) > CHANGED_MAX:
             self._changed = OrderedDict.fromkeys(_whole_caches(list(self._changed)))
 

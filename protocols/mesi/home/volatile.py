@@ -48,12 +48,12 @@ class VolatileBackend(Backend):
         self.machine.on_evicted = home.evicted
         self.offset = 0
         self.taken: set[str] = set()
-        """The caches that have become durable under this home."""
+        """The caches that have become durable since `first_term`."""
         self.first_term = home.term
         """`windows` knows of every write that was applied from this term on."""
         self.windows: OrderedDict[int, Window] = OrderedDict()
         self.on_changed: Callable[[Name], None] | None = None
-        """Called for each write and eviction, but not for an expiry."""
+        """Called for each write, eviction and expiry."""
         self._block_end = 0
         self._home = home
         self._port = home.port
@@ -230,8 +230,12 @@ class VolatileBackend(Backend):
         before = self.machine.memory
         result = self.machine.apply(self._moment, operation)
         self._memory.volatile += self.machine.memory - before
-        if self.on_changed is not None and type(operation) is not Expire:
-            self.on_changed((operation.cache, getattr(operation, "key", "")))
+        if self.on_changed is not None:
+            if type(operation) is Expire:
+                for cache, key, _ in operation.rows:
+                    self.on_changed((cache, key))
+            else:
+                self.on_changed((operation.cache, getattr(operation, "key", "")))
         return result
 
     # Expiry

@@ -4,7 +4,15 @@ import pytest
 
 from coterie.protocols.errors import Code
 from coterie.protocols.mesi.handover import manager, outgoing, values
-from coterie.protocols.mesi.messages import Delete, HandoverDone, Increment, LineRequests, Set
+from coterie.protocols.mesi.messages import (
+    DecideSettings,
+    Delete,
+    HandoverDone,
+    Increment,
+    LineRequests,
+    Set,
+    Settings,
+)
 from coterie.protocols.mesi.timing import HOME_LEASE_S, TAKEOVER_S
 
 from support.cache_harness import CACHE, GROUP, CacheHarness
@@ -332,3 +340,47 @@ def test_an_acknowledgement_from_before_a_fetch_ends_no_lease(harness):
 def test_there_is_no_handover_before_cluster_version_3(harness):
     harness.log.moment.cluster_version = 2
     assert not node(harness).manager.begin(GROUP, "home2")
+
+
+def test_a_write_after_a_clear_is_handed_over(harness, monkeypatch):
+    copy_one_chunk(harness)
+    monkeypatch.setattr(values, "CHUNK_ROWS", 1)
+    harness.set(b"cleared", 10, "m")
+    harness.clear(11)
+    harness.run()
+    harness.set(b"new", 12, "m")
+    harness.run()
+    harness.cut_off = ()
+    wait(harness, 0.2)
+    move(harness)
+    assert stored(harness) == {"m": b"new"}
+
+
+def test_a_value_that_expires_during_the_handover_leaves_the_copy(harness):
+    """Another value may take its room, and the copy would then exceed `max_bytes`."""
+    harness.request(Set(CACHE, "l", b"timed", ttl_us=200_000), 10)
+    harness.run()
+    harness.hand_over()
+    harness.run()
+    wait(harness, 0.4)
+    copy = harness.ports[1].successor.manager.incoming[GROUP].values.machine
+    assert copy.size() == len(KEYS) - 1
+
+
+def test_a_retry_is_not_applied_again_after_its_cache_became_durable(harness):
+    harness.home.port.note = lambda text: None
+    harness.request(Increment(CACHE, "count"), 10)
+    harness.run()
+    durable = Settings(stored=True, durable=True)
+    harness.home.backend.participant.run(
+        DecideSettings(CACHE, (1, 1), durable), lambda result: None
+    )
+    harness.settle(harness.home)
+    harness.run()
+    assert harness.log.machine.lookup((CACHE, "count")).value == b"1"
+    harness.hand_over()
+    harness.run()
+    move(harness)
+    harness.retry(10)
+    harness.run()
+    assert harness.log.machine.lookup((CACHE, "count")).value == b"1"
