@@ -240,11 +240,14 @@ class NodeSockets(SocketSet):
         retries and gets the stored response."""
         routing_id = route if self._keys is None else route[:-KEY_LENGTH]
         for part in frames if len(frames) == 1 else map(bundle, messages(frames)):
-            if len(part) > MESSAGE_BYTES_MAX and not self._send_limit.admit(route, len(part)):
+            large = len(part) > MESSAGE_BYTES_MAX
+            if large and not self._send_limit.has_room(route):
                 self.counters["send_full"] += 1
                 return False
             if not self._client_router.send_to(routing_id, part):
                 return False
+            if large:
+                self._send_limit.on_sent(route, len(part))
         for frame in frames:
             self._clients_traffic.sent(frame)
         return True

@@ -41,17 +41,19 @@ class SendLimit:
         self._routes[descriptor] = route
         self._connections[route] = _Connection(descriptor)
 
-    def admit(self, route: bytes, size: int) -> bool:
-        """Count a large message, or return False if it must be dropped."""
+    def has_room(self, route: bytes) -> bool:
+        """Whether a large message may be sent."""
         connection = self._connections.get(route)
         if connection is None or (acked := _bytes_acked(connection.descriptor)) is None:
             return True
         connection.backlog = max(0, connection.backlog - abs(acked - connection.acked))
         connection.acked = acked
-        if connection.backlog > BACKLOG_BYTES:
-            return False
-        connection.backlog += size
-        return True
+        return connection.backlog <= BACKLOG_BYTES
+
+    def on_sent(self, route: bytes, size: int) -> None:
+        """Count a large message that libzmq took. One that it refused is never acknowledged."""
+        if (connection := self._connections.get(route)) is not None:
+            connection.backlog += size
 
 
 def _bytes_acked(descriptor: int) -> int | None:

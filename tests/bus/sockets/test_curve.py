@@ -300,6 +300,19 @@ async def test_a_client_that_does_not_read_gets_a_bounded_backlog(rig):
 
 @linux
 @with_rig
+async def test_responses_that_libzmq_refuses_do_not_count_as_backlog(rig):
+    rig.node, routes = rig.listen(None), {}
+    rig.node.track_clients(routes, routes.__setitem__)
+    await rig.assert_serves(await rig.connect(None))
+    (route,) = routes
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(rig.node._client_router, "send_to", lambda *_: False)  # its queue is full
+        assert not any(rig.node.send_client(route, MIB) for _ in range(200))
+    assert rig.node.send_client(route, MIB)
+
+
+@linux
+@with_rig
 async def test_a_backlog_of_complete_messages_is_kept(rig):
     user = await rig.connect(USER)
     for count in 3, 20, 20:
