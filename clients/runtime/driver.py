@@ -448,6 +448,8 @@ class Driver:
         )
         self._sockets.name = self.name
         self.secure = self._sockets.secure
+        if self.core is not None:
+            self.core.watch.on_connections_closed(now())
         self.flush_soon()
 
     def _leave_loop(self) -> None:

@@ -162,8 +162,9 @@ class WatchLeaders(Query, frozen=True, tag=16):
 
 
 class LeaderNotification(Notification, frozen=True, tag=17):
-    """The node has become the leader of a group. With `poll`, the client's session is expiring or
-    its user was removed, and it should send all its keepalives now."""
+    """The node has become the leader of a group, or has seen a member lead for the first time. With
+    `poll`, the client's session is expiring or its user was removed, and it should send all its
+    keepalives now."""
 
     located: Located
     poll: bool = False

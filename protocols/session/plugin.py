@@ -90,6 +90,8 @@ class SessionPlugin(ValidatingPlugin):
         self._led_here: tuple[tuple[int, int, int], ...] = ()
         self._keepalives = KeepaliveBatch()
         self._watchers = LeaderWatchers()
+        self._past_leaders: list[str] = []
+        """The client endpoints of the members that this node has seen lead a group."""
 
     def machine(self, group: GroupId) -> SessionTable | None:
         return SessionTable() if group == CONTROL else None
@@ -145,7 +147,14 @@ class SessionPlugin(ValidatingPlugin):
     def on_leader(self, group: GroupId, leader: NodeId | None, term: int) -> None:
         super().on_leader(group, leader, term)
         self._led_at = -1.0
-        if leader == self.port.node:
+        # The watchers may not know an added node, which then cannot notify them itself.
+        before = self._past_leaders
+        self._past_leaders = [
+            member.client_endpoint
+            for member in self.port.members()
+            if member.node == leader or member.client_endpoint in before
+        ]
+        if leader == self.port.node or any(one not in before for one in self._past_leaders):
             self._watchers.notify_all(self.port.now())
 
     def request_polls(self, of: Callable[[ClientId], bool]) -> None:

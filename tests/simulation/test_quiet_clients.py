@@ -27,8 +27,8 @@ SOON_S = 0.03
 
 
 class Worker(SimulatedClient):
-    def __init__(self, fleet, name):
-        source, names = random.Random(name), list(fleet.nodes)
+    def __init__(self, fleet, name, endpoints):
+        source, names = random.Random(name), list(endpoints or fleet.nodes)
         arguments = (fleet.scenario, fleet.scheduler, fleet.network, names, ["lock"])
         super().__init__(name, source, *arguments, lambda *_: None)
         self.queues = QueueClientPlugin(self.core)
@@ -75,9 +75,9 @@ class Fleet(Simulation):
         else:
             super()._deliver(sender, to, frame)
 
-    def worker(self):
+    def worker(self, *endpoints):
         name = f"client{len(self.workers)}"
-        self.workers[name] = Worker(self, name)
+        self.workers[name] = Worker(self, name, endpoints)
         return self.workers[name]
 
     def leader(self, group):
@@ -148,6 +148,42 @@ def test_a_new_leader_announces_itself_when_the_old_one_falls_silent(group):
     known = worker.core.primary(1) if group else worker.core.nodes.leader
     assert known == fleet.leader(group).name
     fleet.until(lambda: not group or fleet.consumers() == 1, 0.1)
+
+
+def move_leadership(fleet, group, node):
+    def leads():
+        if not fleet.operator.busy:
+            fleet.operator.transfer_leadership(group, node)
+        return fleet.nodes[node].leads(group)
+
+    fleet.until(leads, 1)
+
+
+def test_a_consumer_subscribes_at_nodes_that_it_was_not_configured_with():
+    fleet = Fleet()
+    worker = fleet.worker(fleet.leader(1).name)
+    worker.get()
+    fleet.settle()
+    move_leadership(fleet, 1, next(name for name in fleet.nodes if name != fleet.leader(1).name))
+    fleet.until(lambda: fleet.consumers() == 1, SOON_S)
+
+
+@pytest.mark.parametrize("tried_in_vain", [False, True])
+def test_a_parked_consumer_follows_its_partition_to_an_added_node(tried_in_vain):
+    fleet = Fleet()
+    if not tried_in_vain:
+        fleet.worker().get()
+    added = fleet.membership.add()
+    fleet.until(lambda: not fleet.membership.changing(), 20)
+    voters = [row[0] for row in fleet.membership._tables()[0].groups[1].members]
+    assert added in voters and fleet.leader(1).name != added
+    if tried_in_vain:
+        worker = fleet.worker()
+        fleet.network.cut(worker.name, added, fleet.scheduler.now + 2.0)
+        worker.get()
+    fleet.settle()
+    move_leadership(fleet, 1, added)
+    fleet.until(lambda: fleet.consumers() == 1, 2 * SOON_S)
 
 
 def test_a_client_polls_and_subscribes_again_after_a_reconnect():

@@ -138,6 +138,7 @@ class ControlChannel:
                 self._on_located(endpoint, result, now)
             elif self._watch.on_accepted(endpoint, sequence, now):
                 self._on_located(endpoint, result, now)
+            self._watch.extend(now)
         elif (keepalive := self._sessions.pop_keepalive(sequence)) is not None:
             self._on_keepalive(endpoint, sequence, keepalive, result, now)
         elif (call := self._calls.sessionless.get(sequence)) is None:
@@ -221,6 +222,7 @@ class ControlChannel:
 
     def on_leader_notification(self, endpoint: str, pushed: LeaderNotification, now: float) -> None:
         self._on_located(endpoint, pushed.located, now)
+        self._watch.extend(now, retry=True)  # the new leader may be one of those
         if pushed.poll:
             self._watch.poll(now)
 

@@ -181,6 +181,27 @@ def test_an_async_client_moves_from_loop_to_loop(cluster, client, name):
     assert not client.lock(name).locked()
 
 
+def test_a_quiet_client_reconnects_to_all_nodes_on_a_new_loop(cluster, name):
+    moving = cluster.async_client()
+    driver, lock = moving._driver, moving.lock(name)
+
+    def subscribed():
+        subscriptions = driver.core.watch._subscriptions.values()
+        return subscriptions and all(one.accepted for one in subscriptions)
+
+    async def hold():
+        await lock.acquire()
+        assert await driver.until(subscribed, DEADLINE_S)
+        return driver._sockets.endpoints
+
+    async def move():
+        async with moving:
+            await lock.locked()
+            return driver._sockets.endpoints
+
+    assert asyncio.run(hold()) == asyncio.run(move())
+
+
 @pytest.mark.parametrize("block", ["with c, consumer", "with c", "if True"])
 def test_ctrl_c_lets_a_running_handler_finish(cluster, client, name, block):
     source = f"""
