@@ -50,7 +50,7 @@ class OutgoingHandover:
         if self.phase is Phase.RECALL and self._ends(self._leases_end() > now, now):
             home.pause(True)
             self.phase, self._until = Phase.DRAIN, now + DRAIN_S
-        busy = bool(home.writes.batches) or values.is_behind(0, now)
+        busy = bool(home.writes.batches or home.writes.behind_reads) or values.is_behind(0, now)
         if self.phase is Phase.DRAIN and self._ends(busy, now):
             self.phase = Phase.READY
         values.send(now)
