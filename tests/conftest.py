@@ -143,18 +143,33 @@ def base_ports_end_with_their_module() -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def cluster() -> Iterator[coterie.LocalCluster]:
-    """Three node processes that all tests share. A test that injects faults uses `whole`."""
+    """Three node processes that tests share. Their leaders stay where they are: no test injects
+    faults here, and a stall of the machine is too short for an election."""
+    with coterie.LocalCluster(3, env={"COTERIE_ELECTION_TIMEOUT": "3000-4000"}) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="session")
+def fault_cluster() -> Iterator[coterie.LocalCluster]:
+    """Three nodes with the default timing. A leader may change at any moment, since partitions
+    return to their preferred nodes long after the test that moved them."""
     with coterie.LocalCluster(3) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def whole(cluster: coterie.LocalCluster) -> Iterator[coterie.LocalCluster]:
-    """The shared cluster, repaired after a test that kills, stops or pauses its nodes."""
+def whole(fault_cluster: coterie.LocalCluster) -> Iterator[coterie.LocalCluster]:
+    """`fault_cluster`, repaired after a test that kills, stops or pauses its nodes."""
     from support.healing import heal
 
-    yield cluster
-    heal(cluster)
+    yield fault_cluster
+    heal(fault_cluster)
+
+
+@pytest.fixture
+def current_cluster(request: pytest.FixtureRequest) -> coterie.LocalCluster:
+    """`whole` in a test that uses it, and `cluster` in any other."""
+    return request.getfixturevalue("whole" if "whole" in request.fixturenames else "cluster")
 
 
 @pytest.fixture
@@ -167,21 +182,21 @@ def name(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-def client(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
-    with cluster.client(name="first") as client:
+def client(current_cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
+    with current_cluster.client(name="first") as client:
         yield client
 
 
 @pytest.fixture
-def other(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
-    with cluster.client(name="second") as client:
+def other(current_cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
+    with current_cluster.client(name="second") as client:
         yield client
 
 
 @pytest.fixture
-def watcher(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
+def watcher(current_cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
     """A client that only observes what another client or process does."""
-    with cluster.client() as client:
+    with current_cluster.client() as client:
         yield client
 
 

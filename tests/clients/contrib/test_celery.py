@@ -68,9 +68,9 @@ def kill(process):
 
 
 @pytest.fixture
-def site(cluster, tmp_path, root, request):
+def site(current_cluster, tmp_path, root, request):
     with contextlib.ExitStack() as stack:
-        yield Site(cluster, stack, tmp_path, root, getattr(request, "param", 10))
+        yield Site(current_cluster, stack, tmp_path, root, getattr(request, "param", 10))
 
 
 @pytest.mark.slow

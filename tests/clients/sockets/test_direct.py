@@ -23,10 +23,10 @@ def settle(client):
 
 
 @pytest.fixture
-def client(cluster, name, monkeypatch):
+def client(current_cluster, name, monkeypatch):
     for setting, value in (("WARM_UP", 0), ("PAUSE", 0), ("PATIENCE_MS", 10_000)):
         monkeypatch.setattr(direct, setting, value)
-    with cluster.client() as client:
+    with current_cluster.client() as client:
         with client.lock(name):
             client.queue(name).put(b"")
             client.queue(name).get().ack()
