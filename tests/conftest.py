@@ -145,7 +145,10 @@ def base_ports_end_with_their_module() -> Iterator[None]:
 def cluster() -> Iterator[coterie.LocalCluster]:
     """Three node processes that tests share. Their leaders stay where they are: no test injects
     faults here, and a stall of the machine is too short for an election."""
+    from support.healing import settle_leaders
+
     with coterie.LocalCluster(3, env={"COTERIE_ELECTION_TIMEOUT": "3000-4000"}) as cluster:
+        settle_leaders(cluster)
         yield cluster
 
 

@@ -1,11 +1,13 @@
-"""Brings back the nodes that a test killed, stopped or paused."""
+"""Brings back the nodes that a test killed, stopped or paused, and waits for leaders."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import coterie
+from coterie.nodes.admin.administration import Administration
 from coterie.nodes.admin.probe import NodeProbe, located
 from coterie.nodes.local.cluster import NodeNotRunning
 from coterie.protocols.session.messages import Locate, Located
@@ -45,6 +47,25 @@ def agreed(cluster: coterie.LocalCluster) -> bool:
     responses = locate(cluster.endpoints)
     leaders = {response.leader for response in responses}
     return len(responses) == len(cluster.endpoints) and len(leaders) == 1 and "" not in leaders
+
+
+def settle_leaders(cluster: coterie.LocalCluster) -> None:
+    """Give each partition to its preferred leader, which would otherwise take it back 30 s later.
+
+    Another node wins the first election if the preferred one campaigns before the others are ready.
+    """
+
+    def settled() -> bool:
+        with suppress(coterie.CoterieError):  # a group has no leader yet, or a transfer is running
+            ring, leaders = administration.ring(), administration.leaders()
+            displaced = [row for row in ring.groups if leaders.get(row.group) != row.nodes[0]]
+            for row in displaced:
+                administration.transfer_leadership(row.group, row.nodes[0])
+            return bool(ring.groups) and not ring.remaining and not displaced
+        return False
+
+    with Administration(cluster.endpoints, keys=cluster.keys) as administration:
+        until(settled, "all partitions are at their preferred leaders")
 
 
 def heal(cluster: coterie.LocalCluster) -> None:
