@@ -322,8 +322,9 @@ class AsyncLock:
         depth, grant = self._set_depth(1), self._current()
         try:
             await self.release()
-        except BaseException:
-            await self._acquire_restore((grant, depth), grant)
+        except BaseException as error:
+            interrupt = None if isinstance(error, Exception) else error
+            await self._acquire_restore((grant, depth), grant, interrupt)
             raise
         return grant, depth
 

@@ -10,7 +10,9 @@ import asyncio
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from types import FrameType
 from typing import Any
 
@@ -50,6 +52,27 @@ def moments(use: Callable[[], None], spared: tuple[str, ...] = ()) -> Iterator[i
             sys.setprofile(None)
         yield moment
     assert moment > 15
+
+
+@pytest.fixture
+def interrupt() -> Iterator[Callable[[], None]]:
+    """A function that raises one KeyboardInterrupt in the main thread and waits until it has.
+
+    It repeats the signal, because CPython does not wake a thread that was just about to block.
+    """
+    main, pending = threading.get_ident(), []
+
+    def handle(number: int, frame: FrameType | None) -> None:
+        if pending:
+            raise pending.pop()
+
+    def interrupt() -> None:
+        pending.append(KeyboardInterrupt)
+        until(lambda: not pending or signal.pthread_kill(main, signal.SIGINT), "the interrupt")
+
+    before = signal.signal(signal.SIGINT, handle)
+    yield interrupt
+    signal.signal(signal.SIGINT, before)
 
 
 def test_an_interrupt_leaves_no_permit_or_transaction_lock_held(
@@ -154,28 +177,48 @@ def test_a_thread_interrupted_at_a_condition_has_the_lock(
     assert held == [True]
 
 
+@pytest.mark.parametrize("first", ["while it releases", "while it waits"])
 def test_a_second_interrupt_gets_out_of_a_condition_without_the_lock(
-    client: coterie.Client, watcher: coterie.Client, name: str
+    client: coterie.Client,
+    watcher: coterie.Client,
+    name: str,
+    first: str,
+    interrupt: Callable[[], None],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    condition, main = client.condition(client.lock(name)), threading.get_ident()
-    entered, out = threading.Event(), threading.Event()
+    lock = client.lock(name)
+    condition, release = client.condition(lock), lock._impl.release
+    released, out = threading.Event(), threading.Event()
+
+    async def slow_release() -> None:
+        monkeypatch.undo()
+        await release()
+        released.set()
+        time.sleep(DEADLINE_S)  # noqa: ASYNC251 (it runs on the calling thread, until interrupted)
+
+    def set_deadline(*arguments: object) -> None:
+        monkeypatch.undo()
+        released.set()
 
     def interrupt_twice() -> None:
-        assert entered.wait(DEADLINE_S)
-        with watcher.lock(name):  # had as soon as the other waits
-            signal.pthread_kill(main, signal.SIGINT)
+        assert released.wait(DEADLINE_S)
+        with watcher.lock(name):
+            interrupt()
             until(lambda: any(lock.waiters for lock in watcher.locks(name)), "it stands in line")
-            signal.pthread_kill(main, signal.SIGINT)
+            interrupt()
             assert out.wait(DEADLINE_S)
+            until(lambda: not watcher.locks(name)[0].waiters, "it has left the line")
 
-    thread = threading.Thread(target=interrupt_twice)
-    with pytest.raises(KeyboardInterrupt), condition:
-        thread.start()
-        entered.set()
-        condition.wait()
-    out.set()
-    thread.join(DEADLINE_S)
-    assert not any(lock.waiters for lock in watcher.locks(name))
+    with ThreadPoolExecutor(1) as pool:
+        interrupting = pool.submit(interrupt_twice)
+        with pytest.raises(KeyboardInterrupt), condition:
+            if first == "while it releases":
+                monkeypatch.setattr(lock._impl, "release", slow_release)
+            else:
+                monkeypatch.setattr(client._channel, "set_deadline", set_deadline)
+            condition.wait()
+        out.set()
+        interrupting.result()
 
 
 def test_a_finalizer_may_ask_while_its_thread_is_waking_the_loop(
