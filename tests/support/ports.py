@@ -43,6 +43,15 @@ def find_free(count: int) -> list[int]:
     raise AssertionError(f"fewer than {count} unreserved ports")
 
 
+def free_pair(distance: int) -> int:
+    """Like a port of `find_free`, and so is the port `distance` above it."""
+    while True:
+        (port,) = ports.find_free(1)
+        pair = port, port + distance
+        if max(pair) < ports.HIGHEST and ports.is_free(pair[1]) and all(map(_reserve, pair)):
+            return port
+
+
 def free_base(nodes: int = 3) -> int:
     """A port such that it and all that `up` derives from it are free, and reserved until
     `release_bases`. They are below those of `find_free`."""

@@ -6,7 +6,6 @@ from __future__ import annotations
 import contextlib
 import shutil
 import signal
-import socket
 import subprocess
 import tempfile
 from collections.abc import Iterator
@@ -15,6 +14,7 @@ from pathlib import Path
 import pytest
 import redis
 
+from support.ports import find_free, free_pair
 from support.processes import until
 
 NEEDED = pytest.mark.skipif(
@@ -23,14 +23,8 @@ NEEDED = pytest.mark.skipif(
 )
 
 
-def free_port() -> int:
-    """A port whose number with 10000 added (the cluster's bus) is a port as well."""
-    while True:
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            port: int = probe.getsockname()[1]
-        if port < 55_000:
-            return port
+BUS_OFFSET = 10_000
+"""A node of a Redis Cluster also listens this far above its port."""
 
 
 class RedisServer:
@@ -39,7 +33,7 @@ class RedisServer:
     def __init__(
         self, *, append: bool = False, clustered: bool = False, password: str = ""
     ) -> None:
-        self.port = free_port()
+        self.port = free_pair(BUS_OFFSET) if clustered else find_free(1)[0]
         self.directory = Path(tempfile.mkdtemp(prefix="coterie-redis-"))
         secret = f":{password}@" if password else ""
         self.url = f"redis://{secret}127.0.0.1:{self.port}/0"

@@ -8,6 +8,7 @@ import socket
 import threading
 from pathlib import Path
 
+from support.ports import find_free
 from support.processes import coterie, running
 
 TOKEN = "a-token-for-this-test"
@@ -103,12 +104,8 @@ class SlowCluster:
     def __enter__(self) -> SlowCluster:
         with contextlib.ExitStack() as stack:
             relays = stack.enter_context(contextlib.closing(Relays(self._round_trip_s)))
-            with contextlib.ExitStack() as held:
-                sockets = [
-                    held.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(16)
-                ]
-                ports = [one.getsockname()[1] for one in sockets]
-                relayed = [relays.open(port) for port in ports]
+            ports = find_free(16)
+            relayed = [relays.open(port) for port in ports]
             self._ports = [ports[n : n + 4] for n in range(0, 16, 4)]
             self.addresses = [_address(relayed[n : n + 3]) for n in range(0, 16, 4)]
             self.endpoints = [f"tcp://127.0.0.1:{port}" for port in relayed[:12:4]]

@@ -47,11 +47,11 @@ from coterie.protocols.mesi.store import (
 )
 from coterie.protocols.plugin import Failure
 
+from support.ports import find_free
 from support.processes import eventually, until
 from support.redis_server import (
     NEEDED,
     RedisServer,
-    free_port,
     redis_cluster,
     redis_replica,
     redis_sentinel,
@@ -394,11 +394,14 @@ def test_a_redis_behind_some_that_hang_is_found(monkeypatch: pytest.MonkeyPatch)
         ports = [one.sockets[0].getsockname()[1] for one in hanging]
         urls = (*(f"redis://127.0.0.1:{port}/0" for port in ports), server.url)
         store = RedisStore(urls, lambda: 1, lambda: "word")
-        for _ in range(20):
+
+        async def fenced() -> bool:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(0.2):
-                    await store.execute(PARTITION, RaiseFence(1))
-                    break
+                    return type(await store.execute(PARTITION, RaiseFence(1))) is Fenced
+            return False
+
+        await eventually(fenced, "the server behind those that hang")
         assert store.status()["kind"] == "cluster"
         await store.close()
         for one in hanging:
@@ -519,7 +522,7 @@ def test_passwords_are_used_and_never_shown() -> None:
 
 def test_partitions_go_to_the_master_of_their_slot() -> None:
     async def test(servers: list[RedisServer]) -> None:
-        async with store_at("redis://127.0.0.1:1/0", servers[0].url) as store:
+        async with store_at(f"redis://127.0.0.1:{find_free(1)[0]}/0", servers[0].url) as store:
             for group in range(1, 13):
                 row = RowToSave("c", "k", 5, b"%d" % group)
                 assert type(await store.execute(group, RaiseFence(2))) is Fenced
@@ -724,7 +727,7 @@ def test_a_certificate_must_name_the_host(tmp_path):
     subprocess.run(command.split(), cwd=tmp_path, capture_output=True, check=True)
 
     async def test(server):
-        port = free_port()
+        (port,) = find_free(1)
         server.client.config_set(
             "tls-cert-file", f"{tmp_path}/c", "tls-key-file", f"{tmp_path}/k",
             "tls-auth-clients", "no", "tls-port", port,
