@@ -19,12 +19,14 @@ from coterie.nodes.local.launcher import environment
 DEADLINE_S = 30.0
 
 
-def until(condition: Callable[[], object], what: str, deadline_s: float = DEADLINE_S) -> None:
-    """Wait for a condition; fails after a deadline, naming what did not happen."""
+def until(condition: Callable[[], Any], what: str, deadline_s: float = DEADLINE_S) -> Any:
+    """Wait for a condition and return its value; fails after a deadline, naming what did not
+    happen."""
     deadline = time.monotonic() + deadline_s
-    while not condition():
+    while not (value := condition()):
         assert time.monotonic() < deadline, f"not within {deadline_s:g} s: {what}"
         time.sleep(0.01)
+    return value
 
 
 async def eventually(condition: Callable[[], Any], what: str) -> None:
