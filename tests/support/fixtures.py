@@ -18,6 +18,7 @@ def module_client(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
 
 @pytest.fixture(scope="module", name="cluster")
 def secure_cluster() -> Iterator[coterie.LocalCluster]:
-    """A `cluster` of the module's own, with keys."""
-    with coterie.LocalCluster(3, keys=True) as cluster:
+    """A `cluster` of the module's own, with keys. Its leaders stay in place too."""
+    env = {"COTERIE_ELECTION_TIMEOUT": "3000-4000"}
+    with coterie.LocalCluster(3, keys=True, env=env) as cluster:
         yield cluster

@@ -4,19 +4,12 @@ import asyncio
 
 import pytest
 
-import coterie
 from coterie.nodes.admin import status
 from coterie.nodes.admin.probe import NodeProbe
 from coterie.nodes.gateway.dashboard.overview import Overview
 from coterie.nodes.monitoring.reasons import Cause, foreign_cluster, group_reasons
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(scope="module")
-def cluster():
-    with coterie.LocalCluster(3, env={"COTERIE_ELECTION_TIMEOUT": "1000-2000"}) as running:
-        yield running
 
 
 def overview(cluster):
