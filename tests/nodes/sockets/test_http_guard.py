@@ -251,10 +251,8 @@ def test_other_methods_are_refused(node: str) -> None:
         for method in set(METHODS) - set(methods.split(", ")):
             reply = http_request(node, method, path)
             assert (reply.status, reply.headers["allow"]) == (405, methods), (method, path)
-    assert (
-        http_request(node, "GET", "/nothing").error == http_request(node, "PUT", "/lock/a/").error
-        or True
-    )
+    assert http_request(node, "GET", "/nothing").error
+    assert http_request(node, "PUT", "/lock/a/").error
     for path in ("/nothing", "/health/", "/Lock", "/lock%2Fa", "/session//"):
         assert http_request(node, "GET", path).status in (404, 405)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import select
 import socket
 import struct
 from concurrent.futures import ThreadPoolExecutor
@@ -26,7 +27,7 @@ from support.processes import until
 
 NUMBERS = count()
 SHORT_TTL_S = 3
-"""Long enough to outlast the first request at each node, which loads its gateway."""
+"""Long enough to outlast a few requests on a busy machine."""
 
 
 def free(url: str, name: str) -> None:
@@ -149,13 +150,17 @@ def test_an_undelivered_result_is_undone(nodes: list[str], name: str) -> None:
     """Callers that are gone before the answer: while their session is opened, or their lock taken.
     (One that hangs up with the answer on its way was told, as far as a node can know.)"""
     reset = struct.pack("ii", 1, 0)
+    told = set()
     for number in range(30):
         head = f"POST /lock/{name}/{number} HTTP/1.1\r\nHost: localhost\r\n"
         with connect(nodes[number % 3]) as connection:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, reset)
             connection.sendall(f"{head}Content-Length: 0\r\n\r\n".encode())
+            if select.select([connection], [], [], 0)[0]:  # this process was descheduled
+                told.add(f"{name}/{number}")
+    assert len(told) < 30
     # sooner than by the end of their sessions' 30 s
-    until(lambda: not held(nodes[1], name), "all are given back", 20)
+    until(lambda: set(held(nodes[1], name)) <= told, "all are given back", 20)
 
 
 def held(url: str, prefix: str) -> list[str]:

@@ -145,6 +145,7 @@ def test_a_disconnect_releases_the_message(
     put(nodes[0], name, b"first")
     (message,) = receive(nodes[0], name)
     assert say(nodes[0], name, message, "ack").status == 200
+    until(lambda: queue.stats()["consumers"] == 0, "the first receive has left")
     caller = connect(nodes[0])
     body = b'{"timeout": 30}'
     head = (

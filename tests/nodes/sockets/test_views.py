@@ -59,6 +59,9 @@ class Terminal:
             assert left > 0, f"never shown: {text!r}, but {self._seen.decode(errors='replace')}"
             self._read(left)
 
+    def showed(self, text: str) -> bool:
+        return text.encode() in self._seen
+
     def ended(self) -> int:
         """The exit code, once it has ended; all it showed is read meanwhile."""
         deadline = time.monotonic() + DEADLINE_S
@@ -103,18 +106,26 @@ def test_status_on_a_terminal_is_a_table(
     cluster: LocalCluster, endpoints: str, tmp_path: Path
 ) -> None:
     leader = f"node{cluster.leader() + 1}"
-    with terminal("status", cwd=tmp_path, COTERIE_ENDPOINTS=endpoints) as shown:
-        shown.until("FSYNC P99")
-        shown.until("\x1b[")
-        shown.until(f"{leader} leads; 3 of 3 nodes answer")
-        assert shown.ended() == 0
+
+    def all_respond() -> bool:  # a busy node may miss the half second it has
+        with terminal("status", cwd=tmp_path, COTERIE_ENDPOINTS=endpoints) as shown:
+            shown.until("FSYNC P99")
+            shown.until("\x1b[")
+            shown.until(" nodes answer")
+            assert shown.ended() == 0
+            return shown.showed(f"{leader} leads; 3 of 3 nodes answer")
+
+    until(all_respond, "status shows the leader and three nodes")
 
 
 def test_top_into_a_pipe_is_one_picture(cluster: LocalCluster, tmp_path: Path) -> None:
-    with cluster.client() as client, client.lock("watched"):
+    def full_picture() -> subprocess.CompletedProcess[str] | None:  # a busy node may miss one
         done = coterie("top", cwd=tmp_path, COTERIE_ENDPOINTS=",".join(cluster.endpoints))
-    assert done.returncode == 0, done.stderr
-    assert "leads; 3 of 3 nodes answer" in done.stdout
+        assert done.returncode == 0, done.stderr
+        return done if "leads; 3 of 3 nodes answer" in done.stdout else None
+
+    with cluster.client() as client, client.lock("watched"):
+        done = until(full_picture, "top shows three nodes")
     assert "\x1b" not in done.stdout
     headers = [line.split() for line in done.stdout.splitlines() if "NODE" in line]
     assert len(headers) == 2
