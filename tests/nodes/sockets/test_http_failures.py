@@ -29,6 +29,16 @@ def health(url: str) -> Reply:
     return http_request(url, "GET", "/health")
 
 
+def health_with(url: str, **fields: object) -> Reply:
+    """The first response with these fields. An election may change the very next one."""
+
+    def matching() -> Reply | None:
+        reply = health(url)
+        return reply if fields.items() <= reply.json.items() else None
+
+    return until(matching, f"/health reports {fields}")
+
+
 def healthy(cluster: coterie.LocalCluster) -> None:
     def all_are() -> bool:
         reported = [health(url) for url in cluster.http]
@@ -38,35 +48,34 @@ def healthy(cluster: coterie.LocalCluster) -> None:
     until(all_are, "all nodes are healthy")
 
 
-def test_a_lock_survives_the_node_it_was_taken_at(whole: coterie.LocalCluster) -> None:
+def test_a_lock_survives_the_node_it_was_taken_at(whole: coterie.LocalCluster, name: str) -> None:
     healthy(whole)
     leader = whole.leader()
     second, third = (url for index, url in enumerate(whole.http) if index != leader)
     session = open_session(whole.http[leader])
-    taken = take(whole.http[leader], "kept", session=session).json
+    taken = take(whole.http[leader], name, session=session).json
     with ThreadPoolExecutor(2) as threads:
-        requested = threads.submit(take, second, "kept", timeout=60)
-        until(lambda: get_lock(third, "kept")["waiters"], "somebody waits")
+        requested = threads.submit(take, second, name, timeout=60)
+        until(lambda: get_lock(third, name)["waiters"], "somebody waits")
         whole.kill(leader)
         until(lambda: health(second).status == 200, "there is a leader again")
         assert http_request(second, "PUT", f"/session/{session}").status == 200
-        assert get_lock(third, "kept")["token"] == taken["token"]
-        assert take(third, "kept", session=session).json == taken, "still its own"
-        assert release(third, "kept", session, taken["token"]).status == 200
+        assert get_lock(third, name)["token"] == taken["token"]
+        assert take(third, name, session=session).json == taken, "still its own"
+        assert release(third, name, session, taken["token"]).status == 200
         assert requested.result().json["token"] > taken["token"]
     whole.restart(leader)
     healthy(whole)
-    until(
-        lambda: get_lock(whole.http[leader], "kept")["token"] > taken["token"], "it has caught up"
-    )
+    until(lambda: get_lock(whole.http[leader], name)["token"] > taken["token"], "it has caught up")
 
 
-def test_health_needs_a_quorum_and_liveness_does_not(whole: coterie.LocalCluster) -> None:
+def test_health_needs_a_quorum_and_liveness_does_not(
+    whole: coterie.LocalCluster, name: str
+) -> None:
     healthy(whole)
     first = whole.http[0]
-    until(lambda: health(first).json["answering"] == 3, "all answer within its 100 ms")
-    reported = health(first).json
-    assert reported["status"] == "healthy" and reported["quorum"] and reported["leader"]
+    reported = health_with(first, status="healthy", answering=3).json
+    assert reported["quorum"] and reported["leader"]
     assert reported["members"] == 3 and reported["node_id"] == "node1"
     assert reported["role"] in ("leader", "follower") and reported["term"] > 0
     assert (
@@ -74,11 +83,10 @@ def test_health_needs_a_quorum_and_liveness_does_not(whole: coterie.LocalCluster
     )
     for index in (1, 2):
         whole.pause(index)
-    until(lambda: health(first).status == 503, "the lost quorum is told")
-    reported = health(first).json
-    assert reported["status"] == "no quorum" and not reported["quorum"]
+    reply = health_with(first, status="no quorum", answering=1)
+    reported = reply.json
+    assert reply.status == 503 and not reported["quorum"]
     assert reported["reasons"][0]["code"] == "no_leader" and reported["reasons"][0]["next_step"]
-    until(lambda: health(first).json["answering"] == 1, "it answers itself")
     assert http_request(first, "GET", "/live").status == 200
     assert http_request(first, "GET", "/metrics").status == 200
     refused = http_request(first, "GET", "/lock")
@@ -86,7 +94,7 @@ def test_health_needs_a_quorum_and_liveness_does_not(whole: coterie.LocalCluster
     for index in (1, 2):
         whole.resume(index)
     healthy(whole)
-    assert take(first, "after").status == 200
+    assert take(first, name).status == 200
 
 
 def test_a_session_opened_without_a_quorum_is_not_there(
@@ -103,7 +111,8 @@ def test_a_session_opened_without_a_quorum_is_not_there(
         for index in (1, 2):
             whole.resume(index)
         healthy(whole)
-        assert get_lock(url, "nobody")["holders"] == get_lock(url, "nobody")["waiters"] == []
+        found = get_lock(whole.http[0], "nobody")  # this gateway has the usual timeout
+        assert found["holders"] == found["waiters"] == []
 
     healthy(whole)
     monkeypatch.setattr(gateway_cluster, "settings", impatient)
@@ -115,8 +124,8 @@ def test_a_session_opened_without_a_quorum_is_not_there(
 
 def test_a_node_that_was_paused_answers_for_what_others_did(whole: coterie.LocalCluster) -> None:
     healthy(whole)
-    follower = next(index for index in range(3) if index != whole.leader())
-    other = whole.http[whole.leader()]
+    leader = whole.leader()
+    follower, other = (leader + 1) % 3, whole.http[leader]
     session = open_session(whole.http[follower], ttl=60)
     whole.pause(follower)
     taken = take(other, "meanwhile", session=session).json

@@ -190,10 +190,14 @@ def test_http_and_commands_work_over_slow_links(cluster):
         assert b"job" in call(node, "POST", f"/queue/{name}/receive", {}).body
 
     def status():
-        status = json.loads(cluster.run("status", "--json"))
-        assert [node["answers"] for node in status["nodes"]] == [True] * 3
-        assert not status["problems"]
-        assert "silent" not in cluster.run("top")
+        def all_well():
+            status = json.loads(cluster.run("status", "--json"))
+            answers = [node["answers"] for node in status["nodes"]]
+            return answers == [True] * 3 and not status["problems"]
+
+        # A busy node may miss one sample. Timeouts too short for the link would spoil all of them.
+        until(all_well, "a status without problems", 60)
+        until(lambda: "silent" not in cluster.run("top"), "all nodes in top", 60)
 
     def backup():
         cluster.run("snapshot", "save", "backup")
