@@ -9,10 +9,15 @@ import pytest
 
 import coterie
 
+from support.http_client import get_lock
+
 
 @pytest.fixture(scope="module")
 def nodes(cluster: coterie.LocalCluster) -> list[str]:
-    """The URL of each node's gateway."""
+    """The URL of each node's gateway. A node loads it at the first request, which takes seconds on
+    a busy machine, so that happens before a test starts a TTL."""
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(get_lock, cluster.http, ["any"] * len(cluster.http)))
     return cluster.http
 
 

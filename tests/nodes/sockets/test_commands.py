@@ -60,6 +60,15 @@ class UpCluster:
         found: dict[str, Any] = json.loads(self.run("status", "--json").stdout)
         return found
 
+    def full_status(self) -> dict[str, Any]:
+        """The status from a moment with a leader and a report of every node."""
+
+        def full() -> dict[str, Any] | None:
+            found = self.status()
+            return found if found["quorum"] and all(n["answers"] for n in found["nodes"]) else None
+
+        return until(full, "all nodes answer")
+
     def table(self, *options: object, responding: int = 3) -> str:
         """What `status` shows once so many answer: a busy node may miss the half second it has."""
         reported: list[subprocess.CompletedProcess[str]] = []
@@ -101,14 +110,18 @@ def test_up_says_what_it_serves_and_what_to_type(ups: UpCluster) -> None:
 
 
 def test_status_is_a_table_or_json(ups: UpCluster) -> None:
-    header, *rows = ups.table().splitlines()
+    def table_between_elections() -> list[str] | None:
+        lines = ups.table().splitlines()
+        roles = sorted(row.split()[2] for row in lines[1:4])
+        return lines if roles == ["follower", "follower", "leader"] else None
+
+    header, *rows = until(table_between_elections, "one leader and two followers")
     assert header.split()[:3] == ["NODE", "ENDPOINT", "ROLE"]
     assert [row.split()[0] for row in rows[:3]] == ["node1", "node2", "node3"]
-    assert sorted(row.split()[2] for row in rows[:3]) == ["follower", "follower", "leader"]
     assert rows[4].endswith("leads; 3 of 3 nodes answer")
     assert "partitions" in rows[-1]
     assert all("fsync" in row and "MiB" in row for row in rows[:3])
-    found = ups.status()
+    found = ups.full_status()
     assert found["quorum"] is True
     assert {node["status"]["process"]["durability"] for node in found["nodes"]} == {"fsync"}
     pids = {node["status"]["process"]["pid"] for node in found["nodes"]}
@@ -132,7 +145,7 @@ def test_one_reachable_node_is_enough_for_status(ups: UpCluster) -> None:
 
 
 def test_kill_is_reported_and_restart_heals(ups: UpCluster) -> None:
-    leader = ups.status()["leader"]
+    leader = ups.full_status()["leader"]
     assert ups.run("kill", leader).stdout == f"{leader} killed\n"
     line = f"{leader} ended with signal SIGKILL; start it again: coterie restart {leader} --data"
     until(lambda: line in output(ups.directory), "the death is reported")
@@ -260,9 +273,12 @@ def test_nodes_beside_one_that_was_alone_are_told_to_join(tmp_path: Path) -> Non
         serves(tmp_path, process)
         reported = f"coterie member add node2 127.0.0.1:{port + 1}"
         until(lambda: reported in output(tmp_path), "it is told")
-        status = coterie("status", cwd=tmp_path, COTERIE_ENDPOINTS=endpoints(port))
-        assert "1 copy each" in status.stdout
-        assert "node2, node3 answer but are not members" in status.stdout
+
+        def status_explains() -> bool:  # a node may still be starting
+            shown = coterie("status", cwd=tmp_path, COTERIE_ENDPOINTS=endpoints(port)).stdout
+            return "1 copy each" in shown and "node2, node3 answer but are not members" in shown
+
+        until(status_explains, "status names one copy and both nodes that are not members")
 
 
 def test_nodes_end_when_up_is_killed(tmp_path: Path) -> None:

@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 import coterie
-from coterie.nodes import ports
 from coterie.nodes.local import cluster as local
 from coterie.nodes.local import watcher
 from coterie.nodes.local.cluster import ClusterClosed, NodeNotRunning
@@ -240,7 +239,7 @@ def test_a_node_that_does_not_start_is_quoted(tmp_path: Path) -> None:
 
 
 def test_other_ports_are_taken_when_one_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = ports.find_free
+    real = local.find_free
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()

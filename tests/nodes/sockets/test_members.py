@@ -203,8 +203,13 @@ def typed(cluster: coterie.LocalCluster, directory: Path, *arguments: object) ->
 
 
 def test_status_shows_the_ring(three: coterie.LocalCluster, tmp_path: Path) -> None:
-    code, reported = typed(three, tmp_path, "status")
-    assert code == 0
+    def status(*options: str) -> str:
+        code, reported = typed(three, tmp_path, "status", *options)
+        assert code == 0, reported
+        return reported
+
+    # A busy node may miss the half second that it has to report the groups it leads.
+    reported = until(lambda: "nobody" not in (text := status()) and text, "a leader in each row")
     assert "12 partitions, 3 copies each, are in place" in reported
     lines = reported.splitlines()
     start = next(n for n, line in enumerate(lines) if line.startswith("GROUP  SHOULD HOLD"))
@@ -213,8 +218,12 @@ def test_status_shows_the_ring(three: coterie.LocalCluster, tmp_path: Path) -> N
     for cells in groups:
         assert sorted(cells[1:4]) == sorted(cells[4:7]) == ["node1", "node2", "node3"]
         assert cells[7] in cells[1:4]
-    code, reported = typed(three, tmp_path, "status", "--json")
-    ring = json.loads(reported)["ring"]
+
+    def full_ring() -> dict[str, Any] | None:
+        ring = json.loads(status("--json"))["ring"]
+        return ring if all(row["leader"] for row in ring["groups"]) else None
+
+    ring = until(full_ring, "a leader of each group")
     assert ring["remaining"] == 0
     assert [row["group"] for row in ring["groups"]] == list(range(1, 13))
     assert all(row["leader"] in row["should_hold"] for row in ring["groups"])
@@ -237,7 +246,9 @@ def test_members_are_listed(three: coterie.LocalCluster, tmp_path: Path) -> None
 
 def test_a_leadership_is_handed_over(three: coterie.LocalCluster, tmp_path: Path) -> None:
     for group in ("0", "7"):
-        for name in ("node1", "node2", "node3"):
+        first = three.leader(int(group))
+        # End at the first leader, or the partition would return to it during a later test.
+        for name in (f"node{(first + step) % 3 + 1}" for step in (1, 2, 3)):
             assert typed(three, tmp_path, "leader", "transfer", group, name)[0] == 0
             assert f"node{three.leader(int(group)) + 1}" == name
     assert typed(three, tmp_path, "leader", "transfer", "node1") == (0, "node1 leads group 0\n")
@@ -252,17 +263,18 @@ def test_a_leadership_is_handed_over(three: coterie.LocalCluster, tmp_path: Path
         (("leader", "transfer", "zero", "node1"), "a group's number"),
         (("member", "remove", "node9"), "there are node1, node2, node3"),
         (("member", "add", "node4", "somewhere"), "HOST:PORT"),
-        (("member", "add", "node 4", "127.0.0.1:7004"), "a name is"),
-        (("member", "add", "node1", "127.0.0.1:7004"), "node1"),
-        (("node", "--join", "127.0.0.1:7001"), "--name"),
-        (("node", "--name", "n4", "--join", "127.0.0.1:7001", "--bind", "0.0.0.0"), "--advertise"),
-        (("node", "--name", "n4", "--join", "127.0.0.1:7001", "--bind", "10.0.0.9"), "--insecure"),
+        (("member", "add", "node 4", "NEW"), "a name is"),
+        (("member", "add", "node1", "NEW"), "node1"),
+        (("node", "--join", "FIRST"), "--name"),
+        (("node", "--name", "n4", "--join", "FIRST", "--bind", "0.0.0.0"), "--advertise"),
+        (("node", "--name", "n4", "--join", "FIRST", "--bind", "10.0.0.9"), "--insecure"),
     ],
 )
 def test_invalid_requests_exit_64(
     three: coterie.LocalCluster, tmp_path: Path, arguments: tuple[str, ...], reported: str
 ) -> None:
-    code, notified = typed(three, tmp_path, *arguments)
+    places = {"FIRST": three.endpoints[0][6:], "NEW": f"127.0.0.1:{free_base(1)}"}
+    code, notified = typed(three, tmp_path, *(places.get(word, word) for word in arguments))
     assert code == 64, notified
     assert reported in notified
 
@@ -310,7 +322,15 @@ def test_without_a_cluster_it_exits_69(tmp_path: Path) -> None:
     commands = (
         ("member", "ls"),
         ("leader", "transfer", "node1"),
-        ("node", "--name", "node4", "--join", f"127.0.0.1:{port}", "--bind", "127.0.0.1:7004"),
+        (
+            "node",
+            "--name",
+            "node4",
+            "--join",
+            f"127.0.0.1:{port}",
+            "--bind",
+            f"127.0.0.1:{free_base(1)}",
+        ),
     )
     with ThreadPoolExecutor(len(commands)) as pool:
         list(pool.map(ended, commands))
