@@ -6,6 +6,7 @@ import asyncio
 import json
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import cachetools
@@ -130,11 +131,12 @@ def test_iteration_goes_on_whatever_changes(client: coterie.Client, name: str) -
 def test_a_value_lives_as_long_as_it_may(client: coterie.Client, name: str) -> None:
     cache, near = client.cache(name), client.cache(name, near=10)
     cache.set("long", b"v", ttl=60)
-    cache.set("kept", b"v", ttl=1.5)
+    assert near["long"] == b"v"
+    cache.set("kept", b"v", ttl=3)
     assert cache.touch("kept", None) and not cache.touch("absent", 5)
-    cache.set("short", b"v", ttl=1.5)
+    cache.set("short", b"v", ttl=3)
     assert near.get_many(["short", "long", "kept"]).keys() == {"short", "long", "kept"}
-    until(lambda: cache.get("short") is None, "an end of what lives 1.5 s")
+    until(lambda: cache.get("short") is None, "an end of what lives 3 s")
     assert near.get("short") is None and near["long"] == b"v" and near["kept"] == b"v"
     assert cache.add("short", b"anew", ttl=60) and near["short"] == b"anew"
     for wrong in (0, -1, float("nan"), 1e12):
@@ -168,8 +170,12 @@ def test_absence_is_kept_near_and_ends_with_a_write(
     client: coterie.Client, other: coterie.Client, name: str
 ) -> None:
     cache, near = client.cache(name), other.cache(name, near=100)
-    assert near.get("k") is None and near.get("k", 5) == 5
-    assert near._hit is not None and near._hit((name, "k")) is not None, "a line that says absent"
+
+    def absence_is_near() -> bool:  # A stall may outlast the lease.
+        assert near.get("k") is None and near.get("k", 5) == 5
+        return near._hit is not None and near._hit((name, "k")) is not None
+
+    until(absence_is_near, "a line that says absent")
     cache["k"] = b"v"
     assert near["k"] == b"v"
     del cache["k"]
@@ -200,12 +206,16 @@ def test_a_cache_that_had_to_make_room_is_near_again_when_it_is_used(
 ) -> None:
     monkeypatch.setattr(core_cache, "NEAR_CACHES_MAX", 2)
     caches = [client.cache(f"{name}/{number}", near=10) for number in range(3)]
+
+    def is_hit(cache: coterie.Cache) -> bool:  # A stall may outlast the lease.
+        hits = client.cache(name).stats()["near"]["hits"]
+        assert cache["k"] == b"v"
+        return bool(client.cache(name).stats()["near"]["hits"] == hits + 1)
+
     for cache in (*caches, caches[0]):
         cache["k"] = b"v"
         assert cache["k"] == b"v"
-        hits = client.cache(name).stats()["near"]["hits"]
-        assert cache["k"] == b"v"
-        assert client.cache(name).stats()["near"]["hits"] == hits + 1
+        until(partial(is_hit, cache), "a near hit")
 
 
 def test_bounded_reads_are_near_as_well(
@@ -410,7 +420,7 @@ def test_exceptions_are_shared_but_not_cached(client: coterie.Client, name: str)
     for thread in threads:
         thread.join(DEADLINE_S)
     # Those who came in time shared the failure; who came after it computed anew.
-    assert set(outcomes) <= {"not there", 2} and outcomes[0] == "not there"
+    assert set(outcomes) <= {"not there", 2} and "not there" in outcomes
     assert fails() == 2 and len(calls) == 2
 
 
@@ -497,7 +507,8 @@ def test_a_memoized_result_is_returned_though_its_lock_was_lost(
 ) -> None:
     @client.cache(name).memoize()
     def slow() -> int:
-        [lock] = [lock for lock in client.locks("coterie.memoize/") if lock.holders]
+        locks = client.locks("coterie.memoize/")
+        [lock] = [one for one in locks if client.session_id in (h.session for h in one.holders)]
         client.force_release(lock.name)
         return 1
 

@@ -11,6 +11,9 @@ import coterie as package
 
 from support.processes import clean_environment, coterie, until
 
+NODES = {"node1", "node2", "node3"}
+"""Statistics and traces leave out a node that does not respond within half a second."""
+
 
 def test_values_are_set_read_counted_and_deleted(
     cluster: package.LocalCluster, tmp_path: Path, name: str
@@ -35,13 +38,17 @@ def test_values_are_set_read_counted_and_deleted(
     assert cache("set", name, "k", "x", "--if-version", first).returncode == 0
     assert cache("set", name, "t", "x", "--ttl", "3600").returncode == 0
     assert cache("set", name, "t", "x", "--ttl", "1", "--if-version", "1").returncode == 64
-    stats = cache("stats", name)
-    assert stats.stdout.startswith("2 keys") and "node3" in stats.stdout
-    assert set(json.loads(cache("stats", "--json", name).stdout)["nodes"]) == {
-        "node1",
-        "node2",
-        "node3",
-    }
+
+    def table_lists_node3() -> bool:
+        table = cache("stats", name).stdout
+        assert table.startswith("2 keys")
+        return "node3" in table
+
+    until(table_lists_node3, "node3 responds in time")
+    until(
+        lambda: json.loads(cache("stats", "--json", name).stdout)["nodes"].keys() == NODES,
+        "all nodes respond in time",
+    )
     removed = cache("delete", name, "k", "t", "other")
     assert removed.stdout.strip() == "2"
     assert cache("delete", name, "k").returncode == 1
@@ -68,9 +75,8 @@ def test_a_trace_shows_what_happens_to_a_line(
                 near.get("k")
                 assert process.stdout is not None
                 seen.append(json.loads(process.stdout.readline())["states"])
-                return any(place.startswith("near") for place in seen[-1])
+                return seen[-1].keys() > NODES and any(p.startswith("near") for p in seen[-1])
 
-            until(held_near, "the near line")
-            assert {"node1", "node2", "node3"} <= seen[-1].keys()
+            until(held_near, "the near line, and all nodes")
         finally:
             process.kill()

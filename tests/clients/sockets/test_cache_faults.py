@@ -27,8 +27,12 @@ PARTITIONS = 12
 
 @pytest.fixture(scope="module")
 def own() -> Iterator[coterie.LocalCluster]:
-    """Three nodes that hear nothing published: every invalidation must come otherwise."""
-    with coterie.LocalCluster(3, env={"COTERIE_DEAF": "yes"}) as cluster:
+    """Three nodes that hear nothing published: every invalidation must come otherwise.
+
+    Unplanned elections are rare, because each one keeps a home from serving for over a second.
+    """
+    env = {"COTERIE_DEAF": "yes", "COTERIE_ELECTION_TIMEOUT": "1000-1500"}
+    with coterie.LocalCluster(3, env=env) as cluster:
         yield cluster
 
 
@@ -38,7 +42,7 @@ def clients(own: coterie.LocalCluster) -> Iterator[list[coterie.Client]]:
         if not _responses(own, index):
             own.restart(index)
         assert endpoint
-    made = [own.client(name=f"client{number}") for number in range(4)]
+    made = [own.client(name=f"client{number}", timeout=20) for number in range(4)]
     try:
         yield made
     finally:

@@ -13,14 +13,20 @@ import coterie
 from coterie.protocols.mesi.cacher import dirty
 from coterie.protocols.placement.ring import partition_of
 
+from support.healing import settle_leaders
 from support.processes import clean_environment, until
+from support.releases import Installation
 
 
 @pytest.fixture(scope="module")
-def nodes():
-    with coterie.LocalCluster(3) as cluster:
-        # The first request loads the gateway, which can stall a node for longer than a lease.
-        urlopen(f"{cluster.http[0]}/live").close()
+def nodes(tmp_path_factory):
+    """A cluster in which a stall of the machine ends no lease, so that no dirty line is lost."""
+    installation = Installation(tmp_path_factory.mktemp("long-leases"))
+    installation.customize("import coterie.protocols.mesi.timing as t; t.HOME_LEASE_S = 5.0")
+    env = {**installation.env, "COTERIE_ELECTION_TIMEOUT": "3000-4000"}
+    with coterie.LocalCluster(3, env=env) as cluster:
+        settle_leaders(cluster)
+        urlopen(f"{cluster.http[0]}/live").close()  # Loading the gateway stalls the node.
         yield cluster
 
 
@@ -118,22 +124,22 @@ def test_threads_write_while_lines_are_recalled(caches):
 
 
 @pytest.mark.parametrize("call", ["flush", "set", "close"])
-def test_a_blocked_loop_loses_the_write_and_reports_its_key(nodes, call):
+def test_a_blocked_loop_loses_the_write_and_reports_its_key(cluster, name, call):
     async def main(other):
-        async with coterie.AsyncClient(nodes.endpoints) as client:
-            cache = client.cache(call, near=4, write_back=True)
+        async with cluster.async_client() as client:
+            cache = client.cache(name, near=4, write_back=True)
             while not await cache.set("k", b"kept") or await cache.set("k", b"lost"):
                 pass
-            assert other.cache(call)["k"] == b"kept"  # blocks until the lease has expired
+            assert other.cache(name)["k"] == b"kept"  # blocks until the lease has expired
             with pytest.raises(coterie.DirtyLost, match="lease") as lost:
                 if call == "set":
                     assert await cache.get("k") == b"kept"
                     await cache.set("k", b"refused")
                 await (cache.flush() if call == "flush" else client.close())
             assert lost.value.keys == ["k"]
-        assert other.cache(call)["k"] == b"kept"
+        assert other.cache(name)["k"] == b"kept"
 
-    with nodes.client() as other:
+    with cluster.client() as other:
         asyncio.run(main(other))
 
 
@@ -208,11 +214,10 @@ def test_invalid_write_back_arguments_are_refused():
 
 
 @pytest.mark.slow
-def test_close_writes_back_to_a_new_home(nodes, no_timer):
-    home = nodes.leader(partition_of("moved/k", 12))
-    with nodes.client() as client:
-        modify(client.cache("moved", near=4, write_back=True), b"new")
-        nodes.kill(home)
-    with nodes.client() as client:
-        assert client.cache("moved")["k"] == b"new"
-    nodes.restart(home)
+def test_close_writes_back_to_a_new_home(whole, name, no_timer):
+    home = whole.leader(partition_of(f"{name}/k", 12))
+    with whole.client(timeout=30) as client:
+        modify(client.cache(name, near=4, write_back=True), b"new")
+        whole.kill(home)
+    with whole.client(timeout=30) as client:
+        assert client.cache(name)["k"] == b"new"

@@ -9,6 +9,7 @@ from prometheus_client.parser import text_string_to_metric_families
 import coterie
 from coterie.protocols.placement.ring import partition_of
 
+from support.healing import settle_leaders
 from support.processes import until
 
 LIMIT = 16 << 20
@@ -158,7 +159,9 @@ def test_durable_values_displace_volatile_ones_and_then_raise_full(node, c):
 
 @pytest.mark.slow
 def test_a_new_home_has_no_values_and_higher_versions():
-    with coterie.LocalCluster(3) as cluster, cluster.client(timeout=30) as c:
+    env = {"COTERIE_ELECTION_TIMEOUT": "1500-2000"}  # An unplanned election would lose values.
+    with coterie.LocalCluster(3, env=env) as cluster, cluster.client(timeout=30) as c:
+        settle_leaders(cluster)
         cache = c.cache("v", durable=False)
         a, b = [k for k in map(str, range(200)) if partition_of(f"v/{k}", 12) == 1][:2]
         cache[a] = b"old"
