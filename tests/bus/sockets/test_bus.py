@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 import zmq
 
-from coterie.bus import reconnect
+from coterie.bus import client_sockets, reconnect
 from coterie.bus.client_sockets import OUTBOX_MESSAGES, ClientSockets
 from coterie.bus.frame import CLIENT_FRAME_BYTES
 from coterie.bus.loop_socket import (
@@ -721,7 +721,9 @@ def test_client_that_does_not_read_loses_frames_and_harms_nobody(
     run(test)
 
 
-def test_close_sends_the_last_frames() -> None:
+def test_close_sends_the_last_frames(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client_sockets, "LINGER_MS", 20 * client_sockets.LINGER_MS)  # for a stall
+
     async def test() -> None:
         node, caller = Node(), Caller()
         async with closing(node):

@@ -253,8 +253,7 @@ def test_what_a_turn_publishes_comes_to_all_others_in_order() -> None:
 def test_strangers_are_not_heard_and_losses_are_counted() -> None:
     async def test() -> None:
         async with bootstrapped(3) as nodes:
-            leader = next(n for n in nodes if n.engine.log.leader(0)[0] == n.name)
-            speaker, hearer = (node for node in nodes if node is not leader)
+            speaker, hearer, *_ = (n for n in nodes if n.engine.log.leader(0)[0] != n.name)
             recorded = lambda: hearer.engine.log.recorded_incarnation(speaker.name)  # noqa: E731
             await eventually(lambda: recorded() == speaker.incarnation, "its incarnation recorded")
             cluster, name, ours = speaker.cluster, speaker.name, speaker.incarnation

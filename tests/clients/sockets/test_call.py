@@ -71,9 +71,10 @@ def test_a_cluster_without_the_protocol_keeps_silent(
     with cluster.client(timeout=0.5) as client:
 
         def reported() -> bool:
-            with pytest.raises(coterie.Indeterminate) as raised:
+            with pytest.raises((coterie.Indeterminate, coterie.Unavailable)) as raised:
                 client.call("ratelimit", ratelimit.Take("door", 1, 1.0, 1))
-            return "check that it runs plugin 'ratelimit'" in str(raised.value)
+            sent = raised.errisinstance(coterie.Indeterminate)
+            return sent and "check that it runs plugin 'ratelimit'" in str(raised.value)
 
         until(reported, "it says so as soon as it knows who leads")
 

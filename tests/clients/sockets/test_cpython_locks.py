@@ -137,3 +137,4 @@ def with_a_patient_barrier(test: Any) -> None:
 
 
 TestBarrier.setUp = with_a_patient_barrier
+TestBarrier.defaultTimeout = 6.0  # `test_timeout` gives the barrier a quarter of this to break

@@ -73,6 +73,7 @@ def test_acquire_honours_threading_lock(
     assert theirs.acquire(timeout=0) is False
     assert theirs.acquire(timeout=0.05) is False
     assert theirs.acquire(True, 0.05) is False
+    until(lambda: not client.locks(name)[0].waiters, "the waits are withdrawn")
     assert lock.locked() is theirs.locked() is True
     assert lock.release() is None
     assert lock.locked() is theirs.locked() is False
@@ -96,8 +97,7 @@ def test_with_raises_timeout_by_the_locks_own_bound(
         late = pytest.raises(coterie.Timeout, match=r"was not acquired within 0\.05 s")
         with late, other.lock(name, timeout=0.05):
             pytest.fail("two holders")
-        found = info(client, name)
-        assert found is not None and found.waiters == []
+        until(lambda: client.locks(name)[0].waiters == [], "the wait is withdrawn")
 
 
 def test_bad_names_and_delays_are_refused_here(client: coterie.Client) -> None:

@@ -18,8 +18,15 @@ import pytest
 import zmq
 
 import coterie
+from coterie.clients.runtime import driver
+from coterie.clients.runtime.context import SharedContext
 
 from support.processes import DEADLINE_S, side_by_side, until
+
+
+def edges(client: coterie.Client, prefix: str) -> list[Any]:
+    """The wait graph without what other tests left in the shared cluster."""
+    return [edge for edge in client.wait_graph() if edge.name.startswith(prefix)]
 
 
 def test_a_transaction_gives_all_back_at_its_end(client: coterie.Client, name: str) -> None:
@@ -80,7 +87,7 @@ def test_the_younger_of_two_transactions_is_the_victim(
         (resumed[0], victim),
         (victim, resumed[0]),
     ]
-    assert client.locks(name) == client.wait_graph() == []
+    assert client.locks(name) == edges(client, name) == []
 
 
 def test_run_repeats_the_victim_with_its_first_id(
@@ -424,6 +431,7 @@ def test_a_client_begun_while_no_descriptor_was_left_recovers(
 
     with cluster.client() as client:
         with monkeypatch.context() as patched:
+            patched.setattr(driver, "shared", SharedContext())  # another client may have a context
             patched.setattr(zmq, "Context", exhausted)
             with pytest.raises(coterie.Unavailable):
                 client.lock(name).acquire()
@@ -772,7 +780,9 @@ def test_a_late_barrier_notification_still_passes(
     async def run() -> None:
         async with cluster.async_client() as deaf, cluster.async_client() as other:
             barrier = deaf.barrier(name, 2)
-            task = asyncio.create_task(barrier.wait(timeout=2.0))
+            for client in (deaf, other):  # connected, with a session, before the time runs
+                await client.event(name).clear()
+            task = asyncio.create_task(barrier.wait(timeout=3.0))
             await deaf.locks(name)
             core = deaf._driver.core
             assert core is not None
@@ -794,7 +804,7 @@ def test_a_late_barrier_notification_still_passes(
 def test_a_fence_in_the_cluster_refuses_a_late_write(
     cluster: coterie.LocalCluster, client: coterie.Client, name: str
 ) -> None:
-    with cluster.client(session_ttl=1.0) as paused:
+    with cluster.client() as paused:
         first = paused.lock(name)
         first.acquire()
         old = first.token
@@ -826,7 +836,7 @@ def test_the_terminal_draws_the_graph_and_takes_a_lock_away(
         t.lock(name)
         thread = threading.Thread(target=waiting.lock, args=(name,), daemon=True)
         thread.start()
-        until(lambda: len(client.wait_graph()) == 1, "one waits for the other")
+        until(lambda: len(edges(client, name)) == 1, "one waits for the other")
         code, graph = coterie_locks(cluster, "graph", "--dot")
         edge = f'"transaction second#{waiting.id}" -> "transaction first#{t.id}"'
         assert code == 0 and f'  {edge} [label="{name}"];' in graph

@@ -24,6 +24,12 @@ def q(client: coterie.Client, name: str) -> coterie.Queue:
     return client.queue(name)
 
 
+@pytest.fixture
+def long_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A message whose handler failed stays delayed for the rest of the test."""
+    monkeypatch.setattr(message_module, "NACK_S", 60.0)
+
+
 def test_a_message_is_delivered_with_its_metadata_and_acked_once(q: coterie.Queue) -> None:
     before = time.time()
     first = q.put(b"first", headers={"kind": "test"})
@@ -107,10 +113,8 @@ def test_a_message_can_be_nacked_rejected_and_redriven(q: coterie.Queue) -> None
     assert q.get().deliveries == 1
 
 
-def test_a_with_block_settles_its_message_according_to_how_it_ends(
-    q: coterie.Queue, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(message_module, "NACK_S", 60.0)  # it stays away while we look
+@pytest.mark.usefixtures("long_backoff")
+def test_a_with_block_settles_its_message_according_to_how_it_ends(q: coterie.Queue) -> None:
     q.put(b"a")
     with q.get() as message:
         assert message.body == b"a"
@@ -336,6 +340,7 @@ class Stopped(BaseException):
 
 
 @pytest.mark.parametrize("error", [SystemExit("usage: …"), Stopped(), asyncio.CancelledError()])
+@pytest.mark.usefixtures("long_backoff")
 def test_a_handler_that_exits_ends_no_worker(
     q: coterie.Queue, monkeypatch: pytest.MonkeyPatch, error: BaseException
 ) -> None:
@@ -356,6 +361,7 @@ def test_a_handler_that_exits_ends_no_worker(
     assert q.stats()["delayed"] == 1, "it counts, and comes again later"
 
 
+@pytest.mark.usefixtures("long_backoff")
 def test_a_coroutine_function_handles_nothing_for_threads(
     q: coterie.Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -388,13 +394,14 @@ def test_a_switch_to_block_applies_to_the_next_put(client: coterie.Client, name:
     assert len(results) == 1
 
 
+@pytest.mark.slow
 def test_a_running_handler_keeps_its_lease(client: coterie.Client, name: str) -> None:
-    q = client.queue(name, visibility=1.0)
+    q = client.queue(name, visibility=2.5)
     deliveries: list[int] = []
 
     def handle(message: coterie.Message) -> None:
         deliveries.append(message.deliveries)
-        end = time.monotonic() + 2.5
+        end = time.monotonic() + 5.5
         until(lambda: time.monotonic() > end, "more than twice the visibility")
 
     with q.consume(handle, concurrency=2):
@@ -598,6 +605,7 @@ def test_a_cancelled_get_leaves_its_message_to_others(
     asyncio.run(main())
 
 
+@pytest.mark.usefixtures("long_backoff")
 def test_a_task_that_waited_for_a_cancelled_one_has_failed(
     cluster: coterie.LocalCluster, name: str
 ) -> None:

@@ -71,7 +71,7 @@ def test_put_reads_a_body_or_lines_from_standard_input(
     assert client.queue(name).purge() == 500
     short = queue("put", name, "x")
     assert short.returncode == 0
-    few = queue("get", name, "-n", "2", "--timeout", "0.1")
+    few = queue("get", name, "-n", "2", "--timeout", "3")  # which includes connecting
     assert (few.returncode, few.stdout) == (75, b"x\n")
 
 

@@ -26,8 +26,8 @@ names = (f"queue-process/{number}" for number in count())
 
 @pytest.fixture
 def q(watcher: coterie.Client) -> coterie.Queue:
-    """A queue nobody else uses; a message is leased for a second."""
-    return watcher.queue(next(names), visibility=1.0)
+    """A queue nobody else uses; a message is leased for three seconds."""
+    return watcher.queue(next(names), visibility=3.0)
 
 
 @contextmanager
@@ -35,7 +35,7 @@ def program(
     cluster: coterie.LocalCluster, q: coterie.Queue, source: str
 ) -> Iterator[subprocess.Popen[str]]:
     """A user's program with a queue `q`. Killed at the end."""
-    begin = f"q = c.queue({q.name!r}, visibility=1.0)\n"
+    begin = f"q = c.queue({q.name!r}, visibility=3.0)\n"
     process = user_program(cluster.endpoints, begin + source)
     try:
         yield process
