@@ -24,7 +24,8 @@ from coterie.clients.contrib.celery.clock import LIFETIME_S
 
 from support.processes import until
 
-LEASE = 2
+LEASE = 4
+LONG_S = 2.5 * LEASE
 WAIT = 60
 
 
@@ -112,10 +113,10 @@ def test_long_and_eta_tasks_run_once_and_a_dead_workers_queues_are_deleted(site)
 
     workers = [site.start(f"worker -P solo -n {name}@test") for name in "ab"]
     until(lambda: site.queue.stats()["consumers"] == 2, "both workers start", WAIT)
-    due = time.time() + 5 * LEASE
-    results = [site.task("record", "eta").apply_async(countdown=5 * LEASE)]
+    due = time.time() + LONG_S
+    results = [site.task("record", "eta").apply_async(countdown=LONG_S)]
     assert site.queue.stats()["delayed"] == 1
-    results.append(site.task("record", "long", 5 * LEASE).delay())
+    results.append(site.task("record", "long", LONG_S).delay())
     assert [result.get(WAIT) for result in results] == ["eta", "long"]
     until(site.drained, "both are acknowledged")
     runs = site.runs()
@@ -127,7 +128,7 @@ def test_long_and_eta_tasks_run_once_and_a_dead_workers_queues_are_deleted(site)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("site", [10 if "CELERY_TEST_TASKS" in os.environ else 3], indirect=True)
+@pytest.mark.parametrize("site", [10 if "CELERY_TEST_TASKS" in os.environ else 6], indirect=True)
 def test_killing_a_node_and_a_worker_loses_nothing(whole, site):
     count = int(os.environ.get("CELERY_TEST_TASKS", 400))
     wait = WAIT + count / 50
@@ -293,7 +294,11 @@ def test_a_redelivered_chord_part_counts_once(site):
 
 
 def test_results_expire(site):
-    site.app.conf.result_expires = 1
+    site.app.conf.result_expires = 1_000
     site.app.backend.mark_as_done("id", 1)
     assert site.app.AsyncResult("id").state == "SUCCESS"
+    results = site.client.cache(f"{site.name}.celery.results")
+    [key] = results
+    assert 900 < results.ttl(key) <= 1_000
+    results.touch(key, 0.01)  # as if the time had passed
     until(lambda: site.app.AsyncResult("id").state == "PENDING", "the result expires")
