@@ -137,8 +137,8 @@ class Failover:
     async def kill(self) -> Kill:
         """Kill the leader and restart it once every task has made progress."""
         cluster, gaps = self._cluster, self._gaps
+        await self._await_progress()  # first, because the leader may change meanwhile
         leader = await asyncio.to_thread(cluster.leader, self._group)
-        await self._await_progress()
         gaps.take(time.perf_counter())
         began = time.perf_counter()
         watching = asyncio.create_task(asyncio.to_thread(self._await_leader, leader))
