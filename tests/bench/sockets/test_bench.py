@@ -203,7 +203,7 @@ def test_it_measures_lock_handovers_and_transactions(
 def run_on(cluster: coterie.LocalCluster, *arguments: str) -> list[dict[str, Any]]:
     """The runs of `coterie bench …` on the cluster that is there."""
     return timed(
-        lambda found: all(run["ops_per_s"] > 0 for run in found["runs"]),
+        lambda found: all(run["ops_per_s"] and run.get("hit_rate", 1) for run in found["runs"]),
         *arguments, "--endpoints", ",".join(cluster.endpoints),
     )["runs"]  # fmt: skip
 
@@ -233,7 +233,9 @@ def test_it_measures_a_fleet_and_leaves_no_data(cluster: coterie.LocalCluster) -
 def test_it_measures_caches(cluster: coterie.LocalCluster) -> None:
     only = ("--only", "near", "--only", "writes", "--only", "mix", "--writes", "0.02")
     plain, near, shared, mixed = run_on(cluster, "cache", *only)
-    assert plain["ops_per_s"] > 0 and near["hit_rate"] == 1
+    assert plain["ops_per_s"] > 0 and near["hit_rate"] > 0
+    # Every key is in the near cache, but its leases lapse while a process is stalled.
+    assert {cause for cause, count in near["misses"].items() if count} <= {"lease"}
     assert shared["write_ms_p50"] > 0
     assert mixed["stale"] == 0 and 0 < mixed["hit_rate"] <= 1
 

@@ -15,9 +15,20 @@ from click.testing import CliRunner
 from coterie.bench.compare import command, report
 from coterie.bench.compare.workloads import WORKLOADS
 
+from support.processes import command_line
+
 MISSING = [name for name in ("redis-server", "etcd", "nats-server") if not shutil.which(name)]
 MISSING += [name for name in ("hiredis", "aetcd", "nats") if not importlib.util.find_spec(name)]
 NEEDS_RIVALS = pytest.mark.skipif(bool(MISSING), reason=f"not installed: {MISSING}")
+
+SMALL = """
+from coterie.bench.compare import celery, processes, workloads
+celery.TASKS_PER_SECOND = 500
+processes.PROCESSES = 2
+workloads.RATE = 50
+del workloads.KEYS[1_000:]
+"""
+"""The loads that `--seconds` does not shorten. A busy machine cannot deliver them in time."""
 
 
 @pytest.mark.slow
@@ -26,12 +37,12 @@ def test_every_workload_runs_on_all_its_systems(tmp_path):
     page = tmp_path / "report.html"
     arguments = ["--seconds", "0.1", "--pairs", "1", "--json", "--report", page]
     run = subprocess.run(
-        [sys.executable, "-m", "coterie", "bench", "compare", *arguments],
+        command_line("bench", "compare", *arguments, changes=SMALL),
         cwd="/",
         env={**os.environ, "TMPDIR": str(tmp_path)},
         capture_output=True,
         text=True,
-        timeout=240,
+        timeout=600,
     )
     assert run.returncode == 0 and "Traceback" not in run.stderr, run.stderr
     found = json.loads(run.stdout)
