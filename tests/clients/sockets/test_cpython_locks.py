@@ -49,7 +49,8 @@ def client(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
     had in 5 ms: the client waits 100 ms for the first answer, here 2 s for a busy machine."""
     with pytest.MonkeyPatch.context() as patch, cluster.client(name="cpython") as client:
         patch.setattr("coterie.clients.core.calls.RESPONSE_GRACE_S", 2.0)
-        client.locks()
+        with client.lock(next(names)):  # A wait for the session gets no such grace.
+            pass
         Ours.client = client
         yield client
         del Ours.client
