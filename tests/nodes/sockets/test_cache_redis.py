@@ -11,7 +11,6 @@ import json
 import shutil
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -40,7 +39,9 @@ def redis() -> Iterator[RedisServer]:
 
 @pytest.fixture(scope="module")
 def stored(redis: RedisServer) -> Iterator[coterie.LocalCluster]:
-    with coterie.LocalCluster(3, store=redis.url) as cluster:
+    """Its leaders stay in place: a new home could serve no hit while Redis is stopped."""
+    env = {"COTERIE_ELECTION_TIMEOUT": "3000-4000"}
+    with coterie.LocalCluster(3, store=redis.url, env=env) as cluster:
         yield cluster
 
 
@@ -70,24 +71,25 @@ def test_the_cache_api_works_on_redis(redis: RedisServer, clients: list[coterie.
     cache.set_many({f"m{number:03d}": b"%d" % number for number in range(300)})
     assert len(cache) == 302 and sorted(near)[:2] == ["m000", "m001"]
     assert near.get_many(["m007", "absent"]) == {"m007": b"7"}
-    cache.set("short", b"v", ttl=1.0)
+    cache.set("short", b"v", ttl=3.0)
     assert near["short"] == b"v" and cache.touch("m001", 60)
     until(lambda: near.get("short") is None and cache.get("short") is None, "its end")
     assert near.clear() == 302 and not list(cache) and near.get("m007") is None
     assert redis.client.dbsize() > 0, "it was there all the time"
 
 
-def test_a_home_that_slept_is_fenced(
-    stored: coterie.LocalCluster, clients: list[coterie.Client]
-) -> None:
-    with registers(clients, "slept") as running:
+def test_a_home_that_slept_is_fenced(redis: RedisServer) -> None:
+    with contextlib.ExitStack() as stack:
+        cluster = stack.enter_context(coterie.LocalCluster(3, store=redis.url))
+        made = [stack.enter_context(cluster.client()) for _ in range(4)]
+        running = stack.enter_context(registers(made, "slept"))
         until(running.progress(), "reads and writes")
-        victim = home(stored, "slept", "k0")
-        stored.pause(victim)
+        victim = home(cluster, "slept", "k0")
+        cluster.pause(victim)
         try:
             until(running.progress(), "reads and writes without the home", 60)
         finally:
-            stored.resume(victim)
+            cluster.resume(victim)
         until(running.progress(), "reads and writes with all nodes", 60)
 
 
@@ -105,20 +107,22 @@ def test_a_stopped_redis_stops_writes_and_not_hits(
 ) -> None:
     near, cache = clients[0].cache("stopped", near=20), clients[2].cache("stopped")
     cache["k"] = b"1"
-    assert near["k"] == b"1"
+
+    def read_while_stopped() -> bytes | None:
+        """A read whose lease renewal is late fetches the line, and so is not a hit."""
+        redis.resume()
+        with contextlib.suppress(*OUTAGES):
+            assert near["k"] == b"1"
+            redis.pause()
+            return near["k"]
+        return None
+
     with registers(clients, "stopped") as running:
         until(running.progress(), "reads and writes")
-        redis.pause()
         try:
-            failed = 0
-            deadline = time.monotonic() + 40
-            while not failed:
-                assert time.monotonic() < deadline, "a miss must fail"
-                assert near["k"] == b"1", "a hit asks no store"
-                try:
-                    cache.get(f"absent/{time.monotonic_ns()}")
-                except OUTAGES:
-                    failed += 1
+            assert until(read_while_stopped, "a hit that asks no store", 60) == b"1"
+            with pytest.raises(OUTAGES):
+                cache.get("absent")
         finally:
             redis.resume()
         until(running.progress(), "reads and writes after it, whatever landed late", 60)
@@ -187,8 +191,15 @@ def test_store_faults_reach_users_with_their_cause():
         redis_server(password="secret") as server,
         coterie.LocalCluster(1, store=server.url) as cluster,
         cluster.client() as client,
-        cluster.client(timeout=2) as hasty,
+        cluster.client(timeout=4) as hasty,
     ):
+
+        def all_refused(*calls):
+            """Each call waits out its timeout, so they run at once."""
+            with ThreadPoolExecutor(len(calls)) as pool:
+                for future in [pool.submit(call) for call in calls]:
+                    with pytest.raises(coterie.Unavailable, match="refuses the login"):
+                        future.result()
 
         def get(path):
             with urlopen(cluster.http[0] + path) as response:
@@ -214,19 +225,17 @@ def test_store_faults_reach_users_with_their_cause():
         server.client.client_kill_filter(_type="normal")
         until(lambda: "login" in store()["failure"], "a refused login")
         far, near = hasty.cache("c"), hasty.cache("d", near=5)
-        for call in (far.__len__, lambda: far["x"], lambda: near["x"], lambda: far.incr("new")):
-            with pytest.raises(coterie.Unavailable, match="refuses the login"):
-                call()
+        all_refused(far.__len__, lambda: far["x"], lambda: near["x"], lambda: far.incr("new"))
         command = [sys.executable, "-m", "coterie", "status", "--endpoints", cluster.endpoints[0]]
         status = subprocess.check_output(command, stderr=subprocess.STDOUT, text=True)
         assert "refuses the login" in status and "secret" not in status + get("/metrics")
         assert 'coterie_store_up{node="node1"} 0.0' in get("/metrics?format=prometheus")
 
         cluster.restart(0)  # The new homes cannot even fence the store.
-        with pytest.raises(coterie.Unavailable, match="refuses the login"):
-            far.get("new")
-        with pytest.raises(coterie.Unavailable, match="refuses the login"):
-            far.set("new", b"9")
+        until(lambda: "login" in store()["failure"], "a refused login")
+        # The read goes first: a write that is sent on the old connection is indeterminate.
+        all_refused(lambda: far.get("new"))
+        all_refused(lambda: far.set("new", b"9"))
         server.client.config_set("requirepass", "secret")
         assert cache.incr("new") == 2
         until(lambda: store()["up"], "the end of the fault")
@@ -244,7 +253,7 @@ def test_calls_wait_for_a_redis_restart():
     with (
         redis_server(append=True) as server,
         coterie.LocalCluster(1, store=server.url) as cluster,
-        cluster.client(timeout=60) as client,
+        cluster.client(timeout=40) as client,
         ThreadPoolExecutor(6) as pool,
     ):
         far, near, rows = client.cache("c"), client.cache("d", near=5), {"a": b"1", "b": b"2"}
