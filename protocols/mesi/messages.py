@@ -11,7 +11,9 @@ whether an acknowledgement was sent before or after a fetch.
 
 from __future__ import annotations
 
-from typing import TypeAlias
+from typing import Annotated, TypeAlias
+
+from msgspec import Meta
 
 from ..errors import Code
 from ..plugin import Failure, Internal, Message, Notification, Operation, Query, Result
@@ -593,7 +595,7 @@ class RenewLeases(Query, frozen=True, tag=54):
     will do."""
 
     number: int
-    groups: tuple[int, ...]
+    groups: Annotated[tuple[int, ...], Meta(max_length=1_000)]
     may_shorten: bool = False
 
 

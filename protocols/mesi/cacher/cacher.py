@@ -424,11 +424,11 @@ class Cacher:
         if not self.renewer.by_node:
             return []
         due, self.renewer.by_node = self.renewer.by_node, {}
-        renewals = []
-        for node, groups in due.items():
-            expired = self.leases[groups[0]].until <= now  # so the cache is read only now and then
-            renewals.append((node, RenewLeases(self._next_number(now), tuple(groups), expired)))
-        return renewals
+        may_shorten = bool(self.fetches.parked)  # so the cache is read only now and then
+        return [
+            (node, RenewLeases(self._next_number(now), tuple(groups), may_shorten))
+            for node, groups in due.items()
+        ]
 
     def _line_requests(
         self, group: int, flights: list[InFlightFetch], renew: bool, now: float

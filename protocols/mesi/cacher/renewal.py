@@ -3,6 +3,9 @@
 Leases are renewed while lines are read or dirty. An idle cacher lets them expire and keeps its
 lines. The next read then renews the leases of its line's node.
 
+Checks for use fall on multiples of their interval. The clients of a host share a clock, so their
+renewals arrive together, and share a node's turns and read rounds.
+
 One `RenewLeases` serves all homes on a node. A lease that it could not renew is requested with a
 `LineRequests`, whose sender also searches for the group's leader.
 """
@@ -37,6 +40,8 @@ class Renewer:
         self._by_group: dict[int, None] = {}
         self._hits = 0
         """As of the last check."""
+        self._used_until = -FOREVER
+        """A read that just missed its lease counts as a use in the checks until then."""
         self._leases = leases
         self._lines = lines
         self._dirty = dirty
@@ -46,7 +51,7 @@ class Renewer:
         """The home has granted the lease that was requested at `sent`."""
         lease.until, lease.sent_at = max(lease.until, sent + LEASE_S), -FOREVER
         if self.check_at == FOREVER:
-            self.check_at = sent + RENEW_S
+            self.check_at = _next_check(sent)
 
     def responded(self, group: int) -> None:
         if (lease := self._leases.get(group)) is not None:
@@ -66,6 +71,8 @@ class Renewer:
         node = node_of(lease.group)
         if node is None:
             return False
+        if now < lease.until + RENEW_S:
+            self._used_until = now + RECENT_S + RENEW_S
         for group, one in self._leases.items():
             if one.lines > 0 and now >= one.sent_at + RECENT_S and node_of(group) == node:
                 self._add(node, one, now)
@@ -85,16 +92,21 @@ class Renewer:
     def _check(self, now: float) -> None:
         hits, self._hits = self._hits, self._lines.hits()
         dirty = bool(self._dirty.modified or self._dirty.pending)
-        used, last_end = dirty or hits != self._hits, -FOREVER
+        used, last_end = dirty or hits != self._hits or now < self._used_until, -FOREVER
         for group, lease in self._leases.items():
             last_end = max(last_end, lease.until)
             recent = now < max(lease.sent_at, lease.until - LEASE_S) + RECENT_S
-            if not used or recent or now >= lease.until or not (dirty or lease.lines > 0):
+            lapsed = now >= lease.until + RENEW_S
+            if not used or recent or lapsed or not (dirty or lease.lines > 0):
                 continue
             answered = lease.sent_at == -FOREVER
             node = self._node_of(group) if answered and self._node_of is not None else None
-            if node is None:
-                self._by_group[group] = None
-            else:
+            if node is not None:
                 self._add(node, lease, now)
-        self.check_at = now + RENEW_S if now + RENEW_S < last_end else FOREVER
+            elif now < lease.until:
+                self._by_group[group] = None
+        self.check_at = _next_check(now) if now < last_end else FOREVER
+
+
+def _next_check(now: float) -> float:
+    return ((now + RECENT_S) // RENEW_S + 1) * RENEW_S

@@ -1,5 +1,7 @@
 """Leases that expire while nobody reads, and their renewal."""
 
+import math
+
 import pytest
 
 from coterie.protocols.mesi import renewals
@@ -319,3 +321,36 @@ def test_leases_that_a_node_does_not_renew_are_requested_from_their_groups():
     by_group, by_node = spread.turn(2.1 * RENEW_S)
     assert {group for group, _ in by_group} == {1, *range(2, 97, 3)}
     assert set(by_node) == {"n0", "n1"}
+
+
+def read_periodically(first_at, period_s, reads=8):
+    """Return whether each read was a hit, and the times of the renewals at the line's node."""
+    spread, name = Spread(), (CACHE, "3")
+    due, hits, renewed_at = [first_at + n * period_s for n in range(reads)], [], []
+    while due or spread.cacher.deadline():
+        spread.now = now = min([*due[:1], spread.cacher.deadline() or math.inf])
+        if due and now == due[0]:
+            del due[0]
+            hits.append(spread.lru.hit(name) is not None)
+            if not hits[-1]:
+                spread.cacher.read(name, None, now)
+        spread.cacher.on_deadline(now)
+        for node, sent in spread.turn(now)[1].items():
+            leases = tuple((group, 1, 1, ()) for group in sent.groups)
+            spread.cacher.renewed(LeasesRenewed(sent.number, leases))
+            renewed_at += [now] * (node == "n0")
+    return hits, renewed_at
+
+
+def test_clients_that_read_each_second_hit_and_renew_at_the_same_instants():
+    instants = set()
+    for phase in range(20):
+        hits, renewed_at = read_periodically(10.02 + phase / 20, 1.001)
+        assert all(hits[3:]) and len(renewed_at) <= len(hits) + 2
+        instants.update(at for at in renewed_at if 14 <= at < 17)
+    assert len(instants) == 9
+
+
+def test_an_occasional_reader_renews_once_per_read():
+    hits, renewed_at = read_periodically(10.0, 2.0)
+    assert not any(hits) and len(renewed_at) == len(hits)
