@@ -14,10 +14,10 @@ from coterie.bench.verification.simulation.simulator import Simulation
 from coterie.bench.verification.simulation.users import APP, GUEST
 from coterie.bus.frame import Kind
 from coterie.clients.core.queues.plugin import QueueClientPlugin
-from coterie.clients.core.queues.records import PutRequest, Receiver
+from coterie.clients.core.queues.records import PutRequest, Receiver, Subscription
 from coterie.protocols.errors import Code
 from coterie.protocols.lock.messages import Acquire, ForceRelease, Granted, Release, Upgrade
-from coterie.protocols.queue.messages import PARKED_TTL_S, Row
+from coterie.protocols.queue.messages import PARKED_TTL_S, QueueSettings, Row
 from coterie.protocols.queue.parking import WAKE_S
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.users.messages import PLUGIN, AddUser, RemoveUser
@@ -39,8 +39,8 @@ class Worker(SimulatedClient):
         self.turn()
         return call
 
-    def get(self, count=1):
-        return self._request(Receiver(key="jobs", max_messages=count, waits=True))
+    def get(self, count=1, **more):
+        return self._request(Receiver(key="jobs", max_messages=count, waits=True, **more))
 
     def put(self, count=1):
         return self._request(PutRequest(key="jobs", rows=(Row(b""),) * count, waits=True))
@@ -296,3 +296,21 @@ def test_a_parked_consumer_is_forgotten_when_it_leaves_or_dies():
     workers[1].crashed = True
     fleet.until(lambda: fleet.consumers() == 1, SOON_S)
     fleet.until(lambda: fleet.consumers() == 0, PARKED_TTL_S)
+
+
+def test_a_consumer_is_parked_after_a_burst_that_made_it_prefetch():
+    fleet = Fleet()
+    worker, subscription = fleet.worker(), Subscription("jobs", QueueSettings())
+    fleet.worker().put(100)
+    for _ in range(100):
+        receiver = worker.get(subscription=subscription)
+        fleet.until(lambda receiver=receiver: receiver.completed, 1)
+        fleet.wait(0.002)
+    receiver = worker.get(subscription=subscription)
+    assert receiver.stream.prefetch
+    fleet.wait(3)
+    fleet.requests.clear()
+    fleet.wait(5)
+    assert fleet.requests.keys() == {"ParkConsumers"}
+    fleet.worker().put()
+    fleet.until(lambda: receiver.completed, 0.5)

@@ -173,6 +173,8 @@ class FlowControl:
             self._streams.mark_changed(stream)
         elif stream.prefetch and not stream.receivers:
             resize_prefetch(stream, now)
+        elif now >= stream.park_at:
+            stream.prefetch = 0  # the queue has run dry, and only such a stream can be parked
         return bool(stream.receivers or stream.prefetch or stream.lingers or stream.allowance)
 
     def on_keepalive(
