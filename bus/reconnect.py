@@ -65,26 +65,32 @@ class _Unreachable:
     """The endpoints whose last connection from this process failed. Its connectors take turns at
     them, because an attempt costs as much as several requests. Threads may race here harmlessly."""
 
-    PAUSE_S, ENDPOINTS_MAX = RETRY_MIN_S / 2, 1_024
+    PAUSE_MIN_S, PAUSE_MAX_S = RETRY_MIN_S / 2, RETRY_MAX_S / 4
+    """Between two attempts. The pause grows with the outage, and stays below one's own backoff."""
+
+    ENDPOINTS_MAX = 1_024
 
     def __init__(self) -> None:
-        self._tried_at: dict[str, float] = {}
+        self._outages: dict[str, tuple[float, float]] = {}
+        """When each outage began, and when the next attempt may."""
 
     def record(self, endpoint: str, *, reached: bool) -> None:
         if reached:
-            self._tried_at.pop(endpoint, None)
+            self._outages.pop(endpoint, None)
             return
-        if len(self._tried_at) >= self.ENDPOINTS_MAX:
-            self._tried_at.clear()
-        self._tried_at.setdefault(endpoint, 0.0)
+        if len(self._outages) >= self.ENDPOINTS_MAX:
+            self._outages.clear()
+        self._outages.setdefault(endpoint, (monotonic(), 0.0))
 
     def take_turn(self, endpoint: str) -> bool:
-        tried_at = self._tried_at.get(endpoint)
-        if tried_at is None:
+        outage, now = self._outages.get(endpoint), monotonic()
+        if outage is None:
             return True
-        if monotonic() < tried_at + self.PAUSE_S:
+        began, next_at = outage
+        if now < next_at:
             return False
-        self._tried_at[endpoint] = monotonic()
+        pause_s = min(max((now - began) / 8, self.PAUSE_MIN_S), self.PAUSE_MAX_S)
+        self._outages[endpoint] = (began, now + pause_s)
         return True
 
 

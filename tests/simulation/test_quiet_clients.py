@@ -20,6 +20,7 @@ from coterie.protocols.lock.messages import Acquire, ForceRelease, Granted, Rele
 from coterie.protocols.queue.messages import PARKED_TTL_S, QueueSettings, Row
 from coterie.protocols.queue.parking import WAKE_S
 from coterie.protocols.raft.settings import Settings
+from coterie.protocols.session.batching import LINGER_MAX_S
 from coterie.protocols.users.messages import PLUGIN, AddUser, RemoveUser
 
 SOON_S = 0.03
@@ -314,3 +315,13 @@ def test_a_consumer_is_parked_after_a_burst_that_made_it_prefetch():
     assert fleet.requests.keys() == {"ParkConsumers"}
     fleet.worker().put()
     fleet.until(lambda: receiver.completed, 0.5)
+
+
+def test_quiet_sessions_renew_on_multiples_of_the_linger():
+    fleet = Fleet()
+    for number in range(5):
+        fleet.worker().call(Acquire(f"lock{number}"))
+        fleet.wait(0.11)
+    fleet.wait(5)
+    for worker in fleet.workers.values():
+        assert (worker.core.session.confirmed_at + 0.001) % LINGER_MAX_S < 0.01

@@ -39,6 +39,10 @@ QUIET_RENEWAL, LINGER = 0.175, 0.025
 one back for others to share its log entry. At the default ttl they add up to 2 s."""
 
 
+def _linger_s(session: Session) -> float:
+    return min(LINGER * session.ttl_s, LINGER_MAX_S)
+
+
 class SessionManager:
     """The lifecycle of the client's sessions, of which at most one is current."""
 
@@ -126,8 +130,8 @@ class SessionManager:
         session = self._calls.session
         if session is None or self._nodes.leader is None:
             return 0.0
-        renews = renew or now - session.confirmed_at > session.ttl_s / 6
-        linger_s = min(LINGER * session.ttl_s, LINGER_MAX_S) if quiet else 0.0
+        linger_s = _linger_s(session) if quiet else 0.0
+        renews = renew or now + linger_s - session.confirmed_at > session.ttl_s / 6
         self._unanswered = self._outbox.keepalive(session, renews, linger_s, now)
         for sequence, keepalive in self._unanswered.items():
             remember(self._keepalives, sequence, keepalive, KEEPALIVES_MAX)
@@ -135,10 +139,13 @@ class SessionManager:
         return linger_s
 
     def quiet_until(self, session: Session) -> float:
-        """When the next keepalive is due if nothing needs polling."""
+        """When the next keepalive is due if nothing needs polling. It is rounded down, so that the
+        clients of a host, which share a clock, wake the leader together."""
         poll_at = max(self.keepalive_at, session.confirmed_at) + QUIET_SESSION_S
         renew_at = session.confirmed_at + QUIET_RENEWAL * session.ttl_s
-        return max(min(poll_at, renew_at), self.keepalive_at + KEEPALIVE_S)
+        due_at, step_s = min(poll_at, renew_at), _linger_s(session)
+        rounded = int(due_at / step_s + 1e-3) * step_s  # an exact multiple must stay as it is
+        return max(rounded, self.keepalive_at + KEEPALIVE_S)
 
     @property
     def answered(self) -> bool:

@@ -261,6 +261,15 @@ def test_the_clients_of_a_process_take_turns_at_a_dead_node(monkeypatch):
     run("client dealer", test)
 
 
+def test_turns_at_a_dead_node_become_rarer(monkeypatch):
+    unreachable, turns = reconnect._Unreachable(), []
+    for now in (step / 100 for step in range(1_000)):
+        monkeypatch.setattr(reconnect, "monotonic", lambda now=now: now)
+        unreachable.record("dead", reached=False)
+        turns += [now] * unreachable.take_turn("dead")
+    assert turns[1] < reconnect.RETRY_MIN_S and sum(turn >= 5 for turn in turns) in (19, 20)
+
+
 def test_a_client_that_is_short_of_descriptors_does_not_subscribe(monkeypatch):
     async def test(rig):
         monkeypatch.setattr(descriptors, "lowest_free", lambda: descriptors.limit() * 3 // 4)
