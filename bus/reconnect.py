@@ -65,8 +65,8 @@ class _Unreachable:
     """The endpoints whose last connection from this process failed. Its connectors take turns at
     them, because an attempt costs as much as several requests. Threads may race here harmlessly."""
 
-    PAUSE_MIN_S, PAUSE_MAX_S = RETRY_MIN_S / 2, RETRY_MAX_S / 4
-    """Between two attempts. The pause grows with the outage, and stays below one's own backoff."""
+    PAUSE_MIN_S, PAUSE_MAX_S = RETRY_MIN_S / 2, RETRY_MAX_S / 8
+    """Between two attempts. The pause grows with the outage, but never delays a lone connector."""
 
     ENDPOINTS_MAX = 1_024
 

@@ -318,7 +318,8 @@ class AsyncLock:
         return 1
 
     async def _release_save(self) -> tuple[Grant, int]:
-        """Release the lock at any depth. If this raises, the lock is held again."""
+        """Release the lock at any depth. If this raises, the lock is held again, unless a second
+        interrupt ends the wait for it."""
         depth, grant = self._set_depth(1), self._current()
         try:
             await self.release()

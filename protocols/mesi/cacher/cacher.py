@@ -424,11 +424,12 @@ class Cacher:
         if not self.renewer.by_node:
             return []
         due, self.renewer.by_node = self.renewer.by_node, {}
-        may_shorten = bool(self.fetches.parked)  # so the cache is read only now and then
-        return [
-            (node, RenewLeases(self._next_number(now), tuple(groups), may_shorten))
-            for node, groups in due.items()
-        ]
+        renewals = []
+        for node, groups in due.items():
+            # A reader waits, so the cache is read only now and then.
+            may_shorten = any(group in self.fetches.parked for group in groups)
+            renewals.append((node, RenewLeases(self._next_number(now), tuple(groups), may_shorten)))
+        return renewals
 
     def _line_requests(
         self, group: int, flights: list[InFlightFetch], renew: bool, now: float

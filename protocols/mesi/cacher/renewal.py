@@ -21,7 +21,7 @@ from .dirty import DirtyLines
 from .lines import LineTable
 
 RENEW_S = LEASE_S / 3
-"""Interval of the checks for use, while a lease is valid."""
+"""Interval of the checks for use. They end with the first one after the last lease."""
 
 RECENT_S = 0.1
 """A lease that was requested within this time is not requested again."""
@@ -41,7 +41,8 @@ class Renewer:
         self._hits = 0
         """As of the last check."""
         self._used_until = -FOREVER
-        """A read that just missed its lease counts as a use in the checks until then."""
+        """The last miss counts as a use in the checks until then."""
+        self._missed_at = -FOREVER
         self._leases = leases
         self._lines = lines
         self._dirty = dirty
@@ -66,17 +67,24 @@ class Renewer:
         node_of = self._node_of
         if node_of is None or self._leases.get(lease.group) is not lease:
             return False
+        self._on_miss(now)
         if now < lease.sent_at + RECENT_S:
             return True
         node = node_of(lease.group)
         if node is None:
             return False
-        if now < lease.until + RENEW_S:
-            self._used_until = now + RECENT_S + RENEW_S
         for group, one in self._leases.items():
             if one.lines > 0 and now >= one.sent_at + RECENT_S and node_of(group) == node:
                 self._add(node, one, now)
         return True
+
+    def _on_miss(self, now: float) -> None:
+        """If reads come so often that one more renewal would make the next a hit, allow it."""
+        period_s = now - self._missed_at
+        if period_s > RENEW_S:  # otherwise it is part of the same read
+            self._missed_at = now
+            if period_s < LEASE_S + RECENT_S:
+                self._used_until = now + RECENT_S + RENEW_S
 
     def _add(self, node: str, lease: Lease, now: float) -> None:
         lease.sent_at = now

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import zmq
 
-from coterie.bus import descriptors, reconnect
+from coterie.bus import descriptors, node_sockets, reconnect
 from coterie.bus.client_sockets import ClientSockets
 from coterie.bus.node_sockets import NodeSockets
 from coterie.nodes.admin import probe as probes
@@ -267,7 +267,9 @@ def test_turns_at_a_dead_node_become_rarer(monkeypatch):
         monkeypatch.setattr(reconnect, "monotonic", lambda now=now: now)
         unreachable.record("dead", reached=False)
         turns += [now] * unreachable.take_turn("dead")
-    assert turns[1] < reconnect.RETRY_MIN_S and sum(turn >= 5 for turn in turns) in (19, 20)
+    assert turns[1] < reconnect.RETRY_MIN_S and sum(turn >= 5 for turn in turns) in (38, 39, 40)
+    # A restarted node must hear from its peers as soon as ever.
+    assert unreachable.PAUSE_MAX_S < 0.75 * node_sockets.PEER_RETRY_MAX_S
 
 
 def test_a_client_that_is_short_of_descriptors_does_not_subscribe(monkeypatch):

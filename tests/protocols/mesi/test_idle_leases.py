@@ -323,10 +323,10 @@ def test_leases_that_a_node_does_not_renew_are_requested_from_their_groups():
     assert set(by_node) == {"n0", "n1"}
 
 
-def read_periodically(first_at, period_s, reads=8):
+def read_at(times):
     """Return whether each read was a hit, and the times of the renewals at the line's node."""
     spread, name = Spread(), (CACHE, "3")
-    due, hits, renewed_at = [first_at + n * period_s for n in range(reads)], [], []
+    due, hits, renewed_at = list(times), [], []
     while due or spread.cacher.deadline():
         spread.now = now = min([*due[:1], spread.cacher.deadline() or math.inf])
         if due and now == due[0]:
@@ -345,12 +345,14 @@ def read_periodically(first_at, period_s, reads=8):
 def test_clients_that_read_each_second_hit_and_renew_at_the_same_instants():
     instants = set()
     for phase in range(20):
-        hits, renewed_at = read_periodically(10.02 + phase / 20, 1.001)
+        hits, renewed_at = read_at(10.02 + phase / 20 + n * 1.001 for n in range(8))
         assert all(hits[3:]) and len(renewed_at) <= len(hits) + 2
         instants.update(at for at in renewed_at if 14 <= at < 17)
     assert len(instants) == 9
 
 
-def test_an_occasional_reader_renews_once_per_read():
-    hits, renewed_at = read_periodically(10.0, 2.0)
-    assert not any(hits) and len(renewed_at) == len(hits)
+@pytest.mark.parametrize("period_s", [1.45, 1.67, 2.0])
+def test_an_occasional_reader_renews_once_per_read(period_s):
+    for start in (10.02 + phase / 15 for phase in range(5)):
+        hits, renewed_at = read_at([start - 1.01, *(start + n * period_s for n in range(8))])
+        assert not any(hits) and len(renewed_at) == len(hits) + 1
