@@ -155,6 +155,18 @@ def caught_up(endpoints: Sequence[str], index: int) -> None:
     raise Unavailable(f"the node at {own} has not caught up within {WAIT_S:g} s")
 
 
+def await_free_vote(endpoint: str) -> None:
+    """Wait until a restarted node has lifted its vote guards. Raises `Unavailable`."""
+    deadline = time.perf_counter() + WAIT_S
+    with NodeProbe() as probe:
+        while time.perf_counter() < deadline:
+            for node in _node_statuses(probe, [endpoint]).values():
+                if not any(state.get("recovering") for state in node["raft"]["groups"].values()):
+                    return
+            time.sleep(0.02)
+    raise Unavailable(f"the node at {endpoint} still withholds votes after {WAIT_S:g} s")
+
+
 class Disk(msgspec.Struct, frozen=True):
     """Disk usage of a node, in bytes and files."""
 

@@ -26,7 +26,7 @@ from ...protocols.placement.ring import partition_of
 from ...protocols.plugin import CONTROL, GroupId
 from ...protocols.session.messages import Locate
 from ..harness import options
-from ..harness.clusters import NODES, WAIT_S, caught_up, temporary_cluster
+from ..harness.clusters import NODES, WAIT_S, await_free_vote, caught_up, temporary_cluster
 from ..harness.figures import report
 from ..harness.loops import Operation, background
 
@@ -149,6 +149,8 @@ class Failover:
         await asyncio.to_thread(cluster.restart, leader)
         await asyncio.to_thread(caught_up, cluster.endpoints, leader)
         caught_up_s = time.perf_counter() - restarted
+        # Or the next kill would measure this node's grace period, and not a failover.
+        await asyncio.to_thread(await_free_vote, cluster.endpoints[leader])
         gap_s, task_gap_s = gaps.take(time.perf_counter())
         return Kill(
             f"node{leader + 1}",
