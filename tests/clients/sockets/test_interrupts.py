@@ -10,7 +10,6 @@ import asyncio
 import signal
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from types import FrameType
@@ -194,7 +193,7 @@ def test_a_second_interrupt_gets_out_of_a_condition_without_the_lock(
         monkeypatch.undo()
         await release()
         released.set()
-        time.sleep(DEADLINE_S)  # noqa: ASYNC251 (it runs on the calling thread, until interrupted)
+        assert out.wait(DEADLINE_S), "the first interrupt ends this wait"
 
     def set_deadline(*arguments: object) -> None:
         monkeypatch.undo()
