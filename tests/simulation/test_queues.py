@@ -55,10 +55,9 @@ def test_a_long_outage_exposes_settlements_that_are_sent_only_once(monkeypatch: 
     monkeypatch.setattr(QueueRegistry, "send", lambda *arguments, waits=False: send(*arguments))
     monkeypatch.setattr(automatic, "is_transient", lambda result: False)
     with pytest.raises(Failed, match=r"lost the lease of its running job|0 waiting and \d+ leased"):
-        # Few seeds find it, so the search starts at one that does.
-        for _, sim in zip(range(3 * SEEDS_MAX), runs(226, Options()), strict=False):
-            leases = [settings.visibility_us for settings in sim.scenario.queues.values()]
-            if LONG_LEASE_US in leases and sim.faults.weights["outage"]:
+        # About one run in twenty finds it.
+        for _, sim in zip(range(400), runs(30, Options(groups=3, faults="outage")), strict=False):
+            if any(one.visibility_us == LONG_LEASE_US for one in sim.scenario.queues.values()):
                 sim.run()
 
 
