@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import resource
 import subprocess
 import sys
@@ -13,6 +14,8 @@ from pathlib import Path
 DESCRIPTORS = 8_192
 
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+
+_MALLOC_TRIM = getattr(ctypes.CDLL(None), "malloc_trim", None)
 
 monotonic_s = partial(time.clock_gettime, _CLOCK)
 """Seconds, monotonic; on Linux time spent suspended counts too."""
@@ -25,6 +28,12 @@ def resident_bytes() -> int:
         return pages * resource.getpagesize()
     except (OSError, ValueError):
         return peak_resident_bytes()
+
+
+def release_free_memory() -> None:
+    """Return freed memory to the system. By itself, glibc returns only the top of the heap."""
+    if _MALLOC_TRIM is not None:
+        _MALLOC_TRIM(ctypes.c_size_t(0))
 
 
 def peak_resident_bytes() -> int:

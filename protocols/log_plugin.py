@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol
 
+from .body_files import FileTask
 from .plugin import Command, Failure, Plugin, Port, Result
 from .records import (
     Configuration,
@@ -76,6 +77,14 @@ class LogPort(Port, Protocol):
 
     def fetch_snapshot(self, group: GroupId, snapshot: Snapshot, offset: int, size: int) -> None:
         """Read part of a stored snapshot; `on_snapshot_fetched` follows."""
+        ...
+
+    def body_task(self, task: FileTask, done: Callable[[Any], None]) -> None:
+        """Run a task in the background, after earlier ones; `on_body_task` follows."""
+        ...
+
+    def drop_older(self, group: GroupId, snapshot: Snapshot) -> None:
+        """Delete the group's snapshots before this one, whose WAL record is durable."""
         ...
 
     def drop(self, group: GroupId) -> None: ...  # deletes its snapshots
@@ -153,6 +162,7 @@ class LogPlugin(Plugin, Protocol):
         """The disk is full: `save` it later."""
         ...
 
+    def on_body_task(self, done: Callable[[Any], None], result: Any) -> None: ...
     def on_digested(self, group: GroupId, index: int, digest: bytes) -> None: ...
     def on_fetched(self, group: GroupId, first: int, entries: Sequence[Entry]) -> None:
         """The requested committed entries, or none if they were compacted."""

@@ -14,6 +14,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
 
+from .body_files import Ledger
 from .commands import CommandCodec, Window
 from .errors import Code
 from .migrations import Migrations
@@ -34,7 +35,7 @@ from .plugin import (
     StateMachine,
 )
 from .records import COMMANDS, CONFIGURATION, ClockMark, Entry
-from .snapshot import VERSION, WINDOWS, Header, encode
+from .snapshot import BODIES, VERSION, WINDOWS, Header, encode
 from .versions import Versions, cluster_version
 
 WINDOW_MAX = 65_536
@@ -55,6 +56,9 @@ DIGEST_OPERATIONS = 100_000
 
 RELEASE_STEP = 4_000
 """Records freed per step when a replica is discarded."""
+
+RECORD_BYTES = 100
+"""The assumed size of a record in a machine without `footprint`."""
 
 NO_DEDUP = -1
 """The sequence number of an idempotent operation, which skips deduplication."""
@@ -90,7 +94,8 @@ class Replica:
     operation number of the next state comparison.
 
     Machines may define `attach(replica)` to reach other machines or the windows,
-    `deadlines_pending()` if they wait for log time, and `release()` (see `StateMachine`).
+    `deadlines_pending()` if they wait for log time, `footprint()` to estimate their bytes, and
+    `release()` (see `StateMachine`).
     """
 
     def __init__(
@@ -113,6 +118,8 @@ class Replica:
         self.moment = Moment(hints=[])
         self.clock_mark: ClockMark | None = None
         self.windows: OrderedDict[int, Window] = OrderedDict()
+        self.body_files = Ledger()
+        """The queue table replaces it with its own."""
         self._attach(self.machines.values())
 
     def _attach(self, machines: Iterable[StateMachine]) -> None:
@@ -185,10 +192,14 @@ class Replica:
         return bool(self.windows) or any(pending() for pending in self._pending)
 
     def snapshot(
-        self, term: int, configuration_index: int, configuration: bytes
+        self,
+        term: int,
+        configuration_index: int,
+        configuration: bytes,
+        bodies: Iterable[bytes] = (),
     ) -> Iterator[bytes]:
         """Capture the state now and encode it lazily. The term and configuration are those in force
-        at the last applied entry."""
+        at the last applied entry. A backup passes `bodies`, which follow the header."""
         moment = self.moment
         header = Header(
             version=VERSION,
@@ -207,7 +218,8 @@ class Replica:
             for key, w in self.windows.items()
         ]
         sections: list[tuple[str, Iterable[bytes]]] = [
-            (WINDOWS, self.codec.encode_windows(windows))
+            (BODIES, bodies),
+            (WINDOWS, self.codec.encode_windows(windows)),
         ]
         sections += [(name, machine.snapshot()) for name, machine in self.machines.items()]
         return encode(header, sections)
@@ -216,6 +228,13 @@ class Replica:
         """How many records a snapshot would hold now."""
         windows = sum(1 + len(window.responses) for window in self.windows.values())
         return windows + sum(machine.size() for machine in self.machines.values())
+
+    def footprint(self) -> int:
+        """An estimate of the machines' bytes, to notice that they have shrunk. Not replicated."""
+        return sum(
+            machine.footprint() if hasattr(machine, "footprint") else RECORD_BYTES * machine.size()
+            for machine in self.machines.values()
+        )
 
     def schedule_digest(self) -> None:
         """Schedule the next state comparison."""

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 
+import msgspec
+
+from .body_files import BackupPiece
 from .migrations import UnsupportedVersion
 from .replica import Replica
-from .snapshot import WINDOWS, DamagedSnapshot, Header, Reader
+from .snapshot import BODIES, WINDOWS, DamagedSnapshot, Header, Reader
+
+OnBodies = Callable[[BackupPiece], None]
 
 
 @contextmanager
@@ -22,16 +27,20 @@ def _as_damage() -> Iterator[None]:
 
 
 class Restoring:
-    """Loads a snapshot into an empty replica, which must not be used before `finish`."""
+    """Loads a snapshot into an empty replica, which must not be used before `finish`.
 
-    def __init__(self, replica: Replica) -> None:
+    `on_bodies` gets the body files in a backup. Without it, they count as damage.
+    """
+
+    def __init__(self, replica: Replica, on_bodies: OnBodies | None = None) -> None:
         assert replica.applied == 0, "a replica that has applied something is not fresh"
         self.replica = replica
         self._reader = Reader(replica.group)
+        self._on_bodies = on_bodies
 
     def feed(self, data: bytes) -> None:
         """Take the next piece of the stream. Raises `DamagedSnapshot`."""
-        replica = self.replica
+        replica, pieces = self.replica, []
         with _as_damage():
             chunks = list(self._reader.feed(data))
             if not replica.versions and self._reader.header is not None:
@@ -39,8 +48,13 @@ class Restoring:
             for section, chunk in chunks:
                 if section == WINDOWS:
                     replica.codec.decode_windows(chunk, replica.windows)
+                elif section == BODIES and self._on_bodies is not None:
+                    pieces.append(msgspec.msgpack.decode(chunk, type=BackupPiece))
                 else:
                     replica.machines[section].restore(chunk)
+        if self._on_bodies is not None:
+            for piece in pieces:  # outside the block, because a disk error is not damage
+                self._on_bodies(piece)
 
     def finish(self) -> Header:
         """Move the replica to the snapshot's position. Raises `DamagedSnapshot`."""
@@ -58,9 +72,9 @@ class Restoring:
         return header
 
 
-def restore(replica: Replica, pieces: Iterable[bytes]) -> Header:
+def restore(replica: Replica, pieces: Iterable[bytes], on_bodies: OnBodies | None = None) -> Header:
     """Bring a fresh replica to the state of a snapshot at once. Raises `DamagedSnapshot`."""
-    restoring = Restoring(replica)
+    restoring = Restoring(replica, on_bodies)
     for piece in pieces:
         restoring.feed(piece)
     return restoring.finish()

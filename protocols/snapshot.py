@@ -18,8 +18,8 @@ from .errors import Code
 from .records import ClockMark, GroupId
 
 VERSION = 1
-HEADER, WINDOWS, END = "", "/windows", "."
-"""Reserved section names. All others are plugin names."""
+HEADER, WINDOWS, BODIES, END = "", "/windows", "/bodies", "."
+"""Reserved section names. All others are plugin names. Only a backup has `BODIES`."""
 
 ITEM_BYTES_MAX = 4 << 20
 """No chunk is larger: about 1,000 records, or a single one of 1 MiB."""

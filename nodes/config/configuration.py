@@ -101,7 +101,12 @@ class NodeConfiguration:
         parsers.segment_bytes, str(parsers.SEGMENT_BYTES), "Size of one log segment file [16MiB]."
     )
     queue_memory_bytes: int = setting(
-        parsers.memory_bytes, str(MEMORY_BYTES), "Memory for queues, beyond which puts are refused."
+        parsers.memory_bytes, str(MEMORY_BYTES), "Memory for queues. A backlog goes to disk."
+    )
+    queue_disk_bytes: int | None = setting(
+        parsers.disk_limit,
+        "",
+        "Disk space for queues, beyond which puts are refused [the free space, less a margin].",
     )
     keys: KeyFile | None = setting(
         parsers.node_keys,

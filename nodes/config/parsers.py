@@ -21,6 +21,7 @@ Detection: TypeAlias = Literal["both", "enqueue", "sweep"]
 MEBIBYTE = 1024 * 1024
 SEGMENT_BYTES = 16 * MEBIBYTE
 SEGMENT_RANGE = (MEBIBYTE, 1024 * MEBIBYTE)
+DISK_RANGE = (1 << 20, 1 << 50)
 MEMORY_RANGE = (MEBIBYTE, 1 << 40)
 EMBEDDED = "embedded"
 """No external store: cache values are replicated by Raft."""
@@ -99,6 +100,10 @@ def memory_bytes(text: str) -> int:
 def memory_limit(text: str) -> int:
     """0 if none is set."""
     return memory_bytes(text) if text else 0
+
+
+def disk_limit(text: str) -> int | None:
+    return _bytes(text, *DISK_RANGE) if text else None
 
 
 def _bytes(text: str, least: int, most: int) -> int:

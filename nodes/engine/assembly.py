@@ -10,11 +10,13 @@ from functools import partial
 from typing import TypeAlias
 
 from ...bus.codec import Codec, MessageTypes
+from ...protocols.body_files import FileName
 from ...protocols.commands import CommandCodec
 from ...protocols.mesi.plugin import MesiPlugin
 from ...protocols.migrations import Migrations
 from ...protocols.placement.plugin import PlacementPlugin
 from ...protocols.plugin import CONTROL, Plugin
+from ...protocols.queue.plugin import QueuePlugin
 from ...protocols.raft.messages import MESSAGES as RAFT_MESSAGES
 from ...protocols.raft.messages import Introduce, Introduced
 from ...protocols.raft.plugin import Raft
@@ -57,6 +59,8 @@ def assemble(
     seed: int,
     restore_snapshot: RestoreSnapshot | None = None,
     supported: Versions | None = None,
+    *,
+    body_files: Sequence[FileName] = (),
 ) -> Engine:
     """Build an unstarted engine from fresh `plugins`, which exclude Raft.
 
@@ -75,7 +79,7 @@ def assemble(
             # Partitions need group 0's initial versions before its log is applied.
             replica.configure(state.entries[0].payload)
     supported = supported or versions_of(plugins)
-    raft = Raft(identity, settings, replicas, recovered, configured, supported)
+    raft = Raft(identity, settings, replicas, recovered, configured, supported, body_files)
     engine = Engine(identity, plugins, raft, replicas, (Introduce, Introduced), seed)
     for plugin in plugins:
         if isinstance(plugin, PlacementPlugin):
@@ -92,6 +96,9 @@ def assemble(
         elif isinstance(plugin, MesiPlugin):
             raft.turn.handovers, plugin.handovers.transfers = plugin.handovers, raft.hosted
             plugin.handovers.wake = partial(engine.called, plugin.name)
+        elif isinstance(plugin, QueuePlugin):
+            plugin.attach(raft.bodies, partial(engine.called, plugin.name))
+            raft.repair.on_lost = plugin.on_lost
         elif isinstance(plugin, UsersPlugin):
             plugin.kinds += tuple(other.name for other in third_party(plugins))
     return engine

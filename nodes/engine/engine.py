@@ -23,6 +23,7 @@ from typing import Any, Protocol
 import msgspec
 
 from ...bus.frame import DIRECT_ROUTE
+from ...protocols.body_files import FileTask
 from ...protocols.errors import Code
 from ...protocols.log_plugin import LogPlugin
 from ...protocols.placement.machine import PlacementTable
@@ -443,6 +444,12 @@ class EnginePort:
 
     def fetch_snapshot(self, group: GroupId, snapshot: Snapshot, offset: int, size: int) -> None:
         self._disk("fetch_snapshot", group, snapshot, offset, size)
+
+    def body_task(self, task: FileTask, done: Callable[[Any], None]) -> None:
+        self._disk("body_task", task, done)
+
+    def drop_older(self, group: GroupId, snapshot: Snapshot) -> None:
+        self._disk("drop_older", group, snapshot)
 
     def drop(self, group: GroupId) -> None:
         self._disk("drop", group)

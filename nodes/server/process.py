@@ -27,6 +27,8 @@ from ...bus import descriptors
 from ...bus.node_sockets import NodeSockets
 from ...protocols.migrations import UnsupportedVersion
 from ...protocols.plugin import Failure, Plugin
+from ...protocols.queue.plugin import QueuePlugin
+from ...protocols.raft.plugin import Raft
 from ...protocols.raft.settings import PARTITIONS, Settings
 from ...protocols.session.plugin import SessionPlugin
 from .. import identity as identities
@@ -51,6 +53,7 @@ from ..storage.space import SpaceMonitor
 from ..stores.dispatcher import Store, StoreDispatcher
 from ..system import monotonic_s, processor_s, raise_descriptor_limit, resident_bytes
 from .gc_policy import Collector
+from .housekeeping import Housekeeping
 from .key_watcher import KeyWatcher
 from .peers import PeerLinks
 from .permissions import enforce
@@ -118,7 +121,7 @@ class NodeProcess:
             self.engine = self._assemble(plugins)
             self._access = enforce(self.engine, plugins, self._sockets, configuration.keys)
             # Raft has copied what it needs; free the rest of the recovered log.
-            self._storage = storage = storage._replace(recovered={})
+            self._storage = storage = storage._replace(recovered={}, body_files=())
             undo.pop_all()
         identify = self._access.identify if self._access else lambda _, client: (client, None)
         clients = ClientTracker(self._sockets, monotonic_s, identify)
@@ -133,6 +136,13 @@ class NodeProcess:
         )
         self._key_watcher = KeyWatcher(self._sockets)
         self._disk_thread = DiskThread(loop.call_soon_threadsafe)
+        self._housekeeping = Housekeeping(
+            configuration,
+            loop,
+            self._disk_thread.execute,
+            next(one for one in plugins if isinstance(one, QueuePlugin)).quotas,
+            cast(Raft, self.engine.log).bodies.stored_bytes,
+        )
         self._space = SpaceMonitor(
             storage.disk,
             storage.log,
@@ -144,6 +154,7 @@ class NodeProcess:
         )
         self._maintenance = DiskMaintenance(
             storage.snapshots,
+            storage.bodies,
             storage.log,
             execute=self._disk_thread.execute,
             clock=monotonic_s,
@@ -208,6 +219,7 @@ class NodeProcess:
             storage.recovered,
             seed,
             storage.snapshots.restore,
+            body_files=storage.body_files,
         )
         engine.describe = self.status
         engine.clock = monotonic_s
@@ -241,6 +253,7 @@ class NodeProcess:
         sys.setswitchinterval(SWITCH_S)
         collector = Collector(loop)
         collector.begin()
+        self._housekeeping.begin()
         try:
             self._turns.start(monotonic_s())
             self._schedule()
@@ -292,6 +305,7 @@ class NodeProcess:
         if self._timer is not None:
             self._timer.cancel()
         self._changes.end()
+        self._housekeeping.end()
         self._key_watcher.close()
         self._sockets.close()
         self._writer.close()

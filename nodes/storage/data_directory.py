@@ -1,4 +1,4 @@
-"""Opens a data directory: `node.json`, the WAL and the snapshots.
+"""Opens a data directory: `node.json`, the WAL, the snapshots and the body files.
 
 A node uses its log only if it holds everything the node acknowledged. Otherwise the log is set
 aside and the node rejoins as a learner under a new incarnation.
@@ -8,19 +8,21 @@ from __future__ import annotations
 
 import errno
 import shutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from ...protocols.body_files import FileName
 from ...protocols.records import GroupId, GroupState, Identity
 from .. import identity as identities
 from ..config.configuration import NodeConfiguration
 from ..monitoring import logs
+from .bodies import BodyStore
 from .disk import DiskError, FileDisk, disk_error
 from .log import Log
 from .snapshots import SnapshotStore
 
-LOG, SNAPSHOTS = "log", "snapshots"
+LOG, SNAPSHOTS, BODIES = "log", "snapshots", "bodies"
 
 
 NO_ACCESS = (errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EEXIST, errno.EISDIR)
@@ -36,6 +38,8 @@ class Storage(NamedTuple):
     log: Log
     recovered: Mapping[GroupId, GroupState]
     snapshots: SnapshotStore
+    bodies: BodyStore
+    body_files: Sequence[FileName]
 
 
 def open_storage(configuration: NodeConfiguration) -> Storage:
@@ -75,16 +79,19 @@ def _open_storage(configuration: NodeConfiguration, directory: Path) -> Storage:
                 identities.set_aside(directory / LOG)
             else:
                 shutil.rmtree(directory / LOG)
-            if any((directory / SNAPSHOTS).glob("*")):
-                identities.set_aside(directory / SNAPSHOTS)
+            for kept in (SNAPSHOTS, BODIES):
+                if any((directory / kept).glob("*")):
+                    identities.set_aside(directory / kept)
             disk = FileDisk(directory / LOG)
             identity = identities.renewed(directory, identity)
             log = _log(configuration, disk, identity)
             recovered = log.open()
         snapshots = _open_snapshots(directory, recovered)
+        bodies = BodyStore(FileDisk(directory / BODIES, reserve_bytes=0, hold=False))
+        body_files = bodies.open()
         # Last, so that a crash before this point repeats the recovery.
         identities.note_boot(directory)
-        return Storage(directory, disk, identity, log, recovered, snapshots)
+        return Storage(directory, disk, identity, log, recovered, snapshots, bodies, body_files)
     except BaseException as error:
         if isinstance(error, DiskError):
             identities.forget_boot(directory, error)

@@ -6,7 +6,8 @@ learner. Nothing is written after a failed write or sync, unless it only lacked 
 
 Each segment starts with every group's state and snapshot record, so old segments can be deleted
 once their entries are superseded. `pinning` names the groups that prevent this, `release` records
-which segments are obsolete, and `remove_released` deletes them.
+which segments are obsolete, and `remove_released` deletes them. After a burst, `shrink` starts a
+small segment and lets all earlier ones go in the same way.
 """
 
 from __future__ import annotations
@@ -40,6 +41,10 @@ Mode: TypeAlias = Literal["fsync", "relaxed"]
 
 SEGMENTS_MAX = 4
 """Compaction starts above this many segments, counting the preallocated one."""
+
+OVERSIZED = 8
+"""A log is worth shrinking if it has this many times the size of a first segment, and twice that
+of the snapshots that shrinking may rewrite."""
 
 
 class Batch(NamedTuple):
@@ -91,6 +96,10 @@ class Log:
         self._index = LogIndex()
         self._segment: wal.Segment | None = None
         self._error: DiskError | None = None
+        self._oversized_bytes = OVERSIZED * first_segment_bytes
+        self._shrunk_to = 0
+        """The segment that the last `shrink` started."""
+        self.written_bytes = 0
 
     def open(self) -> dict[GroupId, GroupState]:
         """Replay the log and truncate a torn write.
@@ -113,17 +122,23 @@ class Log:
             self._terms.admit(batch.records)
             self._track(batch)
 
-        numbers = self._segments.numbers()
+        def read(number: int) -> bytes:
+            data = self._disk.read(segment_name(number))
+            sizes[number] = len(data)
+            return data
+
+        numbers, sizes = self._segments.numbers(), dict[int, int]()
         for number in numbers[-2:]:
             # The page cache may hold data from a failed write or sync.
             self._disk.refresh(segment_name(number))
-        found = recover(numbers, lambda number: self._disk.read(segment_name(number)), take)
+        found = recover(numbers, read, take)
         self._segment = found.segment
         if found.segment is not None:
             self._check_owner(found.segment.header)
         groups = replay.groups()
         if found.blank is not None:
             self._disk.remove(segment_name(found.blank))
+            del sizes[found.blank]
         self.fresh = found.segment is None
         start, self.torn_bytes = found.torn
         if found.segment is None:
@@ -137,7 +152,7 @@ class Log:
             self._seal(found.unsealed)
         for number, (seed, end) in found.extents.items():
             self._index.extent(number, seed, end)
-        self._segments.begin(numbers[0], found.segment)
+        self._segments.begin(sizes, found.segment)
         self._segments.release(found.released)
         self.remove_released()
         self.unclean = found.segment.relaxed
@@ -204,6 +219,7 @@ class Log:
         placed, where, data = self._framed
         self._repeatable(lambda: self._disk.write(segment_name(placed.segment), where, data))
         self._framed = None
+        self.written_bytes += len(data)
         if sync:
             self._segments.sync(placed.segment)
         assert self._segment is not None
@@ -269,17 +285,50 @@ class Log:
     def pinning(self) -> list[GroupId]:
         """The groups that keep an overlong log from dropping its oldest segment. Each must take a
         snapshot or rewrite its live entries in one batch."""
-        if self._segments.count <= SEGMENTS_MAX:
+        if self._segments.first >= self._first_wanted():
             return []
         return self._index.needing(self._segments.first)
+
+    def _first_wanted(self) -> int:
+        return max(self._shrunk_to, self._segments.first + self._segments.count - SEGMENTS_MAX)
+
+    @property
+    def shrinking(self) -> bool:
+        return self._segments.first < self._shrunk_to
+
+    @property
+    def oversized(self) -> bool:
+        """True if `shrink` is worthwhile once there is little to write."""
+        size = self._segments.bytes
+        if size <= self._oversized_bytes or self.shrinking:
+            return False
+        return size > 2 * sum(record.snapshot.size for record in self._snapshots.values())
+
+    def shrink(self) -> None:
+        """Start a segment of the first size, unless there is no room for it. Runs in the writer
+        thread, like `write`. Raises `DiskFailed`."""
+        if self._error is not None or self._segment is None:
+            return
+        try:
+            self._segments.start_small()
+            try:
+                self._segments.allocate(self._segment.header.number + 1, 0)
+            except OSError as error:
+                if isinstance(disk_error("", error), DiskFull):
+                    return
+                raise
+            self._shrunk_to = self._roll(0).header.number
+        except OSError as error:
+            self._error = disk_error("writing the log", error)
+            raise self._error from error
 
     def release(self) -> bool:
         """Record which segments are obsolete. Runs in the writer thread. Returns True if
         `remove_released` has work."""
         segments, segment = self._segments, self._segment
-        if segment is not None and segments.count > SEGMENTS_MAX:
+        if segment is not None and segments.first < self._first_wanted():
             needed = self._index.oldest() or segment.header.number
-            first = min(needed, segments.first + segments.count - SEGMENTS_MAX)
+            first = min(needed, self._first_wanted())
             if first > segments.released:
                 record = wal.Released(first)
                 self._append(self.encode([record]), sync=True)

@@ -28,6 +28,11 @@ STALLED_RECORDS_MAX = 1_000_000
 COMPACTION_RETRY_S = 1.0
 """The interval between compaction requests for the same segment."""
 
+QUIET_S, QUIET_BYTES = 4.0, 1 << 20
+"""An oversized log shrinks after an interval in which no more than this was written."""
+
+SHRINK_POLL_S = 0.2
+
 
 class LogWriter:
     """Group commit: records submitted during one sync form the next batch.
@@ -67,6 +72,8 @@ class LogWriter:
         self._on_full = on_full
         self._on_long = on_long
         self._last_request: tuple[int, float] = (0, 0.0)
+        self._interval = (time.monotonic(), 0)
+        """When the current interval of `QUIET_S` began, and the bytes written until then."""
         self._call = call_soon_threadsafe
         self._queue: SimpleQueue[Write | None] = SimpleQueue()
         self._closing = threading.Event()
@@ -74,6 +81,8 @@ class LogWriter:
         self._written = 0
         self._times: deque[float] = deque(maxlen=1024)
         self._began = float("inf")
+        self._idle_s: float | None = QUIET_S
+        """How long to wait for a write. None unless the log may have to shrink meanwhile."""
         self._allocator: threading.Thread | None = None
         self._allocator_error: DiskError | None = None
         self._thread = threading.Thread(target=self._run, name="coterie-log", daemon=True)
@@ -123,8 +132,8 @@ class LogWriter:
     def _take(self) -> tuple[list[Write], bool]:
         """Wait for writes. Returns all queued ones, and False if the writer is closing."""
         taken: list[Write] = []
-        write = self._queue.get()
         try:
+            write = self._queue.get(timeout=self._idle_s)
             while write is not None:
                 taken.append(write)
                 write = self._queue.get_nowait()
@@ -149,12 +158,27 @@ class LogWriter:
             self.durable = writes[-1][0]
             if self.notify:
                 self._call(self._on_durable, self.durable)
-            self._request_compaction()
-            try:
-                self._maintain_segments()
-            except DiskFull as error:
-                return self._wait_for_space(error) and keep_running
+        elif not keep_running:
+            return False
+        self._request_compaction()
+        try:
+            self._maintain_segments()
+            self._shrink_if_quiet()
+        except DiskFull as error:
+            return self._wait_for_space(error) and keep_running
         return keep_running
+
+    def _shrink_if_quiet(self) -> None:
+        log, now = self._log, time.monotonic()
+        began, written = self._interval
+        if now >= began + QUIET_S:
+            self._interval = now, log.written_bytes
+            quiet = log.written_bytes - written <= QUIET_BYTES
+            if quiet and log.oversized and self._allocator is None:
+                log.shrink()
+            self._idle_s = SHRINK_POLL_S if log.shrinking or log.oversized else None
+        elif self._idle_s is None:
+            self._idle_s = QUIET_S
 
     def _wait_for_space(self, error: DiskFull) -> bool:
         """Retry a stalled write until it succeeds. Returns False if the writer closes first."""

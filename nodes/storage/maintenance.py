@@ -1,4 +1,4 @@
-"""Schedules snapshots, digests and reads of old entries between engine turns.
+"""Schedules snapshots, digests, reads of old entries and body files between engine turns.
 
 The work takes at most `SLICE_S` of a turn, and results reach the engine inside a turn. Nodes and
 the simulator share this code.
@@ -9,9 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from ...protocols.body_files import FileTask
 from ...protocols.records import Entry, GroupId, Snapshot
 from ..engine.engine import Engine
-from .disk import DiskFull
+from .bodies import BodyStore
+from .disk import DiskFull, disk_error
 from .log import Log
 from .snapshot_tasks import Execute, SnapshotTasks
 from .snapshots import SnapshotStore
@@ -32,6 +34,7 @@ class DiskMaintenance:
     def __init__(
         self,
         store: SnapshotStore,
+        bodies: BodyStore,
         log: Log,
         *,
         execute: Execute,
@@ -41,6 +44,8 @@ class DiskMaintenance:
         on_failed: Callable[[Exception], None],
     ) -> None:
         self._tasks = SnapshotTasks(store, log, self, execute, clock)
+        self._bodies = bodies
+        self._execute = execute
         self._schedule = schedule
         self._results: list[tuple[str, tuple[Any, ...]]] = []
         self._rests_until: float | None = None
@@ -51,8 +56,31 @@ class DiskMaintenance:
     def submit(self, tasks: Sequence[tuple[str, tuple[Any, ...]]]) -> None:
         """Start the disk tasks of a turn."""
         for name, arguments in tasks:
-            getattr(self._tasks, name)(*arguments)
-        self._schedule()
+            if name == "body_task":
+                self._run_body_task(*arguments)
+            else:
+                getattr(self._tasks, name)(*arguments)
+                self._schedule()
+
+    def _run_body_task(self, task: FileTask, done: Callable[[Any], None]) -> None:
+        def job() -> Any:
+            try:
+                return self._bodies.run(task)
+            except OSError as error:
+                return disk_error("keeping message bodies", error)
+            except Exception as error:  # includes bugs: the node must stop
+                return error
+
+        def on_result(result: Any) -> None:
+            if isinstance(result, DiskFull):
+                self._enqueue("on_body_task", done, False)
+                self.on_full(result)
+            elif isinstance(result, Exception):
+                self.on_failed(result)
+            else:
+                self._enqueue("on_body_task", done, result)
+
+        self._execute(job, on_result)
 
     def work(self, now: float) -> None:
         """Encode snapshots for one slice. The rest continues at `deadline`."""

@@ -38,14 +38,37 @@ class Segments:
         self._segment: wal.Segment | None = None
         self._making = threading.Lock()
         self._made: tuple[int, int] | None = None
+        self._sizes: dict[int, int] = {}
+        self._smallest = 1
+        """The segment from which sizes double."""
 
     def numbers(self) -> list[int]:
         """The segments on the disk, sorted."""
         return sorted(segment_number(n) for n in self._disk.names() if n.endswith(".wal"))
 
-    def begin(self, first: int, segment: wal.Segment) -> None:
-        """Set the oldest and the current segment after opening the log."""
-        self.first, self._segment = first, segment
+    def begin(self, sizes: dict[int, int], segment: wal.Segment) -> None:
+        """Set the sizes of the segments and the current one after opening the log."""
+        self.first, self._sizes, self._segment = min(sizes), sizes, segment
+        doublings = (segment.header.size // self._first_segment_bytes).bit_length() - 1
+        self._smallest = segment.header.number - max(0, doublings)
+
+    @property
+    def bytes(self) -> int:
+        """The size of all segments, including the preallocated one."""
+        return sum(self._sizes.copy().values())  # other threads change it
+
+    def start_small(self) -> None:
+        """Give the next segment the first size. Raises OSError."""
+        assert self._segment is not None
+        with self._making:
+            made, self._made = self._made, None
+            self._smallest = self._segment.header.number + 1
+            if made is not None:
+                self._remove(made[0])
+
+    def _remove(self, number: int) -> None:
+        self._disk.remove(segment_name(number))
+        self._sizes.pop(number, None)
 
     @property
     def count(self) -> int:
@@ -91,7 +114,7 @@ class Segments:
         if made is not None:
             if made[1] >= least:
                 return made[1]
-            self._disk.remove(segment_name(number))
+            self._remove(number)
         return self._create(number, least)
 
     def _create(self, number: int, least: int = 0) -> int:
@@ -105,10 +128,11 @@ class Segments:
                 raise
             size = smaller
             self._disk.create(segment_name(number), size)
+        self._sizes[number] = size
         return size
 
     def _size(self, number: int) -> int:
-        doubled = self._first_segment_bytes << min(number - 1, 40)
+        doubled = self._first_segment_bytes << min(number - self._smallest, 40)
         return -(-min(doubled, self._segment_bytes) // wal.SECTOR) * wal.SECTOR
 
     def prepare(self) -> None:
@@ -141,7 +165,7 @@ class Segments:
         """Remove what is no longer needed, oldest first. Raises `DiskFailed`."""
         try:
             while self.first < self.released:
-                self._disk.remove(segment_name(self.first))
+                self._remove(self.first)
                 self.first += 1
         except OSError as error:
             raise disk_error("removing a segment of the log", error) from error

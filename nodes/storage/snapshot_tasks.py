@@ -143,6 +143,10 @@ class SnapshotTasks:
         self._pulled = deque(stream for stream in self._pulled if stream.group != group)
         self._run(lambda: self._store.drop(group), _ignore)
 
+    def drop_older(self, group: GroupId, snapshot: Snapshot) -> None:
+        """Delete a group's snapshots before this one. Its `SnapshotRecord` must be durable."""
+        self._run(lambda: self._store.drop_older(group, snapshot), _ignore)
+
     def work(self, until_s: float) -> bool:
         """Encode at least one chunk, until `until_s`. Returns True if more can be done now;
         otherwise `on_ready` signals that. May call `on_digested`."""

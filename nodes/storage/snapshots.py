@@ -1,7 +1,8 @@
 """Snapshot files, named `<group>-<index>-<term>-<size>-<digest>.snapshot`.
 
 A file gets its name only when it is durable (Ongaro's thesis §5.1). Each group keeps its last two
-snapshots and the one the log refers to. If that one is missing or damaged, the node stops.
+snapshots and the one the log refers to, unless its state has shrunk a lot. If the one that the log
+refers to is missing or damaged, the node stops.
 """
 
 from __future__ import annotations
@@ -171,6 +172,10 @@ class SnapshotStore:
     def drop(self, group: GroupId) -> None:
         """Remove all snapshots of a group."""
         self._remove(group, [each.snapshot for each in self._kept() if each.group == group])
+
+    def drop_older(self, group: GroupId, snapshot: Snapshot) -> None:
+        own = [each.snapshot for each in self._kept() if each.group == group]
+        self._remove(group, [old for old in own if old.index < snapshot.index])
 
     def _kept(self) -> list[GroupSnapshot]:
         """The snapshots there are, by group and age."""

@@ -246,6 +246,9 @@ class CacheMachine:
     def restored(self) -> None:
         """`restore` has already built the indexes."""
 
+    def footprint(self) -> int:
+        return self.bytes + self.unsaved_bytes
+
     def size(self) -> int:
         return sum(len(table.rows) for table in self.tables.values()) + len(self.unsaved)
 

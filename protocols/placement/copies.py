@@ -1,16 +1,22 @@
 """Streams point-in-time copies of a group's state to backup clients.
 
 One leader serves a copy within one term, in order. After any interruption the client starts over,
-so it never combines parts of two states.
+so it never combines parts of two states. A stream begins with the group's body files, which are
+pinned meanwhile. A piece is empty while the next blocks are being read or repaired.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Iterator
 from typing import TypeAlias
 
+import msgspec
+
+from ..body_files import BackupPiece, Blocks, BodyFile, BodySource
 from ..errors import Code
 from ..plugin import ClientId, Failure, GroupId, Result
+from .groups import Groups
 from .messages import StatePiece
 
 PIECE_BYTES = 256 * 1024
@@ -21,6 +27,12 @@ COPIES_MAX = 2
 
 IDLE_S = 10.0
 
+READ_BYTES, READ_AHEAD = 1 << 20, 3
+"""The size of one read of a body file, and how many may wait to be sent."""
+
+UNREADABLE_S = 10.0
+"""How long a copy waits for the repair of a body file."""
+
 _BUSY = Failure(Code.BUSY, f"{COPIES_MAX} backups are running on this node; retry later")
 _GONE = Failure(Code.STALE_REQUEST, "the backup stream was interrupted; start it again")
 
@@ -29,44 +41,106 @@ Name: TypeAlias = tuple[GroupId, int, int]
 """Group, term and the client's id for the copy."""
 
 
+class BodyChunks:
+    """Reads a group's body files ahead of the stream."""
+
+    def __init__(self, source: BodySource, group: GroupId, files: list[BodyFile]) -> None:
+        self._source = source
+        self._group = group
+        self._files = deque(files)
+        self._first = 0
+        """The next block to read in the first file."""
+        self._reading = False
+        self.ready: deque[bytes] = deque()
+        self.close = source.pin(group, files)
+
+    def __iter__(self) -> Iterator[bytes]:
+        """Must not be advanced while `waits` is true."""
+        while self._files or self.ready:
+            yield self.ready.popleft()
+
+    @property
+    def waits(self) -> bool:
+        return bool(self._files) and not self.ready
+
+    def read(self) -> None:
+        if self._files and not self._reading and len(self.ready) < READ_AHEAD:
+            self._reading = True
+            file, first = self._files[0], self._first
+            self._source.read(self._group, file, first, file.stop(first, READ_BYTES), self._on_read)
+
+    def _on_read(self, blocks: Blocks | None) -> None:
+        self._reading = False
+        if blocks is None or None in blocks:
+            return  # the client's next request tries again
+        file, data = self._files[0], b"".join(filter(None, blocks))
+        self.ready.append(msgspec.msgpack.encode(BackupPiece(file.number, file.size, data)))
+        self._first += len(blocks)
+        if self._first == file.count:
+            self._files.popleft()
+            self._first = 0
+        self.read()
+
+
 class Copy:
     """The rest of a stream. `piece` is the number of the next one."""
 
-    def __init__(self, name: Name, stream: Iterator[bytes]) -> None:
+    def __init__(self, name: Name, groups: Groups, now: float) -> None:
         self.name = name
-        self.stream = stream
+        self.bodies = BodyChunks(groups.bodies, name[0], groups.body_files(name[0]))
+        self._stream = groups.state(name[0], self.bodies)
         self.piece = 0
-        self.used_at = 0.0
+        self.used_at = self.advanced_at = now
+
+    def take(self, now: float) -> StatePiece:
+        self.piece += 1
+        self.used_at = now
+        items: list[bytes] = []
+        size = 0
+        while size < PIECE_BYTES and not self.bodies.waits:
+            item = next(self._stream, None)
+            if item is None:
+                return StatePiece(b"".join(items), last=True)
+            items.append(item)
+            size += len(item)
+            self.advanced_at = now
+        self.bodies.read()
+        return StatePiece(b"".join(items), last=False)
 
 
 class Copies:
-    """The copies in progress, one per client. `begin` opens a group's snapshot stream."""
+    """The copies in progress, one per client."""
 
-    def __init__(self, begin: Callable[[GroupId], Iterator[bytes]]) -> None:
-        self._begin = begin
+    def __init__(self, groups: Groups) -> None:
+        self._groups = groups
         self._copies: dict[ClientId, Copy] = {}
 
     def read(self, client: ClientId, name: Name, piece: int, now: float) -> Result:
         """Return the next piece. Call it only after a read round has confirmed our leadership."""
         if piece == 0:
-            if client not in self._copies and len(self._copies) >= COPIES_MAX:
+            if client in self._copies:
+                self._close(client)
+            elif len(self._copies) >= COPIES_MAX:
                 return _BUSY
-            self._copies[client] = Copy(name, self._begin(name[0]))
+            self._copies[client] = Copy(name, self._groups, now)
         copy = self._copies.get(client)
         if copy is None or (copy.name, copy.piece) != (name, piece):
             return _GONE
-        copy.piece += 1
-        copy.used_at = now
-        items: list[bytes] = []
-        size = 0
-        for item in copy.stream:
-            items.append(item)
-            size += len(item)
-            if size >= PIECE_BYTES:
-                return StatePiece(b"".join(items), last=False)
-        del self._copies[client]
-        return StatePiece(b"".join(items), last=True)
+        taken = copy.take(now)
+        if now > copy.advanced_at + UNREADABLE_S:
+            self._close(client)
+            text = (
+                f"the leader of group {name[0]} cannot read a file of message bodies, and no other"
+                " replica has supplied it; see 'coterie status' and the leader's log"
+            )
+            return Failure(Code.CORRUPT_LOG, text)
+        if taken.last:
+            self._close(client)
+        return taken
 
     def forget_idle(self, now: float) -> None:
         for client in [c for c, copy in self._copies.items() if now >= copy.used_at + IDLE_S]:
-            del self._copies[client]
+            self._close(client)
+
+    def _close(self, client: ClientId) -> None:
+        self._copies.pop(client).bodies.close()

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Protocol
 
+from ..body_files import BodyFile, BodySource
 from ..plugin import Failure, GroupId, NodeId
 from ..records import Configuration, Member
 
 
 class Groups(Protocol):
     """Implemented and documented by `raft.hosted_groups.HostedGroups`."""
+
+    bodies: BodySource
 
     def held(self) -> list[GroupId]: ...
     def current(self) -> bool: ...
@@ -31,4 +34,5 @@ class Groups(Protocol):
     def is_healthy_voter(self, group: GroupId, node: NodeId) -> bool: ...
     def transfer_leadership(self, group: GroupId, node: NodeId) -> bool: ...
     def stop(self, failure: Failure) -> None: ...
-    def state(self, group: GroupId) -> Iterator[bytes]: ...
+    def state(self, group: GroupId, bodies: Iterable[bytes]) -> Iterator[bytes]: ...
+    def body_files(self, group: GroupId) -> list[BodyFile]: ...

@@ -119,7 +119,7 @@ class PlacementPlugin(Replicated):
         self._incarnation = incarnation
         self._partitions, self._required = partitions, required
         self._return_s = return_s
-        self._copies = Copies(groups.state)
+        self._copies = Copies(groups)
         groups.set_promotion_policy(self._promotable)
 
     def machine(self, group: GroupId) -> PlacementTable | None:

@@ -30,7 +30,8 @@ from .messages import (
     UpdateCredit,
     WatchCondition,
 )
-from .records import MESSAGE_BYTES, STEP
+from .quotas import Weight
+from .records import MESSAGE_BYTES, RECORD_BYTES, STEP
 
 ROWS_MAX = 10_000
 BODY_BYTES_MAX = 1 << 20
@@ -78,14 +79,14 @@ _BAD_CONDITION = Failure(
 _COUNT = Failure(Code.MALFORMED, "count must not be negative")
 
 
-def estimate_bytes(put: Put) -> int | Failure:
+def estimate_bytes(put: Put) -> Weight | Failure:
     """Validate a put and estimate the bytes of memory it needs."""
     rows = put.rows
     if not is_valid_name(put.queue):
         return BAD_NAME
     if not 1 <= len(rows) <= ROWS_MAX:
         return _NO_ROWS
-    total = len(rows) * MESSAGE_BYTES
+    total, records = len(rows) * MESSAGE_BYTES, 0
     for row in rows:
         length = len(row.body)
         if length > BODY_BYTES_MAX:
@@ -98,7 +99,8 @@ def estimate_bytes(put: Put) -> int | Failure:
             if isinstance(options, Failure):
                 return options
             total += options
-    return total
+            records += bool(row.delay_us or row.ttl_us or row.group or row.dedup_id)
+    return Weight(total, records * (RECORD_BYTES + MESSAGE_BYTES))
 
 
 def _estimate_option_bytes(row: Row) -> int | Failure:

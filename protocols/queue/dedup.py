@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 from .records import DEDUP_MAX, STEP, DedupEntry
 from .store import Shared
+from .usage import Usage
 
 ENTRY_BYTES = 220
 """Memory overhead of an entry, besides the characters of its id."""
@@ -15,9 +16,10 @@ ENTRY_BYTES = 220
 class DedupWindow:
     """The window length is passed to each call, because the queue can be reconfigured."""
 
-    def __init__(self, queue: str, shared: Shared) -> None:
+    def __init__(self, queue: str, shared: Shared, usage: Usage) -> None:
         self._queue = queue
         self._shared = shared
+        self._usage = usage
         self.entries: deque[DedupEntry] = deque()
         """Replicated state, oldest first. An id that was reused after its window appears twice."""
         self._latest: dict[str, DedupEntry] = {}
@@ -31,7 +33,7 @@ class DedupWindow:
     def add(self, entry: DedupEntry, window_us: int) -> None:
         self.entries.append(entry)
         self._latest[entry.dedup_id] = entry
-        self._shared.bytes += ENTRY_BYTES + len(entry.dedup_id)
+        self._usage.add_fixed(ENTRY_BYTES + len(entry.dedup_id))
         if self.timer is None:
             self._set_timer(entry.at_us + 2 * window_us)
         while len(self.entries) > DEDUP_MAX:
@@ -60,7 +62,7 @@ class DedupWindow:
             yield
 
     def memory(self) -> int:
-        """Recompute this window's share of `Shared.bytes`, for checks."""
+        """Recompute this window's share of `Usage.fixed`, for checks."""
         return sum(ENTRY_BYTES + len(entry.dedup_id) for entry in self.entries)
 
     def check(self) -> None:
@@ -80,4 +82,4 @@ class DedupWindow:
         entry = self.entries.popleft()
         if self._latest.get(entry.dedup_id) is entry:
             del self._latest[entry.dedup_id]
-        self._shared.bytes -= ENTRY_BYTES + len(entry.dedup_id)
+        self._usage.add_fixed(-ENTRY_BYTES - len(entry.dedup_id))

@@ -1,4 +1,4 @@
-"""Leases messages to a partition's consumers and sends the deliveries.
+"""Leases messages to a partition's consumers.
 
 All leases of a turn form one command, proposed after the turn's puts, so a put and its lease share
 a log entry. A delivery is sent only after its lease is applied. Lost notifications are resent from
@@ -15,10 +15,12 @@ from ..errors import Code
 from ..plugin import Failure, GroupId, Internal, Port, Result
 from ..replica import leader_command
 from .consumers import CONSUMER_TTL_S, CONSUMERS_MAX, Consumer, ConsumerRegistry, Key, Share
-from .messages import ConsumerCredit, Delivered, Delivery, Lease, Leased, MessagesReady
+from .deliveries import DeliverySender
+from .messages import ConsumerCredit, Lease, Leased, MessagesReady
 from .parking import ParkedConsumers
 from .queue import Queue
-from .records import LEASE_BYTES, STEP, Record, size
+from .reader import BodyReader
+from .records import STEP
 from .table import QueueTable
 
 DISPATCH_MAX = 4_096
@@ -43,9 +45,10 @@ class LeaseProposal(msgspec.Struct):
 class Dispatcher:
     """Serves one partition for one term of this node's leadership."""
 
-    def __init__(self, port: Port, group: GroupId) -> None:
+    def __init__(self, port: Port, group: GroupId, reader: BodyReader | None) -> None:
         self._port = port
-        self._group = group
+        self.group = group
+        self.sender = DeliverySender(port, group, reader, self._mark_dirty)
         self.registry = ConsumerRegistry()
         self.parked = ParkedConsumers()
         self.ready = False
@@ -58,6 +61,9 @@ class Dispatcher:
         """By queue: how the proposals in flight will change the number of available messages."""
         self._proposed: dict[Key, int] = {}
         """By consumer, even a departed one: messages in the proposals in flight."""
+
+    def _mark_dirty(self, name: str) -> None:
+        self.dirty[name] = None
 
     def on_put(self, name: str, count: int) -> None:
         """Note a put that is being proposed, so that this turn can already lease its messages."""
@@ -82,7 +88,9 @@ class Dispatcher:
         if not self.registry.note_sequence(key, sequence):
             # An overtaken request changes nothing. Its consumer may have used that credit or closed
             # since, and would not notice a lost delivery.
-            return self._depart(queue, None, client, request) if consumer is None else consumer.sent
+            if consumer is None:
+                return self._depart(queue, None, client, request)
+            return self._last_sent(queue, consumer)
         if park and request.credit:
             return self._park(queue, consumer, client, request)
         if consumer is None:
@@ -100,9 +108,16 @@ class Dispatcher:
                 return _MANY_CONSUMERS
         consumer.update(request, self._port.now() + CONSUMER_TTL_S)
         if new or request.resend:
-            self._resend(queue, consumer)
+            self.sender.resend(queue, consumer)
         self.dirty[request.queue] = None
-        return consumer.sent
+        return self._last_sent(queue, consumer)
+
+    def _last_sent(self, queue: Queue, consumer: Consumer) -> int:
+        """A delivery that waits for the disk counts as in transit."""
+        if consumer.key not in self.sender.waiting:
+            return consumer.sent
+        leases = queue.store.holders.get((consumer.client, consumer.number), {})
+        return max(consumer.sent, max(leases, default=0))
 
     def _park(
         self, queue: Queue, consumer: Consumer | None, client: int, request: ConsumerCredit
@@ -122,7 +137,7 @@ class Dispatcher:
         """Report all leases to a departing consumer, even unreceived ones, so it can return
         them."""
         if request.resend:
-            self._resend(
+            self.sender.resend(
                 queue, Consumer(request.queue, client, request.consumer, known=request.known)
             )
         sent = consumer.sent if consumer is not None else 0
@@ -131,49 +146,6 @@ class Dispatcher:
         # an outage, after which another leader may commit that lease.
         proposed = (request.queue, client, request.consumer) in self._proposed
         return max(sent, request.known + proposed, max(leases, default=0))
-
-    def _resend(self, queue: Queue, consumer: Consumer) -> None:
-        """Resend every lease that the consumer has not confirmed."""
-        leases = queue.store.holders.get((consumer.client, consumer.number), {})
-        tokens = sorted(token for token in leases if token > consumer.known)
-        consumer.unconfirmed.clear()
-        consumer.sent = consumer.known
-        self._send(consumer, [queue.store.leased[leases[token]] for token in tokens])
-
-    def _send(self, consumer: Consumer, leased: Iterable[Record]) -> None:
-        """Send deliveries, split to fit in frames."""
-        now_us = self._port.log_time_us(self._group)
-        real_us = now_us + self._port.moment(self._group).outage_us
-        deliveries: list[Delivery] = []
-        total = 0
-        for record in leased:
-            row = record.row
-            count = record.deliveries if record.begun else record.deliveries + 1
-            left_us = max(0, record.due_us - now_us)
-            deliveries.append(
-                Delivery(
-                    record.id,
-                    record.token,
-                    count,
-                    row.body,
-                    row.headers,
-                    row.wall_us,
-                    left_us,
-                    record.begun,
-                    max(0, record.expires_us - real_us) if row.ttl_us else None,
-                )
-            )
-            total += len(row.body) if not row.headers else size(row)
-            if total >= LEASE_BYTES or len(deliveries) >= STEP:
-                self._send_frame(consumer, deliveries)
-                deliveries, total = [], 0
-        if deliveries:
-            self._send_frame(consumer, deliveries)
-
-    def _send_frame(self, consumer: Consumer, deliveries: list[Delivery]) -> None:
-        notification = Delivered(consumer.queue, consumer.number, consumer.sent, tuple(deliveries))
-        consumer.mark_sent([delivery.token for delivery in deliveries])
-        self._port.notify(consumer.client, notification)
 
     def start(self) -> None:
         """Start dispatching. Schedule recalls for lease holders, in case they never reconnect."""
@@ -187,7 +159,9 @@ class Dispatcher:
         """Whether a changed queue has both consumers and messages to lease."""
         for name in (*self.dirty, *table.dirty):
             queue = table.queues.get(name)
-            if queue is not None and self.consumers(name) and self._supply(queue) > 0:
+            if queue is None or not self.consumers(name):
+                continue
+            if self._supply(queue) > 0 or queue.store.suspects:
                 return True
         return False
 
@@ -203,7 +177,7 @@ class Dispatcher:
         total, now, parked = 0, self._port.now(), self.parked
         for name in names:
             queue = table.queues.get(name)
-            if queue is None or queue.paused:
+            if queue is None or queue.paused or name in self.sender.stalled:
                 parked.wakeups.pop(name, None)
                 continue
             wakes = name in parked.queues or name in parked.wakeups
@@ -217,6 +191,8 @@ class Dispatcher:
                 found = self._share_or_wake(name, supply, now)
             else:
                 found = self.registry.share(name, supply, now, STEP)
+            if queue.store.suspects and not found and supply <= 0:
+                found = self._share_suspects(queue, now)
             for share in found:
                 consumer, count = share.consumer, share.count
                 leases.append(Lease(name, consumer.client, consumer.number, count, share.begun))
@@ -231,7 +207,7 @@ class Dispatcher:
                     self._expected[name] = after
         if leases:
             command = leader_command("queue", leases)
-            self._port.propose(self._group, command, LeaseProposal(self, shares, expected))
+            self._port.propose(self.group, command, LeaseProposal(self, shares, expected))
 
     def _share_or_wake(self, name: str, supply: int, now: float) -> list[Share]:
         """Wake a parked consumer for each message, and share the messages once all respond."""
@@ -249,6 +225,20 @@ class Dispatcher:
             # Consumers tend to die together, and trying them in turn would take long.
             self._wake(name, CONSUMERS_MAX if wakeup.pending else left, now)
         return shares
+
+    def _share_suspects(self, queue: Queue, now: float) -> list[Share]:
+        """Give one suspect to each client that holds none. While there are other messages, their
+        leases take the suspects along."""
+        store, shares = queue.store, dict[int, Share]()
+        left = min(len(store.suspects), queue.leases_left, STEP)
+        for consumer in self.registry.queues.get(queue.name, {}).values():
+            free = consumer.client not in store.suspects_held and not consumer.proposed
+            if len(shares) < left and free and consumer.capacity > 0 and consumer.until_s >= now:
+                begun = consumer.begun or consumer.immediate_capacity > 0
+                shares.setdefault(consumer.client, Share(consumer, 1, begun))
+        if queue.name not in self.parked.wakeups:
+            self._wake(queue.name, left - len(shares), now)
+        return list(shares.values())
 
     def _wake(self, name: str, count: int, now: float) -> None:
         for _, client, number in self.parked.wake(name, count, now):
@@ -278,9 +268,9 @@ class Dispatcher:
             leases = queue.store.holders.get((consumer.client, consumer.number), {})
             tokens = range(leased.first, leased.first + leased.count)
             found = [queue.store.leased[leases[token]] for token in tokens if token in leases]
-            self._send(consumer, found)
+            self.sender.send(queue, consumer, found)
 
     def _table(self) -> QueueTable:
-        table = self._port.machine(self._group)
+        table = self._port.machine(self.group)
         assert isinstance(table, QueueTable)
         return table

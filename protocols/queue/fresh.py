@@ -1,7 +1,7 @@
 """Compact storage for ready, never-leased messages, in the batches they were put in.
 
 Messages are ordered by priority, then by id (arrival order). They leave only from the front, so
-messages with a ttl or a group are stored elsewhere.
+messages with a ttl or a group are stored elsewhere. The older ones may be sealed.
 """
 
 from __future__ import annotations
@@ -9,11 +9,14 @@ from __future__ import annotations
 from bisect import insort
 from collections import deque
 from collections.abc import Iterator
+from typing import NamedTuple
 
+from .files import FileBuilder
 from .messages import Row
 from .records import FIRST_PRIORITY, Batch, rank, size
+from .sealed import SealedBatch
 
-BYTES_MAX = 1 << 62
+UNLIMITED = 1 << 64
 
 TAKEN_BYTES_MAX = 64 * 1024
 """Trim a batch once this much of it is consumed. Otherwise the consumed rows would stay in memory,
@@ -21,13 +24,59 @@ unaccounted, until its last message leaves."""
 
 
 class Lane:
-    """The batches of one priority. `taken` rows (`taken_bytes`) of the first are consumed."""
+    """The messages of one priority: `sealed`, then `batches`. `taken` rows (`taken_bytes`) of the
+    first of `batches` are gone."""
 
-    __slots__ = ("batches", "taken", "taken_bytes")
+    __slots__ = ("batches", "sealed", "taken", "taken_bytes")
 
     def __init__(self) -> None:
+        self.sealed: deque[SealedBatch] = deque()
         self.batches: deque[Batch] = deque()
         self.taken = self.taken_bytes = 0
+
+    @property
+    def first(self) -> int:
+        return self.sealed[0].first if self.sealed else self.batches[0].first + self.taken
+
+    def take(self, count: int, bytes_max: int) -> tuple[Batch, int]:
+        """Remove rows from the first of `batches`, and return them and their size."""
+        batch, start = self.batches[0], self.taken
+        rows = batch.rows[start : start + count]
+        total = 0
+        for taken, row in enumerate(rows, 1):
+            total += len(row.body) if not row.headers else size(row)
+            if total >= bytes_max:
+                rows = rows[:taken]
+                break
+        self.taken += len(rows)
+        self.taken_bytes += total
+        if self.taken == len(batch.rows):
+            self.batches.popleft()
+            self.taken = self.taken_bytes = 0
+        elif self.taken_bytes >= TAKEN_BYTES_MAX:
+            self.batches[0] = Batch(batch.first + self.taken, batch.at_us, batch.rows[self.taken :])
+            self.taken = self.taken_bytes = 0
+        return Batch(batch.first + start, batch.at_us, rows), total
+
+    def seal(self, builder: FileBuilder) -> SealedBatch:
+        """Move the first rows of `batches` into the builder's current block."""
+        block, position, batches = builder.block, builder.position, []
+        while self.batches and builder.block == block and not builder.full:
+            batch, total = self.take(*builder.room)
+            builder.add(batch.rows, total)
+            batches.append(batch)
+        self.sealed.append(SealedBatch.of(builder.number, block, position, batches))
+        return self.sealed[-1]
+
+
+class Taken(NamedTuple):
+    """Messages that have left, and their size. If they were sealed, `index_bytes` of memory are
+    freed; otherwise it is None."""
+
+    batches: list[Batch]
+    number: int
+    total: int
+    index_bytes: int | None
 
 
 class Fresh:
@@ -42,90 +91,95 @@ class Fresh:
 
     def put(self, priority: int, batch: Batch) -> None:
         """Append a batch. Consecutive ids are merged, so equal contents give equal batches."""
+        batches = self._lane(priority).batches
+        self.count += len(batch.rows)
+        if batches and (last := batches[-1]).first + len(last.rows) == batch.first:
+            batches[-1] = Batch(last.first, last.at_us, last.rows + batch.rows)
+        else:
+            batches.append(batch)
+
+    def put_sealed(self, priority: int, batch: SealedBatch) -> None:
+        """Append a batch from a snapshot."""
+        self._lane(priority).sealed.append(batch)
+        self.count += batch.count
+
+    def _lane(self, priority: int) -> Lane:
         level = FIRST_PRIORITY - priority
         lane = self.lanes.get(level)
         if lane is None:
             lane = self.lanes[level] = Lane()
             insort(self.levels, level)
-        elif (last := lane.batches[-1]).first + len(last.rows) == batch.first:
-            lane.batches[-1] = Batch(last.first, last.at_us, last.rows + batch.rows)
-            self.count += len(batch.rows)
-            return
-        lane.batches.append(batch)
-        self.count += len(batch.rows)
+        return lane
+
+    def seal(self, builder: FileBuilder) -> Iterator[SealedBatch]:
+        """Seal messages until the file is full, lowest priority first: it is needed last."""
+        for level in reversed(self.levels):
+            lane = self.lanes[level]
+            while lane.batches and not builder.full:
+                yield lane.seal(builder)
 
     @property
     def first_rank(self) -> int:
         """The rank of the message that is next; there must be one."""
         level = self.levels[0]
+        return rank(FIRST_PRIORITY - level, self.lanes[level].first)
+
+    def take(self, count: int, bytes_max: int, below: int | None = None) -> Taken:
+        """Remove up to `count` messages from the next batch, with ranks under `below`, stopping
+        once `bytes_max` is reached. There must be one."""
+        level = self.levels[0]
+        ids_below = UNLIMITED if below is None else below - (level << 64)
+        return self._take(level, count, bytes_max, ids_below)
+
+    def take_oldest(self) -> Taken:
+        """Remove the lowest id of any priority, which must exist."""
+        return self._take(self._oldest_level(), 1, 0, UNLIMITED)
+
+    def _take(self, level: int, count: int, bytes_max: int, below: int) -> Taken:
         lane = self.lanes[level]
-        return rank(FIRST_PRIORITY - level, lane.batches[0].first + lane.taken)
-
-    def take(self, count: int, bytes_max: int) -> tuple[Batch, int]:
-        """Remove up to `count` messages from the next batch, stopping once `bytes_max` is reached.
-        Return them and their size. There must be one."""
-        return self._take(self.levels[0], count, bytes_max)
-
-    def take_oldest(self) -> tuple[Batch, int]:
-        """Remove the lowest id of any priority, which must exist. Return it and its size."""
-        return self._take(self._oldest_level(), 1, 0)
-
-    def _take(self, level: int, count: int, bytes_max: int) -> tuple[Batch, int]:
-        lane = self.lanes[level]
-        batch, start = lane.batches[0], lane.taken
-        rows = batch.rows[start : start + count]
-        total = 0
-        for taken, row in enumerate(rows, 1):
-            total += len(row.body) if not row.headers else size(row)
-            if total >= bytes_max:
-                rows = rows[:taken]
-                break
-        lane.taken += len(rows)
-        lane.taken_bytes += total
-        self.count -= len(rows)
-        if lane.taken == len(batch.rows):
-            lane.batches.popleft()
-            lane.taken = lane.taken_bytes = 0
-            if not lane.batches:
-                del self.lanes[level]
-                self.levels.remove(level)
-        elif lane.taken_bytes >= TAKEN_BYTES_MAX:
-            left = batch.rows[lane.taken :]
-            lane.batches[0] = Batch(batch.first + lane.taken, batch.at_us, left)
-            lane.taken = lane.taken_bytes = 0
-        return Batch(batch.first + start, batch.at_us, rows), total
+        if lane.sealed:
+            whole = lane.sealed.popleft()
+            batches, rest = whole.split(FIRST_PRIORITY - level, count, bytes_max, below)
+            if rest is None:
+                taken = Taken(batches, whole.count, whole.total, whole.memory)
+            else:
+                lane.sealed.appendleft(rest)
+                freed = whole.memory - rest.memory
+                taken = Taken(batches, whole.count - rest.count, whole.total - rest.total, freed)
+        else:
+            batch, total = lane.take(min(count, below - lane.first), bytes_max)
+            taken = Taken([batch], len(batch.rows), total, None)
+        self.count -= taken.number
+        if not lane.batches and not lane.sealed:
+            del self.lanes[level]
+            self.levels.remove(level)
+        return taken
 
     def _oldest_level(self) -> int:
-        def oldest(level: int) -> int:
-            lane = self.lanes[level]
-            return lane.batches[0].first + lane.taken
-
-        return min(self.levels, key=oldest)
+        return min(self.levels, key=lambda level: self.lanes[level].first)
 
     def oldest(self) -> tuple[int, int]:
         """(id, real time of its put) of the message with the lowest id; there must be one."""
         lane = self.lanes[self._oldest_level()]
-        batch = lane.batches[0]
-        return batch.first + lane.taken, batch.at_us
+        return lane.first, (lane.sealed or lane.batches)[0].at_us
 
     def __iter__(self) -> Iterator[tuple[int, int, Row]]:
         """Yield (id, real time, row) in delivery order."""
         for level in self.levels:
             lane = self.lanes[level]
+            for sealed in lane.sealed:
+                for batch in sealed.split(
+                    FIRST_PRIORITY - level, sealed.count, UNLIMITED, UNLIMITED
+                )[0]:
+                    for message, row in enumerate(batch.rows, batch.first):
+                        yield message, batch.at_us, row
             start = lane.taken
             for batch in lane.batches:
                 for place in range(start, len(batch.rows)):
                     yield batch.first + place, batch.at_us, batch.rows[place]
                 start = 0
 
-    def copy(self) -> list[tuple[int, int, list[Batch]]]:
-        """(level, taken, batches) of every lane, for a snapshot."""
-        return [
-            (level, self.lanes[level].taken, list(self.lanes[level].batches))
-            for level in self.levels
-        ]
-
-    def take_batch(self) -> tuple[Batch, int]:
-        """Remove the rest of any batch, which must exist. Return it and its size."""
-        level, lane = next(iter(self.lanes.items()))
-        return self._take(level, len(lane.batches[0].rows), BYTES_MAX)
+    def copy(self) -> list[tuple[int, list[SealedBatch], int, list[Batch]]]:
+        """(level, sealed, taken, batches) of every lane, for a snapshot."""
+        lanes = [(level, self.lanes[level]) for level in self.levels]
+        return [(level, list(lane.sealed), lane.taken, list(lane.batches)) for level, lane in lanes]

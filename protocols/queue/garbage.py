@@ -9,19 +9,21 @@ from collections.abc import Iterator, MutableMapping
 
 from ..sorted_keys import SortedKeys
 from .deadlines import Deadlines
-from .fresh import Fresh
-from .records import MESSAGE_BYTES, STEP, Record
-from .store import Group, MessageStore, Shared
+from .fresh import UNLIMITED, Fresh
+from .records import GROUP_BYTES, STEP, Record
+from .store import Group, MessageStore
+from .usage import Usage
 
 
 def free_ready(store: MessageStore) -> Iterator[None]:
     """Detach the ready and delayed messages now, and return the steps that free them."""
     steps = (
-        _fresh(store.fresh, store.shared),
+        _fresh(store.fresh, store.usage),
         _records(store, store.waiting, store.shared.ttl),
         _records(store, store.delayed, store.shared.delays),
         _keys(store.order),
-        _groups(store.groups),
+        _keys(store.suspects),
+        _groups(store.groups, store.usage),
     )
     store.clear()
     store.bytes = 0
@@ -43,15 +45,22 @@ def _chain(steps: tuple[Iterator[None], ...]) -> Iterator[None]:
         yield from step
 
 
-def _fresh(fresh: Fresh, shared: Shared) -> Iterator[None]:
-    freed = 0
-    while fresh.lanes:
-        batch, total = fresh.take_batch()
-        shared.bytes -= total + len(batch.rows) * MESSAGE_BYTES
-        freed += len(batch.rows)
-        if freed >= STEP:
-            freed = 0
-            yield
+def _fresh(fresh: Fresh, usage: Usage) -> Iterator[None]:
+    work = 0
+    for lane in fresh.lanes.values():
+        while lane.sealed or lane.batches:
+            if lane.sealed:
+                sealed = lane.sealed.popleft()
+                usage.add_fixed(-sealed.memory)
+                usage.drop_sealed(sealed, sealed.count, sealed.total)
+                work += 1
+            else:
+                batch, total = lane.take(STEP, UNLIMITED)
+                usage.add_rows(-len(batch.rows), -total)
+                work += len(batch.rows)
+            if work >= STEP:
+                work = 0
+                yield
 
 
 def _records(
@@ -65,7 +74,7 @@ def _records(
             deadline_us = record.due_us or (record.expires_us if record.row.ttl_us else 0)
             if index is not None and deadline_us:
                 index.drop(deadline_us, record.id)
-            store.uncharge(record.row)
+            store.usage.drop_record(record)
         yield
 
 
@@ -74,10 +83,11 @@ def _keys(keys: SortedKeys[int]) -> Iterator[None]:
         yield
 
 
-def _groups(groups: dict[str, Group]) -> Iterator[None]:
+def _groups(groups: dict[str, Group], usage: Usage) -> Iterator[None]:
     while groups:
         for _ in range(min(STEP, len(groups))):
             _, group = groups.popitem()
+            usage.add_fixed(-GROUP_BYTES)
             if group.ids.clear_step():
                 yield from _keys(group.ids)
         yield

@@ -374,9 +374,51 @@ class MessagesReady(Notification, frozen=True, tag=28):
     consumer: int
 
 
+class SealPart(Message, frozen=True):
+    """What a `Seal` takes from one queue: the records `ids`, then the never-leased batches."""
+
+    queue: str
+    ids: tuple[int, ...]
+
+
+@since(3)
+class Seal(Internal, frozen=True, tag=29):
+    """Move message bodies from memory into a new body file, until it has about `file_bytes`."""
+
+    parts: tuple[SealPart, ...]
+    block_bytes: int
+    file_bytes: int
+
+
+@since(3)
+class Compact(Internal, frozen=True, tag=30):
+    """Replace the blocks of a body file with ones that hold only the bodies still in use. Every
+    body keeps its address."""
+
+    file: int
+    blocks: tuple[bytes, ...]
+
+
+class Shortage(Message, frozen=True):
+    """A node has used up the `limit` of one of its settings. `queue` holds the most: `bytes`."""
+
+    setting: str
+    limit: int
+    queue: str
+    bytes: int
+
+
+class ReportShortage(Message, frozen=True, tag=31):
+    """Tells a leader that a replica of these partitions has no room, or has room again (cluster
+    version 3). It is repeated while it holds."""
+
+    groups: tuple[int, ...]
+    shortage: Shortage | None
+
+
 MESSAGES: tuple[type[Message], ...] = (
     Declare, Configure, Declared, Put, Stored, Settle, Settled, UpdateCredit, CreditUpdated,
     Delivered, WatchCondition, ConditionStatus, ConditionMet, Purge, DeleteQueue, Redrive, Counted,
     Peek, Peeked, GetStats, QueueStatsList, Lease, Leased, Expire, Recall, Processed, SettleOwn,
-    ParkConsumers, MessagesReady,
+    ParkConsumers, MessagesReady, Seal, Compact, ReportShortage,
 )  # fmt: skip

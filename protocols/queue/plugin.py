@@ -1,7 +1,8 @@
-"""The queue plugin: validates requests, enforces the memory limit and proposes expiries.
+"""The queue plugin: validates requests, admits puts and proposes expiries.
 
-Each partition this node leads has a `Dispatcher` that delivers messages. Only the leader checks
-deadlines. It proposes what it finds, and the table checks again when the entry is applied.
+Each partition this node leads has a `Dispatcher` that delivers messages, and a `Spiller` that
+moves bodies to disk. Only the leader checks deadlines. It proposes what it finds, and the table
+checks again when the entry is applied.
 """
 
 from __future__ import annotations
@@ -13,8 +14,9 @@ from typing import Any, ClassVar, Literal
 
 import msgspec
 
+from ..body_files import Blocks, BodyFile, BodySource
 from ..checking import RETRY_S, Checks, ValidatingPlugin
-from ..errors import NOT_REMEMBERED, Code
+from ..errors import Code
 from ..plugin import (
     CONTROL,
     Command,
@@ -23,6 +25,7 @@ from ..plugin import (
     Internal,
     Message,
     NodeId,
+    Port,
     Query,
     Request,
     Result,
@@ -41,15 +44,21 @@ from .messages import (
     Expire,
     GetStats,
     ParkConsumers,
+    Peek,
     Put,
     QueueStatsList,
     Recall,
+    ReportShortage,
     Settle,
     UpdateCredit,
     WatchCondition,
 )
+from .peeks import Peeks, PendingResponse
 from .queue import Queue
+from .quotas import CACHE_SHARE, DISK_IS_BEHIND, Quotas, Weight
+from .reader import BodyReader
 from .records import MESSAGE_BYTES
+from .spilling import Proposal, Spiller, SpillSettings
 from .stats import summarize
 from .table import NO_QUEUE, QueueTable, is_satisfied
 
@@ -69,14 +78,19 @@ is usually their acknowledgement. No caller waits for it."""
 SCAN_S = 0.04
 """How often partitions that this node only follows are checked for garbage."""
 
+CACHE_IDLE_S = 2.0
+"""The cache of blocks is emptied when it has not been used for this long."""
+
 FOREVER = float("inf")
+
+_WEIGHTLESS = Weight(0, 0)
 
 
 class _Admitted(msgspec.Struct):
-    """Wraps the `token` of a proposal that reserved `weight` bytes of memory."""
+    """Wraps the `token` of a proposal that has reserved room for its puts."""
 
     token: Any
-    weight: int
+    weight: Weight
 
 
 def _only_begins(request: Request) -> bool:
@@ -85,11 +99,7 @@ def _only_begins(request: Request) -> bool:
 
 
 class QueuePlugin(ValidatingPlugin):
-    """Serves the requests in `messages.py`.
-
-    A leader refuses puts with FULL once all queue replicas on its node use `memory_bytes`. The
-    check is local, so puts accepted by other leaders can take a node over the limit.
-    """
+    """Serves the requests in `messages.py`. Until `attach` is called, bodies stay in memory."""
 
     name = "queue"
     version = 1
@@ -99,19 +109,45 @@ class QueuePlugin(ValidatingPlugin):
 
     def __init__(self, memory_bytes: int = MEMORY_BYTES) -> None:
         super().__init__()
+        self.quotas = Quotas(memory_bytes)
+        self.spill_settings = SpillSettings()
         self._dispatchers: dict[GroupId, Dispatcher] = {}
-        self._memory_bytes = memory_bytes
-        self._proposed_bytes = 0
-        self._weight = 0
-        """Estimated bytes of the puts in the request being validated."""
-        self._stored_bytes: int | None = None
-        """Memory used by all groups, cached for the turn."""
-        self._refused_for_memory = False
+        self._spillers: dict[GroupId, Spiller] = {}
+        self._source: BodySource | None = None
+        self._reader: BodyReader | None = None
+        self._peeks: Peeks | None = None
+        self._wake: Callable[[], object] = lambda: None
+        self._clear_cache_at = 0.0
+        self._weight = _WEIGHTLESS
+        """Of the puts in the request being validated."""
+        self._refused_for_room = False
         self._garbage = False
         self._scan_at = 0.0
         self._scanned = True
         """Whether the last flush visited the partitions that this node only follows."""
         self._lingering: dict[GroupId, tuple[float, Request]] = {}
+
+    def attach(self, source: BodySource, wake: Callable[[], object]) -> None:
+        """Use the node's body files. `wake` gives this plugin a turn."""
+        self._source, self._wake, self.quotas.spills = source, wake, True
+        self._reader = BodyReader(source, self.quotas.memory_bytes // CACHE_SHARE, wake)
+        self._peeks = Peeks(self._reader)
+
+    def start(self, port: Port) -> None:
+        self.port = self.quotas.port = port
+
+    def on_message(self, sender: NodeId, message: Message) -> None:
+        if type(message) is ReportShortage:
+            self.quotas.on_report(sender, message)
+
+    def on_lost(self, group: GroupId, file: BodyFile, blocks: Blocks) -> None:
+        """Some blocks of a body file are damaged on every replica."""
+        if group in self._spillers:
+            self.port.note(
+                f"body file {file.number} of group {group} has {blocks.count(None)} blocks that are"
+                " damaged on every replica; their messages will become dead letters"
+            )
+            self._spillers[group].on_lost(self._table(group), file, blocks)
 
     def machine(self, group: GroupId) -> QueueTable | None:
         return QueueTable() if group != CONTROL else None
@@ -134,10 +170,11 @@ class QueuePlugin(ValidatingPlugin):
             and request.operations
             and all(isinstance(one, UpdateCredit) for one in request.operations)
         ):
-            self._respond(request.group, dispatcher, request)
+            self._respond(dispatcher, request)
         else:
-            self._weight = 0
             super().on_request(request)
+            self.quotas.reserve(self._weight, -1)  # unless `_submit` has taken it over
+            self._weight = _WEIGHTLESS
 
     def _validate(self, request: Request, operation: Any) -> Failure | None:
         if type(operation) is not Put:
@@ -148,46 +185,44 @@ class QueuePlugin(ValidatingPlugin):
         dispatcher = self._dispatchers.get(request.group)
         if dispatcher is None:
             return None  # proposing will fail with NOT_LEADER
-        if self.memory() + self._weight + weight > self._memory_bytes:
-            self._refused_for_memory = True
-            text = (
-                "the node's memory for queues is used up "
-                f"(queue_memory_bytes={self._memory_bytes}); take messages out and retry"
-            )
-            return Failure(Code.FULL, text, (NOT_REMEMBERED,))
-        self._weight += weight
-        dispatcher.on_put(operation.queue, len(operation.rows))
+        group, name, quotas = request.group, operation.queue, self.quotas
+        table = self._table(group)
+        if (refusal := quotas.refusal(group, table, name, weight, request.readable)) is not None:
+            self._refused_for_room = True
+            return refusal
+        if self._source and quotas.is_behind(group, table, name, self._source.unwritten_bytes):
+            return DISK_IS_BEHIND
+        quotas.reserve(weight)
+        resident, fixed = self._weight
+        self._weight = Weight(resident + weight.resident, fixed + weight.fixed)
+        dispatcher.on_put(name, len(operation.rows))
         return None
 
-    def memory(self) -> int:
-        """Estimate the memory that queues use on this node, including proposed puts."""
-        if self._stored_bytes is None:
-            tables: Iterable[Any] = map(self.port.machine, filter(None, self.port.groups()))
-            self._stored_bytes = sum([table.shared.bytes for table in tables])
-        return self._stored_bytes + self._proposed_bytes
-
     def _submit(self, request: Request, command: Command, token: Any) -> None:
-        if self._weight:
-            token = _Admitted(token, self._weight)
-            self._proposed_bytes += self._weight
+        if self._weight is not _WEIGHTLESS:
+            token, self._weight = _Admitted(token, self._weight), _WEIGHTLESS
         super()._submit(request, command, token)
 
     def on_applied(self, group: GroupId, token: Any, results: Sequence[Result]) -> None:
         if type(token) is _Admitted:
-            self._proposed_bytes -= token.weight
+            self.quotas.reserve(token.weight, -1)
             token = token.token
         if type(token) is LeaseProposal:
             token.dispatcher.on_leased(token, results)
+        elif type(token) is Proposal:
+            token.done(True)
         else:
             super().on_applied(group, token, results)
 
     def on_failed(self, group: GroupId, token: Any, failure: Failure) -> None:
         if type(token) is _Admitted:
-            self._proposed_bytes -= token.weight
+            self.quotas.reserve(token.weight, -1)
             token = token.token
         if type(token) is LeaseProposal:
             token.dispatcher.unreserve(token)
             self._retries[group] = self.port.now() + RETRY_S
+        elif type(token) is Proposal:
+            token.done(False)
         else:
             super().on_failed(group, token, failure)
 
@@ -201,16 +236,17 @@ class QueuePlugin(ValidatingPlugin):
             return
         if not dispatcher.ready:
             dispatcher.start()
-        self._respond(group, dispatcher, token)
+        self._respond(dispatcher, token)
 
-    def _respond(self, group: GroupId, dispatcher: Dispatcher, request: Request) -> None:
-        respond = partial(self._run_query, group, dispatcher, request)
-        self.port.reply(request, run_queries(request.operations, respond))
+    def _respond(self, dispatcher: Dispatcher, request: Request) -> None:
+        response = PendingResponse(partial(self.port.reply, request))
+        run = partial(self._run_query, dispatcher, request, response)
+        response.set(run_queries(request.operations, run))
 
     def _run_query(
-        self, group: GroupId, dispatcher: Dispatcher, request: Request, query: Any
+        self, dispatcher: Dispatcher, request: Request, response: PendingResponse, query: Any
     ) -> Result:
-        client = request.client
+        client, group = request.client, request.group
         fault = self._validate_query(query)
         if fault is not None:
             return fault
@@ -226,7 +262,10 @@ class QueuePlugin(ValidatingPlugin):
             return QueueStatsList(tuple(found))
         if type(query) is WatchCondition:
             return self._await(dispatcher, table, client, query)
-        return table.query(self.port.moment(group), query)
+        queue, moment = table.queues.get(query.queue), self.port.moment(group)
+        if type(query) is Peek and self._peeks and queue is not None and queue.store.usage.sealed:
+            return self._peeks.run(group, queue, query, moment, response)
+        return table.query(moment, query)
 
     def _validate_query(self, query: Query) -> Failure | None:
         check = self.checks.get(type(query))
@@ -238,18 +277,21 @@ class QueuePlugin(ValidatingPlugin):
         queue = table.queues.get(query.queue)
         if queue is None:
             return NO_QUEUE
-        if self._is_satisfied(queue, query.condition, query.size, query.bytes):
+        if self._is_satisfied(dispatcher.group, queue, query.condition, query.size, query.bytes):
             dispatcher.registry.end_wait(client, query.queue, query.condition)
             return ConditionStatus(True)
         until_s = self.port.now() + CONSUMER_TTL_S
         dispatcher.registry.wait(client, query, until_s)
         return ConditionStatus(False)
 
-    def _is_satisfied(self, queue: Queue, condition: int, count: int, total: int) -> bool:
-        weight = count * MESSAGE_BYTES + total
-        if condition == ROOM and self.memory() + weight > self._memory_bytes:
-            self._refused_for_memory = True
-            return False
+    def _is_satisfied(
+        self, group: GroupId, queue: Queue, condition: int, count: int, total: int
+    ) -> bool:
+        if condition == ROOM:
+            weight = Weight(count * MESSAGE_BYTES + total, 0)
+            if self.quotas.refusal(group, self._table(group), queue.name, weight) is not None:
+                self._refused_for_room = True
+                return False
         return is_satisfied(queue, condition, count, total)
 
     # --- the turn ends --------------------------------------------------------------------------
@@ -271,7 +313,11 @@ class QueuePlugin(ValidatingPlugin):
                     or (dispatcher is not None and dispatcher.dirty)
                 ):
                     self._end_turn(group, dispatcher, table)
-        self._stored_bytes = None
+        self.quotas.forget_usage()
+        if self._scanned:
+            self.quotas.divide_memory()
+            self.quotas.report()
+            self.quotas.forget_usage()
 
     def is_idle(self) -> bool:
         return self._scanned
@@ -291,13 +337,15 @@ class QueuePlugin(ValidatingPlugin):
             dispatcher.incoming.clear()
 
     def _end_waits(self, dispatcher: Dispatcher, table: QueueTable, names: Iterable[str]) -> None:
-        if self._refused_for_memory:
-            self._refused_for_memory = False  # until one of them is refused again
+        if self._refused_for_room:
+            self._refused_for_room = False  # until one of them is refused again
             names = dict.fromkeys(name for name, _ in dispatcher.registry.waits)
         for name in names:
             queue = table.queues.get(name)
             for client, condition, wait in dispatcher.registry.waits_of(name):
-                if queue is None or self._is_satisfied(queue, condition, wait.size, wait.bytes):
+                if queue is None or self._is_satisfied(
+                    dispatcher.group, queue, condition, wait.size, wait.bytes
+                ):
                     dispatcher.registry.end_wait(client, name, condition)
                     self.port.notify(client, ConditionMet(name, condition))
 
@@ -305,9 +353,17 @@ class QueuePlugin(ValidatingPlugin):
 
     def on_leader(self, group: GroupId, leader: NodeId | None, term: int) -> None:
         super().on_leader(group, leader, term)
-        self._dispatchers.pop(group, None)
+        if group in self._dispatchers:
+            self._dispatchers.pop(group).sender.close()
+        if group in self._spillers:
+            self._spillers.pop(group).closed = True
         if leader == self.port.node and group != CONTROL:
-            self._dispatchers[group] = Dispatcher(self.port, group)
+            port, source = self.port, self._source
+            self._dispatchers[group] = Dispatcher(port, group, self._reader)
+            if source is not None:
+                self._spillers[group] = Spiller(
+                    port, group, source, self.spill_settings, self._wake
+                )
 
     def stop_deliveries(self, to: Callable[[int], bool]) -> None:
         """Withdraw the credit of the selected clients' consumers."""
@@ -321,7 +377,9 @@ class QueuePlugin(ValidatingPlugin):
         now = self.port.now()
         if self._garbage:
             return now
-        wanted = FOREVER
+        wanted = self.quotas.report_at
+        if self._reader is not None and self._reader.cached_bytes:
+            wanted = min(wanted, max(now, self._clear_cache_at))
         for until, _ in self._lingering.values():
             wanted = min(wanted, until)
         for group, dispatcher in self._dispatchers.items():
@@ -337,6 +395,11 @@ class QueuePlugin(ValidatingPlugin):
             wanted = max(now, self._retry_at(group))
             if wanted <= now:
                 return now
+        shared, resident_max = table.shared, self.quotas.resident_max
+        if (shared.resident > resident_max or shared.files.sparse) and group in self._spillers:
+            wanted = min(wanted, max(now, self._spillers[group].deadline(table, resident_max)))
+        if dispatcher.sender.retries:
+            wanted = min(wanted, dispatcher.sender.retries[0][0])
         if dispatcher.registry.count or dispatcher.registry.waiting:
             wanted = min(wanted, dispatcher.registry.sweep_at)
         if dispatcher.parked.queues or dispatcher.parked.wakeups:
@@ -359,7 +422,15 @@ class QueuePlugin(ValidatingPlugin):
         while self._lingering:  # even if not due, so that no expiry or recall overtakes them
             _, (_, request) = self._lingering.popitem()
             self._serve(request)
+        if now >= self.quotas.report_at:
+            self._scan_at = now
+        if self._reader is not None and now >= self._clear_cache_at:
+            self._clear_cache_at = now + CACHE_IDLE_S
+            self._reader.clear_if_unused()
+        for group, spiller in self._spillers.items():
+            spiller.on_deadline(self._table(group), self.quotas.resident_max)
         for group, dispatcher in self._dispatchers.items():
+            dispatcher.sender.retry(now)
             if now >= dispatcher.registry.sweep_at and (
                 dispatcher.registry.count or dispatcher.registry.waiting
             ):
@@ -392,12 +463,17 @@ class QueuePlugin(ValidatingPlugin):
     # --- inspection -----------------------------------------------------------------------------
 
     def status(self) -> dict[str, Any]:
-        """Report memory use and the queues of the partitions this node leads."""
+        """Report the space that all replicas here use, and the queues that this node leads."""
         led = [(self._table(group), dispatcher) for group, dispatcher in self._dispatchers.items()]
         times = [self.port.real_time_us(group) for group in self._dispatchers]
+        quotas, source, reader = self.quotas, self._source, self._reader
+        held = [table.shared for _, table in quotas.tables()]
+        buffers = source.unwritten_bytes + reader.cached_bytes if source and reader else 0
         return {
-            "memory_bytes": self.memory(),
-            "memory_bytes_max": self._memory_bytes,
+            "memory_bytes": sum(shared.bytes for shared in held) + quotas.proposed + buffers,
+            "memory_bytes_max": quotas.memory_bytes,
+            "disk_bytes": sum(shared.files.ledger.bytes for shared in held),
+            "disk_bytes_max": quotas.disk_bytes,
             **summarize(
                 [table for table, _ in led],
                 times,

@@ -7,6 +7,12 @@ Leases. A settlement with the wrong token is STALE and changes nothing. An expir
 until the message is leased again; a settled one does not. A delivery counts once it has begun, and
 a message is dead-lettered as soon as `max_deliveries` have failed.
 
+Suspects (cluster version 3). A message that kills its consumer takes that consumer's other leases
+with it. So a message becomes a suspect when a delivery after its first, or its last but one,
+expires. A client holds one suspect of a queue at a time, which separates them before their last
+delivery. From its third delivery on, a suspect first waits for a while and then goes behind the
+messages that were there, so the others make progress. A nack shows that it is survivable.
+
 Time. Delays, TTLs and ages count real time. Leases and the deduplication window count log time,
 because a client can neither settle nor retry during an outage.
 
@@ -57,6 +63,7 @@ from .records import (
     LEASE_BYTES,
     LEASED_MAX,
     STEP,
+    SUSPECT,
     Batch,
     DedupEntry,
     Record,
@@ -70,8 +77,11 @@ LEASE_COUNT_MAX = STEP
 REASON_MAX = 1_000
 """Characters of a reason that are kept."""
 
-_MESSAGE = (1 << 64) - 1
+BACKOFF_MAX_US = 60_000_000
+"""A suspect waits for a random part of the visibility timeout, or of this if it is less. Suspects
+of different queues then do not keep meeting in one worker."""
 
+_GOLDEN = 0x9E3779B97F4A7C15
 
 _LONG = Failure(Code.FULL, "the queue has max_length messages; take some out and retry")
 _BIG = Failure(Code.FULL, "the queue has max_bytes of messages; take some out and retry")
@@ -108,7 +118,7 @@ class Queue:
         self.settings = settings
         self.paused = False
         self.store = MessageStore(name, shared)
-        self.dedup = DedupWindow(name, shared)
+        self.dedup = DedupWindow(name, shared, self.store.usage)
         # Lifetime counters, part of the replicated state.
         self.put_count = self.dropped = self.duplicates = 0
         self.delivered = self.redelivered = self.acked = self.expired = 0
@@ -249,12 +259,12 @@ class Queue:
 
     def _put_record(self, message: int, row: Row, moment: Moment) -> None:
         self.put_count += 1
-        self.store.charge(row)
-        at_us = moment.real_time_us
+        record = Record(message, row, moment.real_time_us)
+        self.store.usage.add_record(record)
         if row.delay_us:
-            self._delay(Record(message, row, at_us), moment, row.delay_us)
+            self._delay(record, moment, row.delay_us)
         else:
-            self.store.put_waiting(Record(message, row, at_us))
+            self.store.put_waiting(record)
 
     # --- leases ---------------------------------------------------------------------------------
 
@@ -272,10 +282,10 @@ class Queue:
         )
         given, left, expired_max = 0, LEASE_BYTES, self.expired + STEP
         while given < count and left > 0 and not self.paused and self.expired < expired_max:
-            order, fresh = self.store.order, self.store.fresh
-            limit = count - given
-            if order and (not fresh.count or order.first < fresh.first_rank):
-                record = self.store.waiting[order.first & _MESSAGE]
+            fresh = self.store.fresh
+            first = self.store.next_waiting(lease.client) if self.store.waiting else None
+            if first is not None and (not fresh.count or first[0] < fresh.first_rank):
+                record = first[1]
                 self.store.take_waiting(record)
                 if record.is_overdue(moment):
                     self._expire_ttl(record)
@@ -285,11 +295,10 @@ class Queue:
                 continue
             if not fresh.count:
                 break
-            if order:  # stop before the first record in `order`
-                limit = min(limit, order.first - fresh.first_rank)
-            taken, total = self.store.lease_fresh(lease, token + given, due_us, limit, left)
-            given += taken
-            left -= total
+            taken = fresh.take(count - given, left, below=first[0] if first else None)
+            self.store.lease_fresh(lease, token + given, due_us, taken)
+            given += taken.number
+            left -= taken.total
         if lease.begun:
             self.delivered += given
         return given
@@ -310,6 +319,7 @@ class Queue:
                 lease.consumer,
                 begun,
                 due_us,
+                record.reason,
             )
         )
         return size(record.row)
@@ -379,7 +389,7 @@ class Queue:
         if verb == ACK:
             self._ack(record)
         elif verb == NACK:
-            self._requeue(_settled(record), moment, row.argument_us)
+            self._requeue(_refused(record), moment, row.argument_us)
         elif verb == RELEASE:
             self._requeue(_uncounted(record), moment)
         elif verb == REJECTED:
@@ -448,11 +458,11 @@ class Queue:
 
     def _ack(self, record: Record) -> None:
         self.acked += 1
-        self.store.uncharge(record.row)
+        self.store.usage.drop_record(record)
 
     def _expire_ttl(self, record: Record) -> None:
         self.expired += 1
-        self.store.uncharge(record.row)
+        self.store.usage.drop_record(record)
 
     def _fail_delivery(
         self, record: Record, moment: Moment, delay_us: int, why: str, *, expired: bool = False
@@ -461,8 +471,22 @@ class Queue:
         if record.begun and record.deliveries >= self.settings.max_deliveries:
             reason = f"delivered {record.deliveries} times; {why}"
             self._dead_letter(record, reason, token=record.token if expired else 0)
+        elif not expired:
+            self._requeue(_refused(record), moment, delay_us)
+        elif self._is_suspect(record, moment):
+            self._requeue(replace(record, reason=SUSPECT), moment, self._backoff_us(record))
         else:
-            self._requeue(record if expired else _settled(record), moment, delay_us)
+            self._requeue(record, moment)
+
+    def _is_suspect(self, expired: Record, moment: Moment) -> bool:
+        least = min(2, self.settings.max_deliveries - 1)
+        return expired.begun and expired.deliveries >= least and moment.cluster_version >= 3
+
+    def _backoff_us(self, expired: Record) -> int:
+        if expired.deliveries < 2:
+            return 0
+        draw = (expired.token + expired.due_us) * _GOLDEN >> 32
+        return draw % min(self.settings.visibility_us, BACKOFF_MAX_US)
 
     def _requeue(self, record: Record, moment: Moment, delay_us: int = 0) -> None:
         """Requeue at the original position, now or after a delay, unless the ttl has passed."""
@@ -487,7 +511,7 @@ class Queue:
         if len(store.dead) > DEAD_MAX:
             oldest = store.dead[store.dead_order.first]
             store.take_dead(oldest)
-            store.uncharge(oldest.row)
+            store.usage.drop_record(oldest)
             self.dropped += 1
 
     # --- the whole queue --------------------------------------------------------------------------
@@ -576,6 +600,10 @@ def _batch_size(rows: Sequence[Row]) -> int | None:
 def _settled(record: Record) -> Record:
     """Clear the lease, so that further use of its token is STALE."""
     return replace(record, token=0, client=0, consumer=0, begun=False)
+
+
+def _refused(record: Record) -> Record:
+    return replace(_settled(record), reason="")
 
 
 def _uncounted(record: Record) -> Record:

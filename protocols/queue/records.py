@@ -1,7 +1,8 @@
 """Stored forms of messages, and queue limits. Field order is part of the snapshot format.
 
 Records are immutable, so a snapshot needs only a shallow copy. A plain message stays in its
-`Batch`, with no record of its own, until it is leased.
+`Batch`, with no record of its own, until it is leased. A message whose body has moved to a body
+file is *sealed*: it has a `SealedRow`, or is part of a `SealedBatch`.
 """
 
 from __future__ import annotations
@@ -29,10 +30,29 @@ STEP = 1_000
 LEASE_BYTES = 256 * 1024
 """A `Lease` stops once it has leased this many bytes."""
 
-MESSAGE_BYTES, RECORD_BYTES = 140, 240
-"""Measured memory overhead of any message, and the extra for a `Record`."""
+MESSAGE_BYTES, RECORD_BYTES = 180, 300
+"""Measured memory overhead of a row, and the extra for a `Record`."""
+
+GROUP_BYTES, SEALED_BATCH_BYTES = 500, 350
+"""The same for a message group, and for a `SealedBatch` besides its index."""
+
+ROW_BYTES = 20
+"""Approximate size of a row in a body file, without body and headers."""
+
+SUSPECT = "its lease expired"
+"""The `reason` of a live message that may have killed its consumer; see `queue.py`."""
 
 FIRST_PRIORITY = 127
+
+
+class SealedRow(Row, frozen=True):
+    """The options of a message whose whole row is at `position` in a block of a body file. `size`
+    is that of its body and headers."""
+
+    file: int = 0
+    block: int = 0
+    position: int = 0
+    size: int = 0
 
 
 class Batch(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -49,7 +69,7 @@ class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     `token`, `client` and `consumer` describe its last lease (0 if none), and `begun` says whether
     `deliveries` counts that one. `due_us` is when the lease ends (log time) or the delay (real
-    time). `reason` says why it was dead-lettered.
+    time). `reason` says why it was dead-lettered, or else is `SUSPECT` or empty.
     """
 
     id: int
@@ -93,5 +113,5 @@ def rank(priority: int, message: int) -> int:
 def size(row: Row) -> int:
     """Bytes of body and headers."""
     if not row.headers:
-        return len(row.body)
+        return len(row.body) or (row.size if type(row) is SealedRow else 0)
     return len(row.body) + sum(len(name) + len(value) for name, value in row.headers)

@@ -1,19 +1,24 @@
 """Snapshot format of a partition's queues.
 
 A restored table encodes to identical chunks and behaves identically. Dictionary order is therefore
-preserved, and batches are split by content, not by their layout in memory.
+preserved, and batches are split by content, not by their layout in memory. Body files are left
+out: a `FilePart` describes each before the first message that refers to it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import TypeAlias
+from itertools import groupby
+from typing import Any, TypeAlias
 
 import msgspec
+from msgspec.structs import astuple
 
-from .messages import QueueSettings
+from ..body_files import BodyFile
+from .messages import QueueSettings, Row
 from .queue import Queue
-from .records import FIRST_PRIORITY, Batch, DedupEntry, Record, size
+from .records import FIRST_PRIORITY, Batch, DedupEntry, Record, SealedRow, size
+from .sealed import SealedBatch
 from .store import MessageStore, Shared
 
 CHUNK_RECORDS, CHUNK_BYTES = 1_000, 64 * 1024
@@ -48,7 +53,30 @@ class DedupPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=3):
     records: list[DedupEntry]
 
 
-Part: TypeAlias = QueuePart | FreshPart | RecordPart | DedupPart
+class FilePart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4):
+    number: int
+    file: BodyFile
+
+
+class SealedFreshPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
+    priority: int
+    batches: list[SealedBatch]
+
+
+class SealedRecord(Record, frozen=True):
+    """A `Record`, for decoding its row."""
+
+    row: SealedRow
+
+
+class SealedRecordPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
+    place: int
+    records: list[SealedRecord]
+
+
+Part: TypeAlias = (
+    QueuePart | FreshPart | RecordPart | DedupPart | FilePart | SealedFreshPart | SealedRecordPart
+)
 
 _decode = msgspec.msgpack.Decoder(list[Part]).decode
 
@@ -57,14 +85,15 @@ class Copy(msgspec.Struct, gc=False):
     """What a queue held when the snapshot was taken."""
 
     head: QueuePart
-    fresh: list[tuple[int, int, list[Batch]]]
+    fresh: list[tuple[int, list[SealedBatch], int, list[Batch]]]
     records: tuple[list[Record], ...]
     dedup: list[DedupEntry]
 
 
-def capture(queues: dict[str, Queue]) -> Iterator[bytes]:
+def capture(queues: dict[str, Queue], shared: Shared) -> Iterator[bytes]:
     """Capture the queues now and encode them lazily."""
-    return _encode([_copy(queue) for queue in queues.values()])
+    files = {number: use.file for number, use in shared.files.uses.items()}
+    return _encode([_copy(queue) for queue in queues.values()], _Chunks(files))
 
 
 def _copy(queue: Queue) -> Copy:
@@ -81,12 +110,19 @@ def _copy(queue: Queue) -> Copy:
 class _Chunks:
     """Collects parts into chunks. `records` and `bytes` include the part about to be added."""
 
-    def __init__(self) -> None:
+    def __init__(self, files: dict[int, BodyFile]) -> None:
+        self._undescribed = files
         self._parts: list[Part] = []
         self.records = self.bytes = 0
 
     def add(self, part: Part) -> None:
         self._parts.append(part)
+
+    def describe(self, number: int) -> None:
+        """Add the part of a body file, unless that was done."""
+        file = self._undescribed.pop(number, None)
+        if file is not None:
+            self.add(FilePart(number, file))
 
     def take(self) -> Iterator[bytes]:
         """Yield the current chunk, unless it is empty."""
@@ -107,15 +143,15 @@ class _Chunks:
         self.records, self.bytes = records, bytes_
 
 
-def _encode(copies: list[Copy]) -> Iterator[bytes]:
-    chunks = _Chunks()
+def _encode(copies: list[Copy], chunks: _Chunks) -> Iterator[bytes]:
     copies.reverse()
     while copies:
         copy = copies.pop()
         chunks.records += 1
         chunks.bytes += ENCODED_BYTES + len(copy.head.name)
         chunks.add(copy.head)
-        for level, taken, batches in copy.fresh:
+        for level, sealed, taken, batches in copy.fresh:
+            yield from _sealed(chunks, FIRST_PRIORITY - level, sealed)
             yield from _fresh(chunks, FIRST_PRIORITY - level, taken, batches)
         for place, records in enumerate(copy.records):
             yield from _records(chunks, place, records)
@@ -140,14 +176,40 @@ def _fresh(chunks: _Chunks, priority: int, taken: int, batches: Iterable[Batch])
         chunks.add(FreshPart(priority, pieces))
 
 
-def _records(chunks: _Chunks, place: int, records: list[Record]) -> Iterator[bytes]:
+def _sealed(chunks: _Chunks, priority: int, batches: list[SealedBatch]) -> Iterator[bytes]:
+    def add(batches: list[SealedBatch]) -> None:
+        for batch in batches:
+            chunks.describe(batch.file)
+        chunks.add(SealedFreshPart(priority, batches))
+
     start = 0
-    for stop in chunks.cut(size(one.row) + len(one.reason) for one in records):
-        chunks.add(RecordPart(place, records[start:stop]))
+    for stop in chunks.cut(len(batch.index) for batch in batches):
+        add(batches[start:stop])
+        yield from chunks.take()
+        start = stop
+    if start < len(batches):
+        add(batches[start:])
+
+
+def _records(chunks: _Chunks, place: int, records: list[Record]) -> Iterator[bytes]:
+    def add(records: list[Record]) -> None:
+        for sealed, run in groupby(records, lambda record: type(record.row) is SealedRow):
+            alike: list[Any] = list(run)
+            for record in alike if sealed else ():
+                chunks.describe(record.row.file)
+            chunks.add((SealedRecordPart if sealed else RecordPart)(place, alike))
+
+    start = 0
+    for stop in chunks.cut(_resident_size(one.row) + len(one.reason) for one in records):
+        add(records[start:stop])
         yield from chunks.take()
         start = stop
     if start < len(records):
-        chunks.add(RecordPart(place, records[start:]))
+        add(records[start:])
+
+
+def _resident_size(row: Row) -> int:
+    return len(row.group) if type(row) is SealedRow else size(row)
 
 
 def _dedup(chunks: _Chunks, records: list[DedupEntry]) -> Iterator[bytes]:
@@ -171,21 +233,35 @@ def restore(queues: dict[str, Queue], shared: Shared, chunk: bytes) -> None:
                 queue.expired, queue.duplicates,
             ) = part.counts  # fmt: skip
             queues[queue.name] = queue
+        elif type(part) is FilePart:
+            shared.files.restore(part.number, part.file)
         else:
-            queue = queues[next(reversed(queues))]
-            if type(part) is FreshPart:
-                for batch in part.batches:
-                    queue.store.put_fresh(batch, sum(map(size, batch.rows)))
-            elif type(part) is RecordPart:
-                _restore_records(queue.store, part)
-            else:
-                assert type(part) is DedupPart
-                for record in part.records:
-                    queue.dedup.add(record, queue.settings.dedup_us)
+            _restore_messages(queues[next(reversed(queues))], part)
 
 
-def _restore_records(store: MessageStore, part: RecordPart) -> None:
-    put = (store.put_waiting, store.put_delayed, store.put_leased, store.put_dead)[part.place]
-    for record in part.records:
-        store.charge(record.row)
+def _restore_messages(queue: Queue, part: Part) -> None:
+    store, files = queue.store, queue.store.shared.files
+    if type(part) is FreshPart:
+        for batch in part.batches:
+            store.put_fresh(batch, sum(map(size, batch.rows)))
+    elif type(part) is SealedFreshPart:
+        for sealed in part.batches:
+            files.claim(sealed.file, sealed.block, sealed.position, sealed.count, sealed.total)
+            store.put_sealed(part.priority, sealed)
+    elif type(part) is RecordPart:
+        _restore_records(store, part.place, part.records)
+    elif type(part) is SealedRecordPart:
+        for row in (record.row for record in part.records):
+            files.claim(row.file, row.block, row.position, 1, row.size)
+        _restore_records(store, part.place, [Record(*astuple(record)) for record in part.records])
+    else:
+        assert type(part) is DedupPart
+        for entry in part.records:
+            queue.dedup.add(entry, queue.settings.dedup_us)
+
+
+def _restore_records(store: MessageStore, place: int, records: list[Record]) -> None:
+    put = (store.put_waiting, store.put_delayed, store.put_leased, store.put_dead)[place]
+    for record in records:
+        store.usage.add_record(record)
         put(record)

@@ -41,6 +41,7 @@ def summarize(
         for table, time_us, count in zip(tables, times_us, consumers, strict=True)
         for name, queue in table.queues.items()
     ]
+    usages = {name: queue.store.usage for table in tables for name, queue in table.queues.items()}
     return {
         "count": len(queues),
         **{field: sum(map(attrgetter(field), queues)) for field in SUMS},
@@ -49,6 +50,8 @@ def summarize(
             stats.queue: {
                 **{field: getattr(stats, field) for field in SUMS},
                 "bytes": stats.bytes,
+                "memory_bytes": usages[stats.queue].resident + usages[stats.queue].fixed,
+                "disk_bytes": usages[stats.queue].sealed,
                 "oldest_s": stats.oldest_us / 1e6,
                 "paused": stats.paused,
             }

@@ -3,7 +3,8 @@
 Each message is in exactly one container, and moves by a `take_*` followed by a `put_*`. Ready
 messages are in `fresh` (batches) or `waiting` (individual records); `order` ranks the waiting ones
 that may be leased now. A message group offers only its first message, and only while none of the
-group is leased, so groups are delivered in order, one at a time.
+group is leased, so groups are delivered in order, one at a time. A suspect (see `queue.py`) is
+ranked in `suspects` instead.
 
 `fresh`, `waiting`, `delayed`, `leased` and `dead` are replicated state, including their order.
 Everything else is derived.
@@ -11,36 +12,52 @@ Everything else is derived.
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
+from collections.abc import Iterable, Iterator
+from typing import cast
 
 import msgspec
+from msgspec.structs import replace
 
 from ..sorted_keys import SortedKeys
 from .deadlines import Deadlines
-from .fresh import Fresh
+from .files import FileBuilder
+from .fresh import Fresh, Taken
 from .messages import Lease, Row
-from .records import MESSAGE_BYTES, RECORD_BYTES, Batch, Record, rank, size
+from .records import (
+    GROUP_BYTES,
+    MESSAGE_BYTES,
+    RECORD_BYTES,
+    Batch,
+    Record,
+    SealedRow,
+    rank,
+    size,
+)
+from .sealed import SealedBatch
+from .usage import Totals, Usage
+
+ID_MASK = (1 << 64) - 1
 
 
-class Shared:
-    """Deadline indexes and memory accounting shared by the queues of a partition.
+class Shared(Totals):
+    """The deadline indexes and totals that the queues of a partition share.
 
     In log time, `due` indexes leases and `dedup` the queues that have `dedup_id`s to expire. In
     real time, `delays` indexes delayed messages and `ttl` waiting ones.
-    `bytes` estimates the memory in use.
     """
 
     def __init__(self) -> None:
+        super().__init__()
         self.due: Deadlines[MessageStore] = Deadlines()
         self.delays: Deadlines[MessageStore] = Deadlines()
         self.ttl: Deadlines[MessageStore] = Deadlines()
         self.dedup: Deadlines[str] = Deadlines()
-        self.bytes = 0
 
 
 class Group(msgspec.Struct, gc=False):
-    """A group's waiting and delayed messages. `offered` is the one in `order`, or 0. `ready` and
-    `ready_bytes` measure the waiting ones."""
+    """A group's waiting and delayed messages. `offered` is the one that may be leased, or 0.
+    `ready` and `ready_bytes` measure the waiting ones."""
 
     ids: SortedKeys[int]
     offered: int = 0
@@ -54,6 +71,7 @@ class MessageStore:
     def __init__(self, name: str, shared: Shared) -> None:
         self.name = name
         self.shared = shared
+        self.usage = Usage(shared)
         self.bytes = 0
         self.leased: dict[int, Record] = {}
         self.dead: dict[int, Record] = {}
@@ -62,6 +80,8 @@ class MessageStore:
         """By (client, consumer): lease token to message id."""
         self.in_flight: dict[str, int] = {}
         """The leased message of each group."""
+        self.suspects_held: dict[int, int] = {}
+        """By client: the number of suspects leased to it."""
         self.clear()
 
     def clear(self) -> None:
@@ -69,6 +89,7 @@ class MessageStore:
         self.fresh = Fresh()
         self.waiting: dict[int, Record] = {}
         self.order: SortedKeys[int] = SortedKeys()
+        self.suspects: SortedKeys[int] = SortedKeys()
         self.delayed: OrderedDict[int, Record] = OrderedDict()
         self.groups: dict[str, Group] = {}
         self.pinned = self.pinned_bytes = 0
@@ -81,11 +102,11 @@ class MessageStore:
     @property
     def blocked(self) -> int:
         """Ready messages that wait behind another message of their group."""
-        return len(self.waiting) - len(self.order)
+        return len(self.waiting) - len(self.order) - len(self.suspects)
 
     @property
     def available(self) -> int:
-        """Ready messages that may be leased now."""
+        """Ready messages that may be leased to any consumer now."""
         return self.fresh.count + len(self.order)
 
     @property
@@ -104,7 +125,14 @@ class MessageStore:
         """Append a batch of one priority, with `total` bytes of bodies and headers."""
         self.fresh.put(batch.rows[0].priority, batch)
         self.bytes += total
-        self.shared.bytes += total + len(batch.rows) * MESSAGE_BYTES
+        self.usage.add_rows(len(batch.rows), total)
+
+    def put_sealed(self, priority: int, batch: SealedBatch) -> None:
+        """Append a batch from a snapshot."""
+        self.fresh.put_sealed(priority, batch)
+        self.bytes += batch.total
+        self.usage.add_fixed(batch.memory)
+        self.usage.add_sealed(batch.count, batch.total)
 
     def put_waiting(self, record: Record) -> None:
         self.waiting[record.id] = record
@@ -116,7 +144,7 @@ class MessageStore:
             self._join_group(record)
             self._count_ready(row, 1)
         else:
-            self.order.add(record.rank)
+            self._rank(record)
 
     def take_waiting(self, record: Record) -> None:
         del self.waiting[record.id]
@@ -128,7 +156,30 @@ class MessageStore:
             self._count_ready(row, -1)
             self._leave_group(record)
         else:
+            self._unrank(record)
+        if not self.waiting:
+            self.waiting.clear()  # an emptied dict keeps its table
+
+    def _rank(self, record: Record) -> None:
+        if record.reason:
+            self.suspects.add(_suspect_key(record))
+        else:
+            self.order.add(record.rank)
+
+    def _unrank(self, record: Record) -> None:
+        if record.reason:
+            self.suspects.remove(_suspect_key(record))
+        else:
             self.order.remove(record.rank)
+
+    def next_waiting(self, client: int) -> tuple[int, Record] | None:
+        """The first record that may be leased to this client, and its rank."""
+        first = self.order.first if self.order else None
+        if self.suspects and client not in self.suspects_held:
+            key = self.suspects.first
+            if first is None or key >> 64 < first:
+                return key >> 64, self.waiting[key & ID_MASK]
+        return None if first is None else (first, self.waiting[first & ID_MASK])
 
     # --- delayed --------------------------------------------------------------------------------
 
@@ -145,33 +196,42 @@ class MessageStore:
         self.shared.delays.drop(record.due_us, record.id)
         if record.row.group:
             self._leave_group(record)
+        if not self.delayed:
+            self.delayed.clear()
 
     # --- leased ---------------------------------------------------------------------------------
 
-    def lease_fresh(
-        self, lease: Lease, token: int, due_us: int, limit: int, left: int
-    ) -> tuple[int, int]:
-        """Lease messages from one batch in bulk. Return their count and size."""
-        batch, total = self.fresh.take(limit, left)
-        first, at_us, count = batch.first, batch.at_us, len(batch.rows)
+    def lease_fresh(self, lease: Lease, token: int, due_us: int, taken: Taken) -> None:
+        """Lease messages that were taken from `fresh`, in bulk."""
         client, consumer, begun = lease.client, lease.consumer, lease.begun
-        deliveries = int(begun)
-        records = [
-            Record(first + n, row, at_us, deliveries, token + n, client, consumer, begun, due_us)
-            for n, row in enumerate(batch.rows)
-        ]
-        ids = range(first, first + count)
-        self.leased.update(zip(ids, records, strict=True))
-        self._holder(client, consumer).update(zip(range(token, token + count), ids, strict=True))
-        self.shared.due.add_all(due_us, ids, self)
-        self.shared.bytes += count * RECORD_BYTES
-        self.bytes -= total
-        return count, total
+        deliveries, holder, usage = int(begun), self._holder(client, consumer), self.usage
+        for batch in taken.batches:
+            first, at_us, count = batch.first, batch.at_us, len(batch.rows)
+            records = [
+                Record(
+                    first + n, row, at_us, deliveries, token + n, client, consumer, begun, due_us
+                )
+                for n, row in enumerate(batch.rows)
+            ]
+            ids = list(range(first, first + count))
+            self.leased.update(zip(ids, records, strict=True))
+            holder.update(zip(range(token, token + count), ids, strict=True))
+            self.shared.due.add_all(due_us, ids, self)
+            token += count
+            if taken.index_bytes is None:
+                usage.unsealed.update(dict.fromkeys(ids))
+        if taken.index_bytes is None:
+            usage.add_fixed(taken.number * RECORD_BYTES)
+        else:
+            usage.add_fixed(taken.number * (RECORD_BYTES + MESSAGE_BYTES) - taken.index_bytes)
+        self.bytes -= taken.total
 
     def put_leased(self, record: Record) -> None:
         self.leased[record.id] = record
         self.shared.due.add(record.due_us, record.id, self)
         self._holder(record.client, record.consumer)[record.token] = record.id
+        if record.reason:
+            self.suspects_held[record.client] = self.suspects_held.get(record.client, 0) + 1
         if record.row.group:
             self.in_flight[record.row.group] = record.id
             self._pin(record.row.group, 1)
@@ -184,6 +244,8 @@ class MessageStore:
         del holder[record.token]
         if not holder:
             del self.holders[record.client, record.consumer]
+        if record.reason and (held := self.suspects_held.pop(record.client) - 1):
+            self.suspects_held[record.client] = held
         group = record.row.group
         if group and self.in_flight.get(group) == record.id:
             del self.in_flight[group]
@@ -207,18 +269,53 @@ class MessageStore:
         del self.dead[record.id]
         self.dead_order.remove(record.id)
 
-    # --- memory ---------------------------------------------------------------------------------
+    # --- sealing --------------------------------------------------------------------------------
+
+    def seal(self, builder: FileBuilder, ids: Iterable[int]) -> None:
+        """Move the rows of these records, and then fresh ones, into the file until it is full."""
+        usage = self.usage
+        for message in ids:
+            if builder.full:
+                return
+            container = self.container_of(message)
+            if container is None or type((record := container[message]).row) is SealedRow:
+                continue
+            row, total = record.row, size(record.row)
+            sealed = SealedRow(
+                b"", ttl_us=row.ttl_us, priority=row.priority, group=row.group, file=builder.number,
+                block=builder.block, position=builder.position, size=total,
+            )  # fmt: skip
+            builder.add((row,), total)
+            usage.drop_record(record)
+            container[message] = replace(record, row=sealed)
+            usage.add_record(container[message])
+        for batch in self.fresh.seal(builder):
+            usage.add_rows(-batch.count, -batch.total)
+            usage.add_sealed(batch.count, batch.total)
+            usage.add_fixed(batch.memory)
+
+    def container_of(self, message: int) -> dict[int, Record] | None:
+        for container in (self.leased, self.waiting, self.delayed, self.dead):
+            if message in container:
+                return container
+        return None
+
+    # --- dropping -------------------------------------------------------------------------------
 
     def drop_oldest_ready(self) -> bool:
         """Drop the oldest message that could be leased; False if there is none."""
         offered = self.oldest_offered()
         if self.fresh.count and (offered is None or self.fresh.oldest()[0] < offered.id):
-            _, total = self.fresh.take_oldest()
-            self.bytes -= total
-            self.shared.bytes -= total + MESSAGE_BYTES
+            taken = self.fresh.take_oldest()
+            self.bytes -= taken.total
+            if taken.index_bytes is None:
+                self.usage.add_rows(-1, -taken.total)
+            else:
+                self.usage.add_fixed(-taken.index_bytes)
+                self.usage.drop_sealed(cast(SealedRow, taken.batches[0].rows[0]), 1, taken.total)
         elif offered is not None:
             self.take_waiting(offered)
-            self.uncharge(offered.row)
+            self.usage.drop_record(offered)
         else:
             return False
         return True
@@ -230,23 +327,8 @@ class MessageStore:
         if record is None:
             return False
         self.take_delayed(record)
-        self.uncharge(record.row)
+        self.usage.drop_record(record)
         return True
-
-    def memory(self) -> int:
-        """Recompute this store's share of `Shared.bytes`, for checks."""
-        containers = (self.waiting, self.delayed, self.leased, self.dead)
-        rows = [record.row for container in containers for record in container.values()]
-        overhead = self.count * MESSAGE_BYTES + len(rows) * RECORD_BYTES
-        return overhead + sum(map(size, rows)) + sum(size(row) for _, _, row in self.fresh)
-
-    def charge(self, row: Row) -> None:
-        """Account for the memory of a new record."""
-        self.shared.bytes += size(row) + MESSAGE_BYTES + RECORD_BYTES
-
-    def uncharge(self, row: Row) -> None:
-        """Account for a deleted record."""
-        self.shared.bytes -= size(row) + MESSAGE_BYTES + RECORD_BYTES
 
     # --- groups ---------------------------------------------------------------------------------
 
@@ -255,6 +337,7 @@ class MessageStore:
         group = self.groups.get(name)
         if group is None:
             group = self.groups[name] = Group(SortedKeys())
+            self.usage.add_fixed(GROUP_BYTES)
         group.ids.add(record.id)
         self._offer(name)
 
@@ -263,12 +346,15 @@ class MessageStore:
         group = self.groups[name]
         group.ids.remove(record.id)
         if group.offered == record.id:
-            self.order.remove(record.rank)
+            self._unrank(record)
             group.offered = 0
         if group.ids:
             self._offer(name)
         else:
             del self.groups[name]
+            self.usage.add_fixed(-GROUP_BYTES)
+            if not self.groups:
+                self.groups.clear()
 
     def _count_ready(self, row: Row, sign: int) -> None:
         group, total = self.groups[row.group], sign * size(row)
@@ -293,10 +379,9 @@ class MessageStore:
         if wanted == group.offered:
             return
         if group.offered:
-            record = self.waiting[group.offered]
-            self.order.remove(rank(record.row.priority, record.id))
+            self._unrank(self.waiting[group.offered])
         if wanted:
-            self.order.add(self.waiting[wanted].rank)
+            self._rank(self.waiting[wanted])
         group.offered = wanted
 
     # --- inspection -----------------------------------------------------------------------------
@@ -310,11 +395,12 @@ class MessageStore:
         return min(found) if found else None
 
     def oldest_offered(self) -> Record | None:
-        """The record in `order` with the lowest id. Only each priority's first can be it."""
-        found: Record | None = None
+        """The record in `order` with the lowest id, or the next suspect if that is older. Only
+        each priority's first can be it."""
+        found = self.waiting[self.suspects.first & ID_MASK] if self.suspects else None
         key = self.order.first if self.order else None
         while key is not None:
-            level, message = key >> 64, key & (1 << 64) - 1
+            level, message = key >> 64, key & ID_MASK
             if found is None or message < found.id:
                 found = self.waiting[message]
             key = self.order.first_from((level + 1) << 64)
@@ -350,8 +436,33 @@ class MessageStore:
         for name, first in firsts.items():
             if name not in in_flight and first in self.waiting:
                 offered.append(self.waiting[first])
-        assert list(self.order) == sorted(record.rank for record in offered)
+        assert list(self.order) == sorted(record.rank for record in offered if not record.reason)
+        assert list(self.suspects) == sorted(_suspect_key(h) for h in offered if h.reason)
+        assert self.suspects_held == Counter(h.client for h in self.leased.values() if h.reason)
         assert list(self.dead_order) == sorted(self.dead)
         leases = {token: i for holder in self.holders.values() for token, i in holder.items()}
         assert leases == {record.token: record.id for record in self.leased.values()}
         assert all(self.holders.values())
+
+    def records(self) -> Iterator[Record]:
+        for container in (self.waiting, self.delayed, self.leased, self.dead):
+            yield from container.values()
+
+    def recount(self, totals: Totals) -> Usage:
+        """Compute `usage` afresh, for checks."""
+        usage = Usage(totals)
+        usage.add_fixed(GROUP_BYTES * len(self.groups))
+        for record in self.records():
+            usage.add_record(record)
+        for lane in self.fresh.lanes.values():
+            usage.add_fixed(sum(batch.memory for batch in lane.sealed))
+        for _, _, row in self.fresh:
+            (usage.add_sealed if type(row) is SealedRow else usage.add_rows)(1, size(row))
+        return usage
+
+
+def _suspect_key(record: Record) -> int:
+    """Its rank, then its id. After its first redelivery, a suspect ranks as if it had been put
+    when it was last leased; tokens and ids are on one scale."""
+    position = record.token if record.deliveries > 1 and record.token else record.id
+    return rank(record.row.priority, position) << 64 | record.id

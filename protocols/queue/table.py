@@ -11,16 +11,20 @@ from bisect import bisect_left, bisect_right, insort
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
+from operator import itemgetter
 from typing import Any
 
 from ..errors import Code
 from ..plugin import Failure, Moment, Result, SessionId
+from ..replica import Replica
 from . import snapshot
 from .consumers import CONSUMERS_MAX
+from .files import FileBuilder, Files
 from .messages import (
     IDS_PER_OPERATION,
     ROOM,
     STALE,
+    Compact,
     ConditionStatus,
     Configure,
     Counted,
@@ -42,6 +46,8 @@ from .messages import (
     QueueStatsList,
     Recall,
     Redrive,
+    Row,
+    Seal,
     Settle,
     Settled,
     SettleOwn,
@@ -49,8 +55,9 @@ from .messages import (
     WatchCondition,
 )
 from .queue import Queue
-from .records import QUEUES_MAX, STEP, Record, size
-from .store import MessageStore, Shared
+from .records import QUEUES_MAX, STEP, Record, SealedRow, size
+from .store import ID_MASK, MessageStore, Shared
+from .usage import Totals
 
 PEEK_BYTES = 1 << 20
 """Limit on bodies and headers per peek. The first message is always returned."""
@@ -86,7 +93,12 @@ class QueueTable:
             Lease: self._lease,
             Expire: self._expire,
             Recall: self._recall,
+            Seal: self._seal,
+            Compact: self._compact,
         }
+
+    def attach(self, replica: Replica) -> None:
+        replica.body_files = self.shared.files.ledger
 
     def apply(self, moment: Moment, operation: Any) -> Result:
         return self._apply[type(operation)](moment, operation)
@@ -102,7 +114,10 @@ class QueueTable:
         if type(query) is WatchCondition:
             return ConditionStatus(is_satisfied(queue, query.condition, query.size, query.bytes))
         assert type(query) is Peek, query
-        return Peeked(tuple(_peek(queue, query, moment)))
+        records = peek(queue, query, moment)
+        if any(type(record.row) is SealedRow for record in records):
+            return _NOT_READ
+        return peeked(query, records, [record.row for record in records])
 
     # --- queues ---------------------------------------------------------------------------------
 
@@ -205,6 +220,20 @@ class QueueTable:
         client, consumer = operation.client, operation.consumer
         return Processed(queue.recall(moment, client, consumer, operation.up_to, STEP))
 
+    # --- body files -----------------------------------------------------------------------------
+
+    def _seal(self, moment: Moment, operation: Seal) -> Result:
+        builder = FileBuilder(moment.number, operation.block_bytes, operation.file_bytes)
+        for part in operation.parts:
+            if (queue := self.queues.get(part.queue)) is not None:
+                queue.store.seal(builder, part.ids)
+        builder.finish(self.shared.files)
+        return Processed(builder.block)
+
+    def _compact(self, moment: Moment, operation: Compact) -> Result:
+        self.shared.files.replace(operation.file, moment.number, operation.blocks)
+        return Processed(len(operation.blocks))
+
     # --- deadlines ------------------------------------------------------------------------------
 
     def deadlines_pending(self) -> bool:
@@ -276,13 +305,17 @@ class QueueTable:
         return None
 
     def snapshot(self) -> Iterable[bytes]:
-        return snapshot.capture(self.queues)
+        return snapshot.capture(self.queues, self.shared)
 
     def restore(self, chunk: bytes) -> None:
         snapshot.restore(self.queues, self.shared, chunk)
 
     def restored(self) -> None:
         self.names = sorted(self.queues)
+        self.shared.files.restored()
+
+    def footprint(self) -> int:
+        return self.shared.bytes
 
     def size(self) -> int:
         return sum(
@@ -315,9 +348,23 @@ class QueueTable:
             assert not due and not ttl
 
     def _check_memory(self) -> None:
-        assert self.shared.bytes == sum(
-            queue.store.memory() + queue.dedup.memory() for queue in self.queues.values()
-        )
+        shared, totals, files = self.shared, Totals(), Files()
+        for number, use in shared.files.uses.items():
+            files.restore(number, use.file)
+        for queue in self.queues.values():
+            store, usage = queue.store, queue.store.recount(totals)
+            usage.add_fixed(queue.dedup.memory())
+            for field in ("resident", "fixed", "sealed", "unsealed"):
+                assert getattr(usage, field) == getattr(store.usage, field), (queue.name, field)
+            for row in chain((r.row for r in store.records()), (row for _, _, row in store.fresh)):
+                if type(row) is SealedRow:
+                    assert not files.is_used(row.file, row.block, row.position)
+                    files.claim(row.file, row.block, row.position, 1, row.size)
+        assert (totals.bytes, totals.resident) == (shared.bytes, shared.resident)
+        assert files.ledger.live == shared.files.ledger.live
+        for number, use in shared.files.uses.items():
+            counted = files.uses[number]
+            assert use.bytes and (use.masks, use.bytes) == (counted.masks, counted.bytes), number
 
     # --- inspection -----------------------------------------------------------------------------
 
@@ -353,24 +400,30 @@ def is_satisfied(queue: Queue, condition: int, count: int, total: int) -> bool:
     return queue.has_room(count, total)
 
 
-def _peek(queue: Queue, peek: Peek, moment: Moment) -> Iterator[PeekedRow]:
-    total = 0
+def peek(queue: Queue, query: Peek, moment: Moment) -> list[Record]:
+    records, total = [], 0
     live = (record for record in _next(queue) if not record.is_overdue(moment))
-    for record in islice(_dead(queue) if peek.dead else live, min(peek.count, STEP)):
-        row = record.row
-        total += size(row)
-        if total > PEEK_BYTES and total > size(row):
-            return
-        yield PeekedRow(
-            record.id,
-            record.deliveries,
-            row.body,
-            row.headers,
-            row.wall_us,
-            row.priority,
-            row.group,
-            record.reason,
-        )
+    for record in islice(_dead(queue) if query.dead else live, min(query.count, STEP)):
+        total += size(record.row)
+        if total > PEEK_BYTES and total > size(record.row):
+            break
+        records.append(record)
+    return records
+
+
+def peeked(query: Peek, records: Iterable[Record], rows: Iterable[Row | None]) -> Peeked:
+    """`rows` are the records' whole rows. Without one, only a dead letter is shown, and empty."""
+    messages = []
+    for record, found in zip(records, rows, strict=True):
+        if found is not None or query.dead:
+            row, reason = found or record.row, record.reason if query.dead else ""
+            messages.append(
+                PeekedRow(
+                    record.id, record.deliveries, row.body, row.headers, row.wall_us, row.priority,
+                    row.group, reason,
+                )
+            )  # fmt: skip
+    return Peeked(tuple(messages))
 
 
 def _dead(queue: Queue) -> Iterator[Record]:
@@ -379,6 +432,12 @@ def _dead(queue: Queue) -> Iterator[Record]:
 
 def _next(queue: Queue) -> Iterator[Record]:
     """Yield the available messages in delivery order."""
-    fresh = (Record(message, row, at_us) for message, at_us, row in queue.store.fresh)
-    order = (queue.store.waiting[key & (1 << 64) - 1] for key in queue.store.order)
-    return heapq.merge(fresh, order, key=lambda record: record.rank)
+    store = queue.store
+    fresh = (Record(message, row, at_us) for message, at_us, row in store.fresh)
+    ranked = heapq.merge(
+        ((record.rank, record) for record in fresh),
+        ((key, store.waiting[key & ID_MASK]) for key in store.order),
+        ((key >> 64, store.waiting[key & ID_MASK]) for key in store.suspects),
+        key=itemgetter(0),
+    )
+    return map(itemgetter(1), ranked)

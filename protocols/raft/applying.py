@@ -35,11 +35,15 @@ def apply_committed(group: Group, left: int, snapshots: Snapshots, digests: Dige
         changed: dict[str | None, None] = {}
         for entry in log.between(replica.applied + 1, min(group.commit, replica.applied + left)):
             left -= _apply(group, entry, digests, changed)
+            if replica.body_files.created:
+                snapshots.bodies.take_created(replica)
             group.grown_bytes += ENTRY_BYTES + len(entry.payload)
             if compaction.is_due(group):
                 snapshots.take(group)
             if left <= 0:
                 break
+        if group.group not in snapshots.reclaimer.changed:
+            snapshots.reclaimer.on_applied(group.group)
         for plugin in changed:
             group.turn.port.changed(group.group, plugin)
         if log.bytes > settings.tail_bytes:

@@ -7,7 +7,7 @@ entry (paper §7).
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from ..records import DropRecord, EntryRecord, Snapshot, SnapshotRecord
 from ..replica import Replica
@@ -33,7 +33,7 @@ def _trim(group: Group, tail_bytes: int, limit: int) -> None:
         del configurations[0]
 
 
-def stream(group: Group) -> Iterator[bytes]:
+def stream(group: Group, bodies: Iterable[bytes] = ()) -> Iterator[bytes]:
     """Encode the applied state as a snapshot stream."""
     applied = group.replica.applied
     term = group.log.term_at(applied)
@@ -42,7 +42,7 @@ def stream(group: Group) -> Iterator[bytes]:
     for configured in group.configurations:
         if configured.at <= applied:
             found = (configured.at, configured.payload)
-    return group.replica.snapshot(term, *found)
+    return group.replica.snapshot(term, *found, bodies)
 
 
 def is_due(group: Group) -> bool:

@@ -233,7 +233,7 @@ class FollowerHibernation:
             if following and (not message.current or _is_current(group, heartbeat)):
                 _hibernate(group, link, heartbeat)
             else:
-                replication.respond_to_heartbeat(group, sender, heartbeat)
+                replication.respond_to_heartbeat(group, sender, heartbeat.round)
         if link.groups.tokens:
             self._links[sender] = link
         else:

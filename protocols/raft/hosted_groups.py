@@ -6,8 +6,9 @@ later replica of the group may not vote until it has a newer configuration (`Sta
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
+from ..body_files import BodyFile, BodySource
 from ..plugin import CONTROL, Failure
 from ..records import (
     Configuration,
@@ -44,6 +45,7 @@ class HostedGroups:
         self._replicas = replicas
         self._snapshots = snapshots
         self._digests = digests
+        self.bodies: BodySource = snapshots.bodies
         self.dormant: dict[GroupId, GroupState] = {}
 
     # --- replicas ---
@@ -118,9 +120,12 @@ class HostedGroups:
 
     # --- members --------------------------------------------------------------------------------
 
-    def state(self, group: GroupId) -> Iterator[bytes]:
-        """The group's applied state as a snapshot stream."""
-        return compaction.stream(self._groups[group])
+    def state(self, group: GroupId, bodies: Iterable[bytes]) -> Iterator[bytes]:
+        """The group's applied state as a snapshot stream, with these chunks of body files."""
+        return compaction.stream(self._groups[group], bodies)
+
+    def body_files(self, group: GroupId) -> list[BodyFile]:
+        return list(self._replicas[group].body_files.live.values())
 
     def set_promotion_policy(self, promotable: Callable[[GroupId, NodeId], bool]) -> None:
         """Set the predicate that decides which caught-up learners become voters."""

@@ -7,16 +7,18 @@ from __future__ import annotations
 
 from typing import Any
 
+from .bodies import Bodies
 from .group import Group, Role
 from .snapshots import IncomingSnapshot
 
 
-def status(group: Group, incoming: IncomingSnapshot | None) -> dict[str, Any]:
+def status(group: Group, incoming: IncomingSnapshot | None, bodies: Bodies) -> dict[str, Any]:
     """The group's state on this node.
 
     `log_first` is the first entry in memory. `match` and `sending` are per peer and set on the
     leader only. `sending` and `receiving` give snapshot progress as [bytes done, total].
-    `longer_logs` are the nodes for which a restarted replica reserves its vote.
+    `longer_logs` are the nodes for which a restarted replica reserves its vote. `missing_bodies`
+    are the bytes of the body files that it has yet to copy from other replicas.
     """
     log, last, guard = group.log, group.snapshot, group.guard
     return {
@@ -34,6 +36,8 @@ def status(group: Group, incoming: IncomingSnapshot | None) -> dict[str, Any]:
         "log_first": log.base + 1,
         "snapshot": {"index": last.index, "bytes": last.size} if last is not None else None,
         "receiving": [incoming.offset, incoming.snapshot.size] if incoming is not None else None,
+        "body_bytes": group.replica.body_files.bytes,
+        "missing_bodies": sum(file.size for file in bodies.missing(group.group)),
         "time_us": group.clock() if group.hibernating else group.time_us,
         "hibernating": group.hibernating,
         "members": [

@@ -47,6 +47,9 @@ def reconfigure(group: Group, members: Sequence[Member]) -> Failure | None:
     ordered = tuple(sorted(members, key=lambda member: member.node))
     if not 0 < _differences(present.members, ordered) <= 1:
         return Failure(Code.MALFORMED, "members change one at a time")
+    if _removes_voter(present.members, ordered) and not group.turn.has_bodies(group.group):
+        # That voter may have the only copy.
+        return Failure(Code.BUSY, "the leader is still copying message bodies; retry later")
     removed = present.removed
     if group.group == CONTROL:
         # Include replaced incarnations: a delayed Introduce must not displace their successor.
@@ -95,6 +98,11 @@ def stable_configuration(group: Group) -> tuple[int, Configuration] | None:
         return None
     latest = group.configurations[-1]
     return latest.at, latest.configuration
+
+
+def _removes_voter(old: Sequence[Member], new: Sequence[Member]) -> bool:
+    staying = [member.node for member in new]
+    return any(member.voter and member.node not in staying for member in old)
 
 
 def _differences(old: Sequence[Member], new: Sequence[Member]) -> int:

@@ -6,6 +6,7 @@ incarnation, because votes and acknowledgements count only from the recorded inc
 
 from __future__ import annotations
 
+from ..body_files import BodyFile
 from ..plugin import Message
 from ..records import Entry, Member, Snapshot
 
@@ -220,9 +221,34 @@ class NodeHeartbeatResponse(Message, frozen=True, tag=18):
     matched: bool
 
 
+class IncompleteResponse(HeartbeatResponse, frozen=True, tag=19):
+    """The response to a heartbeat from a learner that lacks body files (cluster version 3). It
+    must not be promoted yet."""
+
+
+class FetchBlocks(Message, frozen=True, tag=20):
+    """Requests the blocks from `first` up to `stop` of a body file (cluster version 3)."""
+
+    group: int
+    file: BodyFile
+    first: int
+    stop: int
+
+
+class BlocksFetched(Message, frozen=True, tag=21):
+    """`blocks` has None for a damaged block, and is empty if the sender lacks the file. With
+    `behind`, the sender has yet to apply the entry that creates it."""
+
+    group: int
+    number: int
+    first: int
+    blocks: tuple[bytes | None, ...]
+    behind: bool
+
+
 MESSAGES: tuple[type[Message], ...] = (
     RequestPreVote, PreVoteResponse, RequestVote, VoteResponse, AppendEntries, AppendAccepted,
     AppendRejected, Heartbeat, HeartbeatResponse, TimeoutNow, Introduce, Introduced,
     InstallSnapshot, SnapshotReceived, Digested, ReadClock, ClockReading, NodeHeartbeat,
-    NodeHeartbeatResponse,
+    NodeHeartbeatResponse, IncompleteResponse, FetchBlocks, BlocksFetched,
 )  # fmt: skip

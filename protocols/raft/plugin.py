@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal
 
+from ..body_files import FileName
 from ..errors import Code
 from ..log_plugin import LogPort
 from ..plugin import CONTROL, Command, Failure, Message, Request, Result, StateMachine
@@ -28,6 +29,8 @@ from ..replica import Replicas
 from ..versions import Versions, check_support, cluster_version
 from . import applying, election, inspection, membership, replication, standby
 from .admission import Admission
+from .bodies import Bodies
+from .body_repair import BodyRepair
 from .bootstrap import Bootstrap
 from .catch_up import Fetches
 from .clocks import Clocks, on_read_clock
@@ -41,10 +44,13 @@ from .messages import (
     AppendAccepted,
     AppendEntries,
     AppendRejected,
+    BlocksFetched,
     ClockReading,
     Digested,
+    FetchBlocks,
     Heartbeat,
     HeartbeatResponse,
+    IncompleteResponse,
     InstallSnapshot,
     Introduce,
     Introduced,
@@ -73,6 +79,7 @@ _HANDLERS: dict[type[Message], Callable[[Group, NodeId, Any], None]] = {
     AppendRejected: replication.on_append_rejected,
     Heartbeat: replication.on_heartbeat,
     HeartbeatResponse: replication.on_heartbeat_response,
+    IncompleteResponse: replication.on_heartbeat_response,
     RequestPreVote: election.on_request_pre_vote,
     PreVoteResponse: election.on_pre_vote_response,
     RequestVote: election.on_request_vote,
@@ -82,12 +89,16 @@ _HANDLERS: dict[type[Message], Callable[[Group, NodeId, Any], None]] = {
 }
 
 
+def _has_data(message: Message) -> bool:
+    return type(message) is AppendEntries and message.group != CONTROL and bool(message.entries)
+
+
 class Raft:
     """All Raft groups of one node.
 
     `replicas` are the groups held at startup and `recovered` is the state read from the WAL.
     `configured` lists the peers from the settings, without this node if it may only join. `plugins`
-    are the installed (name, version) pairs.
+    are the installed (name, version) pairs, and `body_files` those on the disk.
     """
 
     name = "raft"
@@ -103,6 +114,7 @@ class Raft:
         recovered: Mapping[GroupId, GroupState],
         configured: Sequence[Member],
         plugins: Versions,
+        body_files: Sequence[FileName] = (),
     ) -> None:
         self.identity = identity
         self.settings = settings
@@ -114,7 +126,11 @@ class Raft:
             for group in sorted(replicas)
         }
         self.digests = Digests(self.turn, self.groups)
-        self.snapshots = Snapshots(self.turn, replicas, self.groups, self.digests)
+        self.bodies = Bodies(self.turn, self.groups, body_files)
+        self.repair = BodyRepair(self.turn, self.groups, self.bodies)
+        self.turn.has_bodies = self.bodies.is_complete
+        self.snapshots = Snapshots(self.turn, replicas, self.groups, self.digests, self.bodies)
+        self.reclaimer = self.snapshots.reclaimer
         self.fetches = Fetches(self.turn, self.groups, self.snapshots.request)
         self.hosted = HostedGroups(self.turn, self.groups, replicas, self.snapshots, self.digests)
         self.hosted.dormant = {
@@ -167,6 +183,8 @@ class Raft:
             self._joined(configuration.cluster)
         elif self.identity.cluster:
             self._joined(self.identity.cluster)
+        self.bodies.start()
+        self.reclaimer.start()
 
     # --- bootstrap and joining ---
 
@@ -262,8 +280,14 @@ class Raft:
         if handler is not None:
             if group.hibernating and type(message) is RequestPreVote and group.has_recent_leader():
                 return
+            if self.bodies.unwritten_bytes > self.settings.unwritten_bytes and _has_data(message):
+                return  # as if it were lost; the leader sends it again
             group.touch()
             handler(group, sender, message)
+        elif type(message) is FetchBlocks:
+            self.repair.on_fetch(group, sender, message)
+        elif type(message) is BlocksFetched:
+            self.repair.on_fetched(sender, message)
         elif type(message) is InstallSnapshot:
             group.touch()
             group.leader_commit = max(group.leader_commit, message.snapshot.index)
@@ -440,6 +464,9 @@ class Raft:
             turn.next_beat if turn.leading else FOREVER,
             self.as_follower.deadline,
             self.timers.earliest(),
+            self.bodies.deadline,
+            self.repair.deadline,
+            self.reclaimer.deadline,
         )
         return found if found < FOREVER else None
 
@@ -453,6 +480,10 @@ class Raft:
                 self.bootstrap.introduce()
         if now >= self.as_follower.deadline:
             self.as_follower.on_deadline()
+        if now >= self.repair.deadline:
+            self.repair.on_deadline()
+        if now >= self.reclaimer.deadline:
+            self.reclaimer.on_deadline()
         for group in self.timers.take_due(now):
             group.touch()
             if group.role is Role.LEADER:
@@ -487,6 +518,8 @@ class Raft:
         for group in turn.touched:
             if group.acknowledged or group.replica.applied < group.commit or group.reads.waiting:
                 left = applying.apply_committed(group, left, self.snapshots, self.digests)
+        if self.bodies.deadline < FOREVER:
+            self.bodies.advance()
         for group in turn.touched:
             if group.commands:
                 group.clock()
@@ -562,6 +595,9 @@ class Raft:
     ) -> None:
         self.fetches.on_snapshot_fetched(group, snapshot, offset, data)
 
+    def on_body_task(self, done: Callable[[Any], None], result: Any) -> None:
+        done(result)
+
     # --- unused parts of the plugin interface ---
 
     def machine(self, group: GroupId) -> StateMachine | None:
@@ -599,8 +635,9 @@ class Raft:
             "supported_versions": dict(self.supported),
             "foreign": self.foreign.confirmed(),
             "waiting_for": self.bootstrap.waiting_for(),
+            "body_files_copied": self.repair.repaired,
             "groups": {
-                number: inspection.status(group, self.snapshots.incoming.get(number))
+                number: inspection.status(group, self.snapshots.incoming.get(number), self.bodies)
                 for number, group in self.groups.items()
             },
         }

@@ -19,6 +19,7 @@ from .messages import (
     AppendRejected,
     Heartbeat,
     HeartbeatResponse,
+    IncompleteResponse,
     SnapshotReceived,
 )
 from .progress import PROBE, REPLICATE, Progress
@@ -137,7 +138,7 @@ def _check_own_log(group: Group, commit: int) -> None:
 
 def on_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> None:
     if follow_heartbeat(group, sender, message):
-        respond_to_heartbeat(group, sender, message)
+        respond_to_heartbeat(group, sender, message.round)
 
 
 def follow_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> bool:
@@ -159,10 +160,10 @@ def follow_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> bool:
     return True
 
 
-def respond_to_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> None:
-    group.respond(
-        sender, HeartbeatResponse(group.group, group.term, message.round, group.incarnation)
-    )
+def respond_to_heartbeat(group: Group, sender: NodeId, round_number: int) -> None:
+    complete = group.voting or group.turn.has_bodies(group.group)
+    kind = HeartbeatResponse if complete else IncompleteResponse
+    group.respond(sender, kind(group.group, group.term, round_number, group.incarnation))
 
 
 def after_acknowledging(group: Group) -> None:
@@ -263,7 +264,8 @@ def on_heartbeat_response(group: Group, sender: NodeId, message: HeartbeatRespon
     if message.round > peer.append_round:
         peer.retry()
     if not peer.voter:
-        membership.consider_promotion(group, peer, message.round)
+        if type(message) is not IncompleteResponse:
+            membership.consider_promotion(group, peer, message.round)
     elif peer.rolled_back:
         membership.consider_demotion(group, peer)
 

@@ -37,6 +37,12 @@ class Settings(msgspec.Struct, frozen=True):
     - `snapshot_bytes`, `snapshot_operations`: growth that triggers a snapshot, provided that
       the log grew by more than the size of the last one.
     - `save_pause_s`: delay before the next snapshot after a full disk.
+    - `reclaim_s`, `reclaim_bytes`: how often a changed group is checked for disk space to give
+      back, and the least that is worth a snapshot (`reclaim.py`).
+    - `write_pause_s`: delay before a body file is written again after a full disk.
+    - `unwritten_bytes`: body files that may wait for the disk. Beyond that, a follower accepts no
+      entries of partitions.
+    - `repair_bytes`: the size of one request for a part of a body file.
     - `piece_bytes`, `piece_window`: size and number of snapshot pieces in flight to a peer.
     - `incoming_snapshots`: snapshots received concurrently.
     - `digest_operations`: interval of state comparisons. It is part of the replicated state,
@@ -75,6 +81,11 @@ class Settings(msgspec.Struct, frozen=True):
     snapshot_bytes: int = 64 * MIB
     snapshot_operations: int = 250_000
     save_pause_s: float = 5.0
+    reclaim_s: float = 2.0
+    reclaim_bytes: int = MIB
+    write_pause_s: float = 0.5
+    unwritten_bytes: int = 64 * MIB
+    repair_bytes: int = MIB // 2
     piece_bytes: int = MIB // 4
     piece_window: int = 2
     incoming_snapshots: int = 2

@@ -2,7 +2,7 @@
 
 One snapshot is written at a time. A group's next one waits until the WAL record of the previous one
 is durable, so the file that the WAL names always exists. A received snapshot takes effect only when
-it is completely on disk with the leader's digest.
+it is completely on disk with the leader's digest. Its body files follow (`body_repair.py`).
 """
 
 from __future__ import annotations
@@ -17,9 +17,11 @@ from ..replica import Replica, Replicas
 from ..restoring import Restoring
 from ..snapshot import DamagedSnapshot
 from . import compaction, replication
+from .bodies import Bodies
 from .digests import Digests
 from .group import FOREVER, Group, Role
-from .messages import AppendAccepted, HeartbeatResponse, InstallSnapshot, SnapshotReceived
+from .messages import AppendAccepted, InstallSnapshot, SnapshotReceived
+from .reclaim import Capture, Reclaimer
 from .turn import Turn
 
 DAMAGED_MAX = 3
@@ -69,7 +71,13 @@ class Snapshots:
         replicas: Replicas,
         groups: Mapping[GroupId, Group],
         digests: Digests,
+        bodies: Bodies,
     ) -> None:
+        self.bodies = bodies
+        self.reclaimer = Reclaimer(turn, groups, bodies, self.request)
+        self._captures: dict[GroupId, Capture] = {}
+        self._unrecorded: dict[GroupId, Snapshot] = {}
+        """Saved snapshots that wait for their body files to be written."""
         self.digests = digests
         self.turn = turn
         self.replicas = replicas
@@ -91,13 +99,13 @@ class Snapshots:
         self.wanted[group.group] = None
 
     def request(self, group: Group) -> None:
-        if self.saving != group.group:
+        if self.saving != group.group and group.group not in self._unrecorded:
             self.schedule(group)
 
     def take(self, group: Group) -> None:
         """Snapshot the group at the entry just applied if possible, otherwise queue it."""
         compaction.mark(group)
-        if self._may_save() and group.recorded_write <= self.turn.durable:
+        if self._may_save() and self._is_recorded(group):
             self._save(group)
         else:
             self.schedule(group)
@@ -118,15 +126,23 @@ class Snapshots:
         self.wanted.pop(number, None)
         self._drop(number)
         self.damaged.pop(number, None)
+        self._captures.pop(number, None)
+        self._unrecorded.pop(number, None)
+        self.reclaimer.forget(number)
 
     def advance(self) -> None:
         """At the end of a turn, clean up and start the next queued snapshot."""
         for number, incoming in list(self.incoming.items()):
             self._reconsider(number, incoming)
+        if self._unrecorded:
+            self._record_saved()
+        if self.reclaimer.recorded:
+            self.reclaimer.advance()
         while self._pending_drops and self._pending_drops[0][0] <= self.turn.durable:
             _, number = self._pending_drops.pop(0)
             if number not in self.groups:  # otherwise its next snapshot replaces the files
                 self.turn.port.drop(number)  # also cancels its pending disk tasks
+                self.bodies.forget(number)
                 self.saving = None if self.saving == number else self.saving
                 self.digests.dropped(number)
         if self.released and next(self.released[0], self) is self:
@@ -138,10 +154,13 @@ class Snapshots:
             if group is None:
                 del self.wanted[number]
                 return
-            if group.recorded_write <= self.turn.durable:
+            if self._is_recorded(group):
                 del self.wanted[number]
                 self._save(group)
                 return
+
+    def _is_recorded(self, group: Group) -> bool:
+        return group.recorded_write <= self.turn.durable and group.group not in self._unrecorded
 
     def _may_save(self) -> bool:
         return self.saving is None and self.turn.port.now() >= self._paused_until
@@ -154,26 +173,41 @@ class Snapshots:
             replica, header = incoming.replica, incoming.replica.header
             assert header is not None
             incoming.written = True
+            self._captures[number] = Capture.of(replica)
             stream = replica.snapshot(header.term, header.configuration_index, header.configuration)
             self.turn.port.save(number, header.index, header.term, stream)
             return
         if not applied:
             return  # queued for an incoming snapshot that was abandoned
         self.saving = number
+        self._captures[number] = Capture.of(group.replica)
         term = group.log.term_at(applied)
         assert term is not None, (number, applied)
         self.turn.port.save(number, applied, term, compaction.stream(group))
 
     def on_saved(self, number: GroupId, snapshot: Snapshot) -> None:
-        """Install or record a snapshot whose file is now durable."""
+        """A snapshot's file is now durable."""
         if self.saving == number:
             self.saving = None
-        group = self.groups.get(number)
-        if group is None:
-            return
-        incoming = self.incoming.get(number)
+        if number in self._captures:  # or else its replica was dropped
+            self._unrecorded[number] = snapshot
+            self._record_saved()
+
+    def _record_saved(self) -> None:
+        """A record lets the WAL drop the entries from which body files could be made again."""
+        for number in list(self._unrecorded):
+            if self.bodies.is_written(number, self._captures[number].number):
+                group, capture = self.groups[number], self._captures.pop(number)
+                previous = group.snapshot
+                self._record(group, self._unrecorded.pop(number))
+                if group.snapshot is not previous:
+                    self.reclaimer.on_recorded(group, capture, previous)
+
+    def _record(self, group: Group, snapshot: Snapshot) -> None:
+        """Install a received snapshot, or record our own."""
+        incoming = self.incoming.get(group.group)
         if incoming is not None and incoming.written:
-            del self.incoming[number]
+            del self.incoming[group.group]
             if not self._install(group, incoming, snapshot):
                 self.released.append(incoming.made.release())
         elif compaction.is_newer(group, snapshot):
@@ -185,6 +219,7 @@ class Snapshots:
         self._paused_until = self.turn.port.now() + self.turn.settings.save_pause_s
         if self.saving == number:
             self.saving = None
+        self._captures.pop(number, None)
         group, incoming = self.groups.get(number), self.incoming.get(number)
         if incoming is not None and incoming.written:
             self._drop(number)
@@ -210,9 +245,7 @@ class Snapshots:
             return
         incoming = self._receiving(group, message)
         if incoming is None:
-            group.respond(
-                sender, HeartbeatResponse(group.group, group.term, message.round, group.incarnation)
-            )
+            replication.respond_to_heartbeat(group, sender, message.round)
             return
         incoming.last_contact_at = turn.port.now()
         incoming.round = message.round
@@ -278,6 +311,7 @@ class Snapshots:
             self.released.append(group.replica.release())
             self.replicas[group.group] = incoming.replica
             compaction.install(group, snapshot, incoming.replica)
+            self.bodies.find_missing(group)
         elif compaction.is_newer(group, snapshot):
             compaction.record(group, snapshot)
         if group.leader not in (None, group.node) and incoming.term == group.term:

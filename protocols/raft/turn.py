@@ -42,6 +42,7 @@ class Turn(Generic[G]):
     - `unsettled`: a configuration changed or a leader was lost.
     - `disk_reads`: the term of each pending read, by (group, index or offset, snapshot digest).
     - `promotable`: whether a caught-up learner of a group may become a voter.
+    - `has_bodies`: whether this node has all body files of a group, as far as it knows.
     """
 
     port: LogPort
@@ -58,6 +59,7 @@ class Turn(Generic[G]):
         self.touched: list[G] = []
         self.writing: list[G] = []
         self.promotable: Callable[[GroupId, NodeId], bool] = lambda _, node: node in self.configured
+        self.has_bodies: Callable[[GroupId], bool] = lambda _: True
         self.held: deque[tuple[WriteNumber, list[Response]]] = deque(maxlen=HELD_TURNS_MAX)
         self.written: WriteNumber = 0
         self.durable: WriteNumber = 0

@@ -16,6 +16,7 @@ from ....nodes.engine.engine import Effects, Engine
 from ....nodes.monitoring.health import POLL_S, HealthMonitor
 from ....nodes.server.receiver import FRAMES_PER_TURN
 from ....nodes.server.turn import LEAVING_POLL_S, TurnRunner
+from ....nodes.storage.bodies import BodyStore
 from ....nodes.storage.disk import DiskError, DiskFull
 from ....nodes.storage.maintenance import DiskMaintenance
 from ....nodes.storage.space import SpaceMonitor
@@ -168,6 +169,7 @@ class SimulatedNode:
                 self.random.getrandbits(62),
                 storage.snapshots.restore,
                 common_versions(versions_of(plugins), [((CLUSTER, self.version),)]),
+                body_files=storage.body_files,
             )
             engine.wall_clock = lambda: self.clock.wall_at(self.scheduler.now)
         except (CorruptLog, LogGone, DiskError) as error:
@@ -208,6 +210,7 @@ class SimulatedNode:
         )
         self._maintenance = DiskMaintenance(
             storage.snapshots,
+            BodyStore(storage.snapshot_disk),
             storage.log,
             execute=storage.execute,
             clock=lambda: float("inf"),  # one chunk per turn

@@ -13,16 +13,21 @@ from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from typing import Any, NoReturn, Protocol
 
+from ....nodes.storage.bodies import BodyStore
 from ....nodes.storage.disk import RETRY_FULL_S, DiskError, DiskFull, disk_error
 from ....nodes.storage.log import Log
 from ....nodes.storage.log_writer import COMPACTION_RETRY_S
 from ....nodes.storage.snapshots import SnapshotStore
+from ....protocols.body_files import FileName
 from ....protocols.records import Entry, GroupId, GroupState, Record
 from .disk import SimulatedDisk
 from .scenario import Scenario
 from .scheduler import Scheduler
 
 FIRST_SEGMENT_BYTES = 8 * 1024
+
+SHRINK_SHARE = 0.01
+"""An oversized log shrinks after this share of the writes, and not only when it is quiet."""
 
 
 class ForgetfulLog(Log):
@@ -66,6 +71,7 @@ class Storage:
         self.scenario = scenario
         self.scheduler = scheduler
         self.random = source
+        self._shrinks = scenario.stream(f"shrinks/{node.name}")
         self.torn = 0
         """Power losses that interrupted a write."""
         self.disk = SimulatedDisk(
@@ -81,6 +87,8 @@ class Storage:
         """The disks have not been opened yet."""
         self.log: Log | None = None
         self.snapshots: SnapshotStore | None = None
+        self.body_files: list[FileName] = []
+        """Those found at the last start. They share the disk of the snapshots."""
         self._clear()
 
     def _clear(self) -> None:
@@ -141,6 +149,7 @@ class Storage:
             named = {g: state.snapshot for g, state in recovered.items() if state.snapshot}
             try:
                 snapshots.clean(named)
+                self.body_files = BodyStore(self.snapshot_disk).open()
             except OSError as error:
                 raise disk_error("opening the snapshots", error) from error
         finally:
@@ -270,6 +279,9 @@ class Storage:
     def _maintain_segments(self) -> None:
         """Allocate the next segment and remove released ones, as `LogWriter` does."""
         assert self.log is not None
+        if self.log.oversized and self._shrinks.random() < SHRINK_SHARE:
+            self.log.shrink()
+            self.disk.settle()
         wants = self.log.wants_segment
         if not wants:
             self._full = False

@@ -1,0 +1,77 @@
+"""Never-leased messages whose bodies are in a body file. They take a few bytes of memory each."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from .records import SEALED_BATCH_BYTES, Batch, SealedRow, size
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(tuple[list[int], list[int]]).decode
+
+
+class SealedBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """`count` consecutive rows of one block, with `total` bytes of bodies and headers.
+
+    The first has the id `first` and was put at real time `at_us`. `index` encodes two lists: each
+    row's size, and three numbers for each put: how far its first id and its time are from those of
+    the put before, and its number of rows.
+    """
+
+    file: int
+    block: int
+    position: int
+    first: int
+    at_us: int
+    count: int
+    total: int
+    index: bytes
+
+    @classmethod
+    def of(cls, file: int, block: int, position: int, batches: Sequence[Batch]) -> SealedBatch:
+        puts: list[int] = []
+        first, at_us = head = batches[0].first, batches[0].at_us
+        for batch in batches:
+            puts += (batch.first - first, batch.at_us - at_us, len(batch.rows))
+            first, at_us = batch.first, batch.at_us
+        sizes = [size(row) for batch in batches for row in batch.rows]
+        return cls(file, block, position, *head, len(sizes), sum(sizes), _encode((sizes, puts)))
+
+    @property
+    def memory(self) -> int:
+        return SEALED_BATCH_BYTES + len(self.index)
+
+    def split(
+        self, priority: int, count: int, bytes_max: int, below: int
+    ) -> tuple[list[Batch], SealedBatch | None]:
+        """Return the first rows and the rest: at least one row and at most `count`, with ids under
+        `below`, stopping once `bytes_max` is reached."""
+        sizes, puts = _decode(self.index)
+        file, block, position = self.file, self.block, self.position
+        first, at_us, taken, total = self.first, self.at_us, 0, 0
+        batches: list[Batch] = []
+        for at in range(0, len(puts), 3):
+            first, at_us, length = first + puts[at], at_us + puts[at + 1], puts[at + 2]
+            rows: list[SealedRow] = []
+            for one in sizes[taken : taken + max(0, min(length, count - taken, below - first))]:
+                if taken and total >= bytes_max:
+                    break
+                rows.append(
+                    SealedRow(
+                        b"", priority=priority, file=file, block=block, position=position + taken,
+                        size=one,
+                    )
+                )  # fmt: skip
+                taken += 1
+                total += one
+            if rows:
+                batches.append(Batch(first, at_us, tuple(rows)))
+            if len(rows) < length:
+                index = _encode((sizes[taken:], [0, 0, length - len(rows), *puts[at + 3 :]]))
+                return batches, SealedBatch(
+                    file, block, position + taken, first + len(rows), at_us, self.count - taken,
+                    self.total - total, index,
+                )  # fmt: skip
+        return batches, None

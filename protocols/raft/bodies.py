@@ -1,0 +1,214 @@
+"""Writes, reads and removes the body files of this node's replicas (`protocols/body_files.py`).
+
+- A new file stays in memory until it is durable. Until then the WAL has its contents, because no
+  snapshot that refers to it is recorded.
+- A file is removed only once a recorded snapshot no longer refers to it (`reclaim.py`).
+- A file that is missing or damaged is `wanted`, and copied from peers (`body_repair.py`).
+
+One write or removal is in flight at a time, so that reads do not queue behind many.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Container, Iterable
+from functools import partial
+from itertools import islice
+
+import msgspec
+
+from ..body_files import BodyFile, FileName, OnBlocks, ReadFile, RemoveFiles, WriteFile
+from ..records import GroupId
+from ..replica import Replica
+from .group import FOREVER, Group
+from .turn import Turn
+
+REMOVALS_MAX = 8
+"""Files removed by one disk task."""
+
+
+class Wanted(msgspec.Struct, gc=False):
+    """A file to repair. `failures` counts consecutive attempts in which no member had a block."""
+
+    file: BodyFile
+    retry_at: float = 0.0
+    failures: int = 0
+
+
+class Bodies:
+    """Implements `BodySource`. `found` are the files on disk at start-up."""
+
+    def __init__(self, turn: Turn[Group], groups: dict[GroupId, Group], found: Iterable[FileName]):
+        self._turn = turn
+        self._groups = groups
+        self.stored: dict[GroupId, dict[int, int]] = {}
+        """The size of each file on disk, by group and number."""
+        for name in found:
+            self.stored.setdefault(name.group, {})[name.number] = name.size
+        self.wanted: dict[GroupId, dict[int, Wanted]] = {}
+        """By group and number. The last are repaired first."""
+        self.unwritten: dict[FileName, bytes] = {}
+        self.unwritten_bytes = 0
+        self.on_wanted: Callable[[], None] = lambda: None
+        self._obsolete: dict[FileName, None] = {}
+        self._pins: Counter[FileName] = Counter()
+        self._busy = False
+        self._paused_until = 0.0
+        self._from_memory: deque[Callable[[], None]] = deque()
+        self.deadline = FOREVER
+
+    def start(self) -> None:
+        for number in [number for number in self.stored if number not in self._groups]:
+            self.forget(number)
+        for group in self._groups.values():
+            self.find_missing(group)
+
+    def advance(self) -> None:
+        """Complete the reads from memory, and resume writing after a full disk."""
+        while self._from_memory:
+            self._from_memory.popleft()()
+        self.deadline = FOREVER
+        self._start_task()
+
+    # --- writing and removing ---
+
+    def take_created(self, replica: Replica) -> None:
+        """Store the files of the entry just applied. After a restart they may be there already."""
+        for file, data in replica.body_files.take_created():
+            if self.stored.get(replica.group, {}).get(file.number) != file.size:
+                self.write(replica.group, file, data)
+
+    def write(self, group: GroupId, file: BodyFile, data: bytes) -> None:
+        name = _name(group, file)
+        self._obsolete.pop(name, None)
+        if name not in self.unwritten:
+            self.unwritten[name] = data
+            self.unwritten_bytes += len(data)
+            self._start_task()
+
+    def is_written(self, group: GroupId, last: int) -> bool:
+        """Whether the group's files up to number `last` have all reached the disk."""
+        return not any(name.group == group and name.number <= last for name in self.unwritten)
+
+    def prune(self, group: GroupId, last: int, kept: Container[int]) -> None:
+        """Remove the group's files up to number `last`, except those `kept`."""
+        stored = self.stored.get(group, {})
+        for number in [number for number in stored if number <= last and number not in kept]:
+            self._obsolete[FileName(group, number, stored.pop(number))] = None
+        self._start_task()
+
+    def forget(self, group: GroupId) -> None:
+        """Remove the files of a dropped replica. Its `DropRecord` must be durable."""
+        for name in [name for name in self.unwritten if name.group == group]:
+            self.unwritten_bytes -= len(self.unwritten.pop(name))
+            self._obsolete[name] = None  # its write may be in flight
+        self.wanted.pop(group, None)
+        self.prune(group, max(self.stored.get(group, ()), default=0), ())
+
+    def pin(self, group: GroupId, files: Iterable[BodyFile]) -> Callable[[], None]:
+        names = Counter(_name(group, file) for file in files)
+        self._pins += names
+
+        def unpin() -> None:
+            self._pins -= names
+            self._start_task()
+
+        return unpin
+
+    def _start_task(self) -> None:
+        port = self._turn.port
+        if self._busy:
+            return
+        if self.unwritten and port.now() >= self._paused_until:
+            self._busy = True
+            name, data = next(iter(self.unwritten.items()))
+            port.body_task(WriteFile(name, data), partial(self._on_written, name))
+            return
+        if self.unwritten:
+            self.deadline = min(self.deadline, self._paused_until)
+        names = list(islice((n for n in self._obsolete if n not in self._pins), REMOVALS_MAX))
+        if names:
+            self._busy = True
+            for name in names:
+                del self._obsolete[name]
+            port.body_task(RemoveFiles(names), self._on_task_done)
+
+    def _on_written(self, name: FileName, written: bool) -> None:
+        if not written:
+            self._paused_until = self._turn.port.now() + self._turn.settings.write_pause_s
+        elif name in self.unwritten:
+            self.unwritten_bytes -= len(self.unwritten.pop(name))
+            self.stored.setdefault(name.group, {})[name.number] = name.size
+            self.wanted.get(name.group, {}).pop(name.number, None)
+        self._on_task_done(None)
+
+    def _on_task_done(self, result: None) -> None:
+        self._busy = False
+        self._start_task()
+
+    # --- reading ---
+
+    def read(self, group: GroupId, file: BodyFile, first: int, stop: int, done: OnBlocks) -> None:
+        name, start, end = _name(group, file), file.offset(first), file.offset(stop)
+        on_read = partial(self._on_read, group, file, first, stop, done)
+        if name in self.unwritten:
+            self._from_memory.append(partial(on_read, self.unwritten[name][start:end]))
+            self.deadline = self._turn.port.now()
+        else:
+            self._turn.port.body_task(ReadFile(name, start, end - start), on_read)
+
+    def _on_read(
+        self,
+        group: GroupId,
+        file: BodyFile,
+        first: int,
+        stop: int,
+        done: OnBlocks,
+        data: bytes | None,
+    ) -> None:
+        blocks = file.split(first, stop, data) if data is not None else None
+        bad = blocks is None or None in blocks
+        if bad and self.is_live(group, file) and _name(group, file) not in self.unwritten:
+            wanted = self.wanted.setdefault(group, {})
+            if file.number not in wanted:
+                self._turn.port.warn(
+                    "damaged body file",
+                    f"body file {file.number} of group {group} is"
+                    f" {'missing' if blocks is None else 'damaged'}; copying it from another"
+                    " replica. Check this node's disk",
+                )
+            wanted[file.number] = wanted.pop(file.number, Wanted(file))
+            self.on_wanted()
+        done(blocks)
+
+    # --- missing files ---
+
+    def is_live(self, group: GroupId, file: BodyFile) -> bool:
+        held = self._groups.get(group)
+        return held is not None and held.replica.body_files.live.get(file.number) == file
+
+    def is_unwritten(self, group: GroupId, file: BodyFile) -> bool:
+        return _name(group, file) in self.unwritten
+
+    def find_missing(self, group: Group) -> None:
+        """Want the files of a state that was loaded from a snapshot, unless they are here."""
+        number, stored = group.group, self.stored.get(group.group, {})
+        for _, file in sorted(group.replica.body_files.live.items()):
+            if stored.get(file.number) != file.size and not self.is_unwritten(number, file):
+                self.wanted.setdefault(number, {}).setdefault(file.number, Wanted(file))
+                self.on_wanted()
+
+    def missing(self, group: GroupId) -> Iterable[BodyFile]:
+        """The files that the group's state needs, and that are known to be missing or damaged."""
+        wanted = self.wanted.get(group, {}).values()
+        return (one.file for one in wanted if self.is_live(group, one.file))
+
+    def is_complete(self, group: GroupId) -> bool:
+        return group not in self.wanted or not any(self.missing(group))
+
+    def stored_bytes(self) -> int:
+        return sum(sum(sizes.values()) for sizes in self.stored.values())
+
+
+def _name(group: GroupId, file: BodyFile) -> FileName:
+    return FileName(group, file.number, file.size)
