@@ -15,7 +15,9 @@ DESCRIPTORS = 8_192
 
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
-_MALLOC_TRIM = getattr(ctypes.CDLL(None), "malloc_trim", None)
+_LIBC = ctypes.CDLL(None)
+_IS_GLIBC = hasattr(_LIBC, "malloc_trim")
+_M_ARENA_MAX = -8
 
 monotonic_s = partial(time.clock_gettime, _CLOCK)
 """Seconds, monotonic; on Linux time spent suspended counts too."""
@@ -30,10 +32,16 @@ def resident_bytes() -> int:
         return peak_resident_bytes()
 
 
+def use_one_heap() -> None:
+    """Call it before any thread starts. `malloc_trim` does not shrink the heaps of threads."""
+    if _IS_GLIBC:
+        _LIBC.mallopt(_M_ARENA_MAX, 1)
+
+
 def release_free_memory() -> None:
     """Return freed memory to the system. By itself, glibc returns only the top of the heap."""
-    if _MALLOC_TRIM is not None:
-        _MALLOC_TRIM(ctypes.c_size_t(0))
+    if _IS_GLIBC:
+        _LIBC.malloc_trim(ctypes.c_size_t(0))
 
 
 def peak_resident_bytes() -> int:

@@ -19,7 +19,7 @@ PERIOD_S = 2.0
 CACHE_BYTES = 256 << 20
 """The assumed size of the caches, if they have no limit."""
 
-GROWTH_BYTES = 8 << 20
+GROWTH_BYTES = 2 << 20
 """Free memory is returned to the system only by a process that has grown by this much."""
 
 

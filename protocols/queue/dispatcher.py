@@ -145,7 +145,7 @@ class Dispatcher:
         # A proposed lease has no token yet. A higher number keeps the consumer asking, even through
         # an outage, after which another leader may commit that lease.
         proposed = (request.queue, client, request.consumer) in self._proposed
-        return max(sent, request.known + proposed, max(leases, default=0))
+        return max(sent, request.known, max(leases, default=0)) + proposed
 
     def start(self) -> None:
         """Start dispatching. Schedule recalls for lease holders, in case they never reconnect."""

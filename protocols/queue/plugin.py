@@ -111,6 +111,7 @@ class QueuePlugin(ValidatingPlugin):
         super().__init__()
         self.quotas = Quotas(memory_bytes)
         self.spill_settings = SpillSettings()
+        self.cache_bytes = memory_bytes // CACHE_SHARE
         self._dispatchers: dict[GroupId, Dispatcher] = {}
         self._spillers: dict[GroupId, Spiller] = {}
         self._source: BodySource | None = None
@@ -130,7 +131,7 @@ class QueuePlugin(ValidatingPlugin):
     def attach(self, source: BodySource, wake: Callable[[], object]) -> None:
         """Use the node's body files. `wake` gives this plugin a turn."""
         self._source, self._wake, self.quotas.spills = source, wake, True
-        self._reader = BodyReader(source, self.quotas.memory_bytes // CACHE_SHARE, wake)
+        self._reader = BodyReader(source, self.cache_bytes, wake)
         self._peeks = Peeks(self._reader)
 
     def start(self, port: Port) -> None:

@@ -66,8 +66,8 @@ class Quotas:
         self.memory_bytes = memory_bytes
         self.disk_bytes = UNLIMITED
         self.spills = False
-        self.resident_max = memory_bytes // RESIDENT_SHARE
-        """The bodies that one partition may keep in memory."""
+        self.resident_bytes = self.resident_max = memory_bytes // RESIDENT_SHARE
+        """The bodies that the node, and each of its partitions, may keep in memory."""
         self.proposed = 0
         """The resident bytes of the puts in flight."""
         self.proposed_fixed = 0
@@ -93,7 +93,7 @@ class Quotas:
 
     def divide_memory(self) -> None:
         partitions = max(1, len(self.port.groups()) - 1)
-        self.resident_max = self.memory_bytes // RESIDENT_SHARE // partitions
+        self.resident_max = self.resident_bytes // partitions
 
     def _spills(self, group: GroupId) -> bool:
         return self.spills and self.port.moment(group).cluster_version >= VERSION

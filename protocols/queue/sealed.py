@@ -16,8 +16,8 @@ class SealedBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """`count` consecutive rows of one block, with `total` bytes of bodies and headers.
 
     The first has the id `first` and was put at real time `at_us`. `index` encodes two lists: each
-    row's size, and three numbers for each put: how far its first id and its time are from those of
-    the put before, and its number of rows.
+    row's size, and three numbers for each put: the ids skipped and the time passed since the put
+    before, and its number of rows.
     """
 
     file: int
@@ -35,7 +35,7 @@ class SealedBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
         first, at_us = head = batches[0].first, batches[0].at_us
         for batch in batches:
             puts += (batch.first - first, batch.at_us - at_us, len(batch.rows))
-            first, at_us = batch.first, batch.at_us
+            first, at_us = batch.first + len(batch.rows), batch.at_us
         sizes = [size(row) for batch in batches for row in batch.rows]
         return cls(file, block, position, *head, len(sizes), sum(sizes), _encode((sizes, puts)))
 
@@ -68,10 +68,11 @@ class SealedBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
                 total += one
             if rows:
                 batches.append(Batch(first, at_us, tuple(rows)))
+                first += len(rows)
             if len(rows) < length:
                 index = _encode((sizes[taken:], [0, 0, length - len(rows), *puts[at + 3 :]]))
                 return batches, SealedBatch(
-                    file, block, position + taken, first + len(rows), at_us, self.count - taken,
+                    file, block, position + taken, first, at_us, self.count - taken,
                     self.total - total, index,
                 )  # fmt: skip
         return batches, None

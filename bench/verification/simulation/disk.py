@@ -61,6 +61,8 @@ class SimulatedDisk:
         self.incarnation = incarnation
         self.cluster = 0
         self.damaged = ""
+        self.ever_damaged = False
+        """Stays set, because a node does not read its body files when it starts."""
         self.room: int | None = None
         """Free bytes; None means unlimited."""
         self._reserve = RESERVE_BYTES
@@ -133,6 +135,10 @@ class SimulatedDisk:
     def read(self, name: str) -> bytes:
         self._may_fail("read")
         return bytes(self._files[name].cache)
+
+    def contents(self, name: str) -> bytes:
+        """For checkers: it never fails."""
+        return bytes(self._files[name].cache) if name in self._files else b""
 
     def names(self) -> list[str]:
         return sorted(self._files)
@@ -327,6 +333,7 @@ class SimulatedDisk:
 
     def mark_verified(self) -> None:
         """Recovery read everything it needs, so damage not hidden by the cache is harmless."""
+        self.ever_damaged |= bool(self.damaged)
         if not self._is_lost():
             self.damaged = ""
 

@@ -16,6 +16,7 @@ from ....protocols.placement.machine import PlacementTable
 from ....protocols.placement.messages import AddMember, RemoveMember, TransferLeadership
 from ....protocols.plugin import CONTROL, Failure, Result
 from ....protocols.records import VOTERS_MAX
+from .checkers.bodies import incomplete_files
 from .cluster import Cluster
 from .node import SimulatedNode, engines_of
 from .raw_client import RawClient
@@ -146,6 +147,8 @@ class Membership:
         for node in nodes.values():
             assert node.engine is not None
             table, raft = _table(node.engine), _raft(node.engine)
+            if any(incomplete_files(node)):
+                return False
             if table.found is None or sorted(table.nodes) != sorted(nodes) or table.remaining():
                 return False
             if any(row.state != "member" for row in table.nodes.values()):

@@ -9,6 +9,8 @@ import msgspec
 
 from ....protocols.mesi.eviction import Eviction
 from ....protocols.queue.messages import QueueSettings
+from ....protocols.queue.plugin import MEMORY_BYTES
+from ....protocols.queue.spilling import SpillSettings
 from ....protocols.raft.settings import Settings
 from ....protocols.records import CLUSTER_VERSION
 
@@ -132,6 +134,29 @@ def draw_listed_cache(source: random.Random, caches: CacheSetup) -> CacheMode | 
     if not caches.enabled or caches.memory_bytes or source.random() >= 0.3:
         return None
     return CacheMode("listed", durable=source.random() < 0.7)
+
+
+class QueueStorage(msgspec.Struct, frozen=True):
+    """`resident_bytes` of bodies stay in memory on a node, and it caches `cache_bytes`."""
+
+    resident_bytes: int = MEMORY_BYTES // 4
+    cache_bytes: int = MEMORY_BYTES // 16
+    spill: SpillSettings = SpillSettings()
+
+
+def draw_queue_storage(source: random.Random) -> QueueStorage:
+    """In most runs, nearly every message that waits goes through the disk."""
+    if source.random() < 0.2:
+        return QueueStorage()
+    return QueueStorage(
+        resident_bytes=source.choice((0, 0, 1_000, 3_000)),
+        cache_bytes=source.choice((0, 500, 10_000)),
+        spill=SpillSettings(
+            block_bytes=source.choice((1, 60, 200)),
+            file_bytes=source.choice((100, 2_000)),
+            quiet_s=source.choice((0.02, 0.3)),
+        ),
+    )
 
 
 def draw_queues(source: random.Random, groups: int) -> dict[str, QueueSettings]:

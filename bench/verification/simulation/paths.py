@@ -31,6 +31,10 @@ PATHS = {
     "deadlock_victim": "a transaction was aborted to break a deadlock",
     "redelivery": "a message was delivered again",
     "dead_letter": "a message was dead-lettered",
+    "suspect": "a message whose leases kept expiring was set apart",
+    "sealed_body": "a leader read message bodies from its disk",
+    "body_compaction": "a sparse body file was rewritten",
+    "body_repair": "a node copied a body file from its peers",
     "parked_consumer": "a leader had parked a waiting consumer",
     "consumer_woken": "a parked consumer was told of a message",
     "prefetched_job": "a long job began from a prefetch buffer",
@@ -104,12 +108,21 @@ class NodePaths:
                     yield "redelivery"
                 if queue.store.dead:
                     yield "dead_letter"
+                if queue.store.suspects or queue.store.suspects_held:
+                    yield "suspect"
+            uses = table.shared.files.uses if table is not None else {}
+            if any(use.file.number != number for number, use in uses.items()):
+                yield "body_compaction"
+        if raft.repair.repaired:
+            yield "body_repair"
         sessions: Any = engine._plugins["session"]
         if any(request.operations[0].linger_us for request in sessions._keepalives._held):
             yield "quiet_renewal"
         queues: Any = engine._plugins["queue"]
         if any(dispatcher.parked.queues for dispatcher in queues._dispatchers.values()):
             yield "parked_consumer"
+        if queues._reader.cached_bytes:
+            yield "sealed_body"
         plugin: Any = engine._plugins["mesi"]
         if plugin.cacher.counts["revalidated"]:
             yield "revalidation"

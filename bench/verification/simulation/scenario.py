@@ -15,10 +15,18 @@ from ....bus.codec import Codec
 from ....nodes.engine.assembly import bus_codec
 from ....protocols.placement.plugin import PlacementPlugin
 from ....protocols.plugin import Plugin
+from ....protocols.queue.plugin import QueuePlugin
 from ....protocols.raft.settings import Settings
 from ....protocols.registry import builtin
 from .counter import Counter, Tally
-from .mix import CacheSetup, Deployment, draw_deployment, draw_listed_cache, draw_queues
+from .mix import (
+    CacheSetup,
+    Deployment,
+    draw_deployment,
+    draw_listed_cache,
+    draw_queue_storage,
+    draw_queues,
+)
 from .network import draw_conditions
 
 
@@ -85,6 +93,9 @@ class Scenario:
         self.caches = CacheSetup(self.stream("caches"), self.drawn.groups)
         self.listed_cache = draw_listed_cache(self.stream("listed cache"), self.caches)
         self.queues = draw_queues(self.stream("queues"), self.drawn.groups)
+        self.queue_storage = draw_queue_storage(self.stream("queue storage"))
+        if self.queues and not self.deployment.production:
+            self.settings = draw_reclaiming(self.stream("reclaiming"), self.settings)
         self.codec = shared_codec(self.plugins())
 
     def stream(self, purpose: str) -> random.Random:
@@ -104,6 +115,10 @@ class Scenario:
         for plugin in plugins:
             if isinstance(plugin, PlacementPlugin):
                 plugin.is_endpoint = bool
+            elif isinstance(plugin, QueuePlugin):
+                plugin.quotas.resident_bytes = self.queue_storage.resident_bytes
+                plugin.cache_bytes = self.queue_storage.cache_bytes
+                plugin.spill_settings = self.queue_storage.spill
         return [*plugins, Counter(), Tally(), *self._extra_plugins()]
 
     def describe(self) -> str:
@@ -122,6 +137,7 @@ class Scenario:
                 f"caches    {self.caches.describe()}",
                 f"listed    {self.listed_cache}",
                 f"queues    {self.queues}",
+                f"bodies    {self.queue_storage}",
                 f"network   {self.conditions}",
                 f"settings  {settings}",
             )
@@ -170,6 +186,16 @@ def draw_settings(source: random.Random, groups: int) -> Settings:
         standby_entries=4,
         follower_apply_bytes=200,
         **snapshots,
+    )
+
+
+def draw_reclaiming(source: random.Random, settings: Settings) -> Settings:
+    return msgspec.structs.replace(
+        settings,
+        reclaim_s=source.choice((0.2, 2.0)),
+        reclaim_bytes=source.choice((0, 500)),
+        repair_bytes=source.choice((1, 100, 10_000)),
+        unwritten_bytes=source.choice((200, settings.unwritten_bytes)),
     )
 
 

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from ....protocols.plugin import CONTROL, Plugin
+from .checkers.bodies import unrepaired
 from .checkers.suite import Checkers
 from .cluster import Cluster
 from .faults import disk, network, process
@@ -218,6 +219,7 @@ class Simulation:
             self.clients.raw_unfinished()
             or self.membership.unplaced()
             or self.membership.lagging()
+            or unrepaired(self.nodes)
             or self.upgrade.unfinished()
             or self.clients.unfinished(engines[0])
             or "; ".join(problem for node in nodes for problem in node.health_problems())

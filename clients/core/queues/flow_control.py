@@ -124,6 +124,8 @@ class FlowControl:
             )
             if stream.allowance and not wanted:  # a delivery may be in transit, and get lost
                 stream.lingers = 1
+            if wanted:
+                stream.granted_at = now
             stream.allowance = wanted
             stream.resend = False
             if len(rows) == ROWS_MAX:
@@ -215,7 +217,8 @@ class FlowControl:
 
     def _on_caught_up(self, stream: Stream, sent_at: float) -> None:
         stream.missing_token = 0
-        if stream.lingers and not stream.receivers and not stream.prefetch:
+        revoked = sent_at > stream.granted_at  # or else more may have been leased since
+        if stream.lingers and revoked and not stream.receivers and not stream.prefetch:
             stream.lingers -= 1
             self._streams.mark_changed(stream)
         self._receivers.on_caught_up(stream, sent_at)

@@ -135,7 +135,9 @@ class Receivers:
                 self._resolve(receiver, given)
                 stream.taken += len(given)
                 stream.taken_at = now
-        if buffer and not (stream.open and stream.prefetch):
+        # Released now, the surplus would be overtaken by a delivery that is still in transit.
+        in_transit = stream.begun and (stream.allowance or stream.lingers)
+        if buffer and not (stream.open and (stream.prefetch or in_transit)):
             self._release_buffer(stream)
         resize_prefetch(stream, now)
 

@@ -190,6 +190,7 @@ class Stream(msgspec.Struct, eq=False):
     - `buffer`: the prefetch buffer; `prefetch` is its target size.
     - `known_token`: every delivery up to this token has arrived.
     - `allowance`: the credit that the leader still has.
+    - `granted_at`: when the last keepalive with credit was sent.
     - `lingers`: keepalives to send with no receiver waiting, to learn of late deliveries.
     - `missing_token`: sent by the leader but not received by `missing_since`.
     - `resend`: ask the leader to repeat the deliveries after `known_token`.
@@ -207,6 +208,7 @@ class Stream(msgspec.Struct, eq=False):
     buffer: deque[Lease] = msgspec.field(default_factory=deque)
     known_token: int = 0
     allowance: int = 0
+    granted_at: float = LONG_AGO
     prefetch: int = 0
     peak_wanted: int = 0
     lingers: int = 0

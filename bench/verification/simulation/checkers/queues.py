@@ -19,6 +19,7 @@ from ..node import SimulatedNode, engines_of
 from ..scheduler import Scheduler
 from ..violation import Violation
 from .base import Checker
+from .bodies import body_of
 from .shadow import Committed
 
 
@@ -47,7 +48,7 @@ class PendingOperation:
 
 def _describe(queue: Queue) -> str:
     leased = [
-        held.row.body.decode() + ("" if held.begun else " (not begun)")
+        (held.row.body.decode() or str(held.id)) + ("" if held.begun else " (not begun)")
         for held in queue.store.leased.values()
     ]
     return f"{queue.name} has {queue.store.length} waiting and {len(leased)} leased {leased[:5]}"
@@ -150,7 +151,9 @@ class QueueChecker(Checker):
                 queue = self._queue(engine, name)
                 if queue is not None:
                     kept = (*queue.store.dead.values(), *self._abandoned(queue))
-                    remaining = [held.row.body.decode() for held in kept]
+                    group = self._group(name)
+                    table = engine.replicas[group].machines["queue"]
+                    remaining = [body_of(self.nodes, group, table, held).decode() for held in kept]
             end = self.note(name, "the end", "remaining")
             end.end(self.now_us, "done", remaining)
             records = [note.record(number, name) for number, note in enumerate(self.notes[name])]
