@@ -159,7 +159,10 @@ class DirtyLost(CoterieError):
 
 
 class Full(CoterieError, queue.Full, asyncio.QueueFull):
-    """The queue has reached `max_length` or `max_bytes`.
+    """The queue has reached `max_length` or `max_bytes`, or a node has no room for it.
+
+    A node's limits are `--queue-disk-bytes` and `--queue-memory-bytes`. The error then names the
+    node, the limit and the queue that holds the most.
 
     ```python
     try:

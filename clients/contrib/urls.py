@@ -35,6 +35,6 @@ def parse_url(url: str, known_options: Sequence[str]) -> Url:
             prefix = f"{namespace}."
         options.update(parse_qsl(query, keep_blank_values=True))
     if unknown := options.keys() - known_options:
-        known = " and ".join(known_options)
+        known = ", ".join(known_options)
         raise ValueError(f"unknown URL option {min(unknown)!r}; the options are {known}")
     return Url(endpoints, prefix, options)

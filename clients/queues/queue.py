@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Unpack
 
-from ...protocols.errors import Code
+from ...protocols.errors import NOT_REMEMBERED, Code
 from ...protocols.plugin import Failure
 from ...protocols.plugin import Message as Request
 from ...protocols.queue.messages import (
@@ -70,6 +70,8 @@ def _put_error(name: str, settings: QueueSettings | None, result: object) -> Bas
     if type(result) is not Failure or result.code not in (Code.FULL, Code.TOO_LARGE):
         return unexpected(result)
     text = result.text or "limit reached"
+    if result.code is Code.FULL and NOT_REMEMBERED in result.detail:  # a node's limit
+        return Full(f"the queue {name!r} is full: {text}")
     if settings is not None and (settings.max_length or settings.max_bytes):
         length, size = settings.max_length or None, settings.max_bytes or None
         text += f" (last known limits: max_length={length}, max_bytes={size})"
@@ -142,7 +144,7 @@ class AsyncQueue(Named):
             headers: Up to 64 string pairs, 16 KiB in total.
 
         Raises:
-            Full: The queue has no room.
+            Full: The queue, or a node that stores it, has no room.
             TooLarge: The body or headers exceed their limit.
             Unavailable: The message was not enqueued.
             Indeterminate: The message may have been enqueued.

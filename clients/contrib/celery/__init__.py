@@ -1,6 +1,7 @@
 # mypy: disable-error-code="import-untyped"
 """Celery on coterie. Importing this package registers `coterie://` broker and backend URLs."""
 
+import logging
 from typing import Any
 
 from celery.app import utils
@@ -8,6 +9,8 @@ from celery.app.backends import BACKEND_ALIASES
 from celery.signals import worker_init, worker_process_init
 from kombu.transport import TRANSPORT_ALIASES
 from kombu.utils.url import maybe_sanitize_url
+
+from ...errors import Full
 
 TRANSPORT_ALIASES["coterie"] = f"{__name__}.transport:Transport"
 BACKEND_ALIASES["coterie"] = f"{__name__}.backend:Backend"
@@ -18,7 +21,23 @@ def _enable_worker_sync(**_: object) -> None:
     from celery.worker.consumer import Gossip, Mingle
 
     Gossip.compatible_transports.add("coterie")
-    Mingle.compatible_transports.add("coterie")
+    if "coterie" not in Mingle.compatible_transports:
+        Mingle.compatible_transports.add("coterie")
+        Mingle.send_hello = _unless_full(Mingle.send_hello)
+
+
+def _unless_full(send_hello: Any) -> Any:
+    """A worker must start while the cluster is full, because only workers make room."""
+
+    def send(*args: Any, **options: Any) -> Any:
+        try:
+            return send_hello(*args, **options)
+        except Full as error:
+            logger = logging.getLogger("coterie.celery")
+            logger.warning("Starting without the other workers' revoked tasks: %s", error)
+            return {}
+
+    return send
 
 
 def _enable_recovery(sender: Any, **_: object) -> None:

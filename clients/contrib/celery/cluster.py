@@ -15,8 +15,11 @@ from ..urls import parse_url
 from .clock import Stopwatch
 from .outage import Outage
 
-MAX_DELIVERIES = 1_000_000
-"""In effect no limit: Celery decides when to give up on a task."""
+MAX_DELIVERIES = 20
+"""Only a requeue or an expired lease uses one up. Retries are new messages, an ETA is a delay, and
+a worker that stops releases its tasks uncounted."""
+RELEASED_MAX_DELIVERIES = 1_000_000
+"""What earlier releases declared. A queue that still has it counts as not configured."""
 DIGEST_CHARACTERS = 64
 
 
@@ -31,23 +34,38 @@ def stored_name(name: str, prefix: str = "") -> str:
     return kept if not hashed.startswith(prefix) and is_valid_name(kept) else hashed
 
 
+def _whole_number(options: dict[str, str], name: str, unit: str, most: int) -> int | None:
+    if (text := options.get(name)) is None:
+        return None
+    if not text.isdecimal() or not 1 <= int(text) <= most:
+        raise ValueError(f"{name} must be a whole number of {unit}, 1 to {most}, not {text!r}")
+    return int(text)
+
+
 class Cluster:
-    """The client, name prefix and lease that a URL selects. Raises ValueError for a bad URL."""
+    """The client, name prefix and limits that a URL selects. Raises ValueError for a bad URL."""
 
     def __init__(self, url: str) -> None:
-        endpoints, self.prefix, options = parse_url(url, ("keys", "lease"))
-        keys, lease = options.get("keys"), options.get("lease", "10")
-        if not lease.isdecimal() or not 1 <= int(lease) <= 3600:
-            raise ValueError(f"lease must be a whole number of seconds, 1 to 3600, not {lease!r}")
-        self.lease = int(lease)
-        self.client = Client(endpoints or None, keys=keys, session_ttl=self.lease)
+        endpoints, self.prefix, options = parse_url(url, ("keys", "lease", "max_deliveries"))
+        self.lease = _whole_number(options, "lease", "seconds", 3600) or 10
+        self._max_deliveries = _whole_number(options, "max_deliveries", "deliveries", 1_000_000)
+        self.client = Client(endpoints or None, keys=options.get("keys"), session_ttl=self.lease)
         self.outage = Outage()
         self.stopwatch = Stopwatch(self.cache("topology"))
 
     def queue(self, name: str) -> Queue:
         return self.client.queue(
-            stored_name(name, self.prefix), visibility=self.lease, max_deliveries=MAX_DELIVERIES
+            stored_name(name, self.prefix),
+            visibility=self.lease,
+            max_deliveries=self._max_deliveries or MAX_DELIVERIES,
         )
+
+    def configure(self, queue: Queue) -> None:
+        """Apply the URL to a queue that may exist. An operator's limit outranks the default."""
+        limit = self._max_deliveries
+        if limit is None and queue.stats()["settings"]["max_deliveries"] == RELEASED_MAX_DELIVERIES:
+            limit = MAX_DELIVERIES
+        queue.configure(visibility=self.lease, **{"max_deliveries": limit} if limit else {})
 
     def cache(self, name: str, **options: Any) -> Cache:
         return self.client.cache(stored_name(f"celery.{name}", self.prefix), **options)

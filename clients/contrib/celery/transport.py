@@ -16,7 +16,7 @@ from kombu.transport import base, virtual
 from kombu.utils import json
 
 from ....protocols.queue.messages import ACK, NACK, REJECTED
-from ...errors import TRANSIENT_ERRORS, Empty, Unavailable
+from ...errors import TRANSIENT_ERRORS, Empty, Full, Unavailable
 from ...queues.message import Message
 from .clock import Origin, convert_deadlines
 from .cluster import Cluster, cluster_at
@@ -28,6 +28,7 @@ logger = logging.getLogger("coterie.celery")
 DELAY_MAX_S = 365 * 86_400
 TURN_S = 0.005
 """Deliver for this long before the event loop gets to run its timers and acks."""
+WARN_EVERY_S = 60.0
 
 
 def _delay(headers: dict[str, Any]) -> float:
@@ -42,6 +43,11 @@ def _delay(headers: dict[str, Any]) -> float:
 def _is_transient(message: Any) -> bool:
     """Whether this is an event, a control command or a reply, which AMQP need not store."""
     return message["properties"].get("delivery_mode") == 1 and "task" not in message["headers"]
+
+
+def _is_expendable(message: Any) -> bool:
+    """Whether this is an event or a control reply, whose sender can do nothing about a refusal."""
+    return _is_transient(message) and set(message["headers"]) in ({"hostname"}, {"ticket", "clock"})
 
 
 class Channel(virtual.Channel):
@@ -59,6 +65,7 @@ class Channel(virtual.Channel):
         self._subscriptions: dict[str, tuple[str, Subscription]] = {}
         self._unacked: dict[int, Message] = {}
         self._auto_delete: set[str] = set()
+        self._warn_at = 0.0
 
     def exchange_declare(
         self, exchange: str = "", type: str = "direct", *_: Any, passive: bool = False, **__: Any
@@ -129,6 +136,12 @@ class Channel(virtual.Channel):
     def basic_publish(self, message: Any, exchange: str, routing_key: str, **_: Any) -> None:
         try:
             self._publish(message, exchange, routing_key)
+        except Full as error:
+            if not _is_expendable(message):
+                raise
+            if (now := time.monotonic()) >= self._warn_at:
+                self._warn_at = now + WARN_EVERY_S
+                logger.warning("Dropping events and control replies: %s", error)
         except TRANSIENT_ERRORS:
             # Celery would retry a heartbeat without limit, and ignore SIGTERM meanwhile.
             if routing_key != "worker.heartbeat" or not _is_transient(message):
@@ -142,10 +155,16 @@ class Channel(virtual.Channel):
         self._inplace_augment_message(message, exchange, routing_key)
         if "task" in headers and (headers.get("eta") or headers.get("expires")):
             message["properties"]["clock_origin"] = self._cluster.stopwatch.origin()
+        refusal: Full | None = None
         with outage.watch():
             for queue in self._lookup(exchange, routing_key):
                 if queue is not None:  # no exchange and no routing key
-                    self._put(queue, message)
+                    try:
+                        self._put(queue, message)
+                    except Full as error:  # one stalled consumer must not cut off the others
+                        refusal = error
+        if refusal is not None:
+            raise refusal
 
     def _put(self, queue: str, message: Any, **_: Any) -> None:
         headers, limits = message["headers"], []
@@ -176,7 +195,7 @@ class Channel(virtual.Channel):
                 callback(message)
 
         source, window = self._cluster.queue(queue), Window() if no_ack else self._window
-        source.configure(visibility=self._cluster.lease)
+        self._cluster.configure(source)
         subscription = Subscription(
             source, window, self.connection.wakeup, self._settlements, deliver, no_ack
         )
