@@ -43,7 +43,7 @@ class Code(enum.IntEnum):
     STATE_DIVERGED = 22  # this node's state differs from the majority's
     REMOVED = 23  # this node was removed from its cluster
     BROKEN_BARRIER = 24
-    FULL = 25  # the queue or the node's queue memory is full
+    FULL = 25  # the queue, or a node's memory or disk space for queues, is full
     STALE_LEASE = 26  # the message was delivered again since, or is gone
     NO_QUEUE = 27  # the queue was never declared, or was deleted
     NO_STORE = 28  # the store behind the cache does not answer; nothing was written

@@ -12,6 +12,7 @@ from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Failed, Simulation
 from coterie.clients.core.queues import automatic
 from coterie.clients.core.queues.registry import QueueRegistry
+from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Command, Failure, Moment, Request
 from coterie.protocols.queue import plugin, snapshot
 from coterie.protocols.queue.messages import DONE
@@ -111,9 +112,9 @@ def a_snapshot_holds_what_is_leased(patch: Patch) -> None:
     """Leases are left out of snapshots."""
     restore = snapshot._restore_records
 
-    def partial(queue: Any, part: Any) -> None:
-        if part.place != snapshot.LEASED:
-            restore(queue, part)
+    def partial(store: Any, place: int, records: Any) -> None:
+        if place != snapshot.LEASED:
+            restore(store, place, records)
 
     patch.setattr(snapshot, "_restore_records", partial)
 
@@ -131,7 +132,7 @@ def a_refused_put_is_not_done(patch: Patch) -> None:
             command = Command("queue", 0, 0, 0, 0, [NO_DEDUP], [operation])
             self.port.propose(request.group, command, None)
             assert number
-            return plugin._FULL
+            return Failure(Code.FULL, "no room")
         return found
 
     patch.setattr(plugin.QueuePlugin, "_validate", lying)
@@ -145,6 +146,7 @@ def test_a_missing_safeguard_is_detected(
     for _, sim in zip(range(SEEDS_MAX), runs(1), strict=False):
         try:
             sim.run()
-        except Failed:
+        except Failed as failure:
+            assert not isinstance(failure.__cause__, TypeError | AttributeError), "a bad patch"
             return
     pytest.fail(f"{SEEDS_MAX} runs went well without the rule: {remove.__doc__}")

@@ -43,7 +43,7 @@ from .base import Workload, may_have_happened
 
 VERBS = {ACK: "ack", NACK: "nack", RELEASE: "release", REJECTED: "reject"}
 
-BACKLOG, FAST_S = 50, 0.008
+BACKLOG, FAST_S, FAST_BATCH = 80, 0.002, 4
 """A consumer starts to prefetch only if it takes messages this fast, and for this many."""
 
 JOB_MAX_S, BREAK_MAX_S = 12.0, 4.0
@@ -103,7 +103,7 @@ class QueueWorkload(Workload):
         name = self._name()
         rows, notes = [], []
         count = self.random.choice((1, 1, 3))
-        if self._fast and self._tap and not self._had_backlog and self.random.random() < 0.2:
+        if self._fast and self._tap and not self._had_backlog:
             name, count, self._had_backlog = self._tap.name, BACKLOG, True
         # A crashed worker's long lease would block its group for good.
         groups = self.settings[name].visibility_us < LONG_LEASE_US and count < BACKLOG
@@ -187,6 +187,7 @@ class QueueWorkload(Workload):
             return
         receiver = Receiver(
             key=tap.name, defaults=tap.defaults, subscription=tap,
+            max_messages=FAST_BATCH if self._fast else 1,
             deadline=self._deadline(), waits=True,
         )  # fmt: skip
         self._submit(receiver, lambda call: self._has_got(tap.name, call.result, tap))
