@@ -136,7 +136,7 @@ class Receivers:
                 stream.taken += len(given)
                 stream.taken_at = now
         # Released now, the surplus would be overtaken by a delivery that is still in transit.
-        in_transit = stream.begun and (stream.allowance or stream.lingers)
+        in_transit = stream.allowance or stream.lingers
         if buffer and not (stream.open and (stream.prefetch or in_transit)):
             self._release_buffer(stream)
         resize_prefetch(stream, now)

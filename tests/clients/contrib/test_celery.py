@@ -17,6 +17,7 @@ from celery import VERSION, Celery, chord, group
 from celery.app.task import Context
 from celery.exceptions import ChordError, TaskRevokedError
 from celery.schedules import crontab
+from kombu import Exchange, Queue
 from kombu.exceptions import EncodeError
 
 from coterie.clients.contrib.celery.beat import Scheduler
@@ -168,6 +169,20 @@ def test_one_beat_is_active_and_another_takes_over(site):
     until(lambda: site.queue.qsize() > sent + 2, "the second sends", WAIT)
     sent = site.queue.qsize()
     assert sent <= site.client.cache(f"{site.name}.celery.beat", codec="json")["tick"][1]
+
+
+@pytest.mark.slow
+def test_a_worker_starts_and_works_while_its_control_messages_are_refused(site):
+    with site.app.connection() as connection:
+        for exchange in (Exchange("celery.pidbox", "fanout"), Exchange("celeryev", "topic")):
+            Queue("full", exchange, "#")(connection).declare()
+    full = site.client.queue(f"{site.name}.full")
+    full.configure(max_length=1)
+    full.put(b"")
+    result = site.task("sum", [1, 2]).delay()
+    worker = site.start("worker -P solo -E")
+    until(lambda: result.ready() or worker.poll() is not None, "the task runs", WAIT)
+    assert worker.poll() is None and result.get(WAIT) == 3
 
 
 class Host:

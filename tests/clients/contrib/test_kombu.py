@@ -1,5 +1,6 @@
 """The kombu transport against a real cluster."""
 
+import contextlib
 import threading
 import time
 import uuid
@@ -60,6 +61,75 @@ def test_priorities_prefetch_limits_and_settlements_are_honoured(connection):
     Queue("q")(connection).get().requeue()
     again = Queue("q")(connection).get()
     assert again.payload == 2 and again.delivery_info["redelivered"]
+
+
+@pytest.mark.parametrize(
+    ("stored", "option", "limit"),
+    [(None, "", 20), (1_000_000, "", 20), (7, "", 7), (7, "max_deliveries=20", 20)],
+)
+def test_a_consumer_applies_the_delivery_limit(cluster, client, name, stored, option, limit):
+    if stored:
+        client.queue(name).configure(max_deliveries=stored)
+    with (
+        Connection(f"{cluster.endpoints[0].replace('tcp', 'coterie')}?{option}") as connection,
+        connection.Consumer([Queue(name)]),
+    ):
+        assert client.queue(name).stats()["settings"]["max_deliveries"] == limit
+
+
+def test_a_consumer_that_stops_uses_up_no_delivery(connection):
+    stored, got = connection.transport.cluster.queue("q"), []
+    stored.configure(max_deliveries=1)
+    connection.Producer().publish("body", routing_key="q")
+    for count in (1, 2, 3):
+        with connection.channel() as channel, channel.Consumer([Queue("q")], on_message=got.append):
+            while len(got) < count:
+                connection.drain_events(timeout=30)
+    until(stored.qsize, "it is released")
+    assert [message.deliveries for message in stored.peek()] == [0]
+
+
+@pytest.mark.parametrize(
+    ("headers", "dropped"),
+    [
+        ({"hostname": "a"}, True),
+        ({"ticket": "t", "clock": 1}, True),
+        ({"clock": 1, "expires": 0}, False),
+        ({"task": "t"}, False),
+    ],
+    ids=["event", "reply", "command", "task"],
+)
+def test_a_full_queue_drops_only_events_and_replies(connection, caplog, headers, dropped):
+    exchange = Exchange("x", "fanout", delivery_mode=1)
+    stored = [connection.transport.cluster.queue(name) for name in "abc"]
+    for name in "abc":
+        Queue(name, exchange)(connection).declare()
+    stored[1].configure(max_length=1)
+    stored[1].put(b"")
+    producer = connection.Producer(exchange=exchange)
+    for _ in range(2):
+        with contextlib.nullcontext() if dropped else pytest.raises(coterie.Full):
+            producer.publish("body", headers=dict(headers))
+    assert [queue.qsize() for queue in stored] == [2, 1, 2]
+    assert caplog.text.count("Dropping events") == dropped
+
+
+def test_a_publisher_learns_which_queue_fills_the_disk():
+    with coterie.LocalCluster(1, env={"COTERIE_QUEUE_DISK_BYTES": "8MiB"}) as nodes:
+        with Connection(nodes.endpoints[0].replace("tcp", "coterie")) as connection:
+            producer, client = connection.Producer(), connection.connection.cluster.client
+
+            def is_refused():
+                try:
+                    producer.publish("x" * 500_000, routing_key="backlog")
+                except coterie.Full as error:
+                    assert "queue_disk_bytes" in str(error) and "max_length" not in str(error)
+                    return "queue 'backlog' holds" in str(error)
+                return False
+
+            until(is_refused, "the disk limit is reached", 60)
+            producer.publish("body", routing_key="short")
+        client.close()
 
 
 def test_an_ack_is_stored_before_the_channel_closes(connection):
@@ -215,7 +285,13 @@ def test_a_url_can_name_a_key_file():
 
 
 @pytest.mark.parametrize(
-    ("tail", "text"), [("?lease=0", "lease"), ("?key=x", "'key'"), (";redis://", "expected a URL")]
+    ("tail", "text"),
+    [
+        ("?lease=0", "lease"),
+        ("?max_deliveries=0", "1 to"),
+        ("?key=x", "'key'"),
+        (";redis://", "expected a URL"),
+    ],
 )
 def test_a_bad_url_is_refused(tail, text):
     with pytest.raises(ValueError, match=text):

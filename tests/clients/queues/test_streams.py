@@ -319,6 +319,66 @@ def test_a_lost_delivery_is_resent(cluster: QueueCluster) -> None:
     assert cluster.counts("jobs") == (0, 0, 1, 0)
 
 
+def cut_delivery(user: QueueClient, **more: Any) -> tuple[Any, Callable[[], None]]:
+    """Ask for six messages, which the leader sends in three parts. Return the receiver and a
+    function that lets the next part arrive."""
+    cluster, sent = user.cluster, []
+    cluster.lose_notification = lambda notification: not sent.append(notification)
+    receiver = user.get("q", 6, **more)
+    cluster.lose_notification = lambda notification: False
+    (whole,) = sent
+    afters = (whole.after, whole.deliveries[1].token, whole.deliveries[3].token)
+    parts = [
+        msgspec.structs.replace(whole, after=after, deliveries=whole.deliveries[at : at + 2])
+        for at, after in zip((0, 2, 4), afters, strict=True)
+    ]
+
+    def arrive() -> None:
+        cluster._notify(user.core.client, parts.pop(0))
+        user.pass_time(0.01)
+
+    return receiver, arrive
+
+
+@pytest.mark.parametrize("iterates", [False, True])
+def test_a_delivery_in_parts_is_received_in_order(cluster: QueueCluster, iterates: bool) -> None:
+    user = QueueClient(cluster)
+    more = {"subscription": iteration("q")} if iterates else {}
+    fill(user, "q", 6)
+    first, arrive = cut_delivery(user, **more)
+    arrive()
+    arrive()  # while nobody waits
+    second = user.get("q", 6, **more)
+    arrive()
+    assert bodies(first) + bodies(second) == [b"0", b"1", b"2", b"3"]
+    user.pass_time(HOLD_S / 2)
+    assert cluster.deliveries("q") == [0, 0], "the last part is released, uncounted"
+
+
+def test_a_late_response_to_an_earlier_revocation_does_not_release_a_part(
+    cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    user, responses = QueueClient(cluster), []
+    fill(user, "q", 1)
+    on_keepalive = user.queues.on_keepalive
+    monkeypatch.setattr(user.queues, "on_keepalive", lambda *response: responses.append(response))
+    assert bodies(user.get("q", 6)) == [b"0"]
+    user.pass_time(0.01)
+    assert credit_updates(cluster)[-1].credit == 0
+    late = responses[-1]
+    user.pass_time(0.01)
+    fill(user, "q", 6)
+    _, arrive = cut_delivery(user)
+    arrive()
+    user.pass_time(0.01)
+    assert credit_updates(cluster)[-1].credit == 0
+    on_keepalive(*late)
+    arrive()
+    second = user.get("q", 6)
+    arrive()
+    assert bodies(second) == [b"2", b"3"]
+
+
 def test_a_gap_is_noticed_at_once(cluster: QueueCluster) -> None:
     user = QueueClient(cluster)
     first, second = user.get("jobs"), user.get("jobs")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import queue as standard
 import sys
 import threading
@@ -206,6 +207,35 @@ def test_a_message_not_settled_in_time_goes_to_another(
                 act()
         again.extend(60)
         again.ack()
+
+
+def test_a_poison_message_is_isolated_and_groups_keep_their_order(
+    client: coterie.Client, name: str
+) -> None:
+    q = client.queue(name, visibility=0.3, max_deliveries=6)
+    q.put(b"poison", group="p")
+    groups = {"p": [b"p1", b"p2"], "g": [b"g1", b"g2", b"g3"], None: [b"a", b"b", b"c"]}
+    for group, members in groups.items():
+        q.put_many(members, group=group)
+    done: list[bytes] = []
+
+    def work() -> bool:
+        with contextlib.suppress(coterie.Empty, coterie.StaleLease):
+            batch = q.get_many(10, timeout=0.1)
+            if any(message.body == b"poison" for message in batch):
+                until(lambda: not q.stats()["leased"], "the dead worker's leases expire")
+                return False
+            for message in batch:
+                assert message.body != b"p1" or q.dead_letters()
+                message.ack()
+                done.append(message.body)
+        return counts(q)[:3] == (0, 0, 0)
+
+    until(work, "the queue is drained", 60)
+    assert [(dead.body, dead.deliveries) for dead in q.dead_letters()] == [(b"poison", 6)]
+    assert len(done) == 8
+    for group in "pg":
+        assert [body for body in done if body in groups[group]] == groups[group]
 
 
 def test_too_many_deliveries_end_among_the_dead_letters(client: coterie.Client, name: str) -> None:
