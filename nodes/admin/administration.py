@@ -43,6 +43,11 @@ RESPONSE_TIMEOUT_S = 1.0
 
 RETRYABLE = (Code.NOT_LEADER, Code.LEADER_LOST, Code.UNKNOWN_GROUP, Code.BUSY)
 
+PAUSE_MIN_S, PAUSE_MAX_S = 0.002, 0.1
+"""The pause after an empty piece of a backup. It doubles while they stay empty."""
+
+PIECE_ATTEMPTS = 2
+
 CLOSE_ENTRIES = 100
 """A node this close to the commit index counts as caught up; under load it always trails."""
 
@@ -117,20 +122,42 @@ class Administration:
         self._request(TransferLeadership(name), TransferStarted, group)
 
     def state(self, group: GroupId) -> Iterator[bytes]:
-        """Stream a snapshot of one group in chunks. Raises `Unavailable` if the leader changes
-        meanwhile; the chunks so far are then useless."""
+        """Stream a snapshot of one group in chunks. A chunk is empty while the leader reads or
+        repairs a body file.
+
+        Raises `Unavailable` if the copy is interrupted; the chunks so far are then useless. Raises
+        `CorruptLog` if the leader cannot read a body file.
+        """
         copy = SystemRandom().getrandbits(63)
         endpoint, piece = self._request_leader(ReadState(copy, 0), StatePiece, group)
-        yield piece.data
+        pause_s = 0.0
         for number in count(1):
+            yield piece.data
             if piece.last:
                 return
-            query = ReadState(copy, number)
+            if piece.data:
+                pause_s = 0.0
+            else:
+                pause_s = min(2 * pause_s or PAUSE_MIN_S, PAUSE_MAX_S)
+                time.sleep(pause_s)
+            piece = self._next_piece(endpoint, group, ReadState(copy, number))
+
+    def _next_piece(self, endpoint: str, group: GroupId, query: ReadState) -> StatePiece:
+        """A late response or a busy leader must not cost the gigabytes copied so far."""
+        text = f"the leader of group {group} stopped responding; try again"
+        for _ in range(PIECE_ATTEMPTS):
             responses = self._probe.request([endpoint], query, group=group, timeout_s=self._wait_s)
-            if not isinstance(response := responses.get(endpoint), StatePiece):
-                raise Unavailable(f"the leader of group {group} changed; try again")
-            piece = response
-            yield piece.data
+            response = responses.get(endpoint)
+            if isinstance(response, StatePiece):
+                return response
+            if isinstance(response, Failure):
+                if response.code not in (*RETRYABLE, Code.STALE_REQUEST):
+                    raise error_of(response)
+                text = f"the copy of group {group} was interrupted: {response.text or 'try again'}"
+                if response.code is not Code.BUSY:
+                    break
+                time.sleep(PAUSE_MAX_S)
+        raise Unavailable(text)
 
     def leaders(self) -> dict[GroupId, str]:
         """The self-reported leader of each group that has one."""

@@ -20,12 +20,13 @@ from ...bus import parsing
 from ...bus.loop_socket import is_loopback
 from ...clients.cli.common import Denied, Failed, NoQuorum, NotInTime, WrongUsage
 from ...clients.cli.values import Seconds
-from ...clients.errors import Busy, CoterieError, PermissionDenied, Unavailable
+from ...clients.errors import Busy, CorruptLog, CoterieError, PermissionDenied, Unavailable
 from ...protocols.placement.messages import MemberRow, Ring
 from ...protocols.plugin import CONTROL
 from ..admin.administration import Administration
 from ..admin.diagnosis import Diagnosis
 from ..admin.probe import rounds
+from ..admin.refill import Refill
 from ..admin.status import Observer, aligned, tolerance
 from ..config.addresses import own_address, parse_address, parse_name
 from ..config.configuration import NodeConfiguration
@@ -33,6 +34,7 @@ from ..config.sources import ConfigurationError, Sources
 from ..monitoring.reasons import WAIT
 from ..server.join import join_cluster, saved_peers
 from .common import endpoints_option, json_option, listed
+from .progress import count_bar
 
 POLL_S = 0.2
 
@@ -47,7 +49,7 @@ timeout_option = click.option(
     "--timeout",
     type=Seconds(0),
     metavar="S",
-    help="Exit 75 after S seconds. The change itself continues.",
+    help="Exit 75 after S seconds, or later while message bodies arrive. The change continues.",
 )
 
 
@@ -63,6 +65,8 @@ def administration(endpoints: str, keys: str | None = None) -> Iterator[Administ
         raise Denied(str(error)) from None
     except Busy as error:
         raise NotInTime(str(error)) from None
+    except CorruptLog as error:
+        raise Failed(str(error)) from None
     except (CoterieError, ValueError, OverflowError) as error:
         raise WrongUsage(str(error)) from None
 
@@ -194,19 +198,21 @@ def wait_for_replication(endpoints: str, timeout: float | None, as_json: bool) -
     Run it before you stop the next node. It also waits through a loss of quorum. At the timeout it
     exits 69 if `coterie status` would fail, and otherwise 75.
     """
-    deadline = time.monotonic() + (math.inf if timeout is None else timeout)
-    addresses = listed(endpoints)
+    deadline = _deadline(timeout)
+    addresses, refill = listed(endpoints), Refill()
     with (
         administration(endpoints) as cluster,
         Observer(addresses) as observer,
-        _progress_bar("replicating") as show,
+        count_bar("replicating") as show,
     ):
         observer.sample(read=False)  # notes the commit indexes that all replicas must reach
         while True:
             time.sleep(POLL_S)
             status = observer.sample()
             found = status.diagnosis
-            moves, obstacle = _obstacle(cluster, found)
+            if refill.update(report for _, _, report in status.nodes if report):
+                deadline = _deadline(timeout)
+            moves, obstacle = _obstacle(cluster, found, refill)
             show(found.replicas_ready, found.replicas + moves, obstacle)
             if not obstacle:
                 break
@@ -220,7 +226,11 @@ def wait_for_replication(endpoints: str, timeout: float | None, as_json: bool) -
         click.echo(f"replication is complete; the cluster {tolerance(found)}")
 
 
-def _obstacle(cluster: Administration, found: Diagnosis) -> tuple[int, str]:
+def _deadline(timeout: float | None) -> float:
+    return time.monotonic() + (math.inf if timeout is None else timeout)
+
+
+def _obstacle(cluster: Administration, found: Diagnosis, refill: Refill) -> tuple[int, str]:
     """The partitions that have to move, and why replication is incomplete ("" if it is not)."""
     if found.errors:
         return 0, found.errors[0].message
@@ -229,38 +239,10 @@ def _obstacle(cluster: Administration, found: Diagnosis) -> tuple[int, str]:
         moves = cluster.ring().remaining
     except (Unavailable, Busy) as error:
         return 0, str(error)
-    obstacles = [problem.message for problem in found.pending]
+    obstacles = [refill.note] if refill.nodes else []
+    obstacles += [problem.message for problem in found.pending]
     obstacles += [f"{row.node} is {row.state}" for row in changing]
     return moves, next(iter(obstacles), f"{moves} partitions have to move" if moves else "")
-
-
-@contextlib.contextmanager
-def _progress_bar(label: str) -> Iterator[Callable[[int, int, str], None]]:
-    """Yield `show(done, total, note)`, which draws a bar on standard error. Without a terminal it
-    prints each new note as a line."""
-    from rich import progress
-    from rich.console import Console
-    from rich.table import Column
-
-    console, last = Console(stderr=True), ""
-    columns = (
-        label,
-        progress.BarColumn(20),
-        progress.MofNCompleteColumn(),
-        progress.TextColumn("{task.description}", markup=False, table_column=Column()),
-    )
-    bar = progress.Progress(*columns, console=console)
-    task = bar.add_task("", total=None)
-
-    def show(done: int, total: int, note: str) -> None:
-        nonlocal last
-        bar.update(task, completed=done, total=total, description=note)
-        if not console.is_terminal and note not in ("", last):
-            click.echo(f"{label} {done}/{total}: {note}", err=True)
-        last = note
-
-    with bar if console.is_terminal else contextlib.nullcontext():
-        yield show
 
 
 @click.group()
@@ -302,6 +284,7 @@ class Progress(NamedTuple):
 
     members: tuple[MemberRow, ...]
     ring: Ring
+    refill: Refill
 
 
 def _row(progress: Progress, name: str) -> MemberRow | None:
@@ -310,7 +293,8 @@ def _row(progress: Progress, name: str) -> MemberRow | None:
 
 def _has_joined(progress: Progress, name: str) -> bool:
     row = _row(progress, name)
-    return row is None or (row.state == "member" and progress.ring.remaining == 0)
+    complete = progress.ring.remaining == 0 and not progress.refill.lacks(name)
+    return row is None or (row.state == "member" and complete)
 
 
 def _await(
@@ -321,22 +305,24 @@ def _await(
     timeout: float | None,
 ) -> None:
     """Wait until `done`, with a progress bar of the groups moved."""
-    deadline = None if timeout is None else time.monotonic() + timeout
+    deadline, refill = _deadline(timeout), Refill()
     total = 0
-    with _progress_bar(f"{name} {verb}") as show:
+    with count_bar(f"{name} {verb}") as show:
         while True:
             try:
-                now = Progress(cluster.members(), cluster.ring())
+                now = Progress(cluster.members(), cluster.ring(), refill)
             except Unavailable:
                 # The change goes on after an election, so use the time that was given.
-                if deadline is None or time.monotonic() >= deadline:
+                if timeout is None or time.monotonic() >= deadline:
                     raise
                 continue
+            if refill.update(cluster.described().values()):
+                deadline = _deadline(timeout)
             total = max(total, now.ring.remaining)
             show(total - now.ring.remaining, total, "" if done(now) else _pending(now, name))
             if done(now):
                 return
-            if deadline is not None and time.monotonic() >= deadline:
+            if time.monotonic() >= deadline:
                 raise NotInTime(f"timed out while {name} {verb}: {_pending(now, name)}")
             time.sleep(POLL_S)
 
@@ -346,7 +332,8 @@ def _pending(progress: Progress, name: str) -> str:
     row = _row(progress, name)
     if row is not None and not row.incarnation:
         return "it has not connected yet; is it running?"
-    return f"{progress.ring.remaining} groups are still moving; see: coterie member ls"
+    moving = f"{progress.ring.remaining} groups are still moving; see: coterie member ls"
+    return progress.refill.note or moving
 
 
 def _cells(row: MemberRow) -> tuple[str, ...]:

@@ -18,6 +18,7 @@ from ..storage.recovery import CannotRecover, RecoveryReport, recover_cluster
 from ..storage.verify import InUse, uses_external_store
 from ..storage.wal import ForeignLog
 from .new_cluster import NewCluster, new_cluster_options
+from .progress import byte_bar
 from .verify import Damaged
 
 COLUMNS = ("GROUP", "FROM", "TERM", "LAST ENTRY", "UNCOMMITTED")
@@ -55,9 +56,9 @@ def recover(
     for survivor in survivors:
         if data.resolve().is_relative_to(survivor.resolve()):
             raise WrongUsage(f"--data: give a new directory outside {survivor}")
-    with cluster.creating():
+    with cluster.creating(), byte_bar() as progress:
         try:
-            report = recover_cluster(survivors, data, cluster.peers, partitions)
+            report = recover_cluster(survivors, data, cluster.peers, partitions, progress)
         except (CannotRecover, InUse) as error:
             raise click.ClickException(str(error)) from None
         except (DamagedSnapshot, ForeignLog) as error:
@@ -65,7 +66,8 @@ def recover(
     click.echo(aligned([COLUMNS, *_rows(report)]))
     for warning in _warnings(report):
         click.echo(f"warning: {warning}")
-    if not report.missing and all(map(report.has_every_write, report.sources)):
+    lost = report.missing or report.lost_bodies
+    if not lost and all(map(report.has_every_write, report.sources)):
         click.echo("The survivors hold every write that was acknowledged before they stopped.")
     click.echo("Never start the old nodes again, and restart the clients.")
     old = report.sources[CONTROL].configuration
@@ -100,6 +102,12 @@ def _warnings(report: RecoveryReport) -> Iterator[str]:
         yield (
             f"no survivor holds {describe_groups(report.missing)}: the queues, cache keys and"
             " plugin data there are missing"
+        )
+    for group, count in report.lost_bodies.items():
+        yield (
+            f"no survivor holds the bodies of {count:,} messages in group {group}: they are lost,"
+            " and the messages become dead letters. If another copy of a node's bodies/ directory"
+            " exists, put its files back and recover again"
         )
     old = report.sources[CONTROL].configuration
     if uses_external_store(old):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import sys
 import tempfile
 from pathlib import Path
@@ -19,11 +18,14 @@ from ...clients.cli.values import ShellPath
 from ..admin.administration import Administration
 from ..files import sync_directory, sync_file
 from ..storage import backup
+from ..storage.progress import Progress
 from ..storage.restore import restore_backup
+from ..storage.snapshots import BLOCK_BYTES
 from ..storage.verify import BackupReport, verify_backup
 from .common import endpoints_option, json_option
 from .members import administration
 from .new_cluster import NewCluster, new_cluster_options
+from .progress import byte_bar
 from .verify import backup_text, given, reading, snapshot
 
 STANDARD_OUTPUT = Path("-")
@@ -39,17 +41,17 @@ def save(file: Path, endpoints: str, force: bool, as_json: bool) -> None:
 
     Each group is saved at one point in time. The file holds all client data and session identities,
     so protect it like a data directory. Exits 69 without a quorum, and 1 if the nodes belong to
-    different clusters.
+    different clusters or a file of message bodies cannot be read.
     """
     if not force and file != STANDARD_OUTPUT and file.exists():
         raise click.ClickException(f"{file} already exists; --force replaces it")
-    with reading(file):
-        found = _save(file, endpoints, force)
+    with reading(file), byte_bar() as progress:
+        found = _save(file, endpoints, force, progress)
     text = json.dumps(found.as_json(), indent=2) if as_json else backup_text(found)
     click.echo(text, err=file == STANDARD_OUTPUT)
 
 
-def _save(file: Path, endpoints: str, force: bool) -> BackupReport:
+def _save(file: Path, endpoints: str, force: bool, progress: Progress) -> BackupReport:
     """Write and verify a temporary file, then publish it."""
     directory = None if file == STANDARD_OUTPUT else file.absolute().parent
     descriptor, name = tempfile.mkstemp(prefix=f".{file.name}.", dir=directory)
@@ -61,13 +63,16 @@ def _save(file: Path, endpoints: str, force: bool) -> BackupReport:
             if not partitions:
                 text = "the cluster is still bootstrapping; retry in a second"
                 raise click.ClickException(text)
-            backup.write(opened, range(partitions + 1), cluster.state)
+            backup.write(opened, range(partitions + 1), cluster.state, progress, _estimate(cluster))
             opened.flush()
             sync_file(descriptor)
-        found = verify_backup(unfinished)
+        found = verify_backup(unfinished, progress)
         if directory is None:
+            advance = progress("writing", found.size)
             with open(unfinished, "rb") as saved:
-                shutil.copyfileobj(saved, sys.stdout.buffer)
+                while block := saved.read(BLOCK_BYTES):
+                    sys.stdout.buffer.write(block)
+                    advance(len(block))
             sys.stdout.buffer.flush()  # fail before the backup is reported as intact
         else:
             if force:
@@ -78,6 +83,16 @@ def _save(file: Path, endpoints: str, force: bool) -> BackupReport:
         return found
     finally:
         unfinished.unlink(missing_ok=True)
+
+
+def _estimate(cluster: Administration) -> int:
+    """The bytes of each group's body files and latest snapshot."""
+    sizes: dict[str, int] = {}
+    for report in cluster.described().values():
+        for number, group in report["raft"]["groups"].items():
+            size = group.get("body_bytes", 0) + (group.get("snapshot") or {}).get("bytes", 0)
+            sizes[number] = max(size, sizes.get(number, 0))
+    return sum(sizes.values())
 
 
 def _check_one_cluster(cluster: Administration) -> None:
@@ -121,6 +136,6 @@ def restore(file: Path, data: Path, nodes: int | None, port: int | None, peers: 
     cluster = NewCluster(data, nodes, port, peers)
     with reading(data):
         cluster.require_empty()  # before a piped backup is consumed
-    with reading(file), given(file) as read, cluster.creating():
-        found = restore_backup(read, data, cluster.peers)
+    with reading(file), byte_bar() as progress, given(file, progress) as read, cluster.creating():
+        found = restore_backup(read, data, cluster.peers, progress)
     cluster.print_start_command(str(file), found.external)

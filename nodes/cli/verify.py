@@ -25,7 +25,8 @@ from ..config.addresses import parse_peers
 from ..server.join import PEERS_FILE, saved_peers
 from ..storage.backup import DamagedBackup, is_backup
 from ..storage.disk import DiskError
-from ..storage.dry_run import LogLost, dry_run
+from ..storage.dry_run import DamagedBodies, DirectoryReport, LogLost, dry_run
+from ..storage.progress import Progress
 from ..storage.restore import PluginsDiffer
 from ..storage.snapshots import BLOCK_BYTES
 from ..storage.verify import (
@@ -42,6 +43,7 @@ from ..storage.verify import (
 )
 from ..storage.wal import CorruptLog, ForeignLog
 from .common import json_option
+from .progress import byte_bar
 
 MEBIBYTE = 1024 * 1024
 SEGMENTS = ("SEGMENT", "MIB", "USED", "BATCHES", "RECORDS", "ENTRIES")
@@ -60,6 +62,8 @@ def reading(what: Path) -> Iterator[None]:
         yield
     except (CorruptLog, ForeignLog, UnknownFormat, LogLost, identity.UnreadableIdentity) as error:
         raise Damaged(f"{what}: {error}") from None
+    except DamagedBodies as error:
+        raise Damaged(f"{what}: {error}") from None
     except UnreadableFile as error:
         raise Damaged(f"{what} {error}") from None
     except DamagedBackup as error:
@@ -74,7 +78,7 @@ def reading(what: Path) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def given(file: Path) -> Iterator[Path]:
+def given(file: Path, progress: Progress) -> Iterator[Path]:
     """Yield `file`, or a plain temporary copy if it is compressed, a pipe, or `-` for stdin."""
     with contextlib.ExitStack() as stack:
         piped = str(file) == "-"
@@ -91,7 +95,9 @@ def given(file: Path) -> Iterator[Path]:
         copy.flush()
         # Other input may be endless and fill the disk. Its start is enough to refuse it.
         if is_backup(path) or is_snapshot(path):
-            copy.writelines(chunks)
+            advance = progress("reading", 0)
+            for chunk in chunks:
+                advance(copy.write(chunk))
             copy.flush()
         yield path
 
@@ -107,25 +113,37 @@ def wal() -> None:
 def verify_wal(directory: Path, as_json: bool) -> None:
     """Check that a node would start on the data directory DIR.
 
-    Checks every record of the log, the snapshots that it names and node.json. The node must be
-    stopped. Changes nothing. Exits 65 if the directory is damaged.
+    Checks every record of the log, the snapshots that it names, the files of message bodies and
+    node.json. The node must be stopped. Changes nothing. Exits 65 if the directory is damaged.
     """
-    with reading(directory):
+    with reading(directory), byte_bar() as progress:
+        progress("reading the log", 0)
         found = verify_log(directory)
-        warnings = _check_directory(directory)
-    for warning in warnings:
+        rest = _check_directory(directory, progress)
+    for warning in rest.warnings:
         click.echo(f"warning: {warning}", err=True)
-    click.echo(json.dumps(found.as_json(), indent=2) if as_json else _log(found))
+    if as_json:
+        bodies = {"body_files": rest.body_files, "body_bytes": rest.body_bytes}
+        click.echo(json.dumps(found.as_json() | bodies, indent=2))
+        return
+    click.echo(_log(found))
+    if rest.body_files:
+        click.echo(f"the message bodies are intact: {_files(rest.body_files, rest.body_bytes)}")
 
 
-def _check_directory(directory: Path) -> list[str]:
-    """Check what a node reads besides the log's records, and return warnings."""
+def _files(count: int, size: int) -> str:
+    return f"{count:,} file{'s' * (count != 1)}, {size / MEBIBYTE:,.1f} MiB"
+
+
+def _check_directory(directory: Path, progress: Progress) -> DirectoryReport:
+    """Check what a node reads besides the log's records."""
     if not (directory / LOG).is_dir():
         log = directory.resolve()
         directory = log.parent
         if log.name != LOG or not (directory / identity.FILE).exists():
-            return ["this log is not in use in a data directory, so only its files were checked"]
-    warnings = dry_run(directory)
+            text = "this log is not in use in a data directory, so only its files were checked"
+            return DirectoryReport([text])
+    found = dry_run(directory, progress)
     if peers := saved_peers(directory):
         try:
             if identity.read(directory).node not in [peer.name for peer in parse_peers(peers)]:
@@ -133,7 +151,7 @@ def _check_directory(directory: Path) -> list[str]:
         except ValueError as error:
             text = f"is damaged ({error}); delete it, and --join writes it again"
             raise Damaged(f"{directory / PEERS_FILE} {text}") from None
-    return warnings
+    return found
 
 
 @click.group()
@@ -149,9 +167,9 @@ def verify_file(file: Path, as_json: bool) -> None:
 
     Use - for standard input. Exits 65 if the file is damaged.
     """
-    with reading(file), given(file) as read:
+    with reading(file), byte_bar() as progress, given(file, progress) as read:
         if is_backup(read):
-            saved = verify_backup(read)
+            saved = verify_backup(read, progress)
             found, text = saved.as_json(), backup_text(saved)
         else:
             kept = verify_snapshot(read)
@@ -177,6 +195,8 @@ def backup_text(found: BackupReport) -> str:
         f"the backup of cluster {found.configuration.cluster:016x} is intact: "
         f"{found.size:,} bytes, BLAKE2b {found.digest}",
     ]
+    if found.body_files:
+        lines.append(f"it includes message bodies: {_files(found.body_files, found.body_bytes)}")
     if found.external:
         lines.append("cache values are not included: they are in the external store")
     return "\n".join(lines)

@@ -2,7 +2,7 @@
 
 Groups are copied one after another, so each is consistent only in itself. `MAGIC` is followed by
 MessagePack arrays `[group, piece]`, starting with group 0. The last 16 bytes are the BLAKE2b-128
-digest of the rest.
+digest of the rest. A partition's snapshot includes its body files, in the section `/bodies`.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import msgpack  # type: ignore[import-untyped]
 from ...protocols.records import GroupId
 from ...protocols.snapshot import ITEM_BYTES_MAX, DamagedSnapshot, UnknownFormat
 from ..files import version_mismatch
+from .progress import Advance, Progress, silent
 from .snapshots import BLOCK_BYTES, DIGEST_BYTES, new_digest
 
 VERSION = 1
@@ -34,23 +35,34 @@ class DamagedBackup(DamagedSnapshot):
     """The file is not a complete, valid backup."""
 
 
-def write(file: BinaryIO, groups: Iterable[GroupId], state: State) -> None:
-    """Write a backup to an empty, readable, seekable file. Errors of `state` propagate."""
-    packer = msgpack.Packer()
+def write(
+    file: BinaryIO,
+    groups: Iterable[GroupId],
+    state: State,
+    progress: Progress = silent,
+    estimate: int = 0,
+) -> None:
+    """Write a backup of about `estimate` bytes to an empty, readable, seekable file. Errors of
+    `state` propagate."""
+    packer, advance = msgpack.Packer(), progress("saving", estimate)
     file.write(MAGIC)
     for group in groups:
         start = file.tell()
         for left in reversed(range(ATTEMPTS)):
+            begun = False
             try:
                 for piece in state(group):
-                    file.write(packer.pack((group, piece)))
+                    begun = True
+                    if piece:
+                        advance(file.write(packer.pack((group, piece))))
                 break
             except ConnectionError:
-                if not left or file.tell() == start:
+                if not left or not begun:
                     raise
+                advance(start - file.tell())
                 file.seek(start)
                 file.truncate()
-    file.write(_digest(file, file.tell()))
+    file.write(_digest(file, file.tell(), progress))
 
 
 def is_backup(path: Path) -> bool:
@@ -67,7 +79,7 @@ def _version(path: Path) -> int | None:
     return int(match[1]) if match else None
 
 
-def check(path: Path) -> str:
+def check(path: Path, progress: Progress = silent) -> str:
     """Verify a backup and return its hex digest. Raises `DamagedBackup`, OSError."""
     size, version = _size(path), _version(path)
     if version is not None and version > VERSION:
@@ -75,19 +87,20 @@ def check(path: Path) -> str:
     if size < len(MAGIC) or version is None:
         raise DamagedBackup("it is not a backup, or is truncated")
     with open(path, "rb") as file:
-        digest = _digest(file, size)
+        digest = _digest(file, size, progress)
         if file.read() != digest:
             raise DamagedBackup("its digest is wrong")
     return digest.hex()
 
 
-def read(path: Path) -> Iterator[tuple[GroupId, bytes]]:
+def read(path: Path, advance: Advance = lambda size: None) -> Iterator[tuple[GroupId, bytes]]:
     """The pieces of a backup that was checked, with their groups. Raises OSError."""
     unpacker = msgpack.Unpacker(max_buffer_size=2 * ITEM_BYTES_MAX)
     with open(path, "rb") as file:
         file.seek(len(MAGIC))
         for block in _blocks(file, _size(path) - len(MAGIC)):
             unpacker.feed(block)
+            advance(len(block))
             yield from unpacker
 
 
@@ -96,12 +109,13 @@ def _size(path: Path) -> int:
     return os.path.getsize(path) - DIGEST_BYTES
 
 
-def _digest(file: BinaryIO, size: int) -> bytes:
+def _digest(file: BinaryIO, size: int, progress: Progress) -> bytes:
     """Hash the first `size` bytes and leave the file positioned after them."""
-    digest = new_digest()
+    digest, advance = new_digest(), progress("computing the digest", size)
     file.seek(0)
     for block in _blocks(file, size):
         digest.update(block)
+        advance(len(block))
     return digest.digest()
 
 

@@ -1,6 +1,7 @@
 """Opens a data directory as a starting node does, but changes nothing.
 
 It runs the node's own code on a disk that discards writes, so it refuses what a node refuses.
+It also verifies the body files, which a node does only when it reads them.
 """
 
 from __future__ import annotations
@@ -8,25 +9,57 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
+from ...protocols.body_files import BodyFile
 from ...protocols.migrations import UnsupportedVersion
 from ...protocols.plugin import CONTROL
 from ...protocols.raft.settings import Settings
 from ...protocols.records import CONFIGURATION, Configuration, GroupId, GroupState
+from ...protocols.replica import Replica
 from ...protocols.versions import check_support
 from .. import identity
 from ..engine.assembly import assemble, versions_of
 from ..plugins import installed
+from .data_directory import BODIES
 from .log import Log
+from .progress import Progress, silent
 from .restore import PluginsDiffer
+from .saved_bodies import path_of, read_blocks, replay
 from .snapshots import SnapshotStore, file_name
 from .verify import LOG, SNAPSHOTS, read_lock, uses_external_store, verify_snapshot
 
 
 class LogLost(Exception):
     """The directory of a member has an empty log."""
+
+
+class DamagedBodies(Exception):
+    """Body files that the state needs are damaged or missing."""
+
+    LISTED_MAX = 20
+
+    def __init__(self, problems: list[str], total: int) -> None:
+        lines = [f"{len(problems):,} of {total:,} files of message bodies cannot be read:"]
+        lines += [f"  {problem}" for problem in problems[: self.LISTED_MAX]]
+        if len(problems) > self.LISTED_MAX:
+            lines.append(f"  and {len(problems) - self.LISTED_MAX:,} more")
+        lines.append(
+            "A node with peers copies missing files from them at its next start, so delete a"
+            " damaged file if a peer's copy is intact. Without peers, restore a backup, or run"
+            " 'coterie recover', which gives up only the unreadable bodies"
+        )
+        super().__init__("\n".join(lines))
+
+
+class DirectoryReport(NamedTuple):
+    """Warnings about what a node would do with the directory, and the body files verified."""
+
+    warnings: list[str]
+    body_files: int = 0
+    body_bytes: int = 0
 
 
 class ReadOnlyDisk:
@@ -51,11 +84,9 @@ class ReadOnlyDisk:
     create = write = append = sync = refresh = rename = remove = _discard
 
 
-def dry_run(directory: Path) -> list[str]:
-    """Return warnings about what a node would do with the directory.
-
-    Raises what `open_storage` raises, and `InUse`, `LogLost`, `DamagedSnapshot`, `PluginsDiffer`.
-    """
+def dry_run(directory: Path, progress: Progress = silent) -> DirectoryReport:
+    """Raises what `open_storage` raises, and `InUse`, `LogLost`, `DamagedSnapshot`,
+    `DamagedBodies`, `PluginsDiffer`."""
     with read_lock(directory / LOG):
         named = identity.read(directory).node if (directory / identity.FILE).exists() else ""
         us = identity.load(directory, named)  # beside a log, this creates nothing
@@ -78,15 +109,53 @@ def dry_run(directory: Path) -> list[str]:
             if differ := check_support(versions_of(plugins), configuration.plugins):
                 raise PluginsDiffer(differ.text)
         try:
-            assemble(us, plugins, Settings(), (), recovered, 0, snapshots.restore)
+            engine = assemble(us, plugins, Settings(), (), recovered, 0, snapshots.restore)
+            needed = [
+                (group, file)
+                for group, replica in engine.replicas.items()
+                if group != CONTROL
+                for file in _needed_files(directory / BODIES, replica, recovered[group])
+            ]
         except UnsupportedVersion as error:
             raise PluginsDiffer(str(error)) from None
+        _verify_bodies(directory / BODIES, needed, progress)
+    warnings = []
     if log.unclean and not identity.same_boot(directory):
-        return [
+        warnings.append(
             "the log was not synced (relaxed mode) before this machine started; a node here would"
             " set it aside and rejoin as a learner"
-        ]
-    return []
+        )
+    return DirectoryReport(warnings, len(needed), sum(file.size for _, file in needed))
+
+
+def _needed_files(bodies: Path, replica: Replica, state: GroupState) -> list[BodyFile]:
+    """The files of the state at the commit index, and at the end of the log, which may or may not
+    be committed. A file that the log creates may be absent: the node writes it again."""
+    live, absent = replica.body_files.live, set[int]()
+    committed = dict(live)
+    for entry in state.entries:
+        if entry.index > replica.applied:
+            for file, _ in replay(replica, entry):
+                if not path_of(bodies, replica.group, file).exists():
+                    absent.add(file.number)
+            if entry.index == state.commit:
+                committed = dict(live)
+    return [file for number, file in sorted((committed | live).items()) if number not in absent]
+
+
+def _verify_bodies(
+    bodies: Path, needed: list[tuple[GroupId, BodyFile]], progress: Progress
+) -> None:
+    advance, problems = progress("verifying", sum(file.size for _, file in needed)), []
+    for group, file in needed:
+        path = path_of(bodies, group, file)
+        if not path.exists():
+            problems.append(f"{path} is missing")
+        elif damaged := read_blocks([bodies], group, file).count(None):
+            problems.append(f"{path} is damaged in {damaged} of {file.count} blocks")
+        advance(file.size)
+    if problems:
+        raise DamagedBodies(problems, len(needed))
 
 
 def _configuration(

@@ -2,6 +2,7 @@
 
 Each group continues from its most up-to-date copy, by Raft's rule: last term, then last index.
 Entries beyond the commit index are applied too, because the leader may have acknowledged them.
+Body files are assembled block by block from all survivors.
 """
 
 from __future__ import annotations
@@ -13,14 +14,19 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ...protocols.plugin import CONTROL
+from ...protocols.queue.files import compact_block
+from ...protocols.queue.messages import Compact
+from ...protocols.queue.table import QueueTable
 from ...protocols.raft.settings import PARTITIONS
-from ...protocols.records import Configuration, GroupId
-from ...protocols.replica import Replica, Replicas
+from ...protocols.records import COMMANDS, Configuration, Entry, GroupId
+from ...protocols.replica import Replica, Replicas, leader_command
 from ...protocols.restoring import restore
 from ...protocols.snapshot import DamagedSnapshot, UnknownFormat
 from ...protocols.versions import cluster_version
 from ..config.configuration import Peer
-from .restore import create_cluster, partition_count, place_partitions
+from .progress import Progress, silent
+from .restore import BodiesOf, create_cluster, partition_count, place_partitions
+from .saved_bodies import NewBodies, read_blocks, replay
 from .survivors import Copy, Survivor, node_directories
 from .verify import LOG, blocks, read_lock
 
@@ -40,11 +46,13 @@ class Source(NamedTuple):
 
 
 class RecoveryReport(NamedTuple):
-    """`missing` lists the partitions that no survivor holds. They start empty."""
+    """`missing` lists the partitions that no survivor holds. They start empty. `lost_bodies`
+    counts, by partition, the messages whose bodies no survivor holds."""
 
     survivors: list[Survivor]
     sources: dict[GroupId, Source]
     missing: list[GroupId]
+    lost_bodies: dict[GroupId, int]
 
     def has_every_write(self, group: GroupId) -> bool:
         """True if a majority of the group's voters survived with all that they acknowledged.
@@ -64,7 +72,11 @@ class RecoveryReport(NamedTuple):
 
 
 def recover_cluster(
-    inputs: Sequence[Path], directory: Path, peers: Sequence[Peer], partitions: int | None = None
+    inputs: Sequence[Path],
+    directory: Path,
+    peers: Sequence[Peer],
+    partitions: int | None = None,
+    progress: Progress = silent,
 ) -> RecoveryReport:
     """Create a new subdirectory of `directory` for each peer. Raises `CannotRecover`, `InUse`,
     `ForeignLog` and the errors of `create_cluster`."""
@@ -72,6 +84,7 @@ def recover_cluster(
     with contextlib.ExitStack() as locks:
         for path in paths:
             locks.enter_context(read_lock(path / LOG))
+        progress("reading the logs", 0)
         survivors = [Survivor(path) for path in paths]
         _check_one_cluster(survivors)
         sources = _choose_sources(survivors)
@@ -82,8 +95,11 @@ def recover_cluster(
                 f" surviving nodes, or restore a backup{problems}"
             )
         saved = sources[CONTROL].configuration
-        groups = create_cluster(directory, peers, saved, partial(_replay, sources, partitions))
-    return RecoveryReport(survivors, sources, [g for g in range(groups) if g not in sources])
+        salvage = _Salvage(survivors, progress)
+        load = partial(_replay, sources, partitions, salvage)
+        groups = create_cluster(directory, peers, saved, load)
+    missing = [group for group in range(groups) if group not in sources]
+    return RecoveryReport(survivors, sources, missing, salvage.lost)
 
 
 def _check_one_cluster(survivors: Sequence[Survivor]) -> None:
@@ -133,17 +149,58 @@ def _unrecorded_count(sources: Mapping[GroupId, Source], given: int | None) -> i
     return count
 
 
+class _Salvage:
+    """Copies the survivors' body files. `lost` counts the bodies given up, by partition."""
+
+    def __init__(self, survivors: Sequence[Survivor], progress: Progress) -> None:
+        self._directories = [path for one in survivors for path in one.body_directories]
+        self._progress = progress
+        self.lost: dict[GroupId, int] = {}
+
+    def copy(self, replica: Replica, term: int, bodies: NewBodies) -> None:
+        """Write the files that the state needs and `bodies` lacks."""
+        queues, group = replica.machines.get("queue"), replica.group
+        if not isinstance(queues, QueueTable):
+            return
+        uses = [(n, use) for n, use in queues.shared.files.uses.items() if use.file not in bodies]
+        advance = self._progress(f"copying group {group}", sum(use.file.size for _, use in uses))
+        for number, use in uses:
+            found = read_blocks(self._directories, group, use.file)
+            advance(use.file.size)
+            if None not in found:
+                bodies.write(use.file.number, b"".join(filter(None, found)))
+                continue
+            masked = list(zip(found, use.masks, strict=True))
+            if lost := sum(mask.bit_count() for block, mask in masked if block is None):
+                self.lost[group] = self.lost.get(group, 0) + lost
+            # As a leader gives up blocks. Their messages become dead letters at delivery.
+            kept = tuple(compact_block(block or b"", mask) for block, mask in masked)
+            payload = replica.codec.encode([leader_command("queue", [Compact(number, kept)])])
+            entry = Entry(replica.applied + 1, term, replica.time_us, COMMANDS, payload)
+            _apply(replica, entry, bodies)
+
+
+def _apply(replica: Replica, entry: Entry, bodies: NewBodies) -> None:
+    for file, data in replay(replica, entry):
+        bodies.write(file.number, data)
+
+
 def _replay(
-    sources: Mapping[GroupId, Source], given_count: int | None, replicas: Replicas
+    sources: Mapping[GroupId, Source],
+    given_count: int | None,
+    salvage: _Salvage,
+    replicas: Replicas,
+    bodies_of: BodiesOf,
 ) -> Iterator[tuple[Replica, int]]:
     partitions = highest = 0
     for group, (copy, configuration) in sources.items():
-        replica = replicas.make(group)
+        replica, bodies = replicas.make(group), bodies_of(group)
         if copy.file is not None:
             restore(replica, blocks(copy.file))
         for entry in copy.entries:
-            replica.apply(entry)
-            replica.take_notifications()
+            _apply(replica, entry, bodies)
+        bodies.keep(replica.body_files.live)
+        salvage.copy(replica, copy.last.term, bodies)
         if group == CONTROL:
             if not partition_count(replica):  # this copy ends before they were created
                 count = _unrecorded_count(sources, given_count)

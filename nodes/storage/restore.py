@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
+from typing import TypeAlias
 
 import msgspec
 
@@ -47,12 +48,19 @@ from . import backup
 from .data_directory import LOG, SNAPSHOTS
 from .disk import FileDisk
 from .log import Log
+from .progress import Progress, silent
+from .saved_bodies import NewBodies, PieceJoiner
 from .snapshots import SnapshotStore, new_digest
 from .verify import BackupReport, uses_external_store, verify_backup
 
 RISE = 10**10
 """The jump in operation numbers: 28 hours at 100,000 per second in one group. Message ids are
 16,384 times larger and must stay below 2^53 for JSON."""
+
+BodiesOf: TypeAlias = Callable[[GroupId], NewBodies]
+
+Load: TypeAlias = Callable[[Replicas, BodiesOf], Iterable[tuple[Replica, int]]]
+"""Yields each group's replica and last term, group 0 first, after writing its body files."""
 
 
 class PluginsDiffer(Exception):
@@ -83,15 +91,26 @@ class Node:
             disk.close()
 
 
-def restore_backup(path: Path, directory: Path, peers: Sequence[Peer]) -> BackupReport:
+def restore_backup(
+    path: Path, directory: Path, peers: Sequence[Peer], progress: Progress = silent
+) -> BackupReport:
     """Create a new subdirectory of `directory` for each peer. Raises `DamagedSnapshot`,
     `PluginsDiffer`, `DiskError`, OSError."""
-    found = verify_backup(path)
+    found = verify_backup(path, progress)
 
-    def load(replicas: Replicas) -> Iterator[tuple[Replica, int]]:
-        for group, pieces in groupby(backup.read(path), itemgetter(0)):
-            replica = replicas.make(group)
-            yield replica, restore(replica, (piece for _, piece in pieces)).term
+    def load(replicas: Replicas, bodies_of: BodiesOf) -> Iterator[tuple[Replica, int]]:
+        # Body files count twice, because they are read back.
+        advance = progress("restoring", found.size + found.body_bytes)
+        for group, pieces in groupby(backup.read(path, advance), itemgetter(0)):
+            replica, bodies = replicas.make(group), bodies_of(group)
+            header = restore(replica, (piece for _, piece in pieces), PieceJoiner(bodies.write).add)
+            bodies.keep(replica.body_files.live)
+            for file in replica.body_files.live.values():
+                if not bodies.is_intact(file):
+                    text = f"body file {file.number} of group {group} is missing or damaged"
+                    raise backup.DamagedBackup(text)
+                advance(file.size)
+            yield replica, header.term
 
     create_cluster(directory, peers, found.configuration, load)
     return found
@@ -101,10 +120,10 @@ def create_cluster(
     directory: Path,
     peers: Sequence[Peer],
     old: Configuration,
-    load: Callable[[Replicas], Iterable[tuple[Replica, int]]],
+    load: Load,
 ) -> int:
-    """Write the node directories and return the number of groups. `load` yields each group's
-    replica and last term, group 0 first. Raises `PluginsDiffer`, `DiskError`, OSError."""
+    """Write the node directories and return the number of groups. Raises `PluginsDiffer`,
+    `DiskError`, OSError."""
     saved, plugins = old.plugins, installed(external=uses_external_store(old))
     ours = versions_of(plugins)
     # Plugins that the saved cluster did not have start empty.
@@ -120,7 +139,7 @@ def create_cluster(
     try:
         for member in members:
             nodes[member.node] = Node(directory / member.node, member)
-        groups = _restore_groups(load(replicas_of(plugins)), initial, nodes)
+        groups = _restore_groups(load, replicas_of(plugins), initial, nodes)
         for node in nodes.values():
             node.write_log()
         for name, node in nodes.items():
@@ -139,11 +158,16 @@ def create_cluster(
 
 
 def _restore_groups(
-    loaded: Iterable[tuple[Replica, int]], initial: Configuration, nodes: Mapping[NodeId, Node]
+    load: Load, replicas: Replicas, initial: Configuration, nodes: Mapping[NodeId, Node]
 ) -> int:
     table = PlacementTable()
     groups = 0
-    for replica, term in loaded:
+
+    def bodies_of(group: GroupId) -> NewBodies:
+        members = table.initial_configuration(group, initial.cluster).members if group else ()
+        return NewBodies(group, [nodes[member.node].directory for member in members])
+
+    for replica, term in load(replicas, bodies_of):
         group = replica.group
         replica.set_versions(initial.plugins)
         replica.moment.number += RISE

@@ -16,6 +16,7 @@ import msgspec
 from ...protocols.records import CONFIGURATION, Configuration, Entry, GroupId, Identity, Snapshot
 from ...protocols.snapshot import DamagedSnapshot
 from .. import identity
+from .data_directory import BODIES
 from .replay import Replay
 from .segments import segment_name, segment_number
 from .snapshots import file_name, parse_name
@@ -78,6 +79,10 @@ class Survivor:
         except (FileNotFoundError, identity.UnreadableIdentity):
             self.problems.append(f"{identity.FILE} is missing or unreadable")
             self.identity = Identity(self._cluster_in_data(), "", 0)
+
+    @property
+    def body_directories(self) -> list[Path]:
+        return [self.directory / (BODIES + suffix) for suffix in ("", identity.ASIDE)]
 
     def votes_in(self, configuration: Configuration) -> bool:
         us = self.identity

@@ -19,11 +19,14 @@ from typing import Any, NamedTuple
 import msgpack  # type: ignore[import-untyped]
 import msgspec
 
+from ...protocols.body_files import BackupPiece
 from ...protocols.mesi.messages import EXTERNAL
 from ...protocols.records import Configuration, EntryRecord, GroupId, GroupState, Snapshot
-from ...protocols.snapshot import HEADER, DamagedSnapshot, Header, Reader, UnknownFormat
+from ...protocols.snapshot import BODIES, HEADER, DamagedSnapshot, Header, Reader, UnknownFormat
 from . import backup, wal
+from .progress import Progress, silent
 from .replay import Replay
+from .saved_bodies import PieceJoiner
 from .segments import segment_name, segment_number
 from .snapshots import BLOCK_BYTES, CorruptSnapshot, file_name, new_digest, parse_name
 from .wal_reader import recover
@@ -70,7 +73,7 @@ class LogReport(NamedTuple):
 
 class SnapshotReport(NamedTuple):
     """A valid snapshot. `sections` gives the bytes per plugin. `named` is False if the file was
-    renamed."""
+    renamed. Only the snapshots in a backup contain body files."""
 
     header: Header
     size: int
@@ -78,6 +81,8 @@ class SnapshotReport(NamedTuple):
     sections: dict[str, int]
     members: list[str]
     named: bool = True
+    body_files: int = 0
+    body_bytes: int = 0
 
     def as_json(self) -> dict[str, Any]:
         header = msgspec.to_builtins(msgspec.structs.asdict(self.header))
@@ -104,11 +109,21 @@ class BackupReport(NamedTuple):
         """True if cache values were in an external store and so are not in the backup."""
         return uses_external_store(self.configuration)
 
+    @property
+    def body_files(self) -> int:
+        return sum(group.body_files for group in self.groups)
+
+    @property
+    def body_bytes(self) -> int:
+        return sum(group.body_bytes for group in self.groups)
+
     def as_json(self) -> dict[str, Any]:
         return {
             "cluster": f"{self.configuration.cluster:016x}",
             "size": self.size,
             "digest": self.digest,
+            "body_files": self.body_files,
+            "body_bytes": self.body_bytes,
             "groups": [found.as_json() for found in self.groups],
         }
 
@@ -175,12 +190,13 @@ def verify_snapshot(path: Path) -> SnapshotReport:
     return found._replace(named=kept is not None)
 
 
-def verify_backup(path: Path) -> BackupReport:
+def verify_backup(path: Path, progress: Progress = silent) -> BackupReport:
     """Read the file of a backup. Raises `DamagedSnapshot`, OSError."""
-    digest = backup.check(path)
+    digest = backup.check(path, progress)
+    advance = progress("verifying", path.stat().st_size)
     groups = [
         _read_snapshot(group, (piece for _, piece in pieces))
-        for group, pieces in groupby(backup.read(path), itemgetter(0))
+        for group, pieces in groupby(backup.read(path, advance), itemgetter(0))
     ]
     if not groups or [found.header.group for found in groups] != list(range(len(groups))):
         raise backup.DamagedBackup("groups are missing")
@@ -191,16 +207,36 @@ def _read_snapshot(group: GroupId, blocks: Iterable[bytes]) -> SnapshotReport:
     reader = Reader(group)
     digest, size = new_digest(), 0
     sections = Counter[str]()
+    sizes: list[int] = []
+    joiner = PieceJoiner(lambda _, data: sizes.append(len(data)))
     for block in blocks:
         digest.update(block)
         size += len(block)
         for section, chunk in reader.feed(block):
             sections[section] += len(chunk)
+            if section == BODIES:
+                joiner.add(_piece(chunk))
     header = reader.header
     if header is None or not reader.complete:
         raise DamagedSnapshot(f"it ends after {size} bytes, before its last item")
+    joiner.finish()
     members = [m.node if m.voter else f"({m.node})" for m in _configuration(header).members]
-    return SnapshotReport(header, size, digest.hexdigest(), dict(sections), members)
+    return SnapshotReport(
+        header,
+        size,
+        digest.hexdigest(),
+        dict(sections),
+        members,
+        body_files=len(sizes),
+        body_bytes=sum(sizes),
+    )
+
+
+def _piece(chunk: bytes) -> BackupPiece:
+    try:
+        return msgspec.msgpack.decode(chunk, type=BackupPiece)
+    except msgspec.DecodeError as error:
+        raise DamagedSnapshot(f"a piece of a body file cannot be read: {error}") from None
 
 
 def _configuration(header: Header) -> Configuration:

@@ -1,8 +1,9 @@
 """Streams point-in-time copies of a group's state to backup clients.
 
 One leader serves a copy within one term, in order. After any interruption the client starts over,
-so it never combines parts of two states. A stream begins with the group's body files, which are
-pinned meanwhile. A piece is empty while the next blocks are being read or repaired.
+so it never combines parts of two states. The latest piece may be requested again, in case its
+response was lost. A stream begins with the group's body files, which are pinned meanwhile. A piece
+is empty while the next blocks are being read or repaired.
 """
 
 from __future__ import annotations
@@ -30,8 +31,8 @@ IDLE_S = 10.0
 READ_BYTES, READ_AHEAD = 1 << 20, 3
 """The size of one read of a body file, and how many may wait to be sent."""
 
-UNREADABLE_S = 10.0
-"""How long a copy waits for the repair of a body file."""
+UNREADABLE_S = 30.0
+"""How long a copy waits for one read of a body file, including its repair."""
 
 _BUSY = Failure(Code.BUSY, f"{COPIES_MAX} backups are running on this node; retry later")
 _GONE = Failure(Code.STALE_REQUEST, "the backup stream was interrupted; start it again")
@@ -50,9 +51,11 @@ class BodyChunks:
         self._files = deque(files)
         self._first = 0
         """The next block to read in the first file."""
-        self._reading = False
+        self._reading = self._closed = False
+        self.unreadable: BodyFile | None = None
+        """The file of the latest read, if that failed."""
         self.ready: deque[bytes] = deque()
-        self.close = source.pin(group, files)
+        self._unpin = source.pin(group, files)
 
     def __iter__(self) -> Iterator[bytes]:
         """Must not be advanced while `waits` is true."""
@@ -64,7 +67,7 @@ class BodyChunks:
         return bool(self._files) and not self.ready
 
     def read(self) -> None:
-        if self._files and not self._reading and len(self.ready) < READ_AHEAD:
+        if self._files and not (self._reading or self._closed) and len(self.ready) < READ_AHEAD:
             self._reading = True
             file, first = self._files[0], self._first
             self._source.read(self._group, file, first, file.stop(first, READ_BYTES), self._on_read)
@@ -72,7 +75,9 @@ class BodyChunks:
     def _on_read(self, blocks: Blocks | None) -> None:
         self._reading = False
         if blocks is None or None in blocks:
+            self.unreadable = self._files[0]
             return  # the client's next request tries again
+        self.unreadable = None
         file, data = self._files[0], b"".join(filter(None, blocks))
         self.ready.append(msgspec.msgpack.encode(BackupPiece(file.number, file.size, data)))
         self._first += len(blocks)
@@ -81,15 +86,20 @@ class BodyChunks:
             self._first = 0
         self.read()
 
+    def close(self) -> None:
+        self._closed = True
+        self._unpin()
+
 
 class Copy:
-    """The rest of a stream. `piece` is the number of the next one."""
+    """The rest of a stream. `piece` is the number of the next one, and `latest` the one before."""
 
     def __init__(self, name: Name, groups: Groups, now: float) -> None:
         self.name = name
         self.bodies = BodyChunks(groups.bodies, name[0], groups.body_files(name[0]))
         self._stream = groups.state(name[0], self.bodies)
         self.piece = 0
+        self.latest: StatePiece | None = None
         self.used_at = self.advanced_at = now
 
     def take(self, now: float) -> StatePiece:
@@ -124,9 +134,18 @@ class Copies:
                 return _BUSY
             self._copies[client] = Copy(name, self._groups, now)
         copy = self._copies.get(client)
-        if copy is None or (copy.name, copy.piece) != (name, piece):
+        if copy is None or copy.name != name:
             return _GONE
-        taken = copy.take(now)
+        if piece == copy.piece - 1 and copy.latest is not None:
+            copy.used_at = now
+            return copy.latest
+        if piece != copy.piece:
+            return _GONE
+        taken = copy.latest = copy.take(now)
+        unreadable = copy.bodies.unreadable
+        if unreadable is not None and unreadable not in self._groups.body_files(name[0]):
+            self._close(client)  # nobody will repair it, and a new copy does not need it
+            return _GONE
         if now > copy.advanced_at + UNREADABLE_S:
             self._close(client)
             text = (

@@ -1,6 +1,8 @@
 """`coterie member check` and `--wait`, on given responses."""
 
+import contextlib
 from importlib.metadata import version
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -9,6 +11,7 @@ from click.testing import CliRunner
 from coterie.clients.errors import Unavailable
 from coterie.nodes import identity
 from coterie.nodes.admin.status import Observer, Status
+from coterie.nodes.cli import members
 from coterie.nodes.cli.member_check import check
 from coterie.nodes.cli.members import _await
 from coterie.protocols.records import Identity
@@ -48,7 +51,7 @@ def test_each_expectation_is_checked(arguments, code, text, tmp_path, monkeypatc
 
 def test_a_wait_outlasts_a_gap_in_leadership_only_within_its_timeout():
     def wait(timeout):
-        cluster = Mock(**{"ring.return_value.remaining": 0})
+        cluster = Mock(**{"ring.return_value.remaining": 0, "described.return_value": {}})
         cluster.members.side_effect = [Unavailable("no leader"), ()]
         _await(cluster, "a", "is leaving", lambda now: not now.members, timeout)
         return cluster.members.call_count
@@ -57,3 +60,42 @@ def test_a_wait_outlasts_a_gap_in_leadership_only_within_its_timeout():
     for timeout in (0, None):
         with pytest.raises(Unavailable):
             wait(timeout)
+
+
+@pytest.fixture(params=["wait", "add a 127.0.0.1:7004 --wait"])
+def wait_for_bodies(request, monkeypatch):
+    """Runs a command on a cluster that is complete, except that node a lacks these MiB in turn. A
+    poll takes a second, and the timeout is two."""
+
+    def run(*missing):
+        clock = SimpleNamespace(now=0, monotonic=lambda: clock.now)
+        clock.sleep = lambda _: setattr(clock, "now", clock.now + 1)
+
+        def described():
+            size = missing[min(clock.now, len(missing) - 1)] << 20
+            groups = {"0": {}, "1": {"body_bytes": 100 << 20, "missing_bodies": size}}
+            return {"a": {"node": "a", "raft": {"groups": groups}}}
+
+        row = Mock(node="a", state="member", holds=(1,))
+        cluster = Mock(described=described, members=lambda: (row,), member=lambda _: row)
+        cluster.ring.return_value.remaining = 0
+        monkeypatch.setattr(members, "time", clock)
+        monkeypatch.setattr(members, "administration", lambda _: contextlib.nullcontext(cluster))
+        monkeypatch.setattr(
+            Observer, "sample", lambda *_, **__: Status([("a", "", described()["a"])], "a", True)
+        )
+        return CliRunner().invoke(members.member, f"{request.param} --timeout 2"), clock.now
+
+    return run
+
+
+def test_a_wait_lasts_as_long_as_message_bodies_arrive(wait_for_bodies):
+    done, seconds = wait_for_bodies(100, 90, 90, 75, 75, 20, 10, 0)
+    assert (done.exit_code, seconds) == (0, 7), done.output
+    assert "copying message bodies to a: 25 % of 100 MiB" in done.output
+
+
+def test_a_wait_times_out_once_message_bodies_stop_arriving(wait_for_bodies):
+    done, seconds = wait_for_bodies(100, 90, 80, 70)
+    assert (done.exit_code, seconds) == (75, 5), done.output
+    assert "30 % of 100 MiB" in done.output.splitlines()[-1]

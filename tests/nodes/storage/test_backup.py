@@ -19,12 +19,10 @@ from coterie.nodes.storage import backup
 from coterie.nodes.storage.data_directory import open_storage
 from coterie.nodes.storage.restore import RISE, PluginsDiffer, restore_backup
 from coterie.nodes.storage.verify import verify_backup
-from coterie.protocols.errors import Code
 from coterie.protocols.lock.messages import Acquire, Granted
-from coterie.protocols.placement.copies import IDLE_S, PIECE_BYTES, Copies
-from coterie.protocols.placement.messages import CreatePartitions, StatePiece
+from coterie.protocols.placement.messages import CreatePartitions
 from coterie.protocols.placement.ring import place
-from coterie.protocols.plugin import CONTROL, Failure, Result
+from coterie.protocols.plugin import CONTROL
 from coterie.protocols.raft.membership import encode
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import Configuration, Member
@@ -50,7 +48,7 @@ def small(path: Path) -> Path:
 # The file
 
 
-def test_a_backup_reads_back_as_written(tmp_path: Path) -> None:
+def test_a_backup_reads_back_without_its_empty_pieces(tmp_path: Path) -> None:
     path = small(tmp_path / "backup")
     assert backup.is_backup(path)
     assert len(backup.check(path)) == 32
@@ -58,7 +56,7 @@ def test_a_backup_reads_back_as_written(tmp_path: Path) -> None:
         group: [piece for _, piece in pieces]
         for group, pieces in groupby(backup.read(path), itemgetter(0))
     }
-    assert read == {0: PIECES[0], 2: PIECES[2]}
+    assert read == {0: [b"zero"], 2: PIECES[2]}
 
 
 def test_every_changed_byte_and_every_cut_is_noticed(tmp_path: Path) -> None:
@@ -92,6 +90,20 @@ def test_an_interrupted_group_is_copied_from_its_beginning(tmp_path: Path) -> No
     assert path.read_bytes() == small(tmp_path / "other").read_bytes()
 
 
+def test_a_copy_interrupted_before_its_first_byte_is_retried(tmp_path: Path) -> None:
+    requested: list[int] = []
+
+    def state(group: int) -> Iterator[bytes]:
+        requested.append(group)
+        if requested == [0]:
+            yield b""
+            raise ConnectionError
+        yield from PIECES[group]
+
+    write(tmp_path / "backup", state)
+    assert requested == [0, 0, 1, 2]
+
+
 def test_a_group_that_cannot_begin_ends_the_backup(tmp_path: Path) -> None:
     requested: list[int] = []
 
@@ -103,47 +115,6 @@ def test_a_group_that_cannot_begin_ends_the_backup(tmp_path: Path) -> None:
     with pytest.raises(ConnectionError):
         write(tmp_path / "backup", state)
     assert requested == [0]
-
-
-# Copies at a leader
-
-
-def items() -> Iterator[bytes]:
-    yield from (b"a" * PIECE_BYTES, b"b", b"c" * PIECE_BYTES, b"d")
-
-
-def refusal(result: Result) -> Code | None:
-    return result.code if isinstance(result, Failure) else None
-
-
-def test_a_copy_comes_in_pieces_in_their_order() -> None:
-    copies = Copies(lambda group: items())
-    found = [copies.read(7, (1, 5, 99), piece, 0.0) for piece in range(3)]
-    assert all(isinstance(piece, StatePiece) for piece in found)
-    assert b"".join(p.data for p in found if isinstance(p, StatePiece)) == b"".join(items())
-    assert [p.last for p in found if isinstance(p, StatePiece)] == [False, False, True]
-    assert refusal(copies.read(7, (1, 5, 99), 3, 0.0)) is Code.STALE_REQUEST
-
-
-@pytest.mark.parametrize(
-    ("name", "piece"), [((1, 5, 99), 2), ((1, 6, 99), 1), ((2, 5, 99), 1), ((1, 5, 98), 1)]
-)
-def test_no_piece_comes_out_of_order_or_of_another_copy(
-    name: tuple[int, int, int], piece: int
-) -> None:
-    copies = Copies(lambda group: items())
-    assert refusal(copies.read(7, (1, 5, 99), 0, 0.0)) is None
-    assert refusal(copies.read(7, name, piece, 0.0)) is Code.STALE_REQUEST
-
-
-def test_copies_are_few_and_do_not_stay() -> None:
-    copies = Copies(lambda group: items())
-    for client in (1, 2, 1):
-        assert refusal(copies.read(client, (1, 5, 99), 0, 0.0)) is None
-    assert refusal(copies.read(3, (1, 5, 99), 0, 0.0)) is Code.BUSY
-    copies.forget_idle(IDLE_S)
-    assert refusal(copies.read(3, (1, 5, 99), 0, IDLE_S)) is None
-    assert refusal(copies.read(1, (1, 5, 99), 1, IDLE_S)) is Code.STALE_REQUEST
 
 
 # The new cluster

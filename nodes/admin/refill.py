@@ -1,0 +1,51 @@
+"""Follows, in the nodes' status reports, the copying of body files to replicas that lack them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from .diagnosis import Report
+
+MEBIBYTE = 1 << 20
+
+
+class Refill:
+    """A node that does not respond keeps the numbers of its last report."""
+
+    def __init__(self) -> None:
+        self._missing: dict[str, dict[str, int]] = {}
+        """Bytes, by node and group."""
+        self._total: dict[str, int] = {}
+        self.nodes: list[str] = []
+        """The responding nodes that lack body files."""
+
+    def update(self, reports: Iterable[Report]) -> bool:
+        """Take a new sample. True if any replica lacks less than before."""
+        advanced, self.nodes = False, []
+        for report in reports:
+            node, groups = report["node"], report["raft"]["groups"]
+            # Earlier releases report neither key.
+            missing = {number: group.get("missing_bodies", 0) for number, group in groups.items()}
+            before = self._missing.get(node, {})
+            advanced |= any(size < before.get(number, 0) for number, size in missing.items())
+            self._missing[node] = missing
+            self._total[node] = sum(group.get("body_bytes", 0) for group in groups.values())
+            if any(missing.values()):
+                self.nodes.append(node)
+        self.nodes.sort()
+        return advanced
+
+    def lacks(self, node: str) -> bool:
+        return any(self._missing.get(node, {}).values())
+
+    @property
+    def note(self) -> str:
+        """Who copies, and how far it has come; "" if nobody does."""
+        if not self.nodes:
+            return ""
+        missing = sum(sum(self._missing[node].values()) for node in self.nodes)
+        total = max(missing, sum(self._total[node] for node in self.nodes))
+        return (
+            f"copying message bodies to {', '.join(self.nodes)}:"
+            f" {100 * (total - missing) // total} % of {total / MEBIBYTE:,.0f} MiB"
+        )
