@@ -33,7 +33,7 @@ from support.redis_server import NEEDED
 pytestmark = pytest.mark.slow
 
 DEADLINE_S = 240.0
-QUICK = ("--link-delay", 0, "--tasks", 4)
+QUICK = ("--link-delay", 0, "--tasks", 4, "--no-spill")
 
 
 def chaos(cwd: Path, *options: object) -> tuple[int, dict[str, object], str]:
@@ -94,6 +94,15 @@ def test_a_lost_or_outdated_disk_loses_nothing(tmp_path, fault):
     assert code == 0, f"{report}\n{output}"
     assert report["faults"][fault] >= 1 and report["undecided"] == 0
     assert report["messages"]["acknowledged"] > 0
+
+
+def test_queues_with_little_memory_lose_nothing(tmp_path):
+    code, report, output = chaos(
+        tmp_path, "--minutes", 0.08, "--clients", 1, "--seed", 1, "--workload", "queue",
+        "--faults", "flip", "--spill",
+    )  # fmt: skip
+    assert code == 0, f"{report}\n{output}"
+    assert report["undecided"] == 0 and "on disk" in report["queue_bytes"]
 
 
 def test_sync_and_forked_clients_work_through_an_upgrade(tmp_path):

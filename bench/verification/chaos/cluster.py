@@ -111,6 +111,7 @@ class ChaosCluster(LocalCluster):
         self, sandbox: Sandbox, nodes: int, mix: Mix, store: str, env: Mapping[str, str]
     ) -> None:
         own = {"COTERIE_SEGMENT_BYTES": str(SEGMENT_BYTES), **mix.node_timeouts()}
+        own |= mix.node_limits()
         super().__init__(nodes, store=store, env={**own, **env}, keys=mix.keys)
         self.sandbox = sandbox
         self.mix = mix
@@ -131,6 +132,14 @@ class ChaosCluster(LocalCluster):
         with Administration(self.endpoints, keys=self.keys) as cluster:
             statuses = cluster.described().values()
         return max((status["raft"].get("cluster_version", 1) for status in statuses), default=0)
+
+    def queue_bytes(self) -> tuple[int, int]:
+        """What one copy of all queues takes in memory and on disk."""
+        with Administration(self.endpoints, WAIT_S, keys=self.keys) as cluster:
+            statuses = cluster.described().values()
+        queues = [queue for status in statuses for queue in status["queue"]["queues"].values()]
+        memory, disk = (sum(q.get(f"{key}_bytes", 0) for q in queues) for key in ("memory", "disk"))
+        return memory, disk
 
     @property
     def indexes(self) -> list[int]:
@@ -310,4 +319,6 @@ def _behind(described: Mapping[str, Mapping[str, Any]], incarnations: Mapping[st
             own = groups.get(name, {}).get(number)
             if own is None or own["applied"] + CLOSE_ENTRIES < leader["commit"]:
                 return f"{name} does not follow in group {number}"
+            if own.get("missing_bodies"):
+                return f"{name} lacks body files in group {number}"
     return ""

@@ -90,6 +90,9 @@ def _some(
               help="Self-test: power losses also drop this many syncs.")  # fmt: skip
 @click.option("--secure/--no-secure", default=None,
               help="Use keys, with the clients as a plain user [drawn].")  # fmt: skip
+@click.option("--spill/--no-spill", default=None,
+              help="Give queues so little memory that most messages go through the disk "
+              "[drawn].")  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print the report as one JSON object.")
 def chaos(
     minutes: float,
@@ -108,6 +111,7 @@ def chaos(
     failures: Path,
     forget_syncs: int,
     secure: bool | None,
+    spill: bool | None,
     as_json: bool,
 ) -> NoReturn:
     """Run real nodes and clients under faults and check the clients' histories.
@@ -125,6 +129,7 @@ def chaos(
     mix = draw(
         seed, must_upgrade="upgrade" in faults, first_version=first_version, release=source,
         keys=secure, delay_s=delay_s, clients=clients, tasks=tasks, apis=apis or None, store=store,
+        spill=spill,
     )  # fmt: skip
     if mix.keys and mix.first_version < USERS_SINCE:
         raise click.UsageError(f"--secure needs an upgrade from cluster version {USERS_SINCE} on")

@@ -11,7 +11,9 @@ import msgspec
 from .node import APPEND, UndoRecord, read_undo_log, undo_log_path
 
 SECTOR = 512
-DIRECTORIES = ("log", "snapshots")
+DIRECTORIES = ("log", "snapshots", "bodies")
+BODIES_CHANCE = 0.6
+"""How often damage goes to a body file, if the node has one."""
 
 
 class Lost(msgspec.Struct):
@@ -62,9 +64,9 @@ def _put_back(
             at = stop
 
 
-def flip(node: Path, source: random.Random) -> str:
-    """Flip one to three bits in a WAL segment or snapshot, and describe where."""
-    path = _victim(node, source)
+def flip(node: Path, source: random.Random, damaged: set[str]) -> str:
+    """Flip one to three bits in a WAL segment, snapshot or body file, and describe where."""
+    path = _victim(node, source, damaged)
     with open(path, "r+b") as file:
         content = file.read()
         end = len(content.rstrip(b"\0")) or len(content)
@@ -75,9 +77,9 @@ def flip(node: Path, source: random.Random) -> str:
     return f"{path.parent.name}/{path.name} at {', '.join(map(str, places))}"
 
 
-def truncate(node: Path, source: random.Random) -> str:
-    """Cut at least one byte of data off a WAL segment or snapshot, and describe where."""
-    path = _victim(node, source)
+def truncate(node: Path, source: random.Random, damaged: set[str]) -> str:
+    """Cut at least one byte off a WAL segment, snapshot or body file, and describe where."""
+    path = _victim(node, source, damaged)
     content = path.read_bytes()
     end = len(content.rstrip(b"\0")) or len(content)
     place = source.randrange(end)
@@ -85,7 +87,14 @@ def truncate(node: Path, source: random.Random) -> str:
     return f"{path.parent.name}/{path.name} to {place} bytes"
 
 
-def _victim(node: Path, source: random.Random) -> Path:
+def _victim(node: Path, source: random.Random, damaged: set[str]) -> Path:
+    """`damaged` collects the names of body files. Each is chosen once in the whole cluster,
+    because a node notices its damage only when it reads the file."""
+    bodies = [path for path in sorted(node.glob("bodies/*.bodies")) if path.name not in damaged]
+    if bodies and source.random() < BODIES_CHANCE:
+        path = source.choice(bodies)
+        damaged.add(path.name)
+        return path
     files = [*(node / "log").glob("*.wal"), *(node / "snapshots").glob("*.snapshot")]
     # Skip preallocated segments, which hold no data.
     written = [path for path in sorted(files) if path.read_bytes().rstrip(b"\0")]

@@ -150,15 +150,20 @@ def _all_down(testbed: Testbed, source: random.Random, *, power: bool) -> Iterat
     testbed.await_converged()
 
 
-def _damaging(harm: Callable[[Path, random.Random], str]) -> Fault:
+def _damaging(harm: Callable[[Path, random.Random, set[str]], str]) -> Fault:
     @_on_a_node
     def damage_one(testbed: Testbed, source: random.Random, index: int) -> Iterator[float]:
         testbed.cluster.kill(index)
-        where = harm(testbed.cluster.home(index), source)
+        where = harm(testbed.cluster.home(index), source, testbed.damaged_bodies)
         testbed.note(f"damage {testbed.cluster.name(index)}: {where}")
         yield source.uniform(0.0, 1.0)
         intact = testbed.restart(index, EXIT_DATA)
-        testbed.events["damage that mattered to nothing" if intact else "damage noticed"] += 1
+        if where.startswith("bodies/"):
+            if not intact:
+                raise Broken(f"{testbed.cluster.name(index)} did not start with damage to {where}")
+            testbed.events["body files damaged"] += 1
+        else:
+            testbed.events["damage that mattered to nothing" if intact else "damage noticed"] += 1
         testbed.await_converged()
 
     def steps(testbed: Testbed, source: random.Random) -> Iterator[float]:

@@ -16,6 +16,9 @@ APIS = ("async", "sync", "threads", "fork")
 USERS_SINCE = 2
 """The cluster version that a run with keys needs, because its clients are a user."""
 
+SPILL_MEMORY_BYTES = 1 << 20
+"""The least that a node accepts. A partition then keeps about 20 KiB of bodies in memory."""
+
 
 class Mix(msgspec.Struct, frozen=True, kw_only=True):
     """The defaults are the plainest mix."""
@@ -38,6 +41,8 @@ class Mix(msgspec.Struct, frozen=True, kw_only=True):
     release: str = ""
     """The source of an older release, which the nodes run until they are upgraded."""
     store: str = "embedded"
+    spill: bool = False
+    """Whether queues have so little memory that most messages go through the disk."""
 
     @property
     def upgrades(self) -> bool:
@@ -61,6 +66,9 @@ class Mix(msgspec.Struct, frozen=True, kw_only=True):
             "COTERIE_ELECTION_TIMEOUT": f"{election_ms}-{2 * election_ms}",
         }
 
+    def node_limits(self) -> dict[str, str]:
+        return {"COTERIE_QUEUE_MEMORY_BYTES": str(SPILL_MEMORY_BYTES)} if self.spill else {}
+
     def __str__(self) -> str:
         upgrade = f"upgrade from {self.release or f'cluster version {self.first_version}'}"
         parts = (
@@ -71,6 +79,7 @@ class Mix(msgspec.Struct, frozen=True, kw_only=True):
             f"{self.clients} clients of {self.tasks} tasks ({'/'.join(self.apis)})",
             f"all cache modes in {self.cache_partitions} of {PARTITIONS} partitions",
             f"near caches of {self.near} lines",
+            f"queues {'on disk' if self.spill else 'in memory'}",
         )
         return ", ".join(parts)
 
@@ -96,5 +105,6 @@ def draw(seed: int, *, must_upgrade: bool = False, **pinned: Any) -> Mix:
         "apis": tuple(source.sample(APIS, len(APIS))),
         "cache_partitions": source.choice((1, 1, 3, PARTITIONS)),
         "near": source.choice((3, 50)),
+        "spill": source.random() < 0.5,
     }
     return Mix(**drawn | pinned)

@@ -26,6 +26,8 @@ class Report(msgspec.Struct):
     reason: str = ""
     operations: dict[str, int] = {}
     messages: dict[str, int] = {}
+    queue_bytes: dict[str, int] = {}
+    """Where the backlogs were after the faults, summed over the rounds of a mix that spills."""
     faults: dict[str, int] = {}
     events: dict[str, int] = {}
     packets: dict[str, int] = {}
@@ -93,6 +95,7 @@ class Report(msgspec.Struct):
             f"{'mix':<12}{self.mix}",
             *row("operations", self.operations),
             *row("messages", self.messages),
+            *row("queue bytes", self.queue_bytes),
             *row("faults", dict(sorted(self.faults.items()))),
             *([f"{'not reached':<12}{', '.join(self.not_reached)}"] if self.not_reached else []),
             *row("reached", self.reached),

@@ -28,6 +28,7 @@ from .node import FORGETS
 from .redis_servers import REDIS_HOST, RedisServers
 from .report import Report
 from .testbed import Broken, Testbed, wait_until
+from .workloads.base import added
 
 START_S = 60.0
 RECOVERY_S = 60.0
@@ -186,12 +187,14 @@ class Run:
                 self._await(clients, "after the faults", RECOVERY_S)
                 waited_s = time.monotonic() - healed
                 report.went_on_s_max = max(report.went_on_s_max, waited_s)
+                self._weigh_queues(testbed)
                 clients.end()
                 for name in running:
                     if self._workloads[name].finishes:
                         clients.finish(name, FINISH_S)
                 report.reach(clients.reached())
                 self._check(clients, testbed)
+                self._delete_queues(testbed)
                 self._await_version(testbed)
             finally:
                 clients.close()
@@ -200,6 +203,20 @@ class Run:
         late = clients.await_done(OPERATIONS_AFTER, timeout_s)
         if late:
             raise Broken(f"{when}: {late} within {timeout_s:g} s")
+
+    def _weigh_queues(self, testbed: Testbed) -> None:
+        if self._mix.spill:
+            memory, disk = testbed.cluster.queue_bytes()
+            self.report.queue_bytes = added(
+                self.report.queue_bytes, {"in memory": memory, "on disk": disk}
+            )
+
+    def _delete_queues(self, testbed: Testbed) -> None:
+        """Those of killed clients would fill the small memory in a long run."""
+        if self._mix.spill:
+            with testbed.cluster.client(timeout=RECOVERY_S) as client:
+                for found in client.queues():
+                    client.queue(found["name"]).delete()
 
     def _count(self, testbed: Testbed) -> None:
         self.report.faults = dict(testbed.counts)

@@ -60,6 +60,7 @@ class Testbed:
         """The latest fault events, timed by the same clock as the histories."""
         self.events: Counter[str] = Counter()
         """Observed effects, such as detected corruption and lost bytes."""
+        self.damaged_bodies: set[str] = set()
         self.members = threading.Lock()
         """Held during membership changes and during faults that involve all members."""
         self._mutex = threading.Lock()

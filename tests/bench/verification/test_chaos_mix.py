@@ -73,6 +73,8 @@ def test_flags_pin_their_part(parse):
         assert (mix.keys, mix.clients, mix.tasks, mix.delay_s) == (True, 5, 3, 0.01)
         assert mix.apis == ("fork",)
         assert not parse("--seed", seed, "--no-secure").mix.keys
+        assert parse("--seed", seed, "--spill").mix.node_limits()
+        assert not parse("--seed", seed, "--no-spill").mix.node_limits()
 
 
 def test_a_list_of_faults_decides_whether_there_is_an_upgrade(parse):

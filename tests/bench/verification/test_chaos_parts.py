@@ -15,7 +15,7 @@ from coterie.bench.verification.chaos.damage import flip, power_off, truncate
 from coterie.bench.verification.chaos.node import FORGETS, UndoLogDisk, read_undo_log, undo_log_path
 from coterie.bench.verification.chaos.report import Report
 from coterie.bench.verification.chaos.switch import DELAYED_MAX, Link, Switch
-from coterie.bench.verification.chaos.workloads.base import CheckResult
+from coterie.bench.verification.chaos.workloads.base import CheckResult, padded, text_of
 from coterie.bench.verification.histories.history import Record
 
 from support.histories import NEVER, op
@@ -158,15 +158,36 @@ def test_damage_is_done_to_what_is_held(home: Path, seed: int) -> None:
     (home / "log" / "0002.wal").write_bytes(bytes(1000))
     (home / "snapshots" / "0-1-1-5-aa.snapshot").write_bytes(b"snaps")
     before = {path: path.read_bytes() for path in home.rglob("*.*")}
-    flip(home, random.Random(seed))
+    flip(home, random.Random(seed), set())
     changed = [path for path in before if path.read_bytes() != before[path]]
     assert len(changed) == 1
     held = before[changed[0]].rstrip(b"\0")
     assert held and changed[0].read_bytes()[len(held) :].strip(b"\0") == b""
     changed[0].write_bytes(before[changed[0]])
-    truncate(home, random.Random(seed))
+    truncate(home, random.Random(seed), set())
     (cut,) = [path for path in before if path.read_bytes() != before[path]]
     assert len(cut.read_bytes()) < len(before[cut].rstrip(b"\0"))
+
+
+@pytest.mark.parametrize("harm", [flip, truncate])
+def test_damage_reaches_each_body_file_on_one_node_only(tmp_path: Path, harm: Any) -> None:
+    homes, damaged = [tmp_path / "node1", tmp_path / "node2"], set()
+    for seed in range(20):
+        home = homes[seed % 2]
+        for name in ("log/0001.wal", "bodies/1-7-700.bodies"):
+            if name.startswith("log") or not (home / name).exists():
+                (home / name).parent.mkdir(parents=True, exist_ok=True)
+                (home / name).write_bytes(b"b" * 700)
+        harm(home, random.Random(seed), damaged)
+    copies = [(home / "bodies/1-7-700.bodies").read_bytes() for home in homes]
+    assert copies.count(b"b" * 700) == 1
+
+
+def test_a_damaged_body_is_not_taken_for_the_one_that_was_put() -> None:
+    body = padded("a.0/1", 64)
+    assert text_of(body, 64) == text_of(b"a.0/1", 64) == "a.0/1"
+    for damaged in (body[:-1], body[:-1] + bytes([body[-1] ^ 1]), b"\xff" + body[1:], b""):
+        assert text_of(damaged, 64) != "a.0/1"
 
 
 # Checking across rounds

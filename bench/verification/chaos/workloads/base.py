@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import itertools
 import math
 import random
@@ -85,6 +86,10 @@ class Work:
         """A text that no other call in this round returns."""
         return f"{self.process}/{next(self._numbers)}"
 
+    def body(self, text: str, padding: int) -> bytes:
+        """A message body. In a mix that spills, it has `padding` more bytes."""
+        return padded(text, padding) if self.config.mix.spill else text.encode()
+
     def cache_key(self, cache: str, stem: str) -> str:
         """A key in one of the partitions that all caches of this run share."""
         return key_in(range(1, self.config.mix.cache_partitions + 1), cache, stem)
@@ -96,6 +101,17 @@ class Work:
             await asyncio.sleep(min(until - time.monotonic(), REST_STEP_S))
             if not self.running or time.monotonic() >= until:
                 return
+
+
+def padded(text: str, padding: int) -> bytes:
+    return text.encode() + b"\0" + hashlib.shake_128(text.encode()).digest(padding)
+
+
+def text_of(body: bytes, padding: int) -> str:
+    """The text that a body was made from. A damaged body gives one that nobody has put."""
+    head, mark, _ = body.partition(b"\0")
+    text = head.decode(errors="replace")
+    return text if not mark or body == padded(text, padding) else f"{text} (damaged)"
 
 
 def key_in(partitions: Sequence[int], cache: str, stem: str) -> str:

@@ -18,11 +18,12 @@ from .....clients.queues.message import AsyncMessage
 from ...histories.history import Record, by_key
 from ...histories.jobs import check_jobs
 from ...histories.store_losses import Loss
-from .base import CheckResult, Work, Workload
+from .base import CheckResult, Work, Workload, text_of
 from .checking import FAILURES_MAX, outcomes, pictures
 
 VISIBILITY_S = 6 * 3600.0
 BACKLOG = 200
+PADDING = 128
 JOB_S = 0.03
 PREFETCH_S = 1.0
 """Replaces the client's own value, with which a slow machine or link would never prefetch."""
@@ -82,7 +83,8 @@ class Jobs:
         while work.running:
             with contextlib.suppress(CoterieError):
                 if await self._queue.qsize() < BACKLOG:
-                    await self._queue.put_many([work.unique().encode() for _ in range(BACKLOG)])
+                    bodies = [work.body(work.unique(), PADDING) for _ in range(BACKLOG)]
+                    await self._queue.put_many(bodies)
             await work.rest(POLL_S)
 
     async def _run_worker(self) -> None:
@@ -118,7 +120,7 @@ class Jobs:
         self._work.log.done(self._begin("start", job))
 
     def _begin(self, action: str, job: AsyncMessage) -> Record:
-        return self._work.begin(self._key, action, body=job.body.decode(), token=job.token)
+        return self._work.begin(self._key, action, body=text_of(job.body, PADDING), token=job.token)
 
     async def _run_long(self, job: AsyncMessage) -> None:
         """Keep extending the lease, which shows whether the worker is connected and has it."""

@@ -16,7 +16,7 @@ from ...histories.history import Record, by_key
 from ...histories.queues import check_queue
 from ...histories.store_losses import Loss
 from ..log import now
-from .base import CheckResult, Work, Workload, added
+from .base import CheckResult, Work, Workload, added, text_of
 from .checking import FAILURES_MAX, outcomes, pictures
 
 VISIBILITY_S = 3.0
@@ -32,13 +32,17 @@ PRODUCERS = 4
 BACKLOG = 50
 """Producers wait while more messages are ready, so that the final drain is short."""
 
+PADDING, BACKLOG_MIN = 2048, 40
+"""In a mix that spills, consumers put while fewer messages are ready. So the backlog is several
+times what a partition keeps in memory."""
+
 
 class QueueWorkload(Workload):
     finishes = True
 
     async def work(self, work: Work) -> None:
         while work.running:
-            if work.task % PRODUCERS:
+            if work.task % PRODUCERS and not await _needs_backlog(work):
                 await _take(work, settle=False)
             else:
                 await _produce(work)
@@ -65,7 +69,7 @@ class QueueWorkload(Workload):
         record = work.begin(key, "remaining")
         dead = await queue.dead_letters(10_000)
         waiting = await queue.peek(10_000)
-        work.log.done(record, [message.body.decode() for message in [*dead, *waiting]])
+        work.log.done(record, [text_of(message.body, PADDING) for message in [*dead, *waiting]])
         await queue.delete()
 
     def check(self, records: Sequence[Record], losses: Sequence[Loss] = ()) -> CheckResult:
@@ -90,6 +94,13 @@ def _queue(work: Work) -> Any:
     return client.queue(_key(work), visibility=VISIBILITY_S)
 
 
+async def _needs_backlog(work: Work) -> bool:
+    if work.config.mix.spill:
+        with contextlib.suppress(CoterieError):
+            return bool(await _queue(work).qsize() < BACKLOG_MIN)
+    return False
+
+
 async def _produce(work: Work) -> None:
     await _put(work)
     if work.source.random() < 0.1:
@@ -105,11 +116,12 @@ async def _put(work: Work) -> None:
     bodies = [work.unique() for _ in range(count)]
     more = {} if group is None else {"group": group}
     records = [work.begin(key, "put", body=body, **more) for body in bodies]
+    payloads = [work.body(body, PADDING) for body in bodies]
     try:
         if count == 1:
-            ids = [await queue.put(bodies[0].encode(), timeout=5.0, **more)]
+            ids = [await queue.put(payloads[0], timeout=5.0, **more)]
         else:
-            ids = await queue.put_many([body.encode() for body in bodies], timeout=5.0, **more)
+            ids = await queue.put_many(payloads, timeout=5.0, **more)
     except CoterieError as error:
         for record in records:
             work.log.failed(record, error)
@@ -130,7 +142,7 @@ async def _take(work: Work, *, settle: bool) -> bool:
     except CoterieError as error:
         work.log.failed(record, error)
         return False
-    body, token = message.body.decode(), message.token
+    body, token = text_of(message.body, PADDING), message.token
     result = {"body": body, "id": message.id, "token": token, "deliveries": message.deliveries}
     work.log.done(record, result)
     draw = source.random()
