@@ -99,7 +99,7 @@ spec:
             - {name: COTERIE_HTTP_PORT, value: "8001"}
             - {name: COTERIE_HTTP_TLS_CERT, value: /etc/coterie-tls/tls.crt}
             - {name: COTERIE_HTTP_TLS_KEY, value: /etc/coterie-tls/tls.key}
-            # Writes are refused at these limits, well before the container runs out of memory.
+            # These keep the container well within its memory. Backlogs go to the volume.
             - {name: COTERIE_QUEUE_MEMORY_BYTES, value: 256MiB}
             - {name: COTERIE_CACHE_MEMORY_BYTES, value: 256MiB}
             - {name: COTERIE_ENDPOINTS, value: $(COTERIE_PEERS)}  # for kubectl exec
@@ -151,4 +151,4 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         resources:
-          requests: {storage: 10Gi}
+          requests: {storage: 10Gi}  # about 8 GiB of it for backlogs

@@ -81,5 +81,14 @@ class Housekeeping:
         elif usage is not None:
             used = self._stored_bytes()
             self._quotas.disk_bytes = default_disk_limit(configuration, *usage, used)
+        self._schedule()
+
+    def _schedule(self) -> None:
         if not self._closed:
-            self._timer = self._loop.call_later(PERIOD_S, self._execute, self._work, self._on_done)
+            self._timer = self._loop.call_later(PERIOD_S, self._submit)
+
+    def _submit(self) -> None:
+        try:
+            self._execute(self._work, self._on_done)
+        except BufferError:  # The disk thread has enough to do; skip this turn.
+            self._schedule()

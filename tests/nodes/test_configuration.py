@@ -110,6 +110,8 @@ WRONG = [
     ({"segment_bytes": "1k"}, "--segment-bytes", "bytes"),
     ({"segment_bytes": "10"}, "--segment-bytes", "within"),
     ({"queue_memory_bytes": "1000"}, "--queue-memory-bytes", "within"),
+    ({"queue_disk_bytes": "1000"}, "--queue-disk-bytes", "within"),
+    ({"queue_disk_bytes": "lots"}, "--queue-disk-bytes", "bytes"),
     ({"keys": "keys.toml"}, "--keys", "cannot read the key file"),
     ({"log_level": "loud"}, "--log-level", "debug"),
     ({"partitions": "0"}, "--partitions", "from 1 to 256"),
@@ -139,6 +141,12 @@ def test_a_wrong_variable_is_named_with_its_value(
         configured(environ)
     assert caught.value.setting == "COTERIE_" + flag.strip("-").replace("-", "_").upper()
     assert text in str(caught.value)
+
+
+def test_queues_have_no_fixed_disk_limit_unless_one_is_given() -> None:
+    assert configured().queue_disk_bytes is None
+    assert configured(queue_disk_bytes="2GiB").queue_disk_bytes == 2 << 30
+    assert configured({"COTERIE_QUEUE_DISK_BYTES": "1MiB"}).queue_disk_bytes == 1 << 20
 
 
 def test_the_http_address_defaults_to_one_beside_the_client_port() -> None:

@@ -93,3 +93,13 @@ def test_peak_memory_is_in_bytes(monkeypatch, platform, size):
     monkeypatch.setattr(system, "sys", Mock(platform=platform))
     monkeypatch.setattr(system.resource, "getrusage", lambda _: Mock(ru_maxrss=2))
     assert system.peak_resident_bytes() == size
+
+
+@pytest.mark.parametrize("glibc", [True, False])
+def test_the_heap_is_tuned_only_with_glibc(monkeypatch, glibc):
+    libc = Mock(spec=["mallopt", "malloc_trim"] if glibc else [])
+    monkeypatch.setattr(system, "_LIBC", libc)
+    monkeypatch.setattr(system, "_IS_GLIBC", glibc)
+    system.use_one_heap()
+    system.release_free_memory()
+    assert len(libc.method_calls) == (2 if glibc else 0)

@@ -1,0 +1,114 @@
+"""The queues' default disk limit, and the chores that keep it current."""
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from coterie.nodes.config.configuration import NodeConfiguration
+from coterie.nodes.server import housekeeping
+from coterie.nodes.server.housekeeping import Housekeeping, default_disk_limit
+from coterie.protocols.queue.quotas import UNLIMITED, Quotas
+
+MIB, GIB = 1 << 20, 1 << 30
+MARGIN = 1632 * MIB
+"""At default settings, as docs/configuration.md states."""
+
+
+def configured(**flags):
+    return NodeConfiguration.from_options({}, **flags)
+
+
+@pytest.mark.parametrize(
+    ("total", "free", "used", "limit"),
+    [
+        (100 * GIB, 50 * GIB, 0, 50 * GIB - MARGIN),
+        (100 * GIB, 40 * GIB, 10 * GIB, 50 * GIB - MARGIN),  # a backlog does not lower the limit
+        (GIB, GIB, 0, GIB // 2),
+        (100 * GIB, GIB, 0, 64 * MIB),
+    ],
+)
+def test_the_default_limit_leaves_a_margin(total, free, used, limit):
+    assert default_disk_limit(configured(), total, free, used) == limit
+
+
+def test_the_margin_grows_with_what_a_snapshot_may_hold():
+    larger = configured(cache_memory_bytes="1280MiB")
+    assert default_disk_limit(larger, 100 * GIB, 50 * GIB, 0) == 47 * GIB - MARGIN
+
+
+class Node:
+    """Runs the timers and the disk thread's jobs by hand."""
+
+    def __init__(self, monkeypatch, **flags):
+        self.timers, self.jobs, self.full = [], [], False
+        self.usage = Mock(return_value=SimpleNamespace(total=100 * GIB, free=50 * GIB))
+        monkeypatch.setattr(housekeeping.shutil, "disk_usage", self.usage)
+        self.quotas = Quotas(256 * MIB)
+        self.chores = Housekeeping(configured(**flags), self, self.execute, self.quotas, lambda: 0)
+        self.chores.begin()
+
+    def call_later(self, delay, callback):
+        self.timers.append(callback)
+        return SimpleNamespace(cancel=self.timers.clear)
+
+    def execute(self, job, done):
+        if self.full:
+            raise BufferError
+        self.jobs.append(lambda: done(job()))
+
+    def tick(self):
+        self.timers.pop()()
+        while self.jobs:
+            self.jobs.pop()()
+
+
+def test_the_limit_follows_the_free_space_unless_it_is_set(monkeypatch):
+    node = Node(monkeypatch)
+    assert node.quotas.disk_bytes == 50 * GIB - MARGIN
+    node.usage.return_value.free = 20 * GIB
+    node.tick()
+    assert node.quotas.disk_bytes == 20 * GIB - MARGIN
+    assert Node(monkeypatch, queue_disk_bytes="1GiB").quotas.disk_bytes == GIB
+
+
+def test_a_disk_of_unknown_size_keeps_the_last_limit(monkeypatch):
+    node = Node(monkeypatch)
+    node.usage.return_value.total = 0
+    node.tick()
+    node.usage.side_effect = OSError("unsupported")
+    node.tick()
+    assert node.quotas.disk_bytes == 50 * GIB - MARGIN != UNLIMITED and node.timers
+
+
+def test_chores_go_on_after_the_job_queue_was_full(monkeypatch):
+    node = Node(monkeypatch)
+    node.usage.return_value.free, node.full = 20 * GIB, True
+    node.tick()
+    node.full = False
+    node.tick()
+    assert node.quotas.disk_bytes == 20 * GIB - MARGIN
+
+
+@pytest.mark.parametrize("running", [False, True])
+def test_nothing_is_scheduled_after_the_end(monkeypatch, running):
+    node = Node(monkeypatch)
+    if running:
+        node.timers.pop()()
+        assert (len(node.jobs), node.timers) == (1, [])  # a slow disk gets one job at a time
+    node.chores.end()
+    for job in node.jobs:
+        job()
+    assert not node.timers
+
+
+def test_memory_is_released_only_after_the_process_has_grown(monkeypatch):
+    resident, release = Mock(return_value=50 * MIB), Mock()
+    monkeypatch.setattr(housekeeping, "resident_bytes", resident)
+    monkeypatch.setattr(housekeeping, "release_free_memory", release)
+    node = Node(monkeypatch)
+    node.tick()
+    assert not release.called
+    resident.return_value = 60 * MIB
+    node.tick()
+    assert release.called
