@@ -130,22 +130,25 @@ def measure(
 ) -> dict[str, Row]:
     steps = itertools.count(1)
 
-    def once(workload: str, name: str) -> float:
+    def once(workload: str, name: str) -> list[float]:
         system, function = systems[name], WORKLOADS[workload].measure
         with explained(f"{workload} failed on {name}"):
             figure = function(system, seconds) if function else getattr(system, workload)(seconds)
-            return round(float(runner.run(figure) if asyncio.iscoroutine(figure) else figure), 3)
+            found = runner.run(figure) if asyncio.iscoroutine(figure) else figure
+            return [round(float(one), 3) for one in (found if type(found) is tuple else [found])]
 
-    def progress(workload: str, runs: dict[str, list[float]]) -> None:
+    def progress(workload: str, runs: dict[str, list[list[float]]]) -> None:
         step = f"[{next(steps)}/{len(workloads) * pairs}]"
-        latest = ", ".join(f"{name} {figures[-1]:.1f}" for name, figures in runs.items())
+        latest = ", ".join(f"{name} {figures[-1][0]:.1f}" for name, figures in runs.items())
         click.echo(f"{step} {workload}: {latest} {WORKLOADS[workload].unit}", err=True)
 
     rows = {}
     for workload in workloads:
         names = [name for name in (OURS, *WORKLOADS[workload].rivals) if name in systems]
         variants = {name: partial(once, workload, name) for name in names}
-        rows[workload] = summarize(workload, in_turns(variants, pairs, partial(progress, workload)))
+        runs = in_turns(variants, pairs, partial(progress, workload))
+        for place, row in enumerate((workload, *WORKLOADS[workload].more)):
+            rows[row] = summarize(row, {name: [run[place] for run in runs[name]] for name in runs})
     return rows
 
 

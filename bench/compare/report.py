@@ -10,7 +10,7 @@ import msgspec
 
 from ...clients.cli.common import table
 from ..harness.runs import paired_ratio
-from .workloads import WORKLOADS
+from .workloads import MORE_ROWS, WORKLOADS
 
 OURS = "coterie"
 
@@ -54,7 +54,8 @@ def summarize(workload: str, runs: dict[str, list[float]]) -> Row:
         if name != OURS and (ratio := paired_ratio(runs[OURS], figures)) is not None
     }
     medians = {name: median(figures) for name, figures in runs.items()}
-    return Row(WORKLOADS[workload].title, WORKLOADS[workload].unit, runs, medians, ratios)
+    described = (WORKLOADS | MORE_ROWS)[workload]
+    return Row(described.title, described.unit, runs, medians, ratios)
 
 
 def show(result: Comparison) -> None:
@@ -94,7 +95,7 @@ def _chart(row: Row) -> str:
             f'<line x1="{min(runs) / top:.1%}" x2="{max(runs) / top:.1%}" y1="10" y2="10"/>'
             f"</svg></td><td>{_figure(row, name)}</td><td>{ratio}</td></tr>"
         )
-    unit = f"{row.unit}, {'lower' if row.unit == 'ms' else 'higher'} is better"
+    unit = f"{row.unit}, {'lower' if row.unit in ('ms', 'MiB') else 'higher'} is better"
     return f"<h2>{escape(row.title)} <small>({unit})</small></h2><table>{''.join(bars)}</table>"
 
 

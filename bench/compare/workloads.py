@@ -33,6 +33,11 @@ TASKS = 64
 LOCK_TASKS = 128
 NEAR = 6_000
 RATE = 500
+BACKLOG_PER_SECOND = 100_000
+"""Messages in the backlog for each second of `--seconds`."""
+BACKLOG_BODY = random.Random(1).randbytes(1024)
+BACKLOG_TASKS, BACKLOG_BATCH = 4, 100
+HEAP_PERIOD_S = 0.25
 WARM_UP_S = 0.2
 WAIT_S = 30.0
 _STAMP = struct.Struct("d")
@@ -203,6 +208,43 @@ async def delivery_ms(
     return milliseconds(sorted(latencies[warm_up:]), 0.5)
 
 
+async def backlog_figures(
+    put: Callable[[int], Awaitable[int]],
+    takes: Sequence[Callable[[int], Awaitable[int]]],
+    heap_bytes: Callable[[], int],
+    seconds: float,
+) -> tuple[float, float, float]:
+    """Fill a queue, then drain it. Return both rates, and the peak heap of one server in MiB.
+
+    `put` and each task's `take` move up to the given number of messages, and return how many.
+    """
+    share, peak = max(1, round(BACKLOG_PER_SECOND * seconds / len(takes))), heap_bytes()
+
+    async def move(step: Callable[[int], Awaitable[int]]) -> None:
+        left = share
+        while left > 0:
+            left -= await step(min(left, BACKLOG_BATCH))
+
+    async def rate(steps: Sequence[Callable[[int], Awaitable[int]]]) -> float:
+        began = time.perf_counter()
+        async with asyncio.TaskGroup() as tasks:
+            for step in steps:
+                tasks.create_task(move(step))
+        return share * len(steps) / (time.perf_counter() - began)
+
+    async def watch() -> None:
+        nonlocal peak
+        while True:
+            await asyncio.sleep(HEAP_PERIOD_S)
+            peak = max(peak, heap_bytes())
+
+    async with asyncio.TaskGroup() as background:
+        watcher = background.create_task(watch())
+        fill, drain = await rate([put] * len(takes)), await rate(takes)
+        watcher.cancel()
+    return fill, drain, max(peak, heap_bytes()) / 2**20
+
+
 class Workload(NamedTuple):
     title: str
     rivals: tuple[str, ...]
@@ -210,6 +252,8 @@ class Workload(NamedTuple):
     unit: str = "per second"
     needs: str = ""
     """An optional package without which the row is skipped."""
+    more: tuple[str, ...] = ()
+    """Keys of `MORE_ROWS`. The same run then returns a tuple, with their figures after its own."""
 
 
 STORES, VOLATILE = ("redis", "etcd"), ("durable", "redis")
@@ -242,4 +286,11 @@ WORKLOADS = {
     "lock_processes": Workload(
         f"acquire + release, {PROCESSES} processes", ("redis",), in_processes("lock")
     ),
+    "backlog": Workload(
+        "backlog of 1 KiB, fill", ("nats",), more=("backlog_drain", "backlog_heap")
+    ),
+}
+MORE_ROWS = {
+    "backlog_drain": Workload("backlog of 1 KiB, drain", ("nats",)),
+    "backlog_heap": Workload("backlog of 1 KiB, peak heap of a server", ("nats",), unit="MiB"),
 }

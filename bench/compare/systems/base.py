@@ -55,6 +55,13 @@ class System(ABC):
         self.stack.callback(process.kill)
         self._servers.append((process, log))
 
+    def pids(self) -> list[int]:
+        return [process.pid for process, _ in self._servers]
+
+    def heap_bytes(self) -> int:
+        """That of the largest server."""
+        return max(map(heap_bytes, self.pids()))
+
     async def wait_until_ready(self, attempt: Callable[[], Awaitable[object]]) -> None:
         """Repeat `attempt` until it does not raise. Raises RuntimeError if a server exits."""
         deadline = time.monotonic() + WAIT_S
@@ -70,6 +77,15 @@ class System(ABC):
                 if time.monotonic() > deadline:
                     raise RuntimeError(f"not ready after {WAIT_S:g} s: {error!r}") from error
             await asyncio.sleep(0.05)
+
+
+def heap_bytes(pid: int) -> int:
+    """Resident anonymous memory. Without Linux's /proc, all resident memory."""
+    try:
+        kibibytes = Path(f"/proc/{pid}/status").read_text().partition("RssAnon:")[2].split()[0]
+    except (OSError, IndexError):
+        kibibytes = subprocess.check_output(["ps", "-o", "rss=", "-p", str(pid)], text=True)
+    return 1024 * int(kibibytes)
 
 
 def version_of(program: str) -> str:

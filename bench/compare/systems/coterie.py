@@ -93,3 +93,19 @@ class Coterie(System):
         async with self.cluster.async_client() as producer, self.cluster.async_client() as consumer:
             messages, put = aiter(consumer.queue("paced")), producer.queue("paced").put
             return await w.delivery_ms(put, receive, lambda message: message.ack(), seconds)
+
+    def pids(self) -> list[int]:
+        return [self.cluster.pid(index) for index in range(len(self.cluster.endpoints))]
+
+    async def backlog(self, seconds: float) -> tuple[float, float, float]:
+        async def put(count: int) -> int:
+            return len(await queue.put_many([w.BACKLOG_BODY] * count, timeout=w.WAIT_S))
+
+        async def take(count: int) -> int:
+            messages = await queue.get_many(count, w.WAIT_S)
+            await queue.ack_many(messages)
+            return len(messages)
+
+        async with self.cluster.async_client(timeout=w.WAIT_S) as client:
+            queue = client.queue("backlog")
+            return await w.backlog_figures(put, [take] * w.BACKLOG_TASKS, self.heap_bytes, seconds)

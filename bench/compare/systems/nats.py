@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial, partialmethod
 from typing import Any
 
@@ -30,7 +31,7 @@ class Nats(System):
     async def _create_streams(self) -> None:
         async with await self._connect() as client:
             streams = client.jetstream(timeout=1)
-            for name, push_to in (("jobs", None), ("paced", "deliveries")):
+            for name, push_to in (("jobs", None), ("paced", "deliveries"), ("backlog", None)):
                 await streams.add_stream(name=name, num_replicas=3, retention="workqueue")
                 await streams.add_consumer(name, durable_name="workers", deliver_subject=push_to)
 
@@ -65,3 +66,25 @@ class Nats(System):
             messages = (await consumer.subscribe("deliveries")).messages
             put = partial(producer.jetstream(timeout=w.WAIT_S).publish, "paced")
             return await w.delivery_ms(put, receive, lambda one: one.ack_sync(w.WAIT_S), seconds)
+
+    async def backlog(self, seconds: float) -> tuple[float, float, float]:
+        async def put(count: int) -> int:
+            await asyncio.gather(
+                *(streams.publish("backlog", w.BACKLOG_BODY) for _ in range(count))
+            )
+            return count
+
+        async def take(subscription: Any, count: int) -> int:
+            *others, last = await subscription.fetch(count, timeout=w.WAIT_S)
+            for message in others:
+                await message.ack()
+            await last.ack_sync(w.WAIT_S)  # one confirmation per batch, as with `ack_many`
+            return len(others) + 1
+
+        async with await self._connect() as client:
+            streams = client.jetstream(timeout=w.WAIT_S)
+            takes = [
+                partial(take, await streams.pull_subscribe_bind("workers", "backlog"))
+                for _ in range(w.BACKLOG_TASKS)
+            ]
+            return await w.backlog_figures(put, takes, self.heap_bytes, seconds)

@@ -26,6 +26,7 @@ from coterie.bench.compare import celery, processes, workloads
 celery.TASKS_PER_SECOND = 500
 processes.PROCESSES = 2
 workloads.RATE = 50
+workloads.BACKLOG_PER_SECOND = 2_000
 del workloads.KEYS[1_000:]
 """
 """The loads that `--seconds` does not shorten. A busy machine cannot deliver them in time."""
@@ -51,6 +52,8 @@ def test_every_workload_runs_on_all_its_systems(tmp_path):
         assert list(row["medians"]) == ["coterie", *workload.rivals]
         assert row["ratios"] and f"] {name}: " in run.stderr
         assert workload.title in page.read_text()
+    for name in WORKLOADS["backlog"].more:
+        assert found["workloads"][name]["ratios"]["nats"] > 0
     assert "appendfsync always" in found["systems"]["redis"]["durability"]
     assert list(tmp_path.iterdir()) == [page]
 
