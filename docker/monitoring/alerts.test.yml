@@ -57,6 +57,10 @@ tests:
       - {series: 'coterie_queue_memory_bytes_max{node="a"}', values: '100x20'}
       - {series: 'coterie_queue_memory_bytes{node="b"}', values: '70x20'}
       - {series: 'coterie_queue_memory_bytes_max{node="b"}', values: '100x20'}
+      - {series: 'coterie_queue_disk_bytes{node="a"}', values: '70x20'}
+      - {series: 'coterie_queue_disk_bytes_max{node="a"}', values: '100x20'}
+      - {series: 'coterie_queue_disk_bytes{node="b"}', values: '90x20'}
+      - {series: 'coterie_queue_disk_bytes_max{node="b"}', values: '100x20'}
     promql_expr_test:
       - expr: sum without (alertstate, severity) (ALERTS{alertstate="firing"})
         eval_time: 20m
@@ -64,6 +68,20 @@ tests:
           - {labels: '{alertname="CoterieQueueStalled",queue="moved"}', value: 1}
           - {labels: '{alertname="CoterieDeadLetters",queue="poison"}', value: 1}
           - {labels: '{alertname="CoterieQueueMemoryHigh",node="a"}', value: 1}
+          - {labels: '{alertname="CoterieQueueDiskHigh",node="b"}', value: 1}
+
+  - name: body files
+    interval: 1m
+    input_series:
+      - {series: 'coterie_raft_missing_body_bytes{node="stuck",group="1"}', values: '500x40'}
+      - {series: 'coterie_raft_missing_body_bytes{node="stuck",group="2"}', values: '500x40'}
+      - {series: 'coterie_raft_missing_body_bytes{node="copying",group="1"}', values: '0x20 900-10x19'}
+      - {series: 'coterie_raft_missing_body_bytes{node="whole",group="1"}', values: '0x40'}
+    promql_expr_test:
+      - expr: sum without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="CoterieBodyFilesMissing",node="stuck"}', value: 1}
 
   - name: caches
     interval: 1m

@@ -70,7 +70,21 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} will soon refuse puts. Add consumers or raise --queue-memory-bytes."
+          summary: "{{ $labels.node }} will soon refuse puts to long queues. Delayed, prioritized, grouped, leased and dead messages use memory even with their bodies on disk: consume or purge them, or raise --queue-memory-bytes."
+
+      - alert: CoterieQueueDiskHigh
+        expr: coterie_queue_disk_bytes / (coterie_queue_disk_bytes_max > 0) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} will soon refuse puts to long queues. Drain the queue that 'coterie status' names, add disk space, or raise --queue-disk-bytes."
+
+      - alert: CoterieBodyFilesMissing
+        expr: sum without (group) (coterie_raft_missing_body_bytes) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} still lacks message bodies. Keep the other nodes running, and run 'coterie status'."
 
       - alert: CoterieCacheMemoryHigh
         expr: sum without (mode) (coterie_cache_memory_bytes{mode="durable"}) / (coterie_cache_memory_limit_bytes > 0) > 0.8

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ...protocols.plugin import CONTROL, GroupId
+from ...protocols.queue.quotas import DISK, MEMORY, RESERVE_MAX, RESERVE_SHARE, RESIDENT_SHARE
 from ...protocols.records import VOTERS_MAX
 from ..monitoring.reasons import (
     CLUSTER_ERRORS,
@@ -20,9 +21,11 @@ from ..monitoring.reasons import (
     Reason,
     awaits_longer_log,
     awaits_lost_writes,
+    bodies_missing,
     disk_full,
     foreign_cluster,
     group_reasons,
+    queue_limit,
     store_problem,
 )
 
@@ -50,7 +53,7 @@ class Diagnosis(NamedTuple):
         return [
             problem
             for problem in self.problems
-            if problem.code not in (Cause.NOT_MEMBER, Cause.STORE)
+            if problem.code not in (Cause.NOT_MEMBER, Cause.STORE, Cause.QUEUE_LIMIT)
         ]
 
 
@@ -100,7 +103,7 @@ def diagnose(nodes: Sequence[Node], quorum: bool, earlier: Sequence[Node] = ()) 
         message = f"{others} answer but are not members, and store nothing"
         problems.append(Reason(Cause.NOT_MEMBER, message, "run: coterie member add NODE HOST:PORT"))
     return Diagnosis(
-        problems + _store_problems(reports),
+        problems + _missing_bodies(reports) + _queue_limits(reports) + _store_problems(reports),
         0 if down or not partitions else max(0, min(g.ready() - g.majority for g in groups)),
         sum(group.ready() for group in groups),
         sum(len(group.expected) for group in groups),
@@ -119,6 +122,40 @@ def _withheld_votes(reports: Mapping[str, Report], leaderless: Sequence[GroupId]
             holders = sorted({holder for held in longer.values() for holder in held})
             reasons.append(awaits_longer_log(name, holders, list(longer)))
     return reasons
+
+
+def _missing_bodies(reports: Mapping[str, Report]) -> list[Reason]:
+    reasons = []
+    for name, report in reports.items():
+        groups = report["raft"]["groups"].items()
+        if missing := {
+            int(n): size for n, state in groups if (size := state.get("missing_bodies"))
+        }:
+            reasons.append(bodies_missing(name, missing))
+    return reasons
+
+
+def _queue_limits(reports: Mapping[str, Report]) -> list[Reason]:
+    """Warn half a reserve early: a put is refused before it would reach the reserve."""
+    reasons = []
+    for setting, key in ((MEMORY, "memory_bytes"), (DISK, "disk_bytes")):
+        limits = {}
+        for name, report in reports.items():
+            queue = report.get("queue", {})
+            if limit := queue.get(f"{key}_max"):
+                used = queue[key]
+                if setting == DISK:  # Bodies that are still in memory count against it too.
+                    used += min(queue["memory_bytes"], queue["memory_bytes_max"] // RESIDENT_SHARE)
+                if used > limit - 1.5 * _reserve(limit):
+                    limits[name] = limit
+        if limits:
+            least = min(limits.values())
+            reasons.append(queue_limit(list(limits), setting, least, least - _reserve(least)))
+    return reasons
+
+
+def _reserve(limit: int) -> int:
+    return min(limit // RESERVE_SHARE, RESERVE_MAX)
 
 
 def _store_problems(reports: Mapping[str, Report]) -> list[Reason]:
@@ -211,10 +248,11 @@ class _Group:
         return None
 
     def ready(self) -> int:
-        """The number of voters that respond, are caught up and can write."""
+        """The number of voters that respond, are caught up, have all bodies and can write."""
         return sum(
             self.defect(name) is None
             and not self._disk_full(name)
+            and not self._replicas[name].get("missing_bodies")
             and all(self.number not in r.groups for r in _own_reasons(self._reports[name]))
             for name in self._voters
         )

@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from ...bus.keys import KeyPath
+from ...protocols.queue.quotas import UNLIMITED
 from ...protocols.session.messages import Describe, Locate
 from ...protocols.versions import CLUSTER
-from ..monitoring.reasons import OUTAGES, Cause, version_mismatch
+from ..monitoring.reasons import OUTAGES, Cause, describe_bytes, version_mismatch
 from .diagnosis import Diagnosis, Node, diagnose
 from .probe import NodeProbe, await_leader, located, members_known, reads, reports
 
@@ -37,10 +38,18 @@ WORDS = ("NODE", "ENDPOINT", "ROLE", "DURABILITY", "INSECURE", "VERSION")
 OPTIONAL_COLUMNS = ("LOG", "APPLIED", "VERSION", "DURABILITY", "LED", "MEMORY", "FSYNC P99", "TERM")
 """Columns that a narrow terminal drops, in this order."""
 
+SPACE_COLUMNS = ("NODE", "QUEUE MEMORY", "QUEUE DISK", "TO COPY")
+
 SETTLE_S = 3.0
 """How long `collect` waits for an election or a brief lag to pass."""
 
-LASTING = (Cause.UNREACHABLE, Cause.NOT_MEMBER, Cause.DISK_FULL, Cause.FOREIGN_CLUSTER)
+LASTING = (
+    Cause.UNREACHABLE,
+    Cause.NOT_MEMBER,
+    Cause.DISK_FULL,
+    Cause.FOREIGN_CLUSTER,
+    Cause.QUEUE_LIMIT,
+)
 
 
 class Status(NamedTuple):
@@ -283,7 +292,53 @@ def summary(status: Status) -> str:
     for problem in diagnosis.problems:
         level = "error" if problem in diagnosis.errors else "warning"
         lines += [f"{level}: {problem.message}", f"  next: {problem.next_step}"]
+        if problem.code == Cause.QUEUE_LIMIT:
+            lines += [f"  {line}" for line in _largest_queues(status)]
     return "\n".join(lines)
+
+
+def queue_space(status: Status) -> str:
+    """What queues use of each node's limits, and the largest queues. "" if there is no queue."""
+    found = [(name, report) for name, _, report in status.nodes if report and "queue" in report]
+    if not any(report["queue"].get("count") for _, report in found):
+        return ""
+    table = [
+        (
+            name,
+            _share(report["queue"], "memory_bytes"),
+            _share(report["queue"], "disk_bytes"),
+            describe_bytes(sum(g.get("missing_bodies", 0) for g in _groups(report).values())),
+        )
+        for name, report in found
+    ]
+    return "\n".join([aligned([SPACE_COLUMNS, *table]), *_largest_queues(status)])
+
+
+def _share(queue: Mapping[str, Any], key: str) -> str:
+    if key not in queue:  # an older release
+        return "-"
+    used, limit = describe_bytes(queue[key]), queue[f"{key}_max"]
+    return f"{used} of {describe_bytes(limit)}" if limit < UNLIMITED else used
+
+
+def _largest_queues(status: Status) -> list[str]:
+    """A line for the queue that takes the most disk space, and one for memory if that differs."""
+    sizes = {
+        name: (queue.get("disk_bytes", 0), queue.get("memory_bytes", queue["bytes"]))
+        for _, _, report in status.nodes
+        if report
+        for name, queue in report.get("queue", {}).get("queues", {}).items()
+    }
+    names = [
+        max(sizes, key=lambda name: sizes[name][place])
+        for place in (0, 1)
+        if any(size[place] for size in sizes.values())
+    ]
+    return [
+        f"largest queue{' in memory' * number}: {name!r}, {describe_bytes(sizes[name][1])} in"
+        f" memory and {describe_bytes(sizes[name][0])} on disk"
+        for number, name in enumerate(dict.fromkeys(names))
+    ]
 
 
 def _cluster_version(status: Status) -> int | None:

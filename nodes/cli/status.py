@@ -15,7 +15,7 @@ from ...clients.sync import Client
 from ...protocols.placement.messages import Ring
 from ...protocols.plugin import GroupId
 from ..admin.administration import Administration
-from ..admin.status import aligned, collect, summary, to_json, to_table, to_text
+from ..admin.status import aligned, collect, queue_space, summary, to_json, to_table, to_text
 from .common import checking, endpoints_option, json_option, listed
 
 COLUMNS = ("GROUP", "SHOULD HOLD", "HOLDS", "LEADER", "MOVING")
@@ -124,6 +124,8 @@ def status(endpoints: str, as_json: bool) -> NoReturn:
             click.echo(to_text(found))
         if ring:
             click.echo(f"\n{ring.as_table()}")
+        if space := queue_space(found):
+            click.echo(f"\n{space}")
         if queues:
             show_queues(queues)
     sys.exit(0 if found.ok else 1)

@@ -19,7 +19,7 @@ from rich.console import Console, Group
 from rich.live import Live
 from rich.text import Text
 
-from ..admin.status import Observer, Status, fitted_table, summary, to_table
+from ..admin.status import Observer, Status, fitted_table, queue_space, summary, to_table
 from ..monitoring.counters import quantile_s
 from .common import checking, endpoints_option, listed
 
@@ -161,6 +161,7 @@ def render(before: Sample, after: Sample, width: int) -> Group:
         fitted_table(RATES, nodes, left=["NODE"], optional=OPTIONAL_COLUMNS, width=width),
         # Only NOW has no fixed width, so only it wraps.
         fitted_table(PROTOCOLS, protocols, left=["PROTOCOL", "NOW"], wrapped="NOW"),
+        *([Text(space)] if (space := queue_space(after.status)) else []),
     )
 
 

@@ -42,6 +42,7 @@ def document(status: Mapping[str, Any]) -> dict[str, Any]:
         "term": control.get("term"),
         "leader": control.get("leader"),
         "groups": {str(number): _group(group) for number, group in groups.items()},
+        "body_files_copied": status["raft"].get("body_files_copied", 0),
         "turns": {
             "count": process["turns"],
             "operations": process["operations"],
@@ -86,6 +87,8 @@ def _group(group: Mapping[str, Any]) -> dict[str, Any]:
         "commit": group["commit"],
         "applied": group["applied"],
         "lag": group["commit"] - group["applied"],
+        "body_bytes": group.get("body_bytes", 0),
+        "missing_body_bytes": group.get("missing_bodies", 0),
         "peers": {
             node: {"match": match, "lag": last - match} for node, match in group["match"].items()
         },
@@ -128,6 +131,7 @@ class _Status(Collector):
         status = self._status
         for metric in chain(
             _of_groups(status["raft"]["groups"]),
+            _of_bodies(status["raft"]),
             _of_process(status["process"]),
             _of_plugins(status),
         ):
@@ -157,6 +161,17 @@ def _of_groups(groups: Mapping[Any, Any]) -> Iterator[Metric]:
     }
     text = "Entries of the leader's log that a peer is not known to have; leaders only."
     yield _gauge("raft_peer_lag_entries", text, lags, "group", "peer")
+
+
+def _of_bodies(raft: Mapping[str, Any]) -> Iterator[Metric]:
+    for name, text, key in (
+        ("body_bytes", "Size of the body files that the replica needs.", "body_bytes"),
+        ("missing_body_bytes", "Body files yet to be copied or repaired.", "missing_bodies"),
+    ):
+        sizes = {number: group.get(key, 0) for number, group in raft["groups"].items()}
+        yield _gauge(f"raft_{name}", text, sizes, "group")
+    text = "Body files copied from other replicas, or repaired."
+    yield _counter("raft_body_files_copied", text, raft.get("body_files_copied", 0))
 
 
 def _of_process(process: Mapping[str, Any]) -> Iterator[Metric]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from enum import StrEnum
 
 import msgspec
@@ -26,8 +26,10 @@ class Cause(StrEnum):
     VOTE_WITHHELD = "vote_withheld"
     UNREACHABLE = "unreachable"
     NOT_MEMBER = "not_member"
-    # The node stays healthy: locks and queues work, and restarting it would not help.
+    # The node stays healthy: everything else works, and restarting it would not help.
     STORE = "store"
+    QUEUE_LIMIT = "queue_limit"
+    BODIES_MISSING = "bodies_missing"
 
 
 OUTAGES = frozenset({Cause.UNAVAILABLE, Cause.MAJORITY_LOST, Cause.LAST_REPLICA})
@@ -145,3 +147,32 @@ def version_mismatch(who: str, difference: str) -> Reason:
 def store_problem(nodes: list[str], text: str) -> Reason:
     step = "check Redis and --store; locks and queues are not affected"
     return Reason(Cause.STORE, f"{', '.join(nodes)}: {text}", step)
+
+
+def queue_limit(nodes: list[str], setting: str, limit: int, threshold: int) -> Reason:
+    """It names no queue, because the dashboard shows it to every user."""
+    step = f"consume or purge the largest queue, or raise --{setting.replace('_', '-')}"
+    return Reason(
+        Cause.QUEUE_LIMIT,
+        f"queues on {', '.join(nodes)} are at or near their {setting.split('_')[1]} limit of"
+        f" {describe_bytes(limit)}; long ones refuse puts from {describe_bytes(threshold)}",
+        step,
+    )
+
+
+def bodies_missing(node: str, missing: Mapping[int, int]) -> Reason:
+    """`missing` has the bytes by group."""
+    groups = sorted(missing)
+    return Reason(
+        Cause.BODIES_MISSING,
+        f"{node} has yet to copy or repair {describe_bytes(sum(missing.values()))} of message"
+        f" bodies in {describe_groups(groups)}",
+        "keep all nodes running and run 'coterie member wait'; if the amount does not fall,"
+        " start the stopped nodes or put the lost files back into bodies/",
+        tuple(groups),
+    )
+
+
+def describe_bytes(count: int) -> str:
+    power = min(max(count.bit_length() - 1, 0) // 10, 4)
+    return f"{count / 1024**power:.1f} {'KMGT'[power - 1]}iB" if power else f"{count} B"

@@ -37,6 +37,16 @@ class NodeCache(msgspec.Struct):
     store: StoreHealth | None
 
 
+class NodeQueues(msgspec.Struct):
+    """All queue replicas at one node. `missing_bytes` are yet to be copied or repaired."""
+
+    memory_bytes: int
+    memory_limit_bytes: int
+    disk_bytes: int
+    disk_limit_bytes: int
+    missing_bytes: int
+
+
 class NodeRow(msgspec.Struct):
     """`role` is that in group 0, or "unreachable". `lag` is in log entries."""
 
@@ -49,6 +59,7 @@ class NodeRow(msgspec.Struct):
     uptime: float | None = None
     version: str | None = None
     cache: NodeCache | None = None
+    queues: NodeQueues | None = None
 
 
 class PartitionRow(msgspec.Struct):
@@ -222,6 +233,20 @@ def _node(name: str, endpoint: str, report: Report | None, commits: dict[str, in
         process["up_s"],
         process.get("version"),
         cache,
+        _queues(report),
+    )
+
+
+def _queues(report: Report) -> NodeQueues | None:
+    queue = report["queue"]
+    if "disk_bytes" not in queue:  # an older release
+        return None
+    return NodeQueues(
+        memory_bytes=queue["memory_bytes"],
+        memory_limit_bytes=queue["memory_bytes_max"],
+        disk_bytes=queue["disk_bytes"],
+        disk_limit_bytes=queue["disk_bytes_max"],
+        missing_bytes=sum(group["missing_bodies"] for group in report["raft"]["groups"].values()),
     )
 
 

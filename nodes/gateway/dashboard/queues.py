@@ -34,8 +34,9 @@ RATES = {"put_rate": "put", "ack_rate": "acked"}
 
 class QueueListing(Listing):
     sort: Literal[
-        "name", "ready", "leased", "delayed", "dead", "oldest", "consumers", "put_rate", "ack_rate"
-    ] = "name"
+        "name", "ready", "leased", "delayed", "dead", "oldest", "consumers", "put_rate", "ack_rate",
+        "bytes",
+    ] = "name"  # fmt: skip
 
 
 class MessageQuery(Named):
@@ -61,6 +62,7 @@ class QueueRow(msgspec.Struct):
     paused: bool
     put_rate: float | None
     ack_rate: float | None
+    bytes: int
 
 
 class QueuePage(msgspec.Struct):
@@ -113,7 +115,7 @@ class Reading(NamedTuple):
         q = self.queues[name]
         return QueueRow(
             name, q.ready, q.leased, q.delayed, q.dead, q.oldest_us / 1e6, q.consumers, q.paused,
-            self.rate(name, "put"), self.rate(name, "acked"),
+            self.rate(name, "put"), self.rate(name, "acked"), q.bytes,
         )  # fmt: skip
 
 

@@ -53,7 +53,11 @@ def status() -> dict[str, Any]:
         "reads": 4,
         "raft": {
             "cluster": 0xABC,
-            "groups": {0: group("leader", match={"node2": 38, "node3": 0}), 1: group("follower")},
+            "body_files_copied": 2,
+            "groups": {
+                0: group("leader", match={"node2": 38, "node3": 0}),
+                1: group("follower", body_bytes=700, missing_bodies=300),
+            },
         },
         "session": {"sessions": 2, "ending": 0, "ended": 1, "expired": 3},
         "lock": {"held": 1, "contended": 1, "waits": 6, "deferred": 0},
@@ -94,6 +98,9 @@ def test_prometheus_reads_it(status: dict[str, Any]) -> None:
     assert found["coterie_raft_role", (*zero, ("role", "leader"))] == 1
     assert found["coterie_raft_role", (("group", "1"), ("role", "leader"))] == 0
     assert found["coterie_raft_peer_lag_entries", (*zero, ("peer", "node3"))] == 40
+    assert found["coterie_raft_body_bytes", (("group", "1"),)] == 700
+    assert found["coterie_raft_missing_body_bytes", (("group", "1"),)] == 300
+    assert found["coterie_raft_body_files_copied_total", ()] == 2
     assert found["coterie_operations_total", ()] == 3
     assert found["coterie_turn_seconds_count", ()] == 2
     assert found["coterie_turn_seconds_bucket", (("le", "0.0005"),)] == 1

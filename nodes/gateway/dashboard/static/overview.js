@@ -29,6 +29,7 @@ export async function overview() {
     h("div.with-aside",
       card("Nodes", nodeTable(cluster)),
       card("Hash ring", ring(partitions, nodes), moves(partitions))),
+    card("Space for queues", spaceTable(nodes)),
   ];
   return { content };
 }
@@ -58,6 +59,16 @@ function nodeTable({ nodes, partitions }) {
     field("Up", "uptime", duration),
     figure("Version", (node) => node.version ?? "–"),
   ], nodes, "No node responds.");
+}
+
+function spaceTable(nodes) {
+  const share = (used, limit) => `${bytes(used)} of ${bytes(limit)}`;
+  return table([
+    text("Node", (node) => node.name),
+    figure("In memory", ({ queues }) => share(queues.memory_bytes, queues.memory_limit_bytes)),
+    figure("On disk", ({ queues }) => share(queues.disk_bytes, queues.disk_limit_bytes)),
+    figure("To copy", ({ queues }) => bytes(queues.missing_bytes)),
+  ], nodes.filter((node) => node.queues), "No node reports it.");
 }
 
 function moves(partitions) {

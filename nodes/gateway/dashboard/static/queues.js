@@ -23,6 +23,7 @@ const QUEUES = [
   ui.field("Leased", "leased"),
   ui.field("Delayed", "delayed"),
   ui.field("Dead", "dead", (count) => count && ui.badge(number(count), "bad")),
+  ui.field("Size", "bytes", bytes),
   ui.field("Puts/s", "put_rate"),
   ui.field("Acks/s", "ack_rate"),
   ui.field("Consumers", "consumers"),
@@ -74,7 +75,7 @@ export async function queue({ name = "", offset = 0, dead_offset = 0 }, user) {
     ui.tiles(
       ["Ready", number(stats.ready)], ["Oldest", oldest(stats)], ["Leased", number(stats.leased)],
       ["Delayed", number(stats.delayed)], ["Dead letters", number(stats.dead)],
-      ["Consumers", number(stats.consumers)]),
+      ["Size", bytes(stats.bytes)], ["Consumers", number(stats.consumers)]),
     ui.note(`${number(stats.put)} put, ${number(stats.acked)} acknowledged, ` +
       `${number(stats.redelivered)} redelivered. Visibility timeout ` +
       `${duration(stats.settings.visibility)}. Partition ${stats.partition} on ${stats.primary}.`),

@@ -1,0 +1,94 @@
+"""What `coterie status` says about the queues' memory, disk space and body files."""
+
+import pytest
+
+from coterie.nodes.admin.diagnosis import diagnose
+from coterie.nodes.admin.status import Status, queue_space, summary
+from coterie.nodes.monitoring.reasons import Cause
+
+MIB = 1 << 20
+NAMES = ("a", "b", "c")
+
+
+def node(name):
+    group = {
+        "role": "leader" if name == "a" else "follower", "leader": "a", "term": 1, "commit": 5,
+        "applied": 5, "last_index": 5, "missing_bodies": 0,
+        "members": [{"node": other, "voter": True, "incarnation": 0} for other in NAMES],
+    }  # fmt: skip
+    queues = {
+        "mail": {"bytes": 9 * MIB, "memory_bytes": 2048, "disk_bytes": 9 * MIB},
+        "timers": {"bytes": 100, "memory_bytes": MIB, "disk_bytes": 0},
+    }
+    report = {
+        "node": name,
+        "cluster": 1,
+        "placement": {"partitions": 1},
+        "raft": {"groups": {"0": dict(group), "1": dict(group)}},
+        "process": {"health": [], "disk_full": False},
+        "queue": {
+            "count": 2, "queues": queues if name == "a" else {},
+            "memory_bytes": MIB, "memory_bytes_max": 64 * MIB,
+            "disk_bytes": 9 * MIB, "disk_bytes_max": 80 * MIB,
+        },
+    }  # fmt: skip
+    return name, f"tcp://{name}:7001", report
+
+
+@pytest.fixture
+def nodes():
+    return [node(name) for name in NAMES]
+
+
+def observed(nodes):
+    return Status(nodes, "a", True, diagnose(nodes, True))
+
+
+def test_each_node_and_the_largest_queues_are_shown(nodes):
+    status = observed(nodes)
+    assert not status.diagnosis.problems and status.diagnosis.tolerates == 1
+    lines = queue_space(status).splitlines()
+    assert lines[1] == "a     1.0 MiB of 64.0 MiB  9.0 MiB of 80.0 MiB  0 B"
+    assert lines[4:] == [
+        "largest queue: 'mail', 2.0 KiB in memory and 9.0 MiB on disk",
+        "largest queue in memory: 'timers', 1.0 MiB in memory and 0 B on disk",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("used", "text"),
+    [
+        ({"disk_bytes": 70 * MIB}, "disk limit of 80.0 MiB; long ones refuse puts from 70.0 MiB"),
+        ({"disk_bytes": 55 * MIB, "memory_bytes": 15 * MIB}, "--queue-disk-bytes"),
+        ({"memory_bytes": 55 * MIB}, "--queue-memory-bytes"),
+    ],
+)
+def test_a_limit_is_a_warning_that_does_not_hold_up_replication(nodes, used, text):
+    nodes[1][2]["queue"] |= used
+    status = observed(nodes)
+    (problem,) = status.diagnosis.problems
+    assert problem.code == Cause.QUEUE_LIMIT and "queues on b are" in problem.message
+    assert text in summary(status) and "largest queue: 'mail'" in summary(status)
+    assert "mail" not in str(problem), "the dashboard shows it to users who may not read the queue"
+    assert status.ok and not status.diagnosis.pending
+
+
+def test_a_replica_that_lacks_bodies_does_not_count_as_a_copy(nodes):
+    nodes[2][2]["raft"]["groups"]["1"]["missing_bodies"] = 3 * MIB
+    status = observed(nodes)
+    (problem,) = status.diagnosis.pending
+    assert problem.message == "c has yet to copy or repair 3.0 MiB of message bodies in group 1"
+    assert status.ok and status.diagnosis.tolerates == 0
+    assert queue_space(status).splitlines()[3].endswith("3.0 MiB")
+
+
+def test_nodes_of_an_older_release_report_no_disk_space(nodes):
+    for _, _, report in nodes:
+        del report["queue"]["disk_bytes"], report["queue"]["disk_bytes_max"]
+        for group in report["raft"]["groups"].values():
+            del group["missing_bodies"]
+        for queue in report["queue"]["queues"].values():
+            del queue["memory_bytes"], queue["disk_bytes"]
+    status = observed(nodes)
+    assert not status.diagnosis.problems
+    assert " - " in queue_space(status) and "'mail', 9.0 MiB in memory" in queue_space(status)
