@@ -42,10 +42,12 @@ class QueueWorkload(Workload):
 
     async def work(self, work: Work) -> None:
         while work.running:
-            if work.task % PRODUCERS and not await _needs_backlog(work):
-                await _take(work, settle=False)
-            else:
+            if not work.task % PRODUCERS:
                 await _produce(work)
+            elif await _needs_backlog(work):
+                await _put(work)
+            else:
+                await _take(work, settle=False)
             await work.rest(0.03)
 
     async def finish(self, work: Work) -> None:
@@ -97,7 +99,7 @@ def _queue(work: Work) -> Any:
 async def _needs_backlog(work: Work) -> bool:
     if work.config.mix.spill:
         with contextlib.suppress(CoterieError):
-            return bool(await _queue(work).qsize() < BACKLOG_MIN)
+            return bool((await _queue(work).stats())["ready"] < BACKLOG_MIN)
     return False
 
 
