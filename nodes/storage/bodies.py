@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import contextlib
 import errno
+from collections.abc import Iterator
 
 from ...protocols.body_files import FileName, FileTask, ReadFile, WriteFile
 from .disk import Disk, DiskFull, disk_error
 
 _SUFFIX, _UNFINISHED = ".bodies", "bodies.unfinished"
+
+PAGE_BYTES = 4096
 
 
 def file_name(name: FileName) -> str:
@@ -65,15 +68,30 @@ class BodyStore:
             raise failure from error
 
     def read(self, name: FileName, offset: int, length: int) -> bytes | None:
-        """Return None if there is no such file. An unreadable sector is damage like any other."""
+        """Return None if there is no such file. An unreadable page reads as zeros, so that it
+        costs only the blocks that it touches."""
         try:
-            return self._disk.read_at(file_name(name), offset, length)
+            data = self._read(name, offset, length) or b""
+            return data + b"".join(self._pages(name, offset + len(data), offset + length))
         except FileNotFoundError:
             return None
+
+    def _pages(self, name: FileName, start: int, end: int) -> Iterator[bytes]:
+        while start < end:
+            length = min(end - start, PAGE_BYTES - start % PAGE_BYTES)
+            page = self._read(name, start, length)
+            if page == b"":
+                return  # the file is truncated
+            yield (page or b"").ljust(length, b"\0")
+            start += length
+
+    def _read(self, name: FileName, offset: int, length: int) -> bytes | None:
+        try:
+            return self._disk.read_at(file_name(name), offset, length)
         except OSError as error:
             if error.errno != errno.EIO:
                 raise
-            return b""
+            return None
 
     def remove(self, name: FileName) -> None:
         self._remove(file_name(name))

@@ -99,6 +99,10 @@ class Log:
         self._oversized_bytes = OVERSIZED * first_segment_bytes
         self._shrunk_to = 0
         """The segment that the last `shrink` started."""
+        self._unchanged_until = 0
+        """Below this `written_bytes`, the log holds about what the last `shrink` left."""
+        self._shrunk_twice = False
+        """That `shrink` found it unchanged too, so a third would only rewrite the same entries."""
         self.written_bytes = 0
 
     def open(self) -> dict[GroupId, GroupState]:
@@ -302,6 +306,8 @@ class Log:
         size = self._segments.bytes
         if size <= self._oversized_bytes or self.shrinking:
             return False
+        if self._shrunk_twice and self.written_bytes < self._unchanged_until:
+            return False
         return size > 2 * sum(record.snapshot.size for record in self._snapshots.values())
 
     def shrink(self) -> None:
@@ -318,6 +324,7 @@ class Log:
                     return
                 raise
             self._shrunk_to = self._roll(0).header.number
+            self._shrunk_twice = self.written_bytes < self._unchanged_until
         except OSError as error:
             self._error = disk_error("writing the log", error)
             raise self._error from error
@@ -332,6 +339,8 @@ class Log:
             if first > segments.released:
                 record = wal.Released(first)
                 self._append(self.encode([record]), sync=True)
+                if segments.released < self._shrunk_to:
+                    self._unchanged_until = self.written_bytes + self._oversized_bytes // OVERSIZED
                 segments.release(first)
         return segments.first < segments.released
 
@@ -408,8 +417,11 @@ class Log:
             if isinstance(record, StateRecord):
                 self._states[record.group] = record
             elif isinstance(record, SnapshotRecord):
+                if self._snapshots.get(record.group) != record:
+                    self._unchanged_until = 0
                 self._snapshots[record.group] = record
             elif isinstance(record, DropRecord):
+                self._unchanged_until = 0
                 self._snapshots.pop(record.group, None)
                 state = self._states.get(record.group)
                 if state is not None:

@@ -176,7 +176,9 @@ class LogWriter:
             quiet = log.written_bytes - written <= QUIET_BYTES
             if quiet and log.oversized and self._allocator is None:
                 log.shrink()
-            self._idle_s = SHRINK_POLL_S if log.shrinking or log.oversized else None
+            # The allocator may yet make the log oversized.
+            unsettled = self._allocator is not None or log.shrinking or log.oversized
+            self._idle_s = SHRINK_POLL_S if unsettled else None
         elif self._idle_s is None:
             self._idle_s = QUIET_S
 

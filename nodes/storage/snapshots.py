@@ -16,7 +16,7 @@ from ...protocols.records import GroupId, Snapshot
 from ...protocols.replica import Replica
 from ...protocols.restoring import restore
 from ...protocols.snapshot import DamagedSnapshot, UnknownFormat
-from .disk import Disk, disk_error
+from .disk import MIB, Disk, disk_error
 from .wal import CorruptLog, ForeignLog
 
 BLOCK_BYTES = 256 * 1024
@@ -92,6 +92,8 @@ class SnapshotStore:
             last = named.get(group)
             own = [each.snapshot for each in kept if each.group == group]
             usable = [s for s in own if last is not None and s.index <= last.index]
+            if last is not None:  # a crash may have come before `drop_older`
+                usable = [s for s in usable if s.size <= max(MIB, 2 * last.size)]
             self._remove(group, [s for s in own if s != last and s not in usable[-KEPT:]])
 
     def new_name(self, group: GroupId) -> str:

@@ -5,7 +5,8 @@
 - A file is removed only once a recorded snapshot no longer refers to it (`reclaim.py`).
 - A file that is missing or damaged is `wanted`, and copied from peers (`body_repair.py`).
 
-One write or removal is in flight at a time, so that reads do not queue behind many.
+One write or removal is in flight at a time, so that reads do not queue behind many. Writes and
+removals take turns.
 """
 
 from __future__ import annotations
@@ -28,10 +29,12 @@ REMOVALS_MAX = 8
 
 
 class Wanted(msgspec.Struct, gc=False):
-    """A file to repair. `failures` counts consecutive attempts in which no member had a block."""
+    """A file to repair. Of the failed `attempts`, `failures` counts the consecutive ones in which
+    every member said that it lacks a block."""
 
     file: BodyFile
     retry_at: float = 0.0
+    attempts: int = 0
     failures: int = 0
 
 
@@ -49,10 +52,12 @@ class Bodies:
         """By group and number. The last are repaired first."""
         self.unwritten: dict[FileName, bytes] = {}
         self.unwritten_bytes = 0
+        self._only_in_wal: set[FileName] = set()
+        """The unwritten files that entries have created. The others are copies from peers."""
         self.on_wanted: Callable[[], None] = lambda: None
         self._obsolete: dict[FileName, None] = {}
         self._pins: Counter[FileName] = Counter()
-        self._busy = False
+        self._busy = self._wrote_last = False
         self._paused_until = 0.0
         self._from_memory: deque[Callable[[], None]] = deque()
         self.deadline = FOREVER
@@ -76,6 +81,7 @@ class Bodies:
         """Store the files of the entry just applied. After a restart they may be there already."""
         for file, data in replica.body_files.take_created():
             if self.stored.get(replica.group, {}).get(file.number) != file.size:
+                self._only_in_wal.add(_name(replica.group, file))
                 self.write(replica.group, file, data)
 
     def write(self, group: GroupId, file: BodyFile, data: bytes) -> None:
@@ -86,24 +92,27 @@ class Bodies:
             self.unwritten_bytes += len(data)
             self._start_task()
 
-    def is_written(self, group: GroupId, last: int) -> bool:
-        """Whether the group's files up to number `last` have all reached the disk."""
-        return not any(name.group == group and name.number <= last for name in self.unwritten)
+    def needs_wal(self, group: GroupId, numbers: Container[int]) -> bool:
+        """Whether only the WAL could restore one of these files after a crash."""
+        return any(name.group == group and name.number in numbers for name in self._only_in_wal)
+
+    def sizes(self, group: GroupId) -> dict[int, int]:
+        """The size of each of the group's files by number, written or not."""
+        waiting = (n for n in self.unwritten if n.group == group and n not in self._obsolete)
+        return self.stored.get(group, {}) | {name.number: name.size for name in waiting}
 
     def prune(self, group: GroupId, last: int, kept: Container[int]) -> None:
         """Remove the group's files up to number `last`, except those `kept`."""
-        stored = self.stored.get(group, {})
-        for number in [number for number in stored if number <= last and number not in kept]:
-            self._obsolete[FileName(group, number, stored.pop(number))] = None
+        for number, size in self.sizes(group).items():
+            if number <= last and number not in kept:
+                self.stored.get(group, {}).pop(number, None)
+                self._obsolete[FileName(group, number, size)] = None
         self._start_task()
 
     def forget(self, group: GroupId) -> None:
         """Remove the files of a dropped replica. Its `DropRecord` must be durable."""
-        for name in [name for name in self.unwritten if name.group == group]:
-            self.unwritten_bytes -= len(self.unwritten.pop(name))
-            self._obsolete[name] = None  # its write may be in flight
         self.wanted.pop(group, None)
-        self.prune(group, max(self.stored.get(group, ()), default=0), ())
+        self.prune(group, max(self.sizes(group), default=0), ())
 
     def pin(self, group: GroupId, files: Iterable[BodyFile]) -> Callable[[], None]:
         names = Counter(_name(group, file) for file in files)
@@ -119,26 +128,33 @@ class Bodies:
         port = self._turn.port
         if self._busy:
             return
-        if self.unwritten and port.now() >= self._paused_until:
-            self._busy = True
+        for name in [n for n in self.unwritten if n in self._obsolete and n not in self._pins]:
+            self._free(name)
+        names = list(islice((n for n in self._obsolete if n not in self._pins), REMOVALS_MAX))
+        writable = self.unwritten and port.now() >= self._paused_until
+        if writable and not (names and self._wrote_last):
+            self._busy = self._wrote_last = True
             name, data = next(iter(self.unwritten.items()))
             port.body_task(WriteFile(name, data), partial(self._on_written, name))
-            return
-        if self.unwritten:
-            self.deadline = min(self.deadline, self._paused_until)
-        names = list(islice((n for n in self._obsolete if n not in self._pins), REMOVALS_MAX))
-        if names:
-            self._busy = True
+        elif names:
+            self._busy, self._wrote_last = True, False
             for name in names:
                 del self._obsolete[name]
             port.body_task(RemoveFiles(names), self._on_task_done)
+        elif self.unwritten:
+            self.deadline = min(self.deadline, self._paused_until)
+
+    def _free(self, name: FileName) -> None:
+        self.unwritten_bytes -= len(self.unwritten.pop(name))
+        self._only_in_wal.discard(name)
 
     def _on_written(self, name: FileName, written: bool) -> None:
         if not written:
             self._paused_until = self._turn.port.now() + self._turn.settings.write_pause_s
-        elif name in self.unwritten:
-            self.unwritten_bytes -= len(self.unwritten.pop(name))
-            self.stored.setdefault(name.group, {})[name.number] = name.size
+        else:
+            self._free(name)
+            if name not in self._obsolete:
+                self.stored.setdefault(name.group, {})[name.number] = name.size
             self.wanted.get(name.group, {}).pop(name.number, None)
         self._on_task_done(None)
 

@@ -24,6 +24,9 @@ FAILURES_MAX = 3
 
 SERVED_BYTES_MAX = 4 << 20
 
+PATIENCE_MAX = 32
+"""The most by which late responses multiply the timeout of a request."""
+
 
 class Attempt(msgspec.Struct, gc=False):
     """`peers[0]` has a request for the blocks from `first`. `exists` is set once any member is seen
@@ -36,6 +39,12 @@ class Attempt(msgspec.Struct, gc=False):
     first: int = 0
     exists: bool = False
     uncertain: bool = False
+
+    def expects(self, sender: NodeId, message: BlocksFetched) -> bool:
+        if not self.blocks:
+            return False  # the local copy is still being read
+        expected = (self.peers[0], self.group, self.wanted.file.number, self.first)
+        return (sender, message.group, message.number, message.first) == expected
 
 
 class BodyRepair:
@@ -51,8 +60,9 @@ class BodyRepair:
         self.deadline = FOREVER
         self.repaired = 0
         self._attempt: Attempt | None = None
-        self._unhelpful: NodeId = ""
-        """The last peer that did not respond. It is asked last."""
+        self._silent: set[NodeId] = set()
+        """The peers that have not responded since a request timed out. They are asked last."""
+        self._patience = 1
         self._serving = 0
 
     @property
@@ -68,7 +78,8 @@ class BodyRepair:
         if attempt is None:
             self._begin()
         else:
-            self._unhelpful, attempt.uncertain = attempt.peers[0], True
+            self._silent.add(attempt.peers[0])
+            attempt.uncertain = True
             self._request(attempt, attempt.wanted.file.count)
 
     def _begin(self) -> None:
@@ -79,25 +90,32 @@ class BodyRepair:
             return
         found = self._next(now)
         if found is None:
+            if not bodies.wanted:
+                self._silent, self._patience = set(), 1
             return
         number, wanted = found
         group, file = self._groups[number], wanted.file
         peers = [node for node in group.members if node != group.node]
-        peers.sort(key=lambda node: (node == self._unhelpful, node == group.leader))
+        peers.sort(key=lambda node: (node in self._silent, node == group.leader))
         self._attempt, self.deadline = Attempt(number, wanted, peers), FOREVER
         bodies.read(number, file, 0, file.count, partial(self._on_own_copy, self._attempt))
 
     def _next(self, now: float) -> tuple[GroupId, Wanted] | None:
-        """Choose a file, in the groups that this node leads first: consumers may wait for it."""
-        bodies = self._bodies
+        """Choose a file, in the groups that this node leads first: consumers may wait for it.
+
+        Retries come last and take turns, so that files which nobody has cannot starve the others.
+        """
+        bodies, retries = self._bodies, []
         for number in sorted(bodies.wanted, key=lambda number: not self._leads(number)):
             files, unneeded, found = bodies.wanted[number], [], None
             for wanted in reversed(files.values()):
                 if not bodies.is_live(number, wanted.file):
                     unneeded.append(wanted.file.number)
-                elif now < wanted.retry_at:
-                    self.deadline = min(self.deadline, wanted.retry_at)
-                elif not bodies.is_unwritten(number, wanted.file):
+                elif bodies.is_unwritten(number, wanted.file):
+                    continue
+                elif wanted.retry_at:
+                    retries.append((number, wanted))
+                else:
                     found = number, wanted
                     break
             for file in unneeded:
@@ -106,7 +124,11 @@ class BodyRepair:
                 del bodies.wanted[number]
             if found is not None:
                 return found
-        return None
+        found = min(retries, key=lambda retry: retry[1].retry_at, default=None)
+        if found is not None and now < found[1].retry_at:
+            self.deadline = found[1].retry_at
+            return None
+        return found
 
     def _leads(self, number: GroupId) -> bool:
         group = self._groups.get(number)
@@ -129,16 +151,16 @@ class BodyRepair:
         first = attempt.first = blocks.index(None, start)
         stop = file.stop(first, self._turn.settings.repair_bytes)
         port.send(attempt.peers[0], FetchBlocks(attempt.group, file, first, stop))
-        self.deadline = port.now() + self._timeout_s
+        self.deadline = port.now() + self._patience * self._timeout_s
 
     def on_fetched(self, sender: NodeId, message: BlocksFetched) -> None:
-        attempt = self._attempt
-        if attempt is None or not attempt.blocks:
+        attempt, was_silent = self._attempt, sender in self._silent
+        self._silent.discard(sender)
+        if attempt is None or not attempt.expects(sender, message):
+            if was_silent:  # its link or disk is slow, and would never meet the same timeout
+                self._patience = min(2 * self._patience, PATIENCE_MAX)
             return
         file, first = attempt.wanted.file, attempt.first
-        expected = (attempt.peers[0], attempt.group, file.number, first)
-        if (sender, message.group, message.number, message.first) != expected:
-            return
         attempt.uncertain |= message.behind
         attempt.exists |= bool(message.blocks)
         for block, data in zip(range(first, file.count), message.blocks, strict=False):
@@ -160,6 +182,21 @@ class BodyRepair:
         wanted.failures = wanted.failures + 1 if attempt.exists and not attempt.uncertain else 0
         if wanted.failures >= FAILURES_MAX:
             self.on_lost(attempt.group, wanted.file, attempt.blocks)
+        wanted.attempts += 1
+        if wanted.attempts == FAILURES_MAX and not wanted.failures:
+            self._warn_stalled(attempt)
+
+    def _warn_stalled(self, attempt: Attempt) -> None:
+        file = attempt.wanted.file
+        if attempt.uncertain:
+            advice = "Start the members that are down, or replace their data directories"
+        else:
+            advice = "Put it back, or create an empty file of that name to give up its messages"
+        self._turn.port.warn(
+            "body file unavailable",
+            f"no member that responds can repair bodies/{attempt.group}-{file.number}-{file.size}"
+            f".bodies. Its messages wait, and so do moves of group {attempt.group}. {advice}",
+        )
 
     # --- serving peers ---
 
@@ -167,7 +204,8 @@ class BodyRepair:
         file, first, stop = request.file, request.first, request.stop
         if self._serving >= self._turn.settings.fetches or not 0 <= first < stop <= file.count:
             return
-        if not 0 <= file.offset(stop) - file.offset(first) <= SERVED_BYTES_MAX:
+        offsets = [file.offset(block) for block in range(first, stop + 1)]
+        if offsets != sorted(offsets) or offsets[-1] - offsets[0] > SERVED_BYTES_MAX:
             return
         behind = group.replica.number < file.number
 

@@ -125,6 +125,6 @@ class Reclaimer:
         return found
 
     def _unused_bytes(self, replica: Replica) -> int:
-        stored, live = self._bodies.stored.get(replica.group, {}), replica.body_files.live
+        sizes, live = self._bodies.sizes(replica.group), replica.body_files.live
         last = replica.number
-        return sum(size for number, size in stored.items() if number <= last and number not in live)
+        return sum(size for number, size in sizes.items() if number <= last and number not in live)

@@ -99,7 +99,7 @@ class Snapshots:
         self.wanted[group.group] = None
 
     def request(self, group: Group) -> None:
-        if self.saving != group.group and group.group not in self._unrecorded:
+        if not self._in_progress(group.group):
             self.schedule(group)
 
     def take(self, group: Group) -> None:
@@ -114,7 +114,7 @@ class Snapshots:
         """Make these groups independent of the oldest WAL segment."""
         for number in numbers:
             group = self.groups.get(number)
-            if group is None or number in self.wanted or self.saving == number:
+            if group is None or number in self.wanted or self._in_progress(number):
                 continue
             behind = group.replica.applied > (group.snapshot.index if group.snapshot else 0)
             if (behind and not compaction.is_cheap(group)) or not compaction.copy_forward(group):
@@ -159,6 +159,9 @@ class Snapshots:
                 self._save(group)
                 return
 
+    def _in_progress(self, number: GroupId) -> bool:
+        return self.saving == number or number in self._unrecorded
+
     def _is_recorded(self, group: Group) -> bool:
         return group.recorded_write <= self.turn.durable and group.group not in self._unrecorded
 
@@ -196,7 +199,7 @@ class Snapshots:
     def _record_saved(self) -> None:
         """A record lets the WAL drop the entries from which body files could be made again."""
         for number in list(self._unrecorded):
-            if self.bodies.is_written(number, self._captures[number].number):
+            if not self.bodies.needs_wal(number, self._captures[number].files):
                 group, capture = self.groups[number], self._captures.pop(number)
                 previous = group.snapshot
                 self._record(group, self._unrecorded.pop(number))

@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from coterie.protocols.body_files import FileName, FileTask, ReadFile, WriteFile
 from coterie.protocols.commands import CommandCodec, Window
 from coterie.protocols.plugin import (
     Command,
@@ -112,6 +113,9 @@ class Disk:
     snapshots: dict[tuple[int, Snapshot], bytes] = field(default_factory=dict)
     removed: dict[int, int] = field(default_factory=dict)
     """Per group the index up to which entries are gone with their segments."""
+    bodies: dict[FileName, bytes] = field(default_factory=dict)
+    body_room: float = float("inf")
+    """The bytes that all body files may take."""
 
     def read(self, group: int, first: int, bytes_max: int) -> list[Entry]:
         """The entries on disk from `first` on, as `Log.read` gives them."""
@@ -234,6 +238,12 @@ class Port(FakePort):
     def drop(self, group: int) -> None:
         self.tasks.append(("drop", (group,)))
 
+    def drop_older(self, group: int, snapshot: Snapshot) -> None:
+        self.tasks.append(("drop_older", (group, snapshot)))
+
+    def body_task(self, task: FileTask, done: Callable[[Any], None]) -> None:
+        self.tasks.append(("body_task", (task, done)))
+
     def applied(self, plugin: str, group: int, token: Any, results: Sequence[Result]) -> None:
         assert token not in self.applied_results
         self.note(f"answers {token}: {len(results)} applied")
@@ -343,9 +353,11 @@ class RaftCluster:
         guarded: bool = False,
         batched: bool = False,
         cluster_version: int = 0,
+        machine: Callable[[], Notes] = Notes,
     ) -> None:
         """Without a `cluster_version`, there are no clock marks and no hibernation."""
         self.cluster_version = cluster_version
+        self.machine = machine
         self.wall_errors_us: dict[str, int] = {}
         self.seed = seed
         self.time = 1000.0
@@ -398,7 +410,7 @@ class RaftCluster:
         codec = CommandCodec({"note": (Note, Noted)})
 
         def machines(group: int) -> dict[str, StateMachine]:
-            return {"note": Notes()}
+            return {"note": self.machine()}
 
         replicas = Replicas(machines, codec, self.settings.digest_operations)
         recovered = disk.recover()
@@ -411,7 +423,7 @@ class RaftCluster:
                 restore(replica, [disk.snapshots[group, snapshot]])
         raft = Raft(
             identity, self.settings, replicas, recovered, self.configured,
-            self.plugins.get(name, PLUGINS),
+            self.plugins.get(name, PLUGINS), list(disk.bodies),
         )  # fmt: skip
         port = self.ports[name] = Port(self, name)
         port.pending, port.tasks = [], []
@@ -536,6 +548,27 @@ class RaftCluster:
     def _drop(raft: Raft, disk: Disk, group: int) -> None:
         for key in [key for key in disk.snapshots if key[0] == group]:
             del disk.snapshots[key]
+
+    @staticmethod
+    def _drop_older(raft: Raft, disk: Disk, group: int, snapshot: Snapshot) -> None:
+        for key in list(disk.snapshots):
+            if key[0] == group and key[1].index < snapshot.index:
+                del disk.snapshots[key]
+
+    @staticmethod
+    def _body_task(raft: Raft, disk: Disk, task: FileTask, done: Callable[[Any], None]) -> None:
+        result: bytes | bool | None = None
+        if isinstance(task, WriteFile):
+            result = sum(map(len, disk.bodies.values())) + len(task.data) <= disk.body_room
+            if result:
+                disk.bodies[task.name] = task.data
+        elif isinstance(task, ReadFile):
+            if task.name in disk.bodies:
+                result = disk.bodies[task.name][task.offset : task.offset + task.length]
+        else:
+            for name in task.names:
+                disk.bodies.pop(name, None)
+        raft.on_body_task(done, result)
 
     def compact(self, name: str, group: int = 0) -> Snapshot:
         """Have a node snapshot a group, and forget all its entries up to there."""

@@ -228,6 +228,9 @@ class World:
         needed = [group.needs() for group in self.groups if self.certain]
         assert all(segment is None or segment >= self.log.oldest for segment in needed)
 
+    def shrink(self) -> None:
+        self.log.shrink()
+
     def prepare(self) -> None:
         self.log.prepare()
 
@@ -260,7 +263,7 @@ class World:
 
 STEPS = (
     *["append"] * 6, *["conclude"] * 3, "truncate", "snapshot", "install", "copy_forward", "drop",
-    "shorten", "shorten", "prepare", "crash", "reopen", "read", "read",
+    "shorten", "shorten", "prepare", "crash", "reopen", "read", "read", "shrink",
 )  # fmt: skip
 
 

@@ -12,7 +12,7 @@ def test_leaderships_are_given_away_now_and_then() -> None:
     """Where all disks are full, leaderships come back at once: that made 50 terms a second."""
     nothing: Any = None
     maintenance = DiskMaintenance(
-        nothing, nothing, execute=nothing, clock=nothing, schedule=nothing,
+        nothing, nothing, nothing, execute=nothing, clock=nothing, schedule=nothing,
         on_full=nothing, on_failed=nothing,
     )  # fmt: skip
     given: list[float] = []

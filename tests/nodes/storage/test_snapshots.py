@@ -113,6 +113,19 @@ def test_the_start_cleans_up() -> None:
     assert disk.names() == []
 
 
+@pytest.mark.parametrize("restart", [False, True])
+def test_a_much_larger_predecessor_is_removed(restart: bool) -> None:
+    disk = MemoryDisk()
+    store, large, small = SnapshotStore(disk), Snapshot(1, 1, 2 << 20, b"a"), snapshot_of(b"small")
+    for group, snapshot in ((1, large), (1, small), (2, large)):
+        disk.create(file_name(group, snapshot), 0)
+    if restart:
+        store.clean({1: small, 2: large})
+    else:
+        store.drop_older(1, small)
+    assert disk.names() == [file_name(1, small), file_name(2, large)]
+
+
 def test_the_start_refuses_to_go_on_without_what_the_log_names() -> None:
     disk = MemoryDisk()
     store = SnapshotStore(disk)

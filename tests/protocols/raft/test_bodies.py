@@ -1,0 +1,494 @@
+"""Body files on a node: writing, repair, refill, membership guards and giving space back."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+import pytest
+
+from coterie.protocols.body_files import BodyFile, FileName, Ledger, WriteFile
+from coterie.protocols.errors import Code
+from coterie.protocols.plugin import Moment, Result
+from coterie.protocols.raft.bodies import REMOVALS_MAX
+from coterie.protocols.raft.group import FOREVER
+from coterie.protocols.raft.messages import AppendEntries, BlocksFetched, FetchBlocks
+from coterie.protocols.raft.settings import Settings
+from coterie.protocols.records import Member
+from coterie.protocols.replica import Replica
+
+from support.raft_harness import Note, Noted, Notes, Packet, RaftCluster
+
+GROUP = 1
+BLOCK, BLOCKS = 1000, 4
+FILE = BLOCK * BLOCKS
+SETTINGS = Settings(reclaim_bytes=FILE // 2, repair_bytes=2 * BLOCK, unwritten_bytes=40 * FILE)
+REVIEWS_S = 4 * SETTINGS.reclaim_s
+
+
+class Filing(Notes):
+    """The note "create" makes a file, "remove N" removes one, and "clear" drops all other notes."""
+
+    def attach(self, replica: Replica) -> None:
+        self.ledger = replica.body_files = Ledger()
+
+    def apply(self, moment: Moment, operation: Note) -> Result:
+        verb, _, number = operation.text.partition(" ")
+        if verb == "create":
+            blocks = [bytes([moment.number, block]) * (BLOCK // 2) for block in range(BLOCKS)]
+            self.ledger.create(moment.number, blocks)
+        elif verb == "remove":
+            self.ledger.remove(self.ledger.live[int(number)])
+        elif verb == "clear":
+            self.texts.clear()
+        else:
+            self.texts.append(operation.text)
+        return Noted(moment.number)
+
+    def snapshot(self) -> Iterable[bytes]:
+        return [msgspec.msgpack.encode((self.texts, list(self.ledger.live.values())))]
+
+    def restore(self, chunk: bytes) -> None:
+        self.texts, files = msgspec.msgpack.decode(chunk, type=tuple[list[str], list[BodyFile]])
+        for file in files:
+            self.ledger.add(file)
+
+
+class Cluster(RaftCluster):
+    """n1 leads both groups. `lost` has what the nodes have given up."""
+
+    def __init__(self, nodes: int = 3, **options: Any) -> None:
+        self.lost: list[tuple[str, int, list[bool]]] = []
+        super().__init__(nodes, groups=2, settings=SETTINGS, machine=Filing, **options)
+        self.nodes["n1"].turn.promotable = lambda *_: False
+        for group in (0, GROUP):
+            self.set_deadline("n1", self.time, group)
+        self.advance(0.01)
+        assert self.leaders(GROUP) == ["n1"]
+
+    def boot(self, name: str, client_endpoint: str = "") -> Any:
+        raft = super().boot(name, client_endpoint)
+        raft.repair.on_lost = lambda _, file, blocks: self.lost.append(
+            (name, file.number, [block is None for block in blocks])
+        )
+        return raft
+
+    def apply(self, *texts: str) -> list[int]:
+        """Apply notes on all reachable nodes, and return their operation numbers."""
+        token = self.propose("n1", *texts, token=object(), group=GROUP)
+        self.settle()
+        self.advance(2 * SETTINGS.heartbeat_s)
+        results: Any = self.ports["n1"].applied_results[token]
+        return [result.count for result in results]
+
+    def create(self, count: int = 1) -> list[int]:
+        return self.apply(*["create"] * count)
+
+    def remove(self, *numbers: int) -> None:
+        self.apply(*(f"remove {number}" for number in numbers))
+
+    def files(self, name: str) -> list[int]:
+        return sorted(file.number for file in self.disks[name].bodies)
+
+    def file(self, number: int) -> BodyFile:
+        return self.group("n1", GROUP).replica.body_files.live[number]
+
+    def damage(self, name: str, number: int, *blocks: int) -> None:
+        data = bytearray(self.disks[name].bodies[named(number)])
+        for block in blocks:
+            data[block * BLOCK] ^= 1
+        self.disks[name].bodies[named(number)] = bytes(data)
+
+    def read_file(self, name: str, number: int) -> Any:
+        results: list[Any] = []
+        self.nodes[name].bodies.read(GROUP, self.file(number), 0, BLOCKS, results.append)
+        self.flush(name)
+        return results[0]
+
+    def is_intact(self, name: str, number: int) -> bool:
+        data = self.disks[name].bodies.get(named(number), b"")
+        return None not in self.file(number).split(0, BLOCKS, data)
+
+    def fall_behind(self, name: str, count: int) -> list[int]:
+        """Create files while a node is down, so that it needs a snapshot."""
+        self.crash(name)
+        numbers = self.create(count)
+        self.snapshot_and_restart("n1")
+        return numbers
+
+    def snapshot_and_restart(self, name: str) -> None:
+        self.compact(name, GROUP)
+        self.restart(name)
+        self.nodes[name].turn.promotable = lambda *_: False
+        self.time += SETTINGS.election_timeout_max_s
+        for other in self.nodes:
+            for group in (0, GROUP):
+                self.set_deadline(other, self.time + (other != "n1") * 5, group)
+        self.advance(0.01)
+        assert self.leaders(GROUP) == ["n1"]
+
+    def taken(self, name: str) -> int:
+        return self.nodes[name].snapshots.taken
+
+
+def named(number: int) -> FileName:
+    return FileName(GROUP, number, FILE)
+
+
+def is_repair(packet: Packet) -> bool:
+    return type(packet.message) is FetchBlocks
+
+
+@pytest.fixture
+def cluster() -> Cluster:
+    return Cluster()
+
+
+# --- writing and removing ---
+
+
+def test_all_replicas_write_the_same_files(cluster: Cluster) -> None:
+    numbers = cluster.create(2)
+    assert cluster.files("n1") == numbers
+    assert cluster.disks["n1"].bodies == cluster.disks["n2"].bodies == cluster.disks["n3"].bodies
+    assert not cluster.nodes["n2"].bodies.unwritten_bytes
+
+
+def test_a_file_waits_in_memory_for_space_and_holds_back_the_snapshot(cluster: Cluster) -> None:
+    cluster.disks["n2"].body_room = 0
+    [number] = cluster.create()
+    assert None not in cluster.read_file("n2", number)
+    cluster.nodes["n2"].compact([GROUP])
+    cluster.advance(1)
+    cluster.nodes["n2"].compact([GROUP])
+    assert cluster.group("n2", GROUP).snapshot is None
+    assert not cluster.nodes["n2"].snapshots.wanted, "one is saved already"
+    cluster.disks["n2"].body_room = FILE
+    cluster.advance(1)
+    assert cluster.is_intact("n2", number) and cluster.taken("n2") == 1
+
+
+def test_a_file_that_a_crash_lost_is_made_again_from_the_log(cluster: Cluster) -> None:
+    cluster.disks["n2"].body_room = 0
+    [number] = cluster.create()
+    cluster.nodes["n2"].compact([GROUP])
+    cluster.advance(1)
+    cluster.disks["n2"].body_room, cluster.cut = FILE, is_repair
+    cluster.restart("n2")
+    cluster.advance(1)
+    assert cluster.is_intact("n2", number)
+
+
+def test_a_drain_frees_a_disk_that_is_too_full_for_the_last_file(cluster: Cluster) -> None:
+    cluster.disks["n2"].body_room = 2 * FILE
+    cluster.remove(*cluster.create(3))
+    cluster.advance(REVIEWS_S)
+    assert cluster.files("n2") == [] and not cluster.nodes["n2"].bodies.unwritten_bytes
+
+
+def test_a_file_that_is_drained_before_it_is_written_does_not_stay(cluster: Cluster) -> None:
+    cluster.disks["n2"].body_room = 0
+    cluster.remove(*cluster.create())
+    cluster.advance(REVIEWS_S)
+    cluster.disks["n2"].body_room = FILE
+    cluster.advance(REVIEWS_S)
+    assert cluster.files("n2") == []
+
+
+def test_a_follower_with_too_much_unwritten_takes_no_entries(cluster: Cluster) -> None:
+    cluster.disks["n2"].body_room = 0
+    cluster.create(41)
+    cluster.apply("later")
+    assert cluster.texts("n2", GROUP) == []
+    cluster.disks["n2"].body_room = float("inf")
+    cluster.advance(2)
+    assert cluster.texts("n2", GROUP) == ["later"] and len(cluster.files("n2")) == 41
+
+
+def test_steady_writes_do_not_starve_removals(cluster: Cluster) -> None:
+    numbers = cluster.create(2 * REMOVALS_MAX)
+    bodies, port = cluster.nodes["n2"].bodies, cluster.ports["n2"]
+    cluster.autosync = False
+    for number in range(100, 104):
+        bodies.write(GROUP, Ledger().create(number, [b"x"]), b"x")
+    bodies.prune(GROUP, numbers[-1], ())
+    writes = []
+    while port.tasks:
+        writes.append(isinstance(port.tasks[0][1][0], WriteFile))
+        assert cluster.work("n2", flush=False) == 1
+    assert writes == [True, False, True, False, True, True]
+
+
+def test_a_file_stays_until_the_snapshot_record_is_durable(cluster: Cluster) -> None:
+    [number] = cluster.create()
+    cluster.compact("n2", GROUP)
+    cluster.remove(number)
+    cluster.autosync = False
+    cluster.nodes["n2"].snapshots.schedule(cluster.group("n2", GROUP))
+    cluster.flush("n2")
+    while cluster.work("n2"):
+        pass
+    assert cluster.taken("n2") == 2 and cluster.files("n2") == [number]
+    cluster.sync("n2")
+    cluster.autosync = True
+    cluster.restart("n2")  # before the removal
+    assert cluster.files("n2") == []
+
+
+@pytest.mark.parametrize("room", [0, FILE])
+def test_a_pinned_file_stays_readable(cluster: Cluster, room: int) -> None:
+    cluster.disks["n2"].body_room = room
+    [number] = cluster.create()
+    bodies, file, results = cluster.nodes["n2"].bodies, cluster.file(number), []
+    unpin = bodies.pin(GROUP, [file])
+    cluster.remove(number)
+    for later in (room, FILE):
+        cluster.disks["n2"].body_room = later
+        cluster.advance(REVIEWS_S)
+        bodies.read(GROUP, file, 0, BLOCKS, results.append)
+        cluster.flush("n2")
+        assert None not in results.pop()
+    unpin()
+    cluster.flush("n2")
+    assert cluster.files("n2") == [] and not bodies.stored_bytes() and not bodies.unwritten_bytes
+
+
+@pytest.mark.parametrize("crash", [False, True])
+def test_a_dropped_replica_loses_its_files_and_gets_them_again(crash: bool) -> None:
+    cluster = Cluster(4)
+    cluster.disks["n4"].body_room = FILE
+    numbers = cluster.create(2)
+    members = list(cluster.group("n1", GROUP).members.values())
+    assert cluster.nodes["n1"].reconfigure(GROUP, members[:3]) is None
+    cluster.apply("removed")
+    cluster.autosync = False
+    cluster.nodes["n4"].hosted.drop(GROUP, cluster.group("n1", GROUP).configurations[-1][0])
+    cluster.flush("n4")
+    cluster.work("n4")
+    assert cluster.files("n4") == numbers[:1], "the drop is not durable yet"
+    cluster.sync("n4")
+    cluster.autosync, cluster.disks["n4"].body_room = True, float("inf")
+    if crash:
+        cluster.restart("n4")
+    cluster.advance(1)
+    assert cluster.files("n4") == []
+    cluster.nodes["n4"].hosted.begin(GROUP)
+    learner = Member("n4", cluster.incarnations["n4"], False)
+    assert cluster.nodes["n1"].reconfigure(GROUP, [*members[:3], learner]) is None
+    cluster.advance(1)
+    assert cluster.files("n4") == numbers
+
+
+# --- repair ---
+
+
+def test_a_file_is_pieced_together_from_damaged_copies(cluster: Cluster) -> None:
+    [number] = cluster.create()
+    for name, blocks in {"n1": (0, 1, 3), "n2": (0, 2), "n3": (1, 2, 3)}.items():
+        cluster.damage(name, number, *blocks)
+    assert [block is None for block in cluster.read_file("n1", number)] == [True, True, False, True]
+    cluster.advance(3)
+    assert all(cluster.is_intact(name, number) for name in cluster.names) and not cluster.lost
+
+
+def test_a_block_that_was_damaged_on_the_way_is_refused(cluster: Cluster) -> None:
+    [number] = cluster.create()
+    cluster.damage("n1", number, 0)
+    cluster.read_file("n1", number)
+    cluster.advance(0, deliver=False)
+    [request] = cluster.on_wire(kind=FetchBlocks)
+    cluster.hand(request.to, "n1", BlocksFetched(GROUP, number, 0, (bytes(BLOCK),) * 9, False))
+    cluster.advance(1)
+    assert cluster.is_intact("n1", number)
+
+
+def test_a_block_is_given_up_only_once_every_member_has_said_it_lacks_it(cluster: Cluster) -> None:
+    [number] = cluster.create()
+    for name in cluster.names:
+        cluster.damage(name, number, 2)
+    cluster.crash("n3")
+    cluster.read_file("n1", number)
+    cluster.advance(10)
+    assert not cluster.lost
+    assert "Start the members that are down" in cluster.ports["n1"].warnings[-1][1]
+    cluster.restart("n3")
+    cluster.advance(10)
+    assert ("n1", number, [False, False, True, False]) in cluster.lost
+
+
+def test_a_member_that_has_yet_to_create_the_file_is_waited_for(cluster: Cluster) -> None:
+    cluster.cut = lambda packet: packet.to == "n3" and type(packet.message) is AppendEntries
+    [number] = cluster.create()
+    for name in ("n1", "n2"):
+        cluster.damage(name, number, 2)
+    cluster.read_file("n1", number)
+    cluster.advance(10)
+    cluster.cut = lambda _: False
+    cluster.advance(3)
+    assert cluster.is_intact("n1", number) and not cluster.lost
+
+
+def test_a_file_that_no_member_has_is_not_given_up(cluster: Cluster) -> None:
+    [number] = cluster.create()
+    copies = [disk.bodies.pop(named(number)) for disk in cluster.disks.values()]
+    assert cluster.read_file("n1", number) is None
+    cluster.advance(10)
+    assert not cluster.lost and "Put it back" in cluster.ports["n1"].warnings[-1][1]
+    cluster.disks["n3"].bodies[named(number)] = copies[0]
+    cluster.advance(3)
+    assert all(cluster.is_intact(name, number) for name in cluster.names)
+
+
+def test_files_that_cannot_be_repaired_do_not_starve_the_others(cluster: Cluster) -> None:
+    first, *hopeless = cluster.create(4)
+    cluster.crash("n3")
+    cluster.damage("n1", first, 0)
+    for number in hopeless:
+        cluster.damage("n1", number, 0)
+        cluster.damage("n2", number, 0)
+    for number in (first, *hopeless):
+        cluster.read_file("n1", number)
+    cluster.advance(10)
+    assert cluster.is_intact("n1", first)
+
+
+def test_repair_finishes_when_responses_take_longer_than_the_timeout(cluster: Cluster) -> None:
+    [number] = cluster.create()
+    cluster.damage("n1", number, 0, 3)
+    delayed: list[tuple[float, Packet]] = []
+
+    def delay(packet: Packet) -> bool:
+        if is_repair(packet):
+            delayed.append((cluster.time + 2.0, packet))
+        return is_repair(packet)
+
+    cluster.cut = delay
+    cluster.read_file("n1", number)
+    for _ in range(200):
+        cluster.advance(0.1)
+        while delayed and delayed[0][0] <= cluster.time:
+            packet = delayed.pop(0)[1]
+            cluster.hand(packet.sender, packet.to, packet.message)
+    assert cluster.is_intact("n1", number)
+
+
+def test_members_that_are_down_cost_one_timeout_each() -> None:
+    cluster = Cluster(5)
+    numbers = cluster.create(10)
+    cluster.crash("n2")
+    cluster.crash("n3")
+    cluster.disks["n1"].bodies.clear()
+    for number in numbers:
+        cluster.read_file("n1", number)
+    cluster.advance(2)
+    assert cluster.files("n1") == numbers
+
+
+@pytest.mark.parametrize(
+    ("ends", "first", "stop"),
+    [((9,), -1, 1), ((9,), 0, 2), ((9,), 1, 1), ((), 0, 1), ((1 << 30,), 0, 1), ((9, 0, 9), 0, 3)],
+)
+def test_a_malformed_request_is_ignored(
+    cluster: Cluster, ends: tuple[int, ...], first: int, stop: int
+) -> None:
+    file = BodyFile(1, b"".join(struct.pack("<II", end, 0) for end in ends))
+    cluster.hand("n2", "n1", FetchBlocks(GROUP, file, first, stop))
+    assert not cluster.on_wire(kind=BlocksFetched)
+
+
+def test_a_request_with_wrong_checksums_causes_no_repair(cluster: Cluster) -> None:
+    [number] = cluster.create()
+    cluster.hand("n2", "n1", FetchBlocks(GROUP, Ledger().create(number, [bytes(FILE)]), 0, 1))
+    assert not cluster.nodes["n1"].bodies.wanted and not cluster.ports["n1"].warnings
+
+
+# --- refill and membership ---
+
+
+def test_a_refill_resumes_after_a_crash(cluster: Cluster) -> None:
+    numbers = cluster.fall_behind("n3", 3)
+    cluster.cut = is_repair
+    cluster.restart("n3")
+    cluster.advance(1)
+    assert cluster.nodes["n3"].snapshots.installed and cluster.files("n3") == []
+    cluster.cut = lambda _: False
+    cluster.restart("n3")
+    cluster.advance(1)
+    assert cluster.files("n3") == numbers
+
+
+def test_copies_that_wait_for_the_disk_do_not_hold_back_snapshots(cluster: Cluster) -> None:
+    cluster.fall_behind("n3", 2)
+    cluster.disks["n3"].body_room = 0
+    cluster.restart("n3")
+    cluster.advance(1)
+    cluster.apply("later")
+    assert cluster.nodes["n3"].bodies.unwritten_bytes
+    assert cluster.compact("n3", GROUP).index == cluster.group("n3", GROUP).replica.applied
+
+
+def test_a_learner_is_promoted_only_with_all_files_on_its_disk() -> None:
+    cluster = Cluster(4, learners=["n4"])
+    numbers = cluster.fall_behind("n4", 2)
+    cluster.nodes["n1"].turn.promotable = lambda *_: True
+    cluster.disks["n4"].body_room = FILE
+    cluster.restart("n4")
+    cluster.advance(3)
+    assert cluster.nodes["n4"].snapshots.installed
+    assert not cluster.group("n1", GROUP).members["n4"].voter
+    cluster.disks["n4"].body_room = 2 * FILE
+    cluster.advance(3)
+    assert cluster.group("n1", GROUP).members["n4"].voter and cluster.files("n4") == numbers
+
+
+def test_a_leader_that_lacks_a_file_removes_learners_but_no_voter() -> None:
+    cluster = Cluster(4, learners=["n4"])
+    [number] = cluster.create()
+    raft, members = cluster.nodes["n1"], list(cluster.group("n1", GROUP).members.values())
+    cluster.cut = is_repair
+    cluster.damage("n1", number, 0)
+    cluster.read_file("n1", number)
+    assert raft.reconfigure(GROUP, members[:3]) is None
+    cluster.advance(1)
+    refusal = raft.reconfigure(GROUP, members[:2])
+    assert refusal is not None and refusal.code is Code.BUSY
+    cluster.cut = lambda _: False
+    cluster.advance(3)
+    assert raft.reconfigure(GROUP, members[:2]) is None
+
+
+# --- giving space back ---
+
+
+def test_one_snapshot_frees_drained_files_and_then_all_work_ends(cluster: Cluster) -> None:
+    kept, *drained = cluster.create(4)
+    cluster.advance(REVIEWS_S)
+    assert cluster.taken("n2") == 0
+    cluster.remove(*drained)
+    cluster.advance(2 * REVIEWS_S)
+    for name, raft in cluster.nodes.items():
+        assert cluster.files(name) == [kept] and cluster.taken(name) == 1
+        assert raft.reclaimer.deadline == raft.repair.deadline == raft.bodies.deadline == FOREVER
+
+
+def test_a_large_state_is_not_saved_again_for_one_file(cluster: Cluster) -> None:
+    [number] = cluster.create()
+    cluster.apply("x" * 8 * FILE)
+    cluster.compact("n2", GROUP)
+    cluster.remove(number)
+    cluster.advance(REVIEWS_S)
+    assert cluster.taken("n2") == 1
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_the_snapshots_of_a_cleared_state_go(cluster: Cluster, restart: bool) -> None:
+    cluster.apply(*["x" * BLOCK] * 20)
+    cluster.compact("n2", GROUP)
+    if restart:
+        cluster.restart("n2")
+    cluster.apply("clear")
+    cluster.advance(REVIEWS_S)
+    [(_, snapshot)] = cluster.disks["n2"].snapshots
+    assert snapshot.size < BLOCK
