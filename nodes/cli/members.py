@@ -205,7 +205,8 @@ def wait_for_replication(endpoints: str, timeout: float | None, as_json: bool) -
         Observer(addresses) as observer,
         count_bar("replicating") as show,
     ):
-        observer.sample(read=False)  # notes the commit indexes that all replicas must reach
+        # The first sample notes the commit indexes that all replicas must reach.
+        refill.update(report for _, _, report in observer.sample(read=False).nodes if report)
         while True:
             time.sleep(POLL_S)
             status = observer.sample()

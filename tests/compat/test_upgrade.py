@@ -14,6 +14,7 @@ from coterie.nodes.admin.administration import Administration
 from coterie.nodes.admin.status import collect, rows, summary
 from coterie.protocols.versions import CLUSTER_VERSION
 
+from support import mixed_backlog
 from support.ports import find_free, free_base
 from support.processes import coterie as command
 from support.processes import until
@@ -151,6 +152,21 @@ def test_an_old_node_lists_by_prefix_and_the_newer_cache_calls_are_unsupported(o
                 with pytest.raises(coterie.Unsupported, match="cluster version 3"):
                     cache.replace("a", b"new")
                 assert dict(cache) == {"a": b"", "c": b""}
+
+
+def test_a_released_backlog_opens_whole_and_moves_to_disk(old, new, tmp_path):
+    old.configure_raft(snapshot_operations=20)  # part in a snapshot, part in the log
+    new.env |= mixed_backlog.SMALL_MEMORY
+    with contextlib.closing(Nodes(tmp_path, 1)) as nodes:
+        nodes.start(0, old)
+        with coterie.Client(nodes.endpoints, timeout=mixed_backlog.WAIT_S) as client:
+            mixed_backlog.fill(client)
+        until(lambda: any(tmp_path.glob("node0/snapshots/[1-9]*")), "a partition's snapshot")
+        nodes.start(0, new)
+        mixed_backlog.wait_until_on_disk(tmp_path / "node0")
+        nodes.start(0, new)
+        with coterie.Client(nodes.endpoints, timeout=mixed_backlog.WAIT_S) as client:
+            mixed_backlog.check(client)
 
 
 def digests(installation):
