@@ -31,7 +31,7 @@ from .messages import (
     WatchCondition,
 )
 from .quotas import Weight
-from .records import MESSAGE_BYTES, RECORD_BYTES, STEP
+from .records import MESSAGE_BYTES, RECORD_BYTES, STEP, header_overhead
 
 ROWS_MAX = 10_000
 BODY_BYTES_MAX = 1 << 20
@@ -113,7 +113,7 @@ def _estimate_option_bytes(row: Row) -> int | Failure:
     total = sum(len(name) + len(value) for name, value in row.headers)
     if len(row.headers) > HEADERS_MAX or total > HEADER_BYTES_MAX:
         return _HEADERS
-    return total
+    return total + header_overhead(row) if row.headers else 0
 
 
 def _queue(operation: Any) -> Failure | None:

@@ -33,6 +33,11 @@ class Deadlines(Generic[T]):
     def __bool__(self) -> bool:
         return bool(self._ticks)
 
+    @property
+    def ticks(self) -> int:
+        """The number of distinct ticks."""
+        return len(self._ticks)
+
     def add(self, deadline_us: int, number: int, value: T) -> None:
         tick = deadline_us >> TICK_BITS
         items = self._ticks.get(tick)

@@ -4,8 +4,8 @@ A block is a MessagePack list of rows. A body's address is (file, block, positio
 the operation number of its `Seal`. Compaction keeps addresses: it puts nil in place of a row that
 is gone, and empties a block without any.
 
-Only the files that messages refer to are replicated state. The counts here may lag behind a purge,
-so no operation's outcome may depend on them.
+Only the files that messages refer to, and their `peak`, are replicated state. The other counts may
+lag behind a purge, so no operation's outcome may depend on them.
 """
 
 from __future__ import annotations
@@ -52,12 +52,13 @@ class Files:
         """Create a file, of which `total` bytes are in use."""
         self.uses[number] = FileUse(self.ledger.create(number, blocks), masks, total, total)
 
-    def replace(self, number: int, new_number: int, blocks: Sequence[bytes]) -> None:
+    def replace(self, number: int, new_number: int, blocks: Sequence[bytes], peak: int) -> None:
         use = self.uses.get(number)
         if use is not None:
             self.ledger.remove(use.file)
-            use.file, use.peak = self.ledger.create(new_number, blocks), use.bytes
-            self.sparse.pop(number, None)
+            use.file, use.peak = self.ledger.create(new_number, blocks), peak or use.peak
+            if 2 * use.bytes > use.peak:  # more may have left since the leader read the file
+                self.sparse.pop(number, None)
 
     def release(self, number: int, block: int, position: int, count: int, total: int) -> None:
         """Give up `count` consecutive rows, with `total` bytes of bodies and headers."""
@@ -76,9 +77,9 @@ class Files:
 
     # --- restoring a snapshot ---
 
-    def restore(self, number: int, file: BodyFile) -> None:
+    def restore(self, number: int, file: BodyFile, peak: int) -> None:
         self.ledger.add(file)
-        self.uses[number] = FileUse(file, [0] * file.count, 0, file.size)
+        self.uses[number] = FileUse(file, [0] * file.count, 0, peak)
 
     def claim(self, number: int, block: int, position: int, count: int, total: int) -> None:
         use = self.uses[number]

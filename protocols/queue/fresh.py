@@ -15,6 +15,7 @@ from .files import FileBuilder
 from .messages import Row
 from .records import FIRST_PRIORITY, Batch, rank, size
 from .sealed import SealedBatch
+from .usage import Usage
 
 UNLIMITED = 1 << 64
 
@@ -58,15 +59,18 @@ class Lane:
             self.taken = self.taken_bytes = 0
         return Batch(batch.first + start, batch.at_us, rows), total
 
-    def seal(self, builder: FileBuilder) -> SealedBatch:
+    def seal(self, builder: FileBuilder, usage: Usage) -> None:
         """Move the first rows of `batches` into the builder's current block."""
         block, position, batches = builder.block, builder.position, []
         while self.batches and builder.block == block and not builder.full:
             batch, total = self.take(*builder.room)
             builder.add(batch.rows, total)
+            usage.add_rows(batch.rows, total, -1)
             batches.append(batch)
-        self.sealed.append(SealedBatch.of(builder.number, block, position, batches))
-        return self.sealed[-1]
+        sealed = SealedBatch.of(builder.number, block, position, batches)
+        self.sealed.append(sealed)
+        usage.add_sealed(sealed.count, sealed.total)
+        usage.add_fixed(sealed.memory)
 
 
 class Taken(NamedTuple):
@@ -111,12 +115,12 @@ class Fresh:
             insort(self.levels, level)
         return lane
 
-    def seal(self, builder: FileBuilder) -> Iterator[SealedBatch]:
+    def seal(self, builder: FileBuilder, usage: Usage) -> None:
         """Seal messages until the file is full, lowest priority first: it is needed last."""
         for level in reversed(self.levels):
             lane = self.lanes[level]
             while lane.batches and not builder.full:
-                yield lane.seal(builder)
+                lane.seal(builder, usage)
 
     @property
     def first_rank(self) -> int:

@@ -10,7 +10,7 @@ from collections.abc import Iterator, MutableMapping
 from ..sorted_keys import SortedKeys
 from .deadlines import Deadlines
 from .fresh import UNLIMITED, Fresh
-from .records import GROUP_BYTES, STEP, Record
+from .records import GROUP_BYTES, STEP, Record, text_memory
 from .store import Group, MessageStore
 from .usage import Usage
 
@@ -56,7 +56,7 @@ def _fresh(fresh: Fresh, usage: Usage) -> Iterator[None]:
                 work += 1
             else:
                 batch, total = lane.take(STEP, UNLIMITED)
-                usage.add_rows(-len(batch.rows), -total)
+                usage.add_rows(batch.rows, total, -1)
                 work += len(batch.rows)
             if work >= STEP:
                 work = 0
@@ -72,7 +72,9 @@ def _records(
         for _ in range(min(STEP, len(messages))):
             _, record = messages.popitem()
             deadline_us = record.due_us or (record.expires_us if record.row.ttl_us else 0)
-            if index is not None and deadline_us:
+            if index is None:  # a dead letter
+                store.usage.add_fixed(-text_memory(record.reason))
+            elif deadline_us:
                 index.drop(deadline_us, record.id)
             store.usage.drop_record(record)
         yield

@@ -393,17 +393,20 @@ class Seal(Internal, frozen=True, tag=29):
 @since(3)
 class Compact(Internal, frozen=True, tag=30):
     """Replace the blocks of a body file with ones that hold only the bodies still in use. Every
-    body keeps its address."""
+    body keeps its address. `used_bytes` is the estimated size of those bodies, or 0 if unknown."""
 
     file: int
     blocks: tuple[bytes, ...]
+    used_bytes: int = 0
 
 
 class Shortage(Message, frozen=True):
-    """A node has used up the `limit` of one of its settings. `queue` holds the most: `bytes`."""
+    """A node has reached the reserve of one of its settings, and has `free` bytes left of `limit`.
+    `queue` holds the most: `bytes`."""
 
     setting: str
     limit: int
+    free: int
     queue: str
     bytes: int
 
@@ -413,7 +416,7 @@ class ReportShortage(Message, frozen=True, tag=31):
     version 3). It is repeated while it holds."""
 
     groups: tuple[int, ...]
-    shortage: Shortage | None
+    shortages: tuple[Shortage, ...]
 
 
 MESSAGES: tuple[type[Message], ...] = (

@@ -1,8 +1,8 @@
 """The queue plugin: validates requests, admits puts and proposes expiries.
 
-Each partition this node leads has a `Dispatcher` that delivers messages, and a `Spiller` that
-moves bodies to disk. Only the leader checks deadlines. It proposes what it finds, and the table
-checks again when the entry is applied.
+Each partition this node leads has a `Dispatcher` that delivers messages. `BodyDisk` moves bodies to
+disk and back. Only the leader checks deadlines. It proposes what it finds, and the table checks
+again when the entry is applied.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from ..plugin import (
 )
 from . import admission
 from .consumers import CONSUMER_TTL_S
+from .disk import BodyDisk
 from .dispatcher import Dispatcher, LeaseProposal
 from .messages import (
     BEGIN,
@@ -53,12 +54,10 @@ from .messages import (
     UpdateCredit,
     WatchCondition,
 )
-from .peeks import Peeks, PendingResponse
+from .peeks import PendingResponse
 from .queue import Queue
 from .quotas import CACHE_SHARE, DISK_IS_BEHIND, Quotas, Weight
-from .reader import BodyReader
-from .records import MESSAGE_BYTES
-from .spilling import Proposal, Spiller, SpillSettings
+from .spilling import Proposal, SpillSettings
 from .stats import summarize
 from .table import NO_QUEUE, QueueTable, is_satisfied
 
@@ -77,9 +76,6 @@ is usually their acknowledgement. No caller waits for it."""
 
 SCAN_S = 0.04
 """How often partitions that this node only follows are checked for garbage."""
-
-CACHE_IDLE_S = 2.0
-"""The cache of blocks is emptied when it has not been used for this long."""
 
 FOREVER = float("inf")
 
@@ -113,12 +109,7 @@ class QueuePlugin(ValidatingPlugin):
         self.spill_settings = SpillSettings()
         self.cache_bytes = memory_bytes // CACHE_SHARE
         self._dispatchers: dict[GroupId, Dispatcher] = {}
-        self._spillers: dict[GroupId, Spiller] = {}
-        self._source: BodySource | None = None
-        self._reader: BodyReader | None = None
-        self._peeks: Peeks | None = None
-        self._wake: Callable[[], object] = lambda: None
-        self._clear_cache_at = 0.0
+        self._disk: BodyDisk | None = None
         self._weight = _WEIGHTLESS
         """Of the puts in the request being validated."""
         self._refused_for_room = False
@@ -130,9 +121,8 @@ class QueuePlugin(ValidatingPlugin):
 
     def attach(self, source: BodySource, wake: Callable[[], object]) -> None:
         """Use the node's body files. `wake` gives this plugin a turn."""
-        self._source, self._wake, self.quotas.spills = source, wake, True
-        self._reader = BodyReader(source, self.cache_bytes, wake)
-        self._peeks = Peeks(self._reader)
+        self._disk = BodyDisk(source, self.spill_settings, self.cache_bytes, wake)
+        self.quotas.spills = True
 
     def start(self, port: Port) -> None:
         self.port = self.quotas.port = port
@@ -143,12 +133,8 @@ class QueuePlugin(ValidatingPlugin):
 
     def on_lost(self, group: GroupId, file: BodyFile, blocks: Blocks) -> None:
         """Some blocks of a body file are damaged on every replica."""
-        if group in self._spillers:
-            self.port.note(
-                f"body file {file.number} of group {group} has {blocks.count(None)} blocks that are"
-                " damaged on every replica; their messages will become dead letters"
-            )
-            self._spillers[group].on_lost(self._table(group), file, blocks)
+        if self._disk is not None and group in self._disk.spillers:
+            self._disk.spillers[group].on_lost(file, blocks)
 
     def machine(self, group: GroupId) -> QueueTable | None:
         return QueueTable() if group != CONTROL else None
@@ -187,13 +173,12 @@ class QueuePlugin(ValidatingPlugin):
         if dispatcher is None:
             return None  # proposing will fail with NOT_LEADER
         group, name, quotas = request.group, operation.queue, self.quotas
-        table = self._table(group)
-        if (refusal := quotas.refusal(group, table, name, weight, request.readable)) is not None:
+        table, disk = self._table(group), self._disk
+        if disk is not None and quotas.is_behind(group, table, name, disk.source.unwritten_bytes):
+            return DISK_IS_BEHIND
+        if (refusal := quotas.admit(group, table, operation, weight, request.readable)) is not None:
             self._refused_for_room = True
             return refusal
-        if self._source and quotas.is_behind(group, table, name, self._source.unwritten_bytes):
-            return DISK_IS_BEHIND
-        quotas.reserve(weight)
         resident, fixed = self._weight
         self._weight = Weight(resident + weight.resident, fixed + weight.fixed)
         dispatcher.on_put(name, len(operation.rows))
@@ -264,8 +249,8 @@ class QueuePlugin(ValidatingPlugin):
         if type(query) is WatchCondition:
             return self._await(dispatcher, table, client, query)
         queue, moment = table.queues.get(query.queue), self.port.moment(group)
-        if type(query) is Peek and self._peeks and queue is not None and queue.store.usage.sealed:
-            return self._peeks.run(group, queue, query, moment, response)
+        if type(query) is Peek and self._disk and queue is not None and queue.store.usage.sealed:
+            return self._disk.peeks.run(group, queue, query, moment, response)
         return table.query(moment, query)
 
     def _validate_query(self, query: Query) -> Failure | None:
@@ -288,11 +273,10 @@ class QueuePlugin(ValidatingPlugin):
     def _is_satisfied(
         self, group: GroupId, queue: Queue, condition: int, count: int, total: int
     ) -> bool:
-        if condition == ROOM:
-            weight = Weight(count * MESSAGE_BYTES + total, 0)
-            if self.quotas.refusal(group, self._table(group), queue.name, weight) is not None:
-                self._refused_for_room = True
-                return False
+        table = self._table(group)
+        if condition == ROOM and not self.quotas.has_room(group, table, queue.name, count, total):
+            self._refused_for_room = True
+            return False
         return is_satisfied(queue, condition, count, total)
 
     # --- the turn ends --------------------------------------------------------------------------
@@ -356,15 +340,13 @@ class QueuePlugin(ValidatingPlugin):
         super().on_leader(group, leader, term)
         if group in self._dispatchers:
             self._dispatchers.pop(group).sender.close()
-        if group in self._spillers:
-            self._spillers.pop(group).closed = True
+        disk = self._disk
+        if disk is not None:
+            disk.stop_leading(group)
         if leader == self.port.node and group != CONTROL:
-            port, source = self.port, self._source
-            self._dispatchers[group] = Dispatcher(port, group, self._reader)
-            if source is not None:
-                self._spillers[group] = Spiller(
-                    port, group, source, self.spill_settings, self._wake
-                )
+            self._dispatchers[group] = Dispatcher(self.port, group, disk.reader if disk else None)
+            if disk is not None:
+                disk.lead(self.port, group)
 
     def stop_deliveries(self, to: Callable[[int], bool]) -> None:
         """Withdraw the credit of the selected clients' consumers."""
@@ -379,8 +361,8 @@ class QueuePlugin(ValidatingPlugin):
         if self._garbage:
             return now
         wanted = self.quotas.report_at
-        if self._reader is not None and self._reader.cached_bytes:
-            wanted = min(wanted, max(now, self._clear_cache_at))
+        if self._disk is not None:
+            wanted = min(wanted, max(now, self._disk.cache_deadline))
         for until, _ in self._lingering.values():
             wanted = min(wanted, until)
         for group, dispatcher in self._dispatchers.items():
@@ -397,8 +379,8 @@ class QueuePlugin(ValidatingPlugin):
             if wanted <= now:
                 return now
         shared, resident_max = table.shared, self.quotas.resident_max
-        if (shared.resident > resident_max or shared.files.sparse) and group in self._spillers:
-            wanted = min(wanted, max(now, self._spillers[group].deadline(table, resident_max)))
+        if (shared.resident > resident_max or shared.files.sparse) and self._disk is not None:
+            wanted = min(wanted, max(now, self._disk.spillers[group].deadline(resident_max)))
         if dispatcher.sender.retries:
             wanted = min(wanted, dispatcher.sender.retries[0][0])
         if dispatcher.registry.count or dispatcher.registry.waiting:
@@ -425,11 +407,8 @@ class QueuePlugin(ValidatingPlugin):
             self._serve(request)
         if now >= self.quotas.report_at:
             self._scan_at = now
-        if self._reader is not None and now >= self._clear_cache_at:
-            self._clear_cache_at = now + CACHE_IDLE_S
-            self._reader.clear_if_unused()
-        for group, spiller in self._spillers.items():
-            spiller.on_deadline(self._table(group), self.quotas.resident_max)
+        if self._disk is not None:
+            self._disk.on_deadline(now, self.quotas.resident_max)
         for group, dispatcher in self._dispatchers.items():
             dispatcher.sender.retry(now)
             if now >= dispatcher.registry.sweep_at and (
@@ -467,11 +446,11 @@ class QueuePlugin(ValidatingPlugin):
         """Report the space that all replicas here use, and the queues that this node leads."""
         led = [(self._table(group), dispatcher) for group, dispatcher in self._dispatchers.items()]
         times = [self.port.real_time_us(group) for group in self._dispatchers]
-        quotas, source, reader = self.quotas, self._source, self._reader
+        quotas = self.quotas
         held = [table.shared for _, table in quotas.tables()]
-        buffers = source.unwritten_bytes + reader.cached_bytes if source and reader else 0
+        buffers = self._disk.buffered_bytes if self._disk else 0
         return {
-            "memory_bytes": sum(shared.bytes for shared in held) + quotas.proposed + buffers,
+            "memory_bytes": sum(shared.memory for shared in held) + quotas.proposed + buffers,
             "memory_bytes_max": quotas.memory_bytes,
             "disk_bytes": sum(shared.files.ledger.bytes for shared in held),
             "disk_bytes_max": quotas.disk_bytes,

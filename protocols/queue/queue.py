@@ -572,7 +572,6 @@ class Queue:
 
     def check(self) -> None:
         store = self.store
-        store.check()
         self.dedup.check()
         assert len(store.leased) <= LEASED_MAX
         assert len(store.dead) <= DEAD_MAX

@@ -8,6 +8,7 @@ put is proposed, so a node can exceed a limit by the puts in flight at other lea
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from math import ceil
 from typing import Any, NamedTuple
 
 import msgspec
@@ -15,7 +16,8 @@ import msgspec
 from ..body_files import VERSION
 from ..errors import NOT_REMEMBERED, Code
 from ..plugin import Failure, GroupId, NodeId, Port
-from .messages import ReportShortage, Shortage
+from .messages import Put, ReportShortage, Shortage
+from .records import MESSAGE_BYTES, size
 from .table import QueueTable
 from .usage import Usage
 
@@ -27,7 +29,11 @@ RESERVE_SHARE, RESERVE_MAX = 8, 256 << 20
 """The reserve is this fraction of a limit, up to a maximum."""
 
 SHORT_SHARE = 8
-"""A queue is short while it uses at most this fraction of the reserve."""
+"""A queue is short while it uses at most this fraction of the reserve. If short queues together
+exceed the reserve, it is this fraction of what is still free."""
+
+REFUSALS_MAX = 1_024
+"""Queues whose last refused put is remembered."""
 
 RESIDENT_SHARE, CACHE_SHARE, BACKLOG_SHARE = 4, 16, 8
 """Fractions of the memory: for bodies, divided among the partitions; for blocks that were read;
@@ -47,11 +53,14 @@ class Weight(NamedTuple):
     resident: int
     fixed: int
 
+    def of(self, setting: str) -> int:
+        """What it adds to a queue's share of a limit."""
+        return self.resident + self.fixed if setting == MEMORY else self.resident
+
 
 class _Survey(msgspec.Struct):
-    """One resource at `at_s`: what short queues use together, and the largest queue."""
+    """What short queues use of a resource together, and the largest queue."""
 
-    at_s: float = -SURVEY_S
     short_bytes: int = 0
     queue: str = ""
     bytes: int = 0
@@ -73,8 +82,11 @@ class Quotas:
         self.proposed_fixed = 0
         self.report_at = float("inf")
         self._used: dict[str, int] | None = None
-        self._surveys = {MEMORY: _Survey(), DISK: _Survey()}
-        self._reported: dict[NodeId, tuple[float, tuple[GroupId, ...], Shortage]] = {}
+        self._surveys: dict[tuple[str, int], _Survey] = {}
+        self._surveys_until = 0.0
+        self._overheads: dict[str, Weight] = {}
+        """By queue: the weight of a row of its last refused put, without its `size`."""
+        self._reported: dict[NodeId, tuple[float, ReportShortage]] = {}
         self._told: dict[NodeId, None] = {}
 
     def forget_usage(self) -> None:
@@ -109,18 +121,12 @@ class Quotas:
             memory = disk = 0
             for group, table in self.tables():
                 shared = table.shared
-                memory += shared.bytes
+                memory += shared.memory
                 disk += shared.files.ledger.bytes + shared.resident
                 if shared.resident > self.resident_max:
                     memory -= self._excess(group, table)
             self._used = {MEMORY: memory, DISK: disk}
         return self._used
-
-    def _limit(self, setting: str) -> int:
-        return self.memory_bytes if setting == MEMORY else self.disk_bytes
-
-    def _reserve(self, setting: str) -> int:
-        return min(self._limit(setting) // RESERVE_SHARE, RESERVE_MAX)
 
     def _share(self, setting: str, group: GroupId, usage: Usage) -> int:
         """What one queue uses of a limit."""
@@ -129,11 +135,14 @@ class Quotas:
         spills = usage.resident > self.resident_max and self._spills(group)
         return usage.fixed + (self.resident_max if spills else usage.resident)
 
-    def _survey(self, setting: str) -> _Survey:
-        survey, now = self._surveys[setting], self.port.now()
-        if now >= survey.at_s + SURVEY_S:
-            survey = self._surveys[setting] = _Survey(now)
-            short = self._reserve(setting) // SHORT_SHARE
+    def _survey(self, setting: str, limit: int) -> _Survey:
+        """`limit`, which may be another node's, decides which queues are short."""
+        if (now := self.port.now()) >= self._surveys_until:
+            self._surveys, self._surveys_until = {}, now + SURVEY_S
+        survey = self._surveys.get((setting, limit))
+        if survey is None:
+            survey = self._surveys[setting, limit] = _Survey()
+            short = _reserve(limit) // SHORT_SHARE
             for group, table in self.tables():
                 for name, queue in table.queues.items():
                     share = self._share(setting, group, queue.store.usage)
@@ -143,45 +152,80 @@ class Quotas:
                         survey.queue, survey.bytes = name, share
         return survey
 
-    def _shortage(self, setting: str) -> Shortage:
-        survey = self._survey(setting)
-        return Shortage(setting, self._limit(setting), survey.queue, survey.bytes)
+    def _reached(self, memory: int, disk: int) -> list[tuple[str, int, int]]:
+        """(setting, limit, free) of each reserve that this node reaches with more bytes in use."""
+        used = self.used()
+        limits = (
+            (MEMORY, self.memory_bytes, self.memory_bytes - used[MEMORY] - memory),
+            (DISK, self.disk_bytes, self.disk_bytes - used[DISK] - disk),
+        )
+        return [(name, limit, free) for name, limit, free in limits if free < _reserve(limit)]
+
+    def _shortage(self, setting: str, limit: int, free: int) -> Shortage:
+        survey = self._survey(setting, limit)
+        return Shortage(setting, limit, free, survey.queue, survey.bytes)
 
     # --- admission ---
 
-    def refusal(
+    def admit(
         self,
         group: GroupId,
         table: QueueTable,
-        name: str,
+        put: Put,
         weight: Weight,
         readable: Callable[[str], bool] | None = None,
     ) -> Failure | None:
-        """Why a put does not fit. `readable` tells which queues the error may name."""
-        used, resident = self.used(), weight.resident + self.proposed
-        fixed = weight.fixed + self.proposed_fixed
-        memory = fixed if self._spills(group) else fixed + resident
-        for setting, more in ((MEMORY, memory), (DISK, resident)):
-            full = used[setting] + more > self._limit(setting) - self._reserve(setting)
-            if full and not self._fits_reserve(setting, group, table, name, weight):
-                return _full(self.port.node, self._shortage(setting), readable)
-        for node, (until_s, groups, shortage) in self._reported.items():
-            full = group in groups and self.port.now() < until_s
-            if full and not self._fits_reserve(shortage.setting, group, table, name, weight):
+        """Reserve room for a put, or return why it is refused. `readable` tells which queues the
+        error may name."""
+        name, shortages = put.queue, self._shortages(group, weight)
+        for node, shortage in shortages:
+            if not self._is_short(shortage, group, table, name, weight):
+                self._remember_overhead(put, weight)
                 return _full(node, shortage, readable)
+        if shortages:
+            for setting, limit in dict.fromkeys((s.setting, s.limit) for _, s in shortages):
+                self._survey(setting, limit).short_bytes += weight.of(setting)
+        self.reserve(weight)
         return None
 
-    def _fits_reserve(
-        self, setting: str, group: GroupId, table: QueueTable, name: str, weight: Weight
+    def has_room(
+        self, group: GroupId, table: QueueTable, name: str, count: int, total: int
     ) -> bool:
-        queue, reserve = table.queues.get(name), self._reserve(setting)
-        more = weight.resident + (weight.fixed if setting == MEMORY else 0)
-        own = self._share(setting, group, queue.store.usage) if queue is not None else 0
-        survey = self._survey(setting)
-        if own + more > reserve // SHORT_SHARE or survey.short_bytes + more > reserve:
+        """Whether `count` rows of `total` bytes would be admitted. They are taken to be like the
+        last refused ones; otherwise a producer that waits for room would retry in a tight loop."""
+        row = self._overheads.get(name, Weight(MESSAGE_BYTES, 0))
+        weight = Weight(count * row.resident + total, count * row.fixed)
+        shortages = self._shortages(group, weight)
+        return all(self._is_short(one, group, table, name, weight) for _, one in shortages)
+
+    def _remember_overhead(self, put: Put, weight: Weight) -> None:
+        count, resident = len(put.rows), weight.resident - sum(map(size, put.rows))
+        self._overheads.pop(put.queue, None)
+        self._overheads[put.queue] = Weight(ceil(resident / count), ceil(weight.fixed / count))
+        if len(self._overheads) > REFUSALS_MAX:
+            del self._overheads[next(iter(self._overheads))]
+
+    def _shortages(self, group: GroupId, weight: Weight) -> list[tuple[NodeId, Shortage]]:
+        """The reserves, on any replica, that a put would use."""
+        resident, fixed = weight.resident + self.proposed, weight.fixed + self.proposed_fixed
+        own = self._reached(fixed if self._spills(group) else fixed + resident, resident)
+        found = [(self.port.node, self._shortage(*one)) for one in own]
+        for node, (until_s, report) in self._reported.items():
+            if group in report.groups and self.port.now() < until_s:
+                found += [(node, shortage) for shortage in report.shortages]
+        return found
+
+    def _is_short(
+        self, shortage: Shortage, group: GroupId, table: QueueTable, name: str, weight: Weight
+    ) -> bool:
+        """Whether the queue may use the reserve for this put."""
+        setting, reserve = shortage.setting, _reserve(shortage.limit)
+        queue, more = table.queues.get(name), weight.of(setting)
+        own = more + (self._share(setting, group, queue.store.usage) if queue is not None else 0)
+        if own > reserve // SHORT_SHARE:
             return False
-        survey.short_bytes += more
-        return True
+        crowded = self._survey(setting, shortage.limit).short_bytes + more > reserve
+        return not crowded or own <= shortage.free // SHORT_SHARE
 
     def is_behind(self, group: GroupId, table: QueueTable, name: str, unwritten: int) -> bool:
         """Whether puts come faster than their bodies reach the disk. The longest queues wait
@@ -196,15 +240,14 @@ class Quotas:
     # --- other nodes ---
 
     def on_report(self, sender: NodeId, report: ReportShortage) -> None:
-        if report.shortage is None or report.shortage.setting not in self._surveys:
-            self._reported.pop(sender, None)
+        if report.shortages:
+            self._reported[sender] = self.port.now() + REPORT_TTL_S, report
         else:
-            self._reported[sender] = self.port.now() + REPORT_TTL_S, report.groups, report.shortage
+            self._reported.pop(sender, None)
 
     def report(self) -> None:
         """Tell the leaders of this node's partitions when it has reached a reserve, or left it."""
-        used, now = self.used(), self.port.now()
-        full = [s for s in used if used[s] > self._limit(s) - self._reserve(s)]
+        full, now = self._reached(0, 0), self.port.now()
         if full and self._told and now < self.report_at:
             return
         told, self._told = self._told, {}
@@ -215,8 +258,12 @@ class Quotas:
             if leader is not None and leader != self.port.node:
                 self._told[leader] = None
         for node in {**told, **self._told}:
-            shortage = self._shortage(full[0]) if node in self._told else None
-            self.port.send(node, ReportShortage(groups, shortage))
+            shortages = tuple(self._shortage(*one) for one in full) if node in self._told else ()
+            self.port.send(node, ReportShortage(groups, shortages))
+
+
+def _reserve(limit: int) -> int:
+    return min(limit // RESERVE_SHARE, RESERVE_MAX)
 
 
 def _full(node: NodeId, shortage: Shortage, readable: Callable[[str], bool] | None) -> Failure:

@@ -30,11 +30,14 @@ STEP = 1_000
 LEASE_BYTES = 256 * 1024
 """A `Lease` stops once it has leased this many bytes."""
 
-MESSAGE_BYTES, RECORD_BYTES = 180, 300
-"""Measured memory overhead of a row, and the extra for a `Record`."""
+MESSAGE_BYTES, RECORD_BYTES = 300, 240
+"""Measured memory overhead of a row that was put alone, and the extra for a `Record`."""
 
-GROUP_BYTES, SEALED_BATCH_BYTES = 500, 350
+GROUP_BYTES, SEALED_BATCH_BYTES = 500, 450
 """The same for a message group, and for a `SealedBatch` besides its index."""
+
+HEADER_BYTES, TICK_BYTES = 180, 300
+"""The same for a header, and for each distinct tick at which a delay or ttl ends."""
 
 ROW_BYTES = 20
 """Approximate size of a row in a body file, without body and headers."""
@@ -115,3 +118,18 @@ def size(row: Row) -> int:
     if not row.headers:
         return len(row.body) or (row.size if type(row) is SealedRow else 0)
     return len(row.body) + sum(len(name) + len(value) for name, value in row.headers)
+
+
+def header_overhead(row: Row) -> int:
+    """The memory of its headers beyond their `size`."""
+    total = 0
+    for name, value in row.headers:
+        total += HEADER_BYTES
+        if not (name.isascii() and value.isascii()):
+            total += text_memory(name) + text_memory(value)
+    return total
+
+
+def text_memory(text: str) -> int:
+    """A character outside ASCII can make Python use four bytes for each."""
+    return len(text) if text.isascii() else 4 * len(text)

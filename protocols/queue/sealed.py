@@ -8,8 +8,12 @@ import msgspec
 
 from .records import SEALED_BATCH_BYTES, Batch, SealedRow, size
 
-_encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(tuple[list[int], list[int]]).decode
+
+
+def _encode(index: tuple[list[int], list[int]]) -> bytes:
+    # The copy frees the spare capacity of the encoder's buffer.
+    return bytes(memoryview(msgspec.msgpack.encode(index)))
 
 
 class SealedBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):

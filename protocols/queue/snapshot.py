@@ -56,6 +56,7 @@ class DedupPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=3):
 class FilePart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4):
     number: int
     file: BodyFile
+    peak: int
 
 
 class SealedFreshPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
@@ -92,7 +93,7 @@ class Copy(msgspec.Struct, gc=False):
 
 def capture(queues: dict[str, Queue], shared: Shared) -> Iterator[bytes]:
     """Capture the queues now and encode them lazily."""
-    files = {number: use.file for number, use in shared.files.uses.items()}
+    files = {n: FilePart(n, use.file, use.peak) for n, use in shared.files.uses.items()}
     return _encode([_copy(queue) for queue in queues.values()], _Chunks(files))
 
 
@@ -110,7 +111,7 @@ def _copy(queue: Queue) -> Copy:
 class _Chunks:
     """Collects parts into chunks. `records` and `bytes` include the part about to be added."""
 
-    def __init__(self, files: dict[int, BodyFile]) -> None:
+    def __init__(self, files: dict[int, FilePart]) -> None:
         self._undescribed = files
         self._parts: list[Part] = []
         self.records = self.bytes = 0
@@ -120,9 +121,8 @@ class _Chunks:
 
     def describe(self, number: int) -> None:
         """Add the part of a body file, unless that was done."""
-        file = self._undescribed.pop(number, None)
-        if file is not None:
-            self.add(FilePart(number, file))
+        if number in self._undescribed:
+            self.add(self._undescribed.pop(number))
 
     def take(self) -> Iterator[bytes]:
         """Yield the current chunk, unless it is empty."""
@@ -234,7 +234,7 @@ def restore(queues: dict[str, Queue], shared: Shared, chunk: bytes) -> None:
             ) = part.counts  # fmt: skip
             queues[queue.name] = queue
         elif type(part) is FilePart:
-            shared.files.restore(part.number, part.file)
+            shared.files.restore(part.number, part.file, part.peak)
         else:
             _restore_messages(queues[next(reversed(queues))], part)
 

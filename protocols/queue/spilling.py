@@ -64,14 +64,15 @@ class Spiller:
         """The bytes in use of each sparse file at the last review."""
         self._quiet: deque[int] = deque()
 
-    def deadline(self, table: QueueTable, resident_max: int) -> float:
+    def deadline(self, resident_max: int) -> float:
+        table = self._table()
         wanted = self._seal_at if self._must_seal(table, resident_max) else FOREVER
         if not self._compacting and (self._quiet or table.shared.files.sparse):
             wanted = min(wanted, 0.0 if self._quiet else self._review_at)
         return wanted
 
-    def on_deadline(self, table: QueueTable, resident_max: int) -> None:
-        now = self._port.now()
+    def on_deadline(self, resident_max: int) -> None:
+        table, now = self._table(), self._port.now()
         if now >= self._seal_at and self._must_seal(table, resident_max):
             self._seal(table)
         if not self._compacting and not self._quiet and now >= self._review_at:
@@ -140,16 +141,20 @@ class Spiller:
         if use.bytes and not lacking and not self.closed:
             self._replace(number, use, blocks)
 
-    def on_lost(self, table: QueueTable, file: BodyFile, blocks: Blocks) -> None:
+    def on_lost(self, file: BodyFile, blocks: Blocks) -> None:
         """Give up the blocks that no replica has. Their messages become dead letters."""
-        for number, use in table.shared.files.uses.items():
+        for number, use in self._table().shared.files.uses.items():
             if use.file == file and not self._compacting:
+                self._port.note(
+                    f"body file {file.number} of group {self._group} has {blocks.count(None)}"
+                    " blocks that are damaged on every replica; their messages become dead letters"
+                )
                 self._replace(number, use, blocks)
 
     def _replace(self, number: int, use: FileUse, blocks: Blocks) -> None:
         self._compacting = True
         kept = [compact_block(b or b"", mask) for b, mask in zip(blocks, use.masks, strict=True)]
-        self._propose(Compact(number, tuple(kept)), self._on_compacted)
+        self._propose(Compact(number, tuple(kept), use.bytes), self._on_compacted)
 
     def _on_compacted(self, applied: bool) -> None:
         self._compacting = False
@@ -158,3 +163,8 @@ class Spiller:
 
     def _propose(self, operation: Seal | Compact, done: Callable[[bool], None]) -> None:
         self._port.propose(self._group, leader_command("queue", [operation]), Proposal(done))
+
+    def _table(self) -> QueueTable:
+        table = self._port.machine(self._group)
+        assert isinstance(table, QueueTable)
+        return table

@@ -12,7 +12,7 @@ Everything else is derived.
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from typing import cast
 
@@ -28,11 +28,13 @@ from .records import (
     GROUP_BYTES,
     MESSAGE_BYTES,
     RECORD_BYTES,
+    TICK_BYTES,
     Batch,
     Record,
     SealedRow,
     rank,
     size,
+    text_memory,
 )
 from .sealed import SealedBatch
 from .usage import Totals, Usage
@@ -53,6 +55,11 @@ class Shared(Totals):
         self.delays: Deadlines[MessageStore] = Deadlines()
         self.ttl: Deadlines[MessageStore] = Deadlines()
         self.dedup: Deadlines[str] = Deadlines()
+
+    @property
+    def memory(self) -> int:
+        """`bytes`, and the indexes of delays and ttls."""
+        return self.bytes + (self.delays.ticks + self.ttl.ticks) * TICK_BYTES
 
 
 class Group(msgspec.Struct, gc=False):
@@ -125,7 +132,7 @@ class MessageStore:
         """Append a batch of one priority, with `total` bytes of bodies and headers."""
         self.fresh.put(batch.rows[0].priority, batch)
         self.bytes += total
-        self.usage.add_rows(len(batch.rows), total)
+        self.usage.add_rows(batch.rows, total)
 
     def put_sealed(self, priority: int, batch: SealedBatch) -> None:
         """Append a batch from a snapshot."""
@@ -162,13 +169,13 @@ class MessageStore:
 
     def _rank(self, record: Record) -> None:
         if record.reason:
-            self.suspects.add(_suspect_key(record))
+            self.suspects.add(suspect_key(record))
         else:
             self.order.add(record.rank)
 
     def _unrank(self, record: Record) -> None:
         if record.reason:
-            self.suspects.remove(_suspect_key(record))
+            self.suspects.remove(suspect_key(record))
         else:
             self.order.remove(record.rank)
 
@@ -264,10 +271,12 @@ class MessageStore:
     def put_dead(self, record: Record) -> None:
         self.dead[record.id] = record
         self.dead_order.add(record.id)
+        self.usage.add_fixed(text_memory(record.reason))
 
     def take_dead(self, record: Record) -> None:
         del self.dead[record.id]
         self.dead_order.remove(record.id)
+        self.usage.add_fixed(-text_memory(record.reason))
 
     # --- sealing --------------------------------------------------------------------------------
 
@@ -289,10 +298,7 @@ class MessageStore:
             usage.drop_record(record)
             container[message] = replace(record, row=sealed)
             usage.add_record(container[message])
-        for batch in self.fresh.seal(builder):
-            usage.add_rows(-batch.count, -batch.total)
-            usage.add_sealed(batch.count, batch.total)
-            usage.add_fixed(batch.memory)
+        self.fresh.seal(builder, usage)
 
     def container_of(self, message: int) -> dict[int, Record] | None:
         for container in (self.leased, self.waiting, self.delayed, self.dead):
@@ -309,7 +315,7 @@ class MessageStore:
             taken = self.fresh.take_oldest()
             self.bytes -= taken.total
             if taken.index_bytes is None:
-                self.usage.add_rows(-1, -taken.total)
+                self.usage.add_rows(taken.batches[0].rows, taken.total, -1)
             else:
                 self.usage.add_fixed(-taken.index_bytes)
                 self.usage.drop_sealed(cast(SealedRow, taken.batches[0].rows[0]), 1, taken.total)
@@ -406,62 +412,12 @@ class MessageStore:
             key = self.order.first_from((level + 1) << 64)
         return found
 
-    def check(self) -> None:
-        """Assert the invariants."""
-        containers = (self.waiting, self.delayed, self.leased, self.dead)
-        fresh = [message for message, _, _ in self.fresh]
-        assert len(fresh) == self.fresh.count
-        ids = [*fresh, *(message for container in containers for message in container)]
-        assert len(dict.fromkeys(ids)) == len(ids), f"{self.name}: a message is in two places"
-        assert all(
-            message == record.id
-            for container in containers
-            for message, record in container.items()
-        )
-        waiting = [
-            record for container in (self.waiting, self.delayed) for record in container.values()
-        ]
-        rows = [row for _, _, row in self.fresh] + [record.row for record in waiting]
-        assert self.bytes == sum(map(size, rows))
-        in_flight = {h.row.group: h.id for h in self.leased.values() if h.row.group}
-        assert in_flight == self.in_flight, f"{self.name}: more than one of a group is under way"
-        pinned = [size(h.row) for h in self.waiting.values() if h.row.group in in_flight]
-        assert (self.pinned, self.pinned_bytes) == (len(pinned), sum(pinned))
-        firsts: dict[str, int] = {}
-        for record in waiting:
-            if record.row.group:
-                first = firsts.get(record.row.group, record.id)
-                firsts[record.row.group] = min(first, record.id)
-        offered = [h for h in self.waiting.values() if not h.row.group]
-        for name, first in firsts.items():
-            if name not in in_flight and first in self.waiting:
-                offered.append(self.waiting[first])
-        assert list(self.order) == sorted(record.rank for record in offered if not record.reason)
-        assert list(self.suspects) == sorted(_suspect_key(h) for h in offered if h.reason)
-        assert self.suspects_held == Counter(h.client for h in self.leased.values() if h.reason)
-        assert list(self.dead_order) == sorted(self.dead)
-        leases = {token: i for holder in self.holders.values() for token, i in holder.items()}
-        assert leases == {record.token: record.id for record in self.leased.values()}
-        assert all(self.holders.values())
-
     def records(self) -> Iterator[Record]:
         for container in (self.waiting, self.delayed, self.leased, self.dead):
             yield from container.values()
 
-    def recount(self, totals: Totals) -> Usage:
-        """Compute `usage` afresh, for checks."""
-        usage = Usage(totals)
-        usage.add_fixed(GROUP_BYTES * len(self.groups))
-        for record in self.records():
-            usage.add_record(record)
-        for lane in self.fresh.lanes.values():
-            usage.add_fixed(sum(batch.memory for batch in lane.sealed))
-        for _, _, row in self.fresh:
-            (usage.add_sealed if type(row) is SealedRow else usage.add_rows)(1, size(row))
-        return usage
 
-
-def _suspect_key(record: Record) -> int:
+def suspect_key(record: Record) -> int:
     """Its rank, then its id. After its first redelivery, a suspect ranks as if it had been put
     when it was last leased; tokens and ids are on one scale."""
     position = record.token if record.deliveries > 1 and record.token else record.id

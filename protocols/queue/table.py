@@ -17,9 +17,9 @@ from typing import Any
 from ..errors import Code
 from ..plugin import Failure, Moment, Result, SessionId
 from ..replica import Replica
-from . import snapshot
+from . import invariants, snapshot
 from .consumers import CONSUMERS_MAX
-from .files import FileBuilder, Files
+from .files import FileBuilder
 from .messages import (
     IDS_PER_OPERATION,
     ROOM,
@@ -57,7 +57,6 @@ from .messages import (
 from .queue import Queue
 from .records import QUEUES_MAX, STEP, Record, SealedRow, size
 from .store import ID_MASK, MessageStore, Shared
-from .usage import Totals
 
 PEEK_BYTES = 1 << 20
 """Limit on bodies and headers per peek. The first message is always returned."""
@@ -231,7 +230,9 @@ class QueueTable:
         return Processed(builder.block)
 
     def _compact(self, moment: Moment, operation: Compact) -> Result:
-        self.shared.files.replace(operation.file, moment.number, operation.blocks)
+        self.shared.files.replace(
+            operation.file, moment.number, operation.blocks, operation.used_bytes
+        )
         return Processed(len(operation.blocks))
 
     # --- deadlines ------------------------------------------------------------------------------
@@ -326,45 +327,10 @@ class QueueTable:
         assert self.names == sorted(self.queues)
         for queue in self.queues.values():
             queue.check()
-        self._check_deadlines()
+            invariants.check_store(queue.store)
+        invariants.check_deadlines(self.queues.values(), self.shared, self.has_garbage)
         if not self._garbage:
-            self._check_memory()
-
-    def _check_deadlines(self) -> None:
-        """Assert that the indexes hold every deadline, and otherwise only garbage."""
-        due: dict[int, MessageStore] = dict(self.shared.due.due(1 << 62, 1 << 62))
-        due.update(self.shared.delays.due(1 << 62, 1 << 62))
-        ttl: dict[int, MessageStore] = dict(self.shared.ttl.due(1 << 62, 1 << 62))
-        for queue in self.queues.values():
-            for record in (*queue.store.leased.values(), *queue.store.delayed.values()):
-                assert due.pop(record.id) is queue.store
-            for record in queue.store.waiting.values():
-                if record.row.ttl_us:
-                    assert ttl.pop(record.id) is queue.store
-        names = [name for _, name in self.shared.dedup.due(1 << 62, 1 << 62)]
-        assert len(names) == len(dict.fromkeys(names)) or self._garbage
-        assert all(queue.name in names for queue in self.queues.values() if queue.dedup.entries)
-        if not self._garbage:
-            assert not due and not ttl
-
-    def _check_memory(self) -> None:
-        shared, totals, files = self.shared, Totals(), Files()
-        for number, use in shared.files.uses.items():
-            files.restore(number, use.file)
-        for queue in self.queues.values():
-            store, usage = queue.store, queue.store.recount(totals)
-            usage.add_fixed(queue.dedup.memory())
-            for field in ("resident", "fixed", "sealed", "unsealed"):
-                assert getattr(usage, field) == getattr(store.usage, field), (queue.name, field)
-            for row in chain((r.row for r in store.records()), (row for _, _, row in store.fresh)):
-                if type(row) is SealedRow:
-                    assert not files.is_used(row.file, row.block, row.position)
-                    files.claim(row.file, row.block, row.position, 1, row.size)
-        assert (totals.bytes, totals.resident) == (shared.bytes, shared.resident)
-        assert files.ledger.live == shared.files.ledger.live
-        for number, use in shared.files.uses.items():
-            counted = files.uses[number]
-            assert use.bytes and (use.masks, use.bytes) == (counted.masks, counted.bytes), number
+            invariants.check_usage(self.queues.values(), self.shared)
 
     # --- inspection -----------------------------------------------------------------------------
 

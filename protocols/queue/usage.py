@@ -5,8 +5,19 @@ A purged message counts until it is freed (`garbage.py`).
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from .files import Files
-from .records import MESSAGE_BYTES, RECORD_BYTES, ROW_BYTES, Record, SealedRow, size
+from .messages import Row
+from .records import (
+    MESSAGE_BYTES,
+    RECORD_BYTES,
+    ROW_BYTES,
+    Record,
+    SealedRow,
+    header_overhead,
+    size,
+)
 from .sealed import SealedBatch
 
 
@@ -37,9 +48,13 @@ class Usage:
         self.fixed += total
         self.totals.bytes += total
 
-    def add_rows(self, count: int, total: int) -> None:
-        """Count rows in memory, with `total` bytes of bodies and headers. Negative for removal."""
-        total += count * MESSAGE_BYTES
+    def add_rows(self, rows: Sequence[Row], total: int, sign: int = 1) -> None:
+        """Count rows in memory, with `total` bytes of bodies and headers. `sign` -1 removes."""
+        total += len(rows) * MESSAGE_BYTES
+        for row in rows:
+            if row.headers:
+                total += header_overhead(row)
+        total *= sign
         self.resident += total
         self.totals.resident += total
         self.totals.bytes += total
@@ -59,7 +74,7 @@ class Usage:
             self.add_sealed(1, row.size)
         else:
             self.add_fixed(RECORD_BYTES + len(row.group))
-            self.add_rows(1, size(row))
+            self.add_rows((row,), size(row))
             self.unsealed[record.id] = None
 
     def drop_record(self, record: Record) -> None:
@@ -70,7 +85,9 @@ class Usage:
             return
         # Every acknowledgement comes here, so the calls are inlined.
         totals, fixed = self.totals, RECORD_BYTES + len(row.group)
-        resident = MESSAGE_BYTES + (len(row.body) if not row.headers else size(row))
+        resident = MESSAGE_BYTES + (
+            size(row) + header_overhead(row) if row.headers else len(row.body)
+        )
         self.fixed -= fixed
         self.resident -= resident
         totals.resident -= resident

@@ -24,6 +24,7 @@ from coterie.protocols.queue.messages import (
     Settled,
     Settlement,
 )
+from coterie.protocols.queue.records import MESSAGE_BYTES
 from coterie.protocols.queue.table import QueueTable
 from coterie.protocols.records import COMMANDS, Entry
 from coterie.protocols.replica import NO_DEDUP, Replica
@@ -83,7 +84,7 @@ def applier() -> Applier:
 
 
 def test_weigh_a_put_of_256(benchmark: BenchmarkFixture) -> None:
-    assert benchmark(admission.estimate_bytes, put()) == ROWS * 240
+    assert benchmark(admission.estimate_bytes, put()) == (ROWS * (100 + MESSAGE_BYTES), 0)
 
 
 def test_encode_an_entry_of_256(benchmark: BenchmarkFixture, applier: Applier) -> None:

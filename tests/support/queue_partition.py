@@ -8,6 +8,7 @@ from typing import Any
 
 from coterie.protocols.commands import CommandCodec
 from coterie.protocols.plugin import Command, Internal, Moment, Operation, Query
+from coterie.protocols.queue.files import compact_block, decode_block
 from coterie.protocols.queue.messages import (
     ACK,
     BEGIN,
@@ -16,18 +17,23 @@ from coterie.protocols.queue.messages import (
     NACK,
     REJECTED,
     RELEASE,
+    Compact,
     Declare,
     Expire,
     Lease,
+    Peek,
+    Peeked,
     Put,
     QueueSettings,
     Row,
+    Seal,
+    SealPart,
     Settle,
     Settlement,
 )
 from coterie.protocols.queue.queue import Queue
-from coterie.protocols.queue.records import Record
-from coterie.protocols.queue.table import QueueTable
+from coterie.protocols.queue.records import Record, SealedRow
+from coterie.protocols.queue.table import QueueTable, peek, peeked
 from coterie.protocols.replica import NO_DEDUP
 
 SECOND = 1_000_000
@@ -48,12 +54,17 @@ class Partition:
         self.table = table or QueueTable()
         self.moment = Moment(time_us=100 * SECOND, hints=[])
         self.codec = CommandCodec({"queue": MESSAGES})
+        self.disk: dict[int, bytes] = {}
+        """Every body file that was ever created, by number."""
 
     def apply(self, operation: Operation | Internal) -> Any:
         command = Command("queue", 0, 0, 0, 0, [NO_DEDUP], [operation])
         (decoded,) = self.codec.decode(self.codec.encode([command]))
         self.moment.number += 1
-        return self.table.apply(self.moment, decoded.operations[0])
+        result = self.table.apply(self.moment, decoded.operations[0])
+        for file, data in self.table.shared.files.ledger.take_created():
+            self.disk[file.number] = data
+        return result
 
     def query(self, query: Query) -> Any:
         return self.table.query(self.moment, query)
@@ -73,10 +84,41 @@ class Partition:
             twin.table.restore(chunk)
         twin.table.restored()
         twin.moment.number, twin.moment.time_us = self.moment.number, self.moment.time_us
+        twin.moment.cluster_version, twin.disk = self.moment.cluster_version, dict(self.disk)
         return twin
 
     def queue(self, name: str = "q") -> Queue:
         return self.table.queues[name]
+
+    # Body files
+
+    def sealing(self, block_bytes: int = 64 << 10, file_bytes: int = 4 << 20) -> Seal:
+        """An operation that seals every queue."""
+        queues = self.table.queues.values()
+        parts = tuple(SealPart(queue.name, tuple(queue.store.usage.unsealed)) for queue in queues)
+        return Seal(parts, block_bytes, file_bytes)
+
+    def compaction(self, number: int) -> Compact:
+        use = self.table.shared.files.uses[number]
+        kept = (compact_block(self._block(number, n), mask) for n, mask in enumerate(use.masks))
+        return Compact(number, tuple(kept), use.bytes)
+
+    def row(self, record: Record) -> Row | None:
+        """Its whole row, from memory or from its body file."""
+        row = record.row
+        if type(row) is not SealedRow:
+            return row
+        return decode_block(self._block(row.file, row.block))[row.position]
+
+    def peek(self, query: Peek) -> Peeked:
+        records = peek(self.queue(query.queue), query, self.moment)
+        return peeked(query, records, map(self.row, records))
+
+    def _block(self, number: int, block: int) -> bytes:
+        file = self.table.shared.files.uses[number].file
+        data = self.disk[file.number][file.offset(block) : file.offset(block + 1)]
+        assert file.is_intact(block, data)
+        return data
 
     # Short forms of what most tests do
 

@@ -47,8 +47,10 @@ from coterie.protocols.queue.messages import (
 from support.queue_partition import SECOND, VERBS, Partition
 
 LEASED_MAX, DEAD_MAX, DEDUP_MAX, STEP = 6, 3, 3, 2
-VISIBILITY_US, DEDUP_US = 2 * SECOND, 5 * SECOND
+VISIBILITY_US, DEDUP_US, BACKOFF_US = 2 * SECOND, 5 * SECOND, SECOND
 TICK_US = 1 << 14
+CLIENTS = {1: 7, 2: 7, 3: 8}
+"""By consumer."""
 
 
 @dataclasses.dataclass
@@ -65,6 +67,12 @@ class Message:
     holder: tuple[int, int] = (0, 0)
     begun: bool = False
     since: int = 0
+    suspect: bool = False
+
+    @property
+    def rank(self) -> tuple[int, int]:
+        behind = self.suspect and self.deliveries > 1 and self.token
+        return -self.row.priority, self.token if behind else self.id
 
 
 def size(row: Row) -> int:
@@ -105,7 +113,12 @@ class NaiveQueue:
             for m in self.at("ready")
             if not m.row.group or (m.row.group not in flying and firsts[m.row.group] == m.id)
         ]
-        return sorted(found, key=lambda m: (-m.row.priority, m.id))
+        return sorted(found, key=lambda m: m.rank)
+
+    def by_age(self) -> list[Message]:
+        """The same, oldest first. Of the suspects, only the next one counts."""
+        suspects = [m for m in self.open() if m.suspect]
+        return sorted((m for m in self.open() if m not in suspects[1:]), key=lambda m: m.id)
 
     def full(self, count: int, total: int, now: list[Message]) -> str:
         given = self.settings
@@ -126,9 +139,7 @@ class NaiveQueue:
         while (why := self.full(count, total, self.at("ready", "delayed"))) == "full":
             if self.settings.on_full != DROP_OLDEST or not self.drops:
                 return False
-            oldest = sorted(self.open(), key=lambda m: m.id) or sorted(
-                self.at("delayed"), key=lambda m: m.since
-            )
+            oldest = self.by_age() or sorted(self.at("delayed"), key=lambda m: m.since)
             if not oldest:
                 return False
             self.messages.remove(oldest[0])
@@ -181,7 +192,8 @@ class NaiveQueue:
     def lease(self, number: int, time_us: int, lease: Lease) -> list[tuple[int, int]]:
         given: list[tuple[int, int]] = []
         while len(given) < min(lease.count, LEASED_MAX) and not self.paused:
-            found = self.open()
+            held = any(m.suspect and m.holder[0] == lease.client for m in self.at("leased"))
+            found = [m for m in self.open() if not (held and m.suspect)]
             if not found or len(self.at("leased")) >= LEASED_MAX:
                 break
             message = found[0]
@@ -231,6 +243,7 @@ class NaiveQueue:
         elif verb == "reject" or (leased and begun and self.worn_out(message)):
             self.bury(message)
         else:
+            message.suspect = False
             self.back(message, time_us, argument_us)
         return DONE
 
@@ -267,6 +280,9 @@ class NaiveQueue:
         if found.place == "leased":
             if found.begun and found.deliveries >= self.settings.max_deliveries:
                 self.bury(found)
+            elif found.begun and found.deliveries >= min(2, self.settings.max_deliveries - 1):
+                found.suspect = True
+                self.back(found, time_us, BACKOFF_US if found.deliveries > 1 else 0)
             else:
                 self.back(found, time_us, 0)
         elif found.place == "delayed":
@@ -332,9 +348,9 @@ class Twins(RuleBasedStateMachine):
             assert result.ids == ids
             assert (result.failure is None) == (len(rows) == len(result.ids))
 
-    @rule(count=st.integers(1, 8), consumer=st.integers(1, 2), begun=st.booleans())
+    @rule(count=st.integers(1, 8), consumer=st.integers(1, 3), begun=st.booleans())
     def lease(self, count: int, consumer: int, begun: bool) -> None:
-        lease = Lease("q", 7, consumer, count, begun)
+        lease = Lease("q", CLIENTS[consumer], consumer, count, begun)
         leased = self.apply(lease)
         held = self.one.by_tokens(leased.first, leased.count)
         given = [(one.id, one.token) for one in held]
@@ -379,15 +395,15 @@ class Twins(RuleBasedStateMachine):
             deadline_us = self.naive.deadline(message)
             assert not deadline_us or deadline_us > self.time_us - TICK_US, "it was not found"
 
-    @rule(consumer=st.integers(1, 2))
+    @rule(consumer=st.integers(1, 3))
     def recall(self, consumer: int) -> None:
         up_to = self.leases[-1][1] if self.leases else 0
         fetched = [
             m
             for m in self.naive.at("leased")
-            if m.holder == (7, consumer) and not m.begun and m.token <= up_to
+            if m.holder == (CLIENTS[consumer], consumer) and not m.begun and m.token <= up_to
         ]
-        assert self.apply(Recall("q", 7, consumer, up_to)).count == len(fetched)
+        assert self.apply(Recall("q", CLIENTS[consumer], consumer, up_to)).count == len(fetched)
         for message in sorted(fetched, key=lambda m: m.since):
             message.token = 0
             self.naive.back(message, self.time_us, 0)
@@ -409,6 +425,7 @@ class Twins(RuleBasedStateMachine):
         assert (step.count, step.more) == (len(chosen), more)
         for message in chosen:
             message.at_us, message.deliveries, message.token = self.time_us, 0, 0
+            message.suspect = False
             self.naive.move(message, "ready")
 
     @rule(sure=st.integers(0, 4))
@@ -428,6 +445,15 @@ class Twins(RuleBasedStateMachine):
         self.naive = NaiveQueue(given)
         for partition in (self.one, self.two):
             partition.declare("q", **{f: getattr(given, f) for f in given.__struct_fields__})
+
+    @rule(block_bytes=st.sampled_from([1, 50, 1_000]), file_bytes=st.sampled_from([1, 1_000]))
+    def seal(self, block_bytes: int, file_bytes: int) -> None:
+        self.apply(self.one.sealing(block_bytes, file_bytes))
+
+    @rule()
+    def compact(self) -> None:
+        for number in list(self.one.table.shared.files.uses):
+            self.apply(self.one.compaction(number))
 
     @rule()
     def restore(self) -> None:
@@ -456,10 +482,10 @@ class Twins(RuleBasedStateMachine):
             assert getattr(found, place) == len(naive.at(place)), place
         assert {name: getattr(found, name) for name in naive.counts} == naive.counts
         assert found.ready - found.held == len(naive.open())
-        seen = self.one.query(Peek("q", 1_000)).messages
-        assert [one.id for one in seen] == [m.id for m in naive.open()]
-        oldest = min((m.id, m.at_us) for m in naive.open()) if naive.open() else (0, self.time_us)
-        assert found.oldest_us == self.time_us - oldest[1]
+        seen = self.one.peek(Peek("q", 1_000)).messages
+        assert [(one.id, one.body) for one in seen] == [(m.id, m.row.body) for m in naive.open()]
+        oldest_us = naive.by_age()[0].at_us if naive.open() else self.time_us
+        assert found.oldest_us == self.time_us - oldest_us
 
 
 def dataclasses_replace(settlement: Settlement) -> Settlement:
@@ -473,6 +499,9 @@ def test_the_queue_matches_a_naive_model(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(dedup, "DEDUP_MAX", DEDUP_MAX)
     monkeypatch.setattr(dedup, "STEP", STEP)
     monkeypatch.setattr(queue_module, "STEP", STEP)
+    monkeypatch.setattr(
+        queue_module.Queue, "_backoff_us", lambda _, record: BACKOFF_US * (record.deliveries > 1)
+    )
     monkeypatch.setattr(snapshot, "CHUNK_RECORDS", 3)
     phases = (Phase.explicit, Phase.reuse, Phase.generate, Phase.shrink)
     given = settings(max_examples=150, stateful_step_count=50, deadline=None, phases=phases)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from coterie.protocols.errors import NOT_REMEMBERED, Code
@@ -26,7 +24,6 @@ from coterie.protocols.queue.messages import (
     Declare,
     Declared,
     DeleteQueue,
-    Delivered,
     Delivery,
     Expire,
     GetStats,
@@ -47,87 +44,11 @@ from coterie.protocols.queue.messages import (
     UpdateCredit,
     WatchCondition,
 )
-from coterie.protocols.queue.plugin import QueuePlugin
-from coterie.protocols.queue.table import QueueTable
-from coterie.protocols.records import COMMANDS
 
-from support.control_group import ControlGroup, DirectPort, code
+from support.control_group import code
+from support.queue_leader import Harness, come, put, update_credit
 
 SECOND = 1_000_000
-
-
-class Harness:
-    """One node that leads partition 1, turn by turn."""
-
-    def __init__(self, **settings: Any) -> None:
-        self.group = ControlGroup(group=1)
-        self.plugin = QueuePlugin(**settings)
-        self.port = DirectPort(self.group, self.plugin)
-        self.sequence = 0
-        self.elect()
-
-    def elect(self) -> None:
-        self.plugin.on_leader(1, "node1", 7)
-
-    def request(self, *operations: Message, client: int = 7) -> list[Any]:
-        """In a turn of its own; the answers of it."""
-        self.send(*operations, client=client)
-        self.turn()
-        return self.port.responded()
-
-    def send(self, *operations: Message, client: int = 7) -> None:
-        self.port.request(operations, client=client, first=self.sequence + 1)
-        self.sequence += len(operations)
-
-    def turn(self, *, commit: bool = True) -> None:
-        """As the engine does it: deadlines, flush, then what is committed is applied."""
-        deadline = self.plugin.deadline()
-        if deadline is not None and deadline <= self.port.clock:
-            self.plugin.on_deadline()
-        self.plugin.flush()
-        self.port.confirm_reads()
-        if commit and self.port.proposals:
-            self.port.commit()
-        self.table.check()
-
-    def rest(self) -> None:
-        """Turns until none is wanted now."""
-        for _ in range(50):
-            deadline = self.plugin.deadline()
-            if not self.port.proposals and (deadline is None or deadline > self.port.clock):
-                return
-            self.turn()
-        raise AssertionError("it does not come to rest")
-
-    def pass_time(self, seconds: float) -> None:
-        self.port.clock += seconds
-        self.group.time_us += int(seconds * 1e6)
-
-    @property
-    def table(self) -> QueueTable:
-        table = self.group.replica.machines["queue"]
-        assert isinstance(table, QueueTable)
-        return table
-
-    def notified(self) -> list[tuple[int, int, list[bytes]]]:
-        """(client, consumer, bodies) of the deliveries since this was last asked."""
-        last_sent = [
-            (client, notification)
-            for client, notification in self.notifications()
-            if isinstance(notification, Delivered)
-        ]
-        return [(client, h.consumer, [d.body for d in h.deliveries]) for client, h in last_sent]
-
-    def notifications(self) -> list[tuple[int, Any]]:
-        reported, self.port.notified = self.port.notified, []
-        return list(reported)
-
-    def kinds(self, entry: int = -1) -> list[str]:
-        """What an entry of the log did."""
-        found = self.group.log[entry]
-        assert found.kind == COMMANDS
-        commands = self.group.codec.decode(found.payload)
-        return [type(operation).__name__ for c in commands for operation in c.operations]
 
 
 @pytest.fixture
@@ -136,25 +57,6 @@ def env() -> Harness:
     assert env.request(Declare("q", QueueSettings())) == [Declared(QueueSettings(), created=True)]
     env.rest()
     return env
-
-
-def put(*bodies: bytes, name: str = "q", **row: Any) -> Put:
-    return Put(name, tuple(Row(body, **row) for body in bodies))
-
-
-def update_credit(
-    consumer: int = 1, *, known: int = 0, credit: int = 1, waiting: int = 1, begun: bool = True,
-    resend: bool = False, queue: str = "q",
-) -> UpdateCredit:  # fmt: skip
-    return UpdateCredit((ConsumerCredit(queue, consumer, known, credit, waiting, begun, resend),))
-
-
-def come(env: Harness, consumer: int = 1, *, client: int = 7, **of: Any) -> int:
-    """A consumer attends; what it was told of."""
-    (credit_updated,) = env.request(update_credit(consumer, **of), client=client)
-    assert isinstance(credit_updated, CreditUpdated), credit_updated
-    env.rest()
-    return credit_updated.last_sent[0]
 
 
 # What is refused
@@ -664,7 +566,7 @@ def test_a_new_leader_recalls_from_absent_consumers(env: Harness) -> None:
 
 
 def test_a_node_takes_only_so_much(env: Harness) -> None:
-    env = Harness(memory_bytes=2_000)
+    env = Harness(memory_bytes=3_600)
     env.request(Declare("q", QueueSettings()))
     assert len(env.request(put(*[b"x" * 100] * 4))[0].ids) == 4
     env.send(put(*[b"x" * 100] * 3))
@@ -680,7 +582,7 @@ def test_a_node_takes_only_so_much(env: Harness) -> None:
 
 
 def test_room_in_memory_ends_a_wait_for_room() -> None:
-    env = Harness(memory_bytes=1_000)
+    env = Harness(memory_bytes=1_800)
     env.request(Declare("q", QueueSettings()))
     env.request(Declare("p", QueueSettings()))
     env.request(put(*[b"x" * 100] * 3))
@@ -699,19 +601,19 @@ def test_a_follower_does_not_check_memory() -> None:
     assert len(env.port.proposals) == 1, "raft refuses it"
     env.port.fail(Failure(Code.NOT_LEADER))
     assert code(env.port.responded()[0]) is Code.NOT_LEADER
-    assert env.plugin.memory() == 0
+    assert env.plugin.status()["memory_bytes"] == 0
 
 
 def test_purged_memory_is_given_back_over_turns(env: Harness) -> None:
     for _ in range(4):
         env.request(put(*[b"x"] * 1_000))
-    before = env.plugin.memory()
+    before = env.plugin.status()["memory_bytes"]
     env.request(Purge("q"))
     env.turn()
-    assert 0 < env.plugin.memory() < before
+    assert 0 < env.plugin.status()["memory_bytes"] < before
     assert env.plugin.deadline() == env.port.clock
     env.rest()
-    assert env.plugin.memory() == 0
+    assert env.plugin.status()["memory_bytes"] == 0
 
 
 # Looking

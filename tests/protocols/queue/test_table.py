@@ -464,6 +464,7 @@ def test_a_message_is_dead_lettered_after_max_deliveries(partition: Partition) -
     partition.settle("nack", partition.lease(name="p")[0], "p")
     partition.lease(name="p")
     partition.pass_time(31)
+    partition.pass_time(31)  # a suspect's backoff
     (third,) = partition.lease(name="p")
     assert third.deliveries == 3
     partition.settle("nack", third, "p")

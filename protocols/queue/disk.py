@@ -1,0 +1,56 @@
+"""The queue plugin's use of a node's body files: one reader, and a `Spiller` per led partition."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from ..body_files import BodySource
+from ..plugin import GroupId, Port
+from .peeks import Peeks
+from .reader import BodyReader
+from .spilling import FOREVER, Spiller, SpillSettings
+
+CACHE_IDLE_S = 2.0
+"""The cache of blocks is emptied when it has not been used for this long."""
+
+
+class BodyDisk:
+    """`wake` gives the plugin a turn."""
+
+    def __init__(
+        self,
+        source: BodySource,
+        settings: SpillSettings,
+        cache_bytes: int,
+        wake: Callable[[], object],
+    ) -> None:
+        self.source = source
+        self.reader = BodyReader(source, cache_bytes, wake)
+        self.peeks = Peeks(self.reader)
+        self.spillers: dict[GroupId, Spiller] = {}
+        self._settings = settings
+        self._wake = wake
+        self._clear_cache_at = 0.0
+
+    @property
+    def buffered_bytes(self) -> int:
+        """Bodies in memory on their way to or from the disk."""
+        return self.source.unwritten_bytes + self.reader.cached_bytes
+
+    def lead(self, port: Port, group: GroupId) -> None:
+        self.spillers[group] = Spiller(port, group, self.source, self._settings, self._wake)
+
+    def stop_leading(self, group: GroupId) -> None:
+        if group in self.spillers:
+            self.spillers.pop(group).closed = True
+
+    @property
+    def cache_deadline(self) -> float:
+        return self._clear_cache_at if self.reader.cached_bytes else FOREVER
+
+    def on_deadline(self, now: float, resident_max: int) -> None:
+        if now >= self._clear_cache_at:
+            self._clear_cache_at = now + CACHE_IDLE_S
+            self.reader.clear_if_unused()
+        for spiller in self.spillers.values():
+            spiller.on_deadline(resident_max)

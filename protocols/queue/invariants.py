@@ -1,0 +1,104 @@
+"""Recomputes the derived state of a partition's queues and compares it, for `check`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection
+from itertools import chain
+
+from .files import Files
+from .queue import Queue
+from .records import GROUP_BYTES, SealedRow, size, text_memory
+from .store import MessageStore, Shared, suspect_key
+from .usage import Totals, Usage
+
+
+def check_store(store: MessageStore) -> None:
+    containers = (store.waiting, store.delayed, store.leased, store.dead)
+    fresh = [message for message, _, _ in store.fresh]
+    assert len(fresh) == store.fresh.count
+    ids = [*fresh, *(message for container in containers for message in container)]
+    assert len(dict.fromkeys(ids)) == len(ids), f"{store.name}: a message is in two places"
+    assert all(
+        message == record.id for container in containers for message, record in container.items()
+    )
+    waiting = [
+        record for container in (store.waiting, store.delayed) for record in container.values()
+    ]
+    rows = [row for _, _, row in store.fresh] + [record.row for record in waiting]
+    assert store.bytes == sum(map(size, rows))
+    in_flight = {h.row.group: h.id for h in store.leased.values() if h.row.group}
+    assert in_flight == store.in_flight, f"{store.name}: more than one of a group is under way"
+    pinned = [size(h.row) for h in store.waiting.values() if h.row.group in in_flight]
+    assert (store.pinned, store.pinned_bytes) == (len(pinned), sum(pinned))
+    firsts: dict[str, int] = {}
+    for record in waiting:
+        if record.row.group:
+            first = firsts.get(record.row.group, record.id)
+            firsts[record.row.group] = min(first, record.id)
+    offered = [h for h in store.waiting.values() if not h.row.group]
+    for name, first in firsts.items():
+        if name not in in_flight and first in store.waiting:
+            offered.append(store.waiting[first])
+    assert list(store.order) == sorted(record.rank for record in offered if not record.reason)
+    assert list(store.suspects) == sorted(suspect_key(h) for h in offered if h.reason)
+    assert store.suspects_held == Counter(h.client for h in store.leased.values() if h.reason)
+    assert list(store.dead_order) == sorted(store.dead)
+    leases = {token: i for holder in store.holders.values() for token, i in holder.items()}
+    assert leases == {record.token: record.id for record in store.leased.values()}
+    assert all(store.holders.values())
+
+
+def check_deadlines(queues: Collection[Queue], shared: Shared, garbage: bool) -> None:
+    """Assert that the indexes hold every deadline, and otherwise only garbage."""
+    due: dict[int, MessageStore] = dict(shared.due.due(1 << 62, 1 << 62))
+    due.update(shared.delays.due(1 << 62, 1 << 62))
+    ttl: dict[int, MessageStore] = dict(shared.ttl.due(1 << 62, 1 << 62))
+    for queue in queues:
+        for record in (*queue.store.leased.values(), *queue.store.delayed.values()):
+            assert due.pop(record.id) is queue.store
+        for record in queue.store.waiting.values():
+            if record.row.ttl_us:
+                assert ttl.pop(record.id) is queue.store
+    names = [name for _, name in shared.dedup.due(1 << 62, 1 << 62)]
+    assert len(names) == len(dict.fromkeys(names)) or garbage
+    assert all(queue.name in names for queue in queues if queue.dedup.entries)
+    if not garbage:
+        assert not due and not ttl
+
+
+def check_usage(queues: Collection[Queue], shared: Shared) -> None:
+    """Assert that the running counts equal fresh ones. There must be no garbage."""
+    totals, files = Totals(), Files()
+    for number, use in shared.files.uses.items():
+        files.restore(number, use.file, use.peak)
+    for queue in queues:
+        store, usage = queue.store, _recount(queue.store, totals)
+        usage.add_fixed(queue.dedup.memory())
+        for field in ("resident", "fixed", "sealed", "unsealed"):
+            assert getattr(usage, field) == getattr(store.usage, field), (queue.name, field)
+        for row in chain((r.row for r in store.records()), (row for _, _, row in store.fresh)):
+            if type(row) is SealedRow:
+                assert not files.is_used(row.file, row.block, row.position)
+                files.claim(row.file, row.block, row.position, 1, row.size)
+    assert (totals.bytes, totals.resident) == (shared.bytes, shared.resident)
+    assert files.ledger.live == shared.files.ledger.live
+    for number, use in shared.files.uses.items():
+        counted = files.uses[number]
+        assert use.bytes and (use.masks, use.bytes) == (counted.masks, counted.bytes), number
+
+
+def _recount(store: MessageStore, totals: Totals) -> Usage:
+    usage = Usage(totals)
+    usage.add_fixed(GROUP_BYTES * len(store.groups))
+    for record in store.records():
+        usage.add_record(record)
+    for lane in store.fresh.lanes.values():
+        usage.add_fixed(sum(batch.memory for batch in lane.sealed))
+    for _, _, row in store.fresh:
+        if type(row) is SealedRow:
+            usage.add_sealed(1, row.size)
+        else:
+            usage.add_rows((row,), size(row))
+    usage.add_fixed(sum(text_memory(record.reason) for record in store.dead.values()))
+    return usage

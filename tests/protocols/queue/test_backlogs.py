@@ -1,0 +1,338 @@
+"""The leader's use of body files, and the limits on memory and disk, over a fake disk."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import pytest
+
+from coterie.protocols.body_files import Blocks, BodyFile, OnBlocks
+from coterie.protocols.errors import Code
+from coterie.protocols.plugin import Failure, Message
+from coterie.protocols.queue.deliveries import LOST, RETRY_S
+from coterie.protocols.queue.messages import (
+    ACK,
+    ROOM,
+    ConditionMet,
+    ConditionStatus,
+    Declare,
+    Peek,
+    Purge,
+    QueueSettings,
+    ReportShortage,
+    Settle,
+    Settlement,
+    Shortage,
+    WatchCondition,
+)
+from coterie.protocols.queue.quotas import DISK, MEMORY, REPORT_TTL_S, SURVEY_S
+from coterie.protocols.queue.spilling import SpillSettings
+
+from support.control_group import code
+from support.queue_leader import Harness, come, put
+from support.queue_partition import SECOND
+
+KIB = 1024
+BODIES = [b"%04d" % number * 250 for number in range(40)]
+"""Four to a block."""
+
+
+class Leader(Harness):
+    """Also its own `BodySource`. Reads wait in `reads` until `finish_reads`."""
+
+    def __init__(self, memory_bytes: int = 1 << 20) -> None:
+        super().__init__(memory_bytes=memory_bytes)
+        self.unwritten_bytes = 0
+        self.reads: list[tuple[BodyFile, int, int, OnBlocks]] = []
+        self.damaged: set[int] = set()
+        """Blocks, of any file."""
+        self.sent: list[tuple[str, Message]] = []
+        self.port.send = lambda to, message: self.sent.append((to, message))  # type: ignore[method-assign]
+        self.plugin.quotas.resident_bytes = 8 * KIB
+        self.plugin.spill_settings = SpillSettings(block_bytes=4_000)
+        self.plugin.attach(self, lambda: None)
+        self.elect()
+        self.declare("q", "short")
+
+    def declare(self, *names: str) -> None:
+        self.request(*(Declare(name, QueueSettings()) for name in names))
+
+    def read(self, group: int, file: BodyFile, first: int, stop: int, done: OnBlocks) -> None:
+        self.reads.append((file, first, stop, done))
+
+    def pin(self, group: int, files: Iterable[BodyFile]) -> Callable[[], None]:
+        raise NotImplementedError
+
+    def blocks(self, file: BodyFile) -> Blocks:
+        data = dict(self.table.shared.files.ledger.created)[file]
+        blocks = file.split(0, file.count, data)
+        return [None if n in self.damaged else block for n, block in enumerate(blocks)]
+
+    def finish_reads(self) -> None:
+        """The last first. A file that has been replaced is missing."""
+        self.rest()
+        while self.reads:
+            file, first, stop, done = self.reads.pop()
+            live = file.number in self.table.shared.files.ledger.live
+            done(self.blocks(file)[first:stop] if live else None)
+            self.rest()
+
+    def wait(self, seconds: float) -> None:
+        self.pass_time(seconds)
+        self.turn()
+        self.finish_reads()
+
+    def put(self, *bodies: bytes, **row: Any) -> Any:
+        (result,) = self.request(put(*bodies, **row))
+        self.rest()
+        return result
+
+    def fill(self, name: str = "q", **row: Any) -> Failure:
+        for _ in range(1_000):
+            if isinstance(result := self.put(*BODIES[:8], name=name, **row), Failure):
+                return result
+        raise AssertionError("the queue does not become full")
+
+    def received(self) -> list[bytes]:
+        return [body for _, _, bodies in self.notified() for body in bodies]
+
+    def acknowledge(self, count: int) -> None:
+        held = list(self.table.queues["q"].store.leased.values())[-count:]
+        self.request(Settle("q", tuple(Settlement(r.id, r.token, ACK) for r in held)))
+
+
+@pytest.fixture
+def env() -> Leader:
+    """Has a backlog in one body file."""
+    env = Leader()
+    env.put(b"hello", name="short")
+    env.put(*BODIES)
+    assert [file.count for file in env.table.shared.files.ledger.live.values()] == [10]
+    return env
+
+
+# Sealing and reading
+
+
+def test_a_short_queue_stays_in_memory(env: Leader) -> None:
+    come(env, queue="short")
+    assert env.received() == [b"hello"]
+    assert not env.reads
+
+
+def test_nothing_is_sealed_below_cluster_version_3() -> None:
+    env = Leader()
+    env.group.replica.moment.cluster_version = 2
+    env.put(*BODIES)
+    assert not env.table.shared.files.uses
+    assert MEMORY in env.fill().text
+
+
+def test_a_failed_seal_is_retried_after_a_pause() -> None:
+    env = Leader()
+    env.request(put(*BODIES))
+    env.turn(commit=False)
+    env.port.fail(Failure(Code.BUSY))
+    env.rest()
+    assert not env.table.shared.files.uses
+    env.wait(0.2)
+    assert env.table.shared.resident == 0
+
+
+def test_deliveries_keep_their_order_when_reads_do_not(env: Leader) -> None:
+    env.put(b"resident")
+    come(env, credit=50, waiting=50)
+    assert env.received() == []
+    env.finish_reads()
+    assert env.received() == [*BODIES, b"resident"]
+
+
+def test_a_sequential_consumer_is_read_ahead(env: Leader) -> None:
+    come(env, credit=1)
+    env.finish_reads()
+    come(env, credit=12, waiting=12)
+    assert env.received() == BODIES[:12], "without waiting for the disk"
+
+
+def test_a_queue_stalls_until_its_block_is_repaired(env: Leader) -> None:
+    env.damaged = {0}
+    come(env, credit=2, waiting=2)
+    come(env, client=8, credit=9, waiting=9)
+    env.wait(RETRY_S)
+    env.wait(RETRY_S)
+    assert env.received() == []
+    assert len(env.table.queues["q"].store.leased) == 2
+    come(env, 2, queue="short")
+    assert env.received() == [b"hello"]
+    env.damaged = set()
+    env.wait(2 * RETRY_S)
+    assert env.received() == BODIES[:11]
+
+
+def test_a_purge_ends_a_stall(env: Leader) -> None:
+    env.damaged = {0}
+    come(env)
+    env.wait(31)
+    env.request(Purge("q"))
+    env.put(b"new")
+    env.wait(2 * RETRY_S)
+    come(env)
+    assert env.received() == [b"new"]
+
+
+def test_a_lease_that_ended_during_its_read_is_not_sent(env: Leader) -> None:
+    come(env)
+    env.pass_time(31)
+    env.rest()
+    env.finish_reads()
+    assert env.received() == []
+
+
+def test_a_read_of_an_earlier_term_sends_nothing(env: Leader) -> None:
+    come(env)
+    env.elect()
+    env.finish_reads()
+    assert env.received() == []
+    come(env)
+    assert env.received() == BODIES[:1]
+
+
+def test_the_messages_of_a_lost_block_become_dead_letters(env: Leader) -> None:
+    env.damaged = {1}
+    come(env, credit=40, waiting=40)
+    env.finish_reads()
+    (file,) = env.table.shared.files.ledger.live.values()
+    env.plugin.on_lost(1, file, env.blocks(file))
+    env.rest()
+    env.damaged = set()
+    env.wait(2 * RETRY_S)
+    assert env.received() == BODIES[:4] + BODIES[8:]
+    (dead,) = env.request(Peek("q", 9, dead=True))
+    assert [(one.body, one.reason) for one in dead.messages] == [(b"", LOST)] * 4
+
+
+def test_a_peek_waits_for_the_disk(env: Leader) -> None:
+    env.send(Peek("q", 6), Peek("short", 1))
+    env.turn()
+    assert not env.port.responses
+    env.finish_reads()
+    found = [[one.body for one in result.messages] for result in env.port.responded()]
+    assert found == [BODIES[:6], [b"hello"]]
+
+
+def test_a_peek_at_a_damaged_block_is_busy(env: Leader) -> None:
+    env.damaged = {0}
+    env.send(Peek("q", 1))
+    env.turn()
+    env.finish_reads()
+    assert code(env.port.responded()[0]) is Code.BUSY
+
+
+def test_the_cache_is_emptied_when_idle(env: Leader) -> None:
+    come(env)
+    env.finish_reads()
+    assert env.plugin.status()["memory_bytes"] > env.table.shared.memory
+    env.wait(3)
+    env.wait(3)
+    assert env.plugin.status()["memory_bytes"] == env.table.shared.memory
+
+
+def test_one_old_message_does_not_pin_its_file(env: Leader) -> None:
+    come(env, credit=40, waiting=40)
+    env.finish_reads()
+    env.acknowledge(39)
+    for _ in range(3):
+        env.wait(3)
+    assert env.plugin.status()["disk_bytes"] < 2 * KIB
+    env.received()
+    come(env, resend=True)
+    env.finish_reads()
+    assert env.received() == BODIES[:1]
+
+
+# Limits
+
+
+@pytest.mark.parametrize(("setting", "row"), [(DISK, {}), (MEMORY, {"delay_us": 900 * SECOND})])
+def test_full_names_the_backlog_and_spares_short_queues(setting: str, row: dict[str, int]) -> None:
+    env = Leader(memory_bytes=128 * KIB)
+    env.plugin.quotas.disk_bytes = 128 * KIB if setting == DISK else 1 << 30
+    refusal = env.fill(**row)
+    assert refusal.code is Code.FULL
+    assert f"{setting}={128 * KIB}" in refusal.text and "queue 'q' holds" in refusal.text
+    assert env.put(b"hello", name="short").ids
+
+
+def test_many_short_queues_leave_room_for_an_empty_one() -> None:
+    """Together they exceed the reserve, but they were there before the backlog."""
+    env = Leader()
+    env.plugin.quotas.disk_bytes = 256 * KIB
+    for number in range(16):
+        env.declare(f"s{number}")
+        env.put(*BODIES[:3], name=f"s{number}")
+    env.fill()
+    assert env.put(b"hello", name="short").ids
+
+
+def test_short_queues_together_stay_within_the_limit() -> None:
+    env = Leader()
+    env.plugin.quotas.disk_bytes = 128 * KIB
+    env.fill()
+    for number in range(40):
+        env.declare(f"s{number}")
+        env.put(BODIES[0], name=f"s{number}")
+    assert env.plugin.quotas.used()[DISK] <= 128 * KIB
+
+
+def test_a_producer_of_delayed_messages_waits_until_they_fit() -> None:
+    env = Leader(memory_bytes=64 * KIB)
+    env.fill(delay_us=900 * SECOND)
+    assert env.request(WatchCondition("q", ROOM, 8, 8_000)) == [ConditionStatus(False)]
+    env.request(Purge("q"))
+    env.rest()
+    assert (7, ConditionMet("q", ROOM)) in env.notifications()
+
+
+def test_puts_wait_for_a_slow_disk_and_the_longest_queue_first(env: Leader) -> None:
+    env.put(*BODIES[:4])
+    env.unwritten_bytes = 200 * KIB
+    assert code(env.put(b"x")) is Code.BUSY
+    assert env.put(b"x", name="short").ids
+
+
+def shortage(setting: str) -> Shortage:
+    """The backlog is long only by its use of the disk."""
+    limit = 128 * KIB if setting == DISK else 1024 * KIB
+    return Shortage(setting, limit, free=limit // 9, queue="q", bytes=40_000)
+
+
+def test_a_follower_with_a_smaller_limit_stops_the_backlog(env: Leader) -> None:
+    env.plugin.on_message("node2", ReportShortage((1,), (shortage(DISK),)))
+    refusal = env.put(b"x")
+    assert refusal.text.startswith("node2 has too little disk space") and "'q'" in refusal.text
+    assert env.put(b"x", name="short").ids
+    env.plugin.on_message("node2", ReportShortage((), ()))
+    assert env.put(b"x").ids
+
+
+def test_a_report_holds_only_for_its_partitions_and_for_a_while(env: Leader) -> None:
+    env.plugin.on_message("node2", ReportShortage((2,), (shortage(DISK),)))
+    assert env.put(b"x").ids
+    env.plugin.on_message("node2", ReportShortage((1,), (shortage(MEMORY), shortage(DISK))))
+    assert DISK in env.put(b"x").text
+    env.wait(REPORT_TTL_S)
+    assert env.put(b"x").ids
+
+
+def test_a_follower_reports_every_shortage_and_its_end(env: Leader) -> None:
+    env.port.leading = False
+    env.plugin.on_leader(1, "node2", 8)
+    env.plugin.quotas.disk_bytes = env.plugin.quotas.memory_bytes = KIB
+    env.wait(SURVEY_S)
+    ((node, report),) = env.sent
+    assert isinstance(report, ReportShortage) and (node, report.groups) == ("node2", (1,))
+    assert [(one.setting, one.queue) for one in report.shortages] == [(MEMORY, "q"), (DISK, "q")]
+    env.plugin.quotas.disk_bytes = env.plugin.quotas.memory_bytes = 1 << 20
+    env.wait(SURVEY_S)
+    assert env.sent[1:] == [("node2", ReportShortage((), ()))]

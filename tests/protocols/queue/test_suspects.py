@@ -1,0 +1,72 @@
+"""A message that kills its consumers is isolated from the others."""
+
+from __future__ import annotations
+
+import pytest
+
+from coterie.protocols.queue.messages import Declare, Peek, QueueSettings
+
+from support.queue_leader import Harness, come, put
+from support.queue_partition import SECOND, Partition
+
+
+@pytest.mark.parametrize("max_deliveries", [2, 3, 5])
+@pytest.mark.parametrize("prefetch", [1, 4, 100])
+def test_only_the_poison_becomes_a_dead_letter(max_deliveries: int, prefetch: int) -> None:
+    """A worker that receives the poison dies with all that it holds, and another starts."""
+    partition, client, done = Partition(), 1, []
+    partition.declare(max_deliveries=max_deliveries, visibility_us=SECOND)
+    healthy = [b"%d" % number for number in range(20)]
+    partition.put(*healthy[:2], b"poison", *healthy[2:])
+    for _ in range(100):
+        held = partition.lease(prefetch, client=client)
+        if any(record.row.body == b"poison" for record in held):
+            client += 1
+        else:
+            done += [record.row.body for record in held if not partition.settle("ack", record)]
+        partition.pass_time(1.1)
+    assert sorted(done) == sorted(healthy)
+    assert [one.body for one in partition.query(Peek("q", 9, dead=True)).messages] == [b"poison"]
+    assert client == 1 + max_deliveries
+
+
+def expire_twice(partition: Partition) -> None:
+    for _ in range(2):
+        assert partition.bodies(1) == [b"poison"], "the first redelivery is prompt"
+        partition.pass_time(31)
+    partition.pass_time(31)
+
+
+@pytest.mark.parametrize(
+    ("version", "order"), [(2, [b"poison", b"other"]), (3, [b"other", b"poison"])]
+)
+def test_a_suspect_goes_behind_the_others_from_version_3(version: int, order: list[bytes]) -> None:
+    partition = Partition()
+    partition.moment.cluster_version = version
+    partition.declare()
+    partition.put(b"poison", b"other")
+    expire_twice(partition)
+    assert partition.twin().bodies() == partition.bodies() == order
+
+
+def test_a_suspect_stays_first_in_its_group() -> None:
+    partition = Partition()
+    partition.declare()
+    partition.put(b"poison", b"next", group="g")
+    partition.put(b"other")
+    expire_twice(partition)
+    assert partition.bodies() == [b"other", b"poison"]
+
+
+def test_the_leader_gives_each_client_one_suspect_and_then_rests() -> None:
+    env = Harness()
+    env.request(Declare("q", QueueSettings(visibility_us=2 * SECOND, max_deliveries=2)))
+    env.request(put(b"a", b"b", b"c"))
+    come(env, credit=3, waiting=3)
+    env.pass_time(2.5)
+    env.rest()
+    env.notified()
+    come(env, 1, client=8, credit=3, waiting=3)
+    come(env, 2, client=8, credit=3, waiting=3)
+    come(env, 1, client=9, credit=3, waiting=3)
+    assert env.notified() == [(8, 1, [b"a"]), (9, 1, [b"b"])]
