@@ -101,9 +101,10 @@ def test_a_consumer_that_stops_uses_up_no_delivery(connection):
 )
 def test_a_full_queue_drops_only_events_and_replies(connection, caplog, headers, dropped):
     exchange = Exchange("x", "fanout", delivery_mode=1)
-    stored = [connection.transport.cluster.queue(name) for name in "abc"]
     for name in "abc":
         Queue(name, exchange)(connection).declare()
+    routed = connection.default_channel._lookup("x", "")
+    stored = [connection.transport.cluster.queue(name) for name in routed]
     stored[1].configure(max_length=1)
     stored[1].put(b"")
     producer = connection.Producer(exchange=exchange)

@@ -370,10 +370,11 @@ def test_a_late_response_to_an_earlier_revocation_does_not_release_a_part(
     fill(user, "q", 6)
     _, arrive = cut_delivery(user)
     arrive()
+    arrive()
     user.pass_time(0.01)
     assert credit_updates(cluster)[-1].credit == 0
     on_keepalive(*late)
-    arrive()
+    user.pass_time(0.01)
     second = user.get("q", 6)
     arrive()
     assert bodies(second) == [b"2", b"3"]
