@@ -10,7 +10,7 @@ import msgspec
 
 from ...clients.cli.common import table
 from ..harness.runs import paired_ratio
-from .workloads import MORE_ROWS, WORKLOADS
+from .workloads import BACKLOG_PER_SECOND, MORE_ROWS, WORKLOADS
 
 OURS = "coterie"
 
@@ -108,6 +108,8 @@ def _notes(result: Comparison) -> list[str]:
         f"Medians of {result.pairs} x {result.seconds:g} s on {result.machine}.",
         "The ratio beside a rival is coterie's figure divided by the rival's.",
     ]
+    if "backlog" in result.workloads:
+        notes.append(f"The backlog has {BACKLOG_PER_SECOND * result.seconds:,.0f} messages.")
     for name, system in result.systems.items():
         notes.append(f"{name} {system['version']}".strip() + f": {system['durability']}")
     return notes + [f"{name} was skipped: {reason}" for name, reason in result.skipped.items()]
