@@ -121,7 +121,7 @@ class NodePaths:
         queues: Any = engine._plugins["queue"]
         if any(dispatcher.parked.queues for dispatcher in queues._dispatchers.values()):
             yield "parked_consumer"
-        if queues._reader.cached_bytes:
+        if queues._disk.reader.cached_bytes:
             yield "sealed_body"
         plugin: Any = engine._plugins["mesi"]
         if plugin.cacher.counts["revalidated"]:
