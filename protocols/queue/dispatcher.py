@@ -7,7 +7,7 @@ the table.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
 
@@ -25,6 +25,10 @@ from .table import QueueTable
 
 DISPATCH_MAX = 4_096
 """Approximate limit on messages leased per entry. The rest wait for the next turn."""
+
+RETRYING_MAX = 10_000
+"""A nack with a delay turns a few bytes of a backlog into a record in memory. On a node that is out
+of memory, a queue with this many of them leases no new messages until some are due."""
 
 RECONNECT_GRACE_S = 3.0
 """Time for consumers to reach a new leader before their prefetched messages are recalled."""
@@ -45,8 +49,15 @@ class LeaseProposal(msgspec.Struct):
 class Dispatcher:
     """Serves one partition for one term of this node's leadership."""
 
-    def __init__(self, port: Port, group: GroupId, reader: BodyReader | None) -> None:
+    def __init__(
+        self,
+        port: Port,
+        group: GroupId,
+        reader: BodyReader | None,
+        is_out_of_memory: Callable[[], bool],
+    ) -> None:
         self._port = port
+        self._is_out_of_memory = is_out_of_memory
         self.group = group
         self.sender = DeliverySender(port, group, reader, self._mark_dirty)
         self.registry = ConsumerRegistry()
@@ -167,7 +178,12 @@ class Dispatcher:
 
     def _supply(self, queue: Queue) -> int:
         coming = self.incoming.get(queue.name, 0) + self._expected.get(queue.name, 0)
+        if self._only_redelivers(queue):
+            return min(len(queue.store.order) + min(0, coming), queue.leases_left, DISPATCH_MAX)
         return min(queue.store.available + coming, queue.leases_left, DISPATCH_MAX)
+
+    def _only_redelivers(self, queue: Queue) -> bool:
+        return queue.store.retrying >= RETRYING_MAX and self._is_out_of_memory()
 
     def dispatch(self, table: QueueTable, names: Iterable[str], backoff: bool) -> None:
         """Propose leases in one command. During `backoff`, only mark the queues for later."""
@@ -191,7 +207,12 @@ class Dispatcher:
                 found = self._share_or_wake(name, supply, now)
             else:
                 found = self.registry.share(name, supply, now, STEP)
-            if queue.store.suspects and not found and supply <= 0:
+            if (
+                queue.store.suspects
+                and not found
+                and supply <= 0
+                and not self._only_redelivers(queue)
+            ):
                 found = self._share_suspects(queue, now)
             for share in found:
                 consumer, count = share.consumer, share.count

@@ -344,7 +344,9 @@ class QueuePlugin(ValidatingPlugin):
         if disk is not None:
             disk.stop_leading(group)
         if leader == self.port.node and group != CONTROL:
-            self._dispatchers[group] = Dispatcher(self.port, group, disk.reader if disk else None)
+            self._dispatchers[group] = Dispatcher(
+                self.port, group, disk.reader if disk else None, self.quotas.is_out_of_memory
+            )
             if disk is not None:
                 disk.lead(self.port, group)
 

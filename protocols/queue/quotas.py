@@ -128,6 +128,10 @@ class Quotas:
             self._used = {MEMORY: memory, DISK: disk}
         return self._used
 
+    def is_out_of_memory(self) -> bool:
+        """Whether even the reserve is used up."""
+        return self.used()[MEMORY] > self.memory_bytes
+
     def _share(self, setting: str, group: GroupId, usage: Usage) -> int:
         """What one queue uses of a limit."""
         if setting == DISK:

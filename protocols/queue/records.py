@@ -117,7 +117,10 @@ def size(row: Row) -> int:
     """Bytes of body and headers."""
     if not row.headers:
         return len(row.body) or (row.size if type(row) is SealedRow else 0)
-    return len(row.body) + sum(len(name) + len(value) for name, value in row.headers)
+    total = len(row.body)
+    for name, value in row.headers:  # much faster than `sum` for a few
+        total += len(name) + len(value)
+    return total
 
 
 def header_overhead(row: Row) -> int:

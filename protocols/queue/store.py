@@ -98,6 +98,8 @@ class MessageStore:
         self.order: SortedKeys[int] = SortedKeys()
         self.suspects: SortedKeys[int] = SortedKeys()
         self.delayed: OrderedDict[int, Record] = OrderedDict()
+        self.retrying = 0
+        """Delayed messages that have been delivered before."""
         self.groups: dict[str, Group] = {}
         self.pinned = self.pinned_bytes = 0
         """Ready messages behind a leased message of their group. They are never dropped."""
@@ -192,6 +194,7 @@ class MessageStore:
 
     def put_delayed(self, record: Record) -> None:
         self.delayed[record.id] = record
+        self.retrying += record.deliveries > 0
         self.bytes += size(record.row)
         self.shared.delays.add(record.due_us, record.id, self)
         if record.row.group:
@@ -199,6 +202,7 @@ class MessageStore:
 
     def take_delayed(self, record: Record) -> None:
         del self.delayed[record.id]
+        self.retrying -= record.deliveries > 0
         self.bytes -= size(record.row)
         self.shared.delays.drop(record.due_us, record.id)
         if record.row.group:

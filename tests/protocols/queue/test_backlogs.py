@@ -10,13 +10,16 @@ import pytest
 from coterie.protocols.body_files import Blocks, BodyFile, OnBlocks
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Failure, Message
+from coterie.protocols.queue import dispatcher
 from coterie.protocols.queue.deliveries import LOST, RETRY_S
 from coterie.protocols.queue.messages import (
     ACK,
+    NACK,
     ROOM,
     ConditionMet,
     ConditionStatus,
     Declare,
+    Delivery,
     Peek,
     Purge,
     QueueSettings,
@@ -292,6 +295,31 @@ def test_a_producer_of_delayed_messages_waits_until_they_fit() -> None:
     env.request(Purge("q"))
     env.rest()
     assert (7, ConditionMet("q", ROOM)) in env.notifications()
+
+
+def test_nacks_with_a_delay_do_not_move_a_backlog_into_memory(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(dispatcher, "RETRYING_MAX", 10)
+    env = Leader(memory_bytes=32 * KIB)
+    env.put(*[b"x"] * 300)
+    store = env.table.queues["q"].store
+
+    def refuse_some() -> int:
+        come(env, known=max((d.token for d in delivered), default=0), credit=10, waiting=10)
+        env.finish_reads()
+        fresh = [one for _, frame in env.notifications() for one in frame.deliveries]
+        delivered.extend(fresh)
+        if rows := tuple(Settlement(one.id, one.token, NACK, 60 * SECOND) for one in fresh):
+            env.request(Settle("q", rows))
+        return len(fresh)
+
+    delivered: list[Delivery] = []
+    while refuse_some():
+        assert env.table.shared.memory < 40 * KIB
+    assert store.fresh.count > 200
+    env.wait(61)
+    assert refuse_some() == 10
 
 
 def test_puts_wait_for_a_slow_disk_and_the_longest_queue_first(env: Leader) -> None:
