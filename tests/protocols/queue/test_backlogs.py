@@ -91,10 +91,14 @@ class Leader(Harness):
         self.rest()
         return result
 
-    def fill(self, name: str = "q", **row: Any) -> Failure:
+    def fill(self, **row: Any) -> Failure:
+        """Put until not even one byte fits."""
+        bodies = BODIES[:8]
         for _ in range(1_000):
-            if isinstance(result := self.put(*BODIES[:8], name=name, **row), Failure):
-                return result
+            if isinstance(result := self.put(*bodies, **row), Failure):
+                if len(bodies) == 1:
+                    return result
+                bodies = [b"x"]
         raise AssertionError("the queue does not become full")
 
     def received(self) -> list[bytes]:
