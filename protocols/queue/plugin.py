@@ -57,6 +57,7 @@ from .messages import (
 from .peeks import PendingResponse
 from .queue import Queue
 from .quotas import CACHE_SHARE, DISK_IS_BEHIND, Quotas, Weight
+from .reader import BodyReader
 from .spilling import Proposal, SpillSettings
 from .stats import summarize
 from .table import NO_QUEUE, QueueTable, is_satisfied
@@ -110,6 +111,7 @@ class QueuePlugin(ValidatingPlugin):
         self.cache_bytes = memory_bytes // CACHE_SHARE
         self._dispatchers: dict[GroupId, Dispatcher] = {}
         self._disk: BodyDisk | None = None
+        self._reader: BodyReader | None = None
         self._weight = _WEIGHTLESS
         """Of the puts in the request being validated."""
         self._refused_for_room = False
@@ -122,7 +124,7 @@ class QueuePlugin(ValidatingPlugin):
     def attach(self, source: BodySource, wake: Callable[[], object]) -> None:
         """Use the node's body files. `wake` gives this plugin a turn."""
         self._disk = BodyDisk(source, self.spill_settings, self.cache_bytes, wake)
-        self.quotas.spills = True
+        self._reader, self.quotas.spills = self._disk.reader, True
 
     def start(self, port: Port) -> None:
         self.port = self.quotas.port = port
@@ -345,7 +347,7 @@ class QueuePlugin(ValidatingPlugin):
             disk.stop_leading(group)
         if leader == self.port.node and group != CONTROL:
             self._dispatchers[group] = Dispatcher(
-                self.port, group, disk.reader if disk else None, self.quotas.is_out_of_memory
+                self.port, group, self._reader, self.quotas.is_out_of_memory
             )
             if disk is not None:
                 disk.lead(self.port, group)
