@@ -23,16 +23,19 @@ def _enable_worker_sync(**_: object) -> None:
     Gossip.compatible_transports.add("coterie")
     if "coterie" not in Mingle.compatible_transports:
         Mingle.compatible_transports.add("coterie")
-        Mingle.send_hello = _unless_full(Mingle.send_hello)
+        Mingle.send_hello = _optional_hello(Mingle.send_hello)
 
 
-def _unless_full(send_hello: Any) -> Any:
-    """A worker must start while the cluster is full, because only workers make room."""
+def _optional_hello(send_hello: Any) -> Any:
+    """Skip a starting worker's greeting if nobody listens, or if it is refused."""
 
-    def send(*args: Any, **options: Any) -> Any:
+    def send(step: Any, consumer: Any) -> Any:
+        transport, exchange = consumer.connection.transport, consumer.app.control.mailbox.exchange
+        if transport.driver_type == "coterie" and not transport.topology.bindings(exchange.name):
+            return {}  # Celery would wait a second for replies
         try:
-            return send_hello(*args, **options)
-        except Full as error:
+            return send_hello(step, consumer)
+        except Full as error:  # the worker must start, because only workers make room
             logger = logging.getLogger("coterie.celery")
             logger.warning("Starting without the other workers' revoked tasks: %s", error)
             return {}

@@ -11,6 +11,7 @@ from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 from celery import VERSION, Celery, chord, group
@@ -20,6 +21,7 @@ from celery.schedules import crontab
 from kombu import Exchange, Queue
 from kombu.exceptions import EncodeError
 
+from coterie.clients.contrib.celery import _optional_hello
 from coterie.clients.contrib.celery.beat import Scheduler
 from coterie.clients.contrib.celery.clock import LIFETIME_S
 
@@ -183,6 +185,17 @@ def test_a_worker_starts_and_works_while_its_control_messages_are_refused(site):
     worker = site.start("worker -P solo -E")
     until(lambda: result.ready() or worker.poll() is not None, "the task runs", WAIT)
     assert worker.poll() is None and result.get(WAIT) == 3
+
+
+@pytest.mark.parametrize("neighbours", [0, 1])
+def test_a_worker_greets_only_if_another_listens(site, neighbours):
+    send_hello = _optional_hello(lambda step, consumer: {"b": "reply"})
+    with site.app.connection() as connection:
+        connection.connect()
+        if neighbours:
+            site.app.control.mailbox.get_queue("b")(connection).declare()
+        consumer = SimpleNamespace(app=site.app, connection=connection)
+        assert len(send_hello(None, consumer)) == neighbours
 
 
 class Host:
