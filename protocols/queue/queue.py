@@ -468,7 +468,10 @@ class Queue:
         self, record: Record, moment: Moment, delay_us: int, why: str, *, expired: bool = False
     ) -> None:
         """After a failed delivery, requeue the message or dead-letter it."""
-        if record.begun and record.deliveries >= self.settings.max_deliveries:
+        over = record.deliveries - self.settings.max_deliveries
+        # Over a limit that was lowered, a message that never ran apart gets one more delivery.
+        spared = expired and over > 0 and not record.reason and moment.cluster_version >= 3
+        if record.begun and over >= 0 and not spared:
             reason = f"delivered {record.deliveries} times; {why}"
             self._dead_letter(record, reason, token=record.token if expired else 0)
         elif not expired:

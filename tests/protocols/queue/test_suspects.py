@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coterie.protocols.queue.messages import Declare, Peek, QueueSettings
+from coterie.protocols.queue.messages import Configure, Declare, Peek, QueueSettings
 
 from support.queue_leader import Harness, come, put
 from support.queue_partition import SECOND, Partition
@@ -28,6 +28,25 @@ def test_only_the_poison_becomes_a_dead_letter(max_deliveries: int, prefetch: in
     assert sorted(done) == sorted(healthy)
     assert [one.body for one in partition.query(Peek("q", 9, dead=True)).messages] == [b"poison"]
     assert client == 1 + max_deliveries
+
+
+def test_a_lowered_limit_still_separates_the_poison_from_the_others() -> None:
+    partition = Partition()
+    partition.moment.cluster_version = 2
+    partition.declare(max_deliveries=1_000_000, visibility_us=SECOND)
+    partition.put(b"poison", b"healthy")
+    for _ in range(3):
+        assert partition.bodies() == [b"poison", b"healthy"]
+        partition.pass_time(1.1)
+    partition.moment.cluster_version = 3
+    partition.apply(Configure("q", QueueSettings(visibility_us=SECOND, max_deliveries=2)))
+    assert partition.bodies() == [b"poison", b"healthy"]
+    for _ in range(2):
+        partition.pass_time(1.1)
+    assert partition.bodies() == [b"poison"]
+    partition.pass_time(1.1)
+    assert [one.body for one in partition.query(Peek("q", 9, dead=True)).messages] == [b"poison"]
+    assert partition.bodies() == [b"healthy"]
 
 
 def expire_twice(partition: Partition) -> None:
