@@ -105,7 +105,7 @@ class LeaderHibernation:
             peer.round == group.reads.round
             and peer.match == group.log.last_index
             and peer.state is REPLICATE
-            and not (peer.needs_empty_append or peer.rolled_back)
+            and not (peer.needs_empty_append or peer.rolled_back or peer.incomplete)
             and (peer.voter or (group.group == CONTROL and not turn.promotable(CONTROL, peer.node)))
         )
 
@@ -275,10 +275,10 @@ class FollowerHibernation:
 
 def _is_current(group: Group, heartbeat: Heartbeat) -> bool:
     """Whether we have the leader's whole log. A restarted replica needs more heartbeats first, to
-    lift its vote guard or to prove a rollback."""
+    lift its vote guard or to prove a rollback. Only responses report missing body files."""
     log = group.log
     whole = (log.last_term, log.last_index) == (heartbeat.term, heartbeat.commit)
-    return whole and group.guard is None
+    return whole and group.guard is None and group.turn.has_bodies(group.group)
 
 
 def _hibernate(group: Group, link: LeaderLink, heartbeat: Heartbeat) -> None:

@@ -47,9 +47,8 @@ def reconfigure(group: Group, members: Sequence[Member]) -> Failure | None:
     ordered = tuple(sorted(members, key=lambda member: member.node))
     if not 0 < _differences(present.members, ordered) <= 1:
         return Failure(Code.MALFORMED, "members change one at a time")
-    if _removes_voter(present.members, ordered) and not group.turn.has_bodies(group.group):
-        # That voter may have the only copy.
-        return Failure(Code.BUSY, "the leader is still copying message bodies; retry later")
+    if not _keeps_bodies(group, ordered):
+        return Failure(Code.BUSY, "message bodies are still being copied; retry later")
     removed = present.removed
     if group.group == CONTROL:
         # Include replaced incarnations: a delayed Introduce must not displace their successor.
@@ -100,9 +99,15 @@ def stable_configuration(group: Group) -> tuple[int, Configuration] | None:
     return latest.at, latest.configuration
 
 
-def _removes_voter(old: Sequence[Member], new: Sequence[Member]) -> bool:
-    staying = [member.node for member in new]
-    return any(member.voter and member.node not in staying for member in old)
+def _keeps_bodies(group: Group, members: Sequence[Member]) -> bool:
+    """A voter that is removed may have the only copy of a body file."""
+    staying = [member.node for member in members]
+    if group.node not in staying:
+        return not group.replica.body_files.live or any(
+            peer.match >= group.commit and not peer.incomplete for peer in group.voting_peers
+        )
+    removes = any(m.voter and m.node not in staying for m in group.members.values())
+    return not removes or group.turn.has_bodies(group.group)
 
 
 def _differences(old: Sequence[Member], new: Sequence[Member]) -> int:

@@ -222,8 +222,7 @@ class NodeHeartbeatResponse(Message, frozen=True, tag=18):
 
 
 class IncompleteResponse(HeartbeatResponse, frozen=True, tag=19):
-    """The response to a heartbeat from a learner that lacks body files (cluster version 3). It
-    must not be promoted yet."""
+    """The response to a heartbeat from a replica that lacks body files (cluster version 3)."""
 
 
 class FetchBlocks(Message, frozen=True, tag=20):

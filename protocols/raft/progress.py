@@ -113,6 +113,7 @@ class Progress:
     - `close_round`: the round since which a learner has been nearly caught up, or NEVER.
     - `responded_beat`: our heartbeat count at its last response for this group.
     - `hibernating`: the group is in `link.groups`, whose responses count for it.
+    - `incomplete`: by its last response to a heartbeat, the peer lacks body files.
     - `rolled_back`: the peer lost acknowledged entries and is neither demoted nor refilled yet.
     - `fetching`: the index being read from disk for the peer, or NEVER.
     - `known`: (index, term) of the last entry read from disk, which saves reading it again.
@@ -125,6 +126,7 @@ class Progress:
         "fetching",
         "hibernating",
         "incarnation",
+        "incomplete",
         "inflight",
         "known",
         "link",
@@ -158,7 +160,7 @@ class Progress:
         self.voter = voter
         self.match = 0
         self.match_round = NEVER
-        self.rolled_back = False
+        self.rolled_back = self.incomplete = False
         self.next = next_index
         self.state = PROBE
         self.needs_empty_append = False

@@ -161,8 +161,7 @@ def follow_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> bool:
 
 
 def respond_to_heartbeat(group: Group, sender: NodeId, round_number: int) -> None:
-    complete = group.voting or group.turn.has_bodies(group.group)
-    kind = HeartbeatResponse if complete else IncompleteResponse
+    kind = HeartbeatResponse if group.turn.has_bodies(group.group) else IncompleteResponse
     group.respond(sender, kind(group.group, group.term, round_number, group.incarnation))
 
 
@@ -263,8 +262,9 @@ def on_heartbeat_response(group: Group, sender: NodeId, message: HeartbeatRespon
         return
     if message.round > peer.append_round:
         peer.retry()
+    peer.incomplete = type(message) is IncompleteResponse
     if not peer.voter:
-        if type(message) is not IncompleteResponse:
+        if not peer.incomplete:
             membership.consider_promotion(group, peer, message.round)
     elif peer.rolled_back:
         membership.consider_demotion(group, peer)

@@ -171,7 +171,8 @@ class FlowControl:
         if is_denied(queue.declare_error) or (queue.declaring and queue.settings is None):
             return False  # one forbidden queue would get the whole keepalive denied
         if stream.buffer and not stream.receivers and now - stream.taken_at > HOLD_S:
-            stream.prefetch = 0  # the next flush releases them
+            stream.prefetch = 0
+            self._receivers.release_buffer(stream)
             self._streams.mark_changed(stream)
         elif stream.prefetch and not stream.receivers:
             resize_prefetch(stream, now)

@@ -138,18 +138,18 @@ class Receivers:
         # Released now, the surplus would be overtaken by a delivery that is still in transit.
         in_transit = stream.allowance or stream.lingers
         if buffer and not (stream.open and (stream.prefetch or in_transit)):
-            self._release_buffer(stream)
+            self.release_buffer(stream)
         resize_prefetch(stream, now)
 
     def discard_prefetched(self, queue: QueueState) -> None:
         """Hand over nothing more that was prefetched: the queue may have been deleted."""
         for stream in queue.streams.values():
             if stream.buffer or stream.prefetch:
-                self._release_buffer(stream)
+                self.release_buffer(stream)
                 stream.prefetch = stream.taken = 0
                 self._streams.mark_changed(stream)
 
-    def _release_buffer(self, stream: Stream) -> None:
+    def release_buffer(self, stream: Stream) -> None:
         while stream.buffer:
             self._automatic.release(stream.buffer.pop().receipt)
 
@@ -171,7 +171,7 @@ class Receivers:
         for stream in self._streams:
             for receiver in list(stream.receivers):
                 self._resolve(receiver, error)
-            self._release_buffer(stream)
+            self.release_buffer(stream)
             stream.open = False
             stream.prefetch = 0
             if stream.allowance or stream.lingers or stream.missing_token or stream.resend:

@@ -355,6 +355,18 @@ def test_a_delivery_in_parts_is_received_in_order(cluster: QueueCluster, iterate
     assert cluster.deliveries("q") == [0, 0], "the last part is released, uncounted"
 
 
+def test_a_part_is_released_even_if_the_next_never_comes(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
+    fill(user, "q", 6)
+    first, arrive = cut_delivery(user)
+    arrive()
+    arrive()
+    cluster.lose_notification = lambda notification: True
+    user.pass_time(2 * HOLD_S)
+    assert bodies(first) == [b"0", b"1"]
+    assert cluster.deliveries("q") == [0, 0]
+
+
 def test_a_late_response_to_an_earlier_revocation_does_not_release_a_part(
     cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

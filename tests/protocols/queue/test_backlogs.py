@@ -368,3 +368,15 @@ def test_a_follower_reports_every_shortage_and_its_end(env: Leader) -> None:
     env.plugin.quotas.disk_bytes = env.plugin.quotas.memory_bytes = 1 << 20
     env.wait(SURVEY_S)
     assert env.sent[1:] == [("node2", ReportShortage((), ()))]
+
+
+def test_puts_wait_while_bodies_wait_for_the_disk_and_long_queues_first() -> None:
+    env = Leader()
+    env.put(*BODIES[:5])
+    env.unwritten_bytes = 200 * KIB
+    assert code(env.put(b"x")) is Code.BUSY
+    assert not isinstance(env.put(b"x", name="short"), Failure)
+    env.unwritten_bytes = 600 * KIB
+    assert code(env.put(b"x", name="short")) is Code.BUSY
+    env.unwritten_bytes = 0
+    assert not isinstance(env.put(b"x"), Failure)
