@@ -12,15 +12,12 @@ from ..config.configuration import NodeConfiguration
 from ..storage.log import SEGMENTS_MAX
 from ..storage.snapshot_tasks import Execute
 from ..storage.snapshots import KEPT
-from ..system import release_free_memory, resident_bytes
+from ..system import release_free_memory
 
 PERIOD_S = 2.0
 
 CACHE_BYTES = 256 << 20
 """The assumed size of the caches, if they have no limit."""
-
-GROWTH_BYTES = 2 << 20
-"""Free memory is returned to the system only by a process that has grown by this much."""
 
 
 def default_disk_limit(configuration: NodeConfiguration, total: int, free: int, used: int) -> int:
@@ -50,7 +47,6 @@ class Housekeeping:
         self._execute = execute
         self._quotas = quotas
         self._stored_bytes = stored_bytes
-        self._resident_at_start = 0
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
 
@@ -64,10 +60,7 @@ class Housekeeping:
 
     def _work(self) -> tuple[int, int] | None:
         """Runs in the disk thread. Returns the disk's total and free bytes, if they are known."""
-        resident = resident_bytes()
-        self._resident_at_start = self._resident_at_start or resident
-        if resident > self._resident_at_start + GROWTH_BYTES:
-            release_free_memory()
+        release_free_memory()
         with contextlib.suppress(OSError):
             usage = shutil.disk_usage(self._configuration.data_dir)
             if usage.total:

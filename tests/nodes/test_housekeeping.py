@@ -102,13 +102,10 @@ def test_nothing_is_scheduled_after_the_end(monkeypatch, running):
     assert not node.timers
 
 
-def test_memory_is_released_only_after_the_process_has_grown(monkeypatch):
-    resident, release = Mock(return_value=50 * MIB), Mock()
-    monkeypatch.setattr(housekeeping, "resident_bytes", resident)
+def test_memory_is_released_even_if_the_process_has_not_grown_since_it_read_its_log(monkeypatch):
+    release = Mock()
     monkeypatch.setattr(housekeeping, "release_free_memory", release)
     node = Node(monkeypatch)
-    node.tick()
-    assert not release.called
-    resident.return_value = 60 * MIB
+    release.reset_mock()
     node.tick()
     assert release.called
