@@ -23,6 +23,7 @@ class MessageState(Enum):
 ABSENT, DELAYED, READY, PREFETCHED, LEASED, DEAD = MessageState
 
 _LATE = "From READY only under an expired lease"
+_SUSPECT = "Under a suspect's expired lease"
 
 TRANSITIONS = (
     Transition([ABSENT], "put", [READY, DELAYED]),
@@ -38,6 +39,13 @@ TRANSITIONS = (
     Transition([PREFETCHED, LEASED, READY], "reject", [DEAD], _LATE),
     Transition([PREFETCHED, LEASED], "deadline", [READY], "The lease expired"),
     Transition([LEASED], "deadline", [DEAD], "The lease expired after `max_deliveries`"),
+    Transition([LEASED], "deadline", [DELAYED], "A suspect waits before its next delivery"),
+    Transition([DELAYED], "ack", [ABSENT], _SUSPECT),
+    Transition([DELAYED], "nack", [READY], _SUSPECT),
+    Transition([DELAYED], "release", [READY], _SUSPECT),
+    Transition([DELAYED], "reject", [DEAD], _SUSPECT),
+    Transition([DELAYED], "begin", [LEASED], _SUSPECT),
+    Transition([DELAYED], "extend", [LEASED], _SUSPECT),
     Transition([READY], "extend", [PREFETCHED, LEASED], "An expired lease resumes"),
     Transition([DEAD], "redrive", [READY]),
     Transition(

@@ -186,6 +186,8 @@ def walk_message(rng):
         "delete": lambda: partition.apply(DeleteQueue("q")),
     }
     names = rng.choices([*events, *["lease", "deadline"] * 2], k=rng.randrange(20))
+    if rng.random() < 0.3:  # often makes a suspect
+        names[:0] = ["lease", "deadline"] * rng.choice([2, 3, 4])
     yield "ABSENT", "put", state().name
     for name in [*names, rng.choice(list(last_events))]:
         before, expired = state(), jobs.expired
