@@ -251,9 +251,10 @@ def test_a_leadership_is_handed_over(three: coterie.LocalCluster, tmp_path: Path
         for name in (f"node{(first + step) % 3 + 1}" for step in (1, 2, 3)):
             assert typed(three, tmp_path, "leader", "transfer", group, name)[0] == 0
             assert f"node{three.leader(int(group)) + 1}" == name
-    assert typed(three, tmp_path, "leader", "transfer", "node1") == (0, "node1 leads group 0\n")
-    code, reported = typed(three, tmp_path, "leader", "transfer", "node1", "--json")
-    assert (code, json.loads(reported)["leader"]) == (0, "node1")
+    other = f"node{(three.leader(0) + 1) % 3 + 1}"
+    assert typed(three, tmp_path, "leader", "transfer", other) == (0, f"{other} leads group 0\n")
+    code, reported = typed(three, tmp_path, "leader", "transfer", other, "--json")
+    assert (code, json.loads(reported)["leader"]) == (0, other)
 
 
 @pytest.mark.parametrize(

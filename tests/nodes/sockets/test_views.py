@@ -125,11 +125,11 @@ def test_top_into_a_pipe_is_one_picture(cluster: LocalCluster, tmp_path: Path) -
         return done if "leads; 3 of 3 nodes answer" in done.stdout else None
 
     with cluster.client() as client, client.lock("watched"):
+        client.queue("watched by top").put(b"x")
         done = until(full_picture, "top shows three nodes")
     assert "\x1b" not in done.stdout
     headers = [line.split() for line in done.stdout.splitlines() if "NODE" in line]
-    assert len(headers) == 2
-    assert "OPS/S" in headers[1]
+    assert [header[1] for header in headers] == ["ENDPOINT", "OPS/S", "QUEUE"]
     (protocol,) = [line for line in done.stdout.splitlines() if line.strip().startswith("lock")]
     assert re.search(r"held [1-9]", protocol), protocol  # others may hold some here, too
 
