@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ...protocols.plugin import CONTROL, GroupId
-from ...protocols.queue.quotas import DISK, MEMORY, RESERVE_MAX, RESERVE_SHARE, RESIDENT_SHARE
+from ...protocols.queue.quotas import DISK, MEMORY, RESIDENT_SHARE, reserve_of
 from ...protocols.records import VOTERS_MAX
 from ..monitoring.reasons import (
     CLUSTER_ERRORS,
@@ -146,16 +146,12 @@ def _queue_limits(reports: Mapping[str, Report]) -> list[Reason]:
                 used = queue[key]
                 if setting == DISK:  # Bodies that are still in memory count against it too.
                     used += min(queue["memory_bytes"], queue["memory_bytes_max"] // RESIDENT_SHARE)
-                if used > limit - 1.5 * _reserve(limit):
+                if used > limit - 1.5 * reserve_of(limit):
                     limits[name] = limit
         if limits:
             least = min(limits.values())
-            reasons.append(queue_limit(list(limits), setting, least, least - _reserve(least)))
+            reasons.append(queue_limit(list(limits), setting, least, least - reserve_of(least)))
     return reasons
-
-
-def _reserve(limit: int) -> int:
-    return min(limit // RESERVE_SHARE, RESERVE_MAX)
 
 
 def _store_problems(reports: Mapping[str, Report]) -> list[Reason]:

@@ -60,9 +60,14 @@ def reading(what: Path) -> Iterator[None]:
     """Map errors from reading `what` to exit codes."""
     try:
         yield
-    except (CorruptLog, ForeignLog, UnknownFormat, LogLost, identity.UnreadableIdentity) as error:
-        raise Damaged(f"{what}: {error}") from None
-    except DamagedBodies as error:
+    except (
+        CorruptLog,
+        ForeignLog,
+        UnknownFormat,
+        LogLost,
+        DamagedBodies,
+        identity.UnreadableIdentity,
+    ) as error:
         raise Damaged(f"{what}: {error}") from None
     except UnreadableFile as error:
         raise Damaged(f"{what} {error}") from None

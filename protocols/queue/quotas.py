@@ -146,7 +146,7 @@ class Quotas:
         survey = self._surveys.get((setting, limit))
         if survey is None:
             survey = self._surveys[setting, limit] = _Survey()
-            short = _reserve(limit) // SHORT_SHARE
+            short = reserve_of(limit) // SHORT_SHARE
             for group, table in self.tables():
                 for name, queue in table.queues.items():
                     share = self._share(setting, group, queue.store.usage)
@@ -163,7 +163,7 @@ class Quotas:
             (MEMORY, self.memory_bytes, self.memory_bytes - used[MEMORY] - memory),
             (DISK, self.disk_bytes, self.disk_bytes - used[DISK] - disk),
         )
-        return [(name, limit, free) for name, limit, free in limits if free < _reserve(limit)]
+        return [(name, limit, free) for name, limit, free in limits if free < reserve_of(limit)]
 
     def _shortage(self, setting: str, limit: int, free: int) -> Shortage:
         survey = self._survey(setting, limit)
@@ -223,7 +223,7 @@ class Quotas:
         self, shortage: Shortage, group: GroupId, table: QueueTable, name: str, weight: Weight
     ) -> bool:
         """Whether the queue may use the reserve for this put."""
-        setting, reserve = shortage.setting, _reserve(shortage.limit)
+        setting, reserve = shortage.setting, reserve_of(shortage.limit)
         queue, more = table.queues.get(name), weight.of(setting)
         own = more + (self._share(setting, group, queue.store.usage) if queue is not None else 0)
         if own > reserve // SHORT_SHARE:
@@ -266,7 +266,7 @@ class Quotas:
             self.port.send(node, ReportShortage(groups, shortages))
 
 
-def _reserve(limit: int) -> int:
+def reserve_of(limit: int) -> int:
     return min(limit // RESERVE_SHARE, RESERVE_MAX)
 
 
