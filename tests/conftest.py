@@ -20,14 +20,12 @@ from support import ports
 ROOT = Path(__file__).resolve().parents[1]
 PACKAGES = ("protocols", "bus", "clients", "nodes", "bench")
 
-# Timing is unreliable on a shared machine. CI uses fixed examples, so its failures reproduce.
+# Timing is unreliable on a shared machine. The examples are seeded, so that a failure reproduces.
 settings.register_profile(
-    "coterie",
-    deadline=None,
-    suppress_health_check=[HealthCheck.too_slow],
-    derandomize="CI" in os.environ,
+    "seeded", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=True
 )
-settings.load_profile("coterie")
+settings.register_profile("random", settings.get_profile("seeded"), derandomize=False)
+settings.load_profile("seeded")
 
 
 def loaded_twice() -> dict[Path, list[str]]:

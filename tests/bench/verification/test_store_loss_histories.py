@@ -71,7 +71,7 @@ def test_a_loss_does_not_excuse_a_volatile_cache():
     assert failures(records, ROLLBACK, workload="volatile")
 
 
-@settings(max_examples=50, derandomize=True, deadline=None)
+@settings(max_examples=50, deadline=None)
 @given(cache_histories(most=15), st.integers(0, 150), st.integers(0, 50))
 def test_a_history_without_a_loss_passes_wherever_one_was_possible(records, began, length):
     assert failures(records, Loss("rollback", began, began + length)) == []

@@ -9,7 +9,7 @@ import random
 
 import msgspec
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from coterie.bench.verification.simulation.disk import SimulatedDisk
@@ -34,6 +34,8 @@ from support.memory_disk import MemoryDisk
 DEADLINE_S = 30
 SEGMENT_BYTES = 2048
 GROUPS = 3
+BLANK = GroupState(entries=[])
+"""A node treats this like a group that the log does not name, so the log need not keep it."""
 
 
 def make(disk: Disk) -> Log:
@@ -69,7 +71,6 @@ class Group:
         self.known: dict[int, Entry] = {}
         """Every entry that counts, also those the snapshot replaces."""
         self.segments: dict[int, int] = {}
-        self.touched = False
 
     @property
     def base(self) -> int:
@@ -86,7 +87,6 @@ class Group:
 
     def apply(self, record: Record, segment: int) -> None:
         state = self.state
-        self.touched = True
         if isinstance(record, StateRecord):
             state.term, state.vote, state.commit = record.term, record.vote, record.commit
             state.floor = record.floor
@@ -132,7 +132,7 @@ class World:
         return {
             number: msgspec.structs.replace(group.state, entries=list(group.state.entries))
             for number, group in enumerate(self.groups)
-            if group.touched
+            if group.state != BLANK
         }
 
     def settle(self) -> None:
@@ -240,7 +240,7 @@ class World:
 
     def reopen(self) -> None:
         self.log = make(self.disk)
-        found = self.log.open()
+        found = {number: state for number, state in self.log.open().items() if state != BLANK}
         matching = [groups for states, groups in self.history if states == found]
         assert matching
         self.groups = copy.deepcopy(matching[-1])
@@ -269,6 +269,7 @@ STEPS = (
 
 @settings(max_examples=150, deadline=None)
 @given(st.integers(0, 2**32), st.integers(1, 120))
+@example(880, 57)  # a group's only record is a drop, and its segment is deleted
 def test_a_log_holds_what_the_paper_says(seed: int, steps: int) -> None:
     world = World(random.Random(seed))
     for _ in range(steps):
