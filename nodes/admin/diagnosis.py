@@ -171,7 +171,9 @@ def _own_reasons(report: Report) -> list[Reason]:
 
 
 def _node_problems(report: Report, groups: Sequence[_Group]) -> list[Reason]:
-    own, name = _own_reasons(report), report["node"]
+    name = report["node"]
+    # `_missing_bodies` reports these, and without the node's allowances.
+    own = [reason for reason in _own_reasons(report) if reason.code != Cause.BODIES_MISSING]
     covered = {group for reason in own for group in reason.groups}
     rest = [group for group in groups if group.number not in covered and name in group.expected]
     return own + group_reasons(((group.number, group.defect(name)) for group in rest), name)

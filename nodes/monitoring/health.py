@@ -1,8 +1,9 @@
 """Decides whether a node is healthy, from its own Raft state. Pure and read-only.
 
-A node is healthy when it is a caught-up voter in every group where it should vote, and those groups
-have leaders. Operators replace the next disk on this signal, so a node must prove all of that after
-it starts. Only then does it get the allowances for elections, lag and planned moves.
+A node is healthy when it is a caught-up voter, with its message bodies, in every group where it
+should vote, and those groups have leaders. Operators replace the next disk on this signal, so a
+node must prove all of that after it starts. Only then does it get the allowances for elections, lag
+and planned moves.
 """
 
 from __future__ import annotations
@@ -16,7 +17,14 @@ from ...protocols.raft.group import FOREVER, Group, Role
 from ...protocols.raft.plugin import Raft
 from ...protocols.raft.replication import IDLE_APPENDS_VERSION, VERIFY_EVERY_BEATS
 from ...protocols.records import VOTERS_MAX, Member
-from .reasons import Cause, Reason, foreign_cluster, group_reasons, unresponsive_peers
+from .reasons import (
+    Cause,
+    Reason,
+    bodies_missing,
+    foreign_cluster,
+    group_reasons,
+    unresponsive_peers,
+)
 
 POLL_S = 0.25
 """How often to call `check`. Rarer calls shorten the allowances."""
@@ -110,6 +118,7 @@ class HealthMonitor:
         self._raft = raft
         self._node = raft.identity.node
         self._progress: dict[GroupId, _Progress] = {}
+        self._lacking_since: dict[GroupId, float] = {}
         self._proven = False
 
     def check(self, now: float) -> list[Reason]:
@@ -126,6 +135,8 @@ class HealthMonitor:
         reasons += group_reasons((pair for pair in causes if pair[0] not in cut_off), self._node)
         if cut_off:
             reasons.append(unresponsive_peers(self._node, cut_off))
+        if missing := self._missing_bodies(now):
+            reasons.append(bodies_missing(self._node, missing))
         self._proven |= not reasons
         return reasons
 
@@ -135,6 +146,17 @@ class HealthMonitor:
         self._progress = {n: known.get(group) or _Progress(group) for n, group in groups.items()}
         idle_appends = groups[CONTROL].replica.moment.cluster_version >= IDLE_APPENDS_VERSION
         return {n: progress.check(now, idle_appends) for n, progress in self._progress.items()}
+
+    def _missing_bodies(self, now: float) -> dict[GroupId, int]:
+        """The bytes that each voter has yet to copy. A repair gets the allowance for lag.
+
+        A file that no member has does not count: it would take every node out of service.
+        """
+        bodies, groups = self._raft.bodies, self._raft.groups
+        voters = [n for n in bodies.wanted if n in groups and groups[n].voting]
+        missing = {n: size for n in voters if (size := bodies.awaited_bytes(n))}
+        since = self._lacking_since = {n: self._lacking_since.get(n, now) for n in missing}
+        return {n: missing[n] for n in missing if not self._proven or now - since[n] > LAG_S}
 
     def _isolated(self, group: GroupId) -> bool:
         return self._progress[group].isolated and group not in self._raft.snapshots.incoming

@@ -16,6 +16,7 @@ class Cause(StrEnum):
     NOT_VOTER = "not_voter"
     BEHIND = "behind"
     UNDER_REPLICATED = "under_replicated"
+    BODIES_MISSING = "bodies_missing"
     DISK_FULL = "disk_full"
     FOREIGN_CLUSTER = "foreign_cluster"
     VERSION_MISMATCH = "version_mismatch"
@@ -29,7 +30,6 @@ class Cause(StrEnum):
     # The node stays healthy: everything else works, and restarting it would not help.
     STORE = "store"
     QUEUE_LIMIT = "queue_limit"
-    BODIES_MISSING = "bodies_missing"
 
 
 OUTAGES = frozenset({Cause.UNAVAILABLE, Cause.MAJORITY_LOST, Cause.LAST_REPLICA})

@@ -30,12 +30,14 @@ REMOVALS_MAX = 8
 
 class Wanted(msgspec.Struct, gc=False):
     """A file to repair. Of the failed `attempts`, `failures` counts the consecutive ones in which
-    every member said that it lacks a block."""
+    every member said that it lacks a block. `unavailable`: all responded in the last one, so
+    waiting will not bring the file."""
 
     file: BodyFile
     retry_at: float = 0.0
     attempts: int = 0
     failures: int = 0
+    unavailable: bool = False
 
 
 class Bodies:
@@ -218,6 +220,11 @@ class Bodies:
         """The files that the group's state needs, and that are known to be missing or damaged."""
         wanted = self.wanted.get(group, {}).values()
         return (one.file for one in wanted if self.is_live(group, one.file))
+
+    def awaited_bytes(self, group: GroupId) -> int:
+        """The size of the missing files that another member may still supply."""
+        files = self.missing(group)
+        return sum(one.size for one in files if not self.wanted[group][one.number].unavailable)
 
     def is_complete(self, group: GroupId) -> bool:
         return group not in self.wanted or not any(self.missing(group))

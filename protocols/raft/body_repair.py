@@ -174,7 +174,9 @@ class BodyRepair:
         if not self._bodies.is_live(attempt.group, wanted.file):
             return
         intact = [block for block in attempt.blocks if block is not None]
-        if len(intact) == wanted.file.count:
+        complete = len(intact) == wanted.file.count
+        wanted.unavailable = not complete and not attempt.uncertain
+        if complete:
             self.repaired += 1
             self._bodies.write(attempt.group, wanted.file, b"".join(intact))
             return

@@ -10,10 +10,11 @@ from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Simulation
 from coterie.nodes.admin.diagnosis import diagnose
 from coterie.nodes.monitoring.health import LAG_S, HealthMonitor
+from coterie.protocols.body_files import Ledger
 from coterie.protocols.raft.hosted_groups import HostedGroups
-from coterie.protocols.raft.messages import AppendEntries, Heartbeat, InstallSnapshot
+from coterie.protocols.raft.messages import AppendEntries, BlocksFetched, Heartbeat, InstallSnapshot
 from coterie.protocols.raft.settings import Settings
-from coterie.protocols.records import NOOP
+from coterie.protocols.records import NOOP, VOTERS_MAX
 
 PARTITIONS = 4
 
@@ -70,6 +71,26 @@ class Cluster:
                     return
                 message = msgspec.structs.replace(message, entries=())
             type(raft).on_message(raft, sender, message)
+
+        raft.on_message = on_message
+
+    def add_body_file(self, holders):
+        """Put a file into the state of group 0, where no queue checks it, and onto these disks."""
+        data = b"bodies"
+        file = Ledger().create(1, [data])
+        for name in self.nodes:
+            raft = self.raft(name)
+            raft.replicas[0].body_files.add(file)
+            if name in holders:
+                raft.bodies.write(0, file, data)
+            raft.bodies.find_missing(raft.groups[0])
+
+    def withhold_bodies(self, name):
+        raft = self.raft(name)
+
+        def on_message(sender, message):
+            if type(message) is not BlocksFetched:
+                type(raft).on_message(raft, sender, message)
 
         raft.on_message = on_message
 
@@ -268,6 +289,48 @@ def test_a_node_whose_disk_hangs_becomes_unhealthy_after_the_allowance():
     cluster.run(LAG_S - 1, healthy=[name])
     cluster.run(1)
     assert cluster.health(name) == {"behind": (1,)}
+
+
+@pytest.mark.parametrize("leads", [False, True])
+def test_a_voter_that_lacks_bodies_becomes_unhealthy_after_the_allowance(leads):
+    cluster = Cluster()
+    name = cluster.leader(0) if leads else cluster.others(cluster.leader(0))[0]
+    cluster.withhold_bodies(name)
+    cluster.add_body_file(cluster.others(name))
+    cluster.run(LAG_S - 1, healthy=cluster.nodes)
+    cluster.run(2, healthy=cluster.others(name))
+    assert cluster.health(name) == {"bodies_missing": (0,)}
+    [problem] = diagnose(cluster.reports(), True).problems
+    assert problem.code == "bodies_missing"
+    cluster.starve(name)
+    cluster.until_healthy()
+    assert cluster.raft(name).repair.repaired == 1
+
+
+def test_a_starting_voter_gets_no_allowance_for_its_bodies():
+    cluster = Cluster()
+    name = cluster.others(cluster.leader(0))[0]
+    cluster.withhold_bodies(name)
+    cluster.add_body_file(cluster.others(name))
+    del cluster.monitors[cluster.raft(name)]
+    cluster.run(LAG_S - 1, unhealthy=[name])
+    assert cluster.health(name) == {"bodies_missing": (0,)}
+
+
+def test_a_learner_may_lack_bodies():
+    cluster = Cluster(VOTERS_MAX + 1)
+    [name] = [name for name in cluster.nodes if not cluster.raft(name).groups[0].voting]
+    cluster.withhold_bodies(name)
+    cluster.add_body_file(cluster.others(name))
+    cluster.run(LAG_S + 1, healthy=[name])
+    assert not cluster.raft(name).bodies.is_complete(0)
+
+
+def test_a_file_that_no_member_has_leaves_the_nodes_healthy():
+    cluster = Cluster()
+    cluster.add_body_file(holders=())
+    cluster.run(LAG_S + 2, healthy=cluster.nodes)
+    assert cluster.diagnose() == ({"bodies_missing": (0,)}, 0)
 
 
 def test_a_deposed_leader_does_not_wait_for_its_truncated_entries():
