@@ -170,7 +170,7 @@ class FlowControl:
         queue = stream.queue
         if is_denied(queue.declare_error) or (queue.declaring and queue.settings is None):
             return False  # one forbidden queue would get the whole keepalive denied
-        if stream.buffer and not stream.receivers and now - stream.taken_at > HOLD_S:
+        if stream.buffer and not stream.receivers and now - stream.held_since > HOLD_S:
             stream.prefetch = 0
             self._receivers.release_buffer(stream)
             self._streams.mark_changed(stream)
@@ -259,6 +259,8 @@ class FlowControl:
             stream.resend = True  # an earlier delivery was lost
             self._streams.mark_changed(stream)
             return
+        if not stream.buffer:
+            stream.held_since = now
         size = 0
         count = 0
         for delivery in notification.deliveries:

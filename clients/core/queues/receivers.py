@@ -65,7 +65,7 @@ class Receivers:
             self._finish(receiver, EMPTY)
             return
         if not stream.taken_since:
-            stream.taken_since = stream.taken_at = now
+            stream.taken_since = now
         if receiver.deadline is not None:
             self._registry.deadlines.set(receiver, receiver.deadline)
         if receiver.nonblocking and not stream.buffer:
@@ -134,7 +134,7 @@ class Receivers:
             if given:
                 self._resolve(receiver, given)
                 stream.taken += len(given)
-                stream.taken_at = now
+                stream.held_since = now
         # Released now, the surplus would be overtaken by a delivery that is still in transit.
         in_transit = stream.allowance or stream.lingers
         if buffer and not (stream.open and (stream.prefetch or in_transit)):

@@ -355,6 +355,20 @@ def test_a_delivery_in_parts_is_received_in_order(cluster: QueueCluster, iterate
     assert cluster.deliveries("q") == [0, 0], "the last part is released, uncounted"
 
 
+def test_a_part_that_arrives_after_a_long_wait_is_held_too(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
+    user.cancel(user.get("q"))
+    user.pass_time(2 * HOLD_S)
+    fill(user, "q", 6)
+    first, arrive = cut_delivery(user)
+    user.cancel(first)
+    arrive()
+    user.pass_time(HOLD_S / 4)
+    second = user.get("q", 6)
+    arrive()
+    assert bodies(second) == [b"0", b"1"]
+
+
 def test_a_part_is_released_even_if_the_next_never_comes(cluster: QueueCluster) -> None:
     user = QueueClient(cluster)
     fill(user, "q", 6)
