@@ -195,6 +195,7 @@ class Bodies:
                     f" {'missing' if blocks is None else 'damaged'}; copying it from another"
                     " replica. Check this node's disk",
                 )
+                self._groups[group].touch()  # a hibernating leader would not hear of it
             wanted[file.number] = wanted.pop(file.number, Wanted(file))
             self.on_wanted()
         done(blocks)

@@ -460,13 +460,14 @@ def test_a_leader_that_lacks_a_file_removes_learners_but_no_voter() -> None:
 
 
 def test_a_leader_does_not_remove_itself_while_the_other_voter_lacks_a_file() -> None:
-    cluster = Cluster(2)
+    cluster = Cluster(2, cluster_version=3, batched=True)
     [number] = cluster.create()
+    cluster.advance(3)
+    assert cluster.group("n1", GROUP).hibernating
     raft, members = cluster.nodes["n1"], list(cluster.group("n1", GROUP).members.values())
     cluster.cut = is_repair
     cluster.damage("n2", number, 0)
     cluster.read_file("n2", number)
-    cluster.apply("wake")
     cluster.advance(1)
     refusal = raft.reconfigure(GROUP, members[1:])
     assert refusal is not None and refusal.code is Code.BUSY
