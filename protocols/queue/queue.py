@@ -386,10 +386,14 @@ class Queue:
             return STALE
         take = store.take_waiting if place is store.waiting else store.take_delayed
         (take if lives else store.take_dead)(record)
+        # Over a lowered limit, a message gets exactly one new delivery as a suspect.
+        over = record.begun and record.deliveries > self.settings.max_deliveries
+        if over and verb in (EXTEND, BEGIN):
+            record = replace(record, reason="")
         if verb == ACK:
             self._ack(record)
         elif verb == NACK:
-            self._requeue(_refused(record), moment, row.argument_us)
+            self._requeue(_settled(record) if over else _refused(record), moment, row.argument_us)
         elif verb == RELEASE:
             self._requeue(_uncounted(record), moment)
         elif verb == REJECTED:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coterie.protocols.queue.messages import Configure, Declare, Peek, QueueSettings
+from coterie.protocols.queue.messages import DONE, Configure, Declare, Peek, QueueSettings
 
 from support.queue_leader import Harness, come, put
 from support.queue_partition import SECOND, Partition
@@ -47,6 +47,38 @@ def test_a_lowered_limit_still_separates_the_poison_from_the_others() -> None:
     partition.pass_time(1.1)
     assert [one.body for one in partition.query(Peek("q", 9, dead=True)).messages] == [b"poison"]
     assert partition.bodies() == [b"healthy"]
+
+
+def over_a_lowered_limit(*bodies: bytes) -> Partition:
+    partition = Partition()
+    partition.declare(max_deliveries=100, visibility_us=SECOND)
+    partition.put(*bodies)
+    for _ in range(3):
+        for record in partition.lease(len(bodies)):
+            partition.settle("nack", record)
+    partition.apply(Configure("q", QueueSettings(visibility_us=SECOND, max_deliveries=2)))
+    return partition
+
+
+def test_late_nacks_do_not_renew_the_extra_delivery() -> None:
+    partition = over_a_lowered_limit(b"slow")
+    for _ in range(2):
+        [record] = partition.lease()
+        partition.pass_time(1.1)
+        partition.settle("nack", record)
+    assert [one.body for one in partition.query(Peek("q", 9, dead=True)).messages] == [b"slow"]
+
+
+@pytest.mark.parametrize("verb", ["extend", "begin"])
+def test_a_resumed_lease_does_not_use_up_the_extra_delivery(verb: str) -> None:
+    partition = over_a_lowered_limit(b"poison", b"healthy")
+    held = partition.lease(2)
+    partition.pass_time(1.1)
+    for record in held:
+        assert partition.settle(verb, record, argument_us=SECOND) == DONE
+    for _ in range(2):
+        partition.pass_time(1.1)
+    assert [len(partition.lease(2, client=client)) for client in (1, 2)] == [1, 1]
 
 
 def expire_twice(partition: Partition) -> None:
