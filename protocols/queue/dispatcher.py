@@ -179,7 +179,9 @@ class Dispatcher:
     def _supply(self, queue: Queue) -> int:
         coming = self.incoming.get(queue.name, 0) + self._expected.get(queue.name, 0)
         if self._only_redelivers(queue):
-            return min(len(queue.store.order) + min(0, coming), queue.leases_left, DISPATCH_MAX)
+            # A lease takes messages by rank, so it must stop short of the first fresh one.
+            ahead = queue.store.count_ahead(queue.store.order, DISPATCH_MAX)
+            return min(ahead + min(0, coming), queue.leases_left)
         return min(queue.store.available + coming, queue.leases_left, DISPATCH_MAX)
 
     def _only_redelivers(self, queue: Queue) -> bool:
@@ -207,12 +209,7 @@ class Dispatcher:
                 found = self._share_or_wake(name, supply, now)
             else:
                 found = self.registry.share(name, supply, now, STEP)
-            if (
-                queue.store.suspects
-                and not found
-                and supply <= 0
-                and not self._only_redelivers(queue)
-            ):
+            if queue.store.suspects and not found and supply <= 0:
                 found = self._share_suspects(queue, now)
             for share in found:
                 consumer, count = share.consumer, share.count
@@ -252,6 +249,8 @@ class Dispatcher:
         leases take the suspects along."""
         store, shares = queue.store, dict[int, Share]()
         left = min(len(store.suspects), queue.leases_left, STEP)
+        if self._only_redelivers(queue):
+            left = store.count_ahead(store.suspect_ranks(), left)
         for consumer in self.registry.queues.get(queue.name, {}).values():
             free = consumer.client not in store.suspects_held and not consumer.proposed
             if len(shares) < left and free and consumer.capacity > 0 and consumer.until_s >= now:

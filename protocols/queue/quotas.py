@@ -32,8 +32,8 @@ SHORT_SHARE = 8
 """A queue is short while it uses at most this fraction of the reserve. If short queues together
 exceed the reserve, it is this fraction of what is still free."""
 
-REFUSALS_MAX = 1_024
-"""Queues whose last refused put is remembered."""
+REFUSALS_MAX, REFUSAL_TTL_S = 1_024, 5.0
+"""Queues whose last refused put is remembered, and for how long: other producers' rows may fit."""
 
 RESIDENT_SHARE, CACHE_SHARE, BACKLOG_SHARE = 4, 16, 8
 """Fractions of the memory: for bodies, divided among the partitions; for blocks that were read;
@@ -84,8 +84,8 @@ class Quotas:
         self._used: dict[str, int] | None = None
         self._surveys: dict[tuple[str, int], _Survey] = {}
         self._surveys_until = 0.0
-        self._overheads: dict[str, Weight] = {}
-        """By queue: the weight of a row of its last refused put, without its `size`."""
+        self._overheads: dict[str, tuple[float, Weight]] = {}
+        """By queue: an expiry, and the weight of a row of its last refused put without `size`."""
         self._reported: dict[NodeId, tuple[float, ReportShortage]] = {}
         self._told: dict[NodeId, None] = {}
 
@@ -197,15 +197,17 @@ class Quotas:
     ) -> bool:
         """Whether `count` rows of `total` bytes would be admitted. They are taken to be like the
         last refused ones; otherwise a producer that waits for room would retry in a tight loop."""
-        row = self._overheads.get(name, Weight(MESSAGE_BYTES, 0))
+        known = self._overheads.get(name)
+        row = known[1] if known and self.port.now() < known[0] else Weight(MESSAGE_BYTES, 0)
         weight = Weight(count * row.resident + total, count * row.fixed)
         shortages = self._shortages(group, weight)
         return all(self._is_short(one, group, table, name, weight) for _, one in shortages)
 
     def _remember_overhead(self, put: Put, weight: Weight) -> None:
         count, resident = len(put.rows), weight.resident - sum(map(size, put.rows))
+        row = Weight(ceil(resident / count), ceil(weight.fixed / count))
         self._overheads.pop(put.queue, None)
-        self._overheads[put.queue] = Weight(ceil(resident / count), ceil(weight.fixed / count))
+        self._overheads[put.queue] = self.port.now() + REFUSAL_TTL_S, row
         if len(self._overheads) > REFUSALS_MAX:
             del self._overheads[next(iter(self._overheads))]
 

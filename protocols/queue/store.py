@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
+from itertools import islice, takewhile
 from typing import cast
 
 import msgspec
@@ -189,6 +190,15 @@ class MessageStore:
             if first is None or key >> 64 < first:
                 return key >> 64, self.waiting[key & ID_MASK]
         return None if first is None else (first, self.waiting[first & ID_MASK])
+
+    def count_ahead(self, ranks: Iterable[int], most: int) -> int:
+        """How many of these ascending ranks come before every fresh message, up to `most`."""
+        if self.fresh.count:
+            ranks = takewhile(self.fresh.first_rank.__gt__, ranks)
+        return sum(1 for _ in islice(ranks, most))
+
+    def suspect_ranks(self) -> Iterator[int]:
+        return (key >> 64 for key in self.suspects)
 
     # --- delayed --------------------------------------------------------------------------------
 

@@ -29,7 +29,7 @@ from coterie.protocols.queue.messages import (
     Shortage,
     WatchCondition,
 )
-from coterie.protocols.queue.quotas import DISK, MEMORY, REPORT_TTL_S, SURVEY_S
+from coterie.protocols.queue.quotas import DISK, MEMORY, REFUSAL_TTL_S, REPORT_TTL_S, SURVEY_S
 from coterie.protocols.queue.spilling import SpillSettings
 
 from support.control_group import code
@@ -301,12 +301,25 @@ def test_a_producer_of_delayed_messages_waits_until_they_fit() -> None:
     assert (7, ConditionMet("q", ROOM)) in env.notifications()
 
 
+def test_the_weight_of_a_refused_put_is_forgotten() -> None:
+    env = Leader(memory_bytes=64 * KIB)
+    headers = tuple((f"h{number}", "v") for number in range(60))
+    env.plugin.quotas.disk_bytes = 1
+    assert env.put(b"x", headers=headers).code is Code.FULL
+    env.plugin.quotas.disk_bytes = 1 << 20
+    assert env.request(WatchCondition("q", ROOM, 100, 100)) == [ConditionStatus(False)]
+    env.wait(REFUSAL_TTL_S)
+    assert env.request(WatchCondition("q", ROOM, 100, 100)) == [ConditionStatus(True)]
+
+
+@pytest.mark.parametrize("last", [{}, {"group": "g"}, {"ttl_us": 3600 * SECOND}])
 def test_nacks_with_a_delay_do_not_move_a_backlog_into_memory(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, last: dict[str, Any]
 ) -> None:
     monkeypatch.setattr(dispatcher, "RETRYING_MAX", 10)
     env = Leader(memory_bytes=32 * KIB)
     env.put(*[b"x"] * 300)
+    env.put(b"y", **last)
     store = env.table.queues["q"].store
 
     def refuse_some() -> int:
@@ -324,6 +337,24 @@ def test_nacks_with_a_delay_do_not_move_a_backlog_into_memory(
     assert store.fresh.count > 200
     env.wait(61)
     assert refuse_some() == 10
+
+
+@pytest.mark.parametrize("backlog", [False, True])
+def test_a_queue_that_only_redelivers_serves_the_suspects_ahead_of_its_backlog(
+    monkeypatch: pytest.MonkeyPatch, backlog: bool
+) -> None:
+    env = Leader()
+    env.put(b"poison")
+    if backlog:
+        env.put(b"backlog")
+    for consumer in (1, 2):
+        come(env, consumer, credit=1, waiting=1)
+        env.wait(31)
+    env.wait(31)
+    env.notifications()
+    monkeypatch.setattr(dispatcher.Dispatcher, "_only_redelivers", lambda *_: True)
+    come(env, 3, client=9)
+    assert env.received() == ([] if backlog else [b"poison"])
 
 
 def test_puts_wait_for_a_slow_disk_and_the_longest_queue_first(env: Leader) -> None:
