@@ -62,6 +62,7 @@ from .records import (
     DEAD_MAX,
     LEASE_BYTES,
     LEASED_MAX,
+    SPARED,
     STEP,
     SUSPECT,
     Batch,
@@ -319,7 +320,7 @@ class Queue:
                 lease.consumer,
                 begun,
                 due_us,
-                record.reason,
+                SUSPECT if record.reason else "",
             )
         )
         return size(record.row)
@@ -386,14 +387,10 @@ class Queue:
             return STALE
         take = store.take_waiting if place is store.waiting else store.take_delayed
         (take if lives else store.take_dead)(record)
-        # Over a lowered limit, a message gets exactly one new delivery as a suspect.
-        over = record.begun and record.deliveries > self.settings.max_deliveries
-        if over and verb in (EXTEND, BEGIN):
-            record = replace(record, reason="")
         if verb == ACK:
             self._ack(record)
         elif verb == NACK:
-            self._requeue(_settled(record) if over else _refused(record), moment, row.argument_us)
+            self._requeue(_refused(record), moment, row.argument_us)
         elif verb == RELEASE:
             self._requeue(_uncounted(record), moment)
         elif verb == REJECTED:
@@ -474,14 +471,15 @@ class Queue:
         """After a failed delivery, requeue the message or dead-letter it."""
         over = record.deliveries - self.settings.max_deliveries
         # Over a limit that was lowered, a message that never ran apart gets one more delivery.
-        spared = expired and over > 0 and not record.reason and moment.cluster_version >= 3
+        spared = expired and over > 0 and record.reason != SUSPECT and moment.cluster_version >= 3
         if record.begun and over >= 0 and not spared:
             reason = f"delivered {record.deliveries} times; {why}"
             self._dead_letter(record, reason, token=record.token if expired else 0)
         elif not expired:
             self._requeue(_refused(record), moment, delay_us)
         elif self._is_suspect(record, moment):
-            self._requeue(replace(record, reason=SUSPECT), moment, self._backoff_us(record))
+            suspect = replace(record, reason=SPARED if spared else SUSPECT)
+            self._requeue(suspect, moment, self._backoff_us(record))
         else:
             self._requeue(record, moment)
 
@@ -609,7 +607,8 @@ def _settled(record: Record) -> Record:
 
 
 def _refused(record: Record) -> Record:
-    return replace(_settled(record), reason="")
+    """A nack ends a suspicion, but must not earn a spared message another extra delivery."""
+    return replace(_settled(record), reason=SUSPECT if record.reason == SPARED else "")
 
 
 def _uncounted(record: Record) -> Record:

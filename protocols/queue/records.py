@@ -45,6 +45,9 @@ ROW_BYTES = 20
 SUSPECT = "its lease expired"
 """The `reason` of a live message that may have killed its consumer; see `queue.py`."""
 
+SPARED = "its lease expired over the limit"
+"""The `reason` of a suspect that is over a lowered `max_deliveries`, until its next lease."""
+
 FIRST_PRIORITY = 127
 
 
@@ -72,7 +75,7 @@ class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     `token`, `client` and `consumer` describe its last lease (0 if none), and `begun` says whether
     `deliveries` counts that one. `due_us` is when the lease ends (log time) or the delay (real
-    time). `reason` says why it was dead-lettered, or else is `SUSPECT` or empty.
+    time). `reason` says why it was dead-lettered, or else is `SUSPECT`, `SPARED` or empty.
     """
 
     id: int

@@ -81,6 +81,15 @@ def test_a_resumed_lease_does_not_use_up_the_extra_delivery(verb: str) -> None:
     assert [len(partition.lease(2, client=client)) for client in (1, 2)] == [1, 1]
 
 
+def test_a_resumed_suspect_is_still_kept_apart() -> None:
+    partition = over_a_lowered_limit(b"poison", b"healthy")
+    poison, _ = partition.lease(2)
+    for _ in range(2):
+        partition.pass_time(1.1)
+    assert partition.settle("extend", poison, argument_us=SECOND) == DONE
+    assert partition.twin().bodies() == partition.bodies() == []
+
+
 def expire_twice(partition: Partition) -> None:
     for _ in range(2):
         assert partition.bodies(1) == [b"poison"], "the first redelivery is prompt"
