@@ -172,7 +172,7 @@ def _own_reasons(report: Report) -> list[Reason]:
 
 def _node_problems(report: Report, groups: Sequence[_Group]) -> list[Reason]:
     name = report["node"]
-    # `_missing_bodies` reports these, and without the node's allowances.
+    # `_missing_bodies` reports these, together with repairs.
     own = [reason for reason in _own_reasons(report) if reason.code != Cause.BODIES_MISSING]
     covered = {group for reason in own for group in reason.groups}
     rest = [group for group in groups if group.number not in covered and name in group.expected]

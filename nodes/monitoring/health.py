@@ -118,7 +118,6 @@ class HealthMonitor:
         self._raft = raft
         self._node = raft.identity.node
         self._progress: dict[GroupId, _Progress] = {}
-        self._lacking_since: dict[GroupId, float] = {}
         self._proven = False
 
     def check(self, now: float) -> list[Reason]:
@@ -135,7 +134,7 @@ class HealthMonitor:
         reasons += group_reasons((pair for pair in causes if pair[0] not in cut_off), self._node)
         if cut_off:
             reasons.append(unresponsive_peers(self._node, cut_off))
-        if missing := self._missing_bodies(now):
+        if missing := self._missing_bodies():
             reasons.append(bodies_missing(self._node, missing))
         self._proven |= not reasons
         return reasons
@@ -147,16 +146,12 @@ class HealthMonitor:
         idle_appends = groups[CONTROL].replica.moment.cluster_version >= IDLE_APPENDS_VERSION
         return {n: progress.check(now, idle_appends) for n, progress in self._progress.items()}
 
-    def _missing_bodies(self, now: float) -> dict[GroupId, int]:
-        """The bytes that each voter has yet to copy. A repair gets the allowance for lag.
-
-        A file that no member has does not count: it would take every node out of service.
-        """
+    def _missing_bodies(self) -> dict[GroupId, int]:
+        """The bytes that each voter has yet to copy. Damage that a read finds, and a file that no
+        member has, do not count: they could take every node out of service."""
         bodies, groups = self._raft.bodies, self._raft.groups
         voters = [n for n in bodies.wanted if n in groups and groups[n].voting]
-        missing = {n: size for n in voters if (size := bodies.awaited_bytes(n))}
-        since = self._lacking_since = {n: self._lacking_since.get(n, now) for n in missing}
-        return {n: missing[n] for n in missing if not self._proven or now - since[n] > LAG_S}
+        return {n: size for n in voters if (size := bodies.awaited_bytes(n))}
 
     def _isolated(self, group: GroupId) -> bool:
         return self._progress[group].isolated and group not in self._raft.snapshots.incoming

@@ -30,14 +30,14 @@ REMOVALS_MAX = 8
 
 class Wanted(msgspec.Struct, gc=False):
     """A file to repair. Of the failed `attempts`, `failures` counts the consecutive ones in which
-    every member said that it lacks a block. `unavailable`: all responded in the last one, so
-    waiting will not bring the file."""
+    every member said that it lacks a block. `awaited`: a snapshot brought the need for it, and no
+    attempt has yet shown that no member has it."""
 
     file: BodyFile
     retry_at: float = 0.0
     attempts: int = 0
     failures: int = 0
-    unavailable: bool = False
+    awaited: bool = False
 
 
 class Bodies:
@@ -214,7 +214,8 @@ class Bodies:
         number, stored = group.group, self.stored.get(group.group, {})
         for _, file in sorted(group.replica.body_files.live.items()):
             if stored.get(file.number) != file.size and not self.is_unwritten(number, file):
-                self.wanted.setdefault(number, {}).setdefault(file.number, Wanted(file))
+                wanted = self.wanted.setdefault(number, {})
+                wanted.setdefault(file.number, Wanted(file)).awaited = True
                 self.on_wanted()
 
     def missing(self, group: GroupId) -> Iterable[BodyFile]:
@@ -223,9 +224,9 @@ class Bodies:
         return (one.file for one in wanted if self.is_live(group, one.file))
 
     def awaited_bytes(self, group: GroupId) -> int:
-        """The size of the missing files that another member may still supply."""
+        """How much the replica has yet to copy to catch up with its snapshot."""
         files = self.missing(group)
-        return sum(one.size for one in files if not self.wanted[group][one.number].unavailable)
+        return sum(one.size for one in files if self.wanted[group][one.number].awaited)
 
     def is_complete(self, group: GroupId) -> bool:
         return group not in self.wanted or not any(self.missing(group))

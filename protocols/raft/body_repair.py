@@ -174,13 +174,12 @@ class BodyRepair:
         if not self._bodies.is_live(attempt.group, wanted.file):
             return
         intact = [block for block in attempt.blocks if block is not None]
-        complete = len(intact) == wanted.file.count
-        wanted.unavailable = not complete and not attempt.uncertain
-        if complete:
+        if len(intact) == wanted.file.count:
             self.repaired += 1
             self._bodies.write(attempt.group, wanted.file, b"".join(intact))
             return
         wanted.retry_at = now + self._timeout_s
+        wanted.awaited &= attempt.uncertain
         wanted.failures = wanted.failures + 1 if attempt.exists and not attempt.uncertain else 0
         if wanted.failures >= FAILURES_MAX:
             self.on_lost(attempt.group, wanted.file, attempt.blocks)

@@ -84,6 +84,7 @@ class Cluster:
             if name in holders:
                 raft.bodies.write(0, file, data)
             raft.bodies.find_missing(raft.groups[0])
+        return file
 
     def withhold_bodies(self, name):
         raft = self.raft(name)
@@ -292,13 +293,12 @@ def test_a_node_whose_disk_hangs_becomes_unhealthy_after_the_allowance():
 
 
 @pytest.mark.parametrize("leads", [False, True])
-def test_a_voter_that_lacks_bodies_becomes_unhealthy_after_the_allowance(leads):
+def test_a_voter_is_unhealthy_until_it_has_the_bodies_of_its_snapshot(leads):
     cluster = Cluster()
     name = cluster.leader(0) if leads else cluster.others(cluster.leader(0))[0]
     cluster.withhold_bodies(name)
     cluster.add_body_file(cluster.others(name))
-    cluster.run(LAG_S - 1, healthy=cluster.nodes)
-    cluster.run(2, healthy=cluster.others(name))
+    cluster.run(LAG_S + 1, healthy=cluster.others(name), unhealthy=[name])
     assert cluster.health(name) == {"bodies_missing": (0,)}
     [problem] = diagnose(cluster.reports(), True).problems
     assert problem.code == "bodies_missing"
@@ -307,14 +307,16 @@ def test_a_voter_that_lacks_bodies_becomes_unhealthy_after_the_allowance(leads):
     assert cluster.raft(name).repair.repaired == 1
 
 
-def test_a_starting_voter_gets_no_allowance_for_its_bodies():
+def test_damage_that_a_read_finds_leaves_the_node_healthy():
     cluster = Cluster()
-    name = cluster.others(cluster.leader(0))[0]
+    name = cluster.leader(0)
     cluster.withhold_bodies(name)
-    cluster.add_body_file(cluster.others(name))
-    del cluster.monitors[cluster.raft(name)]
-    cluster.run(LAG_S - 1, unhealthy=[name])
-    assert cluster.health(name) == {"bodies_missing": (0,)}
+    file = cluster.add_body_file(cluster.nodes)
+    cluster.run(1)
+    assert cluster.nodes[name].storage.snapshot_disk.lose_file().endswith(".bodies")
+    cluster.raft(name).bodies.read(0, file, 0, 1, lambda blocks: None)
+    cluster.run(LAG_S + 1, healthy=cluster.nodes)
+    assert cluster.diagnose() == ({"bodies_missing": (0,)}, 0)
 
 
 def test_a_learner_may_lack_bodies():
@@ -329,8 +331,11 @@ def test_a_learner_may_lack_bodies():
 def test_a_file_that_no_member_has_leaves_the_nodes_healthy():
     cluster = Cluster()
     cluster.add_body_file(holders=())
-    cluster.run(LAG_S + 2, healthy=cluster.nodes)
+    cluster.until_healthy()
     assert cluster.diagnose() == ({"bodies_missing": (0,)}, 0)
+    stopped = cluster.others(cluster.leader(0))[0]
+    cluster.nodes[stopped].crash()
+    cluster.run(2 * LAG_S, healthy=cluster.others(stopped))
 
 
 def test_a_deposed_leader_does_not_wait_for_its_truncated_entries():
