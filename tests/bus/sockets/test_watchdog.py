@@ -30,6 +30,7 @@ class Proxy:
     def __init__(self, target):
         self.port = int(target.rpartition(":")[2])
         self.connections = self.stuck = self.bytes = 0
+        self.tasks = []  # the loop holds them only weakly
         self.slow = False
         """Whether it forwards only 1,000 bytes per 8 ms."""
 
@@ -38,6 +39,7 @@ class Proxy:
         self.stuck = self.connections
 
     async def serve(self, reader, writer):
+        self.tasks.append(asyncio.current_task())
         self.connections = number = self.connections + 1
         from_target, to_target = await asyncio.open_connection("127.0.0.1", self.port)
         pump = partial(self.pump, number)
@@ -110,6 +112,10 @@ class Rig:
         await self.works(receiver, self.requests, b"first")
         return sender, receiver
 
+    async def acknowledged(self, link):
+        """Keep sending, as a node does: a link may not read its input until it sends again."""
+        await eventually(lambda: self.send(b"heartbeat") and link._confirmed, "an acknowledgement")
+
     async def works(self, node, arrived, frame):
         def delivered():
             self.send(frame), node.publish(b"t", frame)
@@ -172,7 +178,7 @@ def test_a_large_frame_on_a_slow_link_is_not_cut_off(large):
 async def test_a_node_replaces_stuck_connections_to_a_peer(rig):
     sender, receiver = await rig.peers()
     for frame in (b"second", b"third"):
-        await eventually(lambda: sender._peers["receiver"]._confirmed, "an acknowledgement")
+        await rig.acknowledged(sender._peers["receiver"])
         rig.dealer.stick(), rig.sub.stick()
         await rig.works(receiver, rig.requests, frame)
 
@@ -181,7 +187,7 @@ async def test_a_node_replaces_stuck_connections_to_a_peer(rig):
 async def test_a_frame_dropped_while_connecting_needs_no_acknowledgement(rig):
     sender, receiver = await rig.peers()
     link = sender._peers["receiver"]
-    await eventually(lambda: link._confirmed, "an acknowledgement")
+    await rig.acknowledged(link)
     await eventually(lambda: not (receiver._acknowledger._timer or link._watchdog._timer), "quiet")
     link._dealer.set_connected(False)  # as during the handshake
     assert not rig.send(b"vote")
@@ -209,7 +215,7 @@ def test_peers_of_any_release_keep_a_working_connection(monkeypatch, old):
 async def test_a_downgraded_peer_is_soon_left_connected(rig):
     sender, receiver = await rig.peers()
     link = sender._peers["receiver"]
-    await eventually(lambda: link._confirmed, "an acknowledgement")
+    await rig.acknowledged(link)
     receiver._acknowledger._send = lambda *_: None
     await eventually(lambda: rig.send(b"heartbeat") and not link._acknowledges, "no more watching")
     assert sender.counters["silent_connection"] == 2
