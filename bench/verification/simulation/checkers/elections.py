@@ -6,12 +6,12 @@ request (§3.10). A leader that loses contact with a majority steps down (§6.2)
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from .....protocols.plugin import Message
 from .....protocols.raft.messages import PreVoteResponse, TimeoutNow, VoteResponse
-from .....protocols.records import GroupId, StateRecord
+from .....protocols.records import GroupId, GroupState, StateRecord
 from ..node import SimulatedNode
 from ..violation import Violation
 
@@ -57,6 +57,15 @@ class ElectionChecker:
         ballot = (group, term, node.name, node.storage.disk.incarnation)
         if self._votes.setdefault(ballot, candidate) != candidate:
             raise Violation(f"two votes: {ballot}: {self._votes[ballot]} and {candidate}")
+
+    def rolled_back(self, name: str, groups: Mapping[GroupId, GroupState]) -> None:
+        """Forget the node's votes for itself that the older copy of its disk lacks. Those campaigns
+        ended with its process, and may have left no trace. Its votes for others still count."""
+        for ballot, candidate in list(self._votes.items()):
+            group, term, voter, _ = ballot
+            state = groups.get(group) or GroupState()
+            if voter == candidate == name and (state.term, bool(state.vote)) < (term, True):
+                del self._votes[ballot]
 
     def campaigned(self, node: SimulatedNode, record: StateRecord) -> None:
         """Check that a node that votes for itself was entitled to campaign."""

@@ -85,6 +85,8 @@ class RaftChecker:
         """A node starts with this recovered state."""
         found = {g: shadow_of(g, state, self.committed) for g, state in groups.items()}
         view = self._views.get(node.name)
+        if view is None and node.rolled_back:
+            self._elections.rolled_back(node.name, groups)
         if view is not None and not _same(found, view.kept):
             # The batch in flight may have survived, but only as a whole.
             for record in node.storage.in_flight:
