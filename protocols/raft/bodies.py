@@ -153,6 +153,7 @@ class Bodies:
     def _on_written(self, name: FileName, written: bool) -> None:
         if not written:
             self._paused_until = self._turn.port.now() + self._turn.settings.write_pause_s
+            self.unwritten[name] = self.unwritten.pop(name)  # a smaller file may fit
         else:
             self._free(name)
             if name not in self._obsolete:
@@ -211,9 +212,11 @@ class Bodies:
 
     def find_missing(self, group: Group) -> None:
         """Want the files of a state that was loaded from a snapshot, unless they are here."""
-        number, stored = group.group, self.stored.get(group.group, {})
+        number, sizes = group.group, self.sizes(group.group)
         for _, file in sorted(group.replica.body_files.live.items()):
-            if stored.get(file.number) != file.size and not self.is_unwritten(number, file):
+            if sizes.get(file.number) != file.size:
+                if self.is_unwritten(number, file):  # left by a dropped replica
+                    self._obsolete.pop(_name(number, file), None)
                 wanted = self.wanted.setdefault(number, {})
                 wanted.setdefault(file.number, Wanted(file)).awaited = True
                 self.on_wanted()

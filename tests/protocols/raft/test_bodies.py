@@ -188,6 +188,14 @@ def test_a_drain_frees_a_disk_that_is_too_full_for_the_last_file(cluster: Cluste
     assert cluster.files("n2") == [] and not cluster.nodes["n2"].bodies.unwritten_bytes
 
 
+def test_a_file_that_does_not_fit_lets_a_smaller_one_pass(cluster: Cluster) -> None:
+    cluster.disks["n2"].body_room = FILE // 2
+    cluster.create()
+    cluster.nodes["n2"].bodies.write(GROUP, Ledger().create(100, [b"x"]), b"x")
+    cluster.advance(4 * SETTINGS.write_pause_s)
+    assert cluster.files("n2") == [100]
+
+
 def test_a_file_that_is_drained_before_it_is_written_does_not_stay(cluster: Cluster) -> None:
     cluster.disks["n2"].body_room = 0
     cluster.remove(*cluster.create())
@@ -279,6 +287,20 @@ def test_a_dropped_replica_loses_its_files_and_gets_them_again(crash: bool) -> N
     assert cluster.nodes["n1"].reconfigure(GROUP, [*members[:3], learner]) is None
     cluster.advance(1)
     assert cluster.files("n4") == numbers
+
+
+def test_a_new_replica_keeps_an_unwritten_file_of_the_dropped_one(cluster: Cluster) -> None:
+    cluster.disks["n2"].body_room = 0
+    [number] = cluster.create()
+    bodies = cluster.nodes["n2"].bodies
+    unpin = bodies.pin(GROUP, [cluster.file(number)])
+    bodies.forget(GROUP)
+    bodies.find_missing(cluster.group("n2", GROUP))
+    assert not bodies.is_complete(GROUP)
+    unpin()
+    cluster.disks["n2"].body_room = FILE
+    cluster.advance(2)
+    assert cluster.is_intact("n2", number) and bodies.is_complete(GROUP)
 
 
 # --- repair ---
