@@ -185,7 +185,8 @@ class Dispatcher:
         return min(queue.store.available + coming, queue.leases_left, DISPATCH_MAX)
 
     def _only_redelivers(self, queue: Queue) -> bool:
-        return queue.store.retrying >= RETRYING_MAX and self._is_out_of_memory()
+        many = queue.store.retrying >= RETRYING_MAX or queue.store.excess_suspects > 0
+        return many and self._is_out_of_memory()
 
     def dispatch(self, table: QueueTable, names: Iterable[str], backoff: bool) -> None:
         """Propose leases in one command. During `backoff`, only mark the queues for later."""
@@ -251,8 +252,10 @@ class Dispatcher:
         left = min(len(store.suspects), queue.leases_left, STEP)
         if self._only_redelivers(queue):
             left = store.count_ahead(store.suspect_ranks(), left)
-        for consumer in self.registry.queues.get(queue.name, {}).values():
-            free = consumer.client not in store.suspects_held and not consumer.proposed
+        consumers = self.registry.queues.get(queue.name, {}).values()
+        proposed = {consumer.client for consumer in consumers if consumer.proposed}
+        for consumer in consumers:
+            free = consumer.client not in store.suspects_held and consumer.client not in proposed
             if len(shares) < left and free and consumer.capacity > 0 and consumer.until_s >= now:
                 begun = consumer.begun or consumer.immediate_capacity > 0
                 shares.setdefault(consumer.client, Share(consumer, 1, begun))

@@ -42,6 +42,13 @@ from .usage import Totals, Usage
 
 ID_MASK = (1 << 64) - 1
 
+SUSPECTS_MAX = 10_000
+"""Suspects that may wait behind other messages. An excess goes first, so that it can shrink while
+the backlog stays on disk."""
+
+FRONT = -1
+"""A rank ahead of every other."""
+
 
 class Shared(Totals):
     """The deadline indexes and totals that the queues of a partition share.
@@ -120,6 +127,10 @@ class MessageStore:
         return self.fresh.count + len(self.order)
 
     @property
+    def excess_suspects(self) -> int:
+        return max(0, len(self.suspects) - SUSPECTS_MAX) if self.suspects else 0
+
+    @property
     def length(self) -> int:
         """What `max_length` bounds."""
         return self.fresh.count + len(self.waiting) + len(self.delayed)
@@ -187,8 +198,9 @@ class MessageStore:
         first = self.order.first if self.order else None
         if self.suspects and client not in self.suspects_held:
             key = self.suspects.first
-            if first is None or key >> 64 < first:
-                return key >> 64, self.waiting[key & ID_MASK]
+            position = FRONT if self.excess_suspects else key >> 64
+            if first is None or position < first:
+                return position, self.waiting[key & ID_MASK]
         return None if first is None else (first, self.waiting[first & ID_MASK])
 
     def count_ahead(self, ranks: Iterable[int], most: int) -> int:
@@ -198,7 +210,8 @@ class MessageStore:
         return sum(1 for _ in islice(ranks, most))
 
     def suspect_ranks(self) -> Iterator[int]:
-        return (key >> 64 for key in self.suspects)
+        excess = self.excess_suspects
+        return (FRONT if n < excess else key >> 64 for n, key in enumerate(self.suspects))
 
     # --- delayed --------------------------------------------------------------------------------
 

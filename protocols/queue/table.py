@@ -400,10 +400,11 @@ def _next(queue: Queue) -> Iterator[Record]:
     """Yield the available messages in delivery order."""
     store = queue.store
     fresh = (Record(message, row, at_us) for message, at_us, row in store.fresh)
+    suspects = (store.waiting[key & ID_MASK] for key in store.suspects)
     ranked = heapq.merge(
         ((record.rank, record) for record in fresh),
         ((key, store.waiting[key & ID_MASK]) for key in store.order),
-        ((key >> 64, store.waiting[key & ID_MASK]) for key in store.suspects),
+        zip(store.suspect_ranks(), suspects, strict=True),
         key=itemgetter(0),
     )
     return map(itemgetter(1), ranked)

@@ -33,7 +33,7 @@ from coterie.protocols.queue.quotas import DISK, MEMORY, REFUSAL_TTL_S, REPORT_T
 from coterie.protocols.queue.spilling import SpillSettings
 
 from support.control_group import code
-from support.queue_leader import Harness, come, put
+from support.queue_leader import Harness, come, put, update_credit
 from support.queue_partition import SECOND
 
 KIB = 1024
@@ -355,6 +355,44 @@ def test_a_queue_that_only_redelivers_serves_the_suspects_ahead_of_its_backlog(
     monkeypatch.setattr(dispatcher.Dispatcher, "_only_redelivers", lambda *_: True)
     come(env, 3, client=9)
     assert env.received() == ([] if backlog else [b"poison"])
+
+
+def test_expiries_do_not_move_a_backlog_into_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coterie.protocols.queue.store.SUSPECTS_MAX", 10)
+    env = Leader(memory_bytes=32 * KIB)
+    env.put(*[b"x"] * 300)
+    queue = env.table.queues["q"]
+    for client in range(100, 160):
+        come(env, client=client, credit=10, waiting=10)
+        env.finish_reads()
+        env.wait(31)
+    assert env.table.shared.memory < 48 * KIB
+    env.wait(31)
+    for client in range(200, 300):
+        come(env, client=client, credit=10, waiting=10)
+        env.finish_reads()
+        env.acknowledge(len(queue.store.leased))
+        env.wait(2)
+    assert queue.acked == 300
+
+
+def test_a_second_consumer_gets_no_backlog_in_place_of_a_suspect(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    env = Leader()
+    env.put(b"a", b"b")
+    for consumer in (1, 2):
+        come(env, consumer, credit=2, waiting=2)
+        env.wait(31)
+    env.wait(31)
+    env.put(b"backlog")
+    env.notifications()
+    monkeypatch.setattr(dispatcher.Dispatcher, "_only_redelivers", lambda *_: True)
+    for consumer in (3, 4):
+        env.send(update_credit(consumer))
+        env.turn(commit=False)
+    env.rest()
+    assert env.received() == [b"a"]
 
 
 def test_puts_wait_for_a_slow_disk_and_the_longest_queue_first(env: Leader) -> None:

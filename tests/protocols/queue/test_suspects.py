@@ -109,6 +109,20 @@ def test_a_suspect_goes_behind_the_others_from_version_3(version: int, order: li
     assert partition.twin().bodies() == partition.bodies() == order
 
 
+def test_only_an_excess_of_suspects_goes_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coterie.protocols.queue.store.SUSPECTS_MAX", 1)
+    partition = Partition()
+    partition.declare(max_deliveries=2)
+    partition.put(b"a", b"b")
+    partition.lease(2)
+    partition.pass_time(31)
+    partition.put(b"urgent", priority=1)
+    order = [b"a", b"urgent", b"b"]
+    assert [one.body for one in partition.query(Peek("q", 9)).messages] == order
+    for replica in (partition.twin(), partition):
+        assert [replica.bodies(1, client=client)[0] for client in (1, 2, 3)] == order
+
+
 def test_a_suspect_stays_first_in_its_group() -> None:
     partition = Partition()
     partition.declare()
