@@ -181,7 +181,9 @@ class BodyRepair:
         wanted.retry_at = now + self._timeout_s
         wanted.awaited &= attempt.uncertain
         wanted.failures = wanted.failures + 1 if attempt.exists and not attempt.uncertain else 0
-        if wanted.failures >= FAILURES_MAX:
+        # An entry of an earlier leader may replace the file with an intact one.
+        group = self._groups[attempt.group]
+        if wanted.failures >= FAILURES_MAX and group.replica.applied >= group.first_of_term:
             self.on_lost(attempt.group, wanted.file, attempt.blocks)
         wanted.attempts += 1
         if wanted.attempts == FAILURES_MAX and not wanted.failures:

@@ -115,11 +115,11 @@ class Cluster(RaftCluster):
         """Create files while a node is down, so that it needs a snapshot."""
         self.crash(name)
         numbers = self.create(count)
-        self.snapshot_and_restart("n1")
+        self.compact("n1", GROUP)
+        self.restart_and_elect("n1")
         return numbers
 
-    def snapshot_and_restart(self, name: str) -> None:
-        self.compact(name, GROUP)
+    def restart_and_elect(self, name: str) -> None:
         self.restart(name)
         self.nodes[name].turn.promotable = lambda *_: False
         self.time += SETTINGS.election_timeout_max_s
@@ -350,6 +350,22 @@ def test_a_member_that_has_yet_to_create_the_file_is_waited_for(cluster: Cluster
     cluster.cut = lambda _: False
     cluster.advance(3)
     assert cluster.is_intact("n1", number) and not cluster.lost
+
+
+def test_a_new_leader_gives_up_nothing_before_it_has_applied_its_log(cluster: Cluster) -> None:
+    """The others have deleted the file, because an entry has compacted or drained it."""
+    [number] = cluster.create()
+    cluster.compact("n1", GROUP)
+    cluster.remove(number)
+    for name in ("n2", "n3"):
+        cluster.compact(name, GROUP)
+    cluster.damage("n1", number, 2)
+    cluster.cut = lambda packet: type(packet.message) is AppendEntries
+    cluster.restart_and_elect("n1")
+    cluster.read_file("n1", number)
+    cluster.advance(5)
+    assert cluster.files("n2") == cluster.files("n3") == []
+    assert cluster.leaders(GROUP) == ["n1"] and not cluster.lost
 
 
 def test_a_file_that_no_member_has_is_not_given_up(cluster: Cluster) -> None:
