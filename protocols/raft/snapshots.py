@@ -205,6 +205,12 @@ class Snapshots:
                 self._record(group, self._unrecorded.pop(number))
                 if group.snapshot is not previous:
                     self.reclaimer.on_recorded(group, capture, previous)
+            elif number not in self.incoming:
+                group = self.groups[number]
+                if not self.bodies.needs_wal(number, group.replica.body_files.live):
+                    # It waits only for drained files, which may never fit. A new one needs none.
+                    del self._unrecorded[number], self._captures[number]
+                    self.schedule(group)
 
     def _record(self, group: Group, snapshot: Snapshot) -> None:
         """Install a received snapshot, or record our own."""

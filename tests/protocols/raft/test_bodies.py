@@ -188,6 +188,15 @@ def test_a_drain_frees_a_disk_that_is_too_full_for_the_last_file(cluster: Cluste
     assert cluster.files("n2") == [] and not cluster.nodes["n2"].bodies.unwritten_bytes
 
 
+def test_a_gradual_drain_frees_a_disk_that_is_too_full_for_the_last_file(cluster: Cluster) -> None:
+    """The first snapshot refers to the last file, which fits only once a snapshot is recorded."""
+    cluster.disks["n2"].body_room = 2 * FILE
+    for number in cluster.create(3):
+        cluster.remove(number)
+        cluster.advance(REVIEWS_S)
+    assert cluster.files("n2") == [] and not cluster.nodes["n2"].bodies.unwritten_bytes
+
+
 def test_a_file_that_does_not_fit_lets_a_smaller_one_pass(cluster: Cluster) -> None:
     cluster.disks["n2"].body_room = FILE // 2
     cluster.create()
