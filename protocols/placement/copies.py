@@ -2,8 +2,8 @@
 
 One leader serves a copy within one term, in order. After any interruption the client starts over,
 so it never combines parts of two states. The latest piece may be requested again, in case its
-response was lost. A stream begins with the group's body files, which are pinned meanwhile. A piece
-is empty while the next blocks are being read or repaired.
+response was lost, unless it ended the stream. A stream begins with the group's body files, which
+are pinned meanwhile. A piece is empty while the next blocks are being read or repaired.
 """
 
 from __future__ import annotations
