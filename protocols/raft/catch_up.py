@@ -108,7 +108,7 @@ def _send_snapshot(group: Group, peer: Progress, sending: SnapshotTransfer) -> N
         _send_piece(group, peer, sending, data=b"")
         return
     under_way = sending.sent - sending.received
-    window = min(settings.piece_window * settings.piece_bytes, settings.window_bytes)
+    window = settings.snapshot_window_bytes
     if sending.state is not STREAM or sending.reading != NEVER or sending.sent >= snapshot.size:
         return
     key = (group.group, sending.sent, snapshot.digest)

@@ -10,6 +10,8 @@ MIB = 1 << 20
 
 PARTITIONS, PARTITIONS_MAX = 12, 256
 
+HEARTBEAT_S = 0.050
+
 
 class Settings(msgspec.Struct, frozen=True):
     """Settings of one node, normally the same on all nodes.
@@ -43,7 +45,8 @@ class Settings(msgspec.Struct, frozen=True):
     - `unwritten_bytes`: body files that may wait for the disk. Beyond that, a follower accepts no
       entries of partitions.
     - `repair_bytes`: the size of one request for a part of a body file.
-    - `piece_bytes`, `piece_window`: size and number of snapshot pieces in flight to a peer.
+    - `piece_bytes`, `piece_window`: size and number of snapshot pieces in flight to a peer, at the
+      default heartbeat.
     - `incoming_snapshots`: snapshots received concurrently.
     - `digest_operations`: interval of state comparisons. It is part of the replicated state,
       so nodes with different values appear to diverge.
@@ -55,7 +58,7 @@ class Settings(msgspec.Struct, frozen=True):
     election_timeout_min_s: float = 0.150
     election_timeout_max_s: float = 0.300
     election_doublings: int = 4
-    heartbeat_s: float = 0.050
+    heartbeat_s: float = HEARTBEAT_S
     introduce_s: float = 0.200
     reintroduce_s: float = 1.0
     bootstrap_s: float = 30.0
@@ -100,6 +103,16 @@ class Settings(msgspec.Struct, frozen=True):
         An idle leader has one turn per heartbeat and must still keep up with the clock.
         """
         return max(100_000, int(self.heartbeat_s * 2e6))
+
+    @property
+    def snapshot_window_bytes(self) -> int:
+        """Snapshot bytes in flight to a peer.
+
+        The window is small so as not to delay heartbeats, and therefore grows with their interval.
+        On a slow link a transfer would otherwise end after the entries that follow it are gone.
+        """
+        pieces = round(self.piece_window * max(1.0, self.heartbeat_s / HEARTBEAT_S))
+        return min(pieces * self.piece_bytes, self.window_bytes)
 
     @property
     def restart_grace_s(self) -> float:

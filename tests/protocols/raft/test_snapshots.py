@@ -512,6 +512,26 @@ def test_a_heartbeat_never_waits_for_a_snapshot(cluster: RaftCluster) -> None:
     assert token in cluster.ports["n1"].applied_results
 
 
+@pytest.mark.parametrize(
+    ("heartbeat_s", "window_bytes", "in_flight"),
+    [(0.02, 1000, 64), (0.05, 1000, 64), (0.1, 1000, 128), (0.1, 96, 96)],
+)
+def test_the_snapshot_window_grows_with_the_heartbeat_interval(
+    cluster: RaftCluster, heartbeat_s: float, window_bytes: int, in_flight: int
+) -> None:
+    leader = cluster.group("n1")
+    leader.settings = msgspec.structs.replace(
+        SMALL, heartbeat_s=heartbeat_s, window_bytes=window_bytes
+    )
+    cluster.compact("n1")
+    heal(cluster)
+    cluster.beat("n1")
+    while not any(message.data for message in to_n3(cluster)):
+        assert cluster.wire
+        cluster.deliver()
+    assert sum(len(message.data) for message in to_n3(cluster)) == in_flight
+
+
 def test_a_snapshot_that_was_removed_is_replaced_by_the_newest(cluster: RaftCluster) -> None:
     first = cluster.compact("n1")
     heal(cluster)
