@@ -205,12 +205,20 @@ class Snapshots:
                 self._record(group, self._unrecorded.pop(number))
                 if group.snapshot is not previous:
                     self.reclaimer.on_recorded(group, capture, previous)
-            elif number not in self.incoming:
-                group = self.groups[number]
-                if not self.bodies.needs_wal(number, group.replica.body_files.live):
-                    # It waits only for drained files, which may never fit. A new one needs none.
-                    del self._unrecorded[number], self._captures[number]
-                    self.schedule(group)
+            elif self._is_superseded(number):
+                del self._unrecorded[number], self._captures[number]
+                self.schedule(self.groups[number])
+
+    def _is_superseded(self, number: GroupId) -> bool:
+        """Whether our own saved snapshot waits only for drained files, which may never fit.
+
+        A follower that missed the drain learns of it from a received snapshot.
+        """
+        incoming = self.incoming.get(number)
+        newest = self.groups[number].replica if incoming is None else incoming.replica
+        if newest is None or (incoming is not None and incoming.written):
+            return False
+        return not self.bodies.needs_wal(number, newest.body_files.live)
 
     def _record(self, group: Group, snapshot: Snapshot) -> None:
         """Install a received snapshot, or record our own."""

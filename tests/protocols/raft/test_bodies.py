@@ -197,6 +197,23 @@ def test_a_gradual_drain_frees_a_disk_that_is_too_full_for_the_last_file(cluster
     assert cluster.files("n2") == [] and not cluster.nodes["n2"].bodies.unwritten_bytes
 
 
+def test_a_received_snapshot_replaces_one_that_waits_for_space(cluster: Cluster) -> None:
+    """The follower misses the drain, so its own state still needs the file that does not fit."""
+    cluster.disks["n2"].body_room = 2 * FILE
+    numbers = cluster.create(3)
+    cluster.nodes["n2"].compact([GROUP])
+    cluster.advance(1)
+    cluster.cut = lambda packet: packet.to == "n2"
+    cluster.remove(*numbers)
+    cluster.compact("n1", GROUP)
+    cluster.restart_and_elect("n1")
+    cluster.cut = lambda _: False
+    cluster.apply("later")
+    cluster.advance(REVIEWS_S)
+    assert cluster.texts("n2", GROUP) == ["later"]
+    assert cluster.files("n2") == [] and not cluster.nodes["n2"].bodies.unwritten_bytes
+
+
 def test_a_file_that_does_not_fit_lets_a_smaller_one_pass(cluster: Cluster) -> None:
     cluster.disks["n2"].body_room = FILE // 2
     cluster.create()
