@@ -252,6 +252,7 @@ class Dispatcher:
         left = min(len(store.suspects), queue.leases_left, STEP)
         if self._only_redelivers(queue):
             left = store.count_ahead(store.suspect_ranks(), left)
+            left += min(0, self._expected.get(queue.name, 0))  # leases in flight may take them
         consumers = self.registry.queues.get(queue.name, {}).values()
         proposed = {consumer.client for consumer in consumers if consumer.proposed}
         for consumer in consumers:

@@ -395,6 +395,25 @@ def test_a_second_consumer_gets_no_backlog_in_place_of_a_suspect(
     assert env.received() == [b"a"]
 
 
+def test_a_second_client_gets_no_backlog_in_place_of_a_suspect(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    env = Leader()
+    env.put(b"a")
+    for consumer in (1, 2):
+        come(env, consumer, credit=1, waiting=1)
+        env.wait(31)
+    env.wait(31)
+    env.put(b"backlog")
+    env.notifications()
+    monkeypatch.setattr(dispatcher.Dispatcher, "_only_redelivers", lambda *_: True)
+    for client in (103, 104):
+        env.send(update_credit(1), client=client)
+        env.turn(commit=False)
+    env.rest()
+    assert env.received() == [b"a"]
+
+
 def test_puts_wait_for_a_slow_disk_and_the_longest_queue_first(env: Leader) -> None:
     env.put(*BODIES[:4])
     env.unwritten_bytes = 200 * KIB
