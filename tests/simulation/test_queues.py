@@ -9,7 +9,8 @@ import pytest
 
 from coterie.bench.verification.simulation.mix import LONG_LEASE_US
 from coterie.bench.verification.simulation.scenario import Options
-from coterie.bench.verification.simulation.simulator import Failed, Simulation
+from coterie.bench.verification.simulation.simulator import KINDS, Failed, Simulation
+from coterie.bench.verification.simulation.workloads.queues import QueueWorkload
 from coterie.clients.core.queues import automatic
 from coterie.clients.core.queues.registry import QueueRegistry
 from coterie.protocols.errors import Code
@@ -51,15 +52,35 @@ def test_a_primary_cut_off_from_the_others_takes_no_puts() -> None:
         assert sim.faults.counts["isolate"] > 0
 
 
-def test_a_long_outage_exposes_settlements_that_are_sent_only_once(monkeypatch: Patch) -> None:
-    send = QueueRegistry.send
-    monkeypatch.setattr(QueueRegistry, "send", lambda *arguments, waits=False: send(*arguments))
-    monkeypatch.setattr(automatic, "is_transient", lambda result: False)
-    with pytest.raises(Failed, match=r"lost the lease of its running job|0 waiting and \d+ leased"):
-        # About one run in twenty finds it.
-        for _, sim in zip(range(400), runs(30, Options(groups=3, faults="outage")), strict=False):
-            if any(one.visibility_us == LONG_LEASE_US for one in sim.scenario.queues.values()):
+@pytest.fixture
+def outages_meet_prefetching(monkeypatch: Patch) -> None:
+    """Every client prefetches, and an outage begins only while a buffer holds a job."""
+    begin, (outage, weight) = QueueWorkload.begin, KINDS["outage"]
+
+    def begin_fast(workload):
+        workload._fast = True
+        begin(workload)
+
+    def outage_if_prefetched(faults, node):
+        if faults.clients.checkers.queues.prefetched():
+            outage(faults, node)
+
+    monkeypatch.setattr(QueueWorkload, "begin", begin_fast)
+    monkeypatch.setitem(KINDS, "outage", (outage_if_prefetched, weight))
+
+
+@pytest.mark.usefixtures("outages_meet_prefetching")
+def test_a_long_outage_exposes_settlements_that_are_sent_only_once() -> None:
+    options, send = Options(groups=3, faults="outage"), QueueRegistry.send
+    symptom = r"lost the lease of its running job|0 waiting and \d+ leased"
+    with Patch.context() as patch, pytest.raises(Failed, match=symptom) as failure:
+        patch.setattr(QueueRegistry, "send", lambda *arguments, waits=False: send(*arguments))
+        patch.setattr(automatic, "is_transient", lambda result: False)
+        # About one run in ten finds it.
+        for sim in runs(180, options):
+            if all(one.visibility_us == LONG_LEASE_US for one in sim.scenario.queues.values()):
                 sim.run()
+    Simulation(failure.value.seed, options).run()  # with retries, the same seed passes
 
 
 SAFEGUARDS: list[Callable[[Patch], None]] = []
