@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
@@ -105,6 +106,14 @@ def one_name_per_module() -> Iterator[None]:
     )
     yield
     assert not loaded_twice()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def short_gc_pauses() -> None:
+    """A full collection stops all threads. Over the whole suite's objects it can outlast a lease
+    or a socket timeout, so keep what earlier modules left behind out of it."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(scope="module", autouse=True)
