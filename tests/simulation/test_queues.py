@@ -77,7 +77,7 @@ def test_a_long_outage_exposes_settlements_that_are_sent_only_once() -> None:
         patch.setattr(QueueRegistry, "send", lambda *arguments, waits=False: send(*arguments))
         patch.setattr(automatic, "is_transient", lambda result: False)
         # About one run in ten finds it.
-        for sim in runs(180, options):
+        for _, sim in zip(range(400), runs(180, options), strict=False):
             if all(one.visibility_us == LONG_LEASE_US for one in sim.scenario.queues.values()):
                 sim.run()
     Simulation(failure.value.seed, options).run()  # with retries, the same seed passes
