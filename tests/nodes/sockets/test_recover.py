@@ -194,7 +194,8 @@ def test_the_step_that_status_names_recovers_from_a_second_lost_disk(old, new):
 
 def test_a_damaged_log_is_used_up_to_the_damage(old, new):
     node = old / "node1"
-    flip(node / "log/0001.wal", verify_log(node).segments[0].used * 3 // 4)
+    at = verify_log(node).segments[0].used * 3 // 4
+    flip(node / "log/0001.wal", at - at % 8)  # a word may end with padding, which has no checksum
     (node / "node.json").unlink()
     output = run(node, to=new)
     assert "0001.wal is damaged at byte" in output and "node.json is missing" in output

@@ -157,6 +157,15 @@ def test_every_flipped_bit_of_a_relaxed_log_is_noticed_or_harmless() -> None:
         assert records(found) == log.batches
 
 
+def test_the_first_byte_of_every_written_word_is_checked() -> None:
+    log = small_log()
+    for at in range(0, wal.position(log.segment.offset), 8):
+        files = log.copy()
+        files[0][at] ^= 1
+        with pytest.raises(wal.CorruptLog):
+            read(files)
+
+
 def test_a_mark_inside_synced_data_is_checked() -> None:
     log = small_log()
     log.files[0][1024] ^= 1
