@@ -22,6 +22,9 @@ CROWD = 100
 UNICAST_MAX = 8
 """Broadcast only above this many holders: a broadcast wakes every subscriber of the cache."""
 
+BROADCAST_SHARE = 0.25
+"""The holders must also be this part of all sessions, since idle near caches stay subscribed."""
+
 
 class Invalidation:
     """Holders in `owing` have yet to confirm that they hold nothing older than `floor`."""
@@ -67,7 +70,8 @@ class InvalidationTracker:
         invalidation = self._active[name] = Invalidation(name, floor, holders)
         if not holders:
             return invalidation
-        many = len(holders) > UNICAST_MAX and not self.private
+        unicast_max = max(UNICAST_MAX, BROADCAST_SHARE * len(directory.holders))
+        many = len(holders) > unicast_max and not self.private
         for holder in holders:
             if not key:
                 directory.record_wipe(holder, cache, floor - 1)

@@ -10,7 +10,7 @@ from coterie.protocols.mesi.eviction import SAMPLE_EVERY
 from coterie.protocols.mesi.home.home import ReadRound
 from coterie.protocols.mesi.home.invalidation import UNICAST_MAX
 from coterie.protocols.mesi.messages import LINEARIZABLE, LineRequests, NearRequest
-from coterie.protocols.mesi.timing import ROUND_S
+from coterie.protocols.mesi.timing import HOME_LEASE_S, ROUND_S
 from coterie.protocols.mesi.validation import validate
 
 from support.cache_harness import CACHE, CacheHarness
@@ -35,6 +35,20 @@ def test_few_holders_are_invalidated_directly(count: int, kind: str) -> None:
     harness.set(b"2", 2)
     harness.deliver()
     assert [message[0] for _, message in harness.wire] == [kind] * count
+    harness.run()
+    assert (99, 2) in harness.results
+
+
+@pytest.mark.parametrize(("active", "sent"), [(10, ["grants"] * 10), (11, ["invalidate"] * 40)])
+def test_a_few_active_holders_do_not_wake_the_idle_ones(active: int, sent: list[str]) -> None:
+    harness = sharing(40)
+    harness.tick(2 * HOME_LEASE_S)
+    for reader in list(harness.readers)[:active]:
+        harness.read(reader)
+        harness.run()
+    harness.set(b"2", 2)
+    harness.deliver()
+    assert [message[0] for _, message in harness.wire] == sent
     harness.run()
     assert (99, 2) in harness.results
 
