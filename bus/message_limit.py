@@ -14,6 +14,7 @@ import sys
 import termios
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import islice
 
 from .descriptors import borrowed
 from .loop_socket import LoopSocket, SocketSet
@@ -22,8 +23,11 @@ WATCH_BYTES = 1024 * 1024
 """A connection is watched each time it has sent this much. Until then, messages cost nothing."""
 
 CHECK_S, RECHECK_S, CHECK_PER_CONNECTION_S = 0.035, 0.005, 0.000_5
-"""Time between checks, and the same while a watched connection keeps sending. It grows with the
-active connections, as the cost of a check does."""
+"""Time between checks, and the same while a check is `urgent`. It grows with the connections that
+were checked, as the cost does."""
+
+CONNECTIONS_PER_CHECK = 100
+"""Besides the watched ones. A thousand at once would block the loop for a heartbeat interval."""
 
 CHECKS_PER_SCAN = 500
 """One in so many checks includes the connections that seem idle."""
@@ -49,25 +53,29 @@ class MessageLimit:
         self._watched: dict[int, _Watch] = {}
         """By descriptor, the connections that have completed no message since their mark."""
         self._messages = self._checks = 0
-        self.growing = False
-        """Whether a watched connection had sent more at the last check."""
+        self._due: dict[int, None] = {}
+        """The descriptors that wait for a check, oldest first."""
+        self.urgent = False
+        """Whether the last check left some due, or found that a watched one had sent more."""
 
     def check(self) -> int:
         """Close the connections above the limit. Return how many were checked."""
         active = self._socket.monitor.take_active()
         self._checks += 1
-        if not active and not self._watched and self._checks % CHECKS_PER_SCAN:
-            self.growing = False
+        if not (active or self._due or self._watched) and self._checks % CHECKS_PER_SCAN:
+            self.urgent = False
             return 0
         connections = self._socket.monitor.connections()
         self._watched = {
             d: watch for d, watch in self._watched.items() if connections.get(d) == watch.connection
         }
-        descriptors = {*active, *self._watched}
+        self._due.update(dict.fromkeys(active))
         if self._checks % CHECKS_PER_SCAN == 0:
             self._marks = {n: self._marks[n] for n in connections.values() if n in self._marks}
-            descriptors = set(connections)
+            self._due.update(dict.fromkeys(connections))
+        descriptors = {*islice(self._due, CONNECTIONS_PER_CHECK), *self._watched}
         for descriptor in descriptors:
+            self._due.pop(descriptor, None)
             if (connection := connections.get(descriptor)) is None:
                 continue
             sent = bytes_read(descriptor) - self._marks.get(connection, 0)
@@ -80,7 +88,7 @@ class MessageLimit:
                 self._socket.monitor.disconnect(descriptor, connection)
                 self._owner.counters["message_too_long"] += 1
         self._socket.on_message = self._on_message if self._watched else None
-        self.growing = not self._watched.keys().isdisjoint(active)
+        self.urgent = bool(self._due) or not self._watched.keys().isdisjoint(active)
         return len(descriptors)
 
     def _has_no_message(self, watch: _Watch, connections: int) -> bool:
@@ -100,7 +108,7 @@ class MessageLimit:
 def check_all(limits: Sequence[MessageLimit]) -> float:
     """Check these limits and return the seconds until the next check."""
     checked = max([limit.check() for limit in limits])
-    delay_s = RECHECK_S if any(limit.growing for limit in limits) else CHECK_S
+    delay_s = RECHECK_S if any(limit.urgent for limit in limits) else CHECK_S
     return delay_s + checked * CHECK_PER_CONNECTION_S
 
 

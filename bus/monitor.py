@@ -56,7 +56,7 @@ def open_events(raw: RawSocket, events: int) -> RawSocket:
     """A socket for `read_event`. Closes `raw` and raises when out of file descriptors."""
     address = f"inproc://monitor-{next(_serial)}"
     try:
-        raw.monitor(address, events)
+        _start_monitor(raw, address, events)
         pair: RawSocket = raw.context.socket(zmq.PAIR)
     except zmq.ZMQError:
         raw.close(0)
@@ -65,6 +65,14 @@ def open_events(raw: RawSocket, events: int) -> RawSocket:
     pair.set(zmq.RCVHWM, 0)
     pair.connect(address)
     return pair
+
+
+def _start_monitor(raw: RawSocket, address: str, events: int) -> None:
+    """A signal can interrupt this call. Unlike `bind` and `connect`, pyzmq does not retry it."""
+    while True:
+        with contextlib.suppress(zmq.error.InterruptedSystemCall):
+            raw.monitor(address, events)
+            return
 
 
 def read_event(pair: RawSocket) -> tuple[int, int, str]:
@@ -83,7 +91,7 @@ def close_events(raw: RawSocket, pair: RawSocket) -> None:
 
 class Monitor:
     """Owns a socket that is not yet connected or bound, and reports on its connections.
-    The context must have one I/O thread, which keeps the events in order."""
+    The socket must use only one I/O thread, which keeps the events in order."""
 
     def __init__(
         self,

@@ -49,6 +49,10 @@ from .traffic import Traffic
 
 _RECIPIENT = b"to "
 
+IO_THREADS = 2
+"""Peer frames get their own ZeroMQ thread. Otherwise heartbeats would wait behind a publication to
+a thousand clients, or behind their handshakes."""
+
 PEER_RETRY_MAX_S = 0.25
 """A restarted peer must hear from us within its restart grace, or it counts us as unreachable."""
 
@@ -91,6 +95,7 @@ class NodeSockets(SocketSet):
         self._clients_traffic, self._peers_traffic = Traffic(), Traffic()
         self._published_traffic = Traffic()
         self._send_limit = SendLimit()
+        self._peer_thread = int(context.get(zmq.IO_THREADS)) - 1
         router = partial(LoopSocket, self, prefixed=True)
         publisher = partial(SendOnly, self, cause="subscriptions")
         self._keys = keys
@@ -173,6 +178,7 @@ class NodeSockets(SocketSet):
         self, kind: int, endpoint: str, queue: int, limit: int, domain: bytes
     ) -> RawSocket:
         raw = new_socket(self._context, kind, endpoint, max_bytes=limit, send_queue=queue)
+        self._set_thread(raw, peer_frames=(kind, domain) == (zmq.ROUTER, NODES))
         self.access.secure(raw, domain)
         if kind == zmq.ROUTER:
             raw.set(zmq.ROUTER_MANDATORY, 1)
@@ -181,6 +187,9 @@ class NodeSockets(SocketSet):
             # here would only allow stuck connections (see `monitor.py`).
             raw.set(zmq.RCVHWM, 0)
         return raw
+
+    def _set_thread(self, raw: RawSocket, *, peer_frames: bool) -> None:
+        raw.set(zmq.AFFINITY, 1 << (self._peer_thread if peer_frames else 0))
 
     def receive_peers(self, limit: int) -> list[bytes]:
         """Up to `limit` frames from peers. The envelope names the sender."""
@@ -298,6 +307,7 @@ class NodeSockets(SocketSet):
             self._context, kind, endpoint,
             max_bytes=PEER_FRAME_BYTES, send_queue=queue, receive_queue=queue,
         )  # fmt: skip
+        self._set_thread(raw, peer_frames=kind == zmq.DEALER)
         if kind == zmq.SUB:
             raw.set(zmq.SUBSCRIBE, b"")
         else:

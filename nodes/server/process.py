@@ -24,7 +24,7 @@ import msgspec
 import zmq
 
 from ...bus import descriptors
-from ...bus.node_sockets import NodeSockets
+from ...bus.node_sockets import IO_THREADS, NodeSockets
 from ...protocols.migrations import UnsupportedVersion
 from ...protocols.plugin import Failure, Plugin
 from ...protocols.queue.plugin import QueuePlugin
@@ -93,7 +93,7 @@ class NodeProcess:
         raise_descriptor_limit()
         use_one_heap()
         self._waiting = contextlib.ExitStack()
-        self._context: zmq.Context[Any] = zmq.Context(io_threads=1)
+        self._context: zmq.Context[Any] = zmq.Context(io_threads=IO_THREADS)
         with contextlib.ExitStack() as undo:
             undo.callback(self._context.term)
             self._storage = storage = open_storage(configuration)

@@ -12,8 +12,8 @@ import zmq
 contexts: list[zmq.Context[Any]] = []
 
 
-def new_context() -> zmq.Context[Any]:
-    contexts.append(zmq.Context())
+def new_context(io_threads: int = 1) -> zmq.Context[Any]:
+    contexts.append(zmq.Context(io_threads))
     return contexts[-1]
 
 

@@ -8,19 +8,20 @@ the process (see `bus/options.py`), `pytest -s` shows its assertion.
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import resource
 import select
 import socket
 import struct
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any
 
 import pytest
 import zmq
 
-from coterie.bus import client_sockets, reconnect
+from coterie.bus import client_sockets, message_limit, reconnect
 from coterie.bus.client_sockets import OUTBOX_MESSAGES, ClientSockets
 from coterie.bus.frame import CLIENT_FRAME_BYTES
 from coterie.bus.loop_socket import (
@@ -32,7 +33,7 @@ from coterie.bus.loop_socket import (
     is_loopback,
     messages,
 )
-from coterie.bus.node_sockets import NodeSockets
+from coterie.bus.node_sockets import IO_THREADS, NodeSockets
 from coterie.protocols.raft.settings import Settings
 
 from support.processes import DEADLINE_S, eventually
@@ -47,7 +48,7 @@ class Node:
 
     def __init__(self, clients: str = FREE, peers: str = FREE, publish: str = FREE) -> None:
         self.loop = asyncio.get_running_loop()
-        self.context = new_context()
+        self.context = new_context(IO_THREADS)
         self.turns = 0
         self.from_peers: list[bytes] = []
         self.published: list[tuple[bytes, bytes]] = []
@@ -202,6 +203,84 @@ def test_peers_send_and_publish() -> None:
             assert one.sockets.counters["send_unreachable"] == 2
 
     run(test)
+
+
+@contextmanager
+def first_io_thread_blocked(node: Node) -> Iterator[None]:
+    """libzmq's thread waits until the event of this connection has a receiver."""
+    with node.context.socket(zmq.DEALER) as raw, node.context.socket(zmq.PAIR) as events:
+        raw.set(zmq.AFFINITY, 1)
+        raw.monitor("inproc://blocked", zmq.EVENT_CONNECT_DELAYED | zmq.EVENT_CONNECTED)
+        raw.connect(node.sockets.clients_endpoint)
+        try:
+            yield
+        finally:
+            events.connect("inproc://blocked")
+            raw.monitor(None, 0)
+
+
+def test_peer_frames_do_not_wait_for_the_thread_that_serves_clients() -> None:
+    async def test() -> None:
+        one, two, caller = Node(), Node(), Caller()
+        async with closing(one, two, caller):
+            with first_io_thread_blocked(one), first_io_thread_blocked(two):
+                caller.sockets.connect(two.sockets.clients_endpoint)
+                endpoints = two.sockets.peers_endpoint, two.sockets.publish_endpoint
+                one.sockets.connect_peer("two", *endpoints)
+                await eventually(lambda: one.sockets.send_peer("two", b"beat"), "a connection")
+                await eventually(lambda: b"beat" in two.from_peers, "the frame")
+                assert two.sockets.connections()["clients"] == 0
+            await responds(caller, two.sockets.clients_endpoint)
+
+    run(test)
+
+
+@pytest.mark.skipif(not hasattr(select, "epoll"), reason="needs Linux TCP behaviour")
+def test_many_connections_are_checked_a_few_at_a_time(monkeypatch, foreign) -> None:
+    checked = []
+    monkeypatch.setattr(message_limit, "CONNECTIONS_PER_CHECK", 4)
+    monkeypatch.setattr(message_limit, "bytes_read", lambda found: checked.append(found) or 0)
+
+    async def test() -> None:
+        node, dealers = Node(), [foreign.socket(zmq.DEALER) for _ in range(10)]
+        node.echo = False
+        node.sockets._limit_timer.cancel()
+        async with closing(node, *dealers):
+            for dealer in dealers:
+                dealer.connect(node.sockets.clients_endpoint)
+                dealer.send(b"request")
+            await eventually(
+                lambda: len(node.routes) == node.sockets.connections()["clients"] == 10, "requests"
+            )
+            limit = node.sockets._limits[0]
+            checks = [(limit.check(), limit.urgent) for _ in range(4)]
+            assert checks == [(4, True), (4, True), (2, False), (0, False)]
+            assert len(set(checked)) == 10
+
+    run(test)
+
+
+def test_a_signal_does_not_make_an_endpoint_count_as_invalid(monkeypatch) -> None:
+    monitor, interrupted = zmq.Socket.monitor, set()
+
+    def interrupt_once(raw, address, events):
+        if address is not None and address not in interrupted:
+            interrupted.add(address)
+            raise zmq.error.InterruptedSystemCall(errno.EINTR)
+        monitor(raw, address, events)
+
+    async def test() -> None:
+        one, two, caller = Node(), Node(), Caller()
+        async with closing(one, two, caller):
+            endpoints = two.sockets.peers_endpoint, two.sockets.publish_endpoint
+            one.sockets.connect_peer("two", *endpoints)
+            await eventually(lambda: one.sockets.send_peer("two", b"hello"), "a connection")
+            caller.sockets.connect(one.sockets.clients_endpoint)
+            await responds(caller, one.sockets.clients_endpoint)
+
+    monkeypatch.setattr(zmq.Socket, "monitor", interrupt_once)
+    run(test)
+    assert interrupted
 
 
 def test_a_peer_whose_endpoints_are_none_is_one_that_does_not_respond() -> None:
