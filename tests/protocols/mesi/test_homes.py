@@ -39,8 +39,8 @@ def test_few_holders_are_invalidated_directly(count: int, kind: str) -> None:
     assert (99, 2) in harness.results
 
 
-@pytest.mark.parametrize(("active", "sent"), [(10, ["grants"] * 10), (11, ["invalidate"] * 40)])
-def test_a_few_active_holders_do_not_wake_the_idle_ones(active: int, sent: list[str]) -> None:
+@pytest.mark.parametrize(("active", "kind"), [(10, "grants"), (11, "invalidate")])
+def test_a_few_active_holders_do_not_wake_the_idle_ones(active: int, kind: str) -> None:
     harness = sharing(40)
     harness.tick(2 * HOME_LEASE_S)
     for reader in list(harness.readers)[:active]:
@@ -48,7 +48,7 @@ def test_a_few_active_holders_do_not_wake_the_idle_ones(active: int, sent: list[
         harness.run()
     harness.set(b"2", 2)
     harness.deliver()
-    assert [message[0] for _, message in harness.wire] == sent
+    assert [message[0] for _, message in harness.wire] == [kind] * active
     harness.run()
     assert (99, 2) in harness.results
 
