@@ -177,12 +177,15 @@ class Dispatcher:
         return False
 
     def _supply(self, queue: Queue) -> int:
-        coming = self.incoming.get(queue.name, 0) + self._expected.get(queue.name, 0)
         if self._only_redelivers(queue):
             # A lease takes messages by rank, so it must stop short of the first fresh one.
             ahead = queue.store.count_ahead(queue.store.order, DISPATCH_MAX)
-            return min(ahead + min(0, coming), queue.leases_left)
+            return min(ahead - self._leases_in_flight(queue), queue.leases_left)
+        coming = self.incoming.get(queue.name, 0) + self._expected.get(queue.name, 0)
         return min(queue.store.available + coming, queue.leases_left, DISPATCH_MAX)
+
+    def _leases_in_flight(self, queue: Queue) -> int:
+        return sum(count for (name, _, _), count in self._proposed.items() if name == queue.name)
 
     def _only_redelivers(self, queue: Queue) -> bool:
         many = queue.store.retrying >= RETRYING_MAX or queue.store.excess_suspects > 0
@@ -251,8 +254,7 @@ class Dispatcher:
         store, shares = queue.store, dict[int, Share]()
         left = min(len(store.suspects), queue.leases_left, STEP)
         if self._only_redelivers(queue):
-            left = store.count_ahead(store.suspect_ranks(), left)
-            left += min(0, self._expected.get(queue.name, 0))  # leases in flight may take them
+            left = store.count_ahead(store.suspect_ranks(), left) - self._leases_in_flight(queue)
         consumers = self.registry.queues.get(queue.name, {}).values()
         proposed = {consumer.client for consumer in consumers if consumer.proposed}
         for consumer in consumers:

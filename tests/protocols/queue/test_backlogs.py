@@ -395,18 +395,22 @@ def test_a_second_consumer_gets_no_backlog_in_place_of_a_suspect(
     assert env.received() == [b"a"]
 
 
-def test_a_second_client_gets_no_backlog_in_place_of_a_suspect(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.parametrize("with_put", [False, True])
+@pytest.mark.parametrize("expiries", [1, 2])
+def test_a_second_client_gets_no_backlog_in_place_of_a_redelivery(
+    monkeypatch: pytest.MonkeyPatch, expiries: int, with_put: bool
 ) -> None:
     env = Leader()
     env.put(b"a")
-    for consumer in (1, 2):
+    for consumer in range(1, expiries + 1):
         come(env, consumer, credit=1, waiting=1)
         env.wait(31)
     env.wait(31)
     env.put(b"backlog")
     env.notifications()
     monkeypatch.setattr(dispatcher.Dispatcher, "_only_redelivers", lambda *_: True)
+    if with_put:
+        env.send(put(b"new"))
     for client in (103, 104):
         env.send(update_credit(1), client=client)
         env.turn(commit=False)
