@@ -90,9 +90,9 @@ class PartitionRetries:
         return not call.waits and (call.completed or now - call.submitted_at >= self._timeout_s)
 
     def _schedule(self, group: Partition, call: Call, policy: RetryPolicy, now: float) -> None:
-        if not group.retries:
-            group.retry_timer.start(policy, self._random, now)
-            self.next_at = min(self.next_at, group.retry_timer.at)
+        group.retry_timer.start(policy, self._random, now)
+        # Even if it was running: `on_deadline` forgets the timer of an inactive partition.
+        self.next_at = min(self.next_at, group.retry_timer.at)
         group.retries[call.sequence] = call
         call.sent_at = NOT_IN_FLIGHT
 

@@ -10,6 +10,8 @@ from coterie.bench.verification.simulation.counter import AddHere, GetHere, Valu
 from coterie.bus.codec import RequestFrame
 from coterie.bus.frame import plugin_code
 from coterie.clients.core.core import CALLS_MAX, Call
+from coterie.clients.core.partitions import retries
+from coterie.clients.core.policy import RetryPolicy
 from coterie.clients.errors import Busy, CoterieError, Indeterminate, Timeout, Unavailable
 from coterie.protocols.errors import Code
 from coterie.protocols.lock.messages import Inspect
@@ -393,6 +395,26 @@ def test_prolonged_busy_fails_a_nonblocking_call(cluster: PartitionedCluster) ->
     full.clear()
     client.pass_time(2.0)
     assert waiting.result == ValueHere(2)
+
+
+def test_a_call_that_ended_during_its_backoff_does_not_stop_later_retries(
+    cluster: PartitionedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(retries, "PARTITION_BUSY", RetryPolicy(3.0, codes=(Code.BUSY,)))
+    client = TallyClient(cluster, timeout=0.5)
+    client.add(1)
+    refusals = [Failure(Code.BUSY)] * 2
+    cluster.refuse = lambda plugin, operation: (
+        refusals.pop() if refusals and isinstance(operation, AddHere) else None
+    )
+    ended = client.add(1)
+    for _ in range(40):  # another partition keeps the timers running
+        client.pass_time(0.1)
+        client.get(2)
+    assert isinstance(ended.result, Unavailable)
+    later = client.add(1, waits=True)
+    client.pass_time(4.0)
+    assert not refusals and later.result == ValueHere(2)
 
 
 def test_repeated_rejections_back_off(cluster: PartitionedCluster) -> None:
