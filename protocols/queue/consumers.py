@@ -26,8 +26,8 @@ RECALL_S = 2.0
 CONSUMERS_MAX = 10_000
 """Consumers per partition. Further ones get BUSY."""
 
-SEQUENCES_MAX = 4_096
-"""Consumers, even departed ones, whose latest sequence number is remembered."""
+SEQUENCES_MAX = 8_192
+"""Clients and consumers, even departed ones, whose latest sequence number is remembered."""
 
 WAITS_MAX = 10_000
 """`WatchCondition`s at one partition."""
@@ -114,7 +114,7 @@ class ConsumerRegistry:
         self.recalls: dict[Key, float] = {}
         """When to recall the prefetched messages of each absent consumer, earliest first."""
         self.sweep_at = 0.0
-        self._sequences: OrderedDict[Key, int] = OrderedDict()
+        self._sequences: OrderedDict[Key | ClientId, int] = OrderedDict()
 
     # --- consumers ------------------------------------------------------------------------------
 
@@ -122,8 +122,8 @@ class ConsumerRegistry:
         consumers = self.queues.get(key[0])
         return consumers.get(key) if consumers is not None else None
 
-    def note_sequence(self, key: Key, sequence: int) -> bool:
-        """Record a consumer's request. Return False if a later one has overtaken it."""
+    def note_sequence(self, key: Key | ClientId, sequence: int) -> bool:
+        """Record a consumer's or client's request. Return False if a later one has overtaken it."""
         latest = self._sequences[key] = max(sequence, self._sequences.pop(key, 0))
         if len(self._sequences) > SEQUENCES_MAX:
             self._sequences.popitem(last=False)

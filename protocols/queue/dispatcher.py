@@ -96,7 +96,11 @@ class Dispatcher:
                 self.registry.unregister(consumer)
             self.parked.remove(key)
             return -1
-        if not self.registry.note_sequence(key, sequence):
+        newest_of_client = self.registry.note_sequence(client, sequence)
+        overtaken = not self.registry.note_sequence(key, sequence)
+        # An unknown consumer may have closed under an earlier leader.
+        registers = consumer is None and request.credit > 0 and not park
+        if overtaken or (registers and not newest_of_client):
             # An overtaken request changes nothing. Its consumer may have used that credit or closed
             # since, and would not notice a lost delivery.
             if consumer is None:

@@ -291,6 +291,20 @@ def test_overtaken_credit_does_not_register_a_departed_consumer(env: Harness, la
     assert env.notified() == [(7, 1, [b"a"])]
 
 
+def test_overtaken_credit_does_not_register_a_consumer_that_left_an_earlier_leader(
+    env: Harness,
+) -> None:
+    delayed = env.sequence = env.sequence + 1
+    env.port.request([update_credit(2, credit=0)], client=7, first=delayed + 1)
+    env.port.request([update_credit(1)], client=7, first=delayed)
+    env.send(put(b"a"))
+    env.rest()
+    assert env.notified() == []
+    env.send(update_credit(1))
+    env.rest()
+    assert env.notified() == [(7, 1, [b"a"])]
+
+
 def test_overtaken_zero_credit_does_not_unregister_a_consumer(env: Harness) -> None:
     delayed = env.sequence = env.sequence + 1
     come(env)
