@@ -126,8 +126,8 @@ class PartitionRetries:
             self._outbox.resend_partition(group, group.sent_before(now - SUSPECT_S), now)
 
     def resend_stalled(self, group: Partition, now: float) -> None:
-        oldest = group.oldest()
-        if oldest is not None and oldest.submitted_at <= now - RESEND_S:
+        oldest = (next(iter(calls.values())) for calls in (group.open, group.queries) if calls)
+        if any(call.submitted_at <= now - RESEND_S for call in oldest):
             self._outbox.resend_partition(group, group.sent_before(now - RESEND_S), now)
 
     def fail_timed_out(self, calls: Iterable[Call], group: Partition | None, now: float) -> None:

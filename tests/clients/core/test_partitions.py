@@ -459,6 +459,23 @@ def test_retries_keep_their_order(cluster: PartitionedCluster) -> None:
     assert requests_of(cluster, AddHere)[-1][1].sequences == [call.sequence for call in calls]
 
 
+def test_a_lost_query_is_resent_while_newer_writes_are_in_flight(
+    cluster: PartitionedCluster,
+) -> None:
+    client = TallyClient(cluster)
+    client.add(1)
+    query = Call("tally", GetHere(), group=1, waits=True)
+    client.submit(query)
+    client.core.flush(client.now)  # the frame is lost
+    for _ in range(30):
+        client.submit(Call("tally", AddHere(1), group=1))
+        in_transit = client.core.flush(client.now)
+        client.pass_time(0.05)
+        for endpoint, frame in in_transit:
+            client.arrive(endpoint, frame)
+    assert isinstance(query.result, ValueHere)
+
+
 def test_a_single_lost_request_is_resent_after_a_second(cluster: PartitionedCluster) -> None:
     client = TallyClient(cluster)
     client.add(1)
