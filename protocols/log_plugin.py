@@ -150,7 +150,7 @@ class LogPlugin(Plugin, Protocol):
         ...
 
     def is_handing_over(self) -> bool:
-        """Whether a planned transfer is running its handover."""
+        """Whether a handover is running, or this node is a candidate and may inherit one."""
         ...
 
     def compact(self, groups: Sequence[GroupId]) -> None:

@@ -208,12 +208,16 @@ def successor(group: Group) -> NodeId | None:
 
 
 def send_timeout_now(group: Group) -> None:
-    """Tell the transfer target to campaign once its log is complete."""
+    """Tell the transfer target to campaign once its log is complete.
+
+    No entry may follow, or the voters would refuse the target's shorter log. So this also waits for
+    proposals that were accepted before the transfer and are not appended yet.
+    """
     target = group.transferee
     if target is None:
         return
     peer = group.peers.get(target)
     if peer is None:
         group.transferee = None
-    elif peer.match == group.log.last_index:
+    elif peer.match == group.log.last_index and not group.commands:
         group.turn.port.send(target, TimeoutNow(group.group, group.term))

@@ -450,6 +450,8 @@ class Raft:
         return done
 
     def is_handing_over(self) -> bool:
+        if any(group.role is Role.CANDIDATE for group in self.groups.values()):
+            return True
         handovers = self.turn.handovers
         return handovers is not None and any(map(handovers.running, self.groups))
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import pytest
 
 from coterie.protocols.errors import Code
+from coterie.protocols.plugin import Command
 from coterie.protocols.raft.election import successor
 from coterie.protocols.raft.group import Role
 from coterie.protocols.raft.membership import encode
@@ -27,7 +28,7 @@ from coterie.protocols.raft.messages import (
 from coterie.protocols.raft.progress import REPLICATE
 from coterie.protocols.records import CONFIGURATION, Configuration, Entry, Member
 
-from support.raft_harness import RaftCluster
+from support.raft_harness import Note, RaftCluster
 
 
 def members(cluster: RaftCluster, *names: str, learners: tuple[str, ...] = ()) -> list[Member]:
@@ -77,6 +78,18 @@ def test_proposals_are_refused_during_a_transfer() -> None:
     cluster.nodes["n1"].transfer_leadership(0, "n3")
     cluster.propose("n1", "a")
     assert cluster.ports["n1"].failures["a"].code is Code.NOT_LEADER
+
+
+def test_a_proposal_from_the_same_turn_reaches_the_target_first() -> None:
+    """§3.10: without that entry, the target would lose the election."""
+    cluster = RaftCluster()
+    term = cluster.elect("n1")
+    cluster.nodes["n1"].propose("note", 0, Command("note", 0, 0, 0, 0, [-1], [Note("a")]), "a")
+    cluster.nodes["n1"].transfer_leadership(0, "n3")
+    cluster.flush("n1")
+    cluster.settle()
+    assert (cluster.leaders(), cluster.group("n3").term) == (["n3"], term + 1)
+    assert "a" in cluster.ports["n1"].applied_results
 
 
 def test_a_transfer_to_a_dead_node_is_given_up() -> None:
