@@ -170,14 +170,14 @@ def _may_transfer(group: Group, target: NodeId) -> bool:
 def transfer_now(group: Group, target: NodeId) -> bool:
     """Start transferring leadership to the voter `target`.
 
-    Proposals are refused until the term changes or one election timeout has passed.
+    Proposals are refused until the term changes or one election timeout has passed. That is counted
+    in heartbeats, so a pause of this process does not cancel a transfer that is about to succeed.
     """
     if not _may_transfer(group, target):
         return False
     group.transferee = target
     group.send_pending = True  # it may be a standby
-    settings = group.settings
-    group.transfer_deadline = group.turn.port.now() + settings.election_timeout_max_s
+    group.transfer_last_beat = group.turn.beat + group.settings.silence_beats
     send_timeout_now(group)
     return True
 

@@ -146,7 +146,7 @@ class Group:
         self.tokens: list[Token] = []
         self.proposed: dict[int, tuple[list[Command], list[Token]]] = {}
         self.transferee: NodeId | None = None
-        self.transfer_deadline = 0.0
+        self.transfer_last_beat = 0
         self.checked = 0
         # Growth since the last snapshot, and the write that recorded that snapshot.
         self.grown_bytes, self.saved_number = 0, replica.number

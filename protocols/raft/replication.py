@@ -356,7 +356,7 @@ def beat(group: Group) -> None:
     group.heartbeat_due = group.send_pending = True
     now, settings = group.turn.port.now(), group.settings
     if group.transferee is not None:
-        if now >= group.transfer_deadline:
+        if group.turn.beat > group.transfer_last_beat:
             group.transferee = None
         else:
             election.send_timeout_now(group)

@@ -54,28 +54,44 @@ def wait_for(sim, condition):
         sim.wait(0.001)
 
 
-def test_a_leader_that_stalls_during_the_transfer_appends_no_clock_mark(monkeypatch):
+@pytest.mark.parametrize("stall_s", [0.12, 0.6])
+def test_a_leader_that_stalls_during_the_transfer_appends_no_clock_mark(monkeypatch, stall_s):
     sim, old = with_values(monkeypatch, 3)
     group = old.engine.log.groups[1]
     old.leave()
     wait_for(sim, lambda: group.transferee)
     last = group.log.last_index
     target = sim.nodes[group.transferee]
-    target.pause(sim.scheduler.now + 0.2)
-    old.pause(sim.scheduler.now + 0.12)
-    sim.wait(0.19)
+    target.pause(sim.scheduler.now + stall_s + 0.08)
+    old.pause(sim.scheduler.now + stall_s)
+    sim.wait(stall_s + 0.07)
     assert group.role is Role.LEADER and group.log.last_index == last
     sim.wait(0.2)
     assert home_of(target).backend.volatile.machine.size() == 3
 
 
-def test_a_successor_that_is_stopped_during_its_election_passes_the_values_on(monkeypatch):
+def stop_successor_during_its_election(monkeypatch):
     sim, old = with_values(monkeypatch, 3)
     target = next(node for node in sim.nodes.values() if node is not old and not node.leads())
     sim.request("placement", TransferLeadership(target.name))
     wait_for(sim, lambda: target.engine.log.groups[1].role is Role.CANDIDATE)
     target.leave()
+    return sim, old, target
+
+
+@pytest.mark.parametrize("report_delay_s", [0, 0.05])
+def test_a_stopping_successor_passes_the_values_on(monkeypatch, report_delay_s):
+    sim, old, target = stop_successor_during_its_election(monkeypatch)
+    old.pause(sim.scheduler.now + report_delay_s)
     sim.wait(0.6)
     new = home_of(sim.leader())
     assert sim.leader() is not target
     assert new.serving and new.backend.volatile.machine.size() == 3
+
+
+def test_a_stopping_successor_gives_up_on_a_lost_report(monkeypatch):
+    sim, old, target = stop_successor_during_its_election(monkeypatch)
+    life = target.life
+    old.crash()
+    wait_for(sim, lambda: target.life > life)
+    assert sim.leader() not in (old, target)

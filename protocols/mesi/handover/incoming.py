@@ -27,9 +27,12 @@ class IncomingHandover:
         if self.done is None:
             self.done, self._leases_end = done, clock + done.wait_us / 1e6
 
-    def is_for(self, home: Home) -> bool:
+    def precedes(self, home: Home) -> bool:
         """A home in between could have granted leases, and one that has served reported misses."""
-        return self.done is not None and home.term == self.term + 1 and home.may_inherit
+        return home.term == self.term + 1 and home.may_inherit
+
+    def is_for(self, home: Home) -> bool:
+        return self.done is not None and self.precedes(home)
 
     def discard(self) -> None:
         self._memory.release(self.values.machine)

@@ -16,6 +16,9 @@ from .outgoing import HANDOVER_MAX_S, OutgoingHandover, Phase
 POLL_S = 0.01
 """How often a handover checks its phase and the leadership transfer."""
 
+DONE_WAIT_S = 0.3
+"""How long a handover waits for the `HandoverDone` of the one before. A stop has time to retry."""
+
 KEEP_S = HANDOVER_MAX_S + 2.0
 """A successor discards what it was sent if it hears nothing more for this long."""
 
@@ -112,6 +115,14 @@ class HandoverManager:
             outgoing.cancel()
             self.begin(home.group, outgoing.target)
 
+    def _awaits_values(self, outgoing: OutgoingHandover) -> bool:
+        """Whether the home may still inherit values, which it must then pass on."""
+        incoming = self.incoming.get(outgoing.home.group)
+        if incoming is None:
+            return False
+        early = outgoing.phase is Phase.COPY and self.port.now() < outgoing.began_at + DONE_WAIT_S
+        return incoming.confirming or (early and incoming.precedes(outgoing.home))
+
     def deadline(self) -> float | None:
         if self.outgoing:
             return self._poll_at
@@ -124,7 +135,7 @@ class HandoverManager:
         for group in [group for group, one in self.incoming.items() if now >= one.expires_at]:
             self.incoming.pop(group).discard()
         for group, outgoing in list(self.outgoing.items()):
-            if group in self.incoming and self.incoming[group].confirming:
+            if self._awaits_values(outgoing):
                 continue
             started = outgoing.phase is Phase.READY
             outgoing.advance()

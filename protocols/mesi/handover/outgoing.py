@@ -38,7 +38,8 @@ class OutgoingHandover:
         self.phase = Phase.COPY
         self.values = ValueSender(home, target, attempt)
         self._recall: LeaseRecall | None = None
-        self._until = home.port.now() + COPY_S
+        self.began_at = home.port.now()
+        self._until = self.began_at + COPY_S
 
     def advance(self) -> None:
         """Call it before the home's `flush`."""
