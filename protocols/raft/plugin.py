@@ -67,7 +67,7 @@ from .messages import (
 from .settings import Settings
 from .snapshots import Snapshots
 from .timers import Timers
-from .turn import Turn
+from .turn import ALIGNED_MAX, Turn
 from .upgrades import Upgrades
 
 HELD_MAX = 4_096
@@ -499,7 +499,8 @@ class Raft:
         """Run the periodic checks of the groups that this node leads, unless they hibernate."""
         turn, now_us = self.turn, int(now * 1e6)
         turn.beat += 1
-        turn.next_beat = now + self.settings.heartbeat_s
+        # An aligned node's timer must not race the next heartbeat of group 0's leader.
+        turn.next_beat = now + self.settings.heartbeat_s * (ALIGNED_MAX if self.aligned else 1)
         self.as_leader.before_beat(now_us)
         for group in list(turn.awake.values()):
             group.touch()

@@ -80,6 +80,10 @@ def test_nodes_send_their_heartbeats_in_step_with_the_leader_of_group_0():
     packets = traffic(cluster, 1.0)
     assert first.beat - second.beat == lead
     assert not any(getattr(p.message, "urgent", False) for p in packets if p.to != "n3")
+    for _ in range(4):  # real timers fire a little late
+        first.next_beat += 0.002
+        cluster.advance(first.next_beat - cluster.time + 0.001)
+        assert first.beat_us == second.beat_us
 
 
 def test_groups_stay_awake_below_cluster_version_3():
