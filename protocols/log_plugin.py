@@ -149,6 +149,10 @@ class LogPlugin(Plugin, Protocol):
         """Hand all leaderships over (SIGTERM). True once this node leads no group."""
         ...
 
+    def decline_transfers(self) -> None:
+        """Accept no more leadership transfers, because this node is about to exit."""
+        ...
+
     def is_handing_over(self) -> bool:
         """Whether a handover is running, or this node is a candidate and may inherit one."""
         ...

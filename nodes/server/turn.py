@@ -81,6 +81,7 @@ class TurnRunner:
     may_exit: bool = False
     """Whether the graceful stop has finished or timed out."""
     _redirect_until: float = 0.0
+    _handing_over: bool = False
     _durable: WriteNumber = 0
 
     def start(self, now: float) -> None:
@@ -122,7 +123,11 @@ class TurnRunner:
         now, log = self.clock(), self.engine.log
         if now < until and not log.transfer():
             self._redirect_until = min(until, now + REDIRECT_S)
-        if log.is_handing_over():
+        if now >= until - REDIRECT_S:
+            log.decline_transfers()  # There is no time left to pass a leadership on.
+        # The turn that ends a handover sends its report, which an exit would drop.
+        was_handing_over, self._handing_over = self._handing_over, log.is_handing_over()
+        if was_handing_over or self._handing_over:
             self._redirect_until = min(until + HANDOVER_MAX_S, now + REDIRECT_S)
         self.may_exit = now >= self._redirect_until
 

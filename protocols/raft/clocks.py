@@ -94,6 +94,7 @@ class LeaderClock:
             group.skipped_us = 0
             return
         if group.transferee is not None and not group.commands:
+            group.mark_deferred = True
             return  # No entry may follow TimeoutNow. The next leader records the outage.
         # Starting over after every short stall would starve an overloaded leader.
         if self._began_us is None or group.skipped_us > self._began_skipped_us + group.stall_us:

@@ -143,6 +143,9 @@ def on_vote_response(group: Group, sender: NodeId, message: VoteResponse) -> Non
 
 
 def on_timeout_now(group: Group, sender: NodeId, message: TimeoutNow) -> None:
+    # After a pause, the leader may have given up. If not, it repeats this with each heartbeat.
+    if group.turn.just_resumed() or not group.turn.accepts_transfers:
+        return
     from_leader = message.term == group.term and sender == group.leader
     # The leader chose us for our acknowledgements, which a guarded replica may have forgotten.
     if from_leader and group.role is Role.FOLLOWER and group.voting and group.guard is None:

@@ -121,6 +121,7 @@ class Group:
         self.skipped_us = 0  # the most that log time has missed since the last mark
         self.outage_us = 0  # of the last mark, applied or not
         self.stall_us = int(self.settings.election_timeout_max_s * 1e6)  # longer ones hold reads
+        self.mark_deferred = False  # by a transfer; then a stall of any length holds reads
         self.postponed = False  # the proposals have waited because their turn was long
         # The last compacted configuration and all later ones. The latest is in effect (thesis
         # §4.1).

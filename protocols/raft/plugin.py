@@ -449,6 +449,9 @@ class Raft:
                     election.start_transfer(group, target)
         return done
 
+    def decline_transfers(self) -> None:
+        self.turn.accepts_transfers = False
+
     def is_handing_over(self) -> bool:
         if any(group.role is Role.CANDIDATE for group in self.groups.values()):
             return True
@@ -516,6 +519,7 @@ class Raft:
     def flush(self) -> None:
         """End the turn: apply, append proposals, write and send."""
         turn, left = self.turn, self.settings.apply_operations
+        turn.note_activity()
         if self.aligned:
             self._beat(self.port.now())
         for group in turn.touched:

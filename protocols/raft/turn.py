@@ -39,6 +39,7 @@ class Turn(Generic[G]):
     - `leading`: the number of groups this node leads. Each is in `awake` or in `own_link`.
     - `links`: the nodes that follow this one, or once did.
     - `restarted`: the node started with data on its disk.
+    - `accepts_transfers`: false once this node is about to exit.
     - `unsettled`: a configuration changed or a leader was lost.
     - `disk_reads`: the term of each pending read, by (group, index or offset, snapshot digest).
     - `promotable`: whether a caught-up learner of a group may become a voter.
@@ -66,11 +67,13 @@ class Turn(Generic[G]):
         self.windows: dict[NodeId, Window] = {}
         self.disk_reads: dict[ReadKey, int] = {}
         self.restarted = False
+        self.accepts_transfers = True
         self.leading = 0
         self.unsettled = False
         self.beat = settings.silence_beats + 1
         self.next_beat = 0.0
         self.beat_us = 0
+        self._active_at = self._resumed_until = 0.0
         self.silence_beats, self.time_step_us = settings.silence_beats, settings.time_step_us
         self.awake: dict[GroupId, G] = {}
         self.own_link = FollowerLink(self.beat)
@@ -107,6 +110,18 @@ class Turn(Generic[G]):
         last_at, interval_s = self.beat_us / 1e6, self.settings.heartbeat_s
         self.next_beat = max(self.next_beat, last_at + ALIGNED_MAX * interval_s)
         return self.leading > 0 and self.port.now() >= last_at + ALIGNED_MIN * interval_s
+
+    def note_activity(self) -> None:
+        """Call it in every turn. A node that follows a leader has one per heartbeat."""
+        now, settings = self.port.now(), self.settings
+        if now > self._active_at + settings.election_timeout_min_s:
+            self._resumed_until = now + settings.heartbeat_s / 2
+        self._active_at = now
+
+    def just_resumed(self) -> bool:
+        """Whether this turn's messages may have waited through a pause of the process."""
+        self.note_activity()
+        return self._active_at < self._resumed_until
 
     def write(self) -> list[Response]:
         """Submit the turn's records and return the responses that need not wait."""

@@ -4,7 +4,7 @@ import pytest
 
 from coterie.bench.verification.simulation import scenario
 from coterie.bench.verification.simulation.network import Conditions
-from coterie.nodes.server.turn import TRANSFER_WAIT_S
+from coterie.nodes.server.turn import REDIRECT_S, TRANSFER_WAIT_S
 from coterie.protocols.mesi import messages as mesi
 from coterie.protocols.mesi.handover import values
 from coterie.protocols.placement.messages import TransferLeadership
@@ -47,19 +47,12 @@ def test_the_successor_serves_the_values_at_once(monkeypatch, count, kept):
     assert new.serving and (size == count if kept == "all" else 0 < size < count)
 
 
-def wait_for(sim, condition):
-    until = sim.scheduler.now + 2
-    while not condition():
-        assert sim.scheduler.now < until
-        sim.wait(0.001)
-
-
 @pytest.mark.parametrize("stall_s", [0.12, 0.6])
 def test_a_leader_that_stalls_during_the_transfer_appends_no_clock_mark(monkeypatch, stall_s):
     sim, old = with_values(monkeypatch, 3)
     group = old.engine.log.groups[1]
     old.leave()
-    wait_for(sim, lambda: group.transferee)
+    sim.wait_for(lambda: group.transferee)
     last = group.log.last_index
     target = sim.nodes[group.transferee]
     target.pause(sim.scheduler.now + stall_s + 0.08)
@@ -70,11 +63,16 @@ def test_a_leader_that_stalls_during_the_transfer_appends_no_clock_mark(monkeypa
     assert home_of(target).backend.volatile.machine.size() == 3
 
 
-def stop_successor_during_its_election(monkeypatch):
-    sim, old = with_values(monkeypatch, 3)
+def begin_transfer(sim, old):
     target = next(node for node in sim.nodes.values() if node is not old and not node.leads())
     sim.request("placement", TransferLeadership(target.name))
-    wait_for(sim, lambda: target.engine.log.groups[1].role is Role.CANDIDATE)
+    return target
+
+
+def stop_successor_during_its_election(monkeypatch, count=3):
+    sim, old = with_values(monkeypatch, count)
+    target = begin_transfer(sim, old)
+    sim.wait_for(lambda: target.engine.log.groups[1].role is Role.CANDIDATE)
     target.leave()
     return sim, old, target
 
@@ -93,5 +91,48 @@ def test_a_stopping_successor_gives_up_on_a_lost_report(monkeypatch):
     sim, old, target = stop_successor_during_its_election(monkeypatch)
     life = target.life
     old.crash()
-    wait_for(sim, lambda: target.life > life)
+    sim.wait_for(lambda: target.life > life)
     assert sim.leader() not in (old, target)
+
+
+def test_a_stopping_successor_without_values_passes_the_end_of_the_leases_on(monkeypatch):
+    sim, old, target = stop_successor_during_its_election(monkeypatch, count=0)
+    old.pause(sim.scheduler.now + 0.05)
+    sim.wait(0.35)
+    assert sim.leader() is not target and home_of(sim.leader()).serving
+
+
+@pytest.mark.parametrize("stall_s", [0.1, 0.2, 0.3, 0.4, 0.6])
+def test_a_target_that_stalls_loses_no_values(monkeypatch, stall_s):
+    """It takes over in time, or else leaves the leader alone."""
+    sim, old = with_values(monkeypatch, 3)
+    target = begin_transfer(sim, old)
+    sim.wait_for(lambda: old.engine.log.groups[1].transferee)
+    target.pause(sim.scheduler.now + stall_s)
+    sim.wait(stall_s + 0.25)
+    home = home_of(sim.leader())
+    assert home.serving and home.backend.volatile.machine.size() == 3
+
+
+@pytest.mark.parametrize("after_s", [0.3, 0.85, 0.98, 1.05])
+def test_a_transfer_to_a_stopping_node_does_not_end_in_a_failover(monkeypatch, after_s):
+    sim, old = with_values(monkeypatch, 100)
+    life = old.life
+    old.leave()
+    sim.wait(after_s)
+    (leader,) = [node for node in sim.nodes.values() if node.leads()]
+    assert leader.engine.log.transfer_leadership(0, old.name)
+    led = []
+    sim.wait_for(lambda: old.life > life or led.append(old.leads()), within_s=6)
+    assert not led[-1]
+
+
+def test_a_leader_that_stalled_stays_until_its_report_has_left(monkeypatch):
+    sim, old = with_values(monkeypatch, 3)
+    life = old.life
+    old.leave()
+    sim.wait_for(lambda: old.engine.log.groups[1].transferee)
+    old.pause(sim.scheduler.now + REDIRECT_S + 0.02)
+    sim.wait_for(lambda: not home_of(old))
+    sim.wait(REDIRECT_S / 2)
+    assert old.life == life

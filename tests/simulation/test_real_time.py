@@ -50,6 +50,18 @@ def test_the_first_read_after_an_outage_misses(sim, kind):
     assert not sim.request("mesi", mesi.Get("c", "k", 1), group=0).version
 
 
+def test_reads_wait_for_a_short_stall_that_a_transfer_keeps_out_of_the_log(sim):
+    leader = sim.leader()
+    sim.request("mesi", mesi.Set("c", "k", b"v", SECOND // 5))
+    target = next(node for node in sim.nodes.values() if node is not leader and not node.leads())
+    target.crash()
+    assert leader.engine.log.transfer_leadership(1, target.name)
+    sim.wait_for(lambda: leader.engine.log.groups[1].transferee)
+    sim.outage("pause", 0.35)
+    sim.wait(0.05)
+    assert not sim.request("mesi", mesi.Get("c", "k", 1), group=0).version
+
+
 @outages
 def test_the_first_write_after_an_outage_gets_its_whole_ttl(sim, kind):
     sim.outage(kind, 60)

@@ -25,6 +25,12 @@ class OnePartition(Simulation):
     def wait(self, seconds):
         self.scheduler.run_until(self.scheduler.now + seconds)
 
+    def wait_for(self, condition, within_s=2):
+        until = self.scheduler.now + within_s
+        while not condition():
+            assert self.scheduler.now < until
+            self.wait(0.001)
+
     def leader(self):
         for _ in range(10_000):
             for name, node in self.nodes.items():

@@ -79,7 +79,8 @@ class ValueSender:
             self._ahead_us = ack.clock_us - int(self._home.port.clock() * 1e6)
 
     def send(self, now: float) -> None:
-        if self._in_flight is None and (self._uncopied or self._changed):
+        # The first chunk is empty, and tells the successor to expect a `HandoverDone`.
+        if self._in_flight is None and (self._uncopied or self._changed or not self.acknowledged):
             self._in_flight = self._next_chunk()
             self._first_sent_at = self._resend_at = now
         if self._in_flight is not None and now >= self._resend_at:
