@@ -114,12 +114,12 @@ class Turn(Generic[G]):
     def note_activity(self) -> None:
         """Call it in every turn. A node that follows a leader has one per heartbeat."""
         now, settings = self.port.now(), self.settings
-        if now > self._active_at + settings.election_timeout_min_s:
+        if now > self._active_at + settings.election_timeout_max_s:
             self._resumed_until = now + settings.heartbeat_s / 2
         self._active_at = now
 
     def just_resumed(self) -> bool:
-        """Whether this turn's messages may have waited through a pause of the process."""
+        """Whether this turn's messages may have waited for longer than a transfer lasts."""
         self.note_activity()
         return self._active_at < self._resumed_until
 
