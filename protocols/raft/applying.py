@@ -82,9 +82,8 @@ def _apply(group: Group, entry: Entry, digests: Digests, changed: dict[str | Non
 
 def release_reads(group: Group) -> None:
     """Release the reads whose round is confirmed and whose index is applied."""
-    if group.real_time_lag_us() > (0 if group.mark_deferred else group.stall_us):
+    if group.real_time_lag_us() > group.stall_us or group.replica.applied < group.deferred_mark:
         return  # they could see what expired during an outage
-    group.mark_deferred = False
     confirmed = replication.confirmed_round(group)
     for plugin, token in group.reads.release(confirmed, group.replica.applied):
         group.turn.port.readable(plugin, group.group, token)

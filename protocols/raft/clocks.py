@@ -17,7 +17,7 @@ import msgspec
 
 from ..plugin import CONTROL
 from ..records import NOOP, ClockMark, GroupId, NodeId
-from .group import Group, Role
+from .group import FOREVER, Group, Role
 from .messages import ClockReading, ReadClock
 
 POLL_US = 1_000_000
@@ -94,7 +94,7 @@ class LeaderClock:
             group.skipped_us = 0
             return
         if group.transferee is not None and not group.commands:
-            group.mark_deferred = True
+            group.deferred_mark = FOREVER
             return  # No entry may follow TimeoutNow. The next leader records the outage.
         # Starting over after every short stall would starve an overloaded leader.
         if self._began_us is None or group.skipped_us > self._began_skipped_us + group.stall_us:
@@ -107,6 +107,7 @@ class LeaderClock:
             group.skipped_us, self._began_us = 0, None
             # Silent voters lose their epochs: time not counted now must never be counted.
             self._record({voter: self._bounds(one)[1] for voter, one in self._readings.items()})
+            group.deferred_mark = min(group.deferred_mark, group.log.last_index)
 
     def _agreed_us(self, waited_us: int) -> int | None:
         """The missed time that a majority confirms, or None if more readings are needed."""

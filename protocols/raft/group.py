@@ -121,7 +121,8 @@ class Group:
         self.skipped_us = 0  # the most that log time has missed since the last mark
         self.outage_us = 0  # of the last mark, applied or not
         self.stall_us = int(self.settings.election_timeout_max_s * 1e6)  # longer ones hold reads
-        self.mark_deferred = False  # by a transfer; then a stall of any length holds reads
+        # Reads wait for a mark that a transfer deferred: its index, or FOREVER until it has one.
+        self.deferred_mark: float = 0
         self.postponed = False  # the proposals have waited because their turn was long
         # The last compacted configuration and all later ones. The latest is in effect (thesis
         # §4.1).
@@ -441,7 +442,7 @@ class Group:
             peer.forget()
         self.peers, self.voting_peers, self.standbys = {}, [], []
         self.transferee = None
-        self.skipped_us = 0
+        self.skipped_us = self.deferred_mark = 0
         self.heartbeat_due = self.acknowledged = self.send_pending = False
         lost: list[tuple[Token, Failure]] = []
         for index in [index for index in self.proposed if index > self.commit]:

@@ -114,6 +114,26 @@ def test_a_target_that_stalls_loses_no_values(monkeypatch, stall_s):
     assert home.serving and home.backend.volatile.machine.size() == 3
 
 
+def test_a_target_that_resumes_in_time_obeys_the_first_message(monkeypatch):
+    """On a slow link, a repeat would let it win only after the leader has gone on."""
+    sim, old = with_values(monkeypatch, 3)
+    sim.network.node_delay_s = 0.03
+    target = begin_transfer(sim, old)
+    sim.wait_for(lambda: old.engine.log.groups[1].transferee)
+    target.pause(sim.scheduler.now + 0.24)
+    sim.wait(0.8)
+    assert home_of(target).backend.volatile.machine.size() == 3
+
+
+def test_a_home_without_values_does_not_wait_for_the_empty_chunk(monkeypatch):
+    _, old = with_values(monkeypatch, 0)
+    sender = values.ValueSender(home_of(old), "n9", attempt=1)
+    sender.send(old.now())
+    assert not sender.is_behind(0, old.now())
+    sender.on_changed(("c", "k"))
+    assert sender.is_behind(0, old.now())
+
+
 @pytest.mark.parametrize("after_s", [0.3, 0.85, 0.98, 1.05])
 def test_a_transfer_to_a_stopping_node_does_not_end_in_a_failover(monkeypatch, after_s):
     sim, old = with_values(monkeypatch, 100)

@@ -50,16 +50,31 @@ def test_the_first_read_after_an_outage_misses(sim, kind):
     assert not sim.request("mesi", mesi.Get("c", "k", 1), group=0).version
 
 
-def test_reads_wait_for_a_short_stall_that_a_transfer_keeps_out_of_the_log(sim):
+def begin_transfer_to_a_dead_node(sim):
     leader = sim.leader()
-    sim.request("mesi", mesi.Set("c", "k", b"v", SECOND // 5))
     target = next(node for node in sim.nodes.values() if node is not leader and not node.leads())
     target.crash()
     assert leader.engine.log.transfer_leadership(1, target.name)
     sim.wait_for(lambda: leader.engine.log.groups[1].transferee)
+    return leader
+
+
+def test_reads_wait_for_a_short_stall_that_a_transfer_keeps_out_of_the_log(sim):
+    sim.request("mesi", mesi.Set("c", "k", b"v", SECOND // 5))
+    begin_transfer_to_a_dead_node(sim)
     sim.outage("pause", 0.35)
     sim.wait(0.05)
     assert not sim.request("mesi", mesi.Get("c", "k", 1), group=0).version
+
+
+def test_an_overloaded_leader_serves_reads_after_a_failed_transfer(sim):
+    leader, served = begin_transfer_to_a_dead_node(sim), []
+    home = leader.engine._plugins["mesi"].homes[1]
+    for _ in range(40):
+        home.read_barrier(served.append)
+        leader.pause(sim.scheduler.now + 0.13)
+        sim.wait(0.13 + 1e-6)
+    assert len(served) > 30 and all(served)
 
 
 @outages

@@ -61,7 +61,8 @@ class ValueSender:
 
     def is_behind(self, names: int, now: float) -> bool:
         """Whether it pays to wait, until at most so many changed `names` are left."""
-        if self._in_flight is not None:
+        # Nothing depends on the empty first chunk unless values follow it.
+        if self._in_flight is not None and (self.acknowledged or self._uncopied or self._changed):
             return now < self._first_sent_at + SILENCE_S
         return bool(self._uncopied) or len(self._changed) > names
 
