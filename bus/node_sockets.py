@@ -244,6 +244,11 @@ class NodeSockets(SocketSet):
             self._peers_traffic.sent(frame)
         return True
 
+    def peer_connection_age_s(self, node: str) -> float | None:
+        """How long the connection to a peer has been open, or None if there is none."""
+        link = self._peers.get(node)
+        return None if link is None else link.age_s()
+
     def send_client(self, route: bytes, *frames: bytes) -> bool:
         """Returns False if the client is gone or not reading. Nothing is buffered: the client
         retries and gets the stored response."""

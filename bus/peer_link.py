@@ -27,6 +27,7 @@ class PeerLink:
     def __init__(self, owner: SocketSet, dealer: Connector, subscriber: Connector) -> None:
         assert isinstance(dealer.socket, SendOnly)
         self.subscriber = subscriber.socket
+        self.age_s = dealer.age_s
         self._owner, self._dealer, self._connectors = owner, dealer.socket, (dealer, subscriber)
         self._watchdog = Watchdog(owner.loop, dealer.socket, self._on_silent)
         self._acknowledges = False

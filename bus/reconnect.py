@@ -109,6 +109,7 @@ class Connector:
         self._backoff = _Backoff(owner.loop, retry_max_s)
         self._handshake_failed = False
         self._address = endpoint
+        self._connected_at = 0.0
         self.socket = wrap(self._open())
         self.socket.set_connected(False)
         self.socket.on_close = self._backoff.cancel
@@ -152,6 +153,10 @@ class Connector:
         self._owner.counters["socket_replaced"] += 1
         self._on_connected(False)
 
+    def age_s(self) -> float | None:
+        """The time since the current connection's handshake, or None without a connection."""
+        return monotonic() - self._connected_at if self.socket.connected else None
+
     def drop(self) -> None:
         """Give up the current connection, if there is one, and make another."""
         if self.socket.connected:
@@ -165,6 +170,7 @@ class Connector:
     def _on_connected(self, connected: bool) -> None:
         self.socket.set_connected(connected)
         if connected:
+            self._connected_at = monotonic()
             self._owner.credentials.reset(self._endpoint)
         elif not self._handshake_failed:  # keep the counts: the name may have another address
             self._owner.credentials.refusals.pop(self._endpoint, None)

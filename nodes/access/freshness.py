@@ -6,7 +6,7 @@ A node that is cut off from group 0 may still lead partitions. It would never le
 from __future__ import annotations
 
 from ...protocols.raft.group import Group
-from ...protocols.raft.replication import IDLE_APPENDS_VERSION, VERIFY_EVERY_BEATS
+from ...protocols.raft.replication import IDLE_APPENDS_VERSION, VERIFY_EVERY_BEATS, hears_quorum
 
 STALE_S = 1.0
 """With a near cache's lease of a second, this bounds a removal at two seconds."""
@@ -25,8 +25,11 @@ class Freshness:
     def update(self, group: Group, now: float) -> None:
         self._check_goal(group)
         leads = group.leader == self._node
-        last_contact_at = now if leads else group.last_contact_at
-        if group.leader is None or now - last_contact_at > group.settings.election_timeout_max_s:
+        if leads:
+            in_contact = hears_quorum(group)  # silent followers may already have another leader
+        else:
+            in_contact = now - group.last_contact_at <= group.settings.election_timeout_max_s
+        if group.leader is None or not in_contact:
             self._lost_at = now
             return
         # A heartbeat's commit index is capped at what we have, so it hides what we missed.

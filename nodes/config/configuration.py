@@ -94,6 +94,12 @@ class NodeConfiguration:
         "Heartbeat interval in milliseconds [{default}].",
         key="heartbeat",
     )
+    peer_grace_s: float = setting(
+        parsers.grace_ms,
+        "1200",
+        "Milliseconds that a connected peer may be silent; 0 for plain Raft [{default}].",
+        key="peer_grace",
+    )
     insecure: bool = setting(
         parsing.boolean, "no", "Allow unauthenticated non-loopback addresses.", form="switch"
     )

@@ -67,14 +67,21 @@ def log_level(text: str) -> LogLevel:
     return cast(LogLevel, "warning" if level == "warn" else level)
 
 
-def milliseconds(text: str) -> float:
+def milliseconds(text: str, least_ms: int = 1, most_ms: int = 60_000) -> float:
     try:
         value = parsing.duration(text, "ms")
     except ValueError:
         value = math.nan
-    if not 0.001 <= value <= 60:  # also refuses nan
-        raise ValueError("is not a number of milliseconds from 1 to 60000, as in 50, 50ms or 1s")
+    if not least_ms / 1000 <= value <= most_ms / 1000:  # also refuses nan
+        raise ValueError(
+            f"is not a number of milliseconds from {least_ms} to {most_ms}, as in 50, 50ms or 1s"
+        )
     return value
+
+
+def grace_ms(text: str) -> float:
+    """A longer grace would have no effect: `bus/watchdog.py` closes the silent connection."""
+    return milliseconds(text, least_ms=0, most_ms=5_000)
 
 
 def range_ms(text: str) -> tuple[float, float]:

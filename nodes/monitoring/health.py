@@ -67,7 +67,8 @@ class _Progress:
         if group.leader is None:
             self._leaderless_at, self._led_since = now, FOREVER
         else:
-            self._led_at = now if group.role is Role.LEADER else group.last_contact_at
+            led = group.role is Role.LEADER or group.leader_has_grace()
+            self._led_at = now if led else max(self._led_at, group.last_contact_at)
             self._led_since = min(self._led_since, now)
         if now - self._led_at > self._election_s:
             self._goal, self._current_as_of = None, -FOREVER

@@ -208,6 +208,7 @@ class NodeProcess:
             partitions_required=configuration.partitions is not None,
             election_timeout_min_s=configuration.election_timeout_s[0],
             election_timeout_max_s=configuration.election_timeout_s[1],
+            peer_grace_s=configuration.peer_grace_s,
             heartbeat_s=configuration.heartbeat_s,
             bootstrap_all=configuration.bootstrap == "all",
         )
@@ -225,6 +226,7 @@ class NodeProcess:
         engine.describe = self.status
         engine.clock = monotonic_s
         engine.wall_clock = time.time
+        cast(Raft, engine.log).detector.connection_age_s = self._sockets.peer_connection_age_s
         return engine
 
     def _open_store(self) -> Store | None:

@@ -2,7 +2,7 @@
 
 A vote, our own included, is used only once it is durable, and counts only if the voter's
 incarnation is the recorded one. A node that heard from a leader within the minimum election timeout
-ignores vote requests, except during a transfer.
+ignores vote requests, except during a transfer. So does one whose leader has grace (`detector.py`).
 """
 
 from __future__ import annotations
@@ -15,6 +15,9 @@ from .vote_guard import VoteGuard
 
 def on_election_timeout(group: Group) -> None:
     """Start a pre-vote. A learner only forgets its leader."""
+    if group.leader_has_grace():
+        group.wait_for_leader()
+        return
     if not group.voting:
         group.deadline = FOREVER
         group.forget_leader()
@@ -22,8 +25,12 @@ def on_election_timeout(group: Group) -> None:
     group.become_pre_candidate()
     _count_pre_vote(group, group.node)
     if group.role is Role.PRE_CANDIDATE:
-        for node in other_voters(group):
-            group.turn.port.send(node, _pre_vote_request(group))
+        _request_pre_votes(group)
+
+
+def _request_pre_votes(group: Group) -> None:
+    for node in other_voters(group):
+        group.turn.port.send(node, _pre_vote_request(group))
 
 
 def other_voters(group: Group) -> list[NodeId]:
@@ -75,11 +82,26 @@ def campaign(group: Group, transfer: bool) -> None:
     turn.send_when_durable(group.node, own_vote)
 
 
+def _end_grace(group: Group) -> None:
+    """Our leader campaigns, so it has stepped down. It has waited an election timeout since, which
+    leaves us only the random part of ours."""
+    group.forget_leader()
+    random_s = group.timeout_s - group.settings.election_timeout_min_s
+    group.deadline = min(group.deadline, group.turn.port.now() + random_s)
+
+
 def on_request_pre_vote(group: Group, sender: NodeId, message: RequestPreVote) -> None:
+    if sender == group.leader and message.term > group.term and group.leader_has_grace():
+        _end_grace(group)
     if group.has_recent_leader() or not group.may_vote:
         return
     _note_log(group, sender, message)
     up_to_date = group.log.up_to_date(message.last_index, message.last_term)
+    if group.leader_has_grace():
+        if not up_to_date and group.voting:
+            # Only to show our log: a restarted voter's guard may end before we campaign.
+            _request_pre_votes(group)
+        return
     granted = message.term > group.term and up_to_date
     granted = granted and guard_permits(group, message.last_term, message.last_index)
     term = message.term if granted else group.term
@@ -111,7 +133,8 @@ def _count_pre_vote(group: Group, node: NodeId) -> None:
 
 
 def on_request_vote(group: Group, sender: NodeId, message: RequestVote) -> None:
-    if (not message.transfer and group.has_recent_leader()) or not group.may_vote:
+    has_leader = group.has_recent_leader() or group.leader_has_grace()
+    if (has_leader and not message.transfer) or not group.may_vote:
         return
     _note_log(group, sender, message)
     if message.term > group.term:

@@ -105,6 +105,7 @@ class Group:
         self.timeout_s = 0.0
         self.elections = 0  # terms started since a leader was last known
         self.contact_at = self.append_at = -FOREVER  # of the leader's last message and append
+        self.paused_s = 0.0  # how late our election timers have fired since that message
         self.following_since = FOREVER  # the current leader, without an election timeout
         self.leader_commit = 0  # the highest commit index heard, even beyond our log
         self.guard = self.new_guard() if turn.restarted and self.settings.restart_grace else None
@@ -280,6 +281,21 @@ class Group:
         if self.role is Role.LEADER:
             return True
         return self.turn.port.now() < self.last_contact_at + self.settings.election_timeout_min_s
+
+    def leader_has_grace(self) -> bool:
+        """On a follower, whether the leader may be only slow (`detector.py`)."""
+        if self.leader is None:
+            return False
+        now = self.turn.port.now()
+        due_at = self.last_contact_at + self.timeout_s if self.hibernating else self.deadline
+        paused_s = self.paused_s + max(0.0, now - due_at)
+        silent_s = now - self.last_contact_at
+        return self.turn.detector.leader_has_grace(self.leader, silent_s, paused_s)
+
+    def wait_for_leader(self) -> None:
+        """Restart an election timer that has expired within the leader's grace."""
+        self.paused_s += max(0.0, self.turn.port.now() - self.deadline)
+        self.reset_election_timer()
 
     # --- configuration --------------------------------------------------------------------------
 

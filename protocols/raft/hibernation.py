@@ -8,7 +8,8 @@ Any event for a group wakes it (`Group.touch`), and its next message wakes the f
 of a link wake, and run their usual checks, when:
 
 - the digests differ: a message was lost, or either node restarted or changed its role;
-- either node hears nothing for an election timeout, or a silent follower responds again;
+- the follower hears nothing for an election timeout;
+- the leader counts the follower as dead (`detector.py`), or no longer does;
 - a voter's wall clock no longer fits the clock marks;
 - the leader stalls, or the cluster's versions change.
 
@@ -56,10 +57,10 @@ class LeaderHibernation:
         if now_us - turn.beat_us > turn.time_step_us or versions != self._versions:
             self._versions = versions
             self._wake(turn.own_link)
-        recent = turn.beat - turn.silence_beats
-        for link in turn.links.values():
-            silent = link.responded_beat < recent
-            if silent != link.silent or (not silent and link.confirmed_beat < recent):
+        for node, link in turn.links.items():
+            silent = not turn.is_alive(node, link.responded_beat)
+            unconfirmed = not silent and not turn.is_alive(node, link.confirmed_beat)
+            if silent != link.silent or unconfirmed:
                 self._wake(link)
                 link.silent = silent
 

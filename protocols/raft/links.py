@@ -39,8 +39,8 @@ class FollowerLink:
 
     - `confirmed_beat`: when the node last confirmed that it follows all of `groups`.
     - `responded_beat`: when it last responded, for any group.
-    - `silent`: it had not responded for an election timeout when `groups` began to hibernate. They
-      count on their other voters, and may have entries that it lacks.
+    - `silent`: it counted as dead when `groups` began to hibernate. They count on their other
+      voters, and may have entries that it lacks.
     - `offsets_us`: the least and the most by which the groups' clock marks expect its wall clock to
       be ahead of our monotonic clock. It may still include groups that have woken.
     """

@@ -120,6 +120,7 @@ class Raft:
         self.settings = settings
         self.turn: Turn[Group] = Turn(identity, settings, [member.node for member in configured])
         self.turn.restarted = any(state.held for state in recovered.values())
+        self.detector = self.turn.detector
         self.replicas = replicas
         self.groups = {
             group: Group(group, replicas[group], recovered.get(group) or GroupState(), self.turn)
@@ -278,7 +279,8 @@ class Raft:
         """A message that changes nothing leaves the group hibernating."""
         handler = _HANDLERS.get(type(message))
         if handler is not None:
-            if group.hibernating and type(message) is RequestPreVote and group.has_recent_leader():
+            from_rival = type(message) is RequestPreVote and sender != group.leader
+            if from_rival and group.hibernating and group.has_recent_leader():
                 return
             if self.bodies.unwritten_bytes > self.settings.unwritten_bytes and _has_data(message):
                 return  # as if it were lost; the leader sends it again

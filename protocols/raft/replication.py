@@ -52,6 +52,7 @@ def accept_leader(group: Group, leader: NodeId, term: int) -> bool:
         group.become_follower(term, leader)
         group.following_since = now
     group.contact_at = now
+    group.paused_s = 0.0
     group.deadline = now + group.timeout_s
     return True
 
@@ -287,10 +288,14 @@ def confirmed_round(group: Group) -> int:
 
 
 def has_quorum(group: Group) -> bool:
-    """CheckQuorum (thesis §6.2): whether a majority responded recently.
+    """CheckQuorum (thesis §6.2): whether a majority is alive, though it may be slow."""
+    is_alive = group.turn.is_alive
+    alive = sum(is_alive(peer.node, peer.last_contact_beat) for peer in group.voting_peers)
+    return group.voting + alive > group.voters // 2
 
-    Time is counted in our own heartbeats, so a pause of this process does not depose it.
-    """
+
+def hears_quorum(group: Group) -> bool:
+    """Whether a majority responded within an election timeout. Nobody gets grace here."""
     recent = group.turn.beat - group.settings.silence_beats
     return group.quorum_value(group.turn.beat, _last_contact_beat) >= recent
 
@@ -360,9 +365,8 @@ def beat(group: Group) -> None:
             group.transferee = None
         else:
             election.send_timeout_now(group)
-    silent = group.turn.beat - settings.silence_beats
     for peer in group.peers.values():
-        if peer.last_contact_beat < silent and peer.state is REPLICATE:
+        if peer.state is REPLICATE and not group.turn.is_alive(peer.node, peer.last_contact_beat):
             peer.probe(peer.match + 1)
         elif group.turn.beat % VERIFY_EVERY_BEATS == 0 and peer.match == group.log.last_index:
             peer.needs_empty_append = True

@@ -21,6 +21,8 @@ class Settings(msgspec.Struct, frozen=True):
     - `return_s`: how long a preferred leader must be healthy to get its partition back.
     - `election_timeout_*`: the range of the randomized timeout (paper §5.2). It doubles up to
       `election_doublings` times while elections fail.
+    - `peer_grace_s`: how long a connected peer may be silent before it counts as dead
+      (`detector.py`). 0 leaves that to the election timeout.
     - `bootstrap_s`: how long a majority of empty nodes waits for the others before it creates a
       cluster. With `bootstrap_all` it waits indefinitely.
     - `reintroduce_s`: time without a leader after which a member announces itself again.
@@ -58,6 +60,7 @@ class Settings(msgspec.Struct, frozen=True):
     election_timeout_min_s: float = 0.150
     election_timeout_max_s: float = 0.300
     election_doublings: int = 4
+    peer_grace_s: float = 1.2
     heartbeat_s: float = HEARTBEAT_S
     introduce_s: float = 0.200
     reintroduce_s: float = 1.0
@@ -126,5 +129,5 @@ class Settings(msgspec.Struct, frozen=True):
 
     @property
     def silence_beats(self) -> int:
-        """Heartbeats without a quorum of responses after which a leader steps down."""
+        """The longest election timeout, in heartbeats."""
         return math.ceil(self.election_timeout_max_s / self.heartbeat_s)

@@ -13,6 +13,7 @@ from typing import Generic, TypeVar
 from ..log_plugin import Handovers, LogPort
 from ..plugin import Message
 from ..records import GroupId, Identity, NodeId, Record, WriteNumber
+from .detector import FailureDetector
 from .links import FollowerLink
 from .progress import Window
 from .settings import Settings
@@ -55,6 +56,7 @@ class Turn(Generic[G]):
         self.identity = identity
         self.configured = tuple(configured)
         self.settings = settings
+        self.detector = FailureDetector(settings)
         self.records: list[Record] = []
         self.responses: list[Response] = []
         self.touched: list[G] = []
@@ -94,6 +96,10 @@ class Turn(Generic[G]):
         if found is None:
             found = self.links[node] = FollowerLink(self.beat)
         return found
+
+    def is_alive(self, follower: NodeId, contact_beat: int) -> bool:
+        """Whether a follower that last responded at `contact_beat` is at worst slow."""
+        return self.detector.follower_is_alive(follower, self.beat - contact_beat)
 
     def start_heartbeats(self) -> None:
         """Count a new leadership. All groups share one heartbeat timer."""
