@@ -18,6 +18,8 @@ REJOIN_S = 0.5
 class Freshness:
     def __init__(self, node: str) -> None:
         self.until = self._lost_at = float("-inf")
+        self._unheard_at = float("-inf")
+        """When a node heartbeat last said that the leader does not hear us."""
         self._node = node
         self._goal: tuple[int, float] | None = None
         """A commit index of the leader, and when it was heard."""
@@ -32,10 +34,12 @@ class Freshness:
         if group.leader is None or not in_contact:
             self._lost_at = now
             return
+        if not leads and group.hibernating and group.last_append_at < group.last_contact_at:
+            self._unheard_at = group.last_contact_at
         # A heartbeat's commit index is capped at what we have, so it hides what we missed.
         informed = leads or group.last_append_at > self._lost_at or now > self._lost_at + REJOIN_S
         if self._goal is None and informed and group.log.term_at(group.commit) == group.term:
-            as_of = now if leads else _heard_as_of(group)
+            as_of = now if leads else _heard_as_of(group, self._unheard_at)
             self._goal = max(group.commit, group.leader_commit), as_of
             self._check_goal(group)
 
@@ -45,10 +49,11 @@ class Freshness:
             self._goal = None
 
 
-def _heard_as_of(group: Group) -> float:
+def _heard_as_of(group: Group, unheard_at: float) -> float:
     """A leader that does not hear a follower sends it heartbeats, but no entries. Only appends show
     that it does. In a group that is awake but idle they are rare, and one may be lost."""
     if group.replica.moment.cluster_version < IDLE_APPENDS_VERSION:
         return group.last_contact_at
-    gap_s = 0.0 if group.hibernating else 2 * VERIFY_EVERY_BEATS * group.settings.heartbeat_s
+    exact = group.hibernating or group.last_append_at < unheard_at
+    gap_s = 0.0 if exact else 2 * VERIFY_EVERY_BEATS * group.settings.heartbeat_s
     return min(group.last_contact_at, group.last_append_at + gap_s)

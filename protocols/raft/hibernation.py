@@ -129,7 +129,7 @@ class LeaderHibernation:
                 heartbeat = NodeHeartbeat(
                     digests[node],
                     turn.beat_us,
-                    current=not link.silent,
+                    current=not link.silent and turn.is_recent(link.responded_beat),
                     urgent=link.confirmed_beat <= overdue,
                     hibernating=tuple(last_heartbeats.get(node, ())),
                 )

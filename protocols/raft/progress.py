@@ -32,8 +32,9 @@ PROGRESS_TRANSITIONS = (
         [PAUSED, REPLICATE],
         "rewind",
         [PROBE],
-        "An append was rejected, the follower fell silent, or a catch-up from disk starts again",
+        "An append was rejected, or a catch-up from disk starts again",
     ),
+    Transition([REPLICATE], "follower counts as dead", [PAUSED]),
     Transition(
         [PROBE, REPLICATE], "no usable snapshot", [PAUSED], "The leader takes one meanwhile"
     ),

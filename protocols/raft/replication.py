@@ -296,8 +296,7 @@ def has_quorum(group: Group) -> bool:
 
 def hears_quorum(group: Group) -> bool:
     """Whether a majority responded within an election timeout. Nobody gets grace here."""
-    recent = group.turn.beat - group.settings.silence_beats
-    return group.quorum_value(group.turn.beat, _last_contact_beat) >= recent
+    return group.turn.is_recent(group.quorum_value(group.turn.beat, _last_contact_beat))
 
 
 def send(group: Group) -> None:
@@ -365,11 +364,13 @@ def beat(group: Group) -> None:
             group.transferee = None
         else:
             election.send_timeout_now(group)
+    # A silent follower gets no probe, which it would take as proof that we hear it.
     for peer in group.peers.values():
         if peer.state is REPLICATE and not group.turn.is_alive(peer.node, peer.last_contact_beat):
             peer.probe(peer.match + 1)
+            peer.pause(group.reads.round)
         elif group.turn.beat % VERIFY_EVERY_BEATS == 0 and peer.match == group.log.last_index:
-            peer.needs_empty_append = True
+            peer.needs_empty_append = group.turn.is_recent(peer.last_contact_beat)
     if group.transferee is not None:
         return  # with another entry, the voters would refuse the target's shorter log
     if now - group.appended_at >= settings.tick_s and group.replica.deadlines_pending():

@@ -12,6 +12,9 @@ PARTITIONS, PARTITIONS_MAX = 12, 256
 
 HEARTBEAT_S = 0.050
 
+PEER_GRACE_S = 1.2
+"""Outlasts a pause of a second. A hung leader is replaced within two, even after a split vote."""
+
 
 class Settings(msgspec.Struct, frozen=True):
     """Settings of one node, normally the same on all nodes.
@@ -60,7 +63,7 @@ class Settings(msgspec.Struct, frozen=True):
     election_timeout_min_s: float = 0.150
     election_timeout_max_s: float = 0.300
     election_doublings: int = 4
-    peer_grace_s: float = 1.2
+    peer_grace_s: float = PEER_GRACE_S
     heartbeat_s: float = HEARTBEAT_S
     introduce_s: float = 0.200
     reintroduce_s: float = 1.0

@@ -97,6 +97,10 @@ class Turn(Generic[G]):
             found = self.links[node] = FollowerLink(self.beat)
         return found
 
+    def is_recent(self, contact_beat: int) -> bool:
+        """Whether a response at `contact_beat` came within an election timeout."""
+        return contact_beat >= self.beat - self.silence_beats
+
     def is_alive(self, follower: NodeId, contact_beat: int) -> bool:
         """Whether a follower that last responded at `contact_beat` is at worst slow."""
         return self.detector.follower_is_alive(follower, self.beat - contact_beat)

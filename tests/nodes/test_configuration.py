@@ -26,6 +26,7 @@ def test_nothing_given_is_one_node_on_loopback() -> None:
     assert node.peers == (Peer("node1", node.bind.client, node.bind.peer, node.bind.publish),)
     assert node.durability == "fsync"
     assert node.election_timeout_s == (0.150, 0.300)
+    assert node.peer_grace_s == 1.2
     assert node.heartbeat_s == 0.050
     assert not node.insecure
     assert node.keys is None
@@ -48,6 +49,7 @@ def test_a_flag_goes_before_the_environment_and_that_before_the_default() -> Non
     environ = {"COTERIE_DURABILITY": "relaxed", "COTERIE_ELECTION_TIMEOUT": "200-500"}
     assert configured(environ).durability == "relaxed"
     assert configured(environ).election_timeout_s == (0.2, 0.5)
+    assert configured({"COTERIE_PEER_GRACE": "0"}).peer_grace_s == 0
     assert configured(environ, durability="fsync").durability == "fsync"
     assert configured({"COTERIE_DURABILITY": ""}).durability == "fsync"
 
@@ -101,6 +103,8 @@ WRONG = [
     ({"advertise": "0.0.0.0:7001"}, "--advertise", "reach this node"),
     ({"advertise": "node1"}, "--advertise", "reach this node"),
     ({"durability": "lazy"}, "--durability", "fsync"),
+    ({"peer_grace": "-1"}, "--peer-grace", "from 0 to 5000"),
+    ({"peer_grace": "6s"}, "--peer-grace", "from 0 to 5000"),
     ({"election_timeout": "150"}, "--election-timeout", "150-300"),
     ({"election_timeout": "300-150"}, "--election-timeout", "greater"),
     ({"election_timeout": "nan-300"}, "--election-timeout", "milliseconds"),
