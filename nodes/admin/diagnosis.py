@@ -7,7 +7,7 @@ also checked against the Raft state in the other reports.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -34,6 +34,8 @@ Report = dict[str, Any]
 Node = tuple[str, str, Report | None]
 """Name, endpoint and status report (None if the node does not respond)."""
 
+SLOW_STEP = "look for overload, a CPU limit, swapping or a paused process; restart a hung node"
+
 
 class Diagnosis(NamedTuple):
     """`tolerates` is how many more nodes, whichever they are, can fail with all data available."""
@@ -57,10 +59,17 @@ class Diagnosis(NamedTuple):
         ]
 
 
-def diagnose(nodes: Sequence[Node], quorum: bool, earlier: Sequence[Node] = ()) -> Diagnosis:
+def diagnose(
+    nodes: Sequence[Node], quorum: bool, earlier: Sequence[Node] = (), slow: Collection[str] = ()
+) -> Diagnosis:
     """`quorum`: whether group 0 served a read. A replica must have applied what was committed in
-    the `earlier` sample, if there is one; under load it always trails the current one."""
+    the `earlier` sample, if there is one; under load it always trails the current one. `slow` are
+    the endpoints that accept connections and do not respond."""
+    slow_nodes = [name for name, endpoint, report in nodes if not report and endpoint in slow]
     responses = [report for _, _, report in nodes if report]
+    if slow_nodes and not responses:
+        message = "no node answers in time, but some accept connections"
+        return Diagnosis([Reason(Cause.UNAVAILABLE, message, SLOW_STEP)])
     if not responses:
         step = "start them (coterie up), or name others in COTERIE_ENDPOINTS"
         return Diagnosis([Reason(Cause.UNAVAILABLE, "no node answers", step)])
@@ -88,7 +97,10 @@ def diagnose(nodes: Sequence[Node], quorum: bool, earlier: Sequence[Node] = ()) 
     explained = {problem.code for problem in problems}
     down = {group for problem in problems for group in problem.groups}
     for name in members:
-        if all(report["node"] != name for report in responses):
+        if name in slow_nodes:
+            message = f"{name} does not answer in time, but accepts connections"
+            problems.append(Reason(Cause.UNREACHABLE, message, SLOW_STEP))
+        elif all(report["node"] != name for report in responses):
             step = f"start it, or if it is gone for good: coterie member remove {name}"
             problems.append(Reason(Cause.UNREACHABLE, f"{name} does not answer", step))
     for name, report in reports.items():

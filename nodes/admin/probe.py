@@ -72,6 +72,9 @@ class NodeProbe:
         self._codec = Codec({plugin: _message_types(kinds) for plugin, kinds in MESSAGES.items()})
         self._client = random.SystemRandom().getrandbits(63) | 1
         self._sequence = 0
+        self._connected: set[str] = set()
+        self.slow: set[str] = set()
+        """The endpoints that let the last request time out on an open connection."""
         self.mismatches: dict[str, str] = {}
         """The endpoints whose last response had another wire version, and the difference."""
 
@@ -105,6 +108,7 @@ class NodeProbe:
         `PermissionDenied` if a node refuses the keys and none has accepted them.
         """
         self._sequence += 1
+        self.slow = set()
         plugin = _PLUGINS[type(query)]
         frame = self._codec.encode_request(
             plugin, cluster, self._client, 0, group, self._sequence, 0, [self._sequence], [query]
@@ -137,6 +141,7 @@ class NodeProbe:
                         del waiting[endpoint]
                     if enough is not None and enough(responses):
                         return responses
+        self.slow = self._connected.intersection(waiting)
         for endpoint in waiting:
             connected = endpoint in self._first_response_by and endpoint in self._sockets
             if connected and waiting[endpoint] == zmq.POLLOUT and not self._overdue(endpoint):
@@ -180,9 +185,13 @@ class NodeProbe:
         return {endpoints[socket]: socket for socket, _ in ready}.items()
 
     def _on_event(self, endpoint: str) -> bool:
-        """Handle a new connection, or a failed handshake. True for the latter."""
+        """Handle an opened or closed connection, or a failed handshake. True for the latter."""
         event, now = read_event(self._failures[endpoint]), time.monotonic()
+        if event[0] == zmq.EVENT_DISCONNECTED:
+            self._connected.discard(endpoint)
+            return False
         if event[0] == zmq.EVENT_CONNECTED:
+            self._connected.add(endpoint)
             if now >= self._first_response_by.get(endpoint, -math.inf) + SILENT_S:
                 needed_s = 8 * self._round_trip_s.get(endpoint, CONNECT_S)
                 self._first_response_by[endpoint] = now + min(needed_s, CONNECT_S)
@@ -229,7 +238,8 @@ class NodeProbe:
             socket.set(zmq.RECONNECT_IVL, PAUSE_MS)
             socket.set(zmq.RECONNECT_IVL_MAX, 0)  # no backoff: find a starting node at once
             self._credentials.begin(socket, endpoint)
-            failures = open_events(socket, HANDSHAKE_FAILED | zmq.EVENT_CONNECTED)
+            events = HANDSHAKE_FAILED | zmq.EVENT_CONNECTED | zmq.EVENT_DISCONNECTED
+            failures = open_events(socket, events)
             try:
                 # The best address of each family. IMMEDIATE skips one that does not connect.
                 for address in {"[" in a: a for a in resolver.addresses(endpoint)[::-1]}.values():
@@ -250,6 +260,7 @@ class NodeProbe:
 
     def _drop(self, endpoint: str) -> None:
         self._created.pop(endpoint, None)
+        self._connected.discard(endpoint)
         socket = self._sockets.pop(endpoint, None)
         if socket is not None:
             close_events(socket, self._failures.pop(endpoint))

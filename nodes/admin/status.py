@@ -28,7 +28,7 @@ PATIENCE_S = 1.5
 """How long nodes get to respond before their silence is believed."""
 
 READ_WAIT_S = 1.0
-"""Longer than an election takes."""
+"""Longer than the election after a crash takes."""
 
 COLUMNS = (
     "NODE", "ENDPOINT", "ROLE", "TERM", "LED", "LOG", "APPLIED", "LAG", "FSYNC P99", "MEMORY",
@@ -37,6 +37,8 @@ COLUMNS = (
 WORDS = ("NODE", "ENDPOINT", "ROLE", "DURABILITY", "INSECURE", "VERSION")
 OPTIONAL_COLUMNS = ("LOG", "APPLIED", "VERSION", "DURABILITY", "LED", "MEMORY", "FSYNC P99", "TERM")
 """Columns that a narrow terminal drops, in this order."""
+
+ROLE_STYLES = {"leader": "green", "slow": "yellow", "silent": "red"}
 
 SPACE_COLUMNS = ("NODE", "QUEUE MEMORY", "QUEUE DISK", "TO COPY")
 
@@ -59,6 +61,8 @@ class Status(NamedTuple):
     leader: str
     quorum: bool
     diagnosis: Diagnosis = Diagnosis()
+    slow: frozenset[str] = frozenset()
+    """The endpoints that accept connections, but did not respond in time."""
 
     @property
     def ok(self) -> bool:
@@ -110,6 +114,7 @@ class Observer:
         reached = {response.node for response in located_by.values()}
         targets = [*self._given, *(e for node, e in advertised.items() if node not in reached)]
         responses = reports(probe.request(targets, Describe(), timeout_s=wait_s))
+        slow = frozenset(probe.slow)
         # Two clusters may use the same names.
         distinct: dict[tuple[str, int], Node] = {}
         for endpoint in targets:
@@ -127,14 +132,14 @@ class Observer:
             leader = self._serving(nodes, leader, max(READ_WAIT_S, wait_s))
         if trust_followers and not leader:
             leader = _followed(nodes)
-        diagnosis = diagnose(nodes, leader != "", self._baseline)
+        diagnosis = diagnose(nodes, leader != "", self._baseline, slow)
         if mismatches := [version_mismatch(*item) for item in probe.mismatches.items()]:
             others = diagnosis.problems if responding else ()
             diagnosis = diagnosis._replace(problems=[*mismatches, *others])
         # Give lagging replicas a fixed goal: under load they never reach a moving one.
         if not self._baseline or all(p.code != Cause.BEHIND for p in diagnosis.problems):
             self._baseline = [node for node in nodes if node[2]]
-        return Status(nodes, leader, leader != "", diagnosis)
+        return Status(nodes, leader, leader != "", diagnosis, slow)
 
     def _serving(self, nodes: Sequence[Node], claimed: str, wait_s: float) -> str:
         """The node that serves a read of group 0, or ""."""
@@ -195,6 +200,7 @@ def to_json(status: Status) -> dict[str, Any]:
             "node": name,
             "endpoint": endpoint,
             "answers": report is not None,
+            "slow": endpoint in status.slow,
             "status": _exact(report),
         }
         for name, endpoint, report in status.nodes
@@ -254,7 +260,7 @@ def to_table(status: Status, width: int) -> Table:
 
     styled = []
     for row in rows(status):
-        style = {"leader": "green", "silent": "red"}.get(row[COLUMNS.index("ROLE")], "")
+        style = ROLE_STYLES.get(row[COLUMNS.index("ROLE")], "")
         styled.append([Text(cell, style if column < 3 else "") for column, cell in enumerate(row)])
         if row[insecure := COLUMNS.index("INSECURE")] == "yes":
             styled[-1][insecure].stylize("yellow")
@@ -265,7 +271,7 @@ def rows(status: Status) -> list[list[str]]:
     """A row of `COLUMNS` per node. LOG and APPLIED are entries summed over all groups; LAG counts
     entries committed on any node and not applied on this one."""
     commits = commit_indexes(status)
-    return [_row(*node, commits) for node in status.nodes]
+    return [_row(node, commits, status.slow) for node in status.nodes]
 
 
 def commit_indexes(status: Status) -> dict[str, int]:
@@ -370,11 +376,11 @@ def _groups(report: Mapping[str, Any] | None) -> dict[str, dict[str, Any]]:
     return groups
 
 
-def _row(
-    name: str, endpoint: str, report: dict[str, Any] | None, commits: Mapping[str, int]
-) -> list[str]:
+def _row(node: Node, commits: Mapping[str, int], slow: frozenset[str]) -> list[str]:
+    name, endpoint, report = node
     if report is None:
-        return [name, endpoint, "silent", *["-"] * (len(COLUMNS) - 3)]
+        role = "slow" if endpoint in slow else "silent"
+        return [name, endpoint, role, *["-"] * (len(COLUMNS) - 3)]
     groups, process = _groups(report), report["process"]
     control = groups["0"]
     led = sum(group["role"] == "leader" for group in groups.values())

@@ -1,0 +1,49 @@
+"""Nodes and `coterie status` tell a paused process from one that has ended."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+import coterie
+from coterie.nodes.admin.status import COLUMNS, Observer, rows, summary, to_json
+
+pytestmark = pytest.mark.slow
+
+PAUSE_S = 0.6
+"""Two election timeouts."""
+
+
+def test_short_pauses_lose_no_volatile_value_and_a_hung_leader_is_replaced():
+    values = {f"k{number}": b"v" for number in range(100)}
+    with coterie.LocalCluster() as cluster, cluster.client() as client:
+        cache = client.cache("pages", durable=False)
+        cache.set_many(values)
+        for paused in ([0], [1, 2], [0, 1, 2]):
+            for index in paused:
+                cluster.pause(index)
+            time.sleep(PAUSE_S)
+            for index in paused:
+                cluster.resume(index)
+            assert cache.get_many(list(values)) == values
+        hung = cluster.leader()
+        cluster.pause(hung)
+        with client.lock("l"):
+            assert cluster.leader() != hung
+
+
+def test_status_shows_a_paused_node_as_slow_and_a_killed_one_as_silent():
+    with coterie.LocalCluster() as cluster, Observer(cluster.endpoints) as observer:
+        assert not observer.sample().slow
+        cluster.pause(1)
+        cluster.kill(2)
+        for _ in ("on the old connections", "on new ones"):
+            status = observer.sample(read=False)
+            assert [row[COLUMNS.index("ROLE")] for row in rows(status)][1:] == ["slow", "silent"]
+        assert [node["slow"] for node in to_json(status)["nodes"]] == [False, True, False]
+        assert "node2 does not answer in time, but accepts connections" in summary(status)
+        assert "member remove node2" not in summary(status)
+        assert "member remove node3" in summary(status)
+        cluster.kill(0)
+        assert "no node answers in time" in summary(observer.sample(read=False))
