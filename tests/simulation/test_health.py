@@ -396,10 +396,10 @@ def test_leaderless_partitions_are_reported_although_group_0_serves(released):
     cluster = Cluster(5)
     survivor, first, second = cluster.holders(1)
     assert cluster.diagnose(released) == ({}, 1)
-    cluster.nodes[first].crash()
+    cluster.nodes[first].crash(power=False)
     cluster.run(1)
     assert cluster.diagnose(released) == ({"unreachable": ()}, 0)
-    cluster.nodes[second].crash()
+    cluster.nodes[second].crash(power=False)
     cluster.run(3)
     groups = cluster.health(survivor)["no_leader"]
     assert 1 in groups and 0 not in groups
@@ -428,7 +428,7 @@ def test_a_second_lost_disk_during_a_refill_calls_for_recovery():
     cluster.starve("node2", 3)
     cluster.run(3)
     cluster.nodes["node3"].pause(60)
-    cluster.run(1)  # the partition loses its leader
+    cluster.run(2)  # the partition loses its leader
     cluster.nodes["node3"].resume()
     cluster.wipe("node3")
     cluster.run(4, unhealthy=["node2", "node3"])
@@ -443,6 +443,16 @@ def test_a_second_lost_disk_during_a_refill_calls_for_recovery():
     assert [error.code for error in diagnose(nodes, quorum=True).errors] == ["last_replica"]
 
 
+def test_the_grace_of_a_hung_leader_does_not_shorten_the_allowance_for_elections():
+    cluster = Cluster()
+    survivor = cluster.others(cluster.leader(0))[0]
+    for name in cluster.others(survivor):
+        cluster.nodes[name].pause(60)
+    cluster.run(3.2, healthy=[survivor])
+    cluster.run(0.8)
+    assert 0 in cluster.health(survivor)["no_leader"]
+
+
 def withheld_vote(cluster, name):
     problems = diagnose(cluster.reports(), quorum=False).problems
     return next(p for p in problems if p.code == "vote_withheld" and p.message.startswith(name))
@@ -453,7 +463,7 @@ def test_status_names_the_way_out_of_waiting_for_a_longer_log():
     holder = cluster.leader(1)
     others = cluster.others(holder)
     for name in others:
-        cluster.nodes[name].crash()
+        cluster.nodes[name].crash(power=False)
     cluster.write(1)
     cluster.run(0.5)
     for name in others:

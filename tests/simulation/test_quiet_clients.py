@@ -144,7 +144,7 @@ def test_a_new_leader_announces_itself_when_the_old_one_falls_silent(group):
     fleet.settle()
     old = fleet.leader(group)
     old.pause(fleet.scheduler.now + 100)
-    fleet.until(lambda: fleet.leader(group) is not old, 0.9)
+    fleet.until(lambda: fleet.leader(group) is not old, 2.0)
     fleet.wait(SOON_S)
     known = worker.core.primary(1) if group else worker.core.nodes.leader
     assert known == fleet.leader(group).name

@@ -12,6 +12,7 @@ from ....protocols.errors import Code
 from ....protocols.plugin import CONTROL, Failure
 from ....protocols.records import CLUSTER_VERSION, Member
 from .checkers.raft import RaftChecker
+from .connections import Connections
 from .network import Network
 from .node import SimulatedNode
 from .scenario import Scenario
@@ -37,6 +38,11 @@ class Cluster:
         self.network = network
         self.trace = trace
         self.random = scenario.stream("repair")
+        self.connections = Connections(
+            scheduler, scenario.stream("connections"), scenario.deployment.reset_share
+        )
+        network.on_cut = self.connections.on_cut
+        network.on_heal = self.connections.heal
         self.noticed = 0
         self.down_until_s = 0.0
         """No node is restarted before this time."""

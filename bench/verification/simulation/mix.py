@@ -11,7 +11,7 @@ from ....protocols.mesi.eviction import Eviction
 from ....protocols.queue.messages import QueueSettings
 from ....protocols.queue.plugin import MEMORY_BYTES
 from ....protocols.queue.spilling import SpillSettings
-from ....protocols.raft.settings import Settings
+from ....protocols.raft.settings import PEER_GRACE_S, Settings
 from ....protocols.records import CLUSTER_VERSION
 
 QUEUES = ("jobs", "mail", "logs")
@@ -30,6 +30,8 @@ class Deployment(msgspec.Struct, frozen=True):
     - `first_version`: the cluster version that nodes support until they are upgraded.
     - `node_delay_s`, `client_delay_s`: one-way delay between nodes, and between client and node.
     - `production`: every setting has its default, apart from the timeouts of a slow link.
+    - `peer_graces_s`: a node takes one of these at each start.
+    - `reset_share`: the share of cut links whose connection closes at once.
     """
 
     users: bool = False
@@ -37,6 +39,8 @@ class Deployment(msgspec.Struct, frozen=True):
     node_delay_s: float = 0.0
     client_delay_s: float = 0.0
     production: bool = False
+    peer_graces_s: tuple[float, ...] = (PEER_GRACE_S,)
+    reset_share: float = 0.0
 
     @property
     def slowdown(self) -> float:
@@ -71,12 +75,17 @@ def draw_deployment(source: random.Random, users: bool) -> Deployment:
     upgrades = source.random() < 0.25
     delay_s = source.choice((0.01, 0.03, 0.075)) if source.random() < 0.25 else 0.0
     nodes, clients = source.choice(((1, 1), (1, 0), (0, 1)))
+    first_version = source.randrange(oldest, CLUSTER_VERSION) if upgrades else CLUSTER_VERSION
+    production = source.random() < 0.1
+    graces_s = source.choice(((0.0,), (0.5,), (PEER_GRACE_S,), (0.0, 0.5, PEER_GRACE_S)))
     return Deployment(
         users=users,
-        first_version=source.randrange(oldest, CLUSTER_VERSION) if upgrades else CLUSTER_VERSION,
+        first_version=first_version,
         node_delay_s=nodes * delay_s,
         client_delay_s=clients * delay_s,
-        production=source.random() < 0.1,
+        production=production,
+        peer_graces_s=(PEER_GRACE_S,) if production else graces_s,
+        reset_share=source.choice((0.0, 0.5, 1.0)),
     )
 
 

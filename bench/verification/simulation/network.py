@@ -82,6 +82,8 @@ class Network:
         self.counts = dict.fromkeys(
             ("lost", "cut_off", "doubled", "overtaken", "late", "stalled"), 0
         )
+        self.on_cut: Callable[[str, str, float], None] = lambda *_: None
+        self.on_heal: Callable[[], None] = lambda: None
         self._random = source.random
         self._at = at
         self._deliver = deliver
@@ -146,6 +148,7 @@ class Network:
     def cut(self, sender: str, to: str, until: float) -> None:
         """Drop frames in one direction until the given time."""
         self._cut_until[sender, to] = max(until, self._cut_until.get((sender, to), 0.0))
+        self.on_cut(sender, to, until)
 
     def cut_both(self, one: str, other: str, until: float) -> None:
         self.cut(one, other, until)
@@ -166,6 +169,7 @@ class Network:
 
     def heal(self) -> None:
         """End all faults. Frames in flight still arrive."""
+        self.on_heal()
         self._cut_until.clear()
         self._clogged_until.clear()
         self.conditions, self._storm_until = Conditions(), 0.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, NoReturn, Protocol
+from typing import Any, NoReturn, Protocol, cast
 
 import msgspec
 
@@ -22,10 +22,12 @@ from ....nodes.storage.maintenance import DiskMaintenance
 from ....nodes.storage.space import SpaceMonitor
 from ....nodes.storage.wal import CorruptLog
 from ....protocols.plugin import CONTROL, Failure, Message
+from ....protocols.raft.plugin import Raft
 from ....protocols.records import GroupId, GroupState, Identity, Member, Record, StateRecord
 from ....protocols.users.rules import INITIAL_ADMIN
 from ....protocols.versions import CLUSTER, common_versions
 from .clock import Clock
+from .connections import Connections
 from .disk import SimulatedDisk
 from .network import Network
 from .scenario import Scenario
@@ -66,6 +68,7 @@ class Host(Protocol):
     nodes: dict[str, SimulatedNode]
     store: SimulatedStore | None
     installed_version: int
+    connections: Connections
 
     def configured_for(self, node: SimulatedNode) -> list[Member]: ...
     def subscribers(self, publisher: str, topic: bytes) -> list[str]: ...
@@ -81,7 +84,8 @@ class SimulatedNode:
     """`life` changes at every start and stop, which invalidates events scheduled earlier.
 
     `ran_s` is the process's running time. On that scale, `last_contact` has the last frame from
-    each peer and `led_since_s` the start of each leadership.
+    each peer, `last_connected` when the node last found its connection open, and `led_since_s` the
+    start of each leadership.
     """
 
     def __init__(
@@ -112,6 +116,8 @@ class SimulatedNode:
         self.fail_in = ""
         self.ran_s = 0.0
         self.last_contact: dict[str, float] = {}
+        self.last_connected: dict[str, float] = {}
+        self.peer_grace_s = 0.0
         self.led_since_s: dict[GroupId, float] = {}
         self.engine: Engine | None = None
         self.storage = Storage(self, self.random, scenario, scheduler)
@@ -152,6 +158,8 @@ class SimulatedNode:
         self._clear()
         self.paused_until_s = 0.0
         self.version = self.host.installed_version
+        source = self.scenario.stream(f"grace/{self.name}/{self.life}")
+        self.peer_grace_s = source.choice(self.scenario.deployment.peer_graces_s)
         disk = storage.disk
         try:
             recovered = storage.open()
@@ -163,7 +171,7 @@ class SimulatedNode:
             engine = assemble(
                 identity,
                 plugins,
-                self.scenario.settings,
+                msgspec.structs.replace(self.scenario.settings, peer_grace_s=self.peer_grace_s),
                 self.host.configured_for(self),
                 recovered,
                 self.random.getrandbits(62),
@@ -179,6 +187,8 @@ class SimulatedNode:
             return
         storage.mark_verified()
         self.engine = engine
+        self.host.connections.on_start(self.name)
+        cast(Raft, engine.log).detector.connection_age_s = self._connection_age_s
         if self.scenario.deployment.users:
             trusted = dict.fromkeys(("admin", "operator", "raw"), INITIAL_ADMIN)
             engine.access = AccessControl(
@@ -194,6 +204,12 @@ class SimulatedNode:
         with contextlib.suppress(ProcessEnded):
             self._turns.start(self.now())
         self._schedule(self.scheduler.now + TURN_S)
+
+    def _connection_age_s(self, peer: str) -> float | None:
+        age_s = self.host.connections.age_s(self.name, peer)
+        if age_s is not None:
+            self.last_connected[peer] = self.ran_s
+        return age_s
 
     def _build_process(self, engine: Engine) -> None:
         storage = self.storage
@@ -255,6 +271,7 @@ class SimulatedNode:
         assert self.engine is not None
         self.trace.note(kind, self.name, why)
         self.observer.stopping(self.engine)
+        self.host.connections.on_end(self.name, power=kind == "crash")
         self.engine = None
         self.life += 1
         self._clear()

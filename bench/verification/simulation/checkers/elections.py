@@ -11,6 +11,7 @@ from typing import Any
 
 from .....protocols.plugin import Message
 from .....protocols.raft.messages import PreVoteResponse, TimeoutNow, VoteResponse
+from .....protocols.raft.turn import ALIGNED_MAX
 from .....protocols.records import GroupId, GroupState, StateRecord
 from ..node import SimulatedNode
 from ..violation import Violation
@@ -30,6 +31,14 @@ def electorates(node: SimulatedNode, group: GroupId) -> list[list[str]]:
         [member.node for member in configuration.members if member.voter]
         for _, configuration, _ in raft.groups[group].configurations[-CONFIGURATIONS:]
     ]
+
+
+def _silence_s(node: SimulatedNode, peer: str, led_since_s: float) -> float:
+    """How long a peer has been silent, less the time that its open connection excuses."""
+    contact_s = max(node.last_contact.get(peer, 0.0), led_since_s)
+    extra_s = ALIGNED_MAX * node.peer_grace_s - node.scenario.settings.election_timeout_max_s
+    excused_until_s = min(contact_s + extra_s, node.last_connected.get(peer, 0.0))
+    return node.ran_s - max(contact_s, excused_until_s)
 
 
 class ElectionChecker:
@@ -101,13 +110,11 @@ class ElectionChecker:
             if not node.leads(group) or ran_s - since_s <= silent_s:
                 continue
             voters = electorates(node, group)[-1]
-            others = [
-                ran_s - node.last_contact.get(name, 0.0) for name in voters if name != node.name
-            ]
+            others = [_silence_s(node, name, since_s) for name in voters if name != node.name]
             # The number of peers needed for a majority.
             needed = len(voters) // 2 + 1 - (node.name in voters)
             if needed and sorted(others)[needed - 1] > silent_s:
                 raise Violation(
                     f"{node.name} leads group {group} and has not heard of a majority for"
-                    f" {sorted(others)[needed - 1]:.3f} s"
+                    f" {sorted(others)[needed - 1]:.3f} s beyond its grace"
                 )
