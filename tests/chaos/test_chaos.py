@@ -96,6 +96,15 @@ def test_a_lost_or_outdated_disk_loses_nothing(tmp_path, fault):
     assert report["messages"]["acknowledged"] > 0
 
 
+def test_an_overloaded_cluster_stays_linearizable(tmp_path):
+    code, report, output = chaos(
+        tmp_path, "--minutes", 0.08, "--clients", 1, "--seed", 1, "--workload", "fence",
+        "--faults", "overload",
+    )  # fmt: skip
+    assert code == 0, f"{report}\n{output}"
+    assert report["faults"]["overload"] >= 1
+
+
 def test_queues_with_little_memory_lose_nothing(tmp_path):
     code, report, output = chaos(
         tmp_path, "--minutes", 0.08, "--clients", 1, "--seed", 1, "--workload", "queue",

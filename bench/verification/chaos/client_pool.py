@@ -9,7 +9,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -17,7 +17,7 @@ import msgspec
 
 from ....nodes.local.launcher import environment
 from ..histories.history import Record, decode
-from . import client
+from . import client, flood
 from .client import END_S
 from .cluster import Sandbox
 from .log import counted, now
@@ -116,6 +116,27 @@ class ClientPool:
                 stdout=output,
                 stderr=output,
             )
+
+    @contextlib.contextmanager
+    def flooding(self, load: str) -> Iterator[None]:
+        """Run a batch job on the runner's host, which is never cut off. Raises `ClientDied`."""
+        output_path = self._directory / "flood.txt"
+        with (
+            open(output_path, "ab") as output,
+            subprocess.Popen(
+                [sys.executable, "-P", "-m", flood.__name__, load, *self._endpoints()],
+                env=self._environment,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=output,
+            ) as job,
+        ):
+            assert job.stdout is not None
+            job.stdout.readline()
+            yield
+        if job.returncode:
+            tail = output_path.read_text(errors="replace")[-2000:]
+            raise ClientDied(f"the flood of {load} ended with {job.returncode}:\n{tail}")
 
     def living(self) -> list[Client]:
         with self._mutex:

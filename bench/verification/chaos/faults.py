@@ -7,6 +7,7 @@ is destroyed on one node at a time, and the cluster recovers before the next.
 
 from __future__ import annotations
 
+import contextlib
 import random
 import tempfile
 import time
@@ -18,7 +19,7 @@ from typing import NamedTuple, TypeAlias
 from ....clients.errors import CoterieError
 from ....nodes.local.cluster import NodeNotRunning
 from ....nodes.server.main import EXIT_DATA
-from . import damage, redis_faults
+from . import damage, flood, redis_faults
 from .cluster import RUNNER, ChaosCluster
 from .network import Network
 from .redis_servers import REDIS_HOST
@@ -78,7 +79,7 @@ def stop(testbed: Testbed, source: random.Random, index: int) -> Iterator[float]
 def pause(testbed: Testbed, source: random.Random, index: int) -> Iterator[float]:
     testbed.note(f"pause {testbed.cluster.name(index)}")
     testbed.cluster.pause(index)
-    yield source.choice((source.uniform(0.05, 0.4), source.uniform(0.5, 5.0)))
+    yield source.choice((source.uniform(0.05, 1.5), source.uniform(1.5, 5.0)))
     testbed.note(f"resume {testbed.cluster.name(index)}")
     testbed.cluster.resume(index)
 
@@ -345,6 +346,17 @@ def pause_client(testbed: Testbed, source: random.Random) -> Iterator[float]:
             testbed.clients.resume(one)
 
 
+def overload(testbed: Testbed, source: random.Random) -> Iterator[float]:
+    """Batch jobs flood the cluster beside the workloads."""
+    assert testbed.clients is not None
+    with contextlib.ExitStack() as jobs:
+        for load in source.choices(list(flood.LOADS), k=source.randint(1, 3)):
+            jobs.enter_context(testbed.clients.flooding(load))
+            testbed.note(f"flood of {load}")
+        yield source.uniform(2.0, 6.0)
+    testbed.note("the floods end")
+
+
 def transfer(testbed: Testbed, source: random.Random) -> Iterator[float]:
     """Move the leaderships of a few groups. The first partitions hold most cache keys."""
     for group in (1, source.randint(0, 3), source.randint(1, 12)):
@@ -424,6 +436,7 @@ KINDS: dict[str, Kind] = {
     "swizzle": Kind(swizzle, "network", 1, "network"),
     "kill-client": Kind(kill_client, "clients", 1),
     "pause-client": Kind(pause_client, "clients", 2),
+    "overload": Kind(overload, "clients", 1),
     "members": Kind(members, "members", 1),
     "transfer": Kind(transfer, "leaders", 3, nodes_min=3),
     "replace-disks": Kind(replace_disks, "members", 2, nodes_min=3),

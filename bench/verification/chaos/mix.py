@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from ....protocols.raft.settings import PEER_GRACE_S
 from ....protocols.versions import CLUSTER_VERSION
 
 PARTITIONS = 12
@@ -43,6 +44,7 @@ class Mix(msgspec.Struct, frozen=True, kw_only=True):
     store: str = "embedded"
     spill: bool = False
     """Whether queues have so little memory that most messages go through the disk."""
+    peer_grace_s: float = PEER_GRACE_S
 
     @property
     def upgrades(self) -> bool:
@@ -64,6 +66,7 @@ class Mix(msgspec.Struct, frozen=True, kw_only=True):
         return {
             "COTERIE_HEARTBEAT": str(max(50, round_trip_ms * 4 // 3)),
             "COTERIE_ELECTION_TIMEOUT": f"{election_ms}-{2 * election_ms}",
+            "COTERIE_PEER_GRACE": f"{1000 * self.peer_grace_s:g}",
         }
 
     def node_limits(self) -> dict[str, str]:
@@ -75,6 +78,7 @@ class Mix(msgspec.Struct, frozen=True, kw_only=True):
             f"{self.store} store",
             "keys" if self.keys else "no keys",
             f"{1000 * self.delay_s:g} ms link delay",
+            f"{1000 * self.peer_grace_s:g} ms peer grace",
             upgrade if self.upgrades else "no upgrade",
             f"{self.clients} clients of {self.tasks} tasks ({'/'.join(self.apis)})",
             f"all cache modes in {self.cache_partitions} of {PARTITIONS} partitions",
@@ -106,5 +110,6 @@ def draw(seed: int, *, must_upgrade: bool = False, **pinned: Any) -> Mix:
         "cache_partitions": source.choice((1, 1, 3, PARTITIONS)),
         "near": source.choice((3, 50)),
         "spill": source.random() < 0.5,
+        "peer_grace_s": source.choice((0.0, 0.5, PEER_GRACE_S, PEER_GRACE_S)),
     }
     return Mix(**drawn | pinned)

@@ -61,8 +61,8 @@ def test_keys_never_meet_a_cluster_version_without_users(pinned):
 
 
 def test_timeouts_rise_with_the_link_delay():
-    assert list(Mix().node_timeouts().values()) == ["50", "150-300"]
-    assert list(Mix(delay_s=0.075).node_timeouts().values()) == ["200", "1050-2100"]
+    assert list(Mix().node_timeouts().values()) == ["50", "150-300", "1200"]
+    assert list(Mix(delay_s=0.075).node_timeouts().values()) == ["200", "1050-2100", "1200"]
     assert (Mix().timeout_s, Mix(delay_s=0.075).timeout_s) == (5.0, 8.0)
 
 
