@@ -14,6 +14,7 @@ from redis.backoff import NoBackoff
 from redis.exceptions import RedisClusterException, RedisError, ResponseError
 
 from . import redis_py
+from .handshake import handshake
 from .sentinels import Primary, choose_primary
 from .urls import SentinelUrl, display, parse_sentinel
 
@@ -170,6 +171,10 @@ async def _open_cluster(servers: list[_Server]) -> RedisCluster:
         cluster = RedisCluster.from_url(url, **_options())
     except TypeError as error:
         raise NotConnected(f"a URL option does not apply to Redis Cluster: {error}") from None
+    # `RedisCluster` does not take this option, and has already copied its own to the first node.
+    cluster.connection_kwargs["redis_connect_func"] = handshake
+    for node in cluster.nodes_manager.startup_nodes.values():
+        node.connection_kwargs["redis_connect_func"] = handshake
     return await cluster.initialize()
 
 
@@ -221,7 +226,7 @@ def _pairs(reply: list[Any]) -> dict[bytes, Any]:
 
 
 def _open(url: str) -> Redis:
-    return Redis.from_url(url, **_options())
+    return Redis.from_url(url, redis_connect_func=handshake, **_options())
 
 
 def _options() -> dict[str, Any]:

@@ -52,6 +52,7 @@ from ..monitoring import logs
 from . import scripts
 from .connector import ERRORS, Connector, NotConnected
 from .dispatcher import TASK_S
+from .handshake import ConnectionRefusal
 from .memory import FENCED_OUT, FULL, TOMBSTONE_S
 from .urls import display
 
@@ -66,7 +67,14 @@ LOG_S = 3.0
 
 TOMBSTONE_MS = round(TOMBSTONE_S * 1000)
 
-_NOT_RUN = (NotConnected, ResponseError, ClusterError, BusyLoadingError, AuthenticationError)
+_NOT_RUN = (
+    NotConnected,
+    ConnectionRefusal,
+    ResponseError,
+    ClusterError,
+    BusyLoadingError,
+    AuthenticationError,
+)
 """After these errors, no script can still take effect."""
 
 _REFUSALS: dict[bytes, Outcome | Failure] = {
@@ -401,7 +409,7 @@ def _describe(error: BaseException) -> str:
         return _describe(error.__cause__) + (f" ({text})" if text else "")
     if isinstance(error, AuthenticationError):
         return f"refuses the login: {text}; check the user and password in the store URL"
-    if isinstance(error, ResponseError | BusyLoadingError):
+    if isinstance(error, ResponseError | BusyLoadingError | ConnectionRefusal):
         return f"refuses: {text}"
     if isinstance(error, ClusterError):  # redis-py gave up after many TRYAGAIN or ASK responses
         return "is moving a partition's slot; if this lasts, run 'redis-cli --cluster fix'"

@@ -517,6 +517,60 @@ def test_passwords_are_used_and_never_shown() -> None:
         asyncio.run(test(server))
 
 
+@pytest.mark.parametrize(
+    "url",
+    ["redis://{}", "redis://{}/1", "redis://:secret@{}", "redis+sentinel://{}/main"],
+)
+def test_a_reply_before_the_first_command_is_reported(url, caplog):
+    """A real Redis exempts loopback from protected mode; the Compose tests use one."""
+    reply = "DENIED Redis is running in protected mode"
+
+    def refuse(_, writer):
+        writer.write(f"-{reply}\r\n".encode())
+        writer.close()
+
+    async def test():
+        async with await asyncio.start_server(refuse, "127.0.0.1") as server:
+            port = server.sockets[0].getsockname()[1]
+            async with store_at(url.format(f"127.0.0.1:{port}")) as store:
+                assert f"refuses: {reply}" in (await save(store, keep("k", 1, b"v"))).text
+                assert reply in store.status()["failure"]
+
+    asyncio.run(test())
+    assert reply in str([record.__dict__ for record in caplog.records])
+
+
+@pytest.mark.parametrize("clustered", [False, True])
+def test_a_refused_reconnect_is_reported_with_its_reply(clustered):
+    async def test(server):
+        async with store_at(server.url) as store:
+            await raised(store)
+            server.client.config_set("maxclients", 1)
+            server.client.client_kill_filter(_type="normal")
+            await store.execute(PARTITION, RaiseFence(1))  # may still use the old connection
+            for _ in range(3):
+                refused = await save(store, keep("k", 1, b"v"))
+                assert "refuses: ERR max number of clients" in refused.text
+            server.client.config_set("maxclients", 100)
+            assert await load(store, "k") == [None]
+
+    with cluster_node() if clustered else redis_server() as server:
+        if clustered:
+            server.client.execute_command("CLUSTER ADDSLOTSRANGE", 0, 16383)
+            wait_for_cluster(server)
+        asyncio.run(test(server))
+
+
+def test_a_connection_closed_without_a_reply_is_no_refusal():
+    async def test():
+        async with await asyncio.start_server(lambda _, w: w.close(), "127.0.0.1") as server:
+            port = server.sockets[0].getsockname()[1]
+            async with store_at(f"redis://127.0.0.1:{port}") as store:
+                assert "does not answer" in (await save(store, keep("k", 1, b"v"))).text
+
+    asyncio.run(test())
+
+
 # --- a cluster of three masters ---------------------------------------------------------------
 
 
