@@ -22,7 +22,9 @@ from coterie.protocols.versions import CLUSTER, CLUSTER_VERSION
 
 from support.ports import find_free, free_base
 from support.redis_server import NEEDED, redis_server
-from support.releases import FIXTURES, PROGRAMS, RELEASES, Installation
+from support.releases import BODY_FILES_SINCE, FIXTURES, PROGRAMS, RELEASES, Installation
+
+WITH_USERS = pytest.mark.parametrize("release", [one for one in RELEASES if RELEASES[one] >= 2])
 
 
 def load(release, name):
@@ -47,16 +49,16 @@ def release(request):
 
 
 @pytest.fixture
-def today(request, tmp_path):
-    uses_release = "release" in request.fixturenames
+def today(release, tmp_path):
     installation = Installation(tmp_path / "today")
-    installation.rewind_clock(request.getfixturevalue("release") if uses_release else "95bde2d")
+    installation.rewind_clock(release)
     return installation
 
 
 def test_data_directory_opens_with_all_data(today, release, tmp_path):
     data = extract(release, "embedded", tmp_path / "data")
     assert len(list(data.glob("node1/snapshots/*.snapshot"))) > 2
+    assert any(data.glob("node1/bodies/*.bodies")) == (RELEASES[release] >= BODY_FILES_SINCE)
     with coterie.LocalCluster(1, data_dir=data, env=today.env) as cluster:
         today.application("check", cluster.endpoints, release)
 
@@ -92,15 +94,18 @@ def test_redis_layout_opens_with_all_data(today, release, tmp_path):
         for key, value, ttl_ms in load(release, "redis"):
             if isinstance(value, dict):
                 server.client.zadd(key, value)
+            elif isinstance(value, list):
+                server.client.hset(key, mapping=dict(value))
             else:
                 server.client.set(key, value, px=ttl_ms if ttl_ms > 0 else None)
         with coterie.LocalCluster(1, data_dir=data, store=server.url, env=today.env) as cluster:
             today.application("check", cluster.endpoints, release)
 
 
+@WITH_USERS
 @pytest.mark.parametrize("source", ["directory", pytest.param("backup", marks=pytest.mark.slow)])
-def test_users_keep_their_keys_tokens_and_rules(today, source, tmp_path):
-    old = data = extract("95bde2d", "users", tmp_path / "old")
+def test_users_keep_their_keys_tokens_and_rules(today, release, source, tmp_path):
+    old = data = extract(release, "users", tmp_path / "old")
     if source == "backup":
         data = tmp_path / "data"
         options = ["--data", data, "--nodes", 1, "--port", free_base()]
@@ -128,8 +133,9 @@ def test_users_keep_their_keys_tokens_and_rules(today, source, tmp_path):
             urllib.request.urlopen(request, timeout=30)
 
 
-def test_released_config_and_key_files_are_accepted(today, tmp_path):
-    files = extract("95bde2d", "users", tmp_path / "old") / "init"
+@WITH_USERS
+def test_released_config_and_key_files_are_accepted(today, release, tmp_path):
+    files = extract(release, "users", tmp_path / "old") / "init"
     today.run("-m", "coterie", "config", "check", files / "node1/coterie.toml")
     before = (files / "node1/node.key").read_text()
     today.run("-m", "coterie", "keys", "rotate", "prepare", files)
@@ -229,5 +235,6 @@ def test_released_names_signatures_flags_routes_and_metrics_remain(today, releas
     assert not missing, "\n".join(missing)
 
 
-def test_documented_module_commands_remain(today):
+def test_documented_module_commands_remain(tmp_path):
+    today = Installation(tmp_path)
     assert "Usage" in today.run("-m", "coterie.bench.fuzz", "--help")

@@ -20,13 +20,15 @@ from support.processes import coterie as command
 from support.processes import until
 from support.redis_server import NEEDED, redis_server
 from support.releases import (
+    BODY_FILES_SINCE,
     FIXTURES,
     PROGRAMS,
+    README_OUTPUT,
     RELEASES,
-    ROOT,
     Installation,
     export_release,
     finish,
+    readme_example,
 )
 
 pytestmark = pytest.mark.slow
@@ -68,6 +70,18 @@ def old(source, tmp_path):
 @pytest.fixture
 def new(source, tmp_path):
     return Installation(tmp_path / "new", plugins=source)
+
+
+def use_body_files(release, *installations):
+    """If the release has body files, make the nodes keep the application's backlog in them."""
+    if RELEASES[release] >= BODY_FILES_SINCE:
+        for installation in installations:
+            installation.env |= mixed_backlog.SMALL_MEMORY
+
+
+def wait_for_body_files(release, *directories):
+    if RELEASES[release] >= BODY_FILES_SINCE:
+        mixed_backlog.wait_until_on_disk(*directories)
 
 
 class Nodes:
@@ -140,6 +154,7 @@ def test_client_and_plugins_work_across_versions(client, server, release, reques
             request.getfixturevalue(client).application(step, nodes.endpoints, release)
 
 
+@pytest.mark.parametrize("release", ["b7ca848", "95bde2d"], indirect=True)
 def test_an_old_node_lists_by_prefix_and_the_newer_cache_calls_are_unsupported(old, tmp_path):
     with contextlib.closing(Nodes(tmp_path, 1)) as nodes:
         nodes.start(0, old)
@@ -178,14 +193,12 @@ def digests(installation):
     return found
 
 
-def readme_example():
-    return (ROOT / "README.md").read_text().split("```python\n")[1].partition("```")[0]
-
-
 def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(
     old, release, source, tmp_path
 ):
     upgrades = [Installation(tmp_path / f"new{n}", plugins=source) for n in range(3)]
+    raises_version = RELEASES[release] < CLUSTER_VERSION
+    use_body_files(release, old, *upgrades)
     for installation in (old, *upgrades):
         installation.configure_raft(digest_operations=10, snapshot_operations=100)
         installation.customize(RECORD_DIGESTS)
@@ -194,6 +207,7 @@ def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(
         for n in (2, 1, 0):
             nodes.start(n, old)
         old.application("write", nodes.endpoints, release)
+        wait_for_body_files(release, *tmp_path.glob("node?"))
         loads = []
         for name, client in (("old", old), ("new", upgrades[0])):
             loads.append(client.start(PROGRAMS / "load.py", name, ",".join(nodes.endpoints)))
@@ -213,19 +227,26 @@ def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(
             until(compared, f"digest comparisons with node{n}", 120)
             expected = {RELEASES[release] if n < 2 else CLUSTER_VERSION}
             until(lambda e=expected: nodes.cluster_versions() == e, f"cluster version {expected}")
-            if n == 1:
+            if n == 1 and raises_version:
                 line = f"cluster version {CLUSTER_VERSION} waits for an upgrade of node2"
                 until(lambda line=line: line in summary(collect(nodes.endpoints)), line)
+            if n == 1:
                 releases = [row[-1] for row in rows(collect(nodes.endpoints))]
-                assert releases == [coterie.__version__] * 2 + ["0.1.0.dev0"]
+                assert releases == [coterie.__version__] * 2 + [old.version]
+                assert old.version != coterie.__version__
         assert all(int(finish(load)) > 0 for load in loads)
         old.application("check", nodes.endpoints, release)
-        upgrades[0].run("-c", readme_example().replace("tcp://127.0.0.1:7001", nodes.endpoints[0]))
+        example = readme_example().replace("tcp://127.0.0.1:7001", nodes.endpoints[0])
+        assert re.fullmatch(README_OUTPUT, upgrades[0].run("-c", example))
         nodes.check()
-        too_old = rf"(lacks cluster|data is at) version {CLUSTER_VERSION}"
-        assert re.search(too_old, nodes.refusal(2, old))
-        shutil.rmtree(tmp_path / "node2")
-        assert re.search(too_old, nodes.refusal(2, old))
+        if raises_version:
+            too_old = rf"(lacks cluster|data is at) version {CLUSTER_VERSION}"
+            assert re.search(too_old, nodes.refusal(2, old))
+            shutil.rmtree(tmp_path / "node2")
+            assert re.search(too_old, nodes.refusal(2, old))
+        else:
+            nodes.start(2, old)
+            until(nodes.replicated, "the rollback of node2", 60)
     released = digests(old)
     for new in upgrades:
         for position, found in digests(new).items():
@@ -233,7 +254,7 @@ def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(
 
 
 @NEEDED
-@pytest.mark.parametrize("release", ["95bde2d"], indirect=True)
+@pytest.mark.parametrize("release", ["95bde2d", "9fbc5f7"], indirect=True)
 def test_old_and_new_homes_take_turns_on_one_redis(old, new, release, tmp_path):
     keys = [f"k{n}" for n in range(60)]
     with redis_server() as server, contextlib.closing(Nodes(tmp_path, 3)) as nodes:
@@ -315,6 +336,7 @@ def test_restore_migrates_a_backup_of_an_older_plugin(release, tmp_path):
 @pytest.mark.parametrize("versions", [("old", "old", "new"), ("new", "new", "old")])
 def test_old_and_empty_disks_are_refilled_across_versions(versions, release, request, tmp_path):
     installations = [request.getfixturevalue(version) for version in versions]
+    use_body_files(release, *installations)
     with contextlib.closing(Nodes(tmp_path, 3)) as nodes:
         for n in (2, 1, 0):
             nodes.start(n, installations[n])
@@ -330,6 +352,7 @@ def test_old_and_empty_disks_are_refilled_across_versions(versions, release, req
         nodes.wipe(2)
         nodes.start(2, installations[2])
         until(nodes.replicated, "the refill of the empty disk", 60)
+        wait_for_body_files(release, tmp_path / "node2")
         installations[0].application("check", nodes.endpoints, release)
 
 

@@ -21,6 +21,8 @@ from redis import Redis
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from support import mixed_backlog
+from support.processes import until
 from support.releases import FIXTURES, PROGRAMS, Installation, export_release
 
 RELEASE = sys.argv[1]
@@ -42,15 +44,26 @@ def archive(name, directory):
         tar.add(directory, ".", filter=anonymous)
 
 
+def wait_for_body_files(node):
+    def compacted():
+        files = [path.read_bytes() for path in node.glob("bodies/*.bodies")]
+        return any(b"<sparse 19>" in file and b"<sparse 0>" not in file for file in files)
+
+    mixed_backlog.wait_until_on_disk(node)
+    until(compacted, "a compacted body file")
+
+
 def write_stored(work, url):
     import coterie
 
     old = Installation(work / "nodes", work / "source")
     old.configure_raft(snapshot_operations=30)
+    old.env |= mixed_backlog.SMALL_MEMORY
     with coterie.LocalCluster(1, data_dir=work / "embedded", env=old.env) as cluster:
         surface = old.run(PROGRAMS / "surface.py", cluster.http[0])
         (OUT / "surface.txt").write_text(surface)
         old.application("write", cluster.endpoints, RELEASE)
+        wait_for_body_files(work / "embedded" / "node1")
         command = ["snapshot", "save", OUT / "backup", "--endpoints", cluster.endpoints[0]]
         old.run("-m", "coterie", *command)
         cluster.kill(0)
@@ -58,12 +71,18 @@ def write_stored(work, url):
     with coterie.LocalCluster(1, data_dir=work / "r", store=url, env=old.env) as cluster:
         old.application("write", cluster.endpoints, RELEASE)
     archive("redis", work / "r")
-    redis, rows = Redis.from_url(url), []
-    for key in sorted(redis.keys()):
-        plain = redis.type(key) == b"string"
-        value = redis.get(key) if plain else dict(redis.zrange(key, 0, -1, withscores=True))
-        rows.append((key, value, redis.pttl(key)))
-    save("redis", rows)
+    redis = Redis.from_url(url)
+    save("redis", [(key, redis_value(redis, key), redis.pttl(key)) for key in sorted(redis.keys())])
+
+
+def redis_value(redis, key):
+    """A sorted set as a dict, a hash as a list of pairs, and a string as bytes."""
+    match redis.type(key):
+        case b"zset":
+            return dict(redis.zrange(key, 0, -1, withscores=True))
+        case b"hash":
+            return sorted(redis.hgetall(key).items())
+    return redis.get(key)
 
 
 def write_users(work):
@@ -104,7 +123,7 @@ def sample(kind, draw, numbers):
         return sample(inner, draw, numbers)
 
     match kind:
-        case inspect.StructType():
+        case inspect.StructType() | inspect.NamedTupleType():
             fields = [field for field in kind.fields if field.required or draw.random() < 0.5]
             return kind.cls(**{field.name: of(field.type) for field in fields})
         case inspect.UnionType():
@@ -134,6 +153,7 @@ def write_frames():
     """One frame for every message type, and a bundle."""
     from coterie.bus.bundle import bundle
     from coterie.nodes.engine.assembly import bus_codec
+    from coterie.protocols.labels import label_of
     from coterie.protocols.raft.messages import MESSAGES
     from coterie.protocols.registry import Registry, builtin
 
@@ -153,7 +173,7 @@ def write_frames():
             for kind in kinds:
                 message = sample(inspect.type_info(kind), draw, range(1, 100))
                 for frame in encoders[role](plugin, [message]):
-                    rows.append((plugin, kind.__name__, kind.__struct_fields__, frame))
+                    rows.append((plugin, label_of(kind), kind.__struct_fields__, frame))
     save("frames", {"frames": rows, "bundle": bundle([row[-1] for row in rows[:3]])})
 
 

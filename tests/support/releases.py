@@ -9,12 +9,18 @@ import time
 from datetime import datetime
 from pathlib import Path
 
-RELEASES = {"b7ca848": 1, "95bde2d": 2}
+RELEASES = {"b7ca848": 1, "95bde2d": 2, "9fbc5f7": 3}
 """The cluster version of each released commit."""
+
+BODY_FILES_SINCE = 3
+APPLICATIONS = ("application.py", "application_2.py", "application_3.py")
+"""One program for the features of each cluster version."""
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = ROOT / "tests" / "compat" / "programs"
 FIXTURES = ROOT / "tests" / "compat" / "fixtures"
+
+README_OUTPUT = r"fencing token \d+\nb'photo-1.jpg'\nb'1.10'\n"
 
 ENTRY_POINTS = """[coterie.protocols]
 ratelimit = coterie_ratelimit:RateLimit
@@ -36,6 +42,7 @@ class Installation:
             shutil.copy(module, directory)
         (directory / "coterie").symlink_to(source)
         version = re.search(r"^version = (.*)", (source / "setup.cfg").read_text(), re.M)[1]
+        self.version = version
         metadata = directory / f"coterie-{version}.dist-info"
         metadata.mkdir()
         (metadata / "METADATA").write_text(f"Name: coterie\nVersion: {version}\n")
@@ -70,8 +77,12 @@ class Installation:
 
     def application(self, step, endpoints, release="b7ca848"):
         """Run a step of the programs that use the features of a release."""
-        for program in ("application.py", "application_2.py")[: RELEASES[release]]:
+        for program in APPLICATIONS[: RELEASES[release]]:
             self.run(PROGRAMS / program, step, ",".join(endpoints))
+
+
+def readme_example():
+    return (ROOT / "README.md").read_text().split("```python\n")[1].partition("```")[0]
 
 
 def finish(process):
