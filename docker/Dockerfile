@@ -20,6 +20,7 @@ RUN python3 -m venv /opt/coterie \
 
 FROM ${BASE}
 COPY --from=build /opt/coterie /opt/coterie
+COPY --chown=10001:10001 docker/healthcheck.py /opt/coterie/
 # A named volume at /data inherits this unprivileged owner.
 RUN mkdir -p /data && chown 10001:10001 /data
 ENV PATH=/opt/coterie/bin:$PATH \
@@ -30,9 +31,8 @@ USER 10001:10001
 WORKDIR /data
 VOLUME /data
 EXPOSE 7001 7101 7201 8001
-# /health is 200 while the node is a caught-up voter in all its groups, else 503.
-HEALTHCHECK --interval=5s --timeout=3s --start-period=10s --retries=3 \
-  CMD ["python3", "-c", "import os, urllib.request as r; r.urlopen('http://127.0.0.1:' + os.environ['COTERIE_HTTP_PORT'] + '/health', timeout=2)"]
+HEALTHCHECK --interval=5s --timeout=5s --start-period=10s --retries=3 \
+  CMD ["python3", "/opt/coterie/healthcheck.py"]
 # On SIGTERM the node transfers its leaderships before it exits.
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["coterie"]

@@ -12,11 +12,14 @@
 
 x-node: &node
   image: coterie:latest
+  pull_policy: never
   # No policy exempts an exit code, so a removed node restarts until you remove its container. It
   # cannot rejoin by itself, because it has COTERIE_PEERS and not COTERIE_JOIN.
   restart: unless-stopped
   init: true
-  depends_on: [redis]
+  # node1 builds the image, so Compose 1 must handle it first. With a build for each node, later
+  # versions would write the same tag in parallel, which can fail.
+  depends_on: [redis, node1]
   networks:
     coterie: {}
 
@@ -39,7 +42,8 @@ x-environment: &environment
 services:
   node1:
     <<: *node
-    build: &build
+    depends_on: [redis]
+    build:
       context: ..
       dockerfile: docker/Dockerfile
       args:
@@ -80,9 +84,11 @@ services:
     image: "${COTERIE_REDIS:-redis:7}"
     container_name: distributed-sync-redis
     restart: unless-stopped
-    command: ["redis-server", "--appendonly", "yes", "--appendfsync", "always"]
+    # Protected mode refuses other containers. Redis has no password, so do not publish its port.
+    command: redis-server --appendonly yes --appendfsync always --protected-mode no
     healthcheck:
-      test: ["CMD", "redis-cli", "ping"]
+      # A write that changes nothing, at the address that the nodes use. -e fails on an error reply.
+      test: ["CMD", "redis-cli", "-e", "-h", "redis", "set", "healthcheck", "1", "xx"]
       interval: 5s
       timeout: 3s
       retries: 3

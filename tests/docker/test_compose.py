@@ -1,34 +1,44 @@
-"""docker/docker-compose.yml, run for real: up, HTTP, a killed leader, down.
+"""docker/docker-compose.yml on a real engine. `.ci/compose` provides one and runs these tests."""
 
-Skipped, by name, where there is no engine, no Compose, no image to build from, or where a cluster
-of that name is running already: it is somebody's.
-"""
-
-from __future__ import annotations
-
-import json
+import contextlib
 import os
-import shutil
+import re
 import subprocess
-import urllib.error
-import urllib.request
-from collections.abc import Iterator
-from pathlib import Path
-from typing import Any
+import sys
+import time
+from http.client import HTTPException
 
 import pytest
 
+import coterie
+from coterie.nodes.admin.administration import Administration
+
+from support.compose import (
+    IMAGE,
+    NODES,
+    SERVICES,
+    Compose,
+    address,
+    compose_commands,
+    container,
+    docker,
+    docker_succeeds,
+    inspect,
+    run,
+    wait_for_health,
+)
+from support.http_client import get_lock, http_request, open_session, release, take
 from support.processes import script, until
+from support.releases import README_OUTPUT, finish, readme_example
 
 pytestmark = pytest.mark.slow
 
-ROOT = Path(__file__).resolve().parents[2]
-FILE = ROOT / "docker" / "docker-compose.yml"
-PROJECT = "coterie-test"
-NODES = ("node1", "node2", "node3")
 HOST = "tcp://localhost:7001,tcp://localhost:7002,tcp://localhost:7003"
 INSIDE = "tcp://node1:7001,tcp://node2:7002,tcp://node3:7003"
-BUILD_S = 600.0
+HTTP = {name: f"http://localhost:{port}" for port, name in enumerate(NODES, 8001)}
+PYTHON_INSIDE = ("--rm", "--no-healthcheck", "--network=coterie", "--entrypoint=python3", IMAGE)
+SAVED_IMAGE = "coterie:before-tests"
+VALUES = {f"key{n}": b"value %d" % n for n in range(60)}
 
 # Takes a lock again and again until its input ends, then tells how often.
 SURVIVOR = """
@@ -49,154 +59,241 @@ print("ended", count, flush=True)
 """
 
 
-def run(*arguments: str, deadline_s: float = 60.0) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        arguments, cwd=ROOT, env=environment(), stdin=subprocess.DEVNULL, capture_output=True,
-        text=True, timeout=deadline_s,
-    )  # fmt: skip
-
-
-def environment() -> dict[str, str]:
-    """Images of docker/make-base, where they are and nothing else was asked for."""
-    found = dict(os.environ)
-    for variable, image in (
-        ("COTERIE_BASE", "coterie-base:bookworm"),
-        ("COTERIE_REDIS", "coterie-redis:7"),
-    ):
-        if variable not in found:
-            known = subprocess.run(["docker", "image", "inspect", image], capture_output=True)
-            if known.returncode == 0:
-                found[variable] = image
-    return found
-
-
-def compose_command() -> tuple[str, ...]:
-    """Either spelling; skips where there is none."""
-    if shutil.which("docker") is None or run("docker", "info").returncode != 0:
-        pytest.skip("no Docker engine answers: the Compose file is not tried")
-    if run("docker", "compose", "version").returncode == 0:
-        return ("docker", "compose")
-    if shutil.which("docker-compose") is None:
-        pytest.skip("no Docker Compose is installed: the Compose file is not tried")
-    return ("docker-compose",)
-
-
 @pytest.fixture(scope="module")
-def compose() -> Iterator[tuple[str, ...]]:
-    """The running cluster; afterwards nothing of it is left."""
-    command = (*compose_command(), "-p", PROJECT, "-f", str(FILE))
-    if run("docker", "inspect", "distributed-sync-node1").returncode == 0:
-        pytest.skip("a container distributed-sync-node1 is there already: it is not ours to end")
-    built = run(*command, "build", deadline_s=BUILD_S)
-    if built.returncode != 0 and "registry" in built.stdout + built.stderr:
-        pytest.skip("no registry answers and docker/make-base has made no image to build from")
-    assert built.returncode == 0, built.stdout + built.stderr
+def commands():
+    """The installed Composes. A user's own image is set aside meanwhile."""
+    give_up = pytest.fail if os.environ.get("COMPOSE_TESTS_REQUIRED") else pytest.skip
+    if not docker_succeeds("info"):
+        give_up("no Docker engine answers: run .ci/compose")
+    if "PYTEST_XDIST_WORKER" in os.environ:
+        give_up("the Docker containers have fixed names and ports: run .ci/compose")
+    if any(docker_succeeds("inspect", container(name)) for name in SERVICES):
+        give_up("the Docker engine already has this cluster: take it down first")
+    installed = compose_commands()
+    if not installed:
+        give_up("no Docker Compose is installed")
+    saved = docker_succeeds("tag", IMAGE, SAVED_IMAGE)
+    remove_image()
+    yield installed
+    remove_image()
+    if saved:
+        docker("tag", SAVED_IMAGE, IMAGE)
+        docker("rmi", SAVED_IMAGE)
+
+
+@pytest.fixture
+def compose(commands):
+    with Compose(commands[0]) as compose:
+        wait_for_health()
+        yield compose
+
+
+@pytest.fixture
+def client(compose):
+    with coterie.Client(HOST) as client:
+        yield client
+
+
+def remove_image():
+    if docker_succeeds("image", "inspect", IMAGE):
+        docker("rmi", IMAGE)
+
+
+def health(node):
+    """Empty while the node cannot be reached."""
     try:
-        started = run(*command, "up", "-d", deadline_s=BUILD_S)
-        assert started.returncode == 0, started.stdout + started.stderr
-        yield command
-    finally:
-        run(*command, "down", "-v", deadline_s=120.0)
-    assert run("docker", "inspect", "distributed-sync-node1").returncode != 0
+        return http_request(HTTP[node], "GET", "/health").json
+    except (OSError, HTTPException):
+        return {}
 
 
-def get(node: int, path: str, method: str = "GET", body: dict[str, Any] | None = None) -> Any:
-    """What a node answers over HTTP on this machine; None while it cannot be reached."""
-    request = urllib.request.Request(
-        f"http://localhost:{8000 + node}{path}",
-        method=method,
-        data=None if body is None else json.dumps(body).encode(),
-        headers={"Content-Type": "application/json"},
-    )
-    try:
-        with urllib.request.urlopen(request, timeout=5) as response:
-            return json.loads(response.read())
-    except urllib.error.HTTPError as error:
-        return {"status": error.code}
-    except OSError:
-        return None
+def wait_for_leader(nodes=NODES):
+    """The one of these nodes that they all follow."""
+
+    def leader():
+        leaders = {health(name).get("leader") for name in nodes}
+        return len(leaders) == 1 and leaders <= set(nodes) and leaders.pop()
+
+    return until(leader, f"a leader among {nodes}")
 
 
-def state(name: str) -> dict[str, Any]:
-    done = run("docker", "inspect", f"distributed-sync-{name}")
-    found: dict[str, Any] = json.loads(done.stdout)[0]
-    return found
+def terms():
+    with Administration(HOST.split(",")) as cluster:
+        return {
+            (node, number): group["term"]
+            for node, report in cluster.described().items()
+            for number, group in report["raft"]["groups"].items()
+        }
 
 
-def all_healthy() -> bool:
-    return all(state(name)["State"]["Health"]["Status"] == "healthy" for name in (*NODES, "redis"))
+def write_data(client):
+    """Returns the fencing token for `check_data`."""
+    with client.lock("data") as grant:
+        client.cache("data").set_many(VALUES)
+        client.queue("data").put_many(VALUES.values())
+    return grant.token
 
 
-def leader() -> str:
-    """Who leads, where all nodes agree; "" else."""
-    reported = {(get(number, "/health") or {}).get("leader") for number in (1, 2, 3)}
-    return str(reported.pop() or "") if len(reported) == 1 else ""
+def check_data(client, token):
+    with client.lock("data") as grant:
+        assert grant.token > token
+    assert client.cache("data").get_many(VALUES) == VALUES
+    queue = client.queue("data")
+    for value in VALUES.values():
+        with queue.get(timeout=30) as message:
+            assert message.body == value
+    assert queue.qsize() == 0
 
 
-def test_all_containers_become_healthy_and_none_is_root(compose: tuple[str, ...]) -> None:
-    until(all_healthy, "all containers are healthy", 90)
-    for number, name in enumerate(NODES, 1):
-        found = get(number, "/health")
-        assert (found["status"], found["node_id"], found["answering"]) == ("healthy", name, 3)
-        assert found["insecure"] is True
-        assert get(number, "/metrics")["node_id"] == name
-        assert run("docker", "exec", f"distributed-sync-{name}", "id", "-u").stdout == "10001\n"
-        ports = state(name)["HostConfig"]["PortBindings"]
+def test_the_documented_command_alone_runs_the_readme_example(commands):
+    for command in commands:
+        print(*command, run(*command, "version").stdout)
+        remove_image()
+        with Compose(command):
+            output = run(sys.executable, "-P", "-c", readme_example()).stdout
+            assert re.fullmatch(README_OUTPUT, output)
+            wait_for_health()
+
+
+def test_nodes_are_unprivileged_and_serve_the_documented_commands(compose):
+    for name in NODES:
+        report = health(name)
+        assert (report["status"], report["node_id"], report["answering"]) == ("healthy", name, 3)
+        assert report["insecure"] is True
+        assert http_request(HTTP[name], "GET", "/metrics").json["node_id"] == name
+        assert docker("exec", container(name), "id", "-u") == "10001\n"
+        ports = inspect(name)["HostConfig"]["PortBindings"]
         assert {one["HostIp"] for bound in ports.values() for one in bound} == {"127.0.0.1"}
-    output = run("docker", "logs", "distributed-sync-node1")
-    assert "msg=start" in output.stdout + output.stderr
+    assert not inspect("redis")["HostConfig"]["PortBindings"]
+    assert "msg=start" in docker("logs", container("node1"))
+    assert "leads; 3 of 3 nodes answer" in docker("exec", container("node2"), "coterie", "status")
+
+    session = open_session(HTTP["node1"])
+    token = take(HTTP["node1"], "orders/42", session=session).json["token"]
+    assert get_lock(HTTP["node2"], "orders/42")["token"] == token
+    release(HTTP["node3"], "orders/42", session, token)
+    assert get_lock(HTTP["node1"], "orders/42")["holders"] == []
 
 
-def test_status_within_a_container_shows_three_nodes(compose: tuple[str, ...]) -> None:
-    until(leader, "a leader")
-    done = run("docker", "exec", "distributed-sync-node2", "coterie", "status")
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.splitlines()[-1].endswith("leads; 3 of 3 nodes answer")
+def test_the_host_and_a_container_share_a_queue_and_a_cache_in_redis(client):
+    results = client.cache("results", near=10)
+    results["job"] = b"pending"
+    assert results["job"] == b"pending"
+    client.queue("jobs").put(b"done")
+    worker = f"""
+import coterie
+with coterie.Client({INSIDE!r}) as c, c.queue("jobs").get(timeout=30) as message:
+    c.cache("results")["job"] = message.body
+"""
+    docker("run", *PYTHON_INSIDE, "-c", worker)
+    assert results["job"] == b"done"
+    assert client.queue("jobs").qsize() == 0
+    assert ":v:results" in docker("exec", container("redis"), "redis-cli", "keys", "coterie:*")
 
 
-def test_a_lock_is_taken_seen_and_released_at_three_nodes(compose: tuple[str, ...]) -> None:
-    until(leader, "a leader")
-    session = get(1, "/session", "POST", {"ttl": 60})["session"]
-    token = get(1, "/lock/orders/42", "POST", {"session": session})["token"]
-    assert get(2, "/lock/orders/42")["token"] == token
-    get(3, f"/lock/orders/42?session={session}&token={token}", "DELETE")
-    assert get(1, "/lock/orders/42")["holders"] == []
+def test_a_redis_that_refuses_the_nodes_makes_all_containers_unhealthy(client):
+    redis = ("exec", container("redis"), "redis-cli")
+    reply = "DENIED Redis is running in protected mode"
+    docker(*redis, "config", "set", "protected-mode", "yes")
+    docker(*redis, "client", "kill", "type", "normal")
+    docker("restart", container("node3"))  # One node has never been connected.
+    wait_for_health("unhealthy")
+    for name in NODES:
+        assert reply in health(name)["store"]["failure"]
+        assert reply in docker("logs", container(name))
+        assert reply in inspect(name)["State"]["Health"]["Log"][-1]["Output"]
+    with pytest.raises(coterie.Unavailable, match=reply):
+        client.cache("data").get("key")
+    docker(*redis, "config", "set", "protected-mode", "no")
+    wait_for_health()
+    check_data(client, write_data(client))
 
 
-def test_clients_outside_and_inside_survive_the_kill_of_the_leader(
-    compose: tuple[str, ...], tmp_path: Path
-) -> None:
-    until(all_healthy, "all containers are healthy", 90)
-    until(leader, "a leader")
-    outside = SURVIVOR.format(endpoints=HOST, name="outside")
-    inside = SURVIVOR.format(endpoints=INSIDE, name="inside")
-    arguments = ["docker", "run", "--rm", "-i", "--network", "coterie", "--entrypoint", "python3"]
-    container = subprocess.Popen(
-        [*arguments, "coterie:latest", "-c", inside],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    )
-    with script(outside, tmp_path) as process:
-        assert process.stdout is not None
-        assert process.stdout.readline() == "began\n"
-        assert container.stdout is not None
-        assert container.stdout.readline() == "began\n"
-        killed = leader()
-        began = state(killed)["State"]["StartedAt"]
+def test_data_is_kept_through_down_and_up(compose):
+    with coterie.Client(HOST) as client:
+        token = write_data(client)
+    compose("down")
+    assert not docker_succeeds("inspect", container("node1"))
+    compose("up", "-d")
+    wait_for_health()
+    with coterie.Client(HOST) as client:
+        check_data(client, token)
+
+
+def test_a_running_node_finds_its_peers_and_redis_at_new_addresses(client):
+    token = write_data(client)
+    before = {name: address(name) for name in ("node2", "node3", "redis")}
+    docker("stop", *map(container, before))
+    # Docker assigns the lowest free address, so each gets the old address of another.
+    lowest, *others = sorted(before, key=before.get)
+    for name in (*others, lowest):
+        docker("start", container(name))
+    assert all(address(name) != old for name, old in before.items())
+    wait_for_health()
+    until(lambda: health("node1")["store"]["up"], "node1 has found Redis")
+    assert health("node1")["answering"] == 3
+    check_data(client, token)
+
+
+def test_a_disconnected_leader_is_replaced_and_catches_up(client):
+    token = write_data(client)
+    leader = wait_for_leader()
+    others = [name for name in NODES if name != leader]
+    docker("network", "disconnect", "coterie", container(leader))
+    wait_for_leader(others)
+    check_data(client, token)
+    token = write_data(client)
+    wait_for_health("unhealthy", [leader])
+    docker("network", "connect", "--alias", leader, "coterie", container(leader))
+    wait_for_health()
+    docker("stop", container(others[0]))  # The quorum now needs the node that came back.
+    check_data(client, token)
+
+
+def test_a_cpu_limit_causes_no_election(client):
+    jobs_per_s = 12
+    duration_s = 30
+    check_data(client, write_data(client))
+    before = terms()
+    assert len(before) == 13 * len(NODES)
+    docker("update", "--cpus", "0.25", *map(container, NODES))
+    jobs = client.queue("jobs")
+    results = client.cache("results")
+    start = time.monotonic()
+    for number in range(jobs_per_s * duration_s):
+        due = start + number / jobs_per_s
+        until(lambda due=due: time.monotonic() >= due, "the next job is due")
+        if number % (15 * jobs_per_s) == 0:
+            # These share the nodes' quotas, which the jobs alone do not use up on a fast machine.
+            for name in NODES * 4:
+                docker("exec", "--detach", container(name), "coterie", "status")
+        jobs.put(b"%d" % number)
+        with jobs.get(timeout=30) as message, client.lock("results"):
+            results[str(number)] = message.body
+    assert terms() == before
+    assert len(results) == jobs_per_s * duration_s
+    wait_for_health()
+
+
+def test_clients_outside_and_inside_survive_the_kill_of_the_leader(compose, tmp_path):
+    with contextlib.ExitStack() as stack:
+        source = SURVIVOR.format(endpoints=HOST, name="outside")
+        outside = stack.enter_context(script(source, tmp_path))
+        source = SURVIVOR.format(endpoints=INSIDE, name="inside")
+        command = ["docker", "run", "-i", *PYTHON_INSIDE, "-c", source]
+        inside = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        stack.enter_context(inside)
+        for survivor in (outside, inside):
+            assert survivor.stdout.readline() == "began\n"
+        killed = wait_for_leader()
+        other = next(name for name in NODES if name != killed)
+        term = health(other)["term"]
         # The init process of a container has one child: the node.
         kill = "kill -9 $(cat /proc/1/task/1/children)"
-        done = run("docker", "exec", f"distributed-sync-{killed}", "sh", "-c", kill)
-        assert done.returncode in (0, 137), done.stderr
-        other = next(number for number, name in enumerate(NODES, 1) if name != killed)
-        until(
-            lambda: (get(other, "/health") or {}).get("leader") not in (None, killed),
-            "another node leads",
-        )
-        until(lambda: state(killed)["State"]["StartedAt"] != began, "it is started again")
-        until(all_healthy, "all containers are healthy again", 90)
-        for survivor in (process, container):
-            rest, errors = survivor.communicate(timeout=60)
-            assert survivor.returncode == 0, errors
-            assert rest.startswith("ended ")
+        done = run("docker", "exec", container(killed), "sh", "-c", kill, check=False)
+        assert done.returncode in (0, 137), done.stdout
+        until(lambda: health(other)["term"] > term, "an election")
+        until(lambda: inspect(killed)["RestartCount"] == 1, "its restart")
+        wait_for_health()
+        for survivor in (outside, inside):
+            assert finish(survivor).startswith("ended ")
