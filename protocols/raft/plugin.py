@@ -279,8 +279,7 @@ class Raft:
         """A message that changes nothing leaves the group hibernating."""
         handler = _HANDLERS.get(type(message))
         if handler is not None:
-            from_rival = type(message) is RequestPreVote and sender != group.leader
-            if from_rival and group.hibernating and group.has_recent_leader():
+            if group.hibernating and type(message) is RequestPreVote and group.has_recent_leader():
                 return
             if self.bodies.unwritten_bytes > self.settings.unwritten_bytes and _has_data(message):
                 return  # as if it were lost; the leader sends it again

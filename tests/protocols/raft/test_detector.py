@@ -195,3 +195,22 @@ def test_the_grace_does_not_extend_a_cut_off_leaders_trust_in_its_users(cluster)
         freshness.update(cluster.group("n1"), cluster.time)
         cluster.advance(BEAT_S)
     assert cut_at + STALE_S <= freshness.until <= cut_at + TIMEOUT_S + BEAT_S + STALE_S
+
+
+def test_the_grace_does_not_extend_an_unheard_followers_trust_in_its_users():
+    cluster = ConnectedCluster(cluster_version=3)
+    freshness = Freshness("n2")
+    cut_at = cluster.time
+    cluster.cut = lambda packet: packet.sender == "n2"
+    for _ in range(200):
+        freshness.update(cluster.group("n2"), cluster.time)
+        cluster.advance(0.01)
+    assert cut_at < freshness.until <= cut_at + TIMEOUT_S + BEAT_S + STALE_S
+
+
+def test_an_unheard_follower_gets_no_empty_appends():
+    cluster = ConnectedCluster(settings=Settings(peer_grace_s=3.0))
+    cut_at = cluster.time
+    cluster.cut = lambda packet: packet.sender == "n2"
+    cluster.advance(4.0)
+    assert cluster.group("n2").last_append_at <= cut_at + TIMEOUT_S
