@@ -17,6 +17,9 @@ from hypothesis import HealthCheck, settings
 import coterie
 
 from support import ports
+from support.clusters import new_cluster
+from support.healing import heal, settle_leaders
+from support.node_logs import NodeLogs
 
 ROOT = Path(__file__).resolve().parents[1]
 PACKAGES = ("protocols", "bus", "clients", "nodes", "bench")
@@ -71,6 +74,7 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int | None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(NodeLogs())
     if not config.option.markexpr and not names_files(config):
         config.option.markexpr = "not slow"
     name = config.getoption("--without")
@@ -150,30 +154,24 @@ def base_ports_end_with_their_module() -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def cluster() -> Iterator[coterie.LocalCluster]:
-    """Three node processes that tests share. Their leaders stay where they are: no test injects
-    faults here, and a stall of the machine is too short for an election."""
-    from support.healing import settle_leaders
-
-    with coterie.LocalCluster(3, env={"COTERIE_ELECTION_TIMEOUT": "3000-4000"}) as cluster:
-        settle_leaders(cluster)
+    """Three node processes that tests share. No test injects faults here, so leaders stay."""
+    with new_cluster(3) as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="session")
 def fault_cluster() -> Iterator[coterie.LocalCluster]:
-    """Three nodes with the default timing. A leader may change at any moment, since partitions
-    return to their preferred nodes long after the test that moved them."""
-    with coterie.LocalCluster(3) as cluster:
+    """The nodes behind `whole`."""
+    with new_cluster(3) as cluster:
         yield cluster
 
 
 @pytest.fixture
 def whole(fault_cluster: coterie.LocalCluster) -> Iterator[coterie.LocalCluster]:
     """`fault_cluster`, repaired after a test that kills, stops or pauses its nodes."""
-    from support.healing import heal
-
     yield fault_cluster
     heal(fault_cluster)
+    settle_leaders(fault_cluster)
 
 
 @pytest.fixture

@@ -20,6 +20,7 @@ from coterie.protocols.records import COMMANDS, Entry
 from coterie.protocols.registry import builtin
 from coterie.protocols.versions import CLUSTER, CLUSTER_VERSION
 
+from support.clusters import new_cluster
 from support.ports import find_free, free_base
 from support.redis_server import NEEDED, redis_server
 from support.releases import BODY_FILES_SINCE, FIXTURES, PROGRAMS, RELEASES, Installation
@@ -59,7 +60,7 @@ def test_data_directory_opens_with_all_data(today, release, tmp_path):
     data = extract(release, "embedded", tmp_path / "data")
     assert len(list(data.glob("node1/snapshots/*.snapshot"))) > 2
     assert any(data.glob("node1/bodies/*.bodies")) == (RELEASES[release] >= BODY_FILES_SINCE)
-    with coterie.LocalCluster(1, data_dir=data, env=today.env) as cluster:
+    with new_cluster(1, data_dir=data, env=today.env) as cluster:
         today.application("check", cluster.endpoints, release)
 
 
@@ -68,7 +69,7 @@ def test_data_directory_is_recovered_with_all_data(today, release, tmp_path):
     old, data = extract(release, "embedded", tmp_path / "old"), tmp_path / "data"
     options = ["--data", data, "--nodes", 1, "--port", free_base()]
     today.run("-m", "coterie", "recover", old, *options)
-    with coterie.LocalCluster(1, data_dir=data, env=today.env) as cluster:
+    with new_cluster(1, data_dir=data, env=today.env) as cluster:
         today.application("check", cluster.endpoints, release)
 
 
@@ -83,7 +84,7 @@ def test_backup_restores_with_all_data(today, release, tmp_path):
     data, port = tmp_path / "data", free_base()
     options = ["--data", data, "--nodes", 1, "--port", port]
     today.run("-m", "coterie", "snapshot", "restore", FIXTURES / release / "backup", *options)
-    with coterie.LocalCluster(1, data_dir=data, env=today.env) as cluster:
+    with new_cluster(1, data_dir=data, env=today.env) as cluster:
         today.application("check", cluster.endpoints, release)
 
 
@@ -98,7 +99,7 @@ def test_redis_layout_opens_with_all_data(today, release, tmp_path):
                 server.client.hset(key, mapping=dict(value))
             else:
                 server.client.set(key, value, px=ttl_ms if ttl_ms > 0 else None)
-        with coterie.LocalCluster(1, data_dir=data, store=server.url, env=today.env) as cluster:
+        with new_cluster(1, data_dir=data, store=server.url, env=today.env) as cluster:
             today.application("check", cluster.endpoints, release)
 
 
@@ -112,7 +113,7 @@ def test_users_keep_their_keys_tokens_and_rules(today, release, source, tmp_path
         today.run("-m", "coterie", "snapshot", "restore", old / "backup", *options)
         for name in ("node.key", "admin.key"):
             (old / name).rename(data / name)
-    with coterie.LocalCluster(1, data_dir=data, env=today.env, keys=True) as cluster:
+    with new_cluster(1, data_dir=data, env=today.env, keys=True) as cluster:
         access = ("--endpoints", cluster.endpoints[0], "--keys", old / "ops.key")
         users = today.run("-m", "coterie", "user", "ls", "--json", *access)
         assert json.loads(users) == json.loads((old / "users.json").read_text())
@@ -226,7 +227,7 @@ def test_released_log_entries_give_the_same_state(release, plugin):
 
 
 def test_released_names_signatures_flags_routes_and_metrics_remain(today, release):
-    with coterie.LocalCluster(1) as cluster:
+    with new_cluster(1) as cluster:
         present = set(today.run(PROGRAMS / "surface.py", cluster.http[0]).splitlines())
     surface = (FIXTURES / release / "surface.txt").read_text()
     # This default means "the newest version".

@@ -15,6 +15,7 @@ from coterie.nodes.admin.status import collect, rows, summary
 from coterie.protocols.versions import CLUSTER_VERSION
 
 from support import mixed_backlog
+from support.clusters import new_cluster
 from support.ports import find_free, free_base
 from support.processes import coterie as command
 from support.processes import until
@@ -328,7 +329,7 @@ def test_restore_migrates_a_backup_of_an_older_plugin(release, tmp_path):
     newer.rewind_clock(release)
     options = ["--data", data, "--nodes", 1, "--port", free_base()]
     newer.run("-m", "coterie", "snapshot", "restore", FIXTURES / release / "backup", *options)
-    with coterie.LocalCluster(1, data_dir=data, env=newer.env) as cluster:
+    with new_cluster(1, data_dir=data, env=newer.env) as cluster:
         assert newer.run("-c", CALLS, *cluster.endpoints).split() == ["10", "11", "2"]
         newer.application("check", cluster.endpoints)
 

@@ -12,8 +12,7 @@ import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
-import coterie
-
+from support.clusters import new_cluster
 from support.redis_server import NEEDED, redis_server
 
 FILES = Path(__file__).resolve().parents[2] / "docker" / "monitoring"
@@ -79,7 +78,7 @@ def test_queue_throughput_counts_once_when_leadership_leaves_and_returns(tmp_pat
 @NEEDED
 @pytest.mark.slow
 def test_nodes_serve_every_named_metric_and_label():
-    with redis_server() as redis, coterie.LocalCluster(2, store=redis.url) as cluster:
+    with redis_server() as redis, new_cluster(2, store=redis.url) as cluster:
         with cluster.client(timeout=30) as c, c.lock("a"):
             assert not c.lock("a").acquire(False)
             c.queue("jobs").put(b"")
@@ -101,7 +100,7 @@ def test_nodes_serve_every_named_metric_and_label():
 
 @pytest.mark.slow
 def test_queues_in_trouble_are_among_the_200_listed():
-    with coterie.LocalCluster(1) as cluster, cluster.client(timeout=30) as c:
+    with new_cluster(1) as cluster, cluster.client(timeout=30) as c:
         for n in range(400):
             c.queue(f"filler{n}").put_many([b"x"] * 2, delay=3600)
         names = set()

@@ -12,8 +12,7 @@ from urllib.request import HTTPCookieProcessor, ProxyHandler, Request, build_ope
 
 import pytest
 
-import coterie
-
+from support.clusters import new_cluster
 from support.processes import DEADLINE_S, clean_environment, until
 
 pytestmark = pytest.mark.slow
@@ -38,7 +37,7 @@ def run(root, tmp_path_factory):
             process.wait()
 
     home = str(tmp_path_factory.mktemp("home"))
-    with coterie.LocalCluster(1) as cluster:
+    with new_cluster(1) as cluster:
         yield running
 
 

@@ -8,6 +8,8 @@ import pytest
 
 import coterie
 
+from support.clusters import new_cluster
+
 
 @pytest.fixture(scope="module", name="client")
 def module_client(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
@@ -19,6 +21,5 @@ def module_client(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
 @pytest.fixture(scope="module", name="cluster")
 def secure_cluster() -> Iterator[coterie.LocalCluster]:
     """A `cluster` of the module's own, with keys. Its leaders stay in place too."""
-    env = {"COTERIE_ELECTION_TIMEOUT": "3000-4000"}
-    with coterie.LocalCluster(3, keys=True, env=env) as cluster:
+    with new_cluster(3, keys=True) as cluster:
         yield cluster

@@ -12,6 +12,7 @@ from coterie.bus import node_sockets, peer_link, watchdog
 from coterie.bus.client_sockets import ClientSockets
 from coterie.bus.node_sockets import NodeSockets
 
+from support.clusters import new_cluster
 from support.processes import eventually
 
 FREE = "tcp://127.0.0.1:*"
@@ -224,7 +225,7 @@ async def test_a_downgraded_peer_is_soon_left_connected(rig):
 @pytest.mark.slow
 @with_rig
 async def test_a_sync_client_recovers_its_direct_and_its_main_connection(rig):
-    cluster = rig.stack.enter_context(coterie.LocalCluster(1))
+    cluster = rig.stack.enter_context(new_cluster(1))
     proxy = await rig.proxy(cluster.endpoints[0])
 
     def use():

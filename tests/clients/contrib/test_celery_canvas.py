@@ -14,6 +14,7 @@ from celery.worker.request import Request
 import coterie
 import coterie.clients.contrib.celery
 
+from support.clusters import new_cluster
 from support.processes import until
 
 pytestmark = pytest.mark.slow
@@ -69,7 +70,7 @@ def kill(worker):
 
 @pytest.fixture
 def site(tmp_path, root):
-    with coterie.LocalCluster(1) as cluster, contextlib.ExitStack() as stack:
+    with new_cluster(1) as cluster, contextlib.ExitStack() as stack:
         yield Site(cluster, stack, tmp_path, root)
 
 

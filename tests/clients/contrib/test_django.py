@@ -15,12 +15,13 @@ import coterie
 from coterie.clients.contrib.django import CoterieCache
 from coterie.clients.contrib.names import valid_name
 
+from support.clusters import new_cluster
 from support.processes import until
 
 
 @pytest.fixture(scope="module")
 def secure():
-    with coterie.LocalCluster(1, keys=True) as cluster:
+    with new_cluster(1, keys=True) as cluster:
         yield cluster
 
 

@@ -15,6 +15,7 @@ from coterie.clients.contrib.celery.clock import Origin, convert_deadlines
 from coterie.clients.contrib.celery.cluster import Cluster, stored_name
 from coterie.clients.runtime.threads import Waiter
 
+from support.clusters import new_cluster
 from support.processes import until
 
 
@@ -116,7 +117,7 @@ def test_a_full_queue_drops_only_events_and_replies(connection, caplog, headers,
 
 
 def test_a_publisher_learns_which_queue_fills_the_disk():
-    with coterie.LocalCluster(1, env={"COTERIE_QUEUE_DISK_BYTES": "8MiB"}) as nodes:
+    with new_cluster(1, env={"COTERIE_QUEUE_DISK_BYTES": "8MiB"}) as nodes:
         with Connection(nodes.endpoints[0].replace("tcp", "coterie")) as connection:
             producer, client = connection.Producer(), connection.connection.cluster.client
 
@@ -154,7 +155,7 @@ def test_finished_acks_are_forgotten_behind_one_that_is_stuck(connection):
 
 def test_an_outage_costs_one_timeout_and_loses_nothing(monkeypatch):
     names, got, timeouts = [f"q{n}" for n in range(4)], [], []
-    with coterie.LocalCluster(1) as nodes:
+    with new_cluster(1) as nodes:
         connection = Connection(nodes.endpoints[0].replace("tcp", "coterie") + "?lease=3600")
         tasks, replies = connection.channel(), connection.channel()
         cluster = connection.transport.cluster
@@ -276,7 +277,7 @@ def test_a_foreign_message_becomes_a_dead_letter(connection):
 
 
 def test_a_url_can_name_a_key_file():
-    with coterie.LocalCluster(1, keys=True) as cluster:
+    with new_cluster(1, keys=True) as cluster:
         url = cluster.endpoints[0].replace("tcp", "coterie")
         with Connection(f"{url}?keys={cluster.keys}") as connection:
             client = connection.connection.cluster.client

@@ -10,11 +10,11 @@ from limits.errors import ConfigurationError
 from limits.storage import storage_from_string
 from limits.strategies import STRATEGIES
 
-import coterie
 from coterie.clients.contrib.limits import CoterieStorage
 from coterie.clients.core.cache import partition_key
 from coterie.protocols.placement.ring import partition_of
 
+from support.clusters import new_cluster
 from support.processes import ended_after, line, until, user_program
 
 every_strategy = pytest.mark.parametrize("strategy", sorted(STRATEGIES))
@@ -146,7 +146,7 @@ with context.Pool(50) as pool:
 @pytest.mark.slow
 @every_strategy
 def test_50_processes_keep_a_limit_through_a_leader_kill(strategy):
-    with coterie.LocalCluster(3) as cluster:
+    with new_cluster(3) as cluster:
         url = url_of(cluster)
         storage = CoterieStorage(url, timeout=30)
         STRATEGIES[strategy](storage).hit(parse("200/hour"))

@@ -14,6 +14,7 @@ from coterie.clients.contrib.django import CoterieCache
 from coterie.clients.contrib.flask import CoterieCache as FlaskCache
 from coterie.clients.contrib.limits import CoterieStorage
 
+from support.clusters import new_cluster
 from support.processes import ended, until, user_program
 
 NOT_SENT = "was not sent"
@@ -34,7 +35,7 @@ def works(call):
 
 @pytest.fixture
 def single():
-    with coterie.LocalCluster(1) as cluster:
+    with new_cluster(1) as cluster:
         yield cluster
         # Or its probes would go on, and could reach a later cluster on the same port.
         django_cache(cluster).client.close()

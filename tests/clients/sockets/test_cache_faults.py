@@ -16,6 +16,7 @@ import pytest
 import coterie
 from coterie.protocols.placement.ring import partition_of
 
+from support.clusters import new_cluster
 from support.http_client import http_request
 from support.processes import clean_environment, until
 from support.register import registers
@@ -27,12 +28,9 @@ PARTITIONS = 12
 
 @pytest.fixture(scope="module")
 def own() -> Iterator[coterie.LocalCluster]:
-    """Three nodes that hear nothing published: every invalidation must come otherwise.
-
-    Unplanned elections are rare, because each one keeps a home from serving for over a second.
-    """
-    env = {"COTERIE_DEAF": "yes", "COTERIE_ELECTION_TIMEOUT": "1000-1500"}
-    with coterie.LocalCluster(3, env=env) as cluster:
+    """Three nodes that hear nothing published: every invalidation must come otherwise."""
+    env = {"COTERIE_DEAF": "yes"}
+    with new_cluster(3, env=env) as cluster:
         yield cluster
 
 

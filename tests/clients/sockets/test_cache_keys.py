@@ -11,6 +11,7 @@ import pytest
 
 import coterie
 
+from support.clusters import new_cluster
 from support.processes import until
 from support.redis_server import NEEDED, redis_cluster, redis_server
 
@@ -41,7 +42,7 @@ def clients(request):
             single = request.param == "redis"
             servers = stack.enter_context(redis_server() if single else redis_cluster())
             url = (servers if single else servers[0]).url
-            cluster = stack.enter_context(coterie.LocalCluster(1, store=url))
+            cluster = stack.enter_context(new_cluster(1, store=url))
         yield [stack.enter_context(cluster.client(timeout=30)) for _ in range(2)]
 
 

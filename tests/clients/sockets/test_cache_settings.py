@@ -11,6 +11,7 @@ from coterie.clients.cache import settings
 from coterie.clients.core.core import Call
 from coterie.protocols.mesi.messages import Configure, Set, Size
 
+from support.clusters import new_cluster
 from support.processes import until
 from support.releases import Installation
 
@@ -36,7 +37,7 @@ def racing_write(monkeypatch):
 def version_2(tmp_path):
     installation = Installation(tmp_path / "version-2")
     installation.customize("import coterie.protocols.records as r; r.CLUSTER_VERSION = 2")
-    return coterie.LocalCluster(1, data_dir=tmp_path / "data", env=installation.env)
+    return new_cluster(1, data_dir=tmp_path / "data", env=installation.env)
 
 
 async def declare_in_partition_1(cluster):
@@ -46,7 +47,7 @@ async def declare_in_partition_1(cluster):
 
 
 def test_a_refused_cache_stays_durable(racing_write):
-    with coterie.LocalCluster(1) as cluster, cluster.client(timeout=30) as c:
+    with new_cluster(1) as cluster, cluster.client(timeout=30) as c:
         for _ in range(2):
             with pytest.raises(coterie.SettingsDiffer, match="durable keys"):
                 c.cache("c", durable=False).get("k")
@@ -88,7 +89,7 @@ def test_a_split_cache_is_reported_at_version_2_and_repaired_by_the_upgrade(tmp_
         with pytest.raises(coterie.SettingsDiffer, match="durable=False"):
             c.cache("c", durable=True).get("k")
     env = Installation(tmp_path / "version-3").env
-    upgraded = coterie.LocalCluster(1, data_dir=tmp_path / "data", env=env)
+    upgraded = new_cluster(1, data_dir=tmp_path / "data", env=env)
     with upgraded as cluster, cluster.client(timeout=30) as c:
         until(lambda: c.caches()[0].durable, "the repair")
         c.cache("c").set_many(KEYS)
@@ -97,7 +98,7 @@ def test_a_split_cache_is_reported_at_version_2_and_repaired_by_the_upgrade(tmp_
 
 
 def test_settings_that_a_reader_could_not_store_are_not_remembered(tmp_path):
-    with coterie.LocalCluster(1, keys=True) as cluster, cluster.client(timeout=30) as admin:
+    with new_cluster(1, keys=True) as cluster, cluster.client(timeout=30) as admin:
 
         def user(*arguments):
             env = {"COTERIE_KEYS": cluster.keys, "COTERIE_ENDPOINTS": cluster.endpoints[0]}

@@ -13,21 +13,7 @@ import coterie
 from coterie.protocols.mesi.cacher import dirty
 from coterie.protocols.placement.ring import partition_of
 
-from support.healing import settle_leaders
 from support.processes import clean_environment, until
-from support.releases import Installation
-
-
-@pytest.fixture(scope="module")
-def nodes(tmp_path_factory):
-    """A cluster in which a stall of the machine ends no lease, so that no dirty line is lost."""
-    installation = Installation(tmp_path_factory.mktemp("long-leases"))
-    installation.customize("import coterie.protocols.mesi.timing as t; t.HOME_LEASE_S = 5.0")
-    env = {**installation.env, "COTERIE_ELECTION_TIMEOUT": "3000-4000"}
-    with coterie.LocalCluster(3, env=env) as cluster:
-        settle_leaders(cluster)
-        urlopen(f"{cluster.http[0]}/live").close()  # Loading the gateway stalls the node.
-        yield cluster
 
 
 @pytest.fixture
@@ -36,10 +22,10 @@ def no_timer(monkeypatch):
 
 
 @pytest.fixture(params=[{}, {"durable": False}], ids=["durable", "volatile"])
-def caches(nodes, request):
+def caches(cluster, request):
     """An owner's cache, and a function that opens it in another client."""
     name = request.node.name.replace("[", "-").rstrip("]")
-    with nodes.client() as one, nodes.client() as other:
+    with cluster.client() as one, cluster.client() as other:
         yield (
             one.cache(name, near=4, write_back=True, **request.param),
             lambda **options: other.cache(name, **options, **request.param),
@@ -51,7 +37,7 @@ def modify(cache, value, key="k", **options):
     until(lambda: (cache.set(key, b"0"), cache.set(key, value, **options))[1] == 0, "a local write")
 
 
-def test_every_read_sees_a_dirty_line(nodes, caches, no_timer):
+def test_every_read_sees_a_dirty_line(cluster, caches, no_timer):
     owner, other = caches
     reads = [
         lambda: other()["k"],
@@ -60,7 +46,7 @@ def test_every_read_sees_a_dirty_line(nodes, caches, no_timer):
         lambda: other().get_with_meta("k").value,
         lambda: dict(other().items())["k"],
         lambda: other().setdefault("k", b""),
-        lambda: urlopen(f"{nodes.http[0]}/cache/{owner.name}/k").read(),
+        lambda: urlopen(f"{cluster.http[0]}/cache/{owner.name}/k").read(),
         lambda: owner["k"],
         lambda: owner.pop("k"),
     ]
@@ -143,9 +129,9 @@ def test_a_blocked_loop_loses_the_write_and_reports_its_key(cluster, name, call)
         asyncio.run(main(other))
 
 
-def test_a_task_that_never_suspends_loses_nothing(nodes):
+def test_a_task_that_never_suspends_loses_nothing(cluster):
     async def main():
-        async with coterie.AsyncClient(nodes.endpoints) as client:
+        async with coterie.AsyncClient(cluster.endpoints) as client:
             cache = client.cache("spin", near=4, write_back=True)
             while await cache.set("k", b"1"):
                 pass
@@ -178,17 +164,17 @@ asyncio.run(main())
 """
 
 
-def test_dirty_lines_are_written_back_at_exit_but_not_by_a_forked_child(nodes):
-    command = [sys.executable, "-c", PROGRAM, *nodes.endpoints]
+def test_dirty_lines_are_written_back_at_exit_but_not_by_a_forked_child(cluster):
+    command = [sys.executable, "-c", PROGRAM, *cluster.endpoints]
     subprocess.run(command, env=clean_environment(), check=True, timeout=60)
-    with nodes.client() as client:
+    with cluster.client() as client:
         stored = dict(client.cache("exit").items())
     assert stored == {"sync": b"new", "async": b"new", "child": b"parent"}
 
 
-def test_concurrent_reads_of_cold_keys_leave_hot_lines_cached(nodes):
+def test_concurrent_reads_of_cold_keys_leave_hot_lines_cached(cluster):
     async def main():
-        async with coterie.AsyncClient(nodes.endpoints) as client:
+        async with coterie.AsyncClient(cluster.endpoints) as client:
             values = {str(number): b"%d" % number for number in range(1_000)}
             await client.cache("cold").set_many(values)
             await client.cache("cold").get_many(values)  # finds the homes

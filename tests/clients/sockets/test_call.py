@@ -14,6 +14,7 @@ import coterie
 from coterie.protocols.lock.messages import Inspect, LockStates
 from coterie.protocols.plugin import Message
 
+from support.clusters import new_cluster
 from support.examples import install
 from support.processes import until
 
@@ -26,7 +27,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def limited(installed: Path) -> Iterator[coterie.LocalCluster]:
     """A node that has the example's protocol."""
-    with coterie.LocalCluster(1, env={"PYTHONPATH": str(installed)}) as cluster:
+    with new_cluster(1, env={"PYTHONPATH": str(installed)}) as cluster:
         yield cluster
 
 

@@ -16,6 +16,7 @@ import coterie
 from coterie.clients.runtime.context import SharedContext
 
 from support.client_sockets import all_closed, sockets_of
+from support.clusters import new_cluster
 from support.processes import DEADLINE_S, ended, line, until, user_program
 
 FORK = """
@@ -229,7 +230,7 @@ consumer = c.queue({name!r}).consume(handle)
 @pytest.mark.slow
 def test_a_replaced_cluster_fails_waits_and_serves_later_calls(caplog):
     handled, lost = [], threading.Event()
-    with coterie.LocalCluster(1) as own, ThreadPoolExecutor() as pool, own.client() as client:
+    with new_cluster(1) as own, ThreadPoolExecutor() as pool, own.client() as client:
         cache, lock, queue = client.cache("c", near=10), client.lock("a"), client.queue("q")
         reader = own.client()
         cache["k"] = reader.cache("c")["k"] = b"old"

@@ -18,6 +18,7 @@ import pytest
 import coterie
 from coterie.protocols.placement.ring import partition_of
 
+from support.clusters import new_cluster
 from support.examples import install
 from support.processes import until
 
@@ -34,7 +35,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def counting(installed: Path) -> Iterator[coterie.LocalCluster]:
     """Three nodes that have the example's protocol. Who kills one restarts it."""
-    with coterie.LocalCluster(3, env={"PYTHONPATH": str(installed)}) as cluster:
+    with new_cluster(3, env={"PYTHONPATH": str(installed)}) as cluster:
         yield cluster
 
 

@@ -12,6 +12,7 @@ import coterie
 from coterie.clients.core.queues.prefetch import PREFETCH_MAX
 from coterie.nodes.admin.administration import Administration
 
+from support.clusters import new_cluster
 from support.processes import until
 from support.queue_traffic import CONSUMERS, HANDS, Traffic, under_traffic
 
@@ -23,7 +24,7 @@ IN_LEASE = CONSUMERS * (HANDS + PREFETCH_MAX)
 @pytest.fixture
 def own() -> Iterator[coterie.LocalCluster]:
     """A cluster of the test's own: a node is added to it."""
-    with coterie.LocalCluster(3) as cluster:
+    with new_cluster(3) as cluster:
         yield cluster
 
 

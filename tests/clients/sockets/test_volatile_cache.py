@@ -9,7 +9,7 @@ from prometheus_client.parser import text_string_to_metric_families
 import coterie
 from coterie.protocols.placement.ring import partition_of
 
-from support.healing import settle_leaders
+from support.clusters import new_cluster
 from support.processes import until
 
 LIMIT = 16 << 20
@@ -17,7 +17,7 @@ LIMIT = 16 << 20
 
 @pytest.fixture(scope="module")
 def node():
-    with coterie.LocalCluster(1, env={"COTERIE_CACHE_MEMORY_BYTES": str(LIMIT)}) as cluster:
+    with new_cluster(1, env={"COTERIE_CACHE_MEMORY_BYTES": str(LIMIT)}) as cluster:
         yield cluster
 
 
@@ -159,9 +159,7 @@ def test_durable_values_displace_volatile_ones_and_then_raise_full(node, c):
 
 @pytest.mark.slow
 def test_a_new_home_has_no_values_and_higher_versions():
-    env = {"COTERIE_ELECTION_TIMEOUT": "1500-2000"}  # An unplanned election would lose values.
-    with coterie.LocalCluster(3, env=env) as cluster, cluster.client(timeout=30) as c:
-        settle_leaders(cluster)
+    with new_cluster(3) as cluster, cluster.client(timeout=30) as c:
         cache = c.cache("v", durable=False)
         a, b = [k for k in map(str, range(200)) if partition_of(f"v/{k}", 12) == 1][:2]
         cache[a] = b"old"

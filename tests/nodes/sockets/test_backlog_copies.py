@@ -5,9 +5,8 @@ import shutil
 
 import pytest
 
-import coterie
-
 from support import mixed_backlog
+from support.clusters import new_cluster
 from support.mixed_backlog import SMALL_MEMORY, WAIT_S
 from support.ports import free_base
 from support.processes import coterie as command
@@ -26,7 +25,7 @@ def saved(tmp_path_factory):
     """A backup of a backlog on disk."""
     file = tmp_path_factory.mktemp("backlog") / "backup"
     with (
-        coterie.LocalCluster(1, partitions=2, env=SMALL_MEMORY) as old,
+        new_cluster(1, partitions=2, env=SMALL_MEMORY) as old,
         old.client(timeout=WAIT_S) as client,
     ):
         mixed_backlog.fill(client)
@@ -44,7 +43,7 @@ def restored(saved, tmp_path):
     def restore(nodes):
         options = "--data", "data", "--nodes", nodes, "--port", free_base()
         succeed("snapshot", "restore", saved, *options, cwd=tmp_path)
-        return coterie.LocalCluster(nodes, data_dir=tmp_path / "data", env=SMALL_MEMORY)
+        return new_cluster(nodes, data_dir=tmp_path / "data", env=SMALL_MEMORY)
 
     return restore
 

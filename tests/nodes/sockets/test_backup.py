@@ -10,6 +10,7 @@ import pytest
 
 import coterie
 
+from support.clusters import new_cluster
 from support.ports import free_base
 from support.processes import command_line, script
 from support.processes import coterie as command
@@ -36,7 +37,7 @@ def fill(client: coterie.Client) -> None:
 
 def test_a_cluster_is_saved_and_another_begins_with_its_state(tmp_path: Path) -> None:
     data, file = tmp_path / "data", tmp_path / "backup"
-    with coterie.LocalCluster(3, partitions=5) as old, old.client() as client:
+    with new_cluster(3, partitions=5) as old, old.client() as client:
         endpoints = ",".join(old.endpoints)
         fill(client)
         with script(HOLDER.format(endpoints=endpoints), tmp_path) as program:
@@ -58,8 +59,8 @@ def test_a_cluster_is_saved_and_another_begins_with_its_state(tmp_path: Path) ->
     restored = command("snapshot", "restore", file, "--data", data, "--port", port, cwd=tmp_path)
     assert restored.returncode == 0, restored.stderr
     with pytest.raises(coterie.Unavailable, match=r"--partitions is 12, but .* created with 5"):
-        coterie.LocalCluster(3, data_dir=data, partitions=12).start()
-    with coterie.LocalCluster(3, data_dir=data) as new, new.client(timeout=WAIT_S) as client:
+        new_cluster(3, data_dir=data, partitions=12).start()
+    with new_cluster(3, data_dir=data) as new, new.client(timeout=WAIT_S) as client:
         assert [(lock.name, lock.token) for lock in client.locks()] == [("held", held)]
         lock = client.lock("held")
         assert lock.acquire(timeout=WAIT_S), "the session of the old holder ends by its ttl"

@@ -21,6 +21,7 @@ import pytest
 import coterie
 from coterie.protocols.placement.ring import partition_of
 
+from support.clusters import new_cluster
 from support.ports import free_base
 from support.processes import until
 from support.redis_server import NEEDED, RedisServer, redis_cluster, redis_server
@@ -40,8 +41,7 @@ def redis() -> Iterator[RedisServer]:
 @pytest.fixture(scope="module")
 def stored(redis: RedisServer) -> Iterator[coterie.LocalCluster]:
     """Its leaders stay in place: a new home could serve no hit while Redis is stopped."""
-    env = {"COTERIE_ELECTION_TIMEOUT": "3000-4000"}
-    with coterie.LocalCluster(3, store=redis.url, env=env) as cluster:
+    with new_cluster(3, store=redis.url) as cluster:
         yield cluster
 
 
@@ -80,7 +80,7 @@ def test_the_cache_api_works_on_redis(redis: RedisServer, clients: list[coterie.
 
 def test_a_home_that_slept_is_fenced(redis: RedisServer) -> None:
     with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(coterie.LocalCluster(3, store=redis.url))
+        cluster = stack.enter_context(new_cluster(3, store=redis.url))
         made = [stack.enter_context(cluster.client()) for _ in range(4)]
         running = stack.enter_context(registers(made, "slept"))
         until(running.progress(), "reads and writes")
@@ -159,7 +159,7 @@ def test_a_flushed_redis_makes_everybody_forget(
 def test_a_cache_on_a_redis_cluster_survives_the_loss_of_its_home() -> None:
     with redis_cluster() as servers, contextlib.ExitStack() as stack:
         store = ",".join(server.url for server in servers[:2])
-        cluster = stack.enter_context(coterie.LocalCluster(3, store=store))
+        cluster = stack.enter_context(new_cluster(3, store=store))
         made = [stack.enter_context(cluster.client()) for _ in range(4)]
         with registers(made, "clustered") as running:
             until(running.progress(), "reads and writes")
@@ -170,26 +170,26 @@ def test_a_cache_on_a_redis_cluster_survives_the_loss_of_its_home() -> None:
 
 
 def test_a_cluster_keeps_its_values_in_one_place(redis: RedisServer, tmp_path: Path) -> None:
-    with coterie.LocalCluster(1, data_dir=tmp_path) as cluster, cluster.client() as client:
+    with new_cluster(1, data_dir=tmp_path) as cluster, cluster.client() as client:
         client.cache("c")["k"] = b"embedded"
     with (
         pytest.raises(coterie.Unavailable, match="give every node the same --store"),
-        coterie.LocalCluster(1, data_dir=tmp_path, store=redis.url),
+        new_cluster(1, data_dir=tmp_path, store=redis.url),
     ):
         pass
-    with coterie.LocalCluster(1, data_dir=tmp_path) as cluster, cluster.client() as client:
+    with new_cluster(1, data_dir=tmp_path) as cluster, cluster.client() as client:
         assert client.cache("c")["k"] == b"embedded"
 
 
 def test_an_invalid_store_is_refused_at_once() -> None:
     with pytest.raises(ValueError, match="embedded nor redis://"):
-        coterie.LocalCluster(3, store="http://user:secret@host")
+        new_cluster(3, store="http://user:secret@host")
 
 
 def test_store_faults_reach_users_with_their_cause():
     with (
         redis_server(password="secret") as server,
-        coterie.LocalCluster(1, store=server.url) as cluster,
+        new_cluster(1, store=server.url) as cluster,
         cluster.client() as client,
         cluster.client(timeout=4) as hasty,
     ):
@@ -252,7 +252,7 @@ def test_a_dirty_line_is_written_back_to_redis(clients: list[coterie.Client]) ->
 def test_calls_wait_for_a_redis_restart():
     with (
         redis_server(append=True) as server,
-        coterie.LocalCluster(1, store=server.url) as cluster,
+        new_cluster(1, store=server.url) as cluster,
         cluster.client(timeout=40) as client,
         ThreadPoolExecutor(6) as pool,
     ):
@@ -284,7 +284,7 @@ def test_nodes_from_an_older_copy_are_refused_with_a_step_that_works(redis, tmp_
     @contextlib.contextmanager
     def cache_in(directory, timeout=30):
         with (
-            coterie.LocalCluster(1, data_dir=tmp_path / directory, store=redis.url) as cluster,
+            new_cluster(1, data_dir=tmp_path / directory, store=redis.url) as cluster,
             cluster.client(timeout=timeout) as client,
         ):
             yield client.cache("c")

@@ -18,6 +18,7 @@ from coterie.nodes import descriptors
 from coterie.nodes.files import replace_file
 from coterie.nodes.storage.disk import FileDisk, NoDescriptor, disk_error
 
+from support.clusters import new_cluster
 from support.http_client import http_request
 from support.processes import clean_environment, until
 
@@ -49,7 +50,7 @@ def handshake(kind):
 
 @pytest.fixture
 def node():
-    with coterie.LocalCluster(1) as cluster:
+    with new_cluster(1) as cluster:
         resource.prlimit(cluster.pid(0), resource.RLIMIT_NOFILE, (LIMIT, LIMIT))
         yield cluster
 
@@ -100,7 +101,7 @@ def test_a_burst_of_connections_leaves_storage_and_health_working(node, port):
 @linux
 @pytest.mark.slow
 def test_a_client_that_is_refused_is_not_told_that_its_key_is_wrong():
-    with coterie.LocalCluster(1, keys=True) as node, node.client(timeout=20) as client:
+    with new_cluster(1, keys=True) as node, node.client(timeout=20) as client:
         client.locks()
         pid = node.pid(0)
         lowest_free = min(set(range(LIMIT)) - set(map(int, os.listdir(f"/proc/{pid}/fd"))))

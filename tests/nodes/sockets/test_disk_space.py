@@ -11,6 +11,7 @@ import coterie
 from coterie.bench.harness.clusters import disk_of
 from coterie.nodes.admin.administration import Administration
 
+from support.clusters import new_cluster
 from support.processes import DEADLINE_S, until
 
 pytestmark = pytest.mark.slow
@@ -21,7 +22,7 @@ MIB = 1 << 20
 def test_a_damaged_file_on_the_leader_is_repaired_and_all_is_delivered() -> None:
     bodies = [random.Random(number).randbytes(4096) for number in range(100)]
     with (
-        coterie.LocalCluster(3, env={"COTERIE_QUEUE_MEMORY_BYTES": "1MiB"}) as cluster,
+        new_cluster(3, env={"COTERIE_QUEUE_MEMORY_BYTES": "1MiB"}) as cluster,
         cluster.client(timeout=DEADLINE_S) as client,
     ):
         queue = client.queue("jobs", visibility=3600)
@@ -64,7 +65,7 @@ def leadership(cluster: coterie.LocalCluster, group: str) -> tuple[str, int]:
 
 
 def test_disk_space_comes_back_after_a_cache_is_cleared() -> None:
-    with coterie.LocalCluster(1) as cluster, cluster.client(timeout=DEADLINE_S) as client:
+    with new_cluster(1) as cluster, cluster.client(timeout=DEADLINE_S) as client:
         cache, data = client.cache("values"), cluster.data_dir / "node1"
         for key in range(96):
             cache.set(str(key), bytes(MIB // 4))

@@ -6,6 +6,7 @@ import pytest
 
 import coterie
 
+from support.clusters import new_cluster
 from support.http_client import http_request
 from support.processes import until
 
@@ -27,7 +28,7 @@ def limit_files(cluster, size):
 @pytest.mark.slow
 @pytest.mark.skipif(not hasattr(resource, "prlimit"), reason="needs prlimit (Linux)")
 def test_callers_get_disk_full_and_the_nodes_resume():
-    with coterie.LocalCluster(3) as cluster, cluster.client(timeout=30) as client:
+    with new_cluster(3) as cluster, cluster.client(timeout=30) as client:
         jobs = client.queue("jobs")
         jobs.put(bytes(200_000))
         await_health(cluster, "healthy")

@@ -10,6 +10,7 @@ import coterie
 from coterie.clients.settings import Settings, settings
 from coterie.nodes.gateway import cluster as gateway_cluster
 
+from support.clusters import new_cluster
 from support.http_client import (
     Reply,
     at_own_gateway,
@@ -147,6 +148,6 @@ def test_the_first_request_builds_no_codec_on_the_nodes_loop(tmp_path) -> None:
         "    return build(plugins)\n"
         "wire_codec._build = build"
     )
-    with coterie.LocalCluster(1, env=node.env) as cluster:
+    with new_cluster(1, env=node.env) as cluster:
         assert http_request(cluster.http[0], "GET", "/cache/a/k").status == 404
     assert threads.read_text().split() == ["False"]

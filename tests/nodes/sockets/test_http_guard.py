@@ -17,6 +17,7 @@ from coterie.nodes.gateway import guard, server
 from coterie.nodes.gateway.connections import CONNECTIONS_MAX
 from coterie.nodes.gateway.routing import BODY_BYTES_MAX
 
+from support.clusters import new_cluster
 from support.http_client import (
     Reply,
     at_own_gateway,
@@ -52,7 +53,7 @@ def node(cluster: coterie.LocalCluster) -> str:
 @pytest.fixture(scope="module")
 def guarded() -> Iterator[coterie.LocalCluster]:
     """A cluster of one node that asks for a token."""
-    with coterie.LocalCluster(1, env={"COTERIE_HTTP_TOKEN": TOKEN}) as cluster:
+    with new_cluster(1, env={"COTERIE_HTTP_TOKEN": TOKEN}) as cluster:
         yield cluster
 
 

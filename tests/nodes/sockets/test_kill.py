@@ -12,6 +12,7 @@ import pytest
 import coterie
 from coterie.nodes.demo.command import PYTHON, LockRun
 
+from support.clusters import new_cluster
 from support.contention import make_progress, under_load
 from support.healing import agreed, heal, locate, recorded
 from support.processes import DEADLINE_S, script, until
@@ -125,7 +126,7 @@ def test_clients_go_on_after_all_were_killed(whole: coterie.LocalCluster) -> Non
 
 def test_a_wiped_node_comes_back_and_counts_again() -> None:
     """It lost its disk: under a new incarnation it is filled, and then the quorum can be it."""
-    with coterie.LocalCluster(3) as cluster:
+    with new_cluster(3) as cluster:
         before = {member.node: member.incarnation for member in recorded(cluster.endpoints).members}
 
         async def trouble(act: LockRun) -> None:

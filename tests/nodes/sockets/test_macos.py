@@ -8,9 +8,10 @@ from unittest.mock import Mock
 
 import pytest
 
-import coterie
 from coterie.clients.cli.child_process import Guard
 from coterie.nodes import files, identity, ports, system
+
+from support.clusters import new_cluster
 
 SITE = """
 import os, time
@@ -27,7 +28,7 @@ def test_a_relaxed_node_survives_pause_and_kill(tmp_path, monkeypatch):
     monkeypatch.delattr(os, "waitid")
     (tmp_path / "sitecustomize.py").write_text(SITE)
     env = {"COTERIE_DURABILITY": "relaxed", "PYTHONPATH": str(tmp_path)}
-    with coterie.LocalCluster(1, env=env) as cluster:
+    with new_cluster(1, env=env) as cluster:
         with cluster.client() as client:
             client.event("ready", durable=True).set()
         for action in (cluster.pause, cluster.pause, cluster.resume, cluster.kill, cluster.restart):

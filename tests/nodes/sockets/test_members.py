@@ -20,6 +20,7 @@ from coterie.nodes.admin.administration import Administration
 from coterie.nodes.demo.command import LockRun
 from coterie.protocols.placement.messages import MemberRow
 
+from support.clusters import new_cluster
 from support.contention import Holder, make_progress, under_load
 from support.ports import free_base
 from support.processes import coterie as command
@@ -51,7 +52,7 @@ def await_settled(cluster: coterie.LocalCluster) -> None:
 
 
 def test_a_node_that_is_added_counts_and_takes_its_share() -> None:
-    with coterie.LocalCluster(3) as cluster:
+    with new_cluster(3) as cluster:
         await_settled(cluster)
         index = cluster.add_node()
         assert index == 3
@@ -71,7 +72,7 @@ def test_a_node_that_is_added_counts_and_takes_its_share() -> None:
 
 def test_the_number_of_a_removed_node_is_never_used_again(tmp_path: Path) -> None:
     data = tmp_path / "data"
-    with coterie.LocalCluster(3, data_dir=data) as cluster:
+    with new_cluster(3, data_dir=data) as cluster:
         with cluster.client() as client, client.lock("before"):
             cluster.remove_node(1)
         assert len(cluster.endpoints) == len(cluster.http) == 2
@@ -84,8 +85,8 @@ def test_the_number_of_a_removed_node_is_never_used_again(tmp_path: Path) -> Non
         endpoints = cluster.endpoints
         assert cluster.leader() in (0, 2, 3)
     with pytest.raises(ValueError, match="a cluster of 3"):
-        coterie.LocalCluster(4, data_dir=data).start()
-    with coterie.LocalCluster(3, data_dir=data) as cluster:
+        new_cluster(4, data_dir=data).start()
+    with new_cluster(3, data_dir=data) as cluster:
         assert cluster.endpoints == endpoints
         assert processes_of(data / "node2") == []
         assert cluster.add_node() == 4
@@ -95,7 +96,7 @@ def test_the_number_of_a_removed_node_is_never_used_again(tmp_path: Path) -> Non
 
 
 def test_a_dead_node_can_be_removed_and_the_last_one_cannot() -> None:
-    with coterie.LocalCluster(3) as cluster:
+    with new_cluster(3) as cluster:
         cluster.kill(2)
         cluster.remove_node(2)
         assert set(rows(cluster)) == {"node1", "node2"}
@@ -112,7 +113,7 @@ def test_a_dead_node_can_be_removed_and_the_last_one_cannot() -> None:
 def test_from_one_to_three_to_five_and_back_under_load() -> None:
     """Every node of the beginning goes, the leader among them; no lock is held twice, no grant is
     lost, no client sees an error."""
-    with coterie.LocalCluster(1) as cluster:
+    with new_cluster(1) as cluster:
         holder = Holder(cluster, 20)
 
         def five_vote() -> bool:
@@ -141,7 +142,7 @@ def test_from_one_to_three_to_five_and_back_under_load() -> None:
 def test_a_join_survives_a_kill(role: str) -> None:
     """Whoever dies when the change is half done: it is done or goes on, and nothing is lost. That a
     leader alone dies is left to the simulator (test_membership.py and every world)."""
-    with coterie.LocalCluster(3) as cluster, ThreadPoolExecutor(4) as pool:
+    with new_cluster(3) as cluster, ThreadPoolExecutor(4) as pool:
         holder = Holder(cluster, 5)
 
         async def trouble(act: LockRun) -> None:
@@ -292,7 +293,7 @@ def test_a_node_that_requires_another_partition_count_is_not_added(
 def test_waiting_for_an_absent_node_times_out(tmp_path: Path) -> None:
     port = free_base(1)
     address = f"127.0.0.1:{port}"
-    with coterie.LocalCluster(1) as cluster:
+    with new_cluster(1) as cluster:
         await_settled(cluster)
         code, reported = typed(cluster, tmp_path, "member", "add", "node2", address)
         assert code == 0

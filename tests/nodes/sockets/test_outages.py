@@ -4,8 +4,7 @@ import time
 
 import pytest
 
-import coterie
-
+from support.clusters import new_cluster
 from support.ports import free_base
 from support.processes import coterie as command
 from support.processes import until
@@ -25,7 +24,7 @@ def test_time_passes_in_a_pause_a_backup_and_a_dead_cluster(tmp_path):
         assert done.returncode == 0, done.stderr
 
     with (
-        coterie.LocalCluster(3, data_dir=tmp_path / "old") as old,
+        new_cluster(3, data_dir=tmp_path / "old") as old,
         old.client(timeout=30) as client,
     ):
         cache = client.cache("c")
@@ -47,7 +46,7 @@ def test_time_passes_in_a_pause_a_backup_and_a_dead_cluster(tmp_path):
     for name, *how in [("a", "snapshot", "restore", "backup"), ("b", "recover", "old")]:
         run(*how, "--data", name, "--nodes", 1, "--port", free_base())
         with (
-            coterie.LocalCluster(1, data_dir=tmp_path / name) as new,
+            new_cluster(1, data_dir=tmp_path / name) as new,
             new.client(timeout=30) as client,
         ):
             assert dict(client.cache("c").items()) == {"long": b"v"}

@@ -10,7 +10,6 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-import coterie
 from coterie.nodes import identity
 from coterie.nodes.admin.status import collect
 from coterie.nodes.cli.recover import recover
@@ -29,6 +28,7 @@ from coterie.protocols.records import (
     StateRecord,
 )
 
+from support.clusters import new_cluster
 from support.ports import free_base
 from support.processes import until
 
@@ -42,7 +42,7 @@ VALUES = {f"key {n}": b"%d" % n for n in range(100)}
 def stopped(tmp_path_factory):
     """The directory of a killed cluster whose node3 missed the writes, and its last token."""
     data = tmp_path_factory.mktemp("recover") / "old"
-    with coterie.LocalCluster(3, data_dir=data) as cluster, cluster.client(timeout=30) as client:
+    with new_cluster(3, data_dir=data) as cluster, cluster.client(timeout=30) as client:
         client.cache("values").set_many(dict.fromkeys(VALUES, b"old"))
         cluster.kill(2)
         client.cache("values").set_many(VALUES)
@@ -108,7 +108,7 @@ def test_one_read_only_survivor_gives_back_its_whole_log(stopped, old, new, caps
     before = contents(old)
     assert "may be missing from groups 0 to 12" in run(node, to=new, nodes=3)
     assert contents(old) == before
-    with coterie.LocalCluster(3, data_dir=new) as cluster, cluster.client(timeout=30) as client:
+    with new_cluster(3, data_dir=new) as cluster, cluster.client(timeout=30) as client:
         assert dict(client.cache("values").items()) == VALUES
         jobs = client.queue("jobs")
         assert [jobs.get(timeout=30).body for _ in VALUES] == list(VALUES.values())
@@ -138,7 +138,7 @@ def test_lost_partitions_start_empty_above_earlier_restores(old, new, tmp_path):
     output = run(first, to=new)
     assert "group 3 is damaged" in output and "no survivor holds groups 3, 4" in output
     assert verify_snapshot(snapshot(new, 4)).header.number > 2 * RISE
-    with coterie.LocalCluster(1, data_dir=new) as cluster, cluster.client(timeout=30) as client:
+    with new_cluster(1, data_dir=new) as cluster, cluster.client(timeout=30) as client:
         cache = client.cache("values")
         assert set() < set(cache.items()) < set(VALUES.items())
         cache.set_many(VALUES)
@@ -174,7 +174,7 @@ def test_the_step_that_status_names_recovers_from_a_second_lost_disk(old, new):
     for group in range(1, 13):
         configure(old / "node1", group, lambda m: replace(m, voter=m.node != "node3"))
     shutil.rmtree(old / "node2")
-    with coterie.LocalCluster(3, data_dir=old) as cluster:
+    with new_cluster(3, data_dir=old) as cluster:
 
         def lost():
             errors = collect(cluster.endpoints).diagnosis.errors
@@ -186,7 +186,7 @@ def test_the_step_that_status_names_recovers_from_a_second_lost_disk(old, new):
 
         until(lost, "the diagnosis of all partitions, with its next step")
     run(old, to=new)
-    with coterie.LocalCluster(1, data_dir=new) as cluster, cluster.client(timeout=30) as client:
+    with new_cluster(1, data_dir=new) as cluster, cluster.client(timeout=30) as client:
         assert dict(client.cache("values").items()) == VALUES
         jobs = client.queue("jobs")
         assert [jobs.get(timeout=30).body for _ in VALUES] == list(VALUES.values())

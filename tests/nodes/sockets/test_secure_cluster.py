@@ -17,6 +17,7 @@ from coterie.bus import keys
 from coterie.clients.runtime import driver
 from coterie.clients.runtime.context import SharedContext
 
+from support.clusters import new_cluster
 from support.ports import find_free
 from support.processes import running, until
 
@@ -50,7 +51,7 @@ def wait(*flags):
 
 @pytest.fixture(scope="module")
 def secure():
-    with coterie.LocalCluster(1, keys=True) as cluster:
+    with new_cluster(1, keys=True) as cluster:
         keys.save(cluster.data_dir / "unknown", keys.load(cluster.keys).issue("web"))
         keys.save(cluster.data_dir / "foreign", keys.new_cluster()[1])
         yield cluster
@@ -127,7 +128,7 @@ def test_every_socket_of_a_client_is_encrypted(secure, monkeypatch):
 
 def test_a_local_cluster_ignores_the_keys_of_the_environment(secure, monkeypatch):
     monkeypatch.setenv("COTERIE_KEYS", secure.keys)
-    with coterie.LocalCluster(1) as plain, plain.client() as client:
+    with new_cluster(1) as plain, plain.client() as client:
         assert client.cache("c").incr("n") == 1
         assert "runs without keys" in run("status", "--endpoints", plain.endpoints[0], code=77)
 

@@ -6,8 +6,9 @@ import time
 
 import pytest
 
-import coterie
 from coterie.nodes.admin.status import COLUMNS, Observer, rows, summary, to_json
+
+from support.clusters import new_cluster
 
 pytestmark = pytest.mark.slow
 
@@ -17,7 +18,7 @@ PAUSE_S = 0.6
 
 def test_short_pauses_lose_no_volatile_value_and_a_hung_leader_is_replaced():
     values = {f"k{number}": b"v" for number in range(100)}
-    with coterie.LocalCluster() as cluster, cluster.client() as client:
+    with new_cluster() as cluster, cluster.client() as client:
         cache = client.cache("pages", durable=False)
         cache.set_many(values)
         for paused in ([0], [1, 2], [0, 1, 2]):
@@ -34,7 +35,7 @@ def test_short_pauses_lose_no_volatile_value_and_a_hung_leader_is_replaced():
 
 
 def test_status_shows_a_paused_node_as_slow_and_a_killed_one_as_silent():
-    with coterie.LocalCluster() as cluster, Observer(cluster.endpoints) as observer:
+    with new_cluster() as cluster, Observer(cluster.endpoints) as observer:
         assert not observer.sample().slow
         cluster.pause(1)
         cluster.kill(2)

@@ -24,6 +24,7 @@ from coterie.nodes.storage.verify import verify_log, verify_snapshot
 from coterie.protocols.coordination.plugin import VALUE_BYTES_MAX
 from coterie.protocols.session.messages import ListSessions, SessionList
 
+from support.clusters import new_cluster
 from support.contention import Holder, make_progress, under_load
 from support.processes import DEADLINE_S, script, until
 
@@ -105,7 +106,7 @@ def all_terms(cluster: coterie.LocalCluster) -> dict[str, dict[str, int]]:
 def test_the_data_stay_bounded_and_all_is_there_after_a_restart(tmp_path: Path) -> None:
     """Twelve groups were idle since the first day and pin nothing, nor does a message that nobody
     reads; their votes survive."""
-    with coterie.LocalCluster(3, data_dir=tmp_path / "data", env=SMALL) as cluster:
+    with new_cluster(3, data_dir=tmp_path / "data", env=SMALL) as cluster:
         with cluster.client() as client:
             client.queue("unread").put(b"from the first day")
         holder = Holder(cluster, 50)
@@ -140,7 +141,7 @@ def verified(data: Path) -> None:
 def test_a_follower_is_filled_by_a_snapshot_under_load(lost: str) -> None:
     """It lost its disk, or was away while the others forgot what it lacks. Then its vote counts:
     with another one dead it is the majority."""
-    with coterie.LocalCluster(3, env=SMALL) as cluster:
+    with new_cluster(3, env=SMALL) as cluster:
         holder = Holder(cluster, 50)
         follower = (cluster.leader() + 1) % 3
         others = [node for node in NODES if node != follower]
@@ -173,7 +174,7 @@ def votes(cluster: coterie.LocalCluster, node: int) -> bool:
 
 def test_kills_during_log_compaction_lose_nothing() -> None:
     """All nodes die again and again in the midst of snapshots and removals; nothing is lost."""
-    with coterie.LocalCluster(3, env=SMALL) as cluster:
+    with new_cluster(3, env=SMALL) as cluster:
         holder = Holder(cluster, 50)
 
         async def trouble(act: LockRun) -> None:
@@ -232,7 +233,7 @@ def left_ms(cluster: coterie.LocalCluster) -> int:
 def test_a_restart_of_all_keeps_what_is_left_of_a_session(tmp_path: Path) -> None:
     """It neither begins anew with its full 60 s nor ends before its time. Up to 5 s may come back:
     so often log time is written when nothing happens."""
-    with coterie.LocalCluster(3, env=SMALL) as cluster:
+    with new_cluster(3, env=SMALL) as cluster:
         with script(LEFT_BEHIND.format(endpoints=cluster.endpoints), tmp_path) as program:
             assert program.stdout is not None
             assert program.stdout.readline() == "held\n"

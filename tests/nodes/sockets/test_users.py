@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from coterie import LocalCluster, PermissionDenied
+from coterie import PermissionDenied
 from coterie.__main__ import cli
 from coterie.bus import keys
 from coterie.nodes.config.configuration import ConfigurationError, NodeConfiguration
@@ -22,6 +22,7 @@ from coterie.nodes.gateway import permissions
 from coterie.nodes.gateway.server import Gateway, GatewayOptions
 from coterie.protocols.users.rules import KINDS
 
+from support.clusters import new_cluster
 from support.fixtures import secure_cluster  # noqa: F401
 from support.http_client import http_request
 from support.ports import free_base
@@ -275,7 +276,7 @@ def test_a_restored_cluster_knows_the_token_and_serves_https(cluster, tmp_path, 
     assert run(cluster, "snapshot", "save", backup).exit_code == 0
     options = ("--data", data, "--nodes", 1, "--port", free_base(1))
     assert run(cluster, "snapshot", "restore", backup, *options).exit_code == 0
-    with LocalCluster(1, data_dir=data, keys=True, env=tls) as restored:
+    with new_cluster(1, data_dir=data, keys=True, env=tls) as restored:
         address = restored.http[0].partition("//")[2]
         with pytest.raises((OSError, HTTPException)):
             http_request(f"http://{address}", "GET", "/live")

@@ -7,7 +7,6 @@ import shutil
 import pytest
 from click.testing import CliRunner
 
-import coterie
 from coterie.nodes import identity
 from coterie.nodes.cli.snapshot import save
 from coterie.nodes.cli.verify import wal
@@ -23,6 +22,8 @@ from coterie.nodes.storage.wal import CorruptLog, ForeignLog
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import NOOP, Entry, EntryRecord
 
+from support.clusters import new_cluster
+
 pytestmark = pytest.mark.slow
 
 PEERS = "node1=127.0.0.1:7001"  # only written to the directory
@@ -32,7 +33,7 @@ PEERS = "node1=127.0.0.1:7001"  # only written to the directory
 def intact(tmp_path_factory):
     """A directory with a snapshot of every group, and the files that a start adds."""
     work = tmp_path_factory.mktemp("verify")
-    with coterie.LocalCluster(1) as cluster, cluster.client(timeout=30) as client:
+    with new_cluster(1) as cluster, cluster.client(timeout=30) as client:
         client.cache("values").set_many({f"key {n}": b"value" for n in range(100)})
         arguments = [str(work / "backup"), "--endpoints", ",".join(cluster.endpoints)]
         assert CliRunner().invoke(save, arguments).exit_code == 0
