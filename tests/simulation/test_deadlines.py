@@ -88,7 +88,7 @@ def test_an_idle_group_keeps_a_deadline_of_half_an_hour_over_a_failover(
     opened = sim.open(30 * MINUTE_S)
     sim.scheduler.run_until(opened + 17 * MINUTE_S + 3.3)
     leader = sim.until_led()
-    leader.crash()
+    leader.crash(power=False)
     sim.scheduler.run_until(sim.scheduler.now + 2.0)
     leader.start()
     late_s = sim.expired_at(opened + 31 * MINUTE_S) - opened - 30 * MINUTE_S

@@ -205,7 +205,7 @@ def test_the_grace_does_not_extend_an_unheard_followers_trust_in_its_users():
     for _ in range(200):
         freshness.update(cluster.group("n2"), cluster.time)
         cluster.advance(0.01)
-    assert cut_at < freshness.until <= cut_at + TIMEOUT_S + BEAT_S + STALE_S
+        assert cut_at < freshness.until <= cut_at + TIMEOUT_S + BEAT_S + STALE_S
 
 
 def test_an_unheard_follower_gets_no_empty_appends():
