@@ -12,7 +12,7 @@ import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
 from coterie.protocols.lock.deadlock import Search
-from coterie.protocols.lock.messages import Acquire, BeginTransaction, Withdraw
+from coterie.protocols.lock.messages import Acquire, BeginTransaction, Queued, Withdraw
 from coterie.protocols.lock.resolver import BACKWARDS_MAX
 from coterie.protocols.lock.sweep import SLICE
 from coterie.protocols.lock.table import LockTable
@@ -51,10 +51,20 @@ class Crowd:
         owner: int = self.do(BeginTransaction()).transaction
         return owner
 
-    def wait(self, name: str) -> None:
+    def wait(self, name: str) -> Any:
         """Begin to wait, which looks for a cycle, and leave again."""
-        wait = self.do(Acquire(name, owner=self.root)).wait
-        self.do(Withdraw(wait))
+        result = self.do(Acquire(name, owner=self.root))
+        self.do(Withdraw(result.wait))
+        return result
+
+    def waits(self) -> dict[str, list[int]]:
+        return {name: list(waits) for name, waits in self.table.index.waits.items()}
+
+    def measure_wait(self, benchmark: BenchmarkFixture, name: str) -> None:
+        """There is no cycle, so the request must be queued and no other wait aborted."""
+        before = self.waits()
+        assert isinstance(benchmark(self.wait, name), Queued)
+        assert self.waits() == before
 
 
 POPULAR = pytest.mark.parametrize("popular", [False, True])
@@ -73,7 +83,7 @@ def test_ten_thousand_waits_of_one_name(
         if holding:
             crowd.do(Acquire(f"own/{number}", owner=owner))
         crowd.do(Acquire("crowded", shared=number % 3 == 0, owner=owner))
-    benchmark(lambda: crowd.wait("crowded"))
+    crowd.measure_wait(benchmark, "crowded")
 
 
 @POPULAR
@@ -86,7 +96,7 @@ def test_ten_thousand_waits_of_two_names(benchmark: BenchmarkFixture, popular: b
         owner = crowd.begin()
         for name in ("crowded", "other"):
             crowd.do(Acquire(name, owner=owner))
-    benchmark(lambda: crowd.wait("crowded"))
+    crowd.measure_wait(benchmark, "crowded")
 
 
 @POPULAR
@@ -99,7 +109,7 @@ def test_nine_thousand_that_share_a_name_and_wait(
         owner = crowd.begin()
         crowd.do(Acquire("crowded", shared=True, owner=owner))
         crowd.do(Acquire("gate", owner=owner))
-    benchmark(lambda: crowd.wait("crowded"))
+    crowd.measure_wait(benchmark, "crowded")
 
 
 @POPULAR
@@ -113,7 +123,7 @@ def test_ten_thousand_waits_of_5000_names(benchmark: BenchmarkFixture, popular: 
         crowd.do(Acquire(f"lock/{source.randrange(number)}", owner=owner))
     for number in range(WAITS // 2):
         crowd.do(Acquire(f"lock/{number}"))
-    benchmark(lambda: crowd.wait(f"lock/{len(owners) - 1}"))
+    crowd.measure_wait(benchmark, f"lock/{len(owners) - 1}")
 
 
 @POPULAR
@@ -125,7 +135,7 @@ def test_a_chain_of_5000_owners(benchmark: BenchmarkFixture, popular: bool) -> N
         crowd.do(Acquire(f"lock/{number}", owner=owner))
     for number, owner in enumerate(owners[:-1]):
         crowd.do(Acquire(f"lock/{number + 1}", owner=owner))
-    benchmark(lambda: crowd.wait("lock/0"))
+    crowd.measure_wait(benchmark, "lock/0")
 
 
 def test_a_slice_of_the_sweep(benchmark: BenchmarkFixture) -> None:
@@ -136,7 +146,11 @@ def test_a_slice_of_the_sweep(benchmark: BenchmarkFixture) -> None:
     for number, owner in enumerate(owners[:-1]):
         crowd.do(Acquire(f"lock/{number + 1}", owner=owner))
 
-    def first_slice() -> None:
-        Search(crowd.table.index, crowd.table.alive, crowd.table.index.owners).advance(SLICE)
+    def first_slice() -> Search:
+        search = Search(crowd.table.index, crowd.table.alive, crowd.table.index.owners)
+        assert search.advance(SLICE) is None
+        return search
 
-    benchmark(first_slice)
+    search = benchmark(first_slice)
+    assert SLICE <= search.visited < 2 * SLICE
+    assert not search.finished

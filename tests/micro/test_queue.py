@@ -116,7 +116,11 @@ def test_begin_a_snapshot_of_100_000(benchmark: BenchmarkFixture, applier: Appli
     applier.fill(100_000)
     for _ in range(40):
         applier.lease()
-    benchmark(applier.table.snapshot)
+    expected = list(applier.table.snapshot())
+    begun = benchmark(applier.table.snapshot)
+    applier.lease()
+    assert list(begun) == expected
+    assert list(applier.table.snapshot()) != expected
 
 
 def test_encode_a_snapshot_of_100_000(benchmark: BenchmarkFixture, applier: Applier) -> None:

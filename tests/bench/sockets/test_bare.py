@@ -17,9 +17,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize("durability", ["fsync", "relaxed"])
 def test_a_run_reports_operations_and_cpu_time_per_process(durability: str) -> None:
-    for seconds in (0.2, 2, 20):  # On a busy machine no operation may end within a short run.
-        if (figures := run_bare(4, seconds, durability)).operations:
-            break
+    figures = run_bare(4, 2, durability)
     assert figures.operations > 0
     assert figures.durability == durability
     assert set(figures.cpu_s) == {"node1", "node2", "node3", "client"}
