@@ -34,7 +34,7 @@ class Measured(NamedTuple):
 def measure(name: str, catches: int, seeds: int) -> Measured:
     """Run seeds from 1 without one safeguard until enough of them have failed."""
     gc.set_threshold(50_000, 20, 100)
-    remove, options, _ = SAFEGUARDS[name]
+    remove, options, *_ = SAFEGUARDS[name]
     caught: list[int] = []
     cause, seed = "", 0
     with pytest.MonkeyPatch.context() as patch:
@@ -50,7 +50,7 @@ def measure(name: str, catches: int, seeds: int) -> Measured:
 
 
 def row(measured: Measured) -> str:
-    remove, options, _ = SAFEGUARDS[measured.name]
+    remove, options, *_ = SAFEGUARDS[measured.name]
     what = (remove.__doc__ or "").strip().rstrip(".")
     flags = options.arguments().strip() or "default"
     if not measured.caught:

@@ -1,4 +1,4 @@
-"""The batch of default seeds that CI runs finds faults that need several features at once."""
+"""Runs with default options find faults that need several features at once."""
 
 import re
 
@@ -10,8 +10,8 @@ from support.safeguards import SAFEGUARDS
 
 pytestmark = pytest.mark.slow
 
-CI_SEEDS = range(1, 161)
-"""Those of the simulate step in .ci/run."""
+SEEDS = range(1, 5_001)
+"""So many that no particular seed matters. A batch ends at its first failure."""
 
 
 def reorders_with_mixed_caches(run):
@@ -40,7 +40,7 @@ def test_default_seeds_catch_the_removal(name, is_likely, symptom):
     """Only likely and cheap seeds run. The one that fails must pass with the safeguard."""
     with pytest.MonkeyPatch.context() as patch, pytest.raises(Failed) as caught:
         SAFEGUARDS[name].remove(patch)
-        for run in filter(is_likely, map(Simulation, CI_SEEDS)):
+        for run in filter(is_likely, map(Simulation, SEEDS)):
             run.run()
     assert re.search(symptom, caught.value.cause), caught.value.cause
     Simulation(caught.value.seed).run()

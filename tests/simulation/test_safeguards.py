@@ -1,8 +1,4 @@
-"""Removing any safeguard must make a test fail.
-
-The simulator catches most removals within a few seeds. The others name a unit test, which runs in a
-subprocess: `pytest --without SAFEGUARD tests/…`.
-"""
+"""Each safeguard has a scripted case that fails without it."""
 
 from __future__ import annotations
 
@@ -10,49 +6,42 @@ import os
 import re
 import subprocess
 import sys
-from pathlib import Path
+from xml.etree import ElementTree
 
 import pytest
-
-from coterie.bench.verification.simulation.simulator import Failed, simulate
 
 from support.safeguards import SAFEGUARDS
 
 pytestmark = pytest.mark.slow
 
-SEEDS = range(1, 61)
-"""The rarest removal left to the simulator fails about one seed in six."""
-
-PYTEST = (sys.executable, "-m", "pytest", "-p", "xdist", "-n0", "-q", "--tb=no")
+PLUGINS = ("-pxdist", "-ptimeout", "-psupport.without_safeguards")
 ASSERTED = re.compile(
-    r"^FAILED .* - (assert|AssertionError|Failed: DID NOT RAISE|support.cache_harness.Stale)", re.M
+    r'(failed on \w+ with ")?'  # Some fixtures check invariants.
+    r"(assert|AssertionError|Failed: DID NOT RAISE|\S+\.(Stale|Violation))"
 )
+"""Any other exception may come from a patch that no longer fits the code."""
 
 
-@pytest.mark.parametrize("name", [name for name, of in SAFEGUARDS.items() if not of.test])
-def test_the_simulator_catches_the_removal(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    remove, options, _ = SAFEGUARDS[name]
-    remove(monkeypatch)
-    for seed in SEEDS:
-        try:
-            simulate(seed, options)
-        except Failed as failed:
-            assert f"coterie simulate --seed {seed}{options.arguments()}" in str(failed)
-            assert isinstance(failed.__cause__, AssertionError), "a defect, not a broken promise"
-            return
-    pytest.fail(f"{len(SEEDS)} runs went well without the rule: {remove.__doc__}")
-
-
-@pytest.mark.parametrize("name", [name for name, of in SAFEGUARDS.items() if of.test])
-def test_a_unit_test_catches_the_removal(name: str, root: Path) -> None:
-    test = SAFEGUARDS[name].test
+@pytest.fixture(scope="module")
+def results(root, tmp_path_factory):
+    """The JUnit report of one run of all the cases."""
+    report = tmp_path_factory.mktemp("safeguards") / "report.xml"
+    tests = sorted({f"tests/{safeguard.test}" for safeguard in SAFEGUARDS.values()})
     run = subprocess.run(
-        [*PYTEST, "--without", name, f"tests/{test}"],
+        [sys.executable, "-m", "pytest", *PLUGINS, "--tb=line", f"--junitxml={report}", *tests],
         cwd=root,
-        env={**os.environ, "COLUMNS": "400", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        env={**os.environ, "PYTHONPATH": "tests", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         capture_output=True,
         text=True,
-        timeout=120,
     )
     assert run.returncode == pytest.ExitCode.TESTS_FAILED, run.stdout + run.stderr
-    assert ASSERTED.search(run.stdout), run.stdout
+    return ElementTree.parse(report)
+
+
+@pytest.mark.parametrize("name", SAFEGUARDS)
+def test_a_scripted_case_fails_without_the_safeguard(name, results):
+    failures = results.findall(f".//property[@value='{name}']/../../*[@message]")
+    messages = [failure.get("message") for failure in failures]
+    assert any(ASSERTED.match(message) for message in messages), (
+        f"pytest --without {name} tests/{SAFEGUARDS[name].test} gave {messages or 'no failure'}"
+    )

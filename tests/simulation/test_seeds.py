@@ -18,8 +18,9 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_run_passes_with_each_fault_alone(kind: str) -> None:
     """Without partitions, because some faults skip or wait in runs with caches or queues."""
-    summary = simulate(7, Options(seconds=4.0, groups=1, faults=kind))
-    assert summary.faults.get(kind, 0) > 0 or kind == "replace_disk"
+    options = Options(seconds=4.0, groups=1, faults=kind)
+    # A fault is skipped while it would cost a majority, which may be so for a whole run.
+    assert any(simulate(seed, options).faults.get(kind) for seed in range(1, 31))
 
 
 @pytest.mark.parametrize(

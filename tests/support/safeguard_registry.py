@@ -14,22 +14,29 @@ Remove = Callable[[Patch], None]
 
 
 class Safeguard(NamedTuple):
-    """`remove` disables the safeguard. `options` expose its absence soonest. `test`
-    names a unit test that catches it where the simulator would need hundreds of seeds."""
+    """`remove` disables the safeguard, and `test` names the scripted case that then fails.
+
+    `options` expose the bug soonest in the simulator. A `common` one shows within a few seeds.
+    """
 
     remove: Remove
     options: Options
     test: str
+    common: bool
 
 
 SAFEGUARDS: dict[str, Safeguard] = {}
 
 
-def safeguard(faults: str = "", test: str = "", **options) -> Callable[[Remove], Remove]:
+def safeguard(
+    faults: str = "", *, test: str, common: bool = False, **options
+) -> Callable[[Remove], Remove]:
     """Register a function that removes the safeguard it is named after."""
 
     def register(remove: Remove) -> Remove:
-        SAFEGUARDS[remove.__name__] = Safeguard(remove, Options(faults=faults, **options), test)
+        SAFEGUARDS[remove.__name__] = Safeguard(
+            remove, Options(faults=faults, **options), test, common
+        )
         return remove
 
     return register

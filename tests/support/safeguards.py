@@ -1,4 +1,4 @@
-"""Mutation tests for the simulator: each function patches one safeguard out of production code.
+"""Mutation tests: each function patches one safeguard out of production code.
 
 A function is named after its safeguard, and its docstring describes the resulting bug.
 """
@@ -35,10 +35,10 @@ from coterie.protocols.raft.log import Log
 from coterie.protocols.raft.messages import AppendAccepted, RequestVote, VoteResponse
 from coterie.protocols.records import Entry, Snapshot
 
-from support import safeguards_cache, safeguards_disk, safeguards_raft
+from support import safeguards_cache, safeguards_disk, safeguards_queue, safeguards_raft
 from support.safeguard_registry import SAFEGUARDS, Patch, safeguard
 
-PARTS = (safeguards_cache, safeguards_disk, safeguards_raft)
+PARTS = (safeguards_cache, safeguards_disk, safeguards_queue, safeguards_raft)
 """Importing them registers their safeguards."""
 
 
@@ -55,19 +55,26 @@ def _hold_back_nothing(patch: Patch, *kinds: type) -> None:
     patch.setattr(turn.Turn, "write", hasty)
 
 
-@safeguard("crash_in_turn,power_cut")
+@safeguard(
+    "crash_in_turn,power_cut",
+    test="protocols/raft/test_paper.py::test_a_vote_leaves_only_when_it_is_durable",
+    common=True,
+)
 def vote_is_durable_before_it_is_sent(patch: Patch) -> None:
     """Votes, and requests for them, leave before they are on disk."""
     _hold_back_nothing(patch, VoteResponse, RequestVote)
 
 
-@safeguard()
+@safeguard(
+    test="protocols/raft/test_paper.py::test_an_acknowledgement_leaves_only_when_durable",
+    common=True,
+)
 def entries_are_durable_before_they_are_acknowledged(patch: Patch) -> None:
     """A follower acknowledges what is not on its disk."""
     _hold_back_nothing(patch, AppendAccepted)
 
 
-@safeguard()
+@safeguard(test="nodes/storage/test_log.py::test_a_torn_write_is_cut_and_written_over", common=True)
 def log_is_synced(patch: Patch) -> None:
     """The log is written and reported durable, but not synced."""
     append = node_log.Log._append
@@ -120,7 +127,11 @@ def votes_only_for_complete_logs(patch: Patch) -> None:
     patch.setattr(Log, "up_to_date", lambda self, index, term: True)
 
 
-@safeguard("crash,isolate")
+@safeguard(
+    "crash,isolate",
+    test="protocols/raft/test_paper.py::test_entries_of_earlier_terms_are_not_committed_by_counting",
+    common=True,
+)
 def commit_only_in_the_leaders_term(patch: Patch) -> None:
     """Entries of earlier terms are committed by counting (paper §5.4.2, figure 8)."""
 
@@ -154,7 +165,10 @@ def append_only_after_the_previous_entry(patch: Patch) -> None:
     patch.setitem(_handlers(), replication.AppendEntries, careless)
 
 
-@safeguard()
+@safeguard(
+    test="protocols/raft/test_paper.py::test_an_old_copy_of_an_append_truncates_nothing",
+    common=True,
+)
 def truncate_only_on_conflict(patch: Patch) -> None:
     """Old copies of appends cut off what follows them."""
     patch.setattr(Log, "known", lambda self, entries: 0)
@@ -184,7 +198,12 @@ def reads_wait_for_the_first_commit_of_the_term(patch: Patch) -> None:
     patch.setattr(replication, "send", early)
 
 
-@safeguard(replace_disks=True, groups=4)
+@safeguard(
+    replace_disks=True,
+    groups=4,
+    test="simulation/test_health.py::test_contact_with_the_leader_does_not_make_a_restarted_node_healthy",
+    common=True,
+)
 def health_requires_a_caught_up_voter(patch: Patch) -> None:
     """A node reports healthy as soon as it knows a leader of group 0."""
 
@@ -195,13 +214,22 @@ def health_requires_a_caught_up_voter(patch: Patch) -> None:
     patch.setattr(HealthMonitor, "check", check)
 
 
-@safeguard(replace_disks=True, groups=4)
+@safeguard(
+    replace_disks=True,
+    groups=4,
+    test="simulation/test_health.py::test_a_wiped_node_is_unhealthy_until_its_last_group_is_refilled",
+    common=True,
+)
 def health_covers_the_partitions(patch: Patch) -> None:
     """A node reports healthy as soon as it is a caught-up voter of group 0."""
     patch.setattr(HealthMonitor, "_partition_cause", lambda *_: None)
 
 
-@safeguard("replace_disk,isolate")
+@safeguard(
+    "replace_disk,isolate",
+    test="simulation/test_health.py::test_two_lost_disks_of_three_call_for_recovery",
+    common=True,
+)
 def a_new_disk_is_a_new_incarnation(patch: Patch) -> None:
     """A node that lost its disk keeps its incarnation."""
     wipe = simulated_node.SimulatedNode.wipe
@@ -214,7 +242,10 @@ def a_new_disk_is_a_new_incarnation(patch: Patch) -> None:
     patch.setattr(simulated_node.SimulatedNode, "wipe", keep)
 
 
-@safeguard()
+@safeguard(
+    test="protocols/test_replica.py::test_a_copy_is_answered_again_and_not_applied_again",
+    common=True,
+)
 def operations_are_remembered(patch: Patch) -> None:
     """A repeated operation is applied again."""
 
@@ -276,7 +307,11 @@ def a_client_gives_up_in_time(patch: Patch) -> None:
     patch.setattr(core_records.Session, "renew", generous)
 
 
-@safeguard("crash,isolate")
+@safeguard(
+    "crash,isolate",
+    test="clients/core/test_partitions.py::test_a_time_bound_is_kept_by_a_retry",
+    common=True,
+)
 def a_call_at_a_partition_keeps_its_number(patch: Patch) -> None:
     """A retry to a partition is sent as a new request."""
 
@@ -352,7 +387,11 @@ def snapshots_are_never_mixed(patch: Patch) -> None:
     patch.setattr(snapshots.Snapshots, "_receiving", receiving)
 
 
-@safeguard("slow_disk,crash")
+@safeguard(
+    "slow_disk,crash",
+    test="nodes/storage/test_snapshots.py::test_a_save_is_reported_only_when_its_file_is_durable",
+    common=True,
+)
 def a_snapshot_is_on_disk_before_the_log_names_it(patch: Patch) -> None:
     """The log names a snapshot whose file is still being written."""
 
@@ -371,7 +410,11 @@ def a_snapshot_is_on_disk_before_the_log_names_it(patch: Patch) -> None:
     patch.setattr(snapshot_tasks.SnapshotTasks, "_finished", finished)
 
 
-@safeguard("crash,power_cut")
+@safeguard(
+    "crash,power_cut",
+    test="nodes/storage/test_snapshots.py::test_a_save_runs_in_slices_and_completes_after_the_rename",
+    common=True,
+)
 def a_snapshot_is_synced_before_it_has_its_name(patch: Patch) -> None:
     """A snapshot's file gets its name while its content may still be lost."""
 
@@ -406,7 +449,9 @@ def what_follows_a_snapshot_stays_only_if_it_fits(patch: Patch) -> None:
     patch.setattr(compaction, "install", install)
 
 
-@safeguard()
+@safeguard(
+    test="protocols/test_restoring.py::test_windows_of_a_partition_keep_their_order", common=True
+)
 def responses_are_in_the_snapshot(patch: Patch) -> None:
     """A snapshot omits the deduplication records."""
 
@@ -420,7 +465,9 @@ def responses_are_in_the_snapshot(patch: Patch) -> None:
     patch.setattr(replica.CommandCodec, "encode_windows", encode_windows)
 
 
-@safeguard()
+@safeguard(
+    test="protocols/test_restoring.py::test_a_restored_replica_has_the_same_stream", common=True
+)
 def number_and_time_are_in_the_snapshot(patch: Patch) -> None:
     """A restored replica restarts its operation numbers."""
 
@@ -433,7 +480,10 @@ def number_and_time_are_in_the_snapshot(patch: Patch) -> None:
     patch.setattr(restoring.Restoring, "finish", finish)
 
 
-@safeguard()
+@safeguard(
+    test="protocols/raft/test_snapshots.py::test_memory_keeps_only_the_tail_and_the_disk_the_rest",
+    common=True,
+)
 def only_what_is_applied_leaves_memory(patch: Patch) -> None:
     """The log is trimmed beyond what is applied."""
 
@@ -443,7 +493,11 @@ def only_what_is_applied_leaves_memory(patch: Patch) -> None:
     patch.setattr(compaction, "trim", trim)
 
 
-@safeguard("add_node,remove_node,isolate,crash")
+@safeguard(
+    "add_node,remove_node,isolate,crash",
+    test="protocols/raft/test_thesis.py::test_a_learner_gets_the_log_and_does_not_count",
+    common=True,
+)
 def learners_do_not_count(patch: Patch) -> None:
     """What a learner acknowledges counts towards the majority (thesis §4.2.1)."""
     track = group.Group.track_peers
@@ -473,7 +527,11 @@ def a_leader_that_is_no_voter_does_not_count_itself(patch: Patch) -> None:
     patch.setattr(placement, "TRANSFER_ATTEMPTS", 0)
 
 
-@safeguard("add_node,remove_node,isolate,crash")
+@safeguard(
+    "add_node,remove_node,isolate,crash",
+    test="simulation/test_membership.py::test_a_node_that_never_came_does_not_keep_another_from_its_share",
+    common=True,
+)
 def a_copy_is_given_up_only_after_the_report(patch: Patch) -> None:
     """A node drops its replica as soon as placement moves the group away."""
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from coterie.protocols.mesi.cacher.dirty import DirtyLines
 from coterie.protocols.mesi.cacher.invalidation import Invalidator
 from coterie.protocols.mesi.home.home import Home
 from coterie.protocols.mesi.home.router import Router
+from coterie.protocols.mesi.home.writes import WriteScheduler
 from coterie.protocols.mesi.settings import SettingsTable
 from coterie.protocols.mesi.settings_coordinator import SettingsCoordinator
 
@@ -61,3 +63,19 @@ def ttl_reads_wait_for_writes(patch: Patch) -> None:
         "_start_fetch",
         lambda self, fetch: self.backend.read(fetch) if fetch.reply_to else start(self, fetch),
     )
+
+
+@safeguard(
+    seconds=4, test="protocols/mesi/test_write_back.py::test_a_bounded_read_recalls_the_line"
+)
+def reads_recall_dirty_lines(patch: Patch) -> None:
+    """A home serves its stored value while a client holds a newer one."""
+    patch.setattr(WriteScheduler, "_recall", lambda *_: None)
+
+
+@safeguard(
+    seconds=4, test="protocols/mesi/test_write_back.py::test_a_read_waits_for_a_delayed_write_back"
+)
+def dirty_lines_are_flushed_before_the_acknowledgement(patch: Patch) -> None:
+    """A client acknowledges an invalidation before its dirty line is stored."""
+    patch.setattr(DirtyLines, "withhold", lambda *_: None)

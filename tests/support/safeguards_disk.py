@@ -13,7 +13,11 @@ from coterie.nodes.storage import wal_reader as wal_reading
 from support.safeguard_registry import Patch, safeguard
 
 
-@safeguard("power_cut,slow_disk")
+@safeguard(
+    "power_cut,slow_disk",
+    test="nodes/storage/test_verify.py::test_a_write_that_was_torn_is_no_damage",
+    common=True,
+)
 def a_torn_write_is_cut(patch: Patch) -> None:
     """What a crash left of the last write is taken for damage."""
     patch.setattr(wal_reading._Reader, "_is_torn", lambda self: False)
@@ -28,7 +32,11 @@ def damage_is_not_taken_for_a_torn_write(patch: Patch) -> None:
     patch.setattr(wal_reading._Reader, "_is_torn", lambda self: True)
 
 
-@safeguard("bit_flip")
+@safeguard(
+    "bit_flip",
+    test="nodes/storage/test_wal.py::test_the_first_byte_of_every_written_word_is_checked",
+    common=True,
+)
 def records_are_checked(patch: Patch) -> None:
     """The checksums of batches are not looked at."""
 
@@ -41,7 +49,11 @@ def records_are_checked(patch: Patch) -> None:
     patch.setattr(wal_reading, "_body", body)
 
 
-@safeguard("truncate,lose_file")
+@safeguard(
+    "truncate,lose_file",
+    test="nodes/storage/test_log_damage.py::test_the_loss_of_the_newest_segment_is_noticed",
+    common=True,
+)
 def a_segment_that_was_begun_is_missed(patch: Patch) -> None:
     """A segment is not sealed when the next one begins."""
     patch.setattr(node_log.Log, "_seal", lambda self, segment: None)
@@ -66,7 +78,11 @@ def what_a_failed_sync_left_is_not_believed(patch: Patch) -> None:
     patch.setattr(node_log.Log, "open", opened)
 
 
-@safeguard("write_error,crash")
+@safeguard(
+    "write_error,crash",
+    test="nodes/storage/test_log_damage.py::test_a_failed_sync_is_not_retried",
+    common=True,
+)
 def a_write_that_failed_ends_the_node(patch: Patch) -> None:
     """A failed sync is tried again, and its success believed."""
 

@@ -12,7 +12,11 @@ from coterie.protocols.session import machine as sessions
 from support.safeguard_registry import Patch, safeguard
 
 
-@safeguard("isolate,crash")
+@safeguard(
+    "isolate,crash",
+    test="protocols/raft/test_thesis.py::test_a_partitioned_server_does_not_disturb_when_it_returns",
+    common=True,
+)
 def pre_votes_come_first(patch: Patch) -> None:
     """A node campaigns without pre-votes (thesis §9.6)."""
 
@@ -27,13 +31,17 @@ def pre_votes_come_first(patch: Patch) -> None:
     patch.setattr(election, "on_election_timeout", timeout)
 
 
-@safeguard("isolate")
+@safeguard(
+    "isolate", test="protocols/raft/test_thesis.py::test_an_isolated_leader_steps_down", common=True
+)
 def a_leader_without_a_majority_steps_down(patch: Patch) -> None:
     """An isolated leader goes on leading (thesis §6.2: CheckQuorum)."""
     patch.setattr(replication, "has_quorum", lambda found: True)
 
 
-@safeguard()
+@safeguard(
+    test="protocols/raft/test_paper.py::test_a_leader_opens_its_term_with_a_noop", common=True
+)
 def a_term_opens_with_a_noop(patch: Patch) -> None:
     """A new leader appends no entry of its own term (paper §8)."""
     lead = group.Group.lead
@@ -70,20 +78,30 @@ def a_copy_begun_anew_has_no_vote_yet(patch: Patch) -> None:
     patch.setattr(group.Group, "may_vote", property(lambda self: True))
 
 
-@safeguard("rollback_disk")
+@safeguard(
+    "rollback_disk",
+    test="protocols/raft/test_lost_data.py::test_a_reachable_holder_is_awaited_however_long_it_cannot_win",
+    common=True,
+)
 def seen_longer_logs_outlast_the_grace(patch: Patch) -> None:
     """After its grace, a restarted replica ignores the longer logs that it has seen."""
     patch.setattr(vote_guard.VoteGuard, "holders_beyond", lambda self, log: [])
 
 
-@safeguard()
+@safeguard(
+    test="protocols/raft/test_bounds.py::test_messages_in_flight_stay_within_the_window",
+    common=True,
+)
 def windows_bound_what_is_under_way(patch: Patch) -> None:
     """A leader sends a peer as much as there is."""
     always = lambda found, peer: peer.state is not progress.PAUSED  # noqa: E731
     patch.setattr(catch_up, "has_room", always)
 
 
-@safeguard()
+@safeguard(
+    test="protocols/raft/test_log_time.py::test_a_new_leader_continues_from_the_log_time_it_received",
+    common=True,
+)
 def log_time_is_no_machines_clock(patch: Patch) -> None:
     """A new leader goes on from what its own clock shows, if that is later."""
 
@@ -144,7 +162,9 @@ def what_comes_after_its_time_is_refused(patch: Patch) -> None:
     patch.setattr(replica.Replica, "_apply", apply)
 
 
-@safeguard()
+@safeguard(
+    test="protocols/lock/test_table.py::test_exclusive_waits_in_order_and_tokens_rise", common=True
+)
 def an_exclusive_grant_begins_an_era(patch: Patch) -> None:
     """The token of a grant is that of the one before it."""
 

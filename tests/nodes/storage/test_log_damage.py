@@ -127,3 +127,25 @@ def test_a_disk_that_lies_is_suspect_from_the_beginning(fate: Fate) -> None:
     assert log.disk.suspect
     log.disk.settle()
     assert log.disk.suspect
+
+
+def test_a_failed_sync_is_not_retried() -> None:
+    """The second sync would succeed, although the kernel has dropped the pages."""
+    log = Written(0, batches=0)
+    log.disk.fail("sync")
+    with pytest.raises(DiskFailed):
+        log.log.write(log.log.encode([entry(1)]))
+
+
+def test_the_loss_of_the_newest_segment_is_noticed() -> None:
+    disk = SimulatedDisk(random.Random(0), 1)
+    log = make(disk)
+    log.open()
+    log.write(log.encode([StateRecord(1, 1, "n", 0)]))
+    for index in range(1, 9):
+        log.write(log.encode([entry(index, 700)]))
+    disk.settle()
+    assert len(disk.names()) > 1
+    disk.remove(max(disk.names()))
+    with pytest.raises(CorruptLog):
+        make(disk).open()

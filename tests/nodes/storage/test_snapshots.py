@@ -506,3 +506,13 @@ def test_the_threads_queue_is_bounded() -> None:
             thread.close()
 
     asyncio.run(run())
+
+
+def test_a_save_is_reported_only_when_its_file_is_durable() -> None:
+    disk = MemoryDisk()
+    bench = Bench(disk)
+    at_report = []
+    bench.events.on_saved = lambda *_: at_report.append((disk.names(), list(disk.unsynced())))
+    bench.tasks.save(1, 7, 2, iter([b"state"]))
+    bench.work()
+    assert at_report == [([file_name(1, snapshot_of(b"state"))], [])]

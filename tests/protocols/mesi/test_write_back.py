@@ -115,3 +115,13 @@ def test_no_local_write_near_the_end_of_the_lease(harness):
 def test_dirty_lines_are_bounded(harness, monkeypatch, limit):
     monkeypatch.setattr(dirty, limit, 1)
     assert not harness.readers["1"].lru.lines[NAME].write(b"longer", 0, harness.now)
+
+
+def test_a_read_waits_for_a_delayed_write_back(harness):
+    harness.read("2")
+    harness.run(lose="request")
+    assert harness.read("2") is None
+    client, sequence = max(harness.pending)
+    harness.retry(sequence, client)
+    harness.run()
+    assert value(harness) == b"5"

@@ -152,6 +152,22 @@ def test_a_follower_returns_not_leader(env: Harness) -> None:
 # Handing out
 
 
+def test_a_retried_put_is_stored_once(env: Harness) -> None:
+    response = env.request(put(b"a"))
+    env.sequence -= 1
+    assert env.request(put(b"a")) == response
+    assert env.table.queues["q"].store.ready == 1
+
+
+def test_only_confirmed_puts_are_stored() -> None:
+    env = Harness(memory_bytes=10_000)
+    env.request(Declare("q", QueueSettings()))
+    results = [env.request(put(bytes(1_000)))[0] for _ in range(20)]
+    confirmed = [result for result in results if not isinstance(result, Failure)]
+    assert 0 < len(confirmed) < len(results)
+    assert env.table.queues["q"].store.ready == len(confirmed)
+
+
 def test_a_put_and_its_lease_share_an_entry(env: Harness) -> None:
     come(env)
     assert len(env.request(put(b"a"))[0].ids) == 1
