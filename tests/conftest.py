@@ -16,13 +16,15 @@ from hypothesis import HealthCheck, settings
 
 import coterie
 
-from support import ports
+from support import ports, tiers
 from support.clusters import new_cluster
 from support.healing import heal, settle_leaders
 from support.node_logs import NodeLogs
 
 ROOT = Path(__file__).resolve().parents[1]
 PACKAGES = ("protocols", "bus", "clients", "nodes", "bench")
+FULL_TIMEOUT_S = 1_200
+"""For a test of `.ci/full`. The others have the timeout in setup.cfg."""
 
 # Timing is unreliable on a shared machine. The examples are seeded, so that a failure reproduces.
 settings.register_profile(
@@ -52,6 +54,12 @@ def is_ours(path: Path) -> bool:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
+        "--part",
+        action="append",
+        choices=tiers.PARTS,
+        help="run this part of the suite (tests/support/tiers.py); the default is quick",
+    )
+    parser.addoption(
         "--rewrite",
         action="store_true",
         help="record the outputs in tests/protocols/raft/cases again; review the diff",
@@ -75,8 +83,11 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int | None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(NodeLogs())
-    if not config.option.markexpr and not names_files(config):
-        config.option.markexpr = "not slow"
+    if not (config.option.part or config.option.markexpr or names_files(config)):
+        if config.option.file_or_dir or config.option.keyword:
+            config.option.markexpr = "not slow"
+        else:
+            config.option.part = ["quick"]
     name = config.getoption("--without")
     if name:
         from support.safeguards import SAFEGUARDS
@@ -84,8 +95,30 @@ def pytest_configure(config: pytest.Config) -> None:
         SAFEGUARDS[name].remove(pytest.MonkeyPatch())
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Spares the quick run the imports of the other tests."""
+    if config.option.part == ["quick"] and collection_path.match("test_*.py"):
+        file = collection_path.resolve().relative_to(ROOT / "tests").as_posix()
+        return None if tiers.is_quick(file) else True
+    return None
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    selected = []
+    deselected = []
+    for item in items:
+        slow = item.get_closest_marker("slow") is not None
+        part = tiers.part_of(item.nodeid.removeprefix("tests/"), slow=slow)
+        if part not in ("quick", "gate"):
+            item.add_marker(pytest.mark.timeout(FULL_TIMEOUT_S))
+        wanted = part in (config.option.part or tiers.PARTS)
+        (selected if wanted else deselected).append(item)
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = selected
+
+
 def pytest_sessionfinish(session: pytest.Session) -> None:
-    """Under .ci/run, a skip means that a server was not installed. Only Docker tests may skip."""
+    """In CI, a skip means that a server was not installed. Only Docker tests may skip."""
     terminal = session.config.pluginmanager.get_plugin("terminalreporter")
     if "NO_TEST_SKIPS" not in os.environ or terminal is None:
         return

@@ -1,0 +1,52 @@
+"""Every test runs in exactly one tier."""
+
+import re
+import subprocess
+import sys
+from collections import Counter
+
+import pytest
+
+from support import tiers
+
+
+def output(root, *command):
+    run = subprocess.run(command, cwd=root, capture_output=True, text=True)
+    assert run.returncode == 0, run.stdout + run.stderr
+    return run.stdout
+
+
+def collect(root, *options):
+    listing = output(root, sys.executable, "-m", "pytest", "--collect-only", "-q", *options)
+    # Some parameters are named differently in each process.
+    return Counter(re.findall(r"^tests/(\S+::\w+(?:\[[a-z]+(?=[]-]))?)", listing, re.MULTILINE))
+
+
+@pytest.fixture(scope="module")
+def everything(root):
+    return collect(root, "-m", "slow or not slow")
+
+
+def test_the_tiers_run_every_test_once(root, everything):
+    full = output(root, ".ci/full", "--list").split()
+    assert len(full) == len(set(full))
+    parts = [f"--part={part}" for part in full if part in tiers.PARTS]
+    assert collect(root) + collect(root, "--part=gate") + collect(root, *parts) == everything
+
+
+def test_a_renamed_test_does_not_leave_its_tier(everything):
+    for prefix in (*tiers.QUICK_ON_SOCKETS, *tiers.SLOW["gate"]):
+        assert any(test.startswith(prefix) for test in everything), prefix
+
+
+def test_ci_runs_the_readmes_command_and_the_gate(root):
+    [command] = re.findall(r"^.*\.venv/bin/pytest$", (root / "README.md").read_text(), re.MULTILINE)
+    script = (root / ".ci/run").read_text()
+    assert f"\n{command} || exit\n" in script
+    assert "\npytest --part gate" in script
+
+
+def test_contributing_names_every_part(root):
+    page = (root / "CONTRIBUTING.md").read_text()
+    for part in output(root, ".ci/full", "--list").split():
+        assert f"`{part}`" in page

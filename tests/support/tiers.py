@@ -1,0 +1,53 @@
+"""Assigns each test to one part of the suite, which `pytest --part NAME` runs.
+
+Plain `pytest` runs `quick`. `.ci/run` adds `gate`, and `.ci/full` runs all other parts. The tables
+hold prefixes of test ids below `tests/`.
+"""
+
+DETERMINISTIC = ("bus/", "clients/", "nodes/", "protocols/", "simulation/")
+"""Apart from their `sockets` and `contrib` folders."""
+
+QUICK_ON_SOCKETS = (
+    "clients/sockets/test_cache.py",
+    "clients/sockets/test_lock.py",
+    "clients/sockets/test_queue.py",
+)
+
+SLOW = {
+    "gate": (
+        "clients/contrib/test_celery.py::test_results_control_and_events_on_each_pool[prefork",
+        "clients/sockets/test_cache_faults.py::test_a_killed_home_is_replaced",
+        "clients/sockets/test_queue_kill.py::test_nothing_is_lost_when_the_primary_is_killed",
+        "compat/test_peer_links.py",
+        "compat/test_upgrade.py::test_client_and_plugins_work_across_versions",
+        "nodes/sockets/test_kill.py::test_clients_go_on_when_the_leader_is_killed",
+        "nodes/sockets/test_slow_nodes.py",
+        "simulation/test_safeguards.py",
+    ),
+    "adapters": ("clients/contrib/", "examples/"),
+    "bench": ("bench/",),
+    "chaos": ("chaos/",),
+    "clients": ("clients/",),
+    "compat": ("compat/",),
+    "compose": ("docker/test_compose.py",),
+    "deployment": ("docker/",),
+    "micro": ("micro/",),
+    "nodes": ("bus/", "nodes/"),
+    "simulation": ("protocols/", "simulation/"),
+}
+"""The parts of the tests that are marked `slow`. The first match counts."""
+
+PARTS = ("quick", *SLOW)
+
+
+def is_quick(test: str) -> bool:
+    if "/sockets/" in test or "/contrib/" in test:
+        return test.startswith(QUICK_ON_SOCKETS)
+    return test.startswith(DETERMINISTIC)
+
+
+def part_of(test: str, *, slow: bool) -> str:
+    # The tests of docker/ need system packages that only .ci/full installs.
+    if not slow and not test.startswith("docker/"):
+        return "quick" if is_quick(test.partition("::")[0]) else "gate"
+    return next((part for part, prefixes in SLOW.items() if test.startswith(prefixes)), "gate")
