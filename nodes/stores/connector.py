@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Awaitable, Iterable
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
@@ -14,7 +13,7 @@ from redis.backoff import NoBackoff
 from redis.exceptions import RedisClusterException, RedisError, ResponseError
 
 from . import redis_py
-from .handshake import handshake
+from .handshake import ConnectionRefusal, handshake
 from .sentinels import Primary, choose_primary
 from .urls import SentinelUrl, display, parse_sentinel
 
@@ -93,11 +92,15 @@ class Connector:
         """
         client = self._client
         if isinstance(client, RedisCluster):
-            with contextlib.suppress(*ERRORS):
+            try:
                 views = await _successes(map(_slots, self._urls))
                 primaries = [slot[2] for _, slots in views for slot in slots]
                 if any(h and not client.get_node(h.decode(), port) for h, port, *_ in primaries):
                     await self.discard(client)
+            except ConnectionRefusal:
+                raise  # The client of redis-py 6.0 reports only that no node is reachable.
+            except ERRORS:
+                pass
 
     async def close(self) -> None:
         if self._attempt is not None:

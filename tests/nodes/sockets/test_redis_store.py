@@ -549,6 +549,9 @@ def test_a_refused_reconnect_is_reported_with_its_reply(clustered):
             server.client.client_kill_filter(_type="normal")
             await store.execute(PARTITION, RaiseFence(1))  # may still use the old connection
             for _ in range(3):
+                with pytest.raises(redis.ConnectionError, match="max number of clients"):
+                    await store.check()
+            for _ in range(3):
                 refused = await save(store, keep("k", 1, b"v"))
                 assert "refuses: ERR max number of clients" in refused.text
             server.client.config_set("maxclients", 100)
