@@ -9,6 +9,7 @@ from pathlib import Path
 
 from support.releases import ROOT
 
+SOURCE = os.environ.get("COMPOSE_TESTS_SOURCE", ROOT)
 NODES = ("node1", "node2", "node3")
 SERVICES = (*NODES, "redis")
 IMAGE = "coterie:latest"
@@ -17,10 +18,10 @@ HEALTH_S = 90
 
 
 def run(*arguments, check=True):
-    """Run a command in the repository's root. The output includes its standard error."""
+    """Run a command in the source tree. The output includes its standard error."""
     done = subprocess.run(
         arguments,
-        cwd=ROOT,
+        cwd=SOURCE,
         env=os.environ | {"COMPOSE_PROJECT_NAME": "coterie-test"},  # not the user's volumes
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
