@@ -35,7 +35,7 @@ def test_the_tiers_run_every_test_once(root, everything):
 
 
 def test_a_renamed_test_does_not_leave_its_tier(everything):
-    for prefix in (*tiers.QUICK_ON_SOCKETS, *tiers.SLOW["gate"]):
+    for prefix in (*tiers.LONG_DETERMINISTIC, *tiers.QUICK_ON_SOCKETS, *tiers.SLOW["gate"]):
         assert any(test.startswith(prefix) for test in everything), prefix
 
 

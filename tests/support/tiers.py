@@ -4,8 +4,16 @@ Plain `pytest` runs `quick`. `.ci/run` adds `gate`, and `.ci/full` runs all othe
 hold prefixes of test ids below `tests/`.
 """
 
-DETERMINISTIC = ("bus/", "clients/", "nodes/", "protocols/", "simulation/")
+DETERMINISTIC = ("bus/", "clients/", "nodes/", "protocols/")
 """Apart from their `sockets` and `contrib` folders."""
+
+LONG_DETERMINISTIC = (
+    "clients/queues/test_streams.py",
+    "nodes/storage/test_log_compaction.py",
+    "nodes/storage/test_saved_bodies.py",
+    "nodes/stores/test_dispatcher.py",
+)
+"""Left to the gate, like the simulations of whole clusters."""
 
 QUICK_ON_SOCKETS = (
     "clients/sockets/test_cache.py",
@@ -40,10 +48,12 @@ SLOW = {
 PARTS = ("quick", *SLOW)
 
 
-def is_quick(test: str) -> bool:
-    if "/sockets/" in test or "/contrib/" in test:
-        return test.startswith(QUICK_ON_SOCKETS)
-    return test.startswith(DETERMINISTIC)
+def is_deterministic(test: str) -> bool:
+    return test.startswith(DETERMINISTIC) and "/sockets/" not in test and "/contrib/" not in test
+
+
+def is_quick(file: str) -> bool:
+    return file in QUICK_ON_SOCKETS or (is_deterministic(file) and file not in LONG_DETERMINISTIC)
 
 
 def part_of(test: str, *, slow: bool) -> str:
