@@ -19,9 +19,10 @@ class WriteBacks(ClientState):
 
     def raise_lost(self) -> None:
         """Raise the losses of all caches, once."""
-        if self.lost:
-            first, *others = self.lost.values()
-            self.lost.clear()
+        # One by one: other threads may add or take a loss meanwhile.
+        taken = [self.lost.pop(cache, None) for cache in list(self.lost)]
+        if errors := [error for error in taken if error is not None]:
+            first, *others = errors
             for other in others:
                 first.add_note(str(other))
             raise first

@@ -309,7 +309,7 @@ class CacheClientPlugin:
                 self._core.send_oneway(group, PLUGIN, NearRequest(LineRequests(cacher.number, 0)))
         assert self._writes is not None
         for lru in self._lrus.values():  # Clean ones too: another thread may be about to write.
-            for name in [name for name, line in list(lru.lines.items()) if line.owned]:
+            for name in [name for name in list(lru.lines) if lru.lines[name].owned]:
                 cacher.dirty.release(name)
         self._writes.send(now, force=True)
         self.forget()

@@ -3,6 +3,9 @@
 A hit must read the line before the clock. A line is valid until its lease or TTL ends; a writer
 waits for that or for an acknowledgement. Only `hit` and `hit_bounded` may be called from other
 threads. Each of their steps is atomic in the interpreter.
+
+A hit must check `removed` last. Between its steps, the cacher's thread may remove an outdated line
+and then renew the lease that the line shared with others.
 """
 
 from __future__ import annotations
@@ -50,7 +53,17 @@ class Line:
     Until `fresh_until` it serves bounded reads even without a lease. `used` is SIEVE's visited bit.
     """
 
-    __slots__ = ("as_of", "fresh_until", "lease", "state", "until", "used", "value", "version")
+    __slots__ = (
+        "as_of",
+        "fresh_until",
+        "lease",
+        "removed",
+        "state",
+        "until",
+        "used",
+        "value",
+        "version",
+    )
     owned = False
 
     def __init__(
@@ -71,6 +84,7 @@ class Line:
         self.until = until
         self.fresh_until = fresh_until
         self.used = False
+        self.removed = False
 
     def write(self, value: bytes, ttl_us: int, now: float) -> bool:
         """Write locally if the line is owned (see `OwnedLine`), from any thread."""
@@ -78,6 +92,7 @@ class Line:
 
     def release(self) -> None:
         """The line has left its cache."""
+        self.removed = True
 
 
 class LruCache:
@@ -104,7 +119,7 @@ class LruCache:
         if line is None:
             return None
         now = self._clock()
-        if now >= line.lease.until or now >= line.until:
+        if now >= line.lease.until or now >= line.until or line.removed:
             return None
         return self._used(name, line)
 
@@ -114,7 +129,9 @@ class LruCache:
         if line is None:
             return None
         now = self._clock()
-        if now >= line.fresh_until and (now >= line.lease.until or now >= line.until):
+        if now >= line.fresh_until and (
+            now >= line.lease.until or now >= line.until or line.removed
+        ):
             return None
         return self._used(name, line)
 
@@ -140,7 +157,8 @@ class LruCache:
         if line is None:
             return INVALID
         now = self._clock()
-        return line.state if now < line.lease.until and now < line.until else INVALID
+        valid = now < line.lease.until and now < line.until and not line.removed
+        return line.state if valid else INVALID
 
     # Only for the cacher's thread
 
@@ -155,6 +173,7 @@ class LruCache:
             if before.owned:
                 self.drop(name, COHERENCE)  # If it is dirty, `line` is older.
                 return
+            before.release()
             before.lease.lines -= 1
         if self.capacity <= 0:
             return

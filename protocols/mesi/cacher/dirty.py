@@ -44,6 +44,7 @@ class OwnedLine(Line):
         self.lease = line.lease
         self.fresh_until = -FOREVER
         self.used = False
+        self.removed = False
         self.clean = (line.value, line.until)
         self.cell: list[Any] = [None, self.clean]
         self.dirty_lines = dirty_lines
@@ -76,6 +77,7 @@ class OwnedLine(Line):
         return True
 
     def release(self) -> None:
+        super().release()
         del self.cell[0]
         if self.cell[0] is not self.clean:
             dirty = self.dirty_lines

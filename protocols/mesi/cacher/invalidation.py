@@ -97,7 +97,10 @@ class Invalidator:
     def _invalidate_cache(self, group: int, cache: str, floor: int) -> None:
         lru = self._lines.find(cache)
         if lru is not None:
-            for name, line in list(lru.lines.items()):  # An atomic copy: hits reorder it.
+            # Hits reorder the lines. Copying the keys is atomic. Copying the items allocates, so it
+            # can run finalizers, and with them other threads.
+            for name in list(lru.lines):
+                line = lru.lines[name]
                 if name[0] == cache and line.as_of < floor and self._group_of(name) == group:
                     lru.drop(name, COHERENCE)
         for name in [name for name, _ in self._fetches.flights] + list(self.writes):

@@ -1,0 +1,106 @@
+"""One thread interrupts the other at each bytecode of what callers share with the cacher."""
+
+import itertools
+import sys
+from functools import partial
+
+import pytest
+
+from coterie.protocols.mesi.cacher.dirty import DirtyLines, OwnedLine
+from coterie.protocols.mesi.cacher.lines import LineTable
+from coterie.protocols.mesi.eviction import COHERENCE, FOREVER, POLICIES, Lease, Line
+
+NAME = ("cache", "key")
+
+
+def interrupt(first, second, step):
+    """Run `second` before that bytecode of `first`. Return False if `first` ends earlier."""
+    steps = itertools.count()
+
+    def trace(frame, event, argument):
+        frame.f_trace_opcodes = True
+        if event == "opcode" and next(steps) == step:
+            second()
+        return trace
+
+    before = sys.gettrace()
+    sys._getframe().f_trace_opcodes = True  # Python 3.12 needs this before `settrace`.
+    sys.settrace(trace)
+    try:
+        first()
+    finally:
+        sys.settrace(before)
+    return next(steps) > step
+
+
+def interleavings(create, one, other):
+    """Yield a new state for each point at which one function can interrupt the other."""
+    for first, second in ((one, other), (other, one)):
+        for step in itertools.count():
+            state = create()
+            if not interrupt(partial(first, state), partial(second, state), step):
+                assert step > 10
+                break
+            yield state
+
+
+class Holder:
+    """Has one line at time 10."""
+
+    def __init__(self, eviction, owned, lease_until):
+        table = LineTable(lambda: 10.0)
+        self.lru = table.open("cache", 1, eviction)
+        self.dirty = DirtyLines(table)
+        self.lease = Lease(1, 1, 1, lease_until)
+        self.line = self.version(1)
+        if owned:
+            self.line = OwnedLine(NAME, self.line, self.dirty)
+        self.lru.put(NAME, self.line)
+        self.result = None
+
+    def version(self, number):
+        return Line(b"clean", number, number, "S", self.lease, FOREVER, 0.0)
+
+    def invalidate(self):
+        self.lru.drop(NAME, COHERENCE)
+
+    def replace(self):
+        self.lru.put(NAME, self.version(2))
+
+    def evict(self):
+        self.lru.put(("cache", "other"), self.version(2))
+
+    def flush(self):
+        self.dirty.release_all(keep=True)
+
+
+REMOVALS = [Holder.invalidate, Holder.replace, Holder.evict]
+
+
+@pytest.mark.parametrize("eviction", POLICIES)
+@pytest.mark.parametrize("owned", [False, True])
+@pytest.mark.parametrize("method", ["hit", "hit_bounded"])
+@pytest.mark.parametrize("remove", REMOVALS)
+def test_a_renewal_does_not_revive_a_removed_line(eviction, owned, method, remove):
+    def read(holder):
+        holder.result = getattr(holder.lru, method)(NAME)
+
+    def renew(holder):
+        remove(holder)
+        holder.lease.until = 11.0
+
+    for holder in interleavings(partial(Holder, eviction, owned, 5.0), read, renew):
+        assert holder.result is not holder.line
+        holder.lru.check()
+
+
+@pytest.mark.parametrize("release", [*REMOVALS, Holder.flush])
+def test_a_local_write_is_refused_or_written_back(release):
+    def write(holder):
+        holder.result = holder.line.write(b"dirty", 0, 10.0)
+
+    for holder in interleavings(partial(Holder, "lru", True, 11.0), write, release):
+        if holder.dirty.flush_at < FOREVER:
+            holder.flush()
+        unsent = [pending.line.value for pending in holder.dirty.unsent.values()]
+        assert unsent == ([b"dirty"] if holder.result else [])
