@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from typing import Any, TypeAlias
 
@@ -28,7 +28,7 @@ class CoterieCache(BaseCache):
         self,
         url: str | Iterable[str] = "",
         default_timeout: int = 300,
-        key_prefix: str = "",
+        key_prefix: str | Callable[[], str] = "",
         **options: Any,
     ) -> None:
         super().__init__(default_timeout)
@@ -45,8 +45,11 @@ class CoterieCache(BaseCache):
         url, prefix = config.get("CACHE_COTERIE_URL"), config.get("CACHE_KEY_PREFIX")
         return cls(url or "", **{"key_prefix": prefix or "", **kwargs})
 
+    def _prefix(self) -> str:
+        return str(self.key_prefix() if callable(self.key_prefix) else self.key_prefix)
+
     def _key(self, key: object) -> str:
-        return f"{self.key_prefix}{key}"
+        return f"{self._prefix()}{key}"
 
     def _ttl(self, timeout: Timeout) -> float | None:
         given: float | timedelta = self.default_timeout if timeout is None else timeout
@@ -57,8 +60,9 @@ class CoterieCache(BaseCache):
         return self._cache.get(self._key(key))
 
     def get_many(self, *keys: str) -> list[Any]:
-        found = self._cache.get_many(map(self._key, keys))
-        return [found.get(self._key(key)) for key in keys]
+        names = [self._key(key) for key in keys]
+        values = self._cache.get_many(names)
+        return [values.get(name) for name in names]
 
     def has(self, key: str) -> bool:
         return self._cache.has(self._key(key))
@@ -84,13 +88,13 @@ class CoterieCache(BaseCache):
         return self._cache.delete(self._key(key))
 
     def delete_many(self, *keys: str) -> list[Any]:
-        self._cache.delete_many(map(self._key, keys))
+        self._cache.delete_many([self._key(key) for key in keys])
         return list(keys)
 
     def clear(self) -> bool:
         """Delete the keys with this backend's prefix."""
         if self.key_prefix:
-            self._cache.delete_matching(escape(self.key_prefix) + "*")
+            self._cache.delete_matching(escape(self._prefix()) + "*")
         else:
             self._cache.clear()
         return True

@@ -4,7 +4,7 @@ import re
 import uuid
 
 import pytest
-from flask import Flask
+from flask import Flask, request
 from flask_caching import Cache
 
 BACKEND = "coterie.clients.contrib.flask.CoterieCache"
@@ -78,3 +78,17 @@ def test_the_examples_run(cluster, root, page, cache, statuses):
     assert [scope["app"].test_client().get("/").status_code for _ in statuses] == statuses
     with cluster.client() as client:
         assert len(client.cache(f"{namespace}.{cache}")) == 1
+
+
+def test_a_callable_prefix_separates_tenants(make):
+    cache = make(CACHE_KEY_PREFIX=lambda: request.path)
+    for tenant in ("/a/", "/b/"):
+        with cache.app.test_request_context(tenant):
+            assert cache.get("page") is None
+            cache.set_many({"page": tenant, "other": 1})
+            cache.delete_many("other")
+    with cache.app.test_request_context("/a/"):
+        cache.clear()
+        assert not cache.has("page")
+    with cache.app.test_request_context("/b/"):
+        assert cache.get_many("page", "other") == ["/b/", None]
