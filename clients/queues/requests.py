@@ -125,18 +125,22 @@ def make_rows(bodies: Iterable[bytes], options: dict[str, Any]) -> tuple[Row, ..
     unknown = [name for name in options if name not in PutOptions.__annotations__]
     if unknown:
         raise TypeError(f"put_many() got an unexpected keyword argument {unknown[0]!r}")
-    rows = tuple([make_row(body, **options) for body in bodies])
-    if options.get("dedup_id") is not None and len(rows) > 1:
-        raise ValueError("a dedup_id identifies one message; put them one by one")
-    size = sum([len(row.body) for row in rows])
-    if rows and rows[0].headers:
-        size += len(rows) * sum(len(n) + len(v) for n, v in rows[0].headers)
-    if len(rows) > MANY_MAX or size > MANY_BYTES_MAX:
-        raise TooLarge(
-            f"{len(rows)} bodies of {size} bytes; the limits are {MANY_MAX} and {MANY_BYTES_MAX} "
-            "bytes. Split the batch"
-        )
-    return rows
+    rows: list[Row] = []
+    size = 0
+    for body in bodies:  # It may be endless.
+        if rows and rows[0].dedup_id:
+            raise ValueError("a dedup_id identifies one message; put them one by one")
+        row = make_row(body, **options)
+        rows.append(row)
+        size += len(row.body)
+        for name, value in row.headers:
+            size += len(name) + len(value)
+        if len(rows) > MANY_MAX or size > MANY_BYTES_MAX:
+            raise TooLarge(
+                f"at least {len(rows)} bodies of {size} bytes; the limits are {MANY_MAX} and "
+                f"{MANY_BYTES_MAX} bytes. Split the batch"
+            )
+    return tuple(rows)
 
 
 def _bytes_of(body: object) -> bytes:
