@@ -11,6 +11,7 @@ import datetime
 import json
 import logging
 import re
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -18,6 +19,7 @@ from ...protocols.plugin import CONTROL
 from ...protocols.records import Configuration
 from ..config.parsers import LogFormat
 from .health import POLL_S
+from .log_output import BackgroundHandler
 from .reasons import Reason
 
 DROP_LOG_INTERVAL_S = 60.0
@@ -44,9 +46,12 @@ def log(level: int, message: str, *, exception: bool = False, **fields: Any) -> 
 
 def configure(node: str, level: str, form: LogFormat) -> None:
     """Send all logging of this process to standard error in this format."""
-    handler = logging.StreamHandler()
+    # If standard error was closed at the start, its descriptor may now be a data file's.
+    stream = sys.__stderr__
+    handler = BackgroundHandler(stream.fileno()) if stream else logging.NullHandler()
     handler.setFormatter(LineFormatter(node, form))
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
+    logging.captureWarnings(True)
 
 
 class LineFormatter(logging.Formatter):
