@@ -135,9 +135,13 @@ class Fresh:
         ids_below = UNLIMITED if below is None else below - (level << 64)
         return self._take(level, count, bytes_max, ids_below)
 
-    def take_oldest(self) -> Taken:
-        """Remove the lowest id of any priority, which must exist."""
-        return self._take(self._oldest_level(), 1, 0, UNLIMITED)
+    def take_oldest(self, count: int, bytes_max: int, below: int) -> Taken:
+        """As `take`, but the lowest ids of any priority, and only ids under `below`."""
+        oldest = self._oldest_level()
+        for level, lane in self.lanes.items():
+            if level != oldest:
+                below = min(below, lane.first)
+        return self._take(oldest, count, bytes_max, below)
 
     def _take(self, level: int, count: int, bytes_max: int, below: int) -> Taken:
         lane = self.lanes[level]

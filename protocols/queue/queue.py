@@ -35,6 +35,8 @@ from ..errors import Code
 from ..plugin import Failure, Moment, Result
 from ..scopes import user_of
 from .dedup import DedupWindow
+from .files import BLOCK_ROWS
+from .fresh import UNLIMITED
 from .garbage import free_all, free_ready
 from .messages import (
     ACK,
@@ -140,6 +142,9 @@ class Queue:
         self._drops_left = STEP + len(rows)
         if put.atomic:
             return self._put_atomic(first, rows, moment)
+        if total is not None:
+            # Drops in bulk what the rows would drop one by one.
+            self._make_room(moment, len(rows), total, ready=True)
         return self._put_each(first, rows, moment)
 
     def has_room(self, count: int, total: int) -> bool:
@@ -180,10 +185,22 @@ class Queue:
                 return refused
             if not self._drops_left:
                 return _DROPPING
-            if not (self.store.drop_oldest_ready() or (not ready and self.store.drop_delayed())):
+            dropped = self._drop_ready(count, total)
+            if not dropped and not ready:
+                dropped = int(self.store.drop_delayed())
+            if not dropped:
                 return refused
-            self._drops_left -= 1
-            self.dropped += 1
+            self._drops_left -= dropped
+            self.dropped += dropped
+
+    def _drop_ready(self, count: int, total: int) -> int:
+        """Drop up to a block of the ready messages that are in the way, and return how many."""
+        most = min(self._drops_left, BLOCK_ROWS)
+        excess = self.store.length + count - self.settings.max_length
+        if self.settings.max_length and excess > 0:
+            return self.store.drop_oldest_ready(min(most, excess), UNLIMITED)
+        excess_bytes = self.store.bytes + total - self.settings.max_bytes
+        return self.store.drop_oldest_ready(most, excess_bytes)
 
     def _put_atomic(self, first: int, rows: Sequence[Row], moment: Moment) -> Result:
         new: dict[str, None] = {}

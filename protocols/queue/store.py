@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from ..sorted_keys import SortedKeys
 from .deadlines import Deadlines
 from .files import FileBuilder
-from .fresh import Fresh, Taken
+from .fresh import UNLIMITED, Fresh, Taken
 from .messages import Lease, Row
 from .records import (
     GROUP_BYTES,
@@ -335,23 +335,26 @@ class MessageStore:
 
     # --- dropping -------------------------------------------------------------------------------
 
-    def drop_oldest_ready(self) -> bool:
-        """Drop the oldest message that could be leased; False if there is none."""
+    def drop_oldest_ready(self, count: int, bytes_max: int) -> int:
+        """Drop some of the oldest messages that could be leased: at most `count`, stopping once
+        `bytes_max` is reached. Return how many, which is 0 only if there is none."""
         offered = self.oldest_offered()
         if self.fresh.count and (offered is None or self.fresh.oldest()[0] < offered.id):
-            taken = self.fresh.take_oldest()
+            below = UNLIMITED if offered is None else offered.id
+            taken = self.fresh.take_oldest(count, bytes_max, below)
             self.bytes -= taken.total
             if taken.index_bytes is None:
                 self.usage.add_rows(taken.batches[0].rows, taken.total, -1)
             else:
                 self.usage.add_fixed(-taken.index_bytes)
-                self.usage.drop_sealed(cast(SealedRow, taken.batches[0].rows[0]), 1, taken.total)
-        elif offered is not None:
-            self.take_waiting(offered)
-            self.usage.drop_record(offered)
-        else:
-            return False
-        return True
+                first = cast(SealedRow, taken.batches[0].rows[0])
+                self.usage.drop_sealed(first, taken.number, taken.total)
+            return taken.number
+        if offered is None:
+            return 0
+        self.take_waiting(offered)
+        self.usage.drop_record(offered)
+        return 1
 
     def drop_delayed(self) -> bool:
         """Drop the message that was delayed first; False if there is none. Ready messages blocked
