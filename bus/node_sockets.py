@@ -31,7 +31,6 @@ from .descriptors import FOR_CLIENTS, FOR_PEERS
 from .frame import CLIENT_FRAME_BYTES, PEER_FRAME_BYTES
 from .keys import KEY_LENGTH, KeyFile, Keys
 from .loop_socket import (
-    MESSAGE_BYTES_MAX,
     LoopSocket,
     NotLoopback,
     SendOnly,
@@ -44,7 +43,7 @@ from .options import RawContext, RawSocket, new_socket
 from .peer_link import WANTS_ACKS, Acknowledger, PeerLink
 from .reconnect import Connector, Listener, out_of_descriptors
 from .routes import name_of
-from .send_limit import SendLimit
+from .send_limit import SMALL_BYTES, SendLimit
 from .traffic import Traffic
 
 _RECIPIENT = b"to "
@@ -254,7 +253,7 @@ class NodeSockets(SocketSet):
         retries and gets the stored response."""
         routing_id = route if self._keys is None else route[:-KEY_LENGTH]
         for part in frames if len(frames) == 1 else map(bundle, messages(frames)):
-            large = len(part) > MESSAGE_BYTES_MAX
+            large = len(part) > SMALL_BYTES
             if large and not self._send_limit.has_room(route):
                 self.counters["send_full"] += 1
                 return False

@@ -1,4 +1,4 @@
-"""Bounds the bytes that wait in libzmq for a client that does not read.
+"""Bounds the bytes that wait in libzmq for clients that do not read.
 
 libzmq limits only the number of messages, which suffices for small ones. For large ones, we compare
 what was sent with what the other end has acknowledged. Only Linux has that count.
@@ -9,12 +9,19 @@ from __future__ import annotations
 import socket
 import struct
 import sys
+from collections import OrderedDict
 from dataclasses import dataclass
 
 from .descriptors import borrowed
 
+SMALL_BYTES = 4 * 1024
+"""Messages up to this size are not counted."""
+
+RESERVED_BYTES = 1024 * 1024
+"""A connection is behind if more than this is unacknowledged. Until then it is never refused."""
+
 BACKLOG_BYTES = 128 * 1024 * 1024
-"""With more than this unacknowledged, a connection gets no further large message."""
+"""The limit for all connections that are behind, together."""
 
 _BYTES_ACKED = struct.Struct("=120xQ")  # tcpi_bytes_acked in struct tcp_info
 
@@ -35,25 +42,49 @@ class SendLimit:
     def __init__(self) -> None:
         self._connections: dict[bytes, _Connection] = {}
         self._routes: dict[int, bytes] = {}
+        self._behind: OrderedDict[bytes, int] = OrderedDict()
+        """Backlogs by route, the least recently updated first."""
+        self._behind_bytes = 0
 
     def on_route(self, route: bytes, descriptor: int) -> None:
-        self._connections.pop(self._routes.get(descriptor, b""), None)
+        for replaced in (self._routes.get(descriptor, b""), route):
+            self._connections.pop(replaced, None)
+            self._behind_bytes -= self._behind.pop(replaced, 0)
         self._routes[descriptor] = route
         self._connections[route] = _Connection(descriptor)
 
     def has_room(self, route: bytes) -> bool:
         """Whether a large message may be sent."""
-        connection = self._connections.get(route)
-        if connection is None or (acked := _bytes_acked(connection.descriptor)) is None:
+        if route not in self._behind or self._has_caught_up(route):
             return True
-        connection.backlog = max(0, connection.backlog - abs(acked - connection.acked))
-        connection.acked = acked
-        return connection.backlog <= BACKLOG_BYTES
+        while self._behind_bytes > BACKLOG_BYTES:
+            # Others may have read or left since their last message.
+            if not self._has_caught_up(next(iter(self._behind))):
+                return False
+        return True
 
     def on_sent(self, route: bytes, size: int) -> None:
         """Count a large message that libzmq took. One that it refused is never acknowledged."""
         if (connection := self._connections.get(route)) is not None:
-            connection.backlog += size
+            self._set_backlog(route, connection.backlog + size)
+
+    def _has_caught_up(self, route: bytes) -> bool:
+        """Update a backlog from the kernel's count."""
+        connection = self._connections[route]
+        acked = _bytes_acked(connection.descriptor)
+        if acked is None or acked < connection.acked:  # closed, or reused by another socket
+            self._set_backlog(route, 0)
+        else:
+            self._set_backlog(route, max(0, connection.backlog - (acked - connection.acked)))
+            connection.acked = acked
+        return route not in self._behind
+
+    def _set_backlog(self, route: bytes, backlog: int) -> None:
+        self._connections[route].backlog = backlog
+        self._behind_bytes -= self._behind.pop(route, 0)
+        if backlog > RESERVED_BYTES:
+            self._behind[route] = backlog
+            self._behind_bytes += backlog
 
 
 def _bytes_acked(descriptor: int) -> int | None:

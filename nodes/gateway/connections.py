@@ -16,6 +16,9 @@ IDLE_S = 75.0
 LINGER_S = 2.0
 """How long an unwanted body is drained before the connection closes."""
 
+UNSENT_BYTES_MAX = 128 * 1024 * 1024
+"""Beyond this much of unsent responses, the connections that have waited longest are reset."""
+
 LINE_BYTES_MAX = 4_096
 FIELD_BYTES_MAX = 8_190
 FIELDS_MAX = 64
@@ -33,11 +36,20 @@ Failed = Callable[[int, str], web.StreamResponse]
 class Connection(web.RequestHandler):
     """A connection that reports HTTP parse errors in the gateway's JSON error format."""
 
-    __slots__ = ("_failed",)
+    __slots__ = ("_failed", "_listener")
 
     def __init__(self, listener: Listener, failed: Failed, **settings: Any) -> None:
         super().__init__(listener, **settings)
         self._failed = failed
+        self._listener = listener
+
+    def pause_writing(self) -> None:
+        super().pause_writing()
+        self._listener.on_write_paused(self)
+
+    def resume_writing(self) -> None:
+        self._listener.on_write_resumed(self)
+        super().resume_writing()
 
     def handle_error(
         self,
@@ -64,6 +76,7 @@ class Listener(web.Server):
         self._limit = limit
         self._all: set[web.RequestHandler] = set()
         self._idle: OrderedDict[web.RequestHandler, None] = OrderedDict()
+        self._unsent: dict[web.RequestHandler, asyncio.Transport] = {}
         self.evicted = self.refused = 0
 
     def __call__(self) -> web.RequestHandler:
@@ -113,11 +126,28 @@ class Listener(web.Server):
             return False
         self._forget(longest)
         self.evicted += 1
+        if longest.transport is not None and longest.transport.get_write_buffer_size():
+            longest.transport.abort()  # Closing would wait for the client to read.
         longest.force_close()
         return True
 
+    def on_write_paused(self, handler: web.RequestHandler) -> None:
+        if handler.transport is not None:
+            self._unsent[handler] = handler.transport
+        total = sum(transport.get_write_buffer_size() for transport in self._unsent.values())
+        while total > UNSENT_BYTES_MAX and len(self._unsent) > 1:
+            longest, transport = next(iter(self._unsent.items()))
+            total -= transport.get_write_buffer_size()
+            self._forget(longest)
+            self.evicted += 1
+            transport.abort()
+
+    def on_write_resumed(self, handler: web.RequestHandler) -> None:
+        self._unsent.pop(handler, None)
+
     def _forget(self, handler: web.RequestHandler) -> None:
         self._all.discard(handler)
+        self._unsent.pop(handler, None)
         self._idle.pop(handler, None)
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:

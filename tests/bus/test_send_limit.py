@@ -1,0 +1,28 @@
+"""The limit that clients share when they do not read."""
+
+import pytest
+
+from coterie.bus import send_limit
+
+MIB = 2**20
+
+
+def fill(limit, descriptor):
+    """Connect, and return how many MiB can be sent."""
+    route = b"%d" % descriptor
+    limit.on_route(route, descriptor)
+    sent = 0
+    while sent < 1_000 and limit.has_room(route):
+        limit.on_sent(route, MIB)
+        sent += 1
+    return sent
+
+
+@pytest.mark.parametrize("later", [None, 129 * MIB], ids=["closed", "read"])
+def test_clients_share_one_limit_until_they_read_or_leave(later, monkeypatch):
+    acked = dict.fromkeys(range(4), 0)
+    monkeypatch.setattr(send_limit, "_bytes_acked", acked.get)
+    limit = send_limit.SendLimit()
+    assert [fill(limit, descriptor) for descriptor in range(3)] == [129, 2, 2]
+    acked.update(dict.fromkeys(range(3), later))
+    assert fill(limit, 3) == 129
