@@ -5,6 +5,7 @@ They use the node's local state, so they work without a quorum.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from importlib.metadata import version
 from typing import Any
@@ -12,12 +13,16 @@ from typing import Any
 import msgspec
 
 from ..access.redaction import redact_status
+from ..descriptors import with_descriptors
 from ..monitoring import metrics
 from ..monitoring.reasons import Reason
 from .errors import HttpError
 from .headers import field, preference
 from .openapi import query
 from .routing import Request, Response, route
+
+VERSION = version("coterie")
+"""Read once: it comes from the disk, where the package may be upgraded while the node runs."""
 
 FORMAT = query("format", "prometheus or json", enum=["json", "prometheus"])
 
@@ -75,6 +80,7 @@ class About:
         self._status = status
         self._responding = responding
         self.document: Callable[[], dict[str, Any]] = dict
+        self._document: asyncio.Task[dict[str, Any]] | None = None
         self.figures: Callable[[], dict[str, Any]] = dict
         """The gateway's own metrics (`Gateway.figures`)."""
 
@@ -99,7 +105,7 @@ class About:
             responding,
             process["durability"],
             process["insecure"],
-            version("coterie"),
+            VERSION,
             reasons,
             msgspec.convert(process.get("store"), StoreHealth | None),
         )
@@ -136,7 +142,10 @@ class About:
     @route("GET /openapi.json", "application/json")
     async def openapi(self, request: Request) -> Response:
         """This document."""
-        return Response(self.document())
+        if self._document is None:  # Building it on the loop would stall the node.
+            build = asyncio.to_thread(with_descriptors, self.document)
+            self._document = asyncio.create_task(build)
+        return Response(await asyncio.shield(self._document))
 
 
 def _control(status: Mapping[str, Any]) -> Mapping[str, Any]:

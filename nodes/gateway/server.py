@@ -12,7 +12,6 @@ import socket
 import ssl
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from importlib.metadata import version
 from typing import Any
 
 import msgspec
@@ -29,7 +28,7 @@ from ..config.tls import server_context
 from ..descriptors import with_descriptors
 from ..engine.engine import Engine
 from . import paths
-from .about import About
+from .about import VERSION, About
 from .acceptor import Acceptor
 from .caches import CacheRoutes
 from .cluster import Cluster
@@ -147,7 +146,7 @@ class Gateway:
         for route in self._routes:
             self._by_resource.setdefault(route.resource, []).append(route)
         about.figures = self.figures
-        about.document = lambda: document(routes, version("coterie"), bool(options.token or access))
+        about.document = lambda: document(routes, VERSION, bool(options.token or access))
         self._encode = msgspec.json.Encoder().encode
         self._in_flight = 0
         self._responses: Counter[int] = Counter()
