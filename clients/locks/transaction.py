@@ -18,6 +18,7 @@ import msgspec
 
 from ...protocols.errors import Code
 from ...protocols.lock.messages import (
+    CLAIMS_PER_OWNER_MAX,
     Abort,
     Acquire,
     AcquireAll,
@@ -34,7 +35,7 @@ from ..arguments import Duration, check_name, refuse_awaitable, timeout_limit
 from ..core.core import Call
 from ..core.policy import DEADLOCK_VICTIM
 from ..core.records import Session
-from ..errors import CoterieError, Deadlock, LockLost, Timeout, result_of, unexpected
+from ..errors import CoterieError, Deadlock, LockLost, Timeout, TooLarge, result_of, unexpected
 from ..runtime.channel import Channel, on_loop
 from ..runtime.clock import now
 from ..runtime.pickling import refuse_pickling
@@ -122,14 +123,22 @@ class AsyncTransaction:
         Raises the errors of `lock`, and ValueError if a lock would need an upgrade.
         """
         # Iterate on the caller's thread: a generator may use this client.
-        return await self._lock_all(list(names), shared, timeout)
+        wanted: list[str] = []
+        missing: set[str] = set()
+        for name in names:
+            check_name(name)
+            wanted.append(name)
+            if name not in self._grants:
+                missing.add(name)
+            if len(missing) > CLAIMS_PER_OWNER_MAX:
+                raise TooLarge(f"request at most {CLAIMS_PER_OWNER_MAX} distinct locks at once")
+        return await self._lock_all(wanted, shared, timeout)
 
     @on_loop()
     async def _lock_all(
         self, wanted: list[str], shared: bool, timeout: Duration | None
     ) -> list[Grant]:
         for name in wanted:
-            check_name(name)
             held = self._grants.get(name)
             if held is not None and held.mode == "shared" and not shared:
                 raise ValueError(f"the transaction holds {name!r} shared; upgrade it by lock()")

@@ -17,6 +17,9 @@ from __future__ import annotations
 
 from ..plugin import Failure, Internal, Message, Notification, Operation, Query, Result
 
+CLAIMS_PER_OWNER_MAX = 1_000
+"""Grants and waits of one owner. A single command must be able to release them all."""
+
 
 class Acquire(Operation, frozen=True, tag=0):
     """Request a lock. Returns `Granted` or `Queued` (WOULD_BLOCK if `wait` is false).

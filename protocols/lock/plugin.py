@@ -14,6 +14,7 @@ from ..checking import BAD_NAME, Checks, ValidatingPlugin, is_valid_name, refuse
 from ..errors import Code
 from ..plugin import CONTROL, Failure, GroupId, Internal, Message, NodeId, run_queries
 from .messages import (
+    CLAIMS_PER_OWNER_MAX,
     MESSAGES,
     Acquire,
     AcquireAll,
@@ -27,7 +28,7 @@ from .messages import (
 )
 from .resolver import ENQUEUE
 from .sweep import Sweep
-from .table import CLAIMS_PER_OWNER_MAX, LockTable
+from .table import LockTable
 from .watching import Watchers
 
 DETECTIONS = ("both", "enqueue", "sweep")

@@ -45,6 +45,7 @@ from .deferrals import Deferrals
 from .events import EventLog
 from .granting import HOLDERS_PER_LOCK_MAX, STEP, Granter, converted
 from .messages import (
+    CLAIMS_PER_OWNER_MAX,
     Abort,
     Acquire,
     AcquireAll,
@@ -77,9 +78,6 @@ WAITS_PER_LOCK_MAX = 10_000
 
 CLAIMS_PER_SESSION_MAX = 100_000
 """Grants, waits and transactions of one session."""
-
-CLAIMS_PER_OWNER_MAX = 1_000
-"""Grants and waits of one owner. A single command must be able to release them all."""
 
 REQUESTERS_MAX = 64
 """Requesters recorded per wait."""

@@ -848,3 +848,10 @@ def test_the_terminal_draws_the_graph_and_takes_a_lock_away(
             t.commit()
     code, reported = coterie_locks(cluster, "release", name)
     assert code == 1 and "nobody holds" in reported
+
+
+def test_lock_all_stops_reading_at_its_limit(client: coterie.Client, name: str) -> None:
+    names = (f"{name}/{number}" for number in range(5_000))
+    with client.transaction() as transaction, pytest.raises(coterie.TooLarge):
+        transaction.lock_all(names)
+    assert next(names) == f"{name}/1001"
