@@ -142,9 +142,6 @@ class Queue:
         self._drops_left = STEP + len(rows)
         if put.atomic:
             return self._put_atomic(first, rows, moment)
-        if total is not None:
-            # Drops in bulk what the rows would drop one by one.
-            self._make_room(moment, len(rows), total, ready=True)
         return self._put_each(first, rows, moment)
 
     def has_room(self, count: int, total: int) -> bool:
@@ -202,7 +199,8 @@ class Queue:
         excess_bytes = self.store.bytes + total - self.settings.max_bytes
         return self.store.drop_oldest_ready(most, excess_bytes)
 
-    def _put_atomic(self, first: int, rows: Sequence[Row], moment: Moment) -> Result:
+    def _measure_new(self, rows: Sequence[Row], moment: Moment) -> tuple[int, int]:
+        """Return the number and size of the rows that are not duplicates."""
         new: dict[str, None] = {}
         count = total = 0
         window_us = self.settings.dedup_us
@@ -213,12 +211,22 @@ class Queue:
                 new[row.dedup_id] = None
             count += 1
             total += size(row)
+        return count, total
+
+    def _put_atomic(self, first: int, rows: Sequence[Row], moment: Moment) -> Result:
+        count, total = self._measure_new(rows, moment)
         refused = self._make_room(moment, count, total) if count else None
         if refused is not None:
             return refused
         return Stored(tuple(self._place(first, rows, moment, checked=True)[0]))
 
     def _put_each(self, first: int, rows: Sequence[Row], moment: Moment) -> Result:
+        if self.settings.on_full == DROP_OLDEST:
+            # Drop in bulk what the rows would drop one by one. They are sure to, if all of them
+            # are new and fit together.
+            count, total = self._measure_new(rows, moment)
+            if count == len(rows) and self._fits_after_dropping(count, total):
+                self._make_room(moment, count, total, ready=True)
         ids, refused = self._place(first, rows, moment, checked=False)
         return Stored(tuple(ids), refused)
 

@@ -6,15 +6,24 @@ import random
 import pytest
 
 from coterie.protocols.queue import queue
-from coterie.protocols.queue.messages import DROP_OLDEST
+from coterie.protocols.queue.messages import DROP_OLDEST, Put, Row
 from coterie.protocols.queue.sealed import SealedBatch
 
 from support.queue_partition import Partition
 
-RELEASED_DIGEST = "107f3a5b540992f785d8883b9cef4e3f692198d10e3143d60cb58907f496c9ba"
+RELEASED_DIGEST = "c528fefc71fa95eb144a97bba5ae46e3e8fd4be8f6f558282977ddc374082c9c"
 """What `history_digest(40)` returns at commit 9fbc5f7."""
 
-OPTIONS = [{}, {}, {}, {"priority": 1}, {"ttl_us": 10**9}, {"delay_us": 10**6}, {"group": "g"}]
+OPTIONS = [
+    {},
+    {},
+    {},
+    {"priority": 1},
+    {"ttl_us": 10**9},
+    {"delay_us": 10**6},
+    {"group": "g"},
+    {"dedup_id": "d"},
+]
 
 
 def history_digest(seeds):
@@ -31,7 +40,9 @@ def history_digest(seeds):
             for _ in range(40):
                 sizes = rng.choice([(0, 10), (0, 100, 3_000), (30_000,)])
                 bodies = [bytes(rng.choice(sizes)) for _ in range(rng.choice([1, 6, 20, 45]))]
-                result = partition.put(*bodies, atomic=rng.random() < 0.5, **rng.choice(OPTIONS))
+                options = rng.sample(OPTIONS, rng.choice([1, 1, 3]))
+                rows = tuple(Row(body, **rng.choice(options)) for body in bodies)
+                result = partition.apply(Put("q", rows, rng.random() < 0.5))
                 digest.update(repr(result).encode())
                 digest.update(b"".join(partition.table.snapshot()))
                 if rng.random() < 0.3:
