@@ -81,6 +81,7 @@ class About:
         self._responding = responding
         self.document: Callable[[], dict[str, Any]] = dict
         self._document: asyncio.Task[dict[str, Any]] | None = None
+        self._rendering = asyncio.Lock()
         self.figures: Callable[[], dict[str, Any]] = dict
         """The gateway's own metrics (`Gateway.figures`)."""
 
@@ -125,13 +126,19 @@ class About:
             raise HttpError(400, "BadRequest", "format must be json or prometheus")
         if wanted is None and _prefers_text(field(request.headers, "Accept") or ""):
             wanted = "prometheus"
-        status = redact_status(request.rights, self._status())
         if wanted == "prometheus":
-            text = metrics.prometheus(status) + _prometheus(self.figures())
+            text = await self._render_prometheus(request) + _prometheus(self.figures())
             return Response(text, headers={"Content-Type": metrics.CONTENT_TYPE, "Vary": "Accept"})
+        status = redact_status(request.rights, self._status())
         return Response(
             {**metrics.document(status), "http": self.figures()}, 200, {"Vary": "Accept"}
         )
+
+    async def _render_prometheus(self, request: Request) -> bytes:
+        """Hundreds of queues take tens of milliseconds, so a thread renders a copy."""
+        async with self._rendering:
+            status = msgspec.to_builtins(redact_status(request.rights, self._status()))
+            return await asyncio.to_thread(metrics.prometheus, status)
 
     @route("GET /whoami", Caller)
     async def whoami(self, request: Request) -> Response:

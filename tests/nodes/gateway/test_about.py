@@ -2,8 +2,11 @@
 
 import asyncio
 import threading
+from types import SimpleNamespace
 
 from coterie.nodes.gateway.about import About
+from coterie.nodes.monitoring import metrics
+from coterie.protocols.users.rules import NODE
 
 
 def test_the_openapi_document_is_built_once_on_another_thread():
@@ -21,3 +24,16 @@ def test_the_openapi_document_is_built_once_on_another_thread():
     assert [response.content for response in asyncio.run(request_twice())] == [{"paths": {}}] * 2
     (thread,) = threads
     assert thread is not threading.current_thread()
+
+
+def test_metrics_are_rendered_from_a_copy_on_another_thread(monkeypatch):
+    counts = {"puts": 1}
+
+    def render(status):
+        assert threading.current_thread() is not threading.main_thread()
+        counts["puts"] += 1
+        return b"%d" % status["queue"]["puts"]
+
+    monkeypatch.setattr(metrics, "prometheus", render)
+    about = About(lambda: {"queue": counts}, None)
+    assert asyncio.run(about._render_prometheus(SimpleNamespace(rights=NODE))) == b"1"
