@@ -143,6 +143,18 @@ class Fresh:
                 below = min(below, lane.first)
         return self._take(oldest, count, bytes_max, below)
 
+    def take_block(self, count: int, bytes_max: int, below: int) -> SealedBatch | None:
+        """Remove a sealed batch without decoding it, if `take_oldest` would surely take it all."""
+        if len(self.lanes) > 1:
+            return None
+        sealed = self.lanes[self.levels[0]].sealed
+        if len(sealed) < 2 or sealed[1].first > below:
+            return None
+        if sealed[0].count > count or sealed[0].total >= bytes_max:
+            return None
+        self.count -= sealed[0].count
+        return sealed.popleft()
+
     def _take(self, level: int, count: int, bytes_max: int, below: int) -> Taken:
         lane = self.lanes[level]
         if lane.sealed:

@@ -341,6 +341,11 @@ class MessageStore:
         offered = self.oldest_offered()
         if self.fresh.count and (offered is None or self.fresh.oldest()[0] < offered.id):
             below = UNLIMITED if offered is None else offered.id
+            if (block := self.fresh.take_block(count, bytes_max, below)) is not None:
+                self.bytes -= block.total
+                self.usage.add_fixed(-block.memory)
+                self.usage.drop_sealed(block, block.count, block.total)
+                return block.count
             taken = self.fresh.take_oldest(count, bytes_max, below)
             self.bytes -= taken.total
             if taken.index_bytes is None:

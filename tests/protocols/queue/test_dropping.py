@@ -60,7 +60,7 @@ def test_results_and_snapshots_are_those_of_the_release():
 
 @pytest.mark.parametrize("atomic", [True, False])
 @pytest.mark.parametrize("limit", [{"max_length": 2_000}, {"max_bytes": 2_000}])
-def test_a_sealed_block_is_split_once(atomic, limit, monkeypatch):
+def test_only_the_last_sealed_block_is_decoded(atomic, limit, monkeypatch):
     partition = Partition()
     partition.declare(on_full=DROP_OLDEST, **limit)
     partition.put(*[b"x"] * 2_000)
@@ -75,4 +75,4 @@ def test_a_sealed_block_is_split_once(atomic, limit, monkeypatch):
     monkeypatch.setattr(SealedBatch, "split", record)
     partition.put(*[b"y"] * 1_000, atomic=atomic)
     assert partition.queue().dropped == 1_000
-    assert blocks == [0, 1, 2, 3]
+    assert blocks == [3]
