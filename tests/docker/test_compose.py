@@ -126,6 +126,13 @@ def terms():
         }
 
 
+def leaders_are_in_place():
+    """Whether each partition is led by the first of the nodes that should hold it."""
+    status = run(sys.executable, "-P", "-m", "coterie", "status", "--endpoints", HOST).stdout
+    rows = re.findall(r"^\d+ +(node\d) .* (node\d) *$", status, re.MULTILINE)
+    return len(rows) == 12 and all(preferred == leader for preferred, leader in rows)
+
+
 def write_data(client):
     """Returns the fencing token for `check_data`."""
     with client.lock("data") as grant:
@@ -254,6 +261,7 @@ def test_a_cpu_limit_causes_no_election(client):
     jobs_per_s = 12
     duration_s = 30
     check_data(client, write_data(client))
+    until(leaders_are_in_place, "the leader transfers that follow a start", 90)
     before = terms()
     assert len(before) == 13 * len(NODES)
     docker("update", "--cpus", "0.25", *map(container, NODES))
