@@ -23,9 +23,9 @@ def new_cluster(nodes: int = 3, **options) -> coterie.LocalCluster:
     """A `LocalCluster` with the timing that users get. It takes the same options.
 
     It starts with each partition at its preferred leader, so that no leadership moves back in the
-    middle of a test.
+    middle of a test. A cluster on a given `data_dir` starts as it is, since it may be damaged.
     """
     changed = [name for name in TIMING if name in (options.get("env") or {})]
     assert not changed, f"{changed} would hide faults that users see at the default timing"
-    kind = SettledCluster if nodes > 1 else coterie.LocalCluster
+    kind = SettledCluster if nodes > 1 and "data_dir" not in options else coterie.LocalCluster
     return kind(nodes, **options)
