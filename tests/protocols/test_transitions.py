@@ -112,7 +112,14 @@ def test_follower_progress_follows_its_table():
         link=progress.FollowerLink(0),
     )
     recorder.follow(lambda: {"peer": peer.state})
+
+    def count_as_dead():
+        if peer.state is progress.REPLICATE:
+            peer.probe(peer.match + 1)
+            peer.pause(1)
+
     events = {
+        "follower counts as dead": count_as_dead,
         "append sent": lambda: peer.sent(peer.next, 100, 1),
         "append acknowledged": lambda: peer.appended(rng.randint(0, peer.next)),
         "later heartbeat acknowledged": peer.retry,

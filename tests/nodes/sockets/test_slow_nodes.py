@@ -24,7 +24,9 @@ def test_short_pauses_lose_no_volatile_value_and_a_hung_leader_is_replaced():
         for paused in ([0], [1, 2], [0, 1, 2]):
             for index in paused:
                 cluster.pause(index)
-            time.sleep(PAUSE_S)
+            resume_at = time.monotonic() + PAUSE_S  # The length of the pause is the fault.
+            while time.monotonic() < resume_at:
+                time.sleep(0.01)
             for index in paused:
                 cluster.resume(index)
             assert cache.get_many(list(values)) == values
