@@ -1,5 +1,6 @@
 """Every test runs in exactly one tier."""
 
+import os
 import re
 import subprocess
 import sys
@@ -11,7 +12,8 @@ from support import tiers
 
 
 def output(root, *command):
-    run = subprocess.run(command, cwd=root, capture_output=True, text=True)
+    env = {**os.environ, "PYTEST_ADDOPTS": ""}
+    run = subprocess.run(command, cwd=root, env=env, capture_output=True, text=True)
     assert run.returncode == 0, run.stdout + run.stderr
     return run.stdout
 
