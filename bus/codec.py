@@ -188,6 +188,10 @@ class Codec:
             # the key is what precedes the cluster id in a frame
             self._decoders[pack(kind, code, 0)[:8]] = (name, kind, decoder.decode)
 
+    def size_of(self, message: Any) -> int:
+        """The length of one encoded message."""
+        return len(self._encode(message))
+
     def encode_peer(
         self,
         plugin: str,

@@ -37,6 +37,9 @@ and high-water marks count messages."""
 UNREAD_FRAMES_MAX = 10_000
 """Unread frames kept from closed connections, per socket."""
 
+RECEIVE_BYTES = 16 * 1024 * 1024
+"""One `receive` ends with the message that exceeds this."""
+
 SENDS_PER_POLL = 64
 """How often a send-only socket is polled."""
 
@@ -285,6 +288,7 @@ class LoopSocket:
             self._touched()
             return frames
         receive, get, polled = self.raw.recv, self.raw.get, False
+        bytes_left = RECEIVE_BYTES
         try:
             for _ in range(limit):
                 frame = receive(NOBLOCK)
@@ -303,6 +307,9 @@ class LoopSocket:
                     frames.append((self._prefix, frame))
                 else:
                     self._owner.counters["empty"] += 1
+                bytes_left -= len(frame)
+                if bytes_left < 0 and not self._mid_message:
+                    break
                 # Usually there is one message, and polling is cheaper than catching `Again`.
                 if not self._mid_message and not polled:
                     polled = True

@@ -90,6 +90,9 @@ KINDS: dict[Code, Kind] = {
 NOT_REMEMBERED = "not remembered"
 """The `detail` of a FULL returned before proposing. A duplicate may still be applied."""
 
+OVERLOADED = "overloaded"
+"""In the `detail` of a BUSY: the node works, but the client asked for too much at once."""
+
 STORE_FAULT = "store fault"
 """In the `detail` of a refused write: if its retries time out, report this failure's text."""
 

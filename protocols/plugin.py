@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias
 
 import msgspec
 
-from .errors import Code
+from .errors import OVERLOADED, Code
 from .records import (
     CLUSTER_VERSION,
     GroupId,
@@ -388,7 +388,9 @@ ANSWERS_BYTES = RESPONSES_BYTES
 """The released name of `RESPONSES_BYTES`."""
 
 _RETRY_REST = Failure(
-    Code.BUSY, f"the responses to one frame exceed {RESPONSES_BYTES >> 20} MiB; retry the rest"
+    Code.BUSY,
+    f"the responses to one frame exceed {RESPONSES_BYTES >> 20} MiB; retry the rest",
+    (OVERLOADED,),
 )
 _encode = msgspec.msgpack.Encoder().encode
 

@@ -23,8 +23,7 @@ NEAR_MAX = 10_000_000
 TTL_MAX_S = 10 * 365 * 86_400.0
 AT_ONCE = 1_000
 BYTES_AT_ONCE = 8 * 1024 * 1024
-"""Limits on one call's operations and value bytes in flight. More would keep nodes busy for long
-enough to miss heartbeats."""
+"""Limits on one call's operations and value bytes in the core, so that other calls get a turn."""
 
 
 class Entry(NamedTuple):
@@ -101,6 +100,8 @@ async def request_all(channel: Channel, calls: Sequence[Call], at_once: int = AT
     channel.attach()
     results: list[Any] = []
     for batch in parts(calls, at_once):
+        for call in batch:
+            call.batched = True
         try:
             channel.submit_all(batch)
             for call in batch:

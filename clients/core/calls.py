@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, MutableSequence
 
 from .policy import NEVER
 from .records import DONE, Call
@@ -86,9 +86,9 @@ class AbandonedCalls:
 
     def __init__(self) -> None:
         self.count = 0
-        self._sources: list[Callable[[], Iterable[list[Call]]]] = []
+        self._sources: list[Callable[[], Iterable[MutableSequence[Call]]]] = []
 
-    def register(self, send_queues: Callable[[], Iterable[list[Call]]]) -> None:
+    def register(self, send_queues: Callable[[], Iterable[MutableSequence[Call]]]) -> None:
         """Include the lists that `send_queues` returns in every sweep."""
         self._sources.append(send_queues)
 
@@ -101,4 +101,6 @@ class AbandonedCalls:
             self.count = 0
             for send_queues in self._sources:
                 for calls in send_queues():
-                    calls[:] = [call for call in calls if call.state != DONE]
+                    kept = [call for call in calls if call.state != DONE]
+                    calls.clear()
+                    calls.extend(kept)

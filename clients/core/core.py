@@ -29,6 +29,7 @@ from .leader_watch import LeaderWatch
 from .nodes import Nodes
 from .operations import ALWAYS_ADMITTED
 from .outbox import UNRESERVED, Outbox
+from .partitions.backlog import Backlog
 from .partitions.calls import PartitionCalls
 from .partitions.channel import PartitionChannel
 from .partitions.plugins import ClientPlugin, PluginHost
@@ -38,6 +39,7 @@ from .policy import LONG_AGO, NEVER, NOT_AFTER_US
 from .records import DONE, UNSENT, Call, Session
 from .replacement import ReplacementDetector
 from .subscriptions import Subscriptions
+from .window import WindowSizes
 
 __all__ = ["CONTROL_PLUGINS", "Call", "ClientPlugin", "Core"]
 
@@ -67,6 +69,7 @@ class Core:
         session_ttl: float = 10.0,
         timeout: float = 5.0,
         user: int = 0,
+        window_sizes: WindowSizes | None = None,
     ) -> None:
         """With the node key, `user` is the id of the user to act as."""
         drawn = source.getrandbits(64) % DELEGATED or 1
@@ -75,6 +78,7 @@ class Core:
         self.subscriptions = Subscriptions()
         self.replacement = ReplacementDetector(nodes, session_ttl)
         self.not_after_us = NOT_AFTER_US
+        self.window_sizes = sizes = window_sizes or WindowSizes()
         self.closing = False
         self.dropped = 0
         """The number of malformed frames received."""
@@ -94,7 +98,7 @@ class Core:
         self._completions = completions = Completions()
         self._abandoned = abandoned = AbandonedCalls()
 
-        self._control_calls = ControlCalls(plugins, outbox, completions, abandoned)
+        self._control_calls = ControlCalls(plugins, outbox, completions, abandoned, sizes.initial)
         self._sessions = SessionManager(self._control_calls, outbox, discovery, name, session_ttl)
         self._control = ControlChannel(
             self._control_calls,
@@ -111,7 +115,9 @@ class Core:
 
         self._routes = routes = PartitionMap(nodes, discovery)
         self._plugins = PluginHost(routes, outbox, discovery)
-        self._partition_calls = PartitionCalls(routes, completions, abandoned)
+        self._partition_calls = PartitionCalls(
+            routes, completions, abandoned, Backlog(outbox, sizes), timeout
+        )
         self._partitions = PartitionChannel(
             self._partition_calls,
             routes,
@@ -133,7 +139,6 @@ class Core:
         self.primary = routes.primary
         self.leader_of = routes.leader_of
         self.on_disconnected = routes.on_disconnected
-        self.on_connected = self.watch.on_connected
         self.log_time_us = routes.log_time_us
         self.add_plugin = self._plugins.add
         self.keepalive_soon = self._plugins.keepalive_soon
@@ -210,6 +215,7 @@ class Core:
     def cancel(self, call: Call, now: float) -> None:
         """Abandon a call and release what it acquired. A call sent to a partition keeps running."""
         if call.state == UNSENT:
+            self._partition_calls.backlog.remove(call)
             self._abandoned.add(call)
         elif not call.group:
             self._control_calls.cancel(call, now)
@@ -286,6 +292,10 @@ class Core:
                     self._control.on_leader_notification(endpoint, notification, now)
                 else:
                     notify(notification, now)
+
+    def on_connected(self, endpoint: str, now: float) -> None:
+        self.nodes.reconnected_at[endpoint] = now
+        self.watch.on_connected(endpoint, now)
 
     def receive_published(self, topic: bytes, frame: bytes, now: float) -> None:
         self.subscriptions.receive(self._codec, self.nodes.cluster, topic, frame, now)

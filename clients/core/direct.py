@@ -62,7 +62,7 @@ class DirectRequests:
             group = self._routes.groups.get(self._routes.group_of(call.key))
             if group is None or group.open or group.unsent or self._partitions.unrouted:
                 return None
-            if now - group.log_time_at > LOG_TIME_AGE_S:
+            if self._partitions.backlog.holding or now - group.log_time_at > LOG_TIME_AGE_S:
                 return None
             leader, number = group.leader, group.number
             not_after_us = group.log_time_us + NOT_AFTER_US

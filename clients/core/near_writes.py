@@ -111,6 +111,7 @@ class NearWrites:
         elif cached:
             operation = msgspec.structs.replace(operation, number=cacher.begin_write(name, now))
         sent = Call(PLUGIN, operation, key=call.key, done=partial(self._on_written, call))
+        sent.batched = call.batched
         self.pacer.held.append(sent)
 
     def send(self, now: float, force: bool = False) -> None:

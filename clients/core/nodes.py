@@ -41,6 +41,8 @@ class Nodes:
         """The longest recent response time of discovery and of the session's own requests."""
         self._observed_at = LONG_AGO
         self.responded_at: dict[str, float] = {}
+        self.reconnected_at: dict[str | None, float] = {}
+        """When each connection last opened. Frames sent before may be lost."""
         self.located: dict[str, tuple[float, Located]] = {}
         self.supported: dict[str, tuple[int, dict[str, int]]] = {}
         """Per endpoint, the sequence number of its last `Locate` and the versions it reported."""

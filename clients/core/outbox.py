@@ -89,6 +89,12 @@ class Outbox:
         self.next_sequence = sequence + 1
         return sequence
 
+    def size_of(self, operation: Message) -> int:
+        try:
+            return self.codec.size_of(operation)
+        except UNSENDABLE:
+            return 0  # it is rejected when it is sent
+
     def reserve(self) -> int:
         """Take a sequence number from another thread."""
         self.reserved = sequence = next(self._numbers)

@@ -2,23 +2,28 @@
 
 A read with a `home` is tried there first. All others go to one node, so that its cache stays warm.
 A read has no side effects, so a slow one is also sent to another node, and an unresponsive node is
-replaced. Each read completes once, within `timeout_s`.
+replaced. Each read completes once, within `timeout_s` of being sent.
+
+Reads wait for room in a window. Their cost is estimated from the size of recent values.
 """
 
 from __future__ import annotations
 
 import random
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
+from itertools import takewhile
 
-from ...protocols.errors import STORE_FAULT, Code
-from ...protocols.mesi.messages import Get, GetMany, Read, ReadMany
+from ...protocols.errors import OVERLOADED, STORE_FAULT, Code
+from ...protocols.load import BYTES_PER_COST, ITEMS_PER_COST
+from ...protocols.mesi.messages import Entries, Entry, Get, GetMany, Read, ReadMany
 from ...protocols.plugin import Failure, Result
 from ..errors import CLOSED, Busy, CoterieError, Unavailable
 from .core import Core
 from .homes import HomeMap
 from .policy import LONG_AGO, NEVER, NODE_READ, RetryTimer
 from .records import DONE, SENT, Call
+from .window import SLOW_S, Window, held_too_long, worth_resending
 
 READS_MAX = 65_536
 """Reads in flight beyond this number raise `Busy`."""
@@ -67,7 +72,13 @@ class NodeReads:
         self._last_contact_at = LONG_AGO
         self._open: dict[int, ReadRequest] = {}
         """By sequence number, oldest first."""
-        self._unsent: list[ReadRequest] = []
+        self._unsent: deque[ReadRequest] = deque()
+        self._window = Window(core.window_sizes)
+        self._in_flight = 0
+        """The cost of the open reads."""
+        self._value_bytes = 0
+        self._progress_at = LONG_AGO
+        """When a read last got its result."""
         self._retries: list[ReadRequest] = []
         self._retry_timer = RetryTimer()
         self._check_at = NEVER
@@ -94,10 +105,17 @@ class NodeReads:
         if self._node is None:
             self._node = self._random.choice(self._endpoints)
             self._last_contact_at = now
-        calls, self._unsent = self._unsent, []
         new_sequence, opened = self._core.new_sequence, self._open
         by_node: defaultdict[str, list[ReadRequest]] = defaultdict(list)
-        for call in calls:
+        while self._unsent and self._in_flight < self._window.size:
+            call = self._unsent.popleft()
+            if call.state == DONE:
+                continue
+            keys = len(getattr(call.operation, "keys", ())) or 1
+            call.cost = 1 + keys // ITEMS_PER_COST + keys * self._value_bytes // BYTES_PER_COST
+            self._in_flight += call.cost
+            if call.submitted_at < self._progress_at:  # its wait for room was no silence
+                call.submitted_at = self._progress_at
             call.sequence = new_sequence()
             opened[call.sequence] = call
             by_node[call.home or call.node or self._node].append(call)
@@ -121,12 +139,20 @@ class NodeReads:
         if endpoint == self._node:
             self._last_contact_at = now
         opened, complete = self._open, self._core.complete
+        if results and (first := opened.get(sequences[0])) is not None:
+            self._observe(first, results, now)
         for sequence, result in zip(sequences, results, strict=True):
             call = opened.get(sequence)
             if call is None:
                 self.on_other_response(sequence, result)
                 continue
-            if type(result) is Failure and result.code in NODE_READ.codes and not call.node:
+            if type(result) is Failure and OVERLOADED in result.detail and not call.node:
+                self._close(call)
+                if call.submitted_at <= now - self._timeout_s:
+                    complete(call, result)
+                else:
+                    self._unsent.appendleft(call)  # for a new estimate of its cost
+            elif type(result) is Failure and result.code in NODE_READ.codes and not call.node:
                 if result.code is not Code.BUSY:
                     self.homes.forget(endpoint)
                 elif STORE_FAULT in result.detail:
@@ -136,13 +162,28 @@ class NodeReads:
                 self._retry_timer.advance(NODE_READ, self._random, now)
             else:
                 del opened[sequence]
+                self._in_flight -= call.cost
+                self._progress_at = now
                 complete(call, result)
+
+    def _observe(self, call: ReadRequest, results: Sequence[Result], now: float) -> None:
+        """Learn from the first result of a response frame, which is that of `call`."""
+        sample: object = results[0]
+        if type(sample) is Entries and sample.entries:
+            sample = sample.entries[0]
+        if type(sample) is Entry:
+            self._value_bytes = (self._value_bytes + len(sample.value)) // 2
+        if self._unsent:
+            slow_s = self._core.nodes.allow_for_latency(SLOW_S)
+            self._window.on_response(call.cost * len(results), call.sent_at, slow_s, now)
+
+    def _close(self, call: ReadRequest) -> None:
+        if self._open.pop(call.sequence, None) is not None:
+            self._in_flight -= call.cost
 
     def cancel(self, call: ReadRequest) -> None:
         call.state = DONE
-        self._open.pop(call.sequence, None)
-        if call in self._unsent:
-            self._unsent.remove(call)
+        self._close(call)
 
     def deadline(self) -> float | None:
         at = min(self._retry_timer.at, self._check_at)
@@ -160,18 +201,25 @@ class NodeReads:
     def _check(self, now: float) -> None:
         """Fail reads that timed out and hedge slow ones."""
         self._fail_timed_out(now)
+        self._fail_held(now)
         self._check_at = now + CHECK_S if self._open else NEVER
         late = [c for c in self._open.values() if not c.node and c.sent_at <= now - HEDGE_S]
         by_node: defaultdict[str, list[ReadRequest]] = defaultdict(list)
         for call in late:
             assert self._node is not None
             by_node[call.home or self._node].append(call)
-            _detach_from_home(call)
+        nodes = self._core.nodes
         for node, calls in by_node.items():
-            self._hedge(node, calls, now)
+            is_silent = nodes.responded_at.get(node, LONG_AGO) <= now - HEDGE_S
+            lost_before = now if is_silent else nodes.reconnected_at.get(node, LONG_AGO)
+            if hedged := worth_resending(calls, lost_before, now):
+                self._hedge(node, hedged, now)
 
     def _hedge(self, slow: str, calls: Sequence[ReadRequest], now: float) -> None:
         self.homes.forget(slow)
+        for call in (*calls, *self._unsent):
+            if call.home == slow:
+                _detach_from_home(call)
         self._core.probe()  # notices a replaced cluster
         other = self._other_node(slow)
         if slow == self._node and self._last_contact_at <= now - HEDGE_S:
@@ -179,14 +227,30 @@ class NodeReads:
         self._send(other, calls, now)
 
     def _fail_timed_out(self, now: float) -> None:
-        for sequence, call in list(self._open.items()):
+        for call in list(self._open.values()):
             if call.submitted_at > now - HEDGE_S:
                 break
             if not call.node and call.submitted_at > now - self._timeout_s:
                 continue
-            del self._open[sequence]
-            text = self._core.nodes.silence(now - call.submitted_at, call.submitted_at, "answer")
-            self._core.complete(call, Unavailable(call.cause or text))
+            self._close(call)
+            self._fail_unanswered(call, now)
+
+    def _fail_held(self, now: float) -> None:
+        """Fail reads that wait for room after the timeout, or twice that while others succeed."""
+        limit = now - self._timeout_s
+        is_silent = self._progress_at <= limit
+        too_old = limit if is_silent else limit - self._timeout_s
+        for call in list(takewhile(lambda one: one.submitted_at <= too_old, self._unsent)):
+            if call.state == DONE:
+                continue
+            if is_silent:
+                self._fail_unanswered(call, now)
+            elif not call.batched:
+                self._core.complete(call, held_too_long(now - call.submitted_at))
+
+    def _fail_unanswered(self, call: ReadRequest, now: float) -> None:
+        text = self._core.nodes.silence(now - call.submitted_at, call.submitted_at, "answer")
+        self._core.complete(call, Unavailable(call.cause or text))
 
     def _other_node(self, slow: str) -> str:
         """Pick another known node, or a configured one if there is none."""
@@ -195,7 +259,7 @@ class NodeReads:
 
     def close(self) -> None:
         """Fail all pending reads."""
-        calls = [*self._open.values(), *self._unsent]
+        calls = [*self._open.values(), *(call for call in self._unsent if call.state != DONE)]
         self._open.clear()
         self._unsent.clear()
         self._retry_timer.reset()

@@ -7,6 +7,7 @@ cluster may therefore forget every response below that table's lowest sequence n
 from __future__ import annotations
 
 import contextlib
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol, TypeVar
 
@@ -70,6 +71,9 @@ class Call(msgspec.Struct, eq=False):
     - `key`, `group`: either selects a partition. With neither, it goes to the control group.
     - `done`: a callback that the core runs within the turn, in place of resolving `future`.
     - `cause`: the store fault for which it was last refused.
+    - `cost`: its room in a window; 0 if it needs none. `lane` is set while it has that room.
+    - `batched`: part of a larger call. It waits for room as long as the cluster responds, because a
+      refusal would waste the other parts.
     """
 
     plugin: str
@@ -94,6 +98,16 @@ class Call(msgspec.Struct, eq=False):
     group: int = 0
     done: Callable[[Call], None] | None = None
     cause: str = ""
+    cost: int = 1
+    lane: Lane | None = None
+    batched: bool = False
+
+
+class Lane(msgspec.Struct, eq=False):
+    """One plugin's calls to one partition: those `held` back, and the cost `in_flight`."""
+
+    held: deque[Call] = msgspec.field(default_factory=deque)
+    in_flight: int = 0
 
 
 class Session(msgspec.Struct, eq=False):
@@ -181,6 +195,7 @@ class Partition(msgspec.Struct, eq=False):
     """The client's view of a partition: its leader and the calls sent to it.
 
     - `log_time_us`: the log time reported at local time `log_time_at`.
+    - `lanes`: flow control by plugin, which calls pass before they are `unsent`.
     - `open`, `queries`: operations and queries in flight by sequence number, oldest first.
     - `retries`: rejected calls to resend when `retry_timer` expires.
     - `last_contact_at`: when the leader last responded.
@@ -193,6 +208,7 @@ class Partition(msgspec.Struct, eq=False):
     term: int = 0
     log_time_us: int = 0
     log_time_at: float = LONG_AGO
+    lanes: dict[str, Lane] = {}
     unsent: list[Call] = []
     open: dict[int, Call] = {}
     queries: dict[int, Call] = {}
@@ -220,7 +236,8 @@ class Partition(msgspec.Struct, eq=False):
 
     def pending(self) -> int:
         """Return the number of unsent and unanswered calls."""
-        return len(self.unsent) + len(self.open) + len(self.queries)
+        held = sum([len(lane.held) for lane in self.lanes.values()])
+        return held + len(self.unsent) + len(self.open) + len(self.queries)
 
 
 class Keepalive(msgspec.Struct):

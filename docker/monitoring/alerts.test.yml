@@ -83,6 +83,17 @@ tests:
         exp_samples:
           - {labels: '{alertname="CoterieBodyFilesMissing",node="stuck"}', value: 1}
 
+  - name: overload
+    interval: 1m
+    input_series:
+      - {series: 'coterie_overload_seconds_total{node="flooded"}', values: '0+55x20'}
+      - {series: 'coterie_overload_seconds_total{node="bursts"}', values: '0+5x20'}
+    promql_expr_test:
+      - expr: sum without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="CoterieOverloaded",node="flooded"}', value: 1}
+
   - name: caches
     interval: 1m
     input_series:

@@ -72,6 +72,13 @@ groups:
         annotations:
           summary: "{{ $labels.node }} will soon refuse puts to long queues. Delayed, prioritized, grouped, leased and dead messages use memory even with their bodies on disk: consume or purge them, or raise --queue-memory-bytes."
 
+      - alert: CoterieOverloaded
+        expr: rate(coterie_overload_seconds_total[5m]) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} gets more requests than it can serve. The dashboard and coterie_overload_client_ratio name their senders. Slow those down, or add CPU or nodes."
+
       - alert: CoterieQueueDiskHigh
         expr: coterie_queue_disk_bytes / (coterie_queue_disk_bytes_max > 0) > 0.8
         for: 5m

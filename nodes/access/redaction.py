@@ -35,6 +35,8 @@ def redact_status(rights: Rights, status: dict[str, Any]) -> dict[str, Any]:
     ]
     shown[QUEUE] = {**status[QUEUE], "queues": queues}
     shown[LOCK] = {**status[LOCK], "victims": victims}
+    if overload := status.get("process", {}).get("overload"):
+        shown["process"] = {**status["process"], "overload": {**overload, "clients": {}}}
     return shown
 
 

@@ -213,6 +213,10 @@ class Engine:
             self._scheduler.wake(request.plugin)
             plugin.on_request(request)
             return
+        self.refuse(request, failure)
+
+    def refuse(self, request: Request, failure: Failure) -> None:
+        """Respond to each of a request's operations with `failure`."""
         self._effects.responses.append((request, [failure] * len(request.operations)))
 
     def disk_full(self) -> bool:

@@ -56,6 +56,7 @@ def document(status: Mapping[str, Any]) -> dict[str, Any]:
             "backlog": process["log_backlog"],
             "durability": process["durability"],
         },
+        "overload": {**process["overload"], "wait": _times(process["overload"]["wait"])},
         "bus": process["bus"],
         "connections": {
             **process["connections"],
@@ -191,9 +192,19 @@ def _of_process(process: Mapping[str, Any]) -> Iterator[Metric]:
     yield _counter("cpu_seconds", "CPU time used.", process["cpu_s"])
     yield _counter("operations", "Operations received from clients.", process["operations"])
     yield _histogram("turn_seconds", "Turns of the node's loop.", process["turn"])
+    yield from _of_overload(process["overload"])
     yield from _of_bus(process)
     if process.get("store"):
         yield from _of_store(process["store"])
+
+
+def _of_overload(overload: Mapping[str, Any]) -> Iterator[Metric]:
+    text = "Seconds in which a request had waited at least 20 ms for its turn."
+    yield _counter("overload_seconds", text, overload["seconds"])
+    yield _counter("overload_refused", "Operations refused as overload.", overload["refused"])
+    yield _histogram("overload_wait_seconds", "Waits of requests for their turn.", overload["wait"])
+    text = "A client's share of the work that waited in the last 5 s; the five largest."
+    yield _gauge("overload_client_ratio", text, overload["clients"], "client")
 
 
 def _of_store(store: Mapping[str, Any]) -> Iterator[Metric]:

@@ -135,6 +135,7 @@ class NodeProcess:
             deaf=configuration.deaf,
             on_request=clients.record,
         )
+        self._requests = self._receiver.requests
         self._key_watcher = KeyWatcher(self._sockets)
         self._disk_thread = DiskThread(loop.call_soon_threadsafe)
         self._housekeeping = Housekeeping(
@@ -177,7 +178,9 @@ class NodeProcess:
             clock=monotonic_s,
             schedule=self._schedule,
             receive=self._receiver.receive,
-            send=Sender(self._codec, self._sockets, self._counters, monotonic_s).send,
+            send=Sender(
+                self._codec, self._sockets, self._counters, monotonic_s, self._requests.charge
+            ).send,
             writer=self._writer,
             maintenance=self._maintenance,
             space=self._space,
@@ -351,7 +354,7 @@ class NodeProcess:
         ended = monotonic_s()
         self._counters.turn(ended - began, operations)
         self._sockets.in_turn = False
-        if self._sockets.pending():
+        if self._sockets.pending() or self._requests.has_work(self.engine):
             self._schedule()
         self._set_timer(ended)
 
@@ -478,6 +481,7 @@ class NodeProcess:
                 "log_write_ms_p50": round(p50_s * 1000, 3),
                 "log_write_ms_p99": round(p99_s * 1000, 3),
                 "log_backlog": self._writer.backlog,
+                "overload": self._requests.meter.status(monotonic_s(), self._sockets.client_name),
                 "store": self._storing.status(),
                 "bus": self._sockets.traffic(),
                 "connections": self._sockets.connections(),

@@ -1,6 +1,7 @@
 """Decodes incoming frames for the engine: peers first, then publications, then clients.
 
-Each turn takes a bounded amount. Malformed frames are dropped and counted.
+Each turn takes a bounded amount. Clients' requests pass through a `FairQueue`.
+Malformed frames are dropped and counted.
 """
 
 from __future__ import annotations
@@ -14,9 +15,9 @@ from ...bus.publications import Gaps
 from ...protocols.plugin import Request
 from ..engine.engine import Engine
 from ..monitoring.counters import Counters
+from .fair_queue import FairQueue, Limits
 
 FRAMES_PER_TURN = 256
-OPERATIONS_PER_TURN = 4096
 RECEIVING_S = 0.010
 CLIENT_BATCH = 32
 """The limits of a turn are checked after this many client frames."""
@@ -48,10 +49,12 @@ class Receiver:
         counters: Counters,
         clock: Callable[[], float],
         *,
+        limits: Limits | None = None,
         deaf: bool = False,
         on_request: Callable[[bytes, str, int, int, int], None] = lambda *_: None,
     ) -> None:
         """`deaf` drops all published frames (for tests). `on_request` is `ClientTracker.record`."""
+        self.requests = FairQueue(limits or Limits(), clock)
         self._on_request = on_request
         self._deaf = deaf
         self._codec = codec
@@ -65,7 +68,10 @@ class Receiver:
         """Pass pending frames to the engine and return the number of client operations."""
         self.receive_peers(engine)
         self.receive_published(engine)
-        return self.receive_clients(engine, began)
+        self.requests.begin_turn()
+        operations = self.receive_clients(engine, began)
+        self.requests.serve(engine)
+        return operations
 
     def version_mismatch(self) -> str:
         """Describe a recent peer frame of another wire version, if there was one."""
@@ -125,45 +131,45 @@ class Receiver:
             engine.receive(sender, incarnation, 0, plugin, envelope.messages)
 
     def receive_clients(self, engine: Engine, began: float) -> int:
-        until = began + RECEIVING_S
+        """Clients have their own time, so that busy peers cannot starve them."""
         frames = operations = 0
-        while (
-            frames < FRAMES_PER_TURN and operations < OPERATIONS_PER_TURN and self._clock() < until
-        ):
+        until = self._clock() + RECEIVING_S
+        while True:
             received = self._sockets.receive_clients(CLIENT_BATCH)
+            frames += len(received)
             for route, frame in received:
-                frames += 1
-                try:
-                    plugin, _, request = self._codec.decode(
-                        frame, engine.identity.cluster, CLIENT_KINDS, first_contact=True
-                    )
-                except Malformed as malformed:
-                    if isinstance(malformed, VersionMismatch):
-                        self._sockets.send_client(route, version_notice())
-                    self._drop(malformed.reason)
-                    continue
-                assert isinstance(request, RequestFrame)
-                count = len(request.operations)
-                operations += count
-                self._on_request(route, plugin, request.client, request.session, count)
-                engine.on_request(
-                    Request(
-                        plugin,
-                        request.client,
-                        request.session,
-                        request.group,
-                        request.done_below,
-                        request.not_after_us,
-                        request.sequences,
-                        request.operations,
-                        route,
-                        request.principals,
-                        began,
-                    )
-                )
-            if len(received) < CLIENT_BATCH:
-                break
-        return operations
+                operations += self._receive_request(engine, route, frame, began)
+            if len(received) < CLIENT_BATCH or frames >= FRAMES_PER_TURN or self._clock() >= until:
+                return operations
+
+    def _receive_request(self, engine: Engine, route: bytes, frame: bytes, began: float) -> int:
+        try:
+            plugin, _, envelope = self._codec.decode(
+                frame, engine.identity.cluster, CLIENT_KINDS, first_contact=True
+            )
+        except Malformed as malformed:
+            if isinstance(malformed, VersionMismatch):
+                self._sockets.send_client(route, version_notice())
+            self._drop(malformed.reason)
+            return 0
+        assert isinstance(envelope, RequestFrame)
+        count = len(envelope.operations)
+        self._on_request(route, plugin, envelope.client, envelope.session, count)
+        request = Request(
+            plugin,
+            envelope.client,
+            envelope.session,
+            envelope.group,
+            envelope.done_below,
+            envelope.not_after_us,
+            envelope.sequences,
+            envelope.operations,
+            route,
+            envelope.principals,
+            began,
+        )
+        self.requests.add(engine, request, len(frame))
+        return count
 
     def _drop(self, cause: str) -> None:
         self._counters.dropped[cause] += 1

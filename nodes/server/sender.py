@@ -17,6 +17,9 @@ from ..engine.engine import Effects, Engine
 from ..monitoring import logs
 from ..monitoring.counters import Counters
 
+CHARGED_BYTES = 64 * 1024
+"""A smaller response costs little beside its request."""
+
 Responses = Sequence[tuple[Request, Sequence[Result]]]
 
 
@@ -32,8 +35,15 @@ class Sender:
     """Writes the engine's effects to one node's sockets."""
 
     def __init__(
-        self, codec: Codec, sockets: Sockets, counters: Counters, clock: Callable[[], float]
+        self,
+        codec: Codec,
+        sockets: Sockets,
+        counters: Counters,
+        clock: Callable[[], float],
+        charge: Callable[[bytes, int], None] = lambda *_: None,
     ) -> None:
+        """`charge` is `FairQueue.charge`."""
+        self._charge = charge
         self._codec = codec
         self._sockets = sockets
         self._counters = counters
@@ -142,4 +152,6 @@ class Sender:
                 frames = self._codec.encode_response(
                     plugin, cluster, group, sequences, [failure] * len(sequences)
                 )
+            if (size := sum(map(len, frames))) > CHARGED_BYTES:
+                self._charge(route, size)
             outgoing.setdefault(route, []).extend(frames)

@@ -419,6 +419,10 @@ class Raft:
         found = self.groups.get(group)
         return (found.leader, found.term) if found is not None else (None, 0)
 
+    def uncommitted_bytes(self, group: GroupId) -> int:
+        held = self.groups.get(group)
+        return held.uncommitted_bytes if held is not None and held.role is Role.LEADER else 0
+
     def log_time_us(self, group: GroupId) -> int:
         found = self.groups.get(group)
         return found.clock() if found is not None else 0

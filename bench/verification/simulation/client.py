@@ -79,6 +79,7 @@ class SimulatedClient:
             name=name,
             session_ttl=max(session_ttl_s, deployment.slowdown),
             timeout=self.timeout_s,
+            window_sizes=scenario.flow.windows,
         )
 
     def now(self) -> float:

@@ -7,6 +7,8 @@ import random
 
 import msgspec
 
+from ....clients.core.window import WindowSizes
+from ....nodes.server.fair_queue import Limits
 from ....protocols.mesi.eviction import Eviction
 from ....protocols.queue.messages import QueueSettings
 from ....protocols.queue.plugin import MEMORY_BYTES
@@ -87,6 +89,25 @@ def draw_deployment(source: random.Random, users: bool) -> Deployment:
         peer_graces_s=(PEER_GRACE_S,) if production else graces_s,
         reset_share=source.choice((0.0, 0.5, 1.0)),
     )
+
+
+class FlowControl(msgspec.Struct, frozen=True):
+    limits: Limits = Limits()
+    windows: WindowSizes = WindowSizes()
+
+
+def draw_flow_control(source: random.Random, deployment: Deployment) -> FlowControl:
+    """In some runs, the limits are so low that a few small requests are an overload."""
+    if deployment.production or source.random() >= 0.3:
+        return FlowControl()
+    limits = Limits(
+        turn_cost=source.choice((1, 4)),
+        bulk_bytes=source.choice((60, 1_000)),
+        uncommitted_bytes=source.choice((300, 2_000)),
+        wait_s=source.choice((0.02, 0.5)) * deployment.slowdown,
+        waiting_bytes=source.choice((3_000, 100_000)),
+    )
+    return FlowControl(limits, WindowSizes(least=1, initial=source.choice((2, 8)), most=8))
 
 
 class CacheMode(msgspec.Struct, frozen=True):

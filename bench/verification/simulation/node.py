@@ -238,7 +238,9 @@ class SimulatedNode:
             self.scenario.codec, self._on_peer_frame, encode=self.scenario.drawn.encode
         )
         subscribers = partial(self.host.subscribers, self.name)
-        self._sockets = SimulatedSockets(codec, subscribers, self.host.nodes)
+        self._sockets = SimulatedSockets(
+            codec, subscribers, self.host.nodes, self.scenario.flow.limits
+        )
         self._turns = TurnRunner(
             engine=engine,
             clock=lambda: self.scheduler.now,
@@ -387,7 +389,7 @@ class SimulatedNode:
         if engine.now >= self._health_due:
             self._health_due = engine.now + POLL_S
             self._health.check(engine.now)
-        if inbox:
+        if inbox or self._sockets.requests.has_work(engine):
             self._schedule_now()
         if self._turns.leaving_until is not None:
             self._schedule(self.scheduler.now + LEAVING_POLL_S)

@@ -25,6 +25,9 @@ PATHS = {
     "torn_write": "a node lost power in the middle of a write",
     "corruption": "a node refused its damaged disk",
     "disk_full": "a node refused writes because its disk was full",
+    "request_waited": "a request waited for its share of a turn",
+    "overload_refusal": "an overloaded node refused a request",
+    "held_calls": "a client held calls back because its window was full",
     "long_outage": "a call timed out while all nodes were down",
     "session_lost": "a client lost its session",
     "quiet_renewal": "a leader held a quiet session's renewal back for a shared entry",
@@ -93,6 +96,11 @@ class NodePaths:
         node = self._cluster.nodes[engine.identity.node]
         if engine.refusing is not None:
             yield "disk_full"
+        meter = node._sockets.requests.meter
+        if meter.waits.max_s:
+            yield "request_waited"
+        if meter.refused:
+            yield "overload_refusal"
         raft: Any = engine.log
         if any(group.leader_link is not None for group in raft.groups.values()):
             yield "hibernation"

@@ -23,6 +23,7 @@ from .mix import (
     CacheSetup,
     Deployment,
     draw_deployment,
+    draw_flow_control,
     draw_listed_cache,
     draw_queue_storage,
     draw_queues,
@@ -89,6 +90,7 @@ class Scenario:
             else draw_deployment(self.stream("deployment"), options.users)
         )
         self.settings = self.deployment.adjust(draw_settings(source, self.drawn.groups))
+        self.flow = draw_flow_control(self.stream("flow control"), self.deployment)
         self.conditions = draw_conditions(source)
         self.caches = CacheSetup(self.stream("caches"), self.drawn.groups)
         self.listed_cache = draw_listed_cache(self.stream("listed cache"), self.caches)

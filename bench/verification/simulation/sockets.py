@@ -14,6 +14,7 @@ from ....bus.codec import Codec, Envelope, PeerFrame, PublishFrame, RequestFrame
 from ....bus.frame import Kind, Malformed
 from ....nodes.engine.engine import Effects, Engine
 from ....nodes.monitoring.counters import Counters
+from ....nodes.server.fair_queue import Limits
 from ....nodes.server.receiver import FRAMES_PER_TURN, Receiver
 from ....nodes.server.sender import Sender
 from .network import Frame
@@ -96,6 +97,7 @@ class SimulatedSockets:
         codec: SimulatedCodec,
         subscribers: Callable[[bytes], list[str]],
         nodes: Collection[str],
+        limits: Limits,
     ) -> None:
         self.inbox: deque[tuple[str, Any]] = deque()
         self.outgoing: list[tuple[Any, Any]] = []
@@ -105,12 +107,14 @@ class SimulatedSockets:
         self._current: tuple[Any, Any] = ("", b"")
         """The (sender, frame) that the receiver takes next."""
         counters, clock = NoCounters(), float  # time stands still within a turn
-        self._receiver = Receiver(codec, self, counters, clock)
-        self._sender = Sender(codec, self, counters, clock)
+        self._receiver = Receiver(codec, self, counters, clock, limits=limits)
+        self.requests = self._receiver.requests
+        self._sender = Sender(codec, self, counters, clock, self.requests.charge)
 
     def receive(self, engine: Engine, began: float) -> int:
         """Run the receiver on each of the turn's frames."""
         inbox, receiver, operations = self.inbox, self._receiver, 0
+        self.requests.begin_turn()
         for _ in range(min(len(inbox), FRAMES_PER_TURN)):
             _, frame = self._current = inbox.popleft()
             kind = KINDS[type(frame.envelope)] if type(frame) is Frame else frame[3]
@@ -120,6 +124,7 @@ class SimulatedSockets:
                 receiver.receive_published(engine)
             else:
                 operations += receiver.receive_clients(engine, began)
+        self.requests.serve(engine)
         return operations
 
     def send(self, engine: Engine, effects: Effects) -> None:

@@ -8,6 +8,7 @@ cluster confirms that it holds nothing.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 
 from ....protocols.errors import Code
@@ -50,7 +51,13 @@ class ControlCalls:
         outbox: Outbox,
         completions: Completions,
         abandoned: AbandonedCalls,
+        window: int,
     ) -> None:
+        """At most `window` calls of each plugin await a response."""
+        self._window = window
+        self._holding: dict[str, bool] = {}
+        self._sent: defaultdict[str, list[int]] = defaultdict(list)
+        """The sequence numbers of those calls, and of some that have one by now."""
         self.session: Session | None = None
         self.sessionless: dict[int, Call] = {}
         """Calls in flight that need no session: queries, `OpenSession` and `EndSession`."""
@@ -149,9 +156,25 @@ class ControlCalls:
             if calls:
                 if session is None:
                     return False
-                self._unsent[plugin] = []
-                self._outbox.send(plugin, calls, session, now)
+                self._send_within_window(plugin, calls, session, now)
         return True
+
+    def _send_within_window(
+        self, plugin: str, calls: list[Call], session: Session, now: float
+    ) -> None:
+        sent = self._sent[plugin]
+        if len(sent) + len(calls) > self._window:
+            table = session.open
+            sent[:] = [n for n in sent if n in table and table[n].state == SENT]
+        if self._holding.get(plugin):  # the wait for room does not count towards a timeout
+            for call in calls[: self._window - len(sent)]:
+                call.submitted_at = now
+        while calls and (room := self._window - len(sent)) > 0:
+            batch = [call for call in calls[:room] if call.state != DONE]
+            del calls[:room]
+            self._outbox.send(plugin, batch, session, now)
+            sent += [call.sequence for call in batch]
+        self._holding[plugin] = bool(calls)
 
     def resubmit(self, call: Call) -> None:
         """Start over under a new sequence number. The old attempt must have left nothing."""

@@ -242,7 +242,9 @@ class ControlChannel:
         elif not self._suspected:
             self._discovery.stop()
         elif now - self._retries.resent_at >= KEEPALIVE_S:
-            self._resynchronize(now)
+            self.wake(now)
+            self._sessions.send_keepalive(now)
+            self._retries.resend_lost(now)
 
     def _redirect(self, endpoint: str, failure: Failure, now: float) -> None:
         notification = failure.detail[0] if failure.detail else None

@@ -16,6 +16,7 @@ from ..operations import ACQUIRING, RELEASING
 from ..outbox import Outbox
 from ..policy import CONTROL_BUSY, LONG_AGO, REDIRECT, RESEND_S, RetryTimer
 from ..records import SENT, UNSENT, Call
+from ..window import held_too_long, worth_resending
 from .calls import ControlCalls
 
 
@@ -32,7 +33,7 @@ class ControlRetries:
     ) -> None:
         self.timer = RetryTimer()
         self.resent_at = LONG_AGO
-        """When `resend_all` last ran."""
+        """When `resend_all` or `resend_lost` last ran."""
         self._calls = calls
         self._outbox = outbox
         self._complete = completions.complete
@@ -69,7 +70,17 @@ class ControlRetries:
         self._outbox.resend(self._calls.in_flight(), now)
 
     def resend_stalled(self, in_flight: list[Call], now: float) -> None:
-        self._outbox.resend([call for call in in_flight if call.sent_at <= now - RESEND_S], now)
+        self._resend_late([call for call in in_flight if call.sent_at <= now - RESEND_S], now)
+
+    def resend_lost(self, now: float) -> None:
+        """Resend to a suspected leader that is still in office. It is slow, or lost frames."""
+        self.resent_at = now
+        self._resend_late(self._calls.in_flight(), now)
+
+    def _resend_late(self, late: list[Call], now: float) -> None:
+        nodes = self._outbox.nodes
+        lost_before = nodes.reconnected_at.get(nodes.leader, LONG_AGO)
+        self._outbox.resend(worth_resending(late, lost_before, now), now)
 
     def clear(self) -> None:
         self._scheduled.clear()
@@ -89,6 +100,9 @@ class ControlRetries:
                 text = nodes.ignored(call, f"leader ({nodes.leader})", now)
             if type(call.operation) in RELEASING:
                 self._complete(call, _release_pending(text))
+            elif call.state == UNSENT and last_contact_at > limit and self._calls.session:
+                self._complete(call, held_too_long(now - call.submitted_at))
+                self._calls.cancel(call, now)
             elif type(call.operation) in ACQUIRING or call.state == UNSENT:
                 self._complete(call, Unavailable(text))
                 self._calls.cancel(call, now)

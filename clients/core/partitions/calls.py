@@ -8,6 +8,8 @@ from ....protocols.plugin import Failure, GroupId, Query
 from ...errors import CLOSED, CoterieError, Indeterminate, Timeout
 from ..calls import AbandonedCalls, Completions, Deadlines
 from ..records import DONE, UNSENT, Call, Partition
+from ..window import held_too_long
+from .backlog import Backlog
 from .routing import PartitionMap
 
 
@@ -15,8 +17,15 @@ class PartitionCalls:
     """The pending calls to all partitions."""
 
     def __init__(
-        self, routes: PartitionMap, completions: Completions, abandoned: AbandonedCalls
+        self,
+        routes: PartitionMap,
+        completions: Completions,
+        abandoned: AbandonedCalls,
+        backlog: Backlog,
+        timeout_s: float,
     ) -> None:
+        self.backlog = backlog
+        self._timeout_s = timeout_s
         self.unrouted: list[Call] = []
         """Calls wait here until the turn ends and the partition count is known."""
         self.active: dict[GroupId, Partition] = {}
@@ -25,6 +34,7 @@ class PartitionCalls:
         self._completions = completions
         self._abandoned = abandoned
         abandoned.register(lambda: (self.unrouted, *(g.unsent for g in routes.groups.values())))
+        abandoned.register(lambda: [lane.held for _, lane in backlog.holding.values()])
 
     def count(self) -> int:
         return len(self.unrouted) + sum([group.pending() for group in self.active.values()])
@@ -33,13 +43,17 @@ class PartitionCalls:
         calls = list(self.unrouted)
         for group in self._routes.groups.values():
             calls += [*group.open.values(), *group.queries.values(), *group.unsent]
+            for lane in group.lanes.values():
+                calls += lane.held
         return [call for call in calls if call.state != DONE]
 
-    def route(self) -> None:
+    def route(self, now: float) -> None:
         """Move each unrouted call to its partition. The partition count must be known."""
         calls, self.unrouted = self.unrouted, []
         routes, active = self._routes, self.active
         for call in calls:
+            if call.state == DONE:
+                continue
             number = call.group
             if not number and call.key is not None:
                 number = call.group = partition_of(call.key, routes.count)
@@ -48,8 +62,14 @@ class PartitionCalls:
                 text = f"no partition {number}; the cluster has partitions 1 to {routes.count}"
                 self.finish(call, Failure(Code.MALFORMED, text))
             else:
-                group.unsent.append(call)
                 active[number] = group
+                if not self.backlog.add(group, call, now - self._timeout_s):
+                    self.finish(call, held_too_long(self._timeout_s))
+
+    def abandon(self, call: Call) -> None:
+        """Drop a call that is unsent."""
+        self.backlog.remove(call)
+        self._abandoned.add(call)
 
     def deactivate(self, group: Partition) -> None:
         del self.active[group.number]
@@ -57,6 +77,7 @@ class PartitionCalls:
     def finish(self, call: Call, result: object) -> None:
         """Complete a call that can have no further effect, and stop tracking it."""
         self._remove(call)
+        self.backlog.remove(call)
         call.state = DONE
         self._completions.complete(call, result)
 
@@ -77,7 +98,7 @@ class PartitionCalls:
         """Fail a call with `error`, or with `Indeterminate` if it may have been applied. In that
         case the request stays in flight."""
         if call.state == UNSENT:
-            self._abandoned.add(call)
+            self.abandon(call)
             self._completions.complete(call, error)
         elif isinstance(call.operation, Query) or call.copies <= 0:
             self.finish(call, error)

@@ -53,9 +53,11 @@ class PartitionChannel:
             plugin.flush(now)
         if calls.unrouted:
             if self._routes.count:
-                calls.route()
+                calls.route(now)
             else:
                 self._discovery.search(PARTITION_COUNT, now)
+        if calls.backlog.holding:
+            calls.backlog.release(calls.active)
         for group in calls.active.values():
             if not group.unsent:
                 continue
@@ -79,6 +81,11 @@ class PartitionChannel:
             group.last_contact_at = now
             group.retry_timer.attempts = 0
         operations, ready = group.open, self._completions.ready
+        backlog = self._calls.backlog
+        if backlog.holding and results:
+            first = response.sequences[0]
+            if (call := operations.get(first) or group.queries.get(first)) is not None:
+                backlog.on_response(endpoint, call, results, now)
         for sequence, result in zip(response.sequences, results, strict=True):
             table = operations if sequence in operations else group.queries
             call = table.get(sequence)
@@ -88,6 +95,7 @@ class PartitionChannel:
                 self._retries.on_failure(endpoint, group, call, result, now)
             else:  # `calls.finish`, inlined on the hot path
                 del table[sequence]
+                backlog.remove(call)
                 call.state = DONE
                 if not call.completed:
                     call.completed = True
@@ -148,6 +156,8 @@ class PartitionChannel:
     def _check(self, group: Partition, now: float) -> None:
         for calls in (group.unsent, group.open.values(), group.queries.values()):
             self._retries.fail_timed_out(calls, group, now)
+        for lane in group.lanes.values():
+            self._retries.fail_held(lane.held, group, now)
         if group.leader is None or is_unresponsive(group, group.oldest(), now):
             self._discovery.search(group.number, now)
             return

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterable
+from itertools import takewhile
 
 from ....protocols.errors import NOT_REMEMBERED, STORE_FAULT, Code, definite
 from ....protocols.plugin import Failure
@@ -16,6 +17,7 @@ from ...errors import Indeterminate, Unavailable
 from ..outbox import Outbox
 from ..policy import LONG_AGO, NEVER, PARTITION_BUSY, REDIRECT, RESEND_S, SUSPECT_S, RetryPolicy
 from ..records import DONE, NOT_IN_FLIGHT, Call, Partition
+from ..window import held_too_long, worth_resending
 from .calls import PartitionCalls
 from .routing import PartitionMap
 
@@ -120,15 +122,30 @@ class PartitionRetries:
         self._outbox.resend_partition(group, group.sent_before(NOT_IN_FLIGHT), now)
 
     def resend_lost(self, group: Partition, now: float) -> None:
-        """Resend to a suspected leader that turned out to be alive, so frames were lost."""
+        """Resend to a suspected leader that turned out to be alive. It is slow, or lost frames."""
         if now - group.resent_at >= RESEND_S:
             group.resent_at = now
-            self._outbox.resend_partition(group, group.sent_before(now - SUSPECT_S), now)
+            self._resend_late(group, now - SUSPECT_S, now)
 
     def resend_stalled(self, group: Partition, now: float) -> None:
         oldest = (next(iter(calls.values())) for calls in (group.open, group.queries) if calls)
         if any(call.submitted_at <= now - RESEND_S for call in oldest):
-            self._outbox.resend_partition(group, group.sent_before(now - RESEND_S), now)
+            self._resend_late(group, now - RESEND_S, now)
+
+    def _resend_late(self, group: Partition, sent_by: float, now: float) -> None:
+        lost_before = self._outbox.nodes.reconnected_at.get(group.leader, LONG_AGO)
+        late = worth_resending(group.sent_before(sent_by), lost_before, now)
+        self._outbox.resend_partition(group, late, now)
+
+    def fail_held(self, calls: Iterable[Call], group: Partition, now: float) -> None:
+        """As `fail_timed_out`, for calls that wait for room in a window."""
+        limit = now - self._timeout_s
+        if self._calls.backlog.last_progress_at(group) <= limit:
+            self.fail_timed_out(calls, group, now)
+            return
+        for call in list(takewhile(lambda one: one.submitted_at <= limit - self._timeout_s, calls)):
+            if not call.batched and call.state != DONE:
+                self._calls.fail(call, held_too_long(now - call.submitted_at))
 
     def fail_timed_out(self, calls: Iterable[Call], group: Partition | None, now: float) -> None:
         """Fail non-blocking calls after the timeout, or twice that if the leader answers others.

@@ -40,8 +40,7 @@ LINGER_S = 0.01
 """The longest that a put lingers, in case a batch in flight is slow or lost."""
 
 WINDOW_BYTES = 4 * 1024 * 1024
-"""Bytes in flight per queue. A partition rejects all clients once 16 MiB of its log is uncommitted,
-so excess puts wait here."""
+"""Bytes per queue in the core. Further puts wait here, where they can be cancelled."""
 
 ROW_BYTES = 48
 """Approximate wire overhead per message."""
@@ -239,9 +238,10 @@ class Puts:
             self._pending[queue.name] = queue
             if isinstance(call.result, CoterieError):  # these would time out too
                 waiting, queue.unsent_puts = queue.unsent_puts, []
+                error = Busy if isinstance(call.result, Busy) else Unavailable
                 for put in waiting:
                     text = f"not put, because an earlier put failed: {call.result}"
-                    self._finish(put, Unavailable(text))
+                    self._finish(put, error(text))
         self._apply_result(batch, call.result)
         if self._closed is not None:  # nothing is retried after close
             self._fail_unsent(queue, self._closed)

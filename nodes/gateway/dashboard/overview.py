@@ -83,6 +83,13 @@ class LoadSample(msgspec.Struct):
     ms_p99: float
 
 
+class NodeOverload(msgspec.Struct):
+    """`clients` has the largest shares of the waiting work by name. Only an admin sees them."""
+
+    node: str
+    clients: dict[str, float]
+
+
 class ClusterOverview(msgspec.Struct):
     """The diagnosis of `coterie status`, as seen from `node`. Unknown `totals` are left out."""
 
@@ -94,6 +101,7 @@ class ClusterOverview(msgspec.Struct):
     partitions: list[PartitionRow]
     totals: dict[str, int]
     history: list[LoadSample]
+    overloads: list[NodeOverload]
 
 
 class Overview:
@@ -117,7 +125,11 @@ class Overview:
         if (responding := await self._cluster.responding()) != self._responding:
             self._responding = responding
             self._shared.expire()
-        return await self._shared.get()
+        overview = await self._shared.get()
+        if rights.user.admin:
+            return overview
+        overloads = [NodeOverload(overload.node, {}) for overload in overview.overloads]
+        return msgspec.structs.replace(overview, overloads=overloads)
 
     def close(self) -> None:
         self._thread.submit(self._disconnect)
@@ -168,6 +180,7 @@ class Overview:
             [_partition(number, reports) for number in range(1, count + 1)],
             _totals(list(reports.values()), count),
             self._history(reports),
+            _overloads(reports),
         )
         queues = sum(report["queue"]["count"] for report in reports.values())
         return overview, queues if status.available else 0  # the end of an outage shows at once
@@ -194,6 +207,14 @@ class Overview:
 
 def _silent(status: Status) -> set[str]:
     return {name for name, _, report in status.nodes if report is None}
+
+
+def _overloads(reports: dict[str, Report]) -> list[NodeOverload]:
+    return [
+        NodeOverload(name, overload["clients"])
+        for name, report in reports.items()
+        if (overload := report["process"].get("overload")) and overload["overloaded"]
+    ]
 
 
 def _totals(reports: list[Report], partitions: int) -> dict[str, int]:

@@ -170,3 +170,5 @@ class CacheWorkload(Workload):
         writes = self._plugin._writes
         if writes is not None and writes.pacer.held:
             self.checkers.reached.add("paced_writes")
+        if self._plugin._core._partition_calls.backlog.holding:
+            self.checkers.reached.add("held_calls")

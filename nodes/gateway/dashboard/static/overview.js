@@ -5,7 +5,7 @@ import { h } from "./dom.js";
 import { chart, ring, swatch } from "./drawings.js";
 import { bytes, duration, number, plural } from "./format.js";
 import { url } from "./route.js";
-import { badge, card, field, figure, note, table, text, tiles } from "./widgets.js";
+import { badge, card, field, figure, note, table, text, tiles, warning } from "./widgets.js";
 
 const TONES = { healthy: "good", degraded: "warn", unavailable: "bad" };
 const ROLES = { leader: "good", follower: "", unreachable: "bad" };
@@ -15,6 +15,7 @@ export async function overview() {
   const { totals, history, nodes, partitions } = cluster;
   const content = [
     verdict(cluster),
+    cluster.overloads.map(overload),
     tiles(
       ["Locks held", number(totals.lock_held), url("locks", { sort: "age" })],
       ["Lock waiters", number(totals.lock_waits), url("locks")],
@@ -40,6 +41,12 @@ function verdict({ verdict, failures_tolerated, reasons, node }) {
     h("h1", verdict[0].toUpperCase() + verdict.slice(1)),
     h("span", verdict !== "unavailable" && tolerance, h("span.muted", `Seen from ${node}.`)),
     reasons.map((reason) => h("p", h("strong", reason.message), h("br"), `Next: ${reason.next_step}`)));
+}
+
+function overload({ node, clients }) {
+  const shares = Object.entries(clients).map(([name, share]) => `${name} (${Math.round(share * 100)} %)`);
+  const senders = shares.length ? ` The waiting work is from ${shares.join(", ")}.` : "";
+  return warning(`${node} is overloaded, and slows its busiest clients.${senders}`);
 }
 
 function nodeTable({ nodes, partitions }) {

@@ -1,0 +1,111 @@
+"""Holds back the calls to partitions that their leader cannot take yet.
+
+There is one window per node and plugin. So neither a slow node nor a flood of puts delays this
+client's other calls. The partitions of a node take turns, and each keeps its calls in order.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import TypeAlias
+
+from ....protocols.load import cost_of, is_urgent
+from ....protocols.mesi.messages import NearRequest
+from ....protocols.plugin import Failure, GroupId, Message
+from ..outbox import Outbox
+from ..policy import LONG_AGO
+from ..records import DONE, Call, Lane, Partition
+from ..window import SLOW_S, Window, WindowSizes
+
+WindowKey: TypeAlias = tuple[str | None, str]
+"""A leader's endpoint, or None while it is unknown, and a plugin."""
+
+
+class Backlog:
+    """Passes calls to `Partition.unsent` as the windows allow."""
+
+    def __init__(self, outbox: Outbox, sizes: WindowSizes) -> None:
+        self.holding: dict[tuple[GroupId, str], tuple[Partition, Lane]] = {}
+        """The lanes that hold calls, the next one first."""
+        self._outbox = outbox
+        self._sizes = sizes
+        self._windows: dict[WindowKey, Window] = {}
+        self._progress_at: dict[str | None, float] = {}
+        self._in_flight = 0
+        """The cost in flight over all lanes."""
+
+    def add(self, group: Partition, call: Call, too_old: float) -> bool:
+        """Return False to refuse the call, because those ahead of it are `too_old` already."""
+        operation = call.operation
+        # A wait would keep its room for long. A near cache's fetches carry its acknowledgements.
+        if call.waits or type(operation) is NearRequest or is_urgent(operation):
+            call.cost = 0
+            group.unsent.append(call)
+            return True
+        call.cost = cost_of((operation,), self._outbox.size_of(operation))
+        lane = group.lanes.get(call.plugin) or group.lanes.setdefault(call.plugin, Lane())
+        if lane.held:
+            if lane.held[0].submitted_at < too_old < group.last_contact_at and not call.batched:
+                return False
+            lane.held.append(call)
+        elif self._in_flight < self._sizes.least:
+            self._admit(group, lane, call)
+        else:
+            lane.held.append(call)
+            self.holding[group.number, call.plugin] = (group, lane)
+        return True
+
+    def release(self, active: dict[GroupId, Partition]) -> None:
+        """Fill the windows. A partition's calls count at whichever node leads it now."""
+        in_flight: Counter[WindowKey] = Counter()
+        for group in active.values():
+            for plugin, lane in group.lanes.items():
+                in_flight[group.leader, plugin] += lane.in_flight
+        for (number, plugin), (group, lane) in list(self.holding.items()):
+            key = (group.leader, plugin)
+            room = self._window(key).size - in_flight[key]
+            if room <= 0 and lane.held:
+                continue
+            before = lane.in_flight
+            progress_at = self.last_progress_at(group)
+            while lane.held and lane.in_flight - before < room:
+                call = lane.held.popleft()
+                if call.state != DONE:
+                    # Its timeout counts the leader's silence, and not its wait for room.
+                    call.submitted_at = max(call.submitted_at, progress_at)
+                    self._admit(group, lane, call)
+            in_flight[key] += lane.in_flight - before
+            del self.holding[number, plugin]
+            if lane.held:
+                self.holding[number, plugin] = (group, lane)
+
+    def _admit(self, group: Partition, lane: Lane, call: Call) -> None:
+        call.lane = lane
+        lane.in_flight += call.cost
+        self._in_flight += call.cost
+        group.unsent.append(call)
+
+    def remove(self, call: Call) -> None:
+        """Free the room of a call that will not be sent again."""
+        if call.lane is not None:
+            call.lane.in_flight -= call.cost
+            self._in_flight -= call.cost
+            call.lane = None
+
+    def on_response(
+        self, endpoint: str, call: Call, results: Sequence[Message], now: float
+    ) -> None:
+        """Adapt the window to a response frame. `call` has the first result."""
+        if type(results[0]) is not Failure:
+            self._progress_at[endpoint] = now
+        slow_s = self._outbox.nodes.allow_for_latency(SLOW_S)
+        window = self._window((endpoint, call.plugin))
+        window.on_response(call.cost * len(results), call.sent_at, slow_s, now)
+
+    def last_progress_at(self, group: Partition) -> float:
+        """When the partition's node last completed a call while others were held."""
+        return self._progress_at.get(group.leader, LONG_AGO)
+
+    def _window(self, key: WindowKey) -> Window:
+        return self._windows.get(key) or self._windows.setdefault(key, Window(self._sizes))

@@ -1,0 +1,71 @@
+"""A congestion window: how much a client may have in flight, in the costs of `protocols/load.py`.
+
+It grows while it is full and responses are prompt, and halves when they are slow. The excess then
+waits in the client, where it loads no node and its outcome is never in doubt.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple, TypeVar
+
+from ..errors import Busy
+from .policy import LONG_AGO
+from .records import Call
+
+C = TypeVar("C", bound=Call)
+
+SLOW_S = 0.25
+"""A slower response halves the window."""
+
+GROWTH = 0.25
+"""Per window of prompt responses."""
+
+BULK_COST = 64
+BULK_RESEND_S = 3.0
+"""Longer than a node lets a request wait."""
+
+
+class WindowSizes(NamedTuple):
+    least: int = 64
+    initial: int = 1_024
+    most: int = 2_048
+
+
+class Window:
+    """A call may be sent while the cost in flight is below `size`, so any one call fits."""
+
+    def __init__(self, sizes: WindowSizes) -> None:
+        self.size: float = sizes.initial
+        self._sizes = sizes
+        self._halved_at = LONG_AGO
+
+    def on_response(self, cost: int, sent_at: float, slow_s: float, now: float) -> None:
+        if now - sent_at <= slow_s:
+            self.size = min(self.size + GROWTH * cost, self._sizes.most)
+        elif sent_at >= self._halved_at:  # earlier requests say nothing about the present size
+            self.size = max(self.size / 2, self._sizes.least)
+            self._halved_at = now
+
+
+def worth_resending(late: Sequence[C], lost_before: float, now: float) -> Sequence[C]:
+    """Choose among calls whose response is late. A few small ones are resent at once.
+
+    Bulk is far more often slow than lost, and a copy would make it slower. It is resent if it was
+    sent by `lost_before`, and otherwise only after a delay that grows with each copy.
+    """
+    if sum([call.cost for call in late]) <= BULK_COST:
+        return late
+    return [
+        call
+        for call in late
+        if not call.cost
+        or call.sent_at <= max(lost_before, now - BULK_RESEND_S * min(max(call.copies, 1), 4))
+    ]
+
+
+def held_too_long(seconds: float) -> Busy:
+    return Busy(
+        f"the request was not sent, because this client's requests have waited for {seconds:.1f} s "
+        "at an overloaded cluster; send less at once, or retry later"
+    )

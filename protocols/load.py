@@ -1,0 +1,58 @@
+"""What a request costs a node, and which requests never wait for others.
+
+Clients and nodes use the same measure for flow control. A cost of 1 is about one small write.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from .mesi import messages as mesi
+from .queue import messages as queue
+from .session import messages as session
+
+BYTES_PER_COST = 2048
+ITEMS_PER_COST = 4
+"""Keys or messages within one operation."""
+
+_ITEMS: dict[type[Any], Callable[[Any], int]] = {
+    mesi.GetMany: lambda read: len(read.keys),
+    mesi.ReadMany: lambda read: len(read.keys),
+    mesi.NearRequest: lambda request: len(request.line_requests.fetches),
+    queue.Put: lambda put: len(put.rows),
+    queue.Settle: lambda settle: len(settle.rows),
+}
+_BATCHES = frozenset(_ITEMS)
+
+_URGENT = frozenset(
+    (
+        session.Describe,
+        session.KeepAliveRequest,
+        session.Locate,
+        session.WatchLeaders,
+        mesi.RenewLeases,
+        queue.ParkConsumers,
+        queue.Settle,
+        queue.UpdateCredit,
+    )
+)
+
+
+def cost_of(operations: Sequence[Any], size: int) -> int:
+    """The cost of operations that are `size` bytes long when encoded."""
+    cost = len(operations) + size // BYTES_PER_COST
+    if not _BATCHES.isdisjoint(map(type, operations)):
+        items = sum([_ITEMS[type(one)](one) for one in operations if type(one) in _BATCHES])
+        cost += items // ITEMS_PER_COST
+    return cost
+
+
+def is_urgent(operation: Any) -> bool:
+    """Whether a delay could end a lease, or make a live node look dead."""
+    kind = type(operation)
+    if kind is mesi.NearRequest:
+        return not operation.line_requests.fetches
+    if kind is mesi.WriteBack:
+        return bool(operation.term)
+    return kind in _URGENT
