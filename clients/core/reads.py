@@ -76,7 +76,8 @@ class NodeReads:
         self._window = Window(core.window_sizes)
         self._in_flight = 0
         """The cost of the open reads."""
-        self._value_bytes = 0
+        self._value_bytes = 4 * BYTES_PER_COST
+        """A moving average. It starts high, because the first values may be large."""
         self._progress_at = LONG_AGO
         """When a read last got its result."""
         self._retries: list[ReadRequest] = []
@@ -112,7 +113,9 @@ class NodeReads:
             if call.state == DONE:
                 continue
             keys = len(getattr(call.operation, "keys", ())) or 1
-            call.cost = 1 + keys // ITEMS_PER_COST + keys * self._value_bytes // BYTES_PER_COST
+            # A node's cache may have to fetch each key, which costs as much as a write.
+            call.cost = 1 + keys // ITEMS_PER_COST if call.home else keys
+            call.cost += keys * self._value_bytes // BYTES_PER_COST
             self._in_flight += call.cost
             if call.submitted_at < self._progress_at:  # its wait for room was no silence
                 call.submitted_at = self._progress_at

@@ -39,7 +39,7 @@ class Limits(NamedTuple):
     """`turn_cost` is what one turn takes. A request above `bulk_bytes` also waits while its group
     has `uncommitted_bytes`. `wait_s` and `waiting_bytes` bound the queue."""
 
-    turn_cost: int = 1_024
+    turn_cost: int = 512
     bulk_bytes: int = 16 << 10
     uncommitted_bytes: int = 2 << 20
     wait_s: float = 2.0

@@ -49,7 +49,7 @@ class Backlog:
             if lane.held[0].submitted_at < too_old < group.last_contact_at and not call.batched:
                 return False
             lane.held.append(call)
-        elif self._in_flight < self._sizes.least:
+        elif self._in_flight < self._sizes.least:  # hot path: no window can be full
             self._admit(group, lane, call)
         else:
             lane.held.append(call)

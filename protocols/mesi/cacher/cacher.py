@@ -263,6 +263,7 @@ class Cacher:
             # A response to a message from before this fetch may be stale.
             if flight is not None and 0 < flight.first <= fill.number:
                 self.counts["fills"] += 1
+                self.fetches.on_fill(len(fill.value or b""))
                 self._fill(flight, fill, lease if valid else None)
             elif flight is not None and not fill.number:
                 flight.cause = fill.failure
@@ -409,7 +410,7 @@ class Cacher:
         if now >= self._sample_at:
             self._take_samples(now)
         groups: dict[int, list[InFlightFetch]] = {group: [] for group in self.invalidator.acks}
-        if self.fetches.unsent:
+        if self.fetches.unsent or self.fetches.held:
             self.fetches.take_unsent(groups)
         renewing = self.renewer.take_by_group(now)
         for group in renewing:
@@ -479,7 +480,8 @@ class Cacher:
                     self._fail(flight, late, flight.cause or SILENT)
                     continue
                 self.completed += [(waiter.requester, flight.cause or SILENT) for waiter in late]
-            retry_at = flight.sent_at + _backoff(flight.tries)
+            is_bulk = self.fetches.is_bulk(flight.group)
+            retry_at = flight.sent_at + (RETRY_MAX_S if is_bulk else _backoff(flight.tries))
             if flight.first and now >= retry_at:
                 self.fetches.resend(flight)
             elif flight.first:

@@ -6,7 +6,9 @@ valid and no invalidation or own write overtook it. These are the transient stat
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
+from itertools import islice
 from typing import Any
 
 from ...plugin import Failure
@@ -16,6 +18,13 @@ from ..messages import LINEARIZABLE, SAMPLE, Name
 FLIGHTS_MAX = 10_000
 WAITERS_MAX = 10_000
 """Readers per fetch; more are refused."""
+
+WINDOW_BYTES = 1 << 20
+"""The expected fills in flight from one home. Further fetches wait here."""
+
+BULK_BYTES = 64 << 10
+FILL_BYTES = 2 << 10
+"""What a fill counts as, besides its value."""
 
 
 class Waiter:
@@ -95,7 +104,19 @@ class FetchTable:
         self.unsent: dict[tuple[Name, int], InFlightFetch] = {}
         self.parked: dict[int, dict[Name, InFlightFetch]] = {}
         """By group, the fetches that a renewed lease may make unnecessary."""
+        self.held: dict[int, dict[tuple[Name, int], InFlightFetch]] = {}
+        """By group, the fetches that wait for room in its window."""
+        self._sent: Counter[int] = Counter()
+        self._value_bytes = BULK_BYTES // 4
+        """A moving average. It starts high, because the first values may be large."""
         self._group_of = group_of
+
+    def on_fill(self, value_bytes: int) -> None:
+        self._value_bytes = (3 * self._value_bytes + value_bytes) // 4
+
+    def is_bulk(self, group: int) -> bool:
+        """Whether so much is in flight that a late response is probably slow, and not lost."""
+        return self._sent[group] * (FILL_BYTES + self._value_bytes) > BULK_BYTES
 
     def start(self, name: Name, mode: int) -> InFlightFetch | None:
         """Add a fetch; None if there are too many."""
@@ -123,6 +144,10 @@ class FetchTable:
     def finish(self, flight: InFlightFetch) -> None:
         """Remove a fetch, or start it afresh for the readers it could not answer."""
         key = (flight.name, flight.mode)
+        if flight.first:
+            self._sent[flight.group] -= 1
+        elif flight.group in self.held:
+            self.held[flight.group].pop(key, None)
         if flight.waiters:
             flight.first = flight.floor = flight.barrier = flight.tries = 0
             flight.sent_at, flight.cause = -FOREVER, None
@@ -143,21 +168,33 @@ class FetchTable:
                 waiter.requester.void = True
 
     def take_unsent(self, groups: dict[int, list[InFlightFetch]]) -> None:
-        """Move unsent fetches into `groups`, except those whose group is still unknown."""
+        """Move unsent fetches into `groups`, as far as their group is known and has room."""
         unsent, self.unsent = self.unsent, {}
         for key, flight in unsent.items():
             flight.group = flight.group or self._group_of(flight.name)
-            if flight.group:
+            if flight.first:
                 groups.setdefault(flight.group, []).append(flight)
+            elif flight.group:
+                self.held.setdefault(flight.group, {})[key] = flight
             else:
                 self.unsent[key] = flight
+        window = max(2, WINDOW_BYTES // (FILL_BYTES + self._value_bytes))
+        for group, held in list(self.held.items()):
+            for key in list(islice(held, max(0, window - self._sent[group]))):
+                groups.setdefault(group, []).append(held.pop(key))
+                self._sent[group] += 1
+            if not held:
+                del self.held[group]
 
     def clear(self) -> None:
         self.flights.clear()
         self.unsent.clear()
         self.parked.clear()
+        self.held.clear()
+        self._sent.clear()
 
     def check(self) -> None:
+        assert self._sent == Counter(one.group for one in self.flights.values() if one.first)
         for (name, mode), flight in self.flights.items():
             assert (flight.name, flight.mode) == (name, mode)
             assert flight.waiters or flight.first, "an unsent fetch has no reader"
