@@ -85,7 +85,7 @@ def test_the_first_acquire_finds_the_leader_and_opens_a_session(cluster: Cluster
     assert 0 < opening.not_after_us - cluster.time_us <= 300_000_000
 
 
-def test_one_turns_calls_share_a_frame(cluster: Cluster) -> None:
+def test_one_turns_calls_share_a_frame_per_window(cluster: Cluster) -> None:
     client = CoreClient(cluster)
     client.acquire("first")
     del cluster.requests[:]
@@ -94,7 +94,7 @@ def test_one_turns_calls_share_a_frame(cluster: Cluster) -> None:
         client.core.submit(call, client.now)
     client.exchange()
     frames = [request for _, request in requests_of(cluster, Acquire)]
-    assert [len(request.operations) for request in frames] == [4_096, 904]
+    assert [len(request.operations) for request in frames] == [1_024] * 4 + [904]
     assert all(isinstance(call.result, Granted) for call in calls)
     assert client.done[-5_000:] == calls
 

@@ -231,7 +231,7 @@ def test_many_partitions_move_at_once_and_one_search_finds_all(cluster: Partitio
         client.add(group)
     gone = cluster.kill(ENDPOINTS[1])
     assert len(gone) == 2
-    calls = [Call("tally", AddHere(1), group=group) for group in gone for _ in range(1_000)]
+    calls = [Call("tally", AddHere(1), group=group) for group in gone for _ in range(500)]
     client.submit(*calls)
     client.exchange()
     client.pass_time(0.8)
@@ -241,7 +241,7 @@ def test_many_partitions_move_at_once_and_one_search_finds_all(cluster: Partitio
     del cluster.requests[:]
     client.pass_time(0.5)
     assert all(type(call.result) is ValueHere for call in calls)
-    assert [cluster.total(group) for group in gone] == [1_001, 1_001]
+    assert [cluster.total(group) for group in gone] == [501, 501]
     assert len(requests_of(cluster, AddHere)) == 2, "everything open of a partition in one frame"
     assert len(requests_of(cluster, Locate)) <= 9
 

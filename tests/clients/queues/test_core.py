@@ -355,9 +355,9 @@ def test_bytes_in_flight_are_bounded_per_queue(cluster: QueueCluster) -> None:
     for put in puts:
         user.queues.submit(put, user.now)
     user.exchange()
-    assert cluster.counts("jobs")[0] == 1 + 8
+    assert cluster.counts("jobs")[0] == 1 + 4
     user.pass_time(2 * LINGER_S)
-    assert cluster.counts("jobs")[0] == 1 + 8
+    assert cluster.counts("jobs")[0] == 1 + 4
     user.put("mail", b"small")
     user.pass_time(2 * LINGER_S)
     assert cluster.counts("mail")[0] == 2
@@ -378,7 +378,7 @@ def test_puts_behind_a_silent_partition_are_not_sent(cluster: QueueCluster) -> N
     for put in puts:
         user.queues.submit(put, user.now)
     user.pass_time(8.0)
-    assert [type(put.result) for put in puts] == [Indeterminate] * 2 + [Unavailable] * 8
+    assert [type(put.result) for put in puts] == [Indeterminate] + [Unavailable] * 9
     user.lose = lambda endpoint, frame: False
     user.pass_time(1.0)
     assert type(user.put("jobs", b"after").result) is tuple

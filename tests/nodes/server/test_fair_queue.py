@@ -1,0 +1,115 @@
+"""The order in which an overloaded node serves and refuses requests."""
+
+from coterie.nodes.server.fair_queue import REFUSED, FairQueue, Limits
+from coterie.protocols.mesi.messages import Read, Set
+from coterie.protocols.plugin import Request
+from coterie.protocols.queue.messages import Put, Row
+from coterie.protocols.session.messages import KeepAliveRequest
+
+SET = Set("c", "k", b"v")
+MIB = 1 << 20
+
+
+class Node:
+    """A queue in front of an engine that records the routes of its requests."""
+
+    def __init__(self, **limits):
+        self.now = 100.0
+        self.log = self
+        self.uncommitted = 0
+        self.refused = []
+        self.queue = FairQueue(Limits(**limits), lambda: self.now)
+
+    def uncommitted_bytes(self, group):
+        return self.uncommitted
+
+    def on_request(self, request):
+        self.served.append(request.route.decode())
+
+    def refuse(self, request, failure):
+        assert failure is REFUSED
+        self.refused.append(request.route.decode())
+
+    def turn(self, *frames):
+        self.served = []
+        self.queue.begin_turn()
+        for name, operations, size in frames:
+            numbers = list(range(len(operations)))
+            request = Request(
+                "mesi", 1, 0, 1, 0, 0, numbers, operations, name.encode(), (), self.now
+            )
+            self.queue.add(self, request, size)
+        self.queue.serve(self)
+        return self.served
+
+
+def batches(name, count):
+    return [(name, [SET] * 600, 10_000)] * count
+
+
+def test_a_turn_is_bounded_by_operations_rows_and_bytes():
+    rows = [Put("q", (Row(b""),) * 4_000)]
+    for frame in (*batches("a", 1), ("a", rows, 100), ("a", [SET], MIB)):
+        assert Node().turn(frame, frame, frame) == ["a"]
+
+
+def test_a_small_request_overtakes_every_backlog():
+    node = Node()
+    node.turn(*batches("a", 9), *batches("b", 9))
+    assert node.turn(("web", [SET], 100))[0] == "web"
+
+
+def test_busy_clients_get_equal_shares():
+    node = Node()
+    node.turn(*batches("a", 50), *batches("b", 5))
+    assert [node.turn()[0] for _ in range(10)].count("b") == 5
+
+
+def test_a_keepalive_does_not_wait_for_its_own_clients_backlog():
+    assert Node().turn(*batches("a", 9), ("a", [KeepAliveRequest(True, ())], 50)) == ["a", "a"]
+
+
+def test_bulk_stays_out_of_a_log_that_is_behind():
+    node = Node()
+    node.uncommitted = 2 * MIB
+    assert node.turn(("a", [SET], MIB), ("web", [SET], 100)) == ["web"]
+    assert not node.queue.has_work(node)
+    node.uncommitted = 0
+    assert node.queue.has_work(node)
+    assert node.turn() == ["a"]
+
+
+def test_a_large_response_counts_towards_the_next_turn():
+    node = Node()
+    node.queue.charge(b"a", 4 * MIB)
+    assert node.turn(*[("a", [Read("c", "k")], 50)] * 3) == ["a"]
+
+
+def test_an_old_request_is_refused_and_never_served():
+    node = Node()
+    node.turn(*batches("a", 5))
+    node.now += 2
+    assert node.turn() == ["a"]
+    assert node.refused == ["a"] * 3
+    assert node.turn() == []
+
+
+def test_a_full_queue_refuses_its_largest_client():
+    node = Node(waiting_bytes=4 * MIB)
+    node.turn(*[("a", [SET], MIB)] * 4, ("b", [SET], MIB))
+    assert node.refused == ["a"]
+    assert sorted(name for _ in range(5) for name in node.turn()) == ["a", "a", "b"]
+    assert node.queue.memory_bytes == 0
+
+
+def test_the_meter_names_the_sender_until_the_overload_ends():
+    node = Node()
+    for _ in range(8):
+        node.turn(*batches("import", 2), ("web", [SET], 100))
+        node.now += 0.5
+    status = node.queue.meter.status(node.now, bytes.decode)
+    assert status["overloaded"]
+    assert status["clients"]["import"] > 0.99
+    status = node.queue.meter.status(node.now + 5, bytes.decode)
+    assert not status["overloaded"]
+    assert status["clients"] == {}
