@@ -18,6 +18,9 @@ from ..policy import LONG_AGO
 from ..records import DONE, Call, Lane, Partition
 from ..window import SLOW_S, Window, WindowSizes
 
+SMALL_COST = 8
+"""An idle lane may send one such call beyond the window, which others may have filled."""
+
 WindowKey: TypeAlias = tuple[str | None, str]
 """A leader's endpoint, or None while it is unknown, and a plugin."""
 
@@ -66,7 +69,9 @@ class Backlog:
             key = (group.leader, plugin)
             room = self._window(key).size - in_flight[key]
             if room <= 0 and lane.held:
-                continue
+                if lane.in_flight or lane.held[0].cost > SMALL_COST:
+                    continue
+                room = 1
             before = lane.in_flight
             progress_at = self.last_progress_at(group)
             while lane.held and lane.in_flight - before < room:

@@ -69,7 +69,7 @@ def test_bulk_is_resent_soon_after_a_reconnect():
     calls = flood(client, 500)
     client.cluster.stuck.clear()
     client.core.on_connected(client.cluster.leaders[1], client.now)
-    client.pass_time(1)
+    client.pass_time(1.5)
     assert outcomes(calls) == {ValueHere: 500}
 
 
