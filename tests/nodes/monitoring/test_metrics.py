@@ -11,6 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from coterie.nodes.monitoring.counters import BOUNDS_S, Counters, Histogram, quantile_s
 from coterie.nodes.monitoring.metrics import document, prometheus
+from coterie.nodes.monitoring.overload import OverloadMeter
 from coterie.protocols.errors import Code
 from coterie.protocols.lock.messages import Granted, GrantNotification, Queued, Released
 from coterie.protocols.plugin import Failure, Request, Result
@@ -69,6 +70,7 @@ def status() -> dict[str, Any]:
             "pid": 1, "up_s": 12.5, "memory_bytes": 1 << 20, "cpu_s": 0.5, "durability": "fsync",
             "insecure": False, "client_endpoint": "tcp://127.0.0.1:7001", **counters.status(),
             "log_write_ms_p50": 0.3, "log_write_ms_p99": 1.5, "log_backlog": 0, "health": [],
+            "overload": OverloadMeter().status(0, bytes.decode),
             "bus": {"clients": traffic, "peers": traffic, "publish": traffic},
             "connections": {"clients": 3, "peers": 2, "publish": 2},
             "descriptor_limit": 8192, "refusing_connections": False,
