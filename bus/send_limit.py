@@ -57,7 +57,8 @@ class SendLimit:
         """Whether a large message may be sent."""
         if route not in self._behind or self._has_caught_up(route):
             return True
-        while self._behind_bytes > BACKLOG_BYTES:
+        # A connection gets at most as much as is still free, so that it leaves room for others.
+        while self._behind.get(route, 0) > max(0, BACKLOG_BYTES - self._behind_bytes):
             # Others may have read or left since their last message.
             if not self._has_caught_up(next(iter(self._behind))):
                 return False

@@ -137,7 +137,7 @@ def parts(calls: Sequence[Call], at_once: int) -> Iterator[list[Call]]:
 
 def first_failure(results: Iterable[Any]) -> BaseException | None:
     """Return the error for a batch of writes, if any. `Unavailable` promises that nothing was
-    applied, so a partial success turns it into `Indeterminate`."""
+    applied, so a possible partial success turns it into `Indeterminate`."""
     failure: BaseException | None = None
     done = False
     for result in results:
@@ -145,6 +145,8 @@ def first_failure(results: Iterable[Any]) -> BaseException | None:
             done = True
         elif failure is None:
             failure = result
+        elif isinstance(result, Indeterminate):
+            done = True
     if done and isinstance(failure, Unavailable):
         return Indeterminate(f"the batch was only partly applied: {failure}")
     return failure

@@ -117,7 +117,8 @@ class NodeReads:
             call.cost = 1 + keys // ITEMS_PER_COST if call.home else keys
             call.cost += keys * self._value_bytes // BYTES_PER_COST
             self._in_flight += call.cost
-            if call.submitted_at < self._progress_at:  # its wait for room was no silence
+            # Its first wait for room was no silence. A refused read keeps its timeout.
+            if not call.sequence and call.submitted_at < self._progress_at:
                 call.submitted_at = self._progress_at
             call.sequence = new_sequence()
             opened[call.sequence] = call
@@ -154,12 +155,15 @@ class NodeReads:
                 if call.submitted_at <= now - self._timeout_s:
                     complete(call, result)
                 else:
+                    call.cause = result.text
                     self._unsent.appendleft(call)  # for a new estimate of its cost
             elif type(result) is Failure and result.code in NODE_READ.codes and not call.node:
                 if result.code is not Code.BUSY:
                     self.homes.forget(endpoint)
                 elif STORE_FAULT in result.detail:
                     call.cause = result.text
+                    self._in_flight -= call.cost  # other reads may not need the store
+                    call.cost = 0
                 _detach_from_home(call)
                 self._retries.append(call)
                 self._retry_timer.advance(NODE_READ, self._random, now)

@@ -23,6 +23,6 @@ def test_clients_share_one_limit_until_they_read_or_leave(later, monkeypatch):
     acked = dict.fromkeys(range(4), 0)
     monkeypatch.setattr(send_limit, "_bytes_acked", acked.get)
     limit = send_limit.SendLimit()
-    assert [fill(limit, descriptor) for descriptor in range(3)] == [129, 2, 2]
+    assert [fill(limit, descriptor) for descriptor in range(3)] == [65, 32, 16]
     acked.update(dict.fromkeys(range(3), later))
-    assert fill(limit, 3) == 129
+    assert fill(limit, 3) == 65

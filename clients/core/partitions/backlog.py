@@ -35,6 +35,8 @@ class Backlog:
         self._sizes = sizes
         self._windows: dict[WindowKey, Window] = {}
         self._progress_at: dict[str | None, float] = {}
+        self._partition_progress_at: dict[GroupId, float] = {}
+        """Outlasts a change of leader."""
         self._in_flight = 0
         """The cost in flight over all lanes."""
 
@@ -92,7 +94,7 @@ class Backlog:
         group.unsent.append(call)
 
     def remove(self, call: Call) -> None:
-        """Free the room of a call that will not be sent again."""
+        """Free the room of a call that has ended, or that waits for a store."""
         if call.lane is not None:
             call.lane.in_flight -= call.cost
             self._in_flight -= call.cost
@@ -109,8 +111,13 @@ class Backlog:
         window.on_response(call.cost * len(results), call.sent_at, slow_s, now)
 
     def last_progress_at(self, group: Partition) -> float:
-        """When the partition's node last completed a call while others were held."""
-        return self._progress_at.get(group.leader, LONG_AGO)
+        """When the partition's leaders last completed a call while others were held."""
+        progress_at = max(
+            self._progress_at.get(group.leader, LONG_AGO),
+            self._partition_progress_at.get(group.number, LONG_AGO),
+        )
+        self._partition_progress_at[group.number] = progress_at
+        return progress_at
 
     def _window(self, key: WindowKey) -> Window:
         return self._windows.get(key) or self._windows.setdefault(key, Window(self._sizes))

@@ -49,6 +49,7 @@ class PartitionRetries:
             call.copies -= 1
         if STORE_FAULT in failure.detail:
             call.cause = failure.text
+            self._calls.backlog.remove(call)  # other calls may not need the store
         if NOT_REMEMBERED in failure.detail and call.copies > 0:
             code = Code.BUSY  # only the response to the other copy gives the outcome
         if code is Code.STALE_REQUEST and failure.detail and call.copies > 0:

@@ -480,7 +480,7 @@ class Cacher:
                     self._fail(flight, late, flight.cause or SILENT)
                     continue
                 self.completed += [(waiter.requester, flight.cause or SILENT) for waiter in late]
-            is_bulk = self.fetches.is_bulk(flight.group)
+            is_bulk = self.fetches.is_bulk(flight)
             retry_at = flight.sent_at + (RETRY_MAX_S if is_bulk else _backoff(flight.tries))
             if flight.first and now >= retry_at:
                 self.fetches.resend(flight)

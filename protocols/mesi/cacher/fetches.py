@@ -20,7 +20,7 @@ WAITERS_MAX = 10_000
 """Readers per fetch; more are refused."""
 
 WINDOW_BYTES = 1 << 20
-"""The expected fills in flight from one home. Further fetches wait here."""
+"""The expected fills in flight from one home, per cache: one cache may wait for its store."""
 
 BULK_BYTES = 64 << 10
 FILL_BYTES = 2 << 10
@@ -80,6 +80,11 @@ class InFlightFetch:
         self.tries = 0
         self.cause: Failure | None = None
 
+    @property
+    def lane(self) -> tuple[int, str]:
+        """The group and cache whose window it uses."""
+        return self.group, self.name[0]
+
     def take_completed(self, number: int, good: bool) -> list[Waiter]:
         """Remove the readers that arrived before message `number`, or all if the fill is `good`."""
         waiters = self.waiters
@@ -104,9 +109,9 @@ class FetchTable:
         self.unsent: dict[tuple[Name, int], InFlightFetch] = {}
         self.parked: dict[int, dict[Name, InFlightFetch]] = {}
         """By group, the fetches that a renewed lease may make unnecessary."""
-        self.held: dict[int, dict[tuple[Name, int], InFlightFetch]] = {}
-        """By group, the fetches that wait for room in its window."""
-        self._sent: Counter[int] = Counter()
+        self.held: dict[tuple[int, str], dict[tuple[Name, int], InFlightFetch]] = {}
+        """By lane, the fetches that wait for room in its window."""
+        self._sent: Counter[tuple[int, str]] = Counter()
         self._value_bytes = BULK_BYTES // 4
         """A moving average. It starts high, because the first values may be large."""
         self._group_of = group_of
@@ -114,9 +119,9 @@ class FetchTable:
     def on_fill(self, value_bytes: int) -> None:
         self._value_bytes = (3 * self._value_bytes + value_bytes) // 4
 
-    def is_bulk(self, group: int) -> bool:
+    def is_bulk(self, flight: InFlightFetch) -> bool:
         """Whether so much is in flight that a late response is probably slow, and not lost."""
-        return self._sent[group] * (FILL_BYTES + self._value_bytes) > BULK_BYTES
+        return self._sent[flight.lane] * (FILL_BYTES + self._value_bytes) > BULK_BYTES
 
     def start(self, name: Name, mode: int) -> InFlightFetch | None:
         """Add a fetch; None if there are too many."""
@@ -145,9 +150,11 @@ class FetchTable:
         """Remove a fetch, or start it afresh for the readers it could not answer."""
         key = (flight.name, flight.mode)
         if flight.first:
-            self._sent[flight.group] -= 1
-        elif flight.group in self.held:
-            self.held[flight.group].pop(key, None)
+            self._sent[flight.lane] -= 1
+            if not self._sent[flight.lane]:
+                del self._sent[flight.lane]
+        elif flight.lane in self.held:
+            self.held[flight.lane].pop(key, None)
         if flight.waiters:
             flight.first = flight.floor = flight.barrier = flight.tries = 0
             flight.sent_at, flight.cause = -FOREVER, None
@@ -175,16 +182,16 @@ class FetchTable:
             if flight.first:
                 groups.setdefault(flight.group, []).append(flight)
             elif flight.group:
-                self.held.setdefault(flight.group, {})[key] = flight
+                self.held.setdefault(flight.lane, {})[key] = flight
             else:
                 self.unsent[key] = flight
         window = max(2, WINDOW_BYTES // (FILL_BYTES + self._value_bytes))
-        for group, held in list(self.held.items()):
-            for key in list(islice(held, max(0, window - self._sent[group]))):
-                groups.setdefault(group, []).append(held.pop(key))
-                self._sent[group] += 1
+        for lane, held in list(self.held.items()):
+            for key in list(islice(held, max(0, window - self._sent[lane]))):
+                groups.setdefault(lane[0], []).append(held.pop(key))
+                self._sent[lane] += 1
             if not held:
-                del self.held[group]
+                del self.held[lane]
 
     def clear(self) -> None:
         self.flights.clear()
@@ -194,7 +201,7 @@ class FetchTable:
         self._sent.clear()
 
     def check(self) -> None:
-        assert self._sent == Counter(one.group for one in self.flights.values() if one.first)
+        assert self._sent == Counter(one.lane for one in self.flights.values() if one.first)
         for (name, mode), flight in self.flights.items():
             assert (flight.name, flight.mode) == (name, mode)
             assert flight.waiters or flight.first, "an unsent fetch has no reader"

@@ -1,0 +1,109 @@
+"""Calls that wait for room in a window, while something else goes wrong."""
+
+import random
+from collections import Counter
+
+from coterie.bench.verification.simulation.counter import AddHere, ValueHere
+from coterie.clients.cache.requests import first_failure
+from coterie.clients.core.core import Call, Core
+from coterie.clients.core.reads import NodeReads, ReadRequest
+from coterie.clients.core.window import WindowSizes
+from coterie.clients.errors import Indeterminate, Unavailable
+from coterie.clients.runtime.wire_codec import codec_for
+from coterie.nodes.server.fair_queue import REFUSED
+from coterie.protocols.errors import STORE_FAULT, Code
+from coterie.protocols.mesi.cacher import Cacher
+from coterie.protocols.mesi.messages import Entry, Read
+from coterie.protocols.plugin import Failure
+
+from support.client_harness import ENDPOINTS
+from support.partition_harness import PartitionedCluster, TallyClient
+
+STORE_DOWN = Failure(Code.BUSY, "the store is down", (STORE_FAULT,))
+
+
+class Reader:
+    """Nodes answer the key "bad" with `failure`, and other keys with a value."""
+
+    def __init__(self, failure):
+        self.now = 100.0
+        self.failure = failure
+        self.sent = []
+        core = Core(ENDPOINTS, codec_for([]), random.Random(1))
+        core.query_node = lambda *request: self.sent.append(request)
+        self.reads = NodeReads(core, "mesi", ENDPOINTS, random.Random(1), 5.0)
+
+    def read(self, key):
+        call = ReadRequest(operation=Read("c", key, False))
+        self.reads.submit(call, self.now)
+        return call
+
+    def step(self):
+        self.reads.flush(self.now)
+        self.now += 0.1
+        while self.sent:
+            node, _, sequences, reads = self.sent.pop(0)
+            results = [self.failure if one.key == "bad" else Entry(1) for one in reads]
+            self.reads._on_response(node, sequences, results, self.now)
+        self.reads.on_deadline(self.now)
+
+
+def test_a_refused_read_times_out_while_others_succeed():
+    reader = Reader(REFUSED)
+    refused = reader.read("bad")
+    for _ in range(55):
+        reader.read("good")
+        reader.step()
+    assert refused.result == REFUSED
+
+
+def test_reads_of_a_failed_store_do_not_hold_back_others():
+    reader = Reader(STORE_DOWN)
+    for _ in range(300):
+        reader.read("bad")
+    good = reader.read("good")
+    for _ in range(3):
+        reader.step()
+    assert good.result == Entry(1)
+
+
+def test_writes_to_a_failed_store_do_not_hold_back_others():
+    client = TallyClient(PartitionedCluster(), window_sizes=WindowSizes(100, 100, 100))
+    client.cluster.refuse = lambda _, operation: STORE_DOWN if operation == AddHere(2) else None
+    client.submit(*[Call("tally", AddHere(2), group=1) for _ in range(100)])
+    client.exchange()
+    client.pass_time(0.5)
+    assert type(client.add(1).result) is ValueHere
+
+
+def test_a_long_batch_survives_a_failover():
+    client = TallyClient(PartitionedCluster(), window_sizes=WindowSizes(100, 100, 100))
+    client.add(1, 0)
+    late = []
+    client.lose_response = lambda *response: late.append(response) is None
+    calls = [Call("tally", AddHere(1), group=1, batched=True) for _ in range(3_000)]
+    client.submit(*calls)
+    client.exchange()
+    for step in range(50):
+        if step == 22:
+            client.cluster.lead(1, ENDPOINTS[2])
+        client.pass_time(0.5)
+        while late:
+            client.core.receive(*late.pop(0), client.now)
+        client.exchange()
+    assert Counter(type(call.result) for call in calls) == {ValueHere: 3_000}
+
+
+def test_unanswered_fetches_do_not_hold_back_another_cache():
+    cacher = Cacher("c", lambda: 0.0, lambda name: 1)
+    cacher.open_lru("slow")
+    cacher.open_lru("other")
+    for number in range(100):
+        cacher.read(("slow", str(number)), object(), 0.0)
+    cacher.flush(0.0)
+    cacher.read(("other", "key"), object(), 0.0)
+    assert [len(request.fetches) for _, request in cacher.flush(0.0)] == [1]
+
+
+def test_a_batch_that_may_be_partly_applied_is_indeterminate():
+    assert type(first_failure([Unavailable("held"), Indeterminate("sent")])) is Indeterminate
