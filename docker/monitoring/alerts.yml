@@ -77,7 +77,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} gets more requests than it can serve. The dashboard and coterie_overload_client_ratio name their senders. Slow those down, or add CPU or nodes."
+          summary: "{{ $labels.node }} gets more requests than it can serve. The dashboard names their senders. Slow those down, or add CPU or nodes."
 
       - alert: CoterieQueueDiskHigh
         expr: coterie_queue_disk_bytes / (coterie_queue_disk_bytes_max > 0) > 0.8

@@ -1,4 +1,4 @@
-"""Assigns each test to one part of the suite, which `pytest --part NAME` runs.
+"""Assigns each test to one part of the suite, which `pytest --part=NAME` runs.
 
 Plain `pytest` runs `quick`. `.ci/run` adds `gate`, and `.ci/full` runs all other parts. The tables
 hold prefixes of test ids below `tests/`.

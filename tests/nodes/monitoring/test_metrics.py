@@ -91,6 +91,14 @@ def samples(text: bytes) -> dict[tuple[str, tuple[tuple[str, str], ...]], float]
     return found
 
 
+def test_overload_names_its_clients(status):
+    overload = {**status["process"]["overload"], "clients": {"import": 0.9}}
+    text = prometheus({**status, "process": {**status["process"], "overload": overload}}).decode()
+    families = {family.name: family for family in text_string_to_metric_families(text)}
+    [sample] = families["coterie_overload_client_ratio"].samples
+    assert (sample.labels["client"], sample.value) == ("import", 0.9)
+
+
 def test_prometheus_reads_it(status: dict[str, Any]) -> None:
     found = samples(prometheus(status))
     zero = (("group", "0"),)
