@@ -34,6 +34,8 @@ class Freshness:
         if group.leader is None or not in_contact:
             self._lost_at = now
             return
+        if not leads and not group.leader_hears_quorum:
+            return
         if not leads and group.hibernating and group.last_append_at < group.last_contact_at:
             self._unheard_at = group.last_contact_at
         # A heartbeat's commit index is capped at what we have, so it hides what we missed.

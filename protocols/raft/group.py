@@ -106,6 +106,7 @@ class Group:
         self.elections = 0  # terms started since a leader was last known
         self.contact_at = self.append_at = -FOREVER  # of the leader's last message and append
         self.paused_s = 0.0  # how late our election timers have fired since that message
+        self.leader_hears_quorum = True  # as of its last heartbeat
         self.following_since = FOREVER  # the current leader, without an election timeout
         self.leader_commit = 0  # the highest commit index heard, even beyond our log
         self.guard = self.new_guard() if turn.restarted and self.settings.restart_grace else None

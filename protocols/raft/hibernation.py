@@ -63,6 +63,15 @@ class LeaderHibernation:
             if silent != link.silent or unconfirmed:
                 self._wake(link)
                 link.silent = silent
+        if CONTROL in turn.own_link.groups.tokens and self._hears_minority():
+            self._groups[CONTROL].touch()  # only its own heartbeats can say `NO_QUORUM`
+
+    def _hears_minority(self) -> bool:
+        """Whether we hear some followers of group 0, but too few."""
+        turn = self._turn
+        if replication.hears_quorum(self._groups[CONTROL]):
+            return False
+        return any(turn.is_recent(link.responded_beat) for link in turn.links.values())
 
     def _wake(self, link: FollowerLink) -> list[Group]:
         woken = [self._groups[number] for number in link.groups.tokens]

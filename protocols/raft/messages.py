@@ -87,6 +87,11 @@ class AppendRejected(Message, frozen=True, tag=6):
     incarnation: int
 
 
+NO_QUORUM = 0
+"""Replaces a heartbeat's log time while the leader of group 0 hears no majority. Its followers
+then know that they may be missing a new leader's entries. To earlier releases it is a past time."""
+
+
 class Heartbeat(Message, frozen=True, tag=7):
     """`commit` is not above what this follower has acknowledged; `time_us` is the log time."""
 

@@ -14,6 +14,7 @@ from . import catch_up, election, membership, standby
 from .group import Group, Role
 from .log import total_size
 from .messages import (
+    NO_QUORUM,
     AppendAccepted,
     AppendEntries,
     AppendRejected,
@@ -156,7 +157,9 @@ def follow_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> bool:
         commit = min(message.commit, log.last_index)
         if commit > group.commit:
             group.commit = commit
-    group.observe_time(message.term, message.time_us)
+    group.leader_hears_quorum = message.time_us != NO_QUORUM
+    if group.leader_hears_quorum:
+        group.observe_time(message.term, message.time_us)
     _check_own_log(group, message.commit)
     return True
 
@@ -310,7 +313,8 @@ def send(group: Group) -> None:
         reads.start_round(max(group.commit, group.first_of_term))
         group.heartbeat_due = False
         group.heartbeat_sent |= beat
-    time_us, last_index = group.clock() if beat or has_reads else 0, group.log.last_index
+    time_us = _heartbeat_time_us(group) if beat or has_reads else 0
+    last_index = group.log.last_index
     for peer in group.peers.values():
         if peer in group.standbys or (peer.node in group.observers and not beat):
             continue
@@ -330,6 +334,11 @@ def send(group: Group) -> None:
             _send_append(group, peer, entries=True)
     if beat and group.group == CONTROL and len(group.peers) > len(group.voting_peers):
         standby.choose_observers(group)
+
+
+def _heartbeat_time_us(group: Group) -> int:
+    time_us = group.clock()
+    return time_us if group.group != CONTROL or hears_quorum(group) else NO_QUORUM
 
 
 def _sendable(group: Group, peer: Progress) -> bool:

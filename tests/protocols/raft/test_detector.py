@@ -208,6 +208,39 @@ def test_the_grace_does_not_extend_an_unheard_followers_trust_in_its_users():
         assert cut_at < freshness.until <= cut_at + TIMEOUT_S + BEAT_S + STALE_S
 
 
+@pytest.mark.parametrize("version", [0, 2, 3])
+@pytest.mark.parametrize("grace_s", [0.0, PEER_GRACE_S, 5.0])
+@pytest.mark.parametrize("writes", [False, True])
+def test_the_grace_does_not_extend_a_minoritys_trust_in_its_users(version, grace_s, writes):
+    cluster = ConnectedCluster(5, cluster_version=version, settings=Settings(peer_grace_s=grace_s))
+    freshness = Freshness("n2")
+    cut_at = cluster.time
+    minority = ("n1", "n2")
+    cluster.cut = lambda packet: (packet.sender in minority) != (packet.to in minority)
+    while cluster.time < cut_at + grace_s + 1.0:
+        if writes and "n1" in cluster.leaders():
+            cluster.propose("n1", str(cluster.time))
+        cluster.advance(0.02)
+        freshness.update(cluster.group("n2"), cluster.time)
+        assert cut_at < freshness.until <= cut_at + TIMEOUT_S + BEAT_S + STALE_S
+
+
+@pytest.mark.parametrize("version", [0, 2, 3])
+def test_a_follower_serves_its_users_while_the_majority_pauses(version):
+    cluster = ConnectedCluster(5, cluster_version=version)
+    freshness = Freshness("n2")
+    paused = {name: cluster.nodes.pop(name) for name in ("n3", "n4", "n5")}
+    for beat in range(60):
+        if beat == 20:
+            cluster.nodes.update(paused)
+            cluster.pause(list(paused), 0.0)
+        freshness.update(cluster.group("n2"), cluster.time)
+        cluster.advance(BEAT_S)
+        assert cluster.time < freshness.until
+    assert cluster.is_undisturbed()
+    assert cluster.group("n2").hibernating == (version == 3)
+
+
 def test_an_unheard_follower_gets_no_empty_appends():
     cluster = ConnectedCluster(settings=Settings(peer_grace_s=3.0))
     cut_at = cluster.time
