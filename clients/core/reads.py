@@ -4,7 +4,7 @@ A read with a `home` is tried there first. All others go to one node, so that it
 A read has no side effects, so a slow one is also sent to another node, and an unresponsive node is
 replaced. Each read completes once, within `timeout_s` of being sent.
 
-Reads wait for room in a window. Their cost is estimated from the size of recent values.
+Reads wait for room in their node's window. Their cost is estimated from recent values.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from .core import Core
 from .homes import HomeMap
 from .policy import LONG_AGO, NEVER, NODE_READ, RetryTimer
 from .records import DONE, SENT, Call
-from .window import SLOW_S, Window, held_too_long, worth_resending
+from .window import SLOW_S, Window, WindowSizes, held_too_long, worth_resending
 
 READS_MAX = 65_536
 """Reads in flight beyond this number raise `Busy`."""
@@ -47,6 +47,18 @@ class ReadRequest(Call, eq=False, kw_only=True):
     home: str = ""
     may_bypass: bool = False
     """A busy near cache may read a cold line at its home without caching it."""
+    lane: str = ""
+    """The `home` or `node` that it was submitted with. A hedged read stays in its lane."""
+
+
+class _Lane:
+    """The reads for one node. Those that any node may serve have a lane of their own."""
+
+    def __init__(self, sizes: WindowSizes) -> None:
+        self.window = Window(sizes)
+        self.unsent: deque[ReadRequest] = deque()
+        self.in_flight = 0
+        """The cost of the open reads."""
 
 
 class NodeReads:
@@ -72,10 +84,9 @@ class NodeReads:
         self._last_contact_at = LONG_AGO
         self._open: dict[int, ReadRequest] = {}
         """By sequence number, oldest first."""
-        self._unsent: deque[ReadRequest] = deque()
-        self._window = Window(core.window_sizes)
-        self._in_flight = 0
-        """The cost of the open reads."""
+        self._lanes: defaultdict[str, _Lane] = defaultdict(lambda: _Lane(core.window_sizes))
+        self._unsent = 0
+        """The number of reads that wait in all lanes."""
         self._value_bytes = 4 * BYTES_PER_COST
         """A moving average. It starts high, because the first values may be large."""
         self._progress_at = LONG_AGO
@@ -87,10 +98,12 @@ class NodeReads:
 
     def submit(self, call: ReadRequest, now: float) -> None:
         """Queue a read for the next `flush`. Raises `Busy`."""
-        if len(self._open) + len(self._unsent) >= READS_MAX:
+        if len(self._open) + self._unsent >= READS_MAX:
             raise Busy(f"{READS_MAX} reads are in flight; wait for some to complete")
         call.submitted_at = now
-        self._unsent.append(call)
+        call.lane = call.home or call.node
+        self._lanes[call.lane].unsent.append(call)
+        self._unsent += 1
 
     def in_flight(self) -> int:
         return len(self._open)
@@ -106,27 +119,36 @@ class NodeReads:
         if self._node is None:
             self._node = self._random.choice(self._endpoints)
             self._last_contact_at = now
-        new_sequence, opened = self._core.new_sequence, self._open
         by_node: defaultdict[str, list[ReadRequest]] = defaultdict(list)
-        while self._unsent and self._in_flight < self._window.size:
-            call = self._unsent.popleft()
+        for lane in self._lanes.values():
+            if lane.unsent:
+                for call in self._admit(lane):
+                    by_node[call.home or call.node or self._node].append(call)
+        self.homes.search(now)
+        for node, share in by_node.items():
+            self._send(node, share, now)
+        self._check_at = min(self._check_at, now + CHECK_S)
+
+    def _admit(self, lane: _Lane) -> list[ReadRequest]:
+        """Open and return the reads that fit into the lane's window."""
+        admitted = []
+        while lane.unsent and lane.in_flight < lane.window.size:
+            call = lane.unsent.popleft()
+            self._unsent -= 1
             if call.state == DONE:
                 continue
             keys = len(getattr(call.operation, "keys", ())) or 1
             # A node's cache may have to fetch each key, which costs as much as a write.
             call.cost = 1 + keys // ITEMS_PER_COST if call.home else keys
             call.cost += keys * self._value_bytes // BYTES_PER_COST
-            self._in_flight += call.cost
+            lane.in_flight += call.cost
             # Its first wait for room was no silence. A refused read keeps its timeout.
             if not call.sequence and call.submitted_at < self._progress_at:
                 call.submitted_at = self._progress_at
-            call.sequence = new_sequence()
-            opened[call.sequence] = call
-            by_node[call.home or call.node or self._node].append(call)
-        self.homes.search(now)
-        for node, share in by_node.items():
-            self._send(node, share, now)
-        self._check_at = min(self._check_at, now + CHECK_S)
+            call.sequence = self._core.new_sequence()
+            self._open[call.sequence] = call
+            admitted.append(call)
+        return admitted
 
     def _send(self, node: str, calls: Sequence[ReadRequest], now: float) -> None:
         for start in range(0, len(calls), BATCH):
@@ -156,20 +178,21 @@ class NodeReads:
                     complete(call, result)
                 else:
                     call.cause = result.text
-                    self._unsent.appendleft(call)  # for a new estimate of its cost
+                    self._lanes[call.lane].unsent.appendleft(call)  # for a new estimate of its cost
+                    self._unsent += 1
             elif type(result) is Failure and result.code in NODE_READ.codes and not call.node:
                 if result.code is not Code.BUSY:
                     self.homes.forget(endpoint)
                 elif STORE_FAULT in result.detail:
                     call.cause = result.text
-                    self._in_flight -= call.cost  # other reads may not need the store
+                    self._lanes[call.lane].in_flight -= call.cost  # others may not need the store
                     call.cost = 0
                 _detach_from_home(call)
                 self._retries.append(call)
                 self._retry_timer.advance(NODE_READ, self._random, now)
             else:
                 del opened[sequence]
-                self._in_flight -= call.cost
+                self._lanes[call.lane].in_flight -= call.cost
                 self._progress_at = now
                 complete(call, result)
 
@@ -180,13 +203,14 @@ class NodeReads:
             sample = sample.entries[0]
         if type(sample) is Entry:
             self._value_bytes = (self._value_bytes + len(sample.value)) // 2
-        if self._unsent:
+        lane = self._lanes[call.lane]
+        if lane.unsent:
             slow_s = self._core.nodes.allow_for_latency(SLOW_S)
-            self._window.on_response(call.cost * len(results), call.sent_at, slow_s, now)
+            lane.window.on_response(call.cost * len(results), call.sent_at, slow_s, now)
 
     def _close(self, call: ReadRequest) -> None:
         if self._open.pop(call.sequence, None) is not None:
-            self._in_flight -= call.cost
+            self._lanes[call.lane].in_flight -= call.cost
 
     def cancel(self, call: ReadRequest) -> None:
         call.state = DONE
@@ -208,7 +232,8 @@ class NodeReads:
     def _check(self, now: float) -> None:
         """Fail reads that timed out and hedge slow ones."""
         self._fail_timed_out(now)
-        self._fail_held(now)
+        for lane in list(self._lanes.values()):
+            self._fail_held(lane, now)
         self._check_at = now + CHECK_S if self._open else NEVER
         late = [c for c in self._open.values() if not c.node and c.sent_at <= now - HEDGE_S]
         by_node: defaultdict[str, list[ReadRequest]] = defaultdict(list)
@@ -224,7 +249,7 @@ class NodeReads:
 
     def _hedge(self, slow: str, calls: Sequence[ReadRequest], now: float) -> None:
         self.homes.forget(slow)
-        for call in (*calls, *self._unsent):
+        for call in (*calls, *self._lanes[slow].unsent):
             if call.home == slow:
                 _detach_from_home(call)
         self._core.probe()  # notices a replaced cluster
@@ -242,12 +267,12 @@ class NodeReads:
             self._close(call)
             self._fail_unanswered(call, now)
 
-    def _fail_held(self, now: float) -> None:
+    def _fail_held(self, lane: _Lane, now: float) -> None:
         """Fail reads that wait for room after the timeout, or twice that while others succeed."""
         limit = now - self._timeout_s
         is_silent = self._progress_at <= limit
         too_old = limit if is_silent else limit - self._timeout_s
-        for call in list(takewhile(lambda one: one.submitted_at <= too_old, self._unsent)):
+        for call in list(takewhile(lambda one: one.submitted_at <= too_old, lane.unsent)):
             if call.state == DONE:
                 continue
             if is_silent:
@@ -266,9 +291,12 @@ class NodeReads:
 
     def close(self) -> None:
         """Fail all pending reads."""
-        calls = [*self._open.values(), *(call for call in self._unsent if call.state != DONE)]
+        calls = list(self._open.values())
+        for lane in self._lanes.values():
+            calls += [call for call in lane.unsent if call.state != DONE]
         self._open.clear()
-        self._unsent.clear()
+        self._lanes.clear()
+        self._unsent = 0
         self._retry_timer.reset()
         self._check_at = NEVER
         for call in calls:

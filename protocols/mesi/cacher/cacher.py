@@ -258,6 +258,8 @@ class Cacher:
         if lease is not None and sent is not None:
             self.renewer.extend(lease, sent)
         valid = lease is not None and self._clock() < lease.until
+        filled = grants.fills[-1].number if grants.fills else 0
+        self.fetches.on_answered(group, max(grants.leased, filled))
         for fill in grants.fills:
             flight = self.flights.get(((fill.cache, fill.key), fill.mode))
             # A response to a message from before this fetch may be stale.
@@ -481,6 +483,8 @@ class Cacher:
                     continue
                 self.completed += [(waiter.requester, flight.cause or SILENT) for waiter in late]
             is_bulk = self.fetches.is_bulk(flight)
+            if is_bulk and now >= flight.sent_at + RETRY_S:
+                self.fetches.on_late(flight)
             retry_at = flight.sent_at + (RETRY_MAX_S if is_bulk else _backoff(flight.tries))
             if flight.first and now >= retry_at:
                 self.fetches.resend(flight)

@@ -52,7 +52,7 @@ class InFlightFetch:
     """One fetch. `first` is the number of the first message that carried it, 0 while unsent.
 
     A fill must not be cached if it is older than `floor` or answers a number up to `barrier`.
-    `cause` is why the home last could not answer.
+    `cause` is why the home last could not answer. A `stuck` fetch takes no room in its window.
     """
 
     __slots__ = (
@@ -64,6 +64,7 @@ class InFlightFetch:
         "mode",
         "name",
         "sent_at",
+        "stuck",
         "tries",
         "waiters",
     )
@@ -78,6 +79,7 @@ class InFlightFetch:
         self.barrier = 0
         self.sent_at = -FOREVER
         self.tries = 0
+        self.stuck = False
         self.cause: Failure | None = None
 
     @property
@@ -112,6 +114,8 @@ class FetchTable:
         self.held: dict[tuple[int, str], dict[tuple[Name, int], InFlightFetch]] = {}
         """By lane, the fetches that wait for room in its window."""
         self._sent: Counter[tuple[int, str]] = Counter()
+        self._answered: dict[int, int] = {}
+        """By group, the latest message that its home has responded to."""
         self._value_bytes = BULK_BYTES // 4
         """A moving average. It starts high, because the first values may be large."""
         self._group_of = group_of
@@ -119,9 +123,26 @@ class FetchTable:
     def on_fill(self, value_bytes: int) -> None:
         self._value_bytes = (3 * self._value_bytes + value_bytes) // 4
 
+    def on_answered(self, group: int, number: int) -> None:
+        self._answered[group] = max(number, self._answered.get(group, 0))
+
+    def on_late(self, flight: InFlightFetch) -> None:
+        """If the home has got past a late fetch, it is the key that is slow, for example because
+        its owner is silent. Other keys then get its room."""
+        if not flight.stuck and 0 < flight.first <= self._answered.get(flight.group, 0):
+            flight.stuck = True
+            self._free_room(flight)
+
+    def _free_room(self, flight: InFlightFetch) -> None:
+        self._sent[flight.lane] -= 1
+        if not self._sent[flight.lane]:
+            del self._sent[flight.lane]
+
     def is_bulk(self, flight: InFlightFetch) -> bool:
         """Whether so much is in flight that a late response is probably slow, and not lost."""
-        return self._sent[flight.lane] * (FILL_BYTES + self._value_bytes) > BULK_BYTES
+        return (
+            flight.stuck or self._sent[flight.lane] * (FILL_BYTES + self._value_bytes) > BULK_BYTES
+        )
 
     def start(self, name: Name, mode: int) -> InFlightFetch | None:
         """Add a fetch; None if there are too many."""
@@ -149,10 +170,10 @@ class FetchTable:
     def finish(self, flight: InFlightFetch) -> None:
         """Remove a fetch, or start it afresh for the readers it could not answer."""
         key = (flight.name, flight.mode)
-        if flight.first:
-            self._sent[flight.lane] -= 1
-            if not self._sent[flight.lane]:
-                del self._sent[flight.lane]
+        if flight.stuck:
+            flight.stuck = False
+        elif flight.first:
+            self._free_room(flight)
         elif flight.lane in self.held:
             self.held[flight.lane].pop(key, None)
         if flight.waiters:
@@ -201,7 +222,8 @@ class FetchTable:
         self._sent.clear()
 
     def check(self) -> None:
-        assert self._sent == Counter(one.lane for one in self.flights.values() if one.first)
+        counted = [one.lane for one in self.flights.values() if one.first and not one.stuck]
+        assert self._sent == Counter(counted)
         for (name, mode), flight in self.flights.items():
             assert (flight.name, flight.mode) == (name, mode)
             assert flight.waiters or flight.first, "an unsent fetch has no reader"

@@ -3,6 +3,8 @@
 import random
 from collections import Counter
 
+import pytest
+
 from coterie.bench.verification.simulation.counter import AddHere, ValueHere
 from coterie.clients.cache.requests import first_failure
 from coterie.clients.core.core import Call, Core
@@ -13,7 +15,7 @@ from coterie.clients.runtime.wire_codec import codec_for
 from coterie.nodes.server.fair_queue import REFUSED
 from coterie.protocols.errors import STORE_FAULT, Code
 from coterie.protocols.mesi.cacher import Cacher
-from coterie.protocols.mesi.messages import Entry, Read
+from coterie.protocols.mesi.messages import Entry, LineGrants, Read
 from coterie.protocols.plugin import Failure
 
 from support.client_harness import ENDPOINTS
@@ -33,8 +35,8 @@ class Reader:
         core.query_node = lambda *request: self.sent.append(request)
         self.reads = NodeReads(core, "mesi", ENDPOINTS, random.Random(1), 5.0)
 
-    def read(self, key):
-        call = ReadRequest(operation=Read("c", key, False))
+    def read(self, key, home=""):
+        call = ReadRequest(operation=Read("c", key, False), home=home)
         self.reads.submit(call, self.now)
         return call
 
@@ -65,6 +67,18 @@ def test_reads_of_a_failed_store_do_not_hold_back_others():
     for _ in range(3):
         reader.step()
     assert good.result == Entry(1)
+
+
+def test_reads_at_a_slow_node_do_not_hold_back_others():
+    reader = Reader(None)
+    slow = [reader.read("slow", ENDPOINTS[0]) for _ in range(1_000)]
+    others = [reader.read("good", home) for home in (ENDPOINTS[1], "")]
+    reader.reads.flush(reader.now)
+    assert all(call.sequence for call in others)
+    assert not slow[-1].sequence
+    for _ in range(5):
+        reader.step()
+    assert all(call.result == Entry(1) for call in slow + others)
 
 
 def test_writes_to_a_failed_store_do_not_hold_back_others():
@@ -103,6 +117,26 @@ def test_unanswered_fetches_do_not_hold_back_another_cache():
     cacher.flush(0.0)
     cacher.read(("other", "key"), object(), 0.0)
     assert [len(request.fetches) for _, request in cacher.flush(0.0)] == [1]
+
+
+@pytest.mark.parametrize("home_responds", [False, True])
+def test_stuck_keys_give_up_their_room_unless_the_home_is_slow(home_responds):
+    cacher = Cacher("c", lambda: 0.0, lambda name: 1, timeout_s=5.0)
+    cacher.open_lru("c")
+    cacher.fetches.on_fill(4 << 20)  # so that two fetches fill the window
+    for key in ("stuck", "also stuck", "good"):
+        cacher.read(("c", key), object(), 0.0)
+    ((_, request),) = cacher.flush(0.0)
+    if home_responds:
+        cacher.granted(1, LineGrants(term=1, session=1, leased=request.number))
+    assert not cacher.flush(0.0)
+    cacher.on_deadline(0.1)
+    keys = [key for _, request in cacher.flush(0.1) for _, key, _ in request.fetches]
+    assert keys == (["good"] if home_responds else [])
+    cacher.fetches.check()
+    cacher.on_deadline(60.0)
+    assert not cacher.flights
+    cacher.fetches.check()
 
 
 def test_a_batch_that_may_be_partly_applied_is_indeterminate():
