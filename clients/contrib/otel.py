@@ -10,6 +10,7 @@ import contextlib
 import functools
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
+from itertools import starmap
 from typing import Any
 
 from msgspec.structs import replace
@@ -32,6 +33,7 @@ from ..queues.inbox import Inbox
 from ..queues.message import AsyncMessage, BaseMessage, Message
 from ..queues.queue import AsyncQueue, Queue
 from ..queues.requests import HEADER_BYTES_MAX, HEADERS_MAX, MANY_BYTES_MAX
+from ..runtime.signals import uninterrupted_entry
 
 __all__ = ["instrument", "uninstrument"]
 
@@ -141,13 +143,16 @@ def _call_span(kind: str, operation: str, target: Any, outer: list[object]) -> S
 
 
 def _sync_call(method: Method, kind: str, operation: str) -> Method:
+    @uninterrupted_entry
     def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         outer: list[object] = []
         called, result = False, None
         try:
             with _ending(_call_span(kind, operation, self._impl, outer)) as span:
+                # Unpacking makes the call, so no signal handler runs before `result` is set.
+                pending = starmap(functools.partial(method, self, **kwargs), [args])
                 called = True
-                result = method(self, *args, **kwargs)
+                (result,) = pending
                 if operation == "acquire":
                     span.set_attribute("coterie.acquired", bool(result))
         except BaseException:
@@ -283,9 +288,14 @@ def _end_processing(message: BaseMessage, error: BaseException | None) -> None:
 
 
 def _sync_enter(method: Method) -> Method:
+    @uninterrupted_entry
     def enter(self: Message) -> Any:
-        _start_processing(self)
-        return method(self)
+        try:
+            _start_processing(self)
+            return method(self)
+        except BaseException as error:  # interrupted inside the SDK
+            self.__exit__(type(error), error, error.__traceback__)
+            raise
 
     return enter
 
@@ -299,6 +309,7 @@ def _async_enter(method: Method) -> Method:
 
 
 def _sync_exit(method: Method) -> Method:
+    @uninterrupted_entry
     def leave(self: Message, *exc_info: Any) -> None:
         try:
             method(self, *exc_info)

@@ -69,8 +69,8 @@ class AsyncRLock(AsyncLock):
 
     # Fast paths for inner levels. None makes a call after it has changed the depth.
 
-    def _reacquire(self, blocking: bool = True, timeout: float = -1) -> Any:
-        if timeout != -1 or self._reenter() is NotImplemented:
+    def _reacquire(self, args: tuple[object, ...], kwargs: dict[str, object]) -> Any:
+        if args or kwargs or self._reenter() is NotImplemented:
             return NotImplemented
         return True
 
@@ -81,7 +81,7 @@ class AsyncRLock(AsyncLock):
         del held[-1]
         return None
 
-    def _reenter(self) -> Any:
+    def _reenter(self, *_: object) -> Any:
         held = self._held.get(self._channel.caller())
         if not held:
             return NotImplemented

@@ -16,6 +16,7 @@ from ..errors import Busy, CoterieError, Indeterminate, StaleLease, result_of
 from ..runtime.channel import Channel
 from ..runtime.driver import Driver
 from ..runtime.pickling import refuse_pickling
+from ..runtime.signals import uninterrupted_entry
 from ..runtime.sync_api import blocking
 
 NACK_S, NACK_MAX_S = 1.0, 60.0
@@ -245,6 +246,7 @@ class Message(BaseMessage):
     extend = blocking(AsyncMessage.extend, releases=True)
     __exit__ = blocking(AsyncMessage.__aexit__, releases=True)
 
+    @uninterrupted_entry
     def __enter__(self) -> Message:
         return self
 

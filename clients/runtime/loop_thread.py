@@ -101,6 +101,8 @@ class LoopThread:
         self.driver.eager = True
         self._mutex = threading.RLock()  # a signal handler may close the client too
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._running: asyncio.Future[None] | None = None
+        """Cancelling it stops the loop only once, so an interrupted `close` can be repeated."""
         self._thread: OsThread | None = None
         self._thread_id: int | None = None
         self._inbox: deque[tuple[Callable[..., None], Any]] = deque()
@@ -236,9 +238,10 @@ class LoopThread:
     def _stop(self) -> None:
         with self._mutex:
             self._closed = True
-            loop, self._loop = self._loop, None
-            if loop is not None:
-                loop.call_soon_threadsafe(loop.stop)
+            self._loop = None
+            if self._running is not None:
+                with contextlib.suppress(RuntimeError):  # the loop has closed
+                    self._running.get_loop().call_soon_threadsafe(self._running.cancel)
 
     @property
     def closed(self) -> bool:
@@ -264,9 +267,12 @@ class LoopThread:
                 refuse_eventlet()
                 selector = Selector()
                 loop = asyncio.SelectorEventLoop(selector)
+                running = loop.create_future()
+                running.add_done_callback(lambda _: loop.stop())
                 thread = OsThread("coterie-client", lambda: self._run(loop))
                 if self._loop is None:
                     self._thread, self._thread_id, self._loop = thread, thread.id, loop
+                    self._running = running
                     self._direct.selector = selector
                 else:  # a signal handler started one first
                     loop.call_soon_threadsafe(loop.stop)
@@ -292,14 +298,16 @@ class LoopThread:
         self._inbox.append((step, args))
         loop, here = self._loop, os_thread_id()
         if loop is not None and (not self._woken or here in self._waking):
-            self._waking.add(here)
-            self._woken = True
             try:
+                self._waking.add(here)
+                self._woken = True
                 loop.call_soon_threadsafe(self.driver.run_and_flush, self._drain)
             except RuntimeError:
                 pass  # the loop has closed; rejected below
-            except BaseException:  # interrupted: the next call wakes the loop
+            except BaseException:  # interrupted, but other threads may rely on this wake-up
                 self._woken = False
+                with contextlib.suppress(RuntimeError):
+                    loop.call_soon_threadsafe(self.driver.run_and_flush, self._drain)
                 raise
             finally:
                 self._waking.discard(here)

@@ -5,7 +5,8 @@ channel blocks instead of suspending, so one `send(None)` runs a whole coroutine
 thread, with no task.
 
 Ctrl-C is therefore raised inside the coroutine. CPython runs signal handlers when a function
-starts, after a C call and when a loop repeats, but not when a Python function returns. Hence:
+starts, after a C call or a call with `*args`, and when a loop repeats, but not when a Python
+function returns from a plain call. Hence:
 
 - A method that acquires something undoes it in `except BaseException`, and makes no call between
   the end of that `try` block and its return.
@@ -24,6 +25,7 @@ from ..errors import CoterieError
 from . import forks
 from .channel import Channel
 from .loop_thread import ORDINARY_ERRORS
+from .signals import uninterrupted_entry
 from .threads import current_caller
 
 P = ParamSpec("P")
@@ -39,7 +41,7 @@ def blocking(
     """Return the blocking form of a coroutine method, with the same signature and docstring.
 
     With `releases`, a call that is interrupted before its commit runs again up to the commit, so
-    the release completes in the background. `fast_path` gets the same arguments first; unless it
+    the release completes in the background. `fast_path(impl, args, kwargs)` runs first; unless it
     returns NotImplemented, no coroutine is created.
     """
 
@@ -50,10 +52,7 @@ def blocking(
             if not forks.checked[0]:
                 forks.check()
             commits = releases and current_caller().commits
-            if (
-                fast_path
-                and (result := fast_path(self._impl, *args, **kwargs)) is not NotImplemented
-            ):
+            if fast_path and (result := fast_path(self._impl, args, kwargs)) is not NotImplemented:
                 return result  # type: ignore[no-any-return]
             method(self._impl, *args, **kwargs).send(None)
         except StopIteration as returned:
@@ -66,7 +65,7 @@ def blocking(
             raise
         raise RuntimeError(f"{method.__qualname__} awaited something other than its channel")
 
-    return call
+    return uninterrupted_entry(call) if releases else call
 
 
 def _run_until_commit(coroutine: Coroutine[Any, Any, Any]) -> None:

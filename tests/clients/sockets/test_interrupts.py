@@ -1,7 +1,7 @@
 """Interrupts strike wherever CPython looks for signals, and nothing is given away or kept.
 
 CPython runs a signal's handler at the start of a function and after a call of a C function. The
-only such place that cannot be guarded is the very start of a method that the program calls.
+start of a releasing method is exempt, which `test_switches.py` checks with real signals.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ import asyncio
 import queue
 import subprocess
 import sys
+from contextvars import copy_context
+from functools import partial
 
 import pytest
 from opentelemetry import trace
@@ -13,6 +15,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 import coterie
 from coterie.clients.contrib import otel
+
+from support.switches import ctrl_c
 
 
 @pytest.fixture(scope="module")
@@ -184,6 +188,33 @@ def test_an_interrupt_in_the_sdk_leaves_nothing_held(c, jobs, provider, hook, sp
     with pytest.raises(KeyboardInterrupt), c.lock(jobs.name):
         jobs.get().release()
     assert not c.lock(jobs.name).locked()
+    assert jobs.get(timeout=30).deliveries == 1
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def test_ctrl_c_at_any_step_keeps_the_depth_of_a_traced_rlock(c, name, provider):
+    otel.instrument(trace.NoOpTracerProvider())  # Ctrl-C can leave the SDK's own locks held
+    lock = c.rlock(name)
+
+    def reenter():
+        with lock:
+            pass
+
+    with lock as grant, lock:
+        step = 0
+        while ctrl_c(partial(copy_context().run, reenter), step):
+            assert lock._impl._own_grants() == [grant, grant]
+            step += 1
+    assert step > 100
+
+
+def test_an_interrupt_in_the_sdk_releases_the_message_being_entered(jobs, provider):
+    jobs.configure(visibility=3600)
+    jobs.put(b"")
+    interrupt_once(provider, "on_start", "process")
+    with pytest.raises(KeyboardInterrupt), jobs.get():
+        pass
     assert jobs.get(timeout=30).deliveries == 1
 
 

@@ -1,7 +1,6 @@
 """One thread interrupts the other at each bytecode of what callers share with the cacher."""
 
 import itertools
-import sys
 from functools import partial
 
 import pytest
@@ -10,27 +9,9 @@ from coterie.protocols.mesi.cacher.dirty import DirtyLines, OwnedLine
 from coterie.protocols.mesi.cacher.lines import LineTable
 from coterie.protocols.mesi.eviction import COHERENCE, FOREVER, POLICIES, Lease, Line
 
+from support.switches import interrupt
+
 NAME = ("cache", "key")
-
-
-def interrupt(first, second, step):
-    """Run `second` before that bytecode of `first`. Return False if `first` ends earlier."""
-    steps = itertools.count()
-
-    def trace(frame, event, argument):
-        frame.f_trace_opcodes = True
-        if event == "opcode" and next(steps) == step:
-            second()
-        return trace
-
-    before = sys.gettrace()
-    sys._getframe().f_trace_opcodes = True  # Python 3.12 needs this before `settrace`.
-    sys.settrace(trace)
-    try:
-        first()
-    finally:
-        sys.settrace(before)
-    return next(steps) > step
 
 
 def interleavings(create, one, other):
