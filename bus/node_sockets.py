@@ -41,6 +41,7 @@ from .loop_socket import (
 from .message_limit import CHECK_S, MessageLimit, check_all
 from .options import RawContext, RawSocket, new_socket
 from .peer_link import WANTS_ACKS, Acknowledger, PeerLink
+from .publish_limit import PublishLimit
 from .reconnect import Connector, Listener, out_of_descriptors
 from .routes import name_of
 from .send_limit import SMALL_BYTES, SendLimit
@@ -125,6 +126,7 @@ class NodeSockets(SocketSet):
         for listener, kept in zip(bound, (FOR_CLIENTS, FOR_PEERS, FOR_CLIENTS), strict=True):
             self.connection_limit.guard(listener, kept)
         self._client_router.authenticated = keys is not None
+        self._publish_limit = PublishLimit(self, self._publisher)
         self._limits = (
             MessageLimit(self, self._client_router, CLIENT_FRAME_BYTES),
             MessageLimit(self, self._peer_router, PEER_FRAME_BYTES),
@@ -270,6 +272,7 @@ class NodeSockets(SocketSet):
         if not self._publisher.send_to(topic, frame):
             return False
         self._published_traffic.sent(frame)
+        self._publish_limit.on_published(len(frame))
         return True
 
     def connections(self) -> dict[str, int]:

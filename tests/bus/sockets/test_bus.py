@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 import zmq
 
-from coterie.bus import client_sockets, message_limit, reconnect
+from coterie.bus import client_sockets, message_limit, publish_limit, reconnect
 from coterie.bus.client_sockets import OUTBOX_MESSAGES, ClientSockets
 from coterie.bus.frame import CLIENT_FRAME_BYTES
 from coterie.bus.loop_socket import (
@@ -690,6 +690,30 @@ def test_a_node_may_go_while_what_it_published_is_unread() -> None:
             async with closing(again):
                 await eventually(lambda: again.sockets.counters["subscriptions"], "it is back")
                 assert caller.sockets.receive_published(TURN) == [(b"t", b"last words")]
+
+    run(test)
+
+
+def test_a_subscriber_that_does_not_read_is_disconnected(foreign: zmq.Context[Any]) -> None:
+    async def test() -> None:
+        node = Node()
+        reader = SlowCaller()
+        silent = foreign.socket(zmq.SUB)
+        async with closing(silent, reader, node):
+            sockets = node.sockets
+            reader.sockets.listen({sockets.publish_endpoint: None}, {b"t": None})
+            silent.rcvhwm = 1
+            silent.rcvbuf = 65536
+            silent.reconnect_ivl = -1
+            silent.subscribe(b"")
+            silent.connect(sockets.publish_endpoint)
+            await eventually(lambda: sockets.counters["subscriptions"] == 2, "the subscriptions")
+            frame = bytes(1 << 20)
+            for _ in range(2 * publish_limit.BACKLOG_BYTES // len(frame)):
+                sockets.publish(b"t", frame)
+                await eventually(lambda: reader.sockets.receive_published(TURN), "the frame")
+            assert sockets.counters["send_full"] == 1
+            await eventually(lambda: sockets.connections()["publish"] == 1, "the disconnect")
 
     run(test)
 
