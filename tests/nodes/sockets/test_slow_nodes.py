@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 
+from coterie.nodes.admin.probe import NodeProbe
 from coterie.nodes.admin.status import COLUMNS, Observer, rows, summary, to_json
+from coterie.protocols.session.messages import Locate
 
 from support.clusters import new_cluster
+from support.processes import until
 
 pytestmark = pytest.mark.slow
 
@@ -18,15 +19,18 @@ PAUSE_S = 0.6
 
 def test_short_pauses_lose_no_volatile_value_and_a_hung_leader_is_replaced():
     values = {f"k{number}": b"v" for number in range(100)}
-    with new_cluster() as cluster, cluster.client() as client:
+    with new_cluster() as cluster, cluster.client() as client, NodeProbe() as probe:
         cache = client.cache("pages", durable=False)
         cache.set_many(values)
         for paused in ([0], [1, 2], [0, 1, 2]):
+            # A probe would wait longer on a new connection.
+            until(lambda: len(probe.request(cluster.endpoints, Locate())) == 3, "all responses")
             for index in paused:
                 cluster.pause(index)
-            resume_at = time.monotonic() + PAUSE_S  # The length of the pause is the fault.
-            while time.monotonic() < resume_at:
-                time.sleep(0.01)
+            # The pause lasts until a probe reports these nodes as slow.
+            endpoints = [cluster.endpoints[index] for index in paused]
+            probe.request(endpoints, Locate(), timeout_s=PAUSE_S)
+            assert set(probe.slow) == set(endpoints)
             for index in paused:
                 cluster.resume(index)
             assert cache.get_many(list(values)) == values
