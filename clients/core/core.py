@@ -96,7 +96,7 @@ class Core:
         self.watch = LeaderWatch(outbox)
         self._deadlines = Deadlines(DEADLINES_MIN, nodes.allow_for_latency)
         self._completions = completions = Completions()
-        self._abandoned = abandoned = AbandonedCalls()
+        abandoned = AbandonedCalls()
 
         self._control_calls = ControlCalls(plugins, outbox, completions, abandoned, sizes.initial)
         self._sessions = SessionManager(self._control_calls, outbox, discovery, name, session_ttl)
@@ -215,8 +215,7 @@ class Core:
     def cancel(self, call: Call, now: float) -> None:
         """Abandon a call and release what it acquired. A call sent to a partition keeps running."""
         if call.state == UNSENT:
-            self._partition_calls.backlog.remove(call)
-            self._abandoned.add(call)
+            self._partition_calls.abandon(call)
         elif not call.group:
             self._control_calls.cancel(call, now)
 

@@ -18,8 +18,9 @@ import msgspec
 
 from ...protocols.errors import OVERLOADED, Code
 from ...protocols.load import BYTES_PER_COST, cost_of, is_urgent
-from ...protocols.plugin import Failure, GroupId, Request
+from ...protocols.plugin import Failure, Request
 from ..engine.engine import Engine
+from ..engine.version_gate import select
 from ..monitoring.overload import OverloadMeter
 
 SERVING_S = 0.010
@@ -36,12 +37,16 @@ REFUSED = Failure(
 
 
 class Limits(NamedTuple):
-    """`turn_cost` is what one turn takes. A request above `bulk_bytes` also waits while its group
-    has `uncommitted_bytes`. `wait_s` and `waiting_bytes` bound the queue."""
+    """`turn_cost` is what one turn takes. `wait_s` and `waiting_bytes` bound the queue.
 
-    turn_cost: int = 512
+    A request above `bulk_bytes` also waits while the node has `uncommitted_bytes` of entries or
+    `unwritten_bytes` of body files. Both count all groups, because they share the disk and links.
+    """
+
+    turn_cost: int = 256
     bulk_bytes: int = 16 << 10
     uncommitted_bytes: int = 2 << 20
+    unwritten_bytes: int = 24 << 20
     wait_s: float = 2.0
     waiting_bytes: int = 128 << 20
 
@@ -79,18 +84,32 @@ class FairQueue:
         self._debts: dict[bytes, int] = {}
         self._cost_left = 0
         self._turn_ends_at = 0.0
-        self._bulk_bytes: dict[GroupId, int] = {}
+        self._bulk_bytes = 0
         """What this turn has taken. Raft counts it only when the turn ends."""
         self._expire_at = 0.0
 
     def begin_turn(self) -> None:
         self._cost_left = self._limits.turn_cost
         self._turn_ends_at = 0.0
-        self._bulk_bytes.clear()
+        self._bulk_bytes = 0
 
     def add(self, engine: Engine, request: Request, size: int) -> None:
-        """Pass a request of `size` bytes to the engine, now or in a later `serve`."""
+        """Pass a request of `size` bytes to the engine, now or in a later `serve`.
+
+        One that costs more than a turn is split.
+        """
         cost = cost_of(request.operations, size)
+        if cost <= self._limits.turn_cost:
+            self._add(engine, request, size, cost)
+            return
+        count = len(request.operations)
+        step = max(1, count * self._limits.turn_cost // cost)
+        for start in range(0, count, step):
+            part = select(request, range(start, min(start + step, count)))
+            part_size = size * len(part.operations) // count
+            self._add(engine, part, part_size, cost_of(part.operations, part_size))
+
+    def _add(self, engine: Engine, request: Request, size: int, cost: int) -> None:
         if not self._flows and self._cost_left > 0 and not self._is_blocked(engine, request, size):
             self._deliver(engine, request, size, cost + self._debts.pop(request.route, 0))
         elif all(map(is_urgent, request.operations)):
@@ -136,15 +155,19 @@ class FairQueue:
         """
         if not self._flows:
             return False
-        self._bulk_bytes.clear()
+        self._bulk_bytes = 0
         firsts = (flow.waiting[0] for flow in self._flows.values())
         return not all(self._is_blocked(engine, first.request, first.size) for first in firsts)
 
     def _is_blocked(self, engine: Engine, request: Request, size: int) -> bool:
-        if size <= self._limits.bulk_bytes:
+        limits = self._limits
+        if size <= limits.bulk_bytes or engine.refusing is not None:
             return False
-        taken = self._bulk_bytes.get(request.group, 0)
-        return engine.log.uncommitted_bytes(request.group) + taken >= self._limits.uncommitted_bytes
+        uncommitted, unwritten = engine.log.bytes_ahead(request.group)
+        return (
+            uncommitted + self._bulk_bytes >= limits.uncommitted_bytes
+            or unwritten >= limits.unwritten_bytes
+        )
 
     def _deliver(self, engine: Engine, request: Request, size: int, cost: int) -> None:
         self._cost_left -= cost
@@ -153,7 +176,7 @@ class FairQueue:
         elif self._clock() >= self._turn_ends_at:
             self._cost_left = 0
         if size > self._limits.bulk_bytes:
-            self._bulk_bytes[request.group] = self._bulk_bytes.get(request.group, 0) + size
+            self._bulk_bytes += size
         engine.on_request(request)
 
     def _enqueue(self, engine: Engine, waiting: _Waiting) -> None:

@@ -419,9 +419,12 @@ class Raft:
         found = self.groups.get(group)
         return (found.leader, found.term) if found is not None else (None, 0)
 
-    def uncommitted_bytes(self, group: GroupId) -> int:
+    def bytes_ahead(self, group: GroupId) -> tuple[int, int]:
         held = self.groups.get(group)
-        return held.uncommitted_bytes if held is not None and held.role is Role.LEADER else 0
+        if held is None or held.role is not Role.LEADER:
+            return 0, 0
+        uncommitted = sum([led.uncommitted_bytes for led in self.turn.awake.values()])
+        return uncommitted, self.bodies.unwritten_bytes
 
     def log_time_us(self, group: GroupId) -> int:
         found = self.groups.get(group)

@@ -104,6 +104,7 @@ def draw_flow_control(source: random.Random, deployment: Deployment) -> FlowCont
         turn_cost=source.choice((1, 4)),
         bulk_bytes=source.choice((60, 1_000)),
         uncommitted_bytes=source.choice((300, 2_000)),
+        unwritten_bytes=1_000,
         wait_s=source.choice((0.02, 0.5)) * deployment.slowdown,
         waiting_bytes=source.choice((3_000, 100_000)),
     )

@@ -17,13 +17,17 @@ class Node:
         self.now = 100.0
         self.log = self
         self.uncommitted = 0
+        self.unwritten = 0
+        self.refusing = None
+        self.sequences = []
         self.refused = []
         self.queue = FairQueue(Limits(**limits), lambda: self.now)
 
-    def uncommitted_bytes(self, group):
-        return self.uncommitted
+    def bytes_ahead(self, group):
+        return self.uncommitted, self.unwritten
 
     def on_request(self, request):
+        self.sequences.append(request.sequences)
         self.served.append(request.route.decode())
 
     def refuse(self, request, failure):
@@ -44,7 +48,7 @@ class Node:
 
 
 def batches(name, count):
-    return [(name, [SET] * 600, 10_000)] * count
+    return [(name, [SET] * Limits().turn_cost, 2_000)] * count
 
 
 def test_a_turn_is_bounded_by_operations_rows_and_bytes():
@@ -77,6 +81,22 @@ def test_bulk_stays_out_of_a_log_that_is_behind():
     node.uncommitted = 0
     assert node.queue.has_work(node)
     assert node.turn() == ["a"]
+
+
+def test_bulk_waits_for_the_body_files_unless_it_will_be_refused():
+    node = Node()
+    node.unwritten = 24 * MIB
+    assert node.turn(("a", [SET], MIB), ("web", [SET], 100)) == ["web"]
+    node.refusing = REFUSED
+    assert node.turn() == ["a"]
+
+
+def test_a_large_frame_is_served_in_order_over_several_turns():
+    node = Node(turn_cost=4)
+    assert node.turn(("a", [SET] * 10, 100)) == ["a"]
+    assert node.turn(("web", [SET], 100)) == ["web", "a"]
+    assert node.turn() == ["a"]
+    assert node.sequences == [[0, 1, 2, 3], [0], [4, 5, 6, 7], [8, 9]]
 
 
 def test_a_large_response_counts_towards_the_next_turn():
