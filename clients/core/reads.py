@@ -47,7 +47,7 @@ class ReadRequest(Call, eq=False, kw_only=True):
     home: str = ""
     may_bypass: bool = False
     """A busy near cache may read a cold line at its home without caching it."""
-    lane: str = ""
+    target: str = ""
     """The `home` or `node` that it was submitted with. A hedged read stays in its lane."""
 
 
@@ -101,8 +101,8 @@ class NodeReads:
         if len(self._open) + self._unsent >= READS_MAX:
             raise Busy(f"{READS_MAX} reads are in flight; wait for some to complete")
         call.submitted_at = now
-        call.lane = call.home or call.node
-        self._lanes[call.lane].unsent.append(call)
+        call.target = call.home or call.node
+        self._lanes[call.target].unsent.append(call)
         self._unsent += 1
 
     def in_flight(self) -> int:
@@ -178,21 +178,23 @@ class NodeReads:
                     complete(call, result)
                 else:
                     call.cause = result.text
-                    self._lanes[call.lane].unsent.appendleft(call)  # for a new estimate of its cost
+                    self._lanes[call.target].unsent.appendleft(
+                        call
+                    )  # for a new estimate of its cost
                     self._unsent += 1
             elif type(result) is Failure and result.code in NODE_READ.codes and not call.node:
                 if result.code is not Code.BUSY:
                     self.homes.forget(endpoint)
                 elif STORE_FAULT in result.detail:
                     call.cause = result.text
-                    self._lanes[call.lane].in_flight -= call.cost  # others may not need the store
+                    self._lanes[call.target].in_flight -= call.cost  # others may not need the store
                     call.cost = 0
                 _detach_from_home(call)
                 self._retries.append(call)
                 self._retry_timer.advance(NODE_READ, self._random, now)
             else:
                 del opened[sequence]
-                self._lanes[call.lane].in_flight -= call.cost
+                self._lanes[call.target].in_flight -= call.cost
                 self._progress_at = now
                 complete(call, result)
 
@@ -203,14 +205,14 @@ class NodeReads:
             sample = sample.entries[0]
         if type(sample) is Entry:
             self._value_bytes = (self._value_bytes + len(sample.value)) // 2
-        lane = self._lanes[call.lane]
+        lane = self._lanes[call.target]
         if lane.unsent:
             slow_s = self._core.nodes.allow_for_latency(SLOW_S)
             lane.window.on_response(call.cost * len(results), call.sent_at, slow_s, now)
 
     def _close(self, call: ReadRequest) -> None:
         if self._open.pop(call.sequence, None) is not None:
-            self._lanes[call.lane].in_flight -= call.cost
+            self._lanes[call.target].in_flight -= call.cost
 
     def cancel(self, call: ReadRequest) -> None:
         call.state = DONE
