@@ -126,8 +126,8 @@ class LogPlugin(Plugin, Protocol):
     def read(self, plugin: str, group: GroupId, token: Any) -> None: ...
     def on_durable(self, write_number: WriteNumber) -> None: ...
     def bytes_ahead(self, group: GroupId) -> tuple[int, int]:
-        """What a new entry would compete with on this node: entries that wait for a quorum, and
-        body files that wait for the disk. Both are 0 unless this node leads the group."""
+        """The entries that wait for a quorum, and the body files that wait for the disk, in the
+        busy groups that this node leads. Both are 0 unless it leads `group`."""
         ...
 
     def awaits_disk(self) -> bool:

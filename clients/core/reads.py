@@ -47,7 +47,7 @@ class ReadRequest(Call, eq=False, kw_only=True):
     home: str = ""
     may_bypass: bool = False
     """A busy near cache may read a cold line at its home without caching it."""
-    target: str = ""
+    lane_key: str = ""
     """The `home` or `node` that it was submitted with. A hedged read stays in its lane."""
 
 
@@ -101,8 +101,8 @@ class NodeReads:
         if len(self._open) + self._unsent >= READS_MAX:
             raise Busy(f"{READS_MAX} reads are in flight; wait for some to complete")
         call.submitted_at = now
-        call.target = call.home or call.node
-        self._lanes[call.target].unsent.append(call)
+        call.lane_key = call.home or call.node
+        self._lanes[call.lane_key].unsent.append(call)
         self._unsent += 1
 
     def in_flight(self) -> int:
@@ -178,7 +178,7 @@ class NodeReads:
                     complete(call, result)
                 else:
                     call.cause = result.text
-                    self._lanes[call.target].unsent.appendleft(
+                    self._lanes[call.lane_key].unsent.appendleft(
                         call
                     )  # for a new estimate of its cost
                     self._unsent += 1
@@ -187,14 +187,16 @@ class NodeReads:
                     self.homes.forget(endpoint)
                 elif STORE_FAULT in result.detail:
                     call.cause = result.text
-                    self._lanes[call.target].in_flight -= call.cost  # others may not need the store
+                    self._lanes[
+                        call.lane_key
+                    ].in_flight -= call.cost  # others may not need the store
                     call.cost = 0
                 _detach_from_home(call)
                 self._retries.append(call)
                 self._retry_timer.advance(NODE_READ, self._random, now)
             else:
                 del opened[sequence]
-                self._lanes[call.target].in_flight -= call.cost
+                self._lanes[call.lane_key].in_flight -= call.cost
                 self._progress_at = now
                 complete(call, result)
 
@@ -205,14 +207,14 @@ class NodeReads:
             sample = sample.entries[0]
         if type(sample) is Entry:
             self._value_bytes = (self._value_bytes + len(sample.value)) // 2
-        lane = self._lanes[call.target]
+        lane = self._lanes[call.lane_key]
         if lane.unsent:
             slow_s = self._core.nodes.allow_for_latency(SLOW_S)
             lane.window.on_response(call.cost * len(results), call.sent_at, slow_s, now)
 
     def _close(self, call: ReadRequest) -> None:
         if self._open.pop(call.sequence, None) is not None:
-            self._lanes[call.target].in_flight -= call.cost
+            self._lanes[call.lane_key].in_flight -= call.cost
 
     def cancel(self, call: ReadRequest) -> None:
         call.state = DONE

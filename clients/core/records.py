@@ -74,6 +74,7 @@ class Call(msgspec.Struct, eq=False):
     - `cost`: its room in a window; 0 if it needs none. `lane` is set while it has that room.
     - `batched`: part of a larger call. It waits for room as long as the cluster responds, because a
       refusal would waste the other parts.
+    - `overloaded`: a node has refused a copy for overload, so late copies wait in its queue.
     """
 
     plugin: str
@@ -101,6 +102,7 @@ class Call(msgspec.Struct, eq=False):
     cost: int = 1
     lane: Lane | None = None
     batched: bool = False
+    overloaded: bool = False
 
 
 class Lane(msgspec.Struct, eq=False):

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple, TypeVar
 
+from ...protocols.errors import OVERLOADED
+from ...protocols.plugin import Failure
 from ..errors import Busy
 from .policy import LONG_AGO
 from .records import Call
@@ -49,19 +51,27 @@ class Window:
 
 
 def worth_resending(late: Sequence[C], lost_before: float, now: float) -> Sequence[C]:
-    """Choose among calls whose response is late. A few small ones are resent at once.
+    """Choose among calls whose response is late. A few small ones are resent at once, unless they
+    are known to wait at an overloaded node.
 
     Bulk is far more often slow than lost, and a copy would make it slower. It is resent if it was
     sent by `lost_before`, and otherwise only after a delay that grows with each copy.
     """
     if sum([call.cost for call in late]) <= BULK_COST:
-        return late
+        gone_by = max(lost_before, now - BULK_RESEND_S)
+        return [call for call in late if not call.overloaded or call.sent_at <= gone_by]
     return [
         call
         for call in late
         if not call.cost
         or call.sent_at <= max(lost_before, now - BULK_RESEND_S * min(max(call.copies, 1), 4))
     ]
+
+
+def awaits_other_copy(call: Call, failure: Failure) -> bool:
+    """Note a refusal for overload. A retry beside a waiting copy would keep the outcome open."""
+    call.overloaded = OVERLOADED in failure.detail
+    return call.overloaded and call.copies > 0
 
 
 def held_too_long(seconds: float) -> Busy:

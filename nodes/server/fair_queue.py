@@ -39,14 +39,15 @@ REFUSED = Failure(
 class Limits(NamedTuple):
     """`turn_cost` is what one turn takes. `wait_s` and `waiting_bytes` bound the queue.
 
-    A request above `bulk_bytes` also waits while the node has `uncommitted_bytes` of entries or
-    `unwritten_bytes` of body files. Both count all groups, because they share the disk and links.
+    A request above `bulk_bytes` also waits while the node has `uncommitted_bytes` of entries, and
+    such a put while it has `unwritten_bytes` of body files. Both count all groups that it leads,
+    because they share the disk and links.
     """
 
     turn_cost: int = 256
     bulk_bytes: int = 16 << 10
     uncommitted_bytes: int = 2 << 20
-    unwritten_bytes: int = 24 << 20
+    unwritten_bytes: int = 8 << 20
     wait_s: float = 2.0
     waiting_bytes: int = 128 << 20
 
@@ -164,10 +165,9 @@ class FairQueue:
         if size <= limits.bulk_bytes or engine.refusing is not None:
             return False
         uncommitted, unwritten = engine.log.bytes_ahead(request.group)
-        return (
-            uncommitted + self._bulk_bytes >= limits.uncommitted_bytes
-            or unwritten >= limits.unwritten_bytes
-        )
+        if request.plugin == "queue" and unwritten >= limits.unwritten_bytes:
+            return True
+        return uncommitted + self._bulk_bytes >= limits.uncommitted_bytes
 
     def _deliver(self, engine: Engine, request: Request, size: int, cost: int) -> None:
         self._cost_left -= cost

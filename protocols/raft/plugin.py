@@ -424,7 +424,8 @@ class Raft:
         if held is None or held.role is not Role.LEADER:
             return 0, 0
         uncommitted = sum([led.uncommitted_bytes for led in self.turn.awake.values()])
-        return uncommitted, self.bodies.unwritten_bytes
+        unwritten = [name.size for name in self.bodies.unwritten if name.group in self.turn.awake]
+        return uncommitted, sum(unwritten)
 
     def log_time_us(self, group: GroupId) -> int:
         found = self.groups.get(group)

@@ -16,7 +16,7 @@ from ..operations import ACQUIRING, RELEASING
 from ..outbox import Outbox
 from ..policy import CONTROL_BUSY, LONG_AGO, REDIRECT, RESEND_S, RetryTimer
 from ..records import SENT, UNSENT, Call
-from ..window import held_too_long, worth_resending
+from ..window import awaits_other_copy, held_too_long, worth_resending
 from .calls import ControlCalls
 
 
@@ -55,7 +55,7 @@ class ControlRetries:
                 self._calls.cancel(call, now)  # a network duplicate may still be applied
             else:
                 self._calls.finish(call, failure)
-        if call.state == SENT:
+        if call.state == SENT and not awaits_other_copy(call, failure):
             self._scheduled.append(call)
             self.timer.start(CONTROL_BUSY if busy else REDIRECT, self._random, now)
 

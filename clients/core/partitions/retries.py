@@ -17,7 +17,7 @@ from ...errors import Indeterminate, Unavailable
 from ..outbox import Outbox
 from ..policy import LONG_AGO, NEVER, PARTITION_BUSY, REDIRECT, RESEND_S, SUSPECT_S, RetryPolicy
 from ..records import DONE, NOT_IN_FLIGHT, Call, Partition
-from ..window import held_too_long, worth_resending
+from ..window import awaits_other_copy, held_too_long, worth_resending
 from .calls import PartitionCalls
 from .routing import PartitionMap
 
@@ -74,7 +74,7 @@ class PartitionRetries:
                 self._calls.finish(call, failure)
             elif call.copies > 0 and 0 < call.not_after_us < group.log_time_us:
                 self._on_expired(group, call, now)  # a busy leader may never report the expiry
-            else:
+            elif not awaits_other_copy(call, failure):
                 self._schedule(group, call, PARTITION_BUSY, now)
 
     def _on_expired(self, group: Partition, call: Call, now: float) -> None:

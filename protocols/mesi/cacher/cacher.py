@@ -485,6 +485,8 @@ class Cacher:
             is_bulk = self.fetches.is_bulk(flight)
             if is_bulk and now >= flight.sent_at + RETRY_S:
                 self.fetches.on_late(flight)
+            elif is_bulk and not flight.stuck:
+                self._scan_at = min(self._scan_at, flight.sent_at + RETRY_S)
             retry_at = flight.sent_at + (RETRY_MAX_S if is_bulk else _backoff(flight.tries))
             if flight.first and now >= retry_at:
                 self.fetches.resend(flight)

@@ -12,13 +12,14 @@ from coterie.clients.core.reads import NodeReads, ReadRequest
 from coterie.clients.core.window import WindowSizes
 from coterie.clients.errors import Indeterminate, Unavailable
 from coterie.clients.runtime.wire_codec import codec_for
-from coterie.nodes.server.fair_queue import REFUSED
+from coterie.nodes.server.fair_queue import REFUSED, Limits
 from coterie.protocols.errors import STORE_FAULT, Code
+from coterie.protocols.lock.messages import Acquire
 from coterie.protocols.mesi.cacher import Cacher
 from coterie.protocols.mesi.messages import Entry, LineGrants, Read
 from coterie.protocols.plugin import Failure
 
-from support.client_harness import ENDPOINTS
+from support.client_harness import ENDPOINTS, Cluster, CoreClient
 from support.partition_harness import PartitionedCluster, TallyClient
 
 STORE_DOWN = Failure(Code.BUSY, "the store is down", (STORE_FAULT,))
@@ -90,6 +91,34 @@ def test_writes_to_a_failed_store_do_not_hold_back_others():
     assert type(client.add(1).result) is ValueHere
 
 
+@pytest.mark.parametrize("kind", ["partition", "control"])
+def test_a_call_that_is_refused_after_each_wait_ends_busy(kind):
+    if kind == "partition":
+        client = TallyClient(PartitionedCluster())
+        client.add(1)
+        call = Call("tally", AddHere(2), group=1)
+    else:
+        client = CoreClient(Cluster())
+        client.acquire("other")
+        call = Call("lock", Acquire("refused", wait=False))
+    waiting = []
+
+    def delay_refusals(endpoint, frame):
+        if b"overloaded" in frame:
+            waiting.append((client.now + Limits().wait_s, endpoint, frame))
+        return b"overloaded" in frame
+
+    client.cluster.refuse = lambda _, operation: REFUSED if operation == call.operation else None
+    client.lose_response = delay_refusals
+    client.core.submit(call, client.now)
+    while not call.completed:
+        client.exchange()
+        client.pass_time(0.05)
+        while waiting and waiting[0][0] <= client.now:
+            client.core.receive(*waiting.pop(0)[1:], client.now)
+    assert call.result == REFUSED
+
+
 def test_a_long_batch_survives_a_failover():
     client = TallyClient(PartitionedCluster(), window_sizes=WindowSizes(100, 100, 100))
     client.add(1, 0)
@@ -137,6 +166,21 @@ def test_stuck_keys_give_up_their_room_unless_the_home_is_slow(home_responds):
     cacher.on_deadline(60.0)
     assert not cacher.flights
     cacher.fetches.check()
+
+
+def test_an_earlier_scan_does_not_postpone_freeing_the_room_of_stuck_keys():
+    cacher = Cacher("c", lambda: 0.0, lambda name: 2 if name[1] == "other" else 1, timeout_s=5.0)
+    cacher.open_lru("c")
+    cacher.fetches.on_fill(4 << 20)
+    cacher.read(("c", "other"), object(), 0.0)
+    cacher.flush(0.0)
+    for key in ("stuck", "also stuck", "good"):
+        cacher.read(("c", key), object(), 0.02)
+    ((_, request),) = cacher.flush(0.02)
+    cacher.granted(1, LineGrants(term=1, session=1, leased=request.number))
+    cacher.on_deadline(0.1)
+    cacher.on_deadline(0.13)
+    assert [key for _, sent in cacher.flush(0.13) for _, key, _ in sent.fetches] == ["good"]
 
 
 def test_a_batch_that_may_be_partly_applied_is_indeterminate():

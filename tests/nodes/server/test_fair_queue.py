@@ -39,8 +39,9 @@ class Node:
         self.queue.begin_turn()
         for name, operations, size in frames:
             numbers = list(range(len(operations)))
+            plugin = "queue" if type(operations[0]) is Put else "mesi"
             request = Request(
-                "mesi", 1, 0, 1, 0, 0, numbers, operations, name.encode(), (), self.now
+                plugin, 1, 0, 1, 0, 0, numbers, operations, name.encode(), (), self.now
             )
             self.queue.add(self, request, size)
         self.queue.serve(self)
@@ -83,10 +84,10 @@ def test_bulk_stays_out_of_a_log_that_is_behind():
     assert node.turn() == ["a"]
 
 
-def test_bulk_waits_for_the_body_files_unless_it_will_be_refused():
+def test_a_large_put_waits_for_the_body_files_unless_it_will_be_refused():
     node = Node()
-    node.unwritten = 24 * MIB
-    assert node.turn(("a", [SET], MIB), ("web", [SET], 100)) == ["web"]
+    node.unwritten = 8 * MIB
+    assert node.turn(("a", [Put("q", (Row(b""),))], MIB), ("web", [SET], MIB)) == ["web"]
     node.refusing = REFUSED
     assert node.turn() == ["a"]
 
