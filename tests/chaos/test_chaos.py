@@ -121,7 +121,7 @@ def test_sync_and_forked_clients_work_through_an_upgrade(tmp_path):
         "--faults", "upgrade",
     )  # fmt: skip
     assert code == 0, f"{report}\n{output}"
-    assert "keys, 0 ms link delay, upgrade from cluster version 2" in output
+    assert "keys, 0 ms link delay, 500 ms peer grace, upgrade from cluster version 2" in output
     assert report["cluster_versions"] == [2, CLUSTER_VERSION]
     assert {"sync clients", "fork clients"} <= report["reached"].keys()
 
