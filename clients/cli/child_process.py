@@ -1,7 +1,7 @@
 """Runs a command under a lock.
 
-If the lock is lost, the command gets SIGTERM and then SIGKILL. Each signal reaches the command
-once. A signal that arrives before the command starts ends the wait for the lock.
+Signals and the loss of the lock become requests to `supervisor.py`, which runs the command. A
+signal that arrives before the command starts ends the wait for the lock.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from types import FrameType
 
 import click
 
-KILL_AFTER_S = 5.0
+from . import supervisor
+
 PASSED_ON = (
     signal.SIGINT,
     signal.SIGTERM,
@@ -25,7 +26,6 @@ PASSED_ON = (
     signal.SIGUSR1,
     signal.SIGUSR2,
 )
-NOT_FOUND, NOT_EXECUTABLE = 127, 126
 LOST = 76
 
 
@@ -42,12 +42,10 @@ class Guard:
 
     def __init__(self, command: Sequence[str]) -> None:
         self._command = list(command)
-        self._pid: int | None = None
-        self._starting = False
-        self._early: list[int] = []
-        self._mutex = threading.RLock()
+        self._requests: int | None = None
+        """The pipe to the supervisor. It closes only with this process."""
+        self._started = False
         self._lost = threading.Event()
-        self._ended = threading.Event()
 
     @contextmanager
     def signals(self) -> Iterator[None]:
@@ -63,22 +61,27 @@ class Guard:
 
     def run(self, token: int, on_lost: Callable[[Callable[[], object]], None]) -> int:
         """Run the command, or hold the lock until a signal. Return the exit code."""
-        on_lost(self._on_lost)
         if not self._command:
+            on_lost(self._lost.set)
             return self._hold(token)
-        self._starting = True
+        job = supervisor.Descendants()
+        reader, self._requests = os.pipe()
+        on_lost(self._on_lost)
+        code = -1
         try:
-            self._pid = self._spawn(token)
-        except OSError as error:
-            self._starting = False
-            click.echo(f"{self._command[0]}: {error.strerror}", err=True)
-            return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
-        self._starting = False
-        for number in self._early:
-            self._kill(number)
+            with supervisor.woken_by_signals() as woken:
+                pid = self._spawn(token, reader)
+                self._started = True
+                while not (ended := os.waitpid(pid, os.WNOHANG))[0]:
+                    os.read(woken, 4096)
+            code = os.waitstatus_to_exitcode(ended[1])
+        finally:
+            os.close(reader)
+            if code < 0:  # the job has no supervisor, and the lock is about to be released
+                job.kill()
         if self._lost.is_set():
-            self._kill(signal.SIGTERM)
-        return self._wait()
+            return LOST
+        return code if code >= 0 else 128 - code
 
     def _hold(self, token: int) -> int:
         click.echo(str(token))
@@ -89,72 +92,27 @@ class Guard:
             return 0
         return LOST
 
-    def _spawn(self, token: int) -> int:
+    def _spawn(self, token: int, reader: int) -> int:
         environment = {**os.environ, "COTERIE_LOCK_TOKEN": str(token)}
-        # The command would inherit Python's ignored SIGPIPE.
-        return os.posix_spawnp(
-            self._command[0], self._command, environment, setsigdef=[signal.SIGPIPE]
-        )
+        arguments = [sys.executable, "-P", "-S", supervisor.__file__, str(reader), *self._command]
+        os.set_inheritable(reader, True)
+        return os.posix_spawn(sys.executable, arguments, environment, setsigmask=PASSED_ON)
 
-    def _wait(self) -> int:
-        try:
-            with self._woken_by_signals() as woken:
-                while (status := self._reap(os.WNOHANG)) is None:
-                    os.read(woken, 4096)
-        finally:
-            if not self._ended.is_set():  # the lock must not be freed while the command runs
-                self._kill(signal.SIGKILL)
-                self._reap(0)
-        if self._lost.is_set():
-            return LOST
-        code = os.waitstatus_to_exitcode(status)
-        return code if code >= 0 else 128 - code
-
-    def _reap(self, options: int) -> int | None:
-        """Return the wait status, or None while the command runs. The mutex keeps other threads
-        from signalling a pid that is free for reuse."""
-        assert self._pid is not None
-        with self._mutex:
-            pid, status = os.waitpid(self._pid, options)
-            if pid:
-                self._ended.set()
-        return status if pid else None
-
-    @contextmanager
-    def _woken_by_signals(self) -> Iterator[int]:
-        """Yield a descriptor that any signal, including SIGCHLD, makes readable. No signal can then
-        be missed between polling and sleeping."""
-        woken, waker = os.pipe()
-        os.set_blocking(waker, False)
-        handler = signal.signal(signal.SIGCHLD, lambda number, frame: None)
-        before = signal.set_wakeup_fd(waker, warn_on_full_buffer=False)
-        try:
-            yield woken
-        finally:
-            signal.set_wakeup_fd(before)
-            signal.signal(signal.SIGCHLD, handler)
-            os.close(woken)
-            os.close(waker)
-
-    def _kill(self, number: int) -> None:
-        with self._mutex, suppress(ProcessLookupError):  # a handler can interrupt `_reap`
-            if self._pid is not None and not self._ended.is_set():
-                os.kill(self._pid, number)
+    def _request(self, request: int) -> None:
+        assert self._requests is not None
+        with suppress(BrokenPipeError):  # the job has ended
+            os.write(self._requests, bytes([request]))
 
     def _on_lost(self) -> None:
         """Runs on a worker thread."""
         self._lost.set()
-        self._kill(signal.SIGTERM)
-        if self._command and not self._ended.wait(KILL_AFTER_S):
-            self._kill(signal.SIGKILL)
+        self._request(supervisor.TERMINATE)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        if self._starting:
-            self._early.append(number)
-        elif self._pid is None:
+        if self._requests is None:
             raise Signalled(number)
-        elif not (number in (signal.SIGINT, signal.SIGQUIT) and _in_foreground()):
-            self._kill(number)
+        delivered = self._started and number in supervisor.FROM_TERMINAL and _in_foreground()
+        self._request(supervisor.INTERRUPTED if delivered else number)
 
 
 def _in_foreground() -> bool:

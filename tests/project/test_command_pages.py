@@ -9,7 +9,7 @@ import pytest
 
 from coterie.__main__ import EX_USAGE, cli
 from coterie.bench.verification.chaos import command as chaos
-from coterie.clients.cli import child_process
+from coterie.clients.cli import child_process, supervisor
 from coterie.nodes.server import main, process
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
@@ -59,7 +59,7 @@ def error_codes(kind=click.ClickException):
 
 def test_the_table_lists_exactly_the_exit_codes_of_the_code(generator):
     assert list(generator["commands"](cli))  # imports every command, and so its errors
-    of_lock = {child_process.NOT_FOUND, child_process.NOT_EXECUTABLE, child_process.LOST}
+    of_lock = {supervisor.NOT_FOUND, supervisor.NOT_EXECUTABLE, child_process.LOST}
     everything = {EX_USAGE} | of_lock | error_codes() | constants(main, process, chaos)
     assert documented_codes() == everything
     assert documented_codes("`lock`") >= of_lock

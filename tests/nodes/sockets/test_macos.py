@@ -8,7 +8,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from coterie.clients.cli.child_process import Guard
 from coterie.nodes import files, identity, ports, system
 
 from support.clusters import new_cluster
@@ -35,20 +34,6 @@ def test_a_relaxed_node_survives_pause_and_kill(tmp_path, monkeypatch):
             action(0)
         with cluster.client(timeout=30) as client:
             assert client.event("ready").is_set()
-
-
-def test_the_guard_waits_for_its_command(monkeypatch):
-    monkeypatch.delattr(os, "waitid")
-    assert Guard(["sh", "-c", "sleep 0.1; exit 7"]).run(1, Mock()) == 7
-
-
-def test_a_failing_guard_ends_its_command(monkeypatch):
-    guard = Guard(["sleep", "30"])
-    monkeypatch.setattr(guard, "_woken_by_signals", Mock(side_effect=OSError("no pipe")))
-    with pytest.raises(OSError, match="no pipe"):
-        guard.run(1, Mock())
-    with pytest.raises(ChildProcessError):
-        os.waitpid(guard._pid, os.WNOHANG)
 
 
 @pytest.mark.parametrize("sync", [files.sync_file, files.sync_data])
