@@ -243,8 +243,8 @@ class Replica:
     def release(self) -> Iterator[None]:
         """Free a discarded replica in steps.
 
-        Machines form reference cycles, and collecting a million records at once would stall the
-        node. Only containers that the machines name are emptied; others may be shared.
+        Freeing a million records at once would stall the node. Only containers that the machines
+        name are emptied; others may be shared. That must also break their reference cycles.
         """
         large: list[Any] = [self.windows]
         steps: list[Iterator[None]] = []
@@ -257,6 +257,7 @@ class Replica:
                 else:
                     large += released
         self.machines.clear()
+        self._pending.clear()
         for records in large:
             while records:
                 if isinstance(records, list):

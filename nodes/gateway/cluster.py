@@ -9,7 +9,6 @@ only its own.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Sequence
 from typing import NamedTuple, TypeVar
 
@@ -54,6 +53,7 @@ from ...protocols.session.messages import (
     SessionOpened,
     SessionRenewed,
 )
+from .errors import drop_tracebacks
 
 ATTEMPTS = 3
 """Attempts at a request whose outcome is unknown, as when the gateway's own session expired."""
@@ -262,6 +262,7 @@ class Cluster:
             try:
                 return await self._request("lock", operation, principal, kind)
             except (Indeterminate, SessionExpired) as error:
+                drop_tracebacks(error)
                 no_response = error
             except LockLost:
                 if no_response is None:
@@ -275,8 +276,8 @@ class Cluster:
         for _ in range(ATTEMPTS - 1):
             try:
                 return await self._request(plugin, operation, principal, kind)
-            except (Indeterminate, SessionExpired):
-                continue
+            except (Indeterminate, SessionExpired) as error:
+                drop_tracebacks(error)
         return await self._request(plugin, operation, principal, kind)
 
     async def _request(
@@ -346,8 +347,10 @@ class Acquisition:
             if left_s <= 0:
                 await cluster.withdraw(shared)
                 if shared.key.transaction and future.done():
-                    with contextlib.suppress(Timeout):
+                    try:
                         result_of(future.result())  # raises on a deadlock or an unconfirmed cancel
+                    except Timeout as error:
+                        drop_tracebacks(error)
                 raise Timeout(
                     f"the lock {shared.key.name!r} was not acquired within {timeout_s:g} s; "
                     + (cluster.disk_full or "GET /lock shows who holds it")

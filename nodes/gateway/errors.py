@@ -72,3 +72,10 @@ def to_http_error(error: CoterieError) -> HttpError:
     status = STATUSES.get(type(error), 500 if type(error) is not CoterieError else 503)
     more = {"cycle": error.cycle} if isinstance(error, Deadlock) else {}
     return HttpError(status, type(error).__name__, str(error), None, **more)
+
+
+def drop_tracebacks(error: BaseException | None) -> None:
+    """Free a failed request at once. Its frames hold the call whose result is this error."""
+    while error is not None:
+        error.__traceback__ = None
+        error = error.__context__

@@ -40,7 +40,7 @@ from .dashboard.listing import Shared
 from .dashboard.locks import LocalReplica, LockViews
 from .dashboard.overview import Overview
 from .dashboard.queues import QueueReader, QueueViews
-from .errors import HttpError, to_http_error
+from .errors import HttpError, drop_tracebacks, to_http_error
 from .guard import authenticate, check_origin, check_token
 from .idempotency import IdempotencyCache
 from .locks import LockRoutes
@@ -208,9 +208,11 @@ class Gateway:
             response = self._response(result.content, result.status, result.headers)
         except HttpError as error:
             response = self._response(error.body, error.status, error.headers)
+            drop_tracebacks(error)
         except CoterieError as error:
             mapped = to_http_error(error)
             response = self._response(mapped.body, mapped.status, mapped.headers)
+            drop_tracebacks(error)
         except Exception:
             logger.exception("unexpected error in a %s request", request.method)
             response = self._failed(500, "internal error; see the node's log")

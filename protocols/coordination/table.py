@@ -107,7 +107,7 @@ class CoordinationTable:
         self._waiters.alive = sessions.sessions
 
     def release(self) -> list[Any]:
-        return self.store.release()
+        return [*self.store.release(), self._apply]
 
     def apply(self, moment: Moment, operation: Any) -> Result:
         result = self._apply[type(operation)](moment, operation)

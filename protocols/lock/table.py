@@ -152,7 +152,7 @@ class LockTable:
         return bool(self.deferrals.until)
 
     def release(self) -> list[Any]:
-        return self.index.release()
+        return [*self.index.release(), self._apply]
 
     def apply(self, moment: Moment, operation: Any) -> Result:
         self._granter.budget = STEP

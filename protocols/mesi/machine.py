@@ -218,7 +218,13 @@ class CacheMachine:
     def deadlines_pending(self) -> bool:
         return bool(self.deadlines.buckets)
 
+    def close(self) -> None:
+        """Break the reference cycles of a machine that will apply nothing more."""
+        self._apply.clear()
+        self.on_evicted = None
+
     def release(self) -> list[Any]:
+        self.close()
         buckets = list(self.deadlines.buckets.values())
         rows = [table.rows for table in self.tables.values()]
         rows += [table.rows for _, table in self._garbage]

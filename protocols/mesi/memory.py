@@ -38,6 +38,7 @@ class Memory:
         self.machines.remove(machine)
         for cache in list(machine.tables):
             machine.discard((cache, ""))
+        machine.close()
 
     def refresh(self) -> None:
         if self.limit:

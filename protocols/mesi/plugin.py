@@ -33,6 +33,7 @@ from .home.directory import Route
 from .home.embedded import EmbeddedBackend
 from .home.external import ExternalBackend
 from .home.home import LOST, Home, ReadRound
+from .home.limits import DirectoryLimits
 from .machine import CacheMachine
 from .memory import Memory
 from .messages import (
@@ -116,6 +117,9 @@ class MesiPlugin:
         self.private = False
         """Set on a node with keys; see `InvalidationTracker.private`."""
         self.homes: dict[GroupId, Home] = {}
+        self._closed: list[Home] = []
+        """Former homes, which are freed in steps."""
+        self._limits = DirectoryLimits(self.homes)
         self._replies = Replies()
         self._needs_flush = False
         self._changed = True
@@ -369,7 +373,8 @@ class MesiPlugin:
             self.handovers.on_closing(home)
             home.close()
             retire(home, self._retired)
-            del self.homes[group]
+            self._closed.append(self.homes.pop(group))
+            self._addressed.pop(group, None)
             self._settings.on_closed(group, LOST)
         if leader == self.port.node and group not in self.homes:
             backend = ExternalBackend if self._external else EmbeddedBackend
@@ -384,6 +389,7 @@ class MesiPlugin:
                 self.memory,
             )
             home.invalidations.private = self.private
+            home.directory.on_recorded = self._limits.on_recorded
             self.homes[group] = home
             self.handovers.on_opened(home)
         if leader is not None:
@@ -406,7 +412,8 @@ class MesiPlugin:
 
     def _settle(self, home: Home) -> None:
         """Send the results of an event that came after the turn's flush."""
-        home.settle()
+        if not home.closed:
+            home.settle()
         self._exchange()
 
     def _exchange(self) -> None:
@@ -446,7 +453,7 @@ class MesiPlugin:
     # Time
 
     def deadline(self) -> float | None:
-        if self._needs_flush or self._cleared or self.memory.excess() > 0:
+        if self._needs_flush or self._cleared or self._closed or self.memory.excess() > 0:
             return self.port.now()
         if self._partly_flushed and not self._changed and not self.handovers.outgoing:
             return self._deadline
@@ -476,6 +483,9 @@ class MesiPlugin:
     def flush(self) -> None:
         if self._cleared and self._cleared[-1].free():
             self._cleared.pop()
+        if self._closed and self._closed[-1].free():
+            self._closed.pop()
+        self._changed |= self._limits.enforce(self.port.now())
         reads = self._home_reads.count + self._renewals.count
         reads += self._quick_writes + self._applied_writes
         addressed, self._addressed = self._addressed, {}

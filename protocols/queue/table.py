@@ -289,6 +289,7 @@ class QueueTable:
 
     def release(self) -> Iterator[None]:
         """Free a discarded table in steps."""
+        self._apply.clear()
         yield from chain.from_iterable(self._garbage)
         while self.queues:
             _, queue = self.queues.popitem()

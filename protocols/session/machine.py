@@ -90,7 +90,7 @@ class SessionTable:
         self.replica = replica
 
     def release(self) -> list[Any]:
-        return [self.sessions, self.by_client, self._heap]
+        return [self.sessions, self.by_client, self._heap, self._apply]
 
     def apply(self, moment: Moment, operation: Any) -> Result:
         return self._apply[type(operation)](moment, operation)

@@ -308,6 +308,7 @@ class ControlCalls:
         so the deferred calls fail in the same way, except for the transaction's restart.
         """
         self.finish(undo, None)
+        undo.target = None  # it may be its own target, which is a reference cycle
         deferred = self._cancellations.end(target)  # before the owner's `Abort` becomes pending
         if failure is not None:
             self._check_deadlock(target, failure)

@@ -12,6 +12,7 @@ with delayed invalidations of Yin et al. (1999).
 from __future__ import annotations
 
 from collections import OrderedDict, deque
+from collections.abc import Callable
 from itertools import islice
 from typing import Any, NamedTuple, TypeAlias
 
@@ -29,8 +30,11 @@ one is always in flight."""
 SWEEP = 1_000
 """Rows of ended sessions freed per turn."""
 
-IDLE_S, IDLE_ROWS_MAX = 600.0, 100_000
-"""Sessions without a lease are kept for this long, and up to this many rows per home."""
+IDLE_S = 600.0
+"""Sessions without a lease are kept for this long, if `limits.py` has room for them."""
+
+ROWS_PER_LINE = 2
+"""Rows that a cacher may have for each line of its capacity. It does not report evictions."""
 
 MISSED_MAX = 1_000
 """A session that misses more invalidations ends."""
@@ -102,6 +106,7 @@ class Directory:
         self.exclusive: dict[Name, Holder] = {}
         self.owners: dict[Name, Owner] = {}
         self.sessions = 0
+        self.on_recorded: Callable[[Holder], None] | None = None
         self._gone: deque[Holder] = deque()
 
     def holder(self, name: str, route: Route, capacity: int, now: float) -> Holder | None:
@@ -162,6 +167,8 @@ class Directory:
             holder.free[name] = None
             holder.free.move_to_end(name)
         holder.newest = max(holder.newest, number)
+        if self.on_recorded is not None:
+            self.on_recorded(holder)
         alone = len(held) == 1 or all(other is holder or other.gone for other in held)
         if alone:
             self.exclusive[name] = holder
@@ -236,7 +243,7 @@ class Directory:
 
     def surplus(self, holder: Holder) -> list[Name]:
         """Return the oldest free rows beyond twice the holder's capacity."""
-        return list(islice(holder.free, max(0, len(holder.free) - 2 * holder.capacity)))
+        return list(islice(holder.free, max(0, len(holder.free) - ROWS_PER_LINE * holder.capacity)))
 
     def end(self, holder: Holder) -> None:
         """End a session. `sweep` frees its rows later."""
@@ -255,15 +262,10 @@ class Directory:
             self.end(holder)
 
     def end_idle(self, now: float) -> None:
-        """End the longest idle sessions, as far as `IDLE_S` and `IDLE_ROWS_MAX` require."""
-        idle = [holder for holder in self.holders.values() if holder.until <= now]
-        rows = 0
-        for holder in sorted(idle, key=lambda holder: -holder.until):
-            size = len(holder.rows) + len(holder.missed)
-            if not holder.rows or holder.until + IDLE_S <= now or rows + size > IDLE_ROWS_MAX:
+        """End the sessions without a lease that are empty, or have been idle for `IDLE_S`."""
+        for holder in list(self.holders.values()):
+            if holder.until + (IDLE_S if holder.rows else 0.0) <= now:
                 self.end(holder)
-            else:
-                rows += size
 
     def sweep(self) -> bool:
         """Free some rows of ended sessions. True if more remain."""

@@ -530,6 +530,17 @@ class Home:
         self._line_requests.clear()
         self._queries.clear()
 
+    def free(self) -> bool:
+        """Free part of a closed home. True when done; it then handles only `refused`."""
+        self.directory.end_all()
+        if self.directory.sweep():
+            return False
+        # These refer back to the home, and a node must not leave that to the cycle collector.
+        self.on_acks = None
+        del self.backend
+        del self.writes
+        return True
+
     def status(self) -> dict[str, Any]:
         return {
             "serving": self.serving,

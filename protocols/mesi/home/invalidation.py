@@ -95,9 +95,13 @@ class InvalidationTracker:
     def trim(self, holder: Holder, now: float) -> None:
         """Invalidate a holder's surplus lines. Evictions are silent; this bounds the directory."""
         for name in self._directory.surplus(holder):
-            floor = holder.rows[name][1] + 1
-            self._directory.owe(holder, name, floor, now)
-            self._outbox.to_holder(holder).owed[name] = floor
+            self.revoke(holder, name, now)
+
+    def revoke(self, holder: Holder, name: Name, now: float) -> None:
+        """Invalidate one holder's copy of a line that has not changed."""
+        floor = holder.rows[name][1] + 1
+        self._directory.owe(holder, name, floor, now)
+        self._outbox.to_holder(holder).owed[name] = floor
 
     def acknowledge(self, cacher: str, line_requests: LineRequests) -> list[Name]:
         """Process a cacher's acknowledgements. Capacity 0 gives up all its lines for good."""

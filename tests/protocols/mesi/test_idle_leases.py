@@ -245,13 +245,12 @@ def test_lines_do_not_outlast_a_loss_of_the_external_store():
     assert harness.reads[-1][1] == 0
 
 
-def test_idle_sessions_are_bounded_in_rows_and_time(monkeypatch):
-    monkeypatch.setattr(directory, "IDLE_ROWS_MAX", len(KEYS))
+def test_idle_sessions_are_bounded_in_time():
     harness = lapsed(("a", "b"))
     harness.read("b")
     harness.run()
     harness.tick(SWEEP_S)
-    assert list(harness.home.directory.holders) == ["b"]
+    assert list(harness.home.directory.holders) == ["a", "b"]
     harness.tick(directory.IDLE_S)
     assert not harness.home.directory.holders and not harness.home.directory.held
     harness.read("a")

@@ -1,0 +1,66 @@
+"""A node's directories share their limits, and are freed when their terms end."""
+
+from itertools import count
+
+import pytest
+
+from coterie.protocols.mesi.home import limits
+from coterie.protocols.mesi.home.directory import SWEEP
+from coterie.protocols.mesi.home.home import SWEEP_S
+from coterie.protocols.mesi.messages import LINEARIZABLE, LineRequests, NodeRequest, Set
+
+from support.cycles import no_cycles
+from support.settings_cluster import GROUPS, SettingsCluster
+
+NUMBERS = count(1)
+
+
+def led_by_one_node(external=False):
+    cluster = SettingsCluster(external)
+    for group in GROUPS:
+        cluster.elect(group, "n1")
+    cluster.run(2)
+    return cluster, cluster.plugins["n1"].homes
+
+
+def fetch(cluster, group, lines, capacity, cacher="a"):
+    fetches = tuple(("c", f"{group}/{line}", LINEARIZABLE) for line in range(lines))
+    requests = LineRequests(next(NUMBERS), capacity, fetches=fetches)
+    cluster.plugins["n1"].on_message("n2", NodeRequest(group, cacher, requests))
+    cluster.run(0.05)
+
+
+def test_a_holders_oldest_rows_are_revoked_in_any_partition():
+    cluster, homes = led_by_one_node()
+    received = []
+    cluster.plugins["n2"].on_message = lambda _, message: received.append(message)
+    for group in (2, 1, 3):
+        fetch(cluster, group, 15, capacity=10)
+    assert [len(homes[group].directory.holders["a"].free) for group in GROUPS] == [5, 0, 15]
+    assert sum(len(message.grants.owed) for message in received) == 25
+
+
+def test_idle_rows_are_limited_across_partitions(monkeypatch):
+    monkeypatch.setattr(limits, "IDLE_ROWS_MAX", 20)
+    cluster, homes = led_by_one_node()
+    for group in GROUPS:
+        fetch(cluster, group, 10, capacity=10, cacher=f"reader{group}")
+    cluster.run(SWEEP_S + 2)
+    assert [len(homes[group].directory.held) for group in GROUPS] == [0, 10, 10]
+
+
+@pytest.mark.parametrize("external", [False, True])
+def test_a_closed_home_is_freed_in_steps_and_ignores_late_events(external):
+    cluster, homes = led_by_one_node(external)
+    fetch(cluster, 1, 3 * SWEEP, capacity=10 * SWEEP)
+    cluster.run(0.2)
+    held = homes[1].directory.held
+    with no_cycles("coterie"):
+        cluster.send(1, Set("c", "1/0", b"value"))
+        homes[1].read_barrier(lambda confirmed: None)
+        cluster.plugins["n1"].on_leader(1, None, 9)
+        for steps_left in (2, 1, 0):
+            assert cluster.plugins["n1"].deadline() == cluster.now
+            cluster.turn()
+            assert len(held) == steps_left * SWEEP
+        cluster.run(0.1)
