@@ -64,6 +64,8 @@ from .write_backs import WriteBacks
 
 T = TypeVar("T")
 ABSENT = object()
+MAP_STEP = 5_000
+"""Keys of a batch that are handled without letting the loop run."""
 MANY_AT_ONCE = 5
 """Concurrent batch reads of 1,000 keys each, limited so that the node can serve other clients."""
 
@@ -141,6 +143,14 @@ class AsyncCache(Named):
         self._channel.driver.attach()
         await asyncio.sleep(0)
 
+    async def _map(self, function: Callable[[Any], Any], items: list[Any]) -> list[Any]:
+        """Map in steps, between which the loop can send keepalives and write-backs."""
+        results = list(map(function, items[:MAP_STEP]))
+        for start in range(MAP_STEP, len(items), MAP_STEP):
+            await self._let_timers_run()
+            results += map(function, items[start : start + MAP_STEP])
+        return results
+
     async def _get_latest(self, key: str, default: Any) -> Any:
         """A linearizable `get`, even on a bounded cache."""
         if not self._bounded:
@@ -166,9 +176,17 @@ class AsyncCache(Named):
         """Return a dict of the keys that are present, in the order given."""
         if self._wanted:
             await self._declare(self._wanted)
+        distinct = list(dict.fromkeys(keys))
+        values = await self._get_step(distinct[:MAP_STEP])
+        for start in range(MAP_STEP, len(distinct), MAP_STEP):
+            await self._let_timers_run()
+            values.update(await self._get_step(distinct[start : start + MAP_STEP]))
+        return values
+
+    async def _get_step(self, keys: list[str]) -> dict[str, Any]:
         lines: dict[str, Any] = dict.fromkeys(keys)
         if self._near:
-            lines = dict(zip(lines, await self._lines(list(lines)), strict=True))
+            lines = dict(zip(lines, await self._lines(keys), strict=True))
         else:
             await self._read_into(lines)
         found = {
@@ -218,9 +236,11 @@ class AsyncCache(Named):
         If some writes fail, the first error is raised with a note that names their keys.
         """
         dumps = self._encoder.dumps
-        await self._write_all(
-            [mesi.Set(self.name, key, dumps(value), ttl_us(ttl)) for key, value in mapping.items()]
+        sets = await self._map(
+            lambda item: mesi.Set(self.name, item[0], dumps(item[1]), ttl_us(ttl)),
+            list(mapping.items()),
         )
+        await self._write_all(sets)
 
     async def add(self, key: str, value: Any, *, ttl: Duration | None = None) -> bool:
         """Store a value only if the key is absent. Return whether it was stored."""
@@ -284,9 +304,10 @@ class AsyncCache(Named):
 
     async def delete_many(self, keys: Iterable[str]) -> int:
         """Delete several keys and return how many existed. Failures are raised as in `set_many`."""
-        results = await self._write_all(
-            [mesi.Delete(self.name, key) for key in dict.fromkeys(keys)]
+        deletes = await self._map(
+            lambda key: mesi.Delete(self.name, key), list(dict.fromkeys(keys))
         )
+        results = await self._write_all(deletes)
         return sum(result.done for result in results)
 
     async def delete_prefix(self, prefix: str) -> int:
@@ -443,7 +464,7 @@ class AsyncCache(Named):
         return expect(result, kind)
 
     async def _write_all(self, operations: list[Any]) -> list[Any]:
-        calls = [self._write_call(operation) for operation in operations]
+        calls = await self._map(self._write_call, operations)
         if self._wanted:
             await self._declare(self._wanted, writing=True)
         if self._near and self._near_is_closed():

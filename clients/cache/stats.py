@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from typing import Any
 
 from ...protocols.mesi import messages as mesi
+from ...protocols.mesi.cacher import Cacher
 from ...protocols.plugin import Query
 from ..core.reads import ReadRequest
 from ..errors import CoterieError, expect
@@ -30,13 +32,21 @@ async def cluster_stats(driver: Driver, cache: str) -> dict[str, Any]:
         one.node: json.loads(one.status) for one in response if isinstance(one, mesi.CacheStats)
     }
     cacher = driver.caches().cacher
-    near = cacher.status() if cacher is not None else None
+    near = await _near_status(cacher) if cacher is not None else None
     return {
         "keys": sum(sized.count for sized in sizes),
         "bytes": sum(sized.bytes for sized in sizes),
         "near": None if near is None else {**near, "hit_rate": hit_rate(near)},
         "nodes": dict(sorted(nodes.items())),
     }
+
+
+async def _near_status(cacher: Cacher) -> dict[str, Any]:
+    states = []
+    for counts in cacher.lines.by_state():
+        states.append(counts)
+        await asyncio.sleep(0)  # Keepalives and write-backs run on this loop.
+    return cacher.status(states)
 
 
 def hit_rate(status: dict[str, Any]) -> float:

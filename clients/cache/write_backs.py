@@ -36,5 +36,7 @@ class WriteBacks(ClientState):
 
     def on_closed(self) -> None:
         """At exit, or for a dropped client, there is no caller to raise to."""
+        if (plugin := self._driver.cache_plugin) is not None:
+            plugin.forget()
         for error in list(self.lost.values()):
             logging.getLogger("coterie.client").warning("DirtyLost: %s", error)

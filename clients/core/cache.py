@@ -308,11 +308,9 @@ class CacheClientPlugin:
                 cacher.number += 1
                 self._core.send_oneway(group, PLUGIN, NearRequest(LineRequests(cacher.number, 0)))
         assert self._writes is not None
-        for lru in self._lrus.values():  # Clean ones too: another thread may be about to write.
-            for name in [name for name in list(lru.lines) if lru.lines[name].owned]:
-                cacher.dirty.release(name)
+        cacher.dirty.close(self._lrus)
         self._writes.send(now, force=True)
-        self.forget()
+        cacher.drop()  # `forget` frees the lines, which must not delay the write-backs.
         self._writes.leave_when_clean(groups)
 
     def _leave(self, group: GroupId) -> None:
@@ -331,8 +329,8 @@ class CacheClientPlugin:
         """Drop all lines locally, so that no thread can read them."""
         if self.cacher is not None:
             for lru in self._lrus.values():
-                lru.lines.clear()
-                lru.capacity = 0  # cache objects then open a new one
+                lru.close()
+                lru.free()
             self.cacher.drop()
 
 

@@ -4,18 +4,18 @@ A hit must read the line before the clock. A line is valid until its lease or TT
 waits for that or for an acknowledgement. Only `hit` and `hit_bounded` may be called from other
 threads. Each of their steps is atomic in the interpreter.
 
-A hit must check `removed` last. Between its steps, the cacher's thread may remove an outdated line
-and then renew the lease that the line shared with others.
+A hit must check the line's generation last. Between its steps, the cacher's thread may remove an
+outdated line and then renew the lease that the line shared with others.
 """
 
 from __future__ import annotations
 
 import itertools
-from collections import OrderedDict
-from collections.abc import Callable
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterator
 from typing import Literal, TypeAlias
 
-from .messages import EXCLUSIVE, INVALID, MODIFIED, SHARED, Name
+from .messages import INVALID, MODIFIED, Name
 
 FOREVER = float("inf")
 
@@ -23,6 +23,8 @@ SAMPLE_EVERY = 100
 """One hit in this many is verified against the home."""
 
 SAMPLES_MAX = 16
+
+COUNT_STEP = 10_000
 
 Eviction: TypeAlias = Literal["lru", "sieve"]
 
@@ -47,6 +49,24 @@ class Lease:
         self.sent_at = -FOREVER
 
 
+class Generation:
+    """The lines of one cache and group since they were last invalidated as a whole.
+
+    Setting `ended` invalidates them all at once. `oldest` is at most the `as_of` of each.
+    """
+
+    __slots__ = ("ended", "names", "oldest")
+
+    def __init__(self, oldest: int, ended: bool = False) -> None:
+        self.oldest = oldest
+        self.ended = ended
+        self.names: dict[Name, None] = {}
+
+
+UNCACHED = Generation(0, ended=True)
+"""The generation of a line that is in no cache."""
+
+
 class Line:
     """A cached value, or None for an absent key. `until` is the end of its TTL.
 
@@ -56,8 +76,8 @@ class Line:
     __slots__ = (
         "as_of",
         "fresh_until",
+        "generation",
         "lease",
-        "removed",
         "state",
         "until",
         "used",
@@ -84,7 +104,7 @@ class Line:
         self.until = until
         self.fresh_until = fresh_until
         self.used = False
-        self.removed = False
+        self.generation = UNCACHED
 
     def write(self, value: bytes, ttl_us: int, now: float) -> bool:
         """Write locally if the line is owned (see `OwnedLine`), from any thread."""
@@ -92,7 +112,10 @@ class Line:
 
     def release(self) -> None:
         """The line has left its cache."""
-        self.removed = True
+        self.generation = UNCACHED
+
+    def is_valid(self, now: float) -> bool:
+        return now < self.lease.until and now < self.until and not self.generation.ended
 
 
 class LruCache:
@@ -101,6 +124,10 @@ class LruCache:
     def __init__(self, capacity: int, clock: Callable[[], float]) -> None:
         self.capacity = capacity
         self.lines: OrderedDict[Name, Line] = OrderedDict()
+        """Includes those of ended generations, until `sweep` frees them."""
+        self._generations: dict[tuple[str, int], Generation] = {}
+        """By cache and group. None is empty or has ended."""
+        self._ended: list[Generation] = []
         self.longest = 0
         """Size of the largest value ever cached."""
         self._hits = itertools.count(1)  # Increments atomically.
@@ -119,7 +146,7 @@ class LruCache:
         if line is None:
             return None
         now = self._clock()
-        if now >= line.lease.until or now >= line.until or line.removed:
+        if now >= line.lease.until or now >= line.until or line.generation.ended:
             return None
         return self._used(name, line)
 
@@ -129,11 +156,9 @@ class LruCache:
         if line is None:
             return None
         now = self._clock()
-        if now >= line.fresh_until and (
-            now >= line.lease.until or now >= line.until or line.removed
-        ):
+        if now >= line.fresh_until and (now >= line.lease.until or now >= line.until):
             return None
-        return self._used(name, line)
+        return None if line.generation.ended else self._used(name, line)
 
     def _used(self, name: Name, line: Line) -> Line:
         try:  # noqa: SIM105  (`suppress` takes longer than all of the rest)
@@ -156,11 +181,14 @@ class LruCache:
         line = self.lines.get(name)
         if line is None:
             return INVALID
-        now = self._clock()
-        valid = now < line.lease.until and now < line.until and not line.removed
-        return line.state if valid else INVALID
+        return line.state if line.is_valid(self._clock()) else INVALID
 
     # Only for the cacher's thread
+
+    def get(self, name: Name) -> Line | None:
+        """Return the line unless it was invalidated. Its lease or TTL may have run out."""
+        line = self.lines.get(name)
+        return None if line is None or line.generation.ended else line
 
     def put(self, name: Name, line: Line) -> None:
         """Keep a line, unless there is a newer one of the same session."""
@@ -168,21 +196,68 @@ class LruCache:
         before = lines.get(name)
         if before is not None:
             newer = before.lease is line.lease and before.as_of > line.as_of
-            if newer or (not line.lease.term and self._clock() < before.lease.until):
+            stronger = not line.lease.term and self._clock() < before.lease.until
+            if (newer or stronger) and not before.generation.ended:
                 return
             if before.owned:
                 self.drop(name, COHERENCE)  # If it is dirty, `line` is older.
                 return
-            before.release()
-            before.lease.lines -= 1
+            self._release(name, before)
         if self.capacity <= 0:
             return
         if before is None and len(lines) >= self.capacity:
             self.evictions += 1
             self._on_removed(*self._evict(), CAPACITY)
-        line.lease.lines += 1
+        self._register(name, line)
         self.longest = max(self.longest, len(line.value or b""))
         self._place(name, line)
+
+    def _register(self, name: Name, line: Line) -> None:
+        key = (name[0], line.lease.group)
+        generation = self._generations.get(key)
+        if generation is None:
+            generation = self._generations[key] = Generation(line.as_of)
+        elif line.as_of < generation.oldest:
+            generation.oldest = line.as_of
+        generation.names[name] = None
+        line.generation = generation
+        line.lease.lines += 1
+
+    def _release(self, name: Name, line: Line) -> None:
+        generation = line.generation
+        line.release()
+        line.lease.lines -= 1
+        generation.names.pop(name, None)
+        if not generation.names and not generation.ended:
+            del self._generations[name[0], line.lease.group]
+
+    def invalidate(self, cache: str, group: int, floor: float) -> None:
+        """In constant time, end a generation if it may have a line older than `floor`."""
+        generation = self._generations.get((cache, group))
+        if generation is not None and generation.oldest < floor:
+            generation.ended = True
+            self._ended.append(self._generations.pop((cache, group)))
+
+    def close(self) -> None:
+        """Invalidate all lines, and take no more."""
+        self.capacity = 0  # Tells callers with a reference to open another.
+        for cache, group in list(self._generations):
+            self.invalidate(cache, group, FOREVER)
+
+    def sweep(self, steps: int) -> int:
+        """Free lines of ended generations. Return how many of the `steps` were not needed."""
+        while self._ended and steps:
+            steps -= 1
+            if names := self._ended[-1].names:
+                self.drop(names.popitem()[0], COHERENCE)
+            else:
+                self._ended.pop()
+        return steps
+
+    def free(self) -> None:
+        """Free all lines of a closed cache at once, and write none back."""
+        self.lines.clear()
+        self._ended.clear()
 
     def mark_used(self, name: Name, line: Line) -> None:
         """Record a use that was no hit."""
@@ -203,8 +278,7 @@ class LruCache:
             self._on_removed(name, line, cause)
 
     def _on_removed(self, name: Name, line: Line, cause: str) -> None:
-        line.release()
-        line.lease.lines -= 1
+        self._release(name, line)
         self._remember(name, cause)
 
     def admits(self, name: Name) -> bool:
@@ -226,21 +300,25 @@ class LruCache:
         line = self.lines.get(name)
         if line is not None:
             cause = TTL if self._clock() >= line.until else LEASE
-            self.drop(name, cause)
+            self.drop(name, COHERENCE if line.generation.ended else cause)
         return self._miss_causes.pop(name, COLD)
 
-    def by_state(self) -> dict[str, int]:
-        """Count valid lines by MESI state."""
-        now = self._clock()
-        counts = {MODIFIED: len(self.writing), EXCLUSIVE: 0, SHARED: 0}
-        for line in list(self.lines.values()):
-            if now < line.lease.until and now < line.until:
-                counts[line.state] += 1
-        return counts
+    def by_state(self) -> Iterator[Counter[str]]:
+        """Count valid lines by MESI state, some at a time. The cache may change in between."""
+        yield Counter({MODIFIED: len(self.writing)})
+        for generation in list(self._generations.values()):
+            names = list(generation.names)
+            for start in range(0, len(names), COUNT_STEP):
+                now = self._clock()
+                lines = map(self.lines.get, names[start : start + COUNT_STEP])
+                yield Counter(line.state for line in lines if line and line.is_valid(now))
 
     def check(self) -> None:
         """Assert the invariants; the simulator calls it."""
         assert len(self.lines) <= max(0, self.capacity), "the capacity is exact"
+        generations = [*self._generations.values(), *self._ended]
+        assert sum(len(generation.names) for generation in generations) == len(self.lines)
+        assert all(name in line.generation.names for name, line in self.lines.items())
 
 
 class Sieve(LruCache):

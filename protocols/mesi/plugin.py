@@ -271,7 +271,7 @@ class MesiPlugin:
 
     def _inspect(self, operation: Any) -> Inspected:
         name = (operation.cache, operation.key)
-        line = self.lru.lines.get(name)
+        line = self.lru.get(name)
         version = line.version if line is not None else 0
         state = self.lru.state(name)
         home = self.homes.get(self._group_of(name))

@@ -10,7 +10,7 @@ Hits bypass the cacher: see `LruCache.hit`.
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -59,6 +59,9 @@ SAMPLE_S = 0.1
 SCAN_FREELY_MAX, SCAN_PAUSE_S = 500, 20e-6
 """A timeout scan costs about 1 µs per fetch. Above this many, wait this long per fetch between
 scans, so that scanning cannot take all the time."""
+
+SWEEP_PAUSE_S = 0.001
+"""Between the turns that free invalidated lines."""
 
 ROWS_MAX = 1_000
 """Fetches and acknowledgements in one `LineRequests`."""
@@ -111,13 +114,14 @@ class Cacher:
             0,
         )
         self._clock = clock
-        self._unleased = Lease(0, 0, 0)  # For lines that serve only bounded reads.
+        self._unleased: dict[int, Lease] = {}  # By group, for lines that serve only bounded reads.
         # Send times by message number, kept for as long as a lease could count from them.
         self._sent: OrderedDict[int, float] = OrderedDict()
         self._timeout_s = timeout_s
         self._scan_at = FOREVER
         self._sample_at = -FOREVER
         self._unpark_at = FOREVER
+        self._sweep_at = FOREVER
         self._lags = 0
 
     def open_lru(
@@ -128,6 +132,7 @@ class Cacher:
 
     def remove_lru(self, cache: str) -> None:
         """Drop all lines of a cache that has no fetch or write in flight."""
+        self.dirty.close([cache])
         self.lines.remove(cache)
 
     def busy_caches(self) -> set[str]:
@@ -144,7 +149,7 @@ class Cacher:
     def read(self, name: Name, waiter: Any, now: float, *, bounded: bool = False) -> None:
         """Start or join a fetch for a missed line. The result appears in `completed`."""
         lru = self.lines.of(name)
-        line = lru.lines.get(name)
+        line = lru.get(name)
         revalidate = line is not None and not bounded and self._revalidates(line, now)
         self.counts[LEASE if revalidate else lru.missed(name)] += 1
         flight = self.flights.get((name, LINEARIZABLE))
@@ -176,7 +181,7 @@ class Cacher:
         now = self._clock()
         for flight in self.fetches.unpark(group):
             lru = self.lines.of(flight.name)
-            line = lru.lines.get(flight.name)
+            line = lru.get(flight.name)
             valid = line is not None and now < line.lease.until
             if (
                 line is None
@@ -303,7 +308,8 @@ class Cacher:
             return
         if flight.mode == BOUNDED:
             good = kept = sent is not None and self._clock() < sent + BOUNDED_S
-            lease, state = self._unleased, INVALID
+            lease = self._unleased.setdefault(flight.group, Lease(flight.group, 0, 0))
+            state = INVALID
         else:
             good = lease is not None and fill.as_of >= flight.floor and fill.number > flight.barrier
             kept, state = good and sent is not None, EXCLUSIVE if fill.exclusive else SHARED
@@ -384,7 +390,7 @@ class Cacher:
                 self._sample_at = now + SAMPLE_S
                 samples, lru.samples = lru.samples, []
                 for name, line in samples:
-                    held = lru.lines.get(name) is line and line.lease.term and not line.owned
+                    held = lru.get(name) is line and line.lease.term and not line.owned
                     if held and (name, SAMPLE) not in self.flights:
                         flight = self.fetches.start(name, SAMPLE)
                         if flight is not None:
@@ -409,6 +415,9 @@ class Cacher:
 
     def flush(self, now: float) -> list[tuple[int, LineRequests]]:
         """Return the messages to send now, as (group, message)."""
+        if self.lines.unswept:
+            self.lines.sweep()
+            self._sweep_at = now + SWEEP_PAUSE_S if self.lines.unswept else FOREVER
         if now >= self._sample_at:
             self._take_samples(now)
         groups: dict[int, list[InFlightFetch]] = {group: [] for group in self.invalidator.acks}
@@ -463,8 +472,14 @@ class Cacher:
 
     def deadline(self) -> float | None:
         """When `on_deadline` is due; it may be a little early."""
-        found = min(self._scan_at, self._unpark_at, self.renewer.check_at, self.dirty.flush_at)
-        return found if found < FOREVER else None
+        due = min(
+            self._scan_at,
+            self._unpark_at,
+            self._sweep_at,
+            self.renewer.check_at,
+            self.dirty.flush_at,
+        )
+        return due if due < FOREVER else None
 
     def on_deadline(self, now: float) -> None:
         """Retry unanswered fetches and time out readers. `flush` renews leases."""
@@ -514,11 +529,12 @@ class Cacher:
         self.writes.clear()
         self.lines.reset()
 
-    def status(self) -> dict[str, Any]:
+    def status(self, states: list[Counter[str]] | None = None) -> dict[str, Any]:
+        """With many lines, collect `states` from `lines.by_state` over several turns."""
         return {
             "hits": self.lines.hits(),
             "misses": {cause: self.counts[cause] for cause in CAUSES},
-            **self.lines.status(),
+            **self.lines.status(states or list(self.lines.by_state())),
             "fetching": len(self.flights),
             **{name: count for name, count in self.counts.items() if name not in CAUSES},
         }

@@ -8,11 +8,11 @@ its invalidations are not acknowledged, so the home keeps other readers waiting.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Any
 
-from ..eviction import COHERENCE, FOREVER, Line
+from ..eviction import COHERENCE, FOREVER, UNCACHED, Line
 from ..messages import EXCLUSIVE, MODIFIED, Name
 from ..timing import LEASE_S
 from .lines import LineTable
@@ -44,7 +44,7 @@ class OwnedLine(Line):
         self.lease = line.lease
         self.fresh_until = -FOREVER
         self.used = False
-        self.removed = False
+        self.generation = UNCACHED
         self.clean = (line.value, line.until)
         self.cell: list[Any] = [None, self.clean]
         self.dirty_lines = dirty_lines
@@ -69,6 +69,8 @@ class OwnedLine(Line):
         ):
             return False
         if len(value) > self.reserved and not self.dirty_lines.reserve(self, len(value), now):
+            return False
+        if self.generation.ended:  # After `reserve`, so that `close` finds each line that passes.
             return False
         try:
             self.cell[1] = (value, now + ttl_us / 1e6 if ttl_us else FOREVER)
@@ -139,6 +141,14 @@ class DirtyLines:
                 self.release(name)
                 if name in self.pending:
                     self.pending[name].keep = keep
+
+    def close(self, caches: Collection[str]) -> None:
+        """Close the LRU caches, and move their dirty lines to `unsent`."""
+        for cache in caches:
+            self._lines.by_cache[cache].close()
+        for line in self.modified.copy():
+            if line.name[0] in caches:
+                self.release(line.name)
 
     def withhold(self, name: Name, floor: int) -> bool:
         """Whether an acknowledgement must wait for the line's write-back."""

@@ -22,11 +22,13 @@ class OwnWrites:
     """This client's unanswered writes of one name (transient state IM_A).
 
     `number` is that of the latest. `floor` is the highest invalidation received meanwhile.
+    `group` is 0 until it is needed.
     """
 
     count: int = 0
     number: int = 0
     floor: int = 0
+    group: int = 0
 
 
 class Invalidator:
@@ -95,14 +97,12 @@ class Invalidator:
             own.floor = max(own.floor, floor)
 
     def _invalidate_cache(self, group: int, cache: str, floor: int) -> None:
-        lru = self._lines.find(cache)
-        if lru is not None:
-            # Hits reorder the lines. Copying the keys is atomic. Copying the items allocates, so it
-            # can run finalizers, and with them other threads.
-            for name in list(lru.lines):
-                line = lru.lines[name]
-                if name[0] == cache and line.as_of < floor and self._group_of(name) == group:
-                    lru.drop(name, COHERENCE)
-        for name in [name for name, _ in self._fetches.flights] + list(self.writes):
-            if name[0] == cache and self._group_of(name) == group:
-                self._raise_floor(name, floor)
+        self._lines.invalidate(cache, group, floor)
+        for flight in self._fetches.flights.values():
+            if flight.group == group and flight.name[0] == cache:
+                self._fetches.overtake(flight.name, floor)
+        for name, own in self.writes.items():
+            if name[0] == cache:
+                own.group = own.group or self._group_of(name)
+                if own.group == group:
+                    own.floor = max(own.floor, floor)

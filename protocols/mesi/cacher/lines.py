@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from ..eviction import CAPACITY, POLICIES, Eviction, Lease, LruCache
+from ..eviction import POLICIES, Eviction, Lease, LruCache
 from ..messages import Name
+
+SWEEP_MAX = 500
+"""Invalidated lines that are freed in one turn."""
 
 
 class LineTable:
     def __init__(self, clock: Callable[[], float]) -> None:
         self.by_cache: dict[str, LruCache] = {}
+        self.unswept: dict[LruCache, None] = {}
+        """Those that may have invalidated lines to free."""
         self._clock = clock
         self._removed_hits = self._removed_evictions = 0
 
@@ -29,11 +35,24 @@ class LineTable:
         """Return where a line belongs, creating the default if necessary."""
         return self.by_cache.get(name[0]) or self.by_cache.get("") or self.open()
 
+    def invalidate(self, cache: str, group: int, floor: int) -> None:
+        lru = self.find(cache)
+        if lru is not None:
+            lru.invalidate(cache, group, floor)
+            self.unswept[lru] = None
+
+    def sweep(self) -> None:
+        steps = SWEEP_MAX
+        for lru in list(self.unswept):
+            steps = lru.sweep(steps)
+            if not steps:
+                return
+            del self.unswept[lru]
+
     def remove(self, cache: str) -> None:
+        """Forget an LRU cache that was closed."""
         lru = self.by_cache.pop(cache)
-        lru.capacity = 0  # Tells callers with a reference to open it again.
-        for name in list(lru.lines):
-            lru.drop(name, CAPACITY)
+        self.unswept[lru] = None
         self._removed_hits += lru.hits
         self._removed_evictions += lru.evictions
 
@@ -47,8 +66,11 @@ class LineTable:
     def hits(self) -> int:
         return self._removed_hits + sum(lru.hits for lru in self.by_cache.values())
 
-    def status(self) -> dict[str, Any]:
-        states = [lru.by_state() for lru in self.by_cache.values()]
+    def by_state(self) -> Iterator[Counter[str]]:
+        for lru in list(self.by_cache.values()):
+            yield from lru.by_state()
+
+    def status(self, states: list[Counter[str]]) -> dict[str, Any]:
         evictions = sum(lru.evictions for lru in self.by_cache.values())
         return {
             "lines": {letter: sum(state[letter] for state in states) for letter in "MES"},
@@ -60,6 +82,7 @@ class LineTable:
         counted: dict[Lease, int] = {}
         for lru in self.by_cache.values():
             lru.check()
+        for lru in dict.fromkeys(self.by_cache.values()) | self.unswept:
             for line in lru.lines.values():
                 counted[line.lease] = counted.get(line.lease, 0) + 1
         for lease in leases:

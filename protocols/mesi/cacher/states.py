@@ -71,5 +71,5 @@ def state_of(cacher: Cacher, name: Name) -> HolderState:
     if flight is not None:
         return IS_DI if flight.floor else IS_D
     lru = cacher.lines.find(name[0])
-    line = lru.lines.get(name) if lru is not None else None
+    line = lru.get(name) if lru is not None else None
     return I if line is None else HolderState[line.state]

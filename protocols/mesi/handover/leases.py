@@ -2,15 +2,19 @@
 
 Holders see ordinary invalidations of whole caches, which those of every release acknowledge. The
 home goes on serving meanwhile, with lines that nobody may keep.
+
+Nothing is resent. A holder that is slow would only get more work, and a lost invalidation delays
+the move by at most one lease.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from ..home.directory import Holder
 from ..home.home import Home
-from ..messages import LineRequests
-
-RESEND_S = 0.1
+from ..home.writes import RECALLS_MAX
+from ..messages import LineRequests, Name
 
 
 class LeaseRecall:
@@ -18,25 +22,34 @@ class LeaseRecall:
         self._home = home
         self._owing: dict[Holder, dict[str, int]] = {}
         """The floor of each cache whose invalidation is unacknowledged."""
-        self._resend_at = now = home.port.now()
+        self._owned = list(home.directory.owners)
+        """Yet to be recalled. The acknowledgement of a whole cache waits for no write-back."""
+        self._recalled: list[Name] = []
+        now = home.port.now()
         home.outbox.leasing, home.on_acks = False, self.on_acks
         for holder in home.directory.holders.values():
             if holder.rows and holder.until > now:
                 caches = {cache: None for cache, _ in holder.rows}
                 self._owing[holder] = {c: home.backend.latest_version(c) + 1 for c in caches}
-        home.writes.recall_all()
+                for cache, floor in self._owing[holder].items():
+                    home.outbox.to_holder(holder).owed[cache, ""] = floor
 
     def cancel(self) -> None:
         self._home.outbox.flush()  # Its fills are not recorded, so they must get no session.
         self._home.outbox.leasing, self._home.on_acks = True, None
 
     def send(self, now: float) -> None:
-        if now >= self._resend_at:
-            self._resend_at = now + RESEND_S
-            for holder, floors in self._owing.items():
-                if holder.until > now and not holder.gone:
-                    owed = self._home.outbox.to_holder(holder).owed
-                    owed.update(((cache, ""), floor) for cache, floor in floors.items())
+        """Recall more owned lines, once the previous ones are given up."""
+        directory = self._home.directory
+        if any(directory.live_owner(name, now) for name in self._recalled):
+            return
+        self._recalled.clear()
+        while self._owned and len(self._recalled) < RECALLS_MAX:
+            name = self._owned.pop()
+            owner = directory.live_owner(name, now)
+            if owner is not None and not self._home.is_writing(name):
+                self._recalled.append(name)
+                self._home.outbox.to_holder(owner.holder).owed[name] = owner.grant.version + 1
 
     def on_acks(self, cacher: str, line_requests: LineRequests) -> None:
         holder = self._home.directory.holders.get(cacher)
@@ -49,8 +62,11 @@ class LeaseRecall:
         if not floors:
             del self._owing[holder]
 
-    def holders(self) -> list[Holder]:
+    def holders(self) -> Iterator[Holder]:
         """Those that may still serve a line, or have a dirty one that is not yet stored."""
-        home = self._home
-        owners = [*home.directory.owners.values(), *(b.owner for b in home.writes.batches.values())]
-        return [*self._owing, *(owner.holder for owner in owners if owner is not None)]
+        yield from self._owing
+        for owner in self._home.directory.owners.values():
+            yield owner.holder
+        for batch in self._home.writes.batches.values():
+            if batch.owner is not None:
+                yield batch.owner.holder

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from enum import Enum
 from typing import Any
 
@@ -48,7 +49,7 @@ class OutgoingHandover:
             values.skip_rest()
             self._recall = LeaseRecall(home)
             self.phase, self._until = Phase.RECALL, now + HOME_LEASE_S
-        if self.phase is Phase.RECALL and self._ends(self._leases_end() > now, now):
+        if self.phase is Phase.RECALL and self._ends(self._has_leases(now), now):
             home.pause(True)
             self.phase, self._until = Phase.DRAIN, now + DRAIN_S
         busy = bool(home.writes.batches or home.writes.behind_reads) or values.is_behind(0, now)
@@ -61,10 +62,13 @@ class OutgoingHandover:
     def _ends(self, busy: bool, now: float) -> bool:
         return not busy or now >= self._until
 
-    def _leases_end(self) -> float:
+    def _has_leases(self, now: float) -> bool:
+        return any(end > now for end in self._lease_ends())
+
+    def _lease_ends(self) -> Iterator[float]:
         recall, directory = self._recall, self.home.directory
         holders = directory.holders.values() if recall is None else recall.holders()
-        return max((holder.until for holder in holders if not holder.gone), default=0.0)
+        return (holder.until for holder in holders if not holder.gone)
 
     def cancel(self) -> None:
         """The leadership did not move: go on as before."""
@@ -78,7 +82,7 @@ class OutgoingHandover:
         home, volatile = self.home, self.home.backend.volatile
         self.values.close()
         # A home that is not serving may still be waiting for the leases of earlier ones.
-        wait_s = max(self._leases_end(), home.serving_at) - home.port.clock()
+        wait_s = max([home.serving_at, *self._lease_ends()]) - home.port.clock()
         windows = self._windows()
         first_term = max(volatile.first_term, home.term - TERMS_MAX)
         done = HandoverDone(

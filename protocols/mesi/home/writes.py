@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from itertools import islice
 
 from ...errors import Code
 from ...plugin import Failure, GroupId, Port, Request, Result
@@ -29,6 +30,9 @@ JOIN_S = 0.01
 
 WRITES_MAX = 20_000
 """Unfinished writes per home; more are refused."""
+
+RECALLS_MAX = 250
+"""A clear or a handover recalls so many lines at a time, so that their owners keep up."""
 
 LATENCIES_MAX = 1_000
 
@@ -176,10 +180,6 @@ class WriteScheduler:
             if not self._changed:
                 break
 
-    def recall_all(self) -> None:
-        for name in list(self._directory.owners):
-            self._recall(name)
-
     def fail_all(self, failure: Failure) -> None:
         for write in self._deferred:
             del self._unfinished[write.identity]
@@ -198,11 +198,8 @@ class WriteScheduler:
         return batch
 
     def _recall(self, name: Name) -> None:
-        """Take a line back from its owner, or all lines of a cache if the key is empty."""
-        if not name[1]:
-            for owned in [one for one in self._directory.owners if one[0] == name[0]]:
-                self._recall(owned)
-        elif name not in self.batches and name in self._directory.owners:
+        """Take a line back from its owner."""
+        if name not in self.batches and name in self._directory.owners:
             if self._directory.live_owner(name, self._port.now()) is None:
                 # Others will now see the stored value, so no later lease may cover the dirty one.
                 floor = self._backend.latest_version(name[0]) + 1
@@ -273,8 +270,10 @@ class WriteScheduler:
         elif batch is None:
             batch = self._open(name)
             self._join(batch, write)
-            if key or cache not in self._busy_keys:
+            if key:
                 self._execute(batch)
+            else:
+                self._execute_waiting_clear(cache)
         elif (
             remote or batch.dirty or batch.fetches or batch.queued or now >= batch.began_at + JOIN_S
         ):
@@ -345,8 +344,13 @@ class WriteScheduler:
 
     def _execute_waiting_clear(self, cache: str) -> None:
         clear = self.batches.get((cache, ""))
-        if clear is not None and clear.invalidation is None and cache not in self._busy_keys:
-            self._execute(clear)
+        while clear is not None and clear.invalidation is None and cache not in self._busy_keys:
+            owned = (name for name in self._directory.owners if name[0] == cache)
+            names = list(islice(owned, RECALLS_MAX))
+            for name in names:
+                self._recall(name)
+            if not names:
+                self._execute(clear)
 
     def _floor(self, batch: WriteBatch) -> int:
         return self._backend.latest_version(batch.name[0]) + 1

@@ -13,6 +13,7 @@ import cachetools
 import pytest
 
 import coterie
+from coterie.clients.cache import cache as cache_api
 from coterie.clients.core import cache as core_cache
 from coterie.clients.core.core import Call
 from coterie.protocols.mesi.messages import Inspect, Inspected
@@ -537,3 +538,33 @@ def test_cachetools_takes_it_for_a_cache(client: coterie.Client, name: str) -> N
 
     assert (double(2), double(2), double(3)) == (4, 4, 6) and calls == [2, 3]
     assert json.loads(client.cache(name).get(coterie.key(2))) == 4
+
+
+def test_a_large_batch_lets_the_loop_run(
+    cluster: coterie.LocalCluster, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cache_api, "MAP_STEP", 4)
+    values = {str(number): b"v" for number in range(10)}
+    in_this_turn: list[bytes] = []
+
+    class Codec:
+        def dumps(self, value: bytes) -> bytes:
+            in_this_turn.append(value)
+            assert len(in_this_turn) <= 4
+            asyncio.get_running_loop().call_soon(in_this_turn.clear)
+            return value
+
+        loads = dumps
+
+    async def main() -> None:
+        async with cluster.async_client() as client:
+            cache = client.cache(name, near=10, codec=Codec())
+            await cache.set_many(values)
+            for _ in range(2):
+                await asyncio.sleep(0)
+                assert list((await cache.get_many(values)).items()) == list(values.items())
+            assert await cache.delete_many(values) == 10
+            await cache.get("absent")
+        assert cache._lru is not None and not cache._lru.lines, "closing frees the lines"
+
+    asyncio.run(main())

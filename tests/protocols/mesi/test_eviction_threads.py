@@ -44,7 +44,7 @@ def test_hits_add_up_and_nothing_breaks(switching: object, eviction: Eviction) -
         lru.put(name, Line(b"v", number, number, "S", lease, FOREVER, 0.0))
         if number % 5 == 0:
             lru.drop(name, "coherence")
-        lru.by_state()
+        list(lru.by_state())
         assert len(lru.lines) <= 8
     ended.set()
     for thread in threads:

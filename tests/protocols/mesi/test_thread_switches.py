@@ -51,11 +51,18 @@ class Holder:
     def evict(self):
         self.lru.put(("cache", "other"), self.version(2))
 
+    def clear(self):
+        self.lru.invalidate("cache", 1, 2)
+
+    def clear_and_sweep(self):
+        self.clear()
+        self.lru.sweep(10)
+
     def flush(self):
         self.dirty.release_all(keep=True)
 
 
-REMOVALS = [Holder.invalidate, Holder.replace, Holder.evict]
+REMOVALS = [Holder.invalidate, Holder.replace, Holder.evict, Holder.clear, Holder.clear_and_sweep]
 
 
 @pytest.mark.parametrize("eviction", POLICIES)
@@ -85,3 +92,14 @@ def test_a_local_write_is_refused_or_written_back(release):
             holder.flush()
         unsent = [pending.line.value for pending in holder.dirty.unsent.values()]
         assert unsent == ([b"dirty"] if holder.result else [])
+
+
+def test_closing_leaves_no_local_write_behind():
+    def write(holder):
+        holder.result = holder.line.write(b"dirty", 0, 10.0)
+
+    def close(holder):
+        holder.dirty.close(["cache"])
+
+    for holder in interleavings(partial(Holder, "lru", True, 11.0), write, close):
+        assert list(holder.dirty.unsent) == ([NAME] if holder.result else [])
