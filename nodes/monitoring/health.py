@@ -148,8 +148,8 @@ class HealthMonitor:
         return {n: progress.check(now, idle_appends) for n, progress in self._progress.items()}
 
     def _missing_bodies(self) -> dict[GroupId, int]:
-        """The bytes that each voter has yet to copy. Damage that a read finds, and a file that no
-        member has, do not count: they could take every node out of service."""
+        """The bytes that each voter has yet to copy or repair. A file that no member has does not
+        count, because the loss of a disk cannot make that worse."""
         bodies, groups = self._raft.bodies, self._raft.groups
         voters = [n for n in bodies.wanted if n in groups and groups[n].voting]
         return {n: size for n in voters if (size := bodies.awaited_bytes(n))}

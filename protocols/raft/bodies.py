@@ -30,14 +30,14 @@ REMOVALS_MAX = 8
 
 class Wanted(msgspec.Struct, gc=False):
     """A file to repair. Of the failed `attempts`, `failures` counts the consecutive ones in which
-    every member said that it lacks a block. `awaited`: a snapshot brought the need for it, and no
-    attempt has yet shown that no member has it."""
+    every member said that it lacks a block. `nowhere`: every member said that it lacks the whole
+    file, and none has shown any of it since."""
 
     file: BodyFile
     retry_at: float = 0.0
     attempts: int = 0
     failures: int = 0
-    awaited: bool = False
+    nowhere: bool = False
 
 
 class Bodies:
@@ -218,7 +218,7 @@ class Bodies:
                 if self.is_unwritten(number, file):  # left by a dropped replica
                     self._obsolete.pop(_name(number, file), None)
                 wanted = self.wanted.setdefault(number, {})
-                wanted.setdefault(file.number, Wanted(file)).awaited = True
+                wanted.setdefault(file.number, Wanted(file)).nowhere = False
                 self.on_wanted()
 
     def missing(self, group: GroupId) -> Iterable[BodyFile]:
@@ -227,9 +227,9 @@ class Bodies:
         return (one.file for one in wanted if self.is_live(group, one.file))
 
     def awaited_bytes(self, group: GroupId) -> int:
-        """How much the replica has yet to copy to catch up with its snapshot."""
+        """The size of the missing and damaged files that another member may have a part of."""
         files = self.missing(group)
-        return sum(one.size for one in files if self.wanted[group][one.number].awaited)
+        return sum(one.size for one in files if not self.wanted[group][one.number].nowhere)
 
     def is_complete(self, group: GroupId) -> bool:
         return group not in self.wanted or not any(self.missing(group))

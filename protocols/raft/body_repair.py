@@ -173,13 +173,13 @@ class BodyRepair:
         self._attempt, self.deadline = None, now
         if not self._bodies.is_live(attempt.group, wanted.file):
             return
+        wanted.nowhere = not attempt.exists and (wanted.nowhere or not attempt.uncertain)
         intact = [block for block in attempt.blocks if block is not None]
         if len(intact) == wanted.file.count:
             self.repaired += 1
             self._bodies.write(attempt.group, wanted.file, b"".join(intact))
             return
         wanted.retry_at = now + self._timeout_s
-        wanted.awaited &= attempt.uncertain
         wanted.failures = wanted.failures + 1 if attempt.exists and not attempt.uncertain else 0
         # An entry of an earlier leader may replace the file with an intact one.
         group = self._groups[attempt.group]

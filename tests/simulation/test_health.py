@@ -307,7 +307,7 @@ def test_a_voter_is_unhealthy_until_it_has_the_bodies_of_its_snapshot(leads):
     assert cluster.raft(name).repair.repaired == 1
 
 
-def test_damage_that_a_read_finds_leaves_the_node_healthy():
+def test_damage_that_a_read_finds_is_unhealthy_until_it_is_repaired():
     cluster = Cluster()
     name = cluster.leader(0)
     cluster.withhold_bodies(name)
@@ -315,8 +315,22 @@ def test_damage_that_a_read_finds_leaves_the_node_healthy():
     cluster.run(1)
     assert cluster.nodes[name].storage.snapshot_disk.lose_file().endswith(".bodies")
     cluster.raft(name).bodies.read(0, file, 0, 1, lambda blocks: None)
-    cluster.run(LAG_S + 1, healthy=cluster.nodes)
+    cluster.until(lambda: not cluster.raft(name).bodies.is_complete(0))
+    cluster.run(LAG_S + 1, healthy=cluster.others(name), unhealthy=[name])
     assert cluster.diagnose() == ({"bodies_missing": (0,)}, 0)
+    cluster.starve(name)
+    cluster.until_healthy()
+    assert cluster.raft(name).repair.repaired == 1
+
+
+def test_a_damaged_file_on_one_disk_is_unhealthy():
+    cluster = Cluster()
+    file = cluster.add_body_file(holders=())
+    cluster.until_healthy()
+    name = cluster.leader(0)
+    cluster.raft(name).repair.on_lost = lambda *_: None
+    cluster.raft(name).bodies.write(0, file, b"bodice")
+    cluster.until(lambda: all(cluster.health(other) for other in cluster.others(name)))
 
 
 def test_a_learner_may_lack_bodies():
