@@ -9,7 +9,7 @@ Actions: `set(value)` returns its version, 0 if it was local; `get` returns the 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 from ....protocols.mesi.cacher.dirty import MARGIN_S
@@ -20,15 +20,16 @@ LEASED_NS = int(0.97 * MARGIN_S * 1e9)
 """The writer's lease holds for at least this long after a local write."""
 
 
-def stale_read(history: Sequence[Record], evicts: bool, full: bool = False) -> str:
+def stale_read(history: Sequence[Record], evicts: bool, refused: Collection[int] = ()) -> str:
     """Describe a read that missed a stored write, or a local one whose lease held. "" if none.
 
-    A store that is `full` may refuse a write-back, which ends ownership before the lease does.
+    `refused` are the values whose write-back got `Full`, which ends ownership before the lease.
     """
     records: list[Any] = sorted(history, key=lambda record: record.returned or 0)
     # These may take effect at any later time.
     unknown = {r.arguments["value"] for r in records if r.action == "set" and r.outcome != "done"}
     writer = {r.process for r in records if r.action == "set"}
+    refusals = [r for r in records if r.action == "set" and r.arguments["value"] in refused]
     owner = ""  # A flush stores only the local value of its own process.
     lost_at = -1
     times = [-1]
@@ -40,8 +41,11 @@ def stale_read(history: Sequence[Record], evicts: bool, full: bool = False) -> s
         if record.action == "get":
             stored, local, leased_until = states[bisect_left(times, record.invoked) - 1]
             # A read that was still waiting when the write was lost may be ordered after the loss.
-            protected = lost_at < record.invoked and record.returned < leased_until and not full
-            floor = max(stored, local if protected else 0)
+            protected = lost_at < record.invoked and record.returned < leased_until
+            full = any(
+                r.arguments["value"] >= local and r.invoked <= record.returned for r in refusals
+            )
+            floor = max(stored, local if protected and not full else 0)
             excused = record.result in unknown or (evicts and record.result is None)
             if (record.result or 0) < floor and not excused:
                 return f"{record.process} reads {record.result} from {record.key} after {floor}"

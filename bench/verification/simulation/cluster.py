@@ -6,10 +6,12 @@ unless a fault damaged the disk. A full disk is cleared after a while.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+
 from ....nodes.storage.disk import DiskFull
 from ....nodes.storage.wal import CorruptLog
 from ....protocols.errors import Code
-from ....protocols.plugin import CONTROL, Failure
+from ....protocols.plugin import CONTROL, Failure, Request, Result
 from ....protocols.records import CLUSTER_VERSION, Member
 from .checkers.raft import RaftChecker
 from .connections import Connections
@@ -43,6 +45,7 @@ class Cluster:
         )
         network.on_cut = self.connections.on_cut
         network.on_heal = self.connections.heal
+        self.on_response: Callable[[Request, Sequence[Result]], None] = lambda *_: None
         self.noticed = 0
         self.down_until_s = 0.0
         """No node is restarted before this time."""

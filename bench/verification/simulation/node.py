@@ -21,7 +21,7 @@ from ....nodes.storage.disk import DiskError, DiskFull
 from ....nodes.storage.maintenance import DiskMaintenance
 from ....nodes.storage.space import SpaceMonitor
 from ....nodes.storage.wal import CorruptLog
-from ....protocols.plugin import CONTROL, Failure, Message
+from ....protocols.plugin import CONTROL, Failure, Message, Request, Result
 from ....protocols.raft.plugin import Raft
 from ....protocols.records import GroupId, GroupState, Identity, Member, Record, StateRecord
 from ....protocols.users.rules import INITIAL_ADMIN
@@ -69,6 +69,7 @@ class Host(Protocol):
     store: SimulatedStore | None
     installed_version: int
     connections: Connections
+    on_response: Callable[[Request, Sequence[Result]], None]
 
     def configured_for(self, node: SimulatedNode) -> list[Member]: ...
     def subscribers(self, publisher: str, topic: bytes) -> list[str]: ...
@@ -405,6 +406,8 @@ class SimulatedNode:
     def _before_effects(self, effects: Effects) -> None:
         self._effects = effects
         self.observer.on_turn_end(self, effects)
+        for request, results in effects.responses:
+            self.host.on_response(request, results)
         if effects.cluster is not None:
             self.storage.disk.cluster = effects.cluster
         for event, reason in effects.warnings:

@@ -107,6 +107,7 @@ class Simulation:
         self.checkers = Checkers(
             scenario, scheduler, cluster.nodes, cluster.store, cluster.checker.committed
         )
+        cluster.on_response = self.checkers.on_response
         raw_source = scenario.stream("operator")
         self.operator = Operator(cluster, "operator", raw_source)
         self.membership = Membership(cluster, self.operator, scenario.stream("membership"))

@@ -40,7 +40,6 @@ class SimulatedStore:
         self._away_until_s = self._stopped_until_s = 0.0
         self._healed = False
         self.restarts = self.flushes = 0
-        self.was_full = False
         self.memory = MemoryStore(
             lambda: self.scheduler.now, lambda: f"{source.getrandbits(32):08x}"
         )
@@ -92,7 +91,6 @@ class SimulatedStore:
         kind = draw.choice(("stop", "away", "restart", "lose", "flush", "full"))
         self.trace.note("fault", "store", kind)
         self.memory.refusal = FULL if kind == "full" else None
-        self.was_full |= kind == "full"
         if kind == "stop":
             self._stopped_until_s = now + draw.random() * 2.0
         elif kind == "away":

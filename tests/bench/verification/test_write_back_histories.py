@@ -22,3 +22,10 @@ def test_a_read_may_miss_only_a_write_that_was_lost_before_it_returned(lost_at, 
 def test_a_loss_does_not_excuse_missing_a_stored_write():
     history = [*WRITES, op("r", 20, 30, "get", None), op("w", 25, 25, "lost")]
     assert "after 1" in stale_read(history, evicts=False)
+
+
+@pytest.mark.parametrize(("refused", "stale"), [(1, True), (2, False), (3, False), (4, True)])
+def test_full_excuses_only_the_local_writes_that_it_lost(refused, stale):
+    later = [op("w", 22, 22, "set", 0, value=3), op("w", 40, 40, "set", 0, value=4)]
+    history = [*WRITES, op("r", 20, 30, "get", 1), *later]
+    assert bool(stale_read(history, evicts=False, refused=[refused])) == stale

@@ -54,7 +54,8 @@ class CacheChecker(Checker):
         self.scheduler = scheduler
         self.store = store
         self._partitions = scenario.drawn.groups - 1
-        self._memory_limited = scenario.caches.memory_bytes > 0
+        self.refused: dict[str, list[bytes]] = {}
+        """By key, the values whose write-back got `Full`."""
         self.known: dict[Name, float] = {}
         """The highest version any client saw, plus 0.5 once the key was seen absent."""
         self.history: dict[Name, deque[tuple[float, float]]] = {}
@@ -151,9 +152,9 @@ class CacheChecker(Checker):
 
     def verify(self) -> None:
         self._check_store()
-        full = self.store.was_full if self.store else self.mode.durable and self._memory_limited
-        for history in self.write_backs.values() if not self._lost[0] else ():
-            if text := stale_read(history, self.mode.evicts, full):
+        for key, history in self.write_backs.items() if not self._lost[0] else ():
+            refused = {int(value) for value in self.refused.get(key, ())}
+            if text := stale_read(history, self.mode.evicts, refused):
                 raise Violation(f"{self.mode.name}: {text}")
 
 

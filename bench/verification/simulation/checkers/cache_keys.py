@@ -45,6 +45,8 @@ class CacheKeysChecker:
         self._store = store
         self._writes = {key: [KeyWrite(ABSENT, -1.0, -1.0)] for key in KEYS}
         self._count = 0
+        self.refused_s: dict[str, float] = {}
+        """By key, when a write-back last got `Full`."""
 
     def next_ttl(self) -> int:
         self._count += 1
@@ -80,11 +82,13 @@ class CacheKeysChecker:
         if self._store is not None and self._store.restarts + self._store.flushes:
             return []
         writes = self._writes[key]
-        latest = max(w.began for w in writes if w.returned < began and not self._may_be_lost(w))
+        latest = max(
+            w.began for w in writes if w.returned < began and not self._may_be_lost(key, w)
+        )
         states = [write.state for write in writes if write.returned >= latest]
         return [*states, ABSENT] if self.mode.evicts else states
 
-    def _may_be_lost(self, write: KeyWrite) -> bool:
+    def _may_be_lost(self, key: str, write: KeyWrite) -> bool:
         """A local write is lost with its lease, or when a full store refuses its write-back."""
-        full = self._store is not None and self._store.was_full
+        full = self.refused_s.get(key, -math.inf) >= write.began
         return write.local and (full or self._scheduler.now >= write.began + LEASED_NS / 1e9)

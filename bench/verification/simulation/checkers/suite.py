@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
-from .....protocols.mesi.messages import Settings
+from .....protocols.errors import Code
+from .....protocols.mesi.messages import Settings, WriteBack
+from .....protocols.plugin import Failure, Request, Result
 from ..node import SimulatedNode
 from ..scenario import Scenario
 from ..scheduler import Scheduler
@@ -27,6 +29,7 @@ class Checkers:
         store: SimulatedStore | None,
         committed: Committed,
     ) -> None:
+        self._scheduler = scheduler
         count = scenario.drawn.groups - 1
         self.reached: set[str] = set()
         """The names of the `PATHS` that the run has reached."""
@@ -45,6 +48,15 @@ class Checkers:
         """The first settings that a client saw, by cache and group (0: any)."""
         self.node_caches = NodeCacheChecker(nodes)
         self.queues = QueueChecker(nodes, scheduler, committed, scenario.queues, count)
+
+    def on_response(self, request: Request, results: Sequence[Result]) -> None:
+        """Note the write-backs that a node refuses. Their client may never get the response."""
+        for write, result in zip(request.operations, results, strict=True):
+            if type(write) is WriteBack and type(result) is Failure and result.code is Code.FULL:
+                if write.cache in self.caches:
+                    self.caches[write.cache].refused.setdefault(write.key, []).append(write.value)
+                elif self.cache_keys is not None:
+                    self.cache_keys.refused_s[write.key] = self._scheduler.now
 
     def __iter__(self) -> Iterator[Checker]:
         yield from (self.locks, self.counter, *self.caches.values(), self.node_caches)
