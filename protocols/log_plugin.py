@@ -14,6 +14,7 @@ from .records import (
     Member,
     NodeId,
     Record,
+    Retained,
     Snapshot,
     WriteNumber,
 )
@@ -82,6 +83,12 @@ class LogPort(Port, Protocol):
     def body_task(self, task: FileTask, done: Callable[[Any], None]) -> None:
         """Run a task in the background, after earlier ones; `on_body_task` follows."""
         ...
+
+    def retain(self, retained: Sequence[Retained]) -> None:
+        """Exempt these from compaction, in place of the earlier ones."""
+        ...
+
+    def disk_full(self) -> bool: ...
 
     def drop_older(self, group: GroupId, snapshot: Snapshot) -> None:
         """Delete the group's snapshots before this one, whose WAL record is durable."""

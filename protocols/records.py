@@ -82,6 +82,13 @@ class Snapshot(msgspec.Struct, array_like=True, frozen=True, gc=False):
     digest: bytes
 
 
+class Retained(msgspec.Struct, frozen=True):
+    """A follower needs the group's entries after `index`, and any snapshot at that index."""
+
+    group: GroupId
+    index: int
+
+
 class SnapshotRecord(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=3):
     """A durable snapshot replaces the entries up to its index. Later entries are kept only if the
     log contained the snapshot's last entry (paper §7)."""

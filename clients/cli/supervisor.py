@@ -230,7 +230,7 @@ def _run_ps() -> Iterator[tuple[Process, int]]:
                 yield Process(int(pid), started), int(parent)
 
 
-def main(requests: int, command: Sequence[str]) -> int:
+def main(requests: int, command: list[str]) -> int:
     """The caller has blocked the signals that it forwards. They stay blocked in this process."""
     os.set_inheritable(requests, False)
     job = Descendants()

@@ -44,7 +44,7 @@ from ...protocols.plugin import (
     StateMachine,
     WriteNumber,
 )
-from ...protocols.records import Identity, Member, Record, Snapshot
+from ...protocols.records import Identity, Member, Record, Retained, Snapshot
 from ...protocols.replica import SESSIONS, Replica
 from ...protocols.users.messages import PLUGIN as USERS
 from .scheduler import FOREVER, Scheduler
@@ -451,6 +451,12 @@ class EnginePort:
 
     def body_task(self, task: FileTask, done: Callable[[Any], None]) -> None:
         self._disk("body_task", task, done)
+
+    def retain(self, retained: Sequence[Retained]) -> None:
+        self._disk("retain", retained)
+
+    def disk_full(self) -> bool:
+        return self._engine.disk_full()
 
     def drop_older(self, group: GroupId, snapshot: Snapshot) -> None:
         self._disk("drop_older", group, snapshot)

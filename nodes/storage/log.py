@@ -25,6 +25,7 @@ from ...protocols.records import (
     GroupId,
     GroupState,
     NodeId,
+    Retained,
     Snapshot,
     SnapshotRecord,
     StateRecord,
@@ -41,6 +42,10 @@ Mode: TypeAlias = Literal["fsync", "relaxed"]
 
 SEGMENTS_MAX = 4
 """Compaction starts above this many segments, counting the preallocated one."""
+
+RETAINED_SEGMENTS = 16
+"""For followers, the log may grow to this many full segments plus twice its snapshots. A link that
+is faster than the writes carries the snapshots before the log has grown by their size."""
 
 OVERSIZED = 8
 """A log is worth shrinking if it has this many times the size of a first segment, and twice that
@@ -88,6 +93,9 @@ class Log:
         self._unwritten: deque[tuple[Batch, bool, int]] = deque()
         self._framed: tuple[wal.Batch, int, bytes] | None = None
         """The first unwritten batch with its file position and bytes, once it has a place."""
+        self.retained: Sequence[Retained] = ()
+        """What followers need. Any thread may replace it."""
+        self._retained_bytes = RETAINED_SEGMENTS * segment_bytes
         self._disk = disk
         self._segments = Segments(disk, segment_bytes, first_segment_bytes)
         self._states: dict[GroupId, StateRecord] = {}
@@ -308,7 +316,10 @@ class Log:
             return False
         if self._shrunk_twice and self.written_bytes < self._unchanged_until:
             return False
-        return size > 2 * sum(record.snapshot.size for record in self._snapshots.values())
+        return size > 2 * self._snapshot_bytes()
+
+    def _snapshot_bytes(self) -> int:
+        return sum(record.snapshot.size for record in self._snapshots.values())
 
     def shrink(self) -> None:
         """Start a segment of the first size, unless there is no room for it. Runs in the writer
@@ -335,7 +346,7 @@ class Log:
         segments, segment = self._segments, self._segment
         if segment is not None and segments.first < self._first_wanted():
             needed = self._index.oldest() or segment.header.number
-            first = min(needed, self._first_wanted())
+            first = min(needed, self._first_wanted(), *self._retained_segments())
             if first > segments.released:
                 record = wal.Released(first)
                 self._append(self.encode([record]), sync=True)
@@ -343,6 +354,12 @@ class Log:
                     self._unchanged_until = self.written_bytes + self._oversized_bytes // OVERSIZED
                 segments.release(first)
         return segments.first < segments.released
+
+    def _retained_segments(self) -> Iterator[int]:
+        if self._segments.bytes <= self._retained_bytes + 2 * self._snapshot_bytes():
+            for retained in self.retained:
+                if segment := self._index.segment_of(retained.group, retained.index + 1):
+                    yield segment
 
     def remove_released(self) -> None:
         """Delete obsolete segments, oldest first. Raises `DiskFailed`."""

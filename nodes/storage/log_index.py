@@ -84,6 +84,12 @@ class LogIndex:
         with self._lock:
             return sorted(g for g, points in self._groups.items() if points.needs() == segment)
 
+    def segment_of(self, group: GroupId, index: int) -> int | None:
+        """The segment of an entry, if it can be read."""
+        with self._lock:
+            points = self._groups[group].from_(index) if group in self._groups else []
+        return points[0].segment if points else None
+
     def forget(self, first: int) -> None:
         """Forget the segments before `first`."""
         with self._lock:

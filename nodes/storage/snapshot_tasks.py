@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol, TypeAlias
 
-from ...protocols.records import Entry, GroupId, Snapshot
+from ...protocols.records import Entry, GroupId, Retained, Snapshot
 from .disk import DiskFull, disk_error
 from .log import Log
 from .snapshots import BLOCK_BYTES, SYNC_BYTES, SnapshotStore, new_digest
@@ -142,6 +142,11 @@ class SnapshotTasks:
         self._cancel_save(group)
         self._pulled = deque(stream for stream in self._pulled if stream.group != group)
         self._run(lambda: self._store.drop(group), _ignore)
+
+    def retain(self, retained: Sequence[Retained]) -> None:
+        """Exempt these from compaction, in place of the earlier ones."""
+        self._log.retained = retained
+        self._run(lambda: self._store.retain(retained), _ignore)
 
     def drop_older(self, group: GroupId, snapshot: Snapshot) -> None:
         """Delete a group's snapshots before this one. Its `SnapshotRecord` must be durable."""

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from ...protocols.records import GroupId, Snapshot
+from ...protocols.records import GroupId, Retained, Snapshot
 from ...protocols.replica import Replica
 from ...protocols.restoring import restore
 from ...protocols.snapshot import DamagedSnapshot, UnknownFormat
@@ -76,6 +76,9 @@ class SnapshotStore:
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
         self._unfinished = 0
+        self._retained: Sequence[Retained] = ()
+        self._obsolete: dict[GroupSnapshot, None] = {}
+        """The files that exist only because they are retained."""
         self._verified: dict[str, None] = {}
 
     def clean(self, named: Mapping[GroupId, Snapshot]) -> None:
@@ -175,6 +178,14 @@ class SnapshotStore:
         """Remove all snapshots of a group."""
         self._remove(group, [each.snapshot for each in self._kept() if each.group == group])
 
+    def retain(self, retained: Sequence[Retained]) -> None:
+        """Put off the removal of these snapshots, and carry out that of any others."""
+        self._retained = retained
+        obsolete = self._obsolete
+        self._obsolete = {}
+        for group, snapshot in obsolete:
+            self._remove(group, [snapshot])
+
     def drop_older(self, group: GroupId, snapshot: Snapshot) -> None:
         own = [each.snapshot for each in self._kept() if each.group == group]
         self._remove(group, [old for old in own if old.index < snapshot.index])
@@ -189,5 +200,8 @@ class SnapshotStore:
 
     def _remove(self, group: GroupId, snapshots: list[Snapshot]) -> None:
         for snapshot in snapshots:
+            if Retained(group, snapshot.index) in self._retained:
+                self._obsolete[GroupSnapshot(group, snapshot)] = None
+                continue
             self._verified.pop(file_name(group, snapshot), None)
             self._disk.remove(file_name(group, snapshot))

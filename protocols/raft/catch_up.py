@@ -14,6 +14,7 @@ from .group import Group, Role
 from .log import size
 from .messages import AppendEntries, InstallSnapshot
 from .progress import NEVER, PROBE, QUERY, REPLICATE, STREAM, Progress, SnapshotTransfer
+from .retention import Retention
 from .turn import ReadKey, Turn
 
 RequestSnapshot = Callable[[Group], None]
@@ -36,9 +37,7 @@ def send(group: Group, peer: Progress) -> None:
         _send_snapshot(group, peer, peer.sending)
         return
     if peer.needs_empty_append:
-        # An append was lost. Its preceding entry may have left memory, so probe from the last
-        # acknowledged index.
-        peer.probe(peer.match + 1)
+        _check_for_loss(group, peer)
     if peer.fetching == NEVER and has_room(group, peer):
         known = _term_before(group, peer) is not None
         first = peer.next if known else peer.next - 1
@@ -46,6 +45,22 @@ def send(group: Group, peer: Progress) -> None:
         if _reserve_read(group, (group.group, first, b"")):
             group.turn.port.fetch(group.group, first, settings.append_bytes)
             peer.fetching = first
+
+
+def _check_for_loss(group: Group, peer: Progress) -> None:
+    """Send an empty append, since the peer may only be waiting for its disk. If the preceding term
+    has left memory, probe from the last acknowledged index."""
+    term = _term_before(group, peer)
+    if term is None:
+        peer.probe(peer.match + 1)
+        return
+    previous = peer.next - 1
+    message = AppendEntries(
+        group.group, group.term, previous, term, group.commit, group.reads.round, ()
+    )
+    peer.needs_empty_append = False
+    peer.sent(previous, 0, group.reads.round)
+    group.turn.port.send(peer.node, message)
 
 
 def _term_before(group: Group, peer: Progress) -> int | None:
@@ -104,6 +119,8 @@ def _wait_for_snapshot(group: Group, peer: Progress, request: RequestSnapshot) -
 def _send_snapshot(group: Group, peer: Progress, sending: SnapshotTransfer) -> None:
     snapshot, settings = sending.snapshot, group.settings
     if sending.state is QUERY:
+        if not sending.received and group.snapshot is not None and group.snapshot != snapshot:
+            sending = peer.sending = SnapshotTransfer(group.snapshot)  # nothing is lost yet
         sending.queried()
         _send_piece(group, peer, sending, data=b"")
         return
@@ -165,6 +182,7 @@ class Fetches:
         self.turn = turn
         self.groups = groups
         self.request = request
+        self.retention = Retention(turn, groups)
 
     def on_fetched(self, number: GroupId, first: int, entries: Sequence[Entry]) -> None:
         group = self._finish_read((number, first, b""))
@@ -175,6 +193,8 @@ class Fetches:
             if peer.fetching == first:
                 peer.fetching = NEVER
                 _send_entries(group, peer, first, usable, self.request)
+                if peer.sending is not None:
+                    self.retention.followers[peer] = group
 
     def on_snapshot_fetched(
         self, number: GroupId, snapshot: Snapshot, offset: int, data: bytes

@@ -561,6 +561,8 @@ class Raft:
                 group.touch()
             if group.deadline < group.scheduled_at:
                 self.timers.schedule(group)
+        if self.fetches.retention.followers:
+            self.fetches.retention.review()
         if self.beating:
             self.beating = False
             self.as_follower.respond(self.as_leader.send(idle))

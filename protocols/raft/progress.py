@@ -29,6 +29,12 @@ PROGRESS_TRANSITIONS = (
     Transition([PROBE, PAUSED], "append acknowledged", [REPLICATE]),
     Transition([PAUSED], "later heartbeat acknowledged", [PROBE], "The append was lost"),
     Transition(
+        [PAUSED],
+        "later heartbeat acknowledged",
+        [REPLICATE],
+        "It counted as dead with appends in flight, which a slow link may have delivered",
+    ),
+    Transition(
         [PAUSED, REPLICATE],
         "rewind",
         [PROBE],
@@ -105,6 +111,7 @@ class Progress:
     - `next`: the next index to send. Always above `match`.
     - `inflight`: (last index, bytes) of each unacknowledged append, oldest first. Empty unless the
       state is REPLICATE. Its bytes are counted in `window`.
+    - `suspended`: what was in flight when the peer came to count as dead. Empty unless PAUSED.
     - `needs_empty_append`: an append without entries is due, to find out whether any were lost.
     - `round`: the highest round that the peer echoed. It never falls.
     - `since_round`: responses up to this round are ignored. They may be an earlier replica's.
@@ -117,7 +124,7 @@ class Progress:
     - `incomplete`: by its last response to a heartbeat, the peer lacks body files.
     - `rolled_back`: the peer lost acknowledged entries and is neither demoted nor refilled yet.
     - `fetching`: the index being read from disk for the peer, or NEVER.
-    - `known`: (index, term) of the last entry read from disk, which saves reading it again.
+    - `known`: (index, term) of the last entry or snapshot sent from disk, which saves a read.
     - `sending`: the snapshot transfer, if any. It ends when `match` rises or the file is gone.
     """
 
@@ -142,6 +149,7 @@ class Progress:
         "sending",
         "since_round",
         "state",
+        "suspended",
         "voter",
         "window",
     )
@@ -166,6 +174,7 @@ class Progress:
         self.state = PROBE
         self.needs_empty_append = False
         self.inflight: deque[tuple[int, int]] = deque()
+        self.suspended: tuple[tuple[int, int], ...] = ()
         self.round = NEVER
         self.append_round = NEVER
         self.since_round = NEVER
@@ -197,9 +206,13 @@ class Progress:
 
     def appended(self, index: int) -> bool:
         """Record an acknowledgement. Returns True if `match` rose."""
+        if self.suspended:
+            self._resume()
         risen = index > self.match
         if risen:
             self.match = index
+            if self.sending is not None:  # the WAL may no longer have the snapshot's last entry
+                self.known = (self.sending.snapshot.index, self.sending.snapshot.term)
             self.sending = None
         if self.state is not REPLICATE:
             self.state = REPLICATE
@@ -213,6 +226,8 @@ class Progress:
 
     def retry(self) -> None:
         """The peer echoed a round after `append_round`, so what it has not acknowledged is lost."""
+        if self.suspended:
+            self._resume()
         # Even during a transfer: late responses can make the leader probe from memory again.
         if self.state is PAUSED:
             self.state = PROBE
@@ -226,6 +241,7 @@ class Progress:
         self.next = max(self.match + 1, next_index)
         self.state = PROBE
         self.needs_empty_append = False
+        self.suspended = ()
         self.forget()
 
     def pause(self, round_number: int) -> None:
@@ -233,6 +249,19 @@ class Progress:
         self.probe(self.next)
         self.state = PAUSED
         self.append_round = round_number
+
+    def suspend(self, round_number: int) -> None:
+        """Pause a silent peer. Its appends may still arrive, and copies would clog a slow link."""
+        inflight = tuple(self.inflight)
+        self.next = self.match + 1
+        self.pause(round_number)
+        self.suspended = inflight
+
+    def _resume(self) -> None:
+        self.state = REPLICATE
+        for last_index, count in self.suspended:
+            self.sent(last_index, count, self.append_round)
+        self.suspended = ()
 
     def forget(self) -> None:
         """Release this peer's share of the window."""

@@ -376,8 +376,7 @@ def beat(group: Group) -> None:
     # A silent follower gets no probe, which it would take as proof that we hear it.
     for peer in group.peers.values():
         if peer.state is REPLICATE and not group.turn.is_alive(peer.node, peer.last_contact_beat):
-            peer.probe(peer.match + 1)
-            peer.pause(group.reads.round)
+            peer.suspend(group.reads.round)
         elif group.turn.beat % VERIFY_EVERY_BEATS == 0 and peer.match == group.log.last_index:
             peer.needs_empty_append = group.turn.is_recent(peer.last_contact_beat)
     if group.transferee is not None:

@@ -53,6 +53,8 @@ class Settings(msgspec.Struct, frozen=True):
     - `piece_bytes`, `piece_window`: size and number of snapshot pieces in flight to a peer, at the
       default heartbeat.
     - `incoming_snapshots`: snapshots received concurrently.
+    - `transfer_silence_s`: how long either end of a snapshot transfer waits for the other, whose
+      messages may be queued on a slow link. After the sender's term, `incoming_idle_s` applies.
     - `digest_operations`: interval of state comparisons. It is part of the replicated state,
       so nodes with different values appear to diverge.
     """
@@ -99,6 +101,7 @@ class Settings(msgspec.Struct, frozen=True):
     piece_window: int = 2
     incoming_snapshots: int = 2
     incoming_idle_s: float = 5.0
+    transfer_silence_s: float = 60.0
     fetches: int = 8
     digest_operations: int = 100_000
 
@@ -115,7 +118,6 @@ class Settings(msgspec.Struct, frozen=True):
         """Snapshot bytes in flight to a peer.
 
         The window is small so as not to delay heartbeats, and therefore grows with their interval.
-        On a slow link a transfer would otherwise end after the entries that follow it are gone.
         """
         pieces = round(self.piece_window * max(1.0, self.heartbeat_s / HEARTBEAT_S))
         return min(pieces * self.piece_bytes, self.window_bytes)

@@ -311,7 +311,9 @@ class Snapshots:
         group, settings = self.groups.get(number), self.turn.settings
         if incoming.written:
             return
-        idle = self.turn.port.now() - incoming.last_contact_at > settings.incoming_idle_s
+        same_term = group is not None and group.term == incoming.term
+        limit_s = settings.transfer_silence_s if same_term else settings.incoming_idle_s
+        idle = self.turn.port.now() - incoming.last_contact_at > limit_s
         if group is None or incoming.snapshot.index <= group.commit or idle:
             self._drop(number)
 

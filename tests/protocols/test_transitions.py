@@ -115,8 +115,7 @@ def test_follower_progress_follows_its_table():
 
     def count_as_dead():
         if peer.state is progress.REPLICATE:
-            peer.probe(peer.match + 1)
-            peer.pause(1)
+            peer.suspend(1)
 
     events = {
         "follower counts as dead": count_as_dead,
@@ -126,7 +125,7 @@ def test_follower_progress_follows_its_table():
         "rewind": lambda: peer.probe(rng.randint(0, peer.next)),
         "no usable snapshot": lambda: peer.pause(1),
     }
-    for name in rng.choices(list(events), k=500):
+    for name in rng.choices(list(events), k=2_000):
         with recorder.event(name):
             events[name]()
         assert peer.match < peer.next

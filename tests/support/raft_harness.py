@@ -44,6 +44,7 @@ from coterie.protocols.records import (
     Identity,
     Member,
     Record,
+    Retained,
     Snapshot,
     SnapshotRecord,
     StateRecord,
@@ -237,6 +238,12 @@ class Port(FakePort):
 
     def drop(self, group: int) -> None:
         self.tasks.append(("drop", (group,)))
+
+    def retain(self, retained: Sequence[Retained]) -> None:
+        """This disk compacts only when a test says so."""
+
+    def disk_full(self) -> bool:
+        return False
 
     def drop_older(self, group: int, snapshot: Snapshot) -> None:
         self.tasks.append(("drop_older", (group, snapshot)))

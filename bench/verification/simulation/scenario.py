@@ -213,6 +213,7 @@ def draw_snapshots(source: random.Random) -> dict[str, Any]:
         "piece_window": source.choice((1, 4)),
         "incoming_snapshots": source.choice((1, 2)),
         "incoming_idle_s": 1.0,
+        "transfer_silence_s": 3.0,
         "fetches": source.choice((1, 8)),
         "digest_operations": source.choice((20, 200)),
     }

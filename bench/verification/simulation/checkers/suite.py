@@ -52,7 +52,8 @@ class Checkers:
     def on_response(self, request: Request, results: Sequence[Result]) -> None:
         """Note the write-backs that a node refuses. Their client may never get the response."""
         for write, result in zip(request.operations, results, strict=True):
-            if type(write) is WriteBack and type(result) is Failure and result.code is Code.FULL:
+            full = type(result) is Failure and result.code is Code.FULL
+            if full and type(write) is WriteBack and write.term:
                 if write.cache in self.caches:
                     self.caches[write.cache].refused.setdefault(write.key, []).append(write.value)
                 elif self.cache_keys is not None:
