@@ -34,7 +34,7 @@ LOST_KEYS_MAX = 10_000
 LOCAL = Written(True, 0)
 """The result of a local write, which has no version yet."""
 
-_REFUSED = "its lease expired or the home lost the line before the write-back arrived"
+_REFUSED = "its lease expired and the key was used meanwhile, or the home lost the line"
 
 
 class WriteRequest(Call, eq=False, kw_only=True):

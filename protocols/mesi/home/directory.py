@@ -11,6 +11,7 @@ with delayed invalidations of Yin et al. (1999).
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from itertools import islice
@@ -36,6 +37,9 @@ IDLE_S = 600.0
 ROWS_PER_LINE = 2
 """Rows that a cacher may have for each line of its capacity. It does not report evictions."""
 
+LINGER_S = 30.0
+"""An owner stays on record for this long after its lease, even if a limit ends its session."""
+
 MISSED_MAX = 1_000
 """A session that misses more invalidations ends."""
 
@@ -54,12 +58,14 @@ class Holder:
     - `free`: the rows that are not in `owes`, oldest first.
     - `missed`: unacknowledged invalidations from when it had no lease, as (`newest` at the time,
       floor). No lease may be granted without them.
+    - `may_write_back`: it has owned a line, and has neither left nor been given up on.
     """
 
     __slots__ = (
         "capacity",
         "free",
         "gone",
+        "may_write_back",
         "missed",
         "name",
         "newest",
@@ -76,6 +82,7 @@ class Holder:
         self.session = session
         self.until = 0.0
         self.gone = False
+        self.may_write_back = False
         self.capacity = 0
         self.newest = 0
         self.rows: dict[Name, tuple[int, int]] = {}
@@ -107,6 +114,8 @@ class Directory:
         self.owners: dict[Name, Owner] = {}
         self.sessions = 0
         self.on_recorded: Callable[[Holder], None] | None = None
+        self.lingering: list[Holder] = []
+        """Ended sessions whose rows are kept for their write-backs."""
         self._gone: deque[Holder] = deque()
 
     def holder(self, name: str, route: Route, capacity: int, now: float) -> Holder | None:
@@ -251,7 +260,14 @@ class Directory:
             holder.gone = True
             if self.holders.get(holder.name) is holder:
                 del self.holders[holder.name]
-            self._gone.append(holder)
+            (self.lingering if holder.may_write_back else self._gone).append(holder)
+
+    def _end_lingering(self, now: float) -> None:
+        for holder in self.lingering:
+            if holder.until + LINGER_S <= now:
+                holder.may_write_back = False
+                self._gone.append(holder)
+        self.lingering = [holder for holder in self.lingering if holder.may_write_back]
 
     def end_expired(self, now: float) -> None:
         for holder in [h for h in self.holders.values() if h.until <= now]:
@@ -260,12 +276,14 @@ class Directory:
     def end_all(self) -> None:
         for holder in list(self.holders.values()):
             self.end(holder)
+        self._end_lingering(math.inf)
 
     def end_idle(self, now: float) -> None:
         """End the sessions without a lease that are empty, or have been idle for `IDLE_S`."""
         for holder in list(self.holders.values()):
             if holder.until + (IDLE_S if holder.rows else 0.0) <= now:
                 self.end(holder)
+        self._end_lingering(now)
 
     def sweep(self) -> bool:
         """Free some rows of ended sessions. True if more remain."""

@@ -28,12 +28,14 @@ from ..messages import (
     Fill,
     GetTtl,
     Increment,
+    KeyList,
     LineGrants,
     LineRequests,
     Name,
     NearResponse,
     Owned,
     Set,
+    Sized,
     Ttl,
     Written,
 )
@@ -42,6 +44,7 @@ from ..timing import HOME_LEASE_S, ROUND_S, TAKEOVER_S, TTL_SHARE
 from .backend import Backend, Fetch, Host, Write, retry_later
 from .directory import Directory, Holder, Owner, Route
 from .invalidation import InvalidationTracker
+from .listings import Listings
 from .outbox import Outbox, Publish, Send
 from .router import Router
 from .writes import WriteScheduler
@@ -130,6 +133,7 @@ class Home:
         self.writes = WriteScheduler(
             port, group, term, self.directory, self.backend, self.invalidations, self._respond
         )
+        self._listings = Listings(self.writes.batches, replies)
 
     # Requests
 
@@ -361,6 +365,7 @@ class Home:
             return result
         grant = Owned(result.version, self.term, holder.session)
         self.directory.owners[write.name] = Owner(holder, write.identity, grant)
+        holder.may_write_back = True
         return grant
 
     def _grant_to_writer(self, write: Write, result: Written) -> Written:
@@ -427,7 +432,10 @@ class Home:
             self.writes.invalidate(name)
 
     def reply(self, request: Request, position: int, result: Result) -> None:
-        self._replies.add(request, position, result)
+        if isinstance(result, KeyList | Sized):
+            self._listings.reply(request, position, result)
+        else:
+            self._replies.add(request, position, result)
 
     def read_barrier(self, done: Callable[[bool], None]) -> None:
         """Call `done(True)` once all committed entries are applied here, or `done(False)`."""
@@ -471,7 +479,8 @@ class Home:
         own: float | None = self.serving_at
         if self.serving:
             own = self.port.now() if self._queries else self.invalidations.deadline()
-            if self.directory.holders and (own is None or self._sweep_at < own):
+            has_sessions = self.directory.holders or self.directory.lingering
+            if has_sessions and (own is None or self._sweep_at < own):
                 own = self._sweep_at
         return own if due is None or (own is not None and own < due) else due
 
@@ -516,6 +525,8 @@ class Home:
             self._settling = True
             self.writes.advance()
             self._settling = False
+        if self._listings.held:
+            self._listings.advance()
         self.outbox.flush()
 
     def close(self) -> None:
@@ -524,6 +535,7 @@ class Home:
         self.machine.on_evicted = None
         self.backend.close()
         self.writes.fail_all(LOST)
+        self._listings.fail_all(LOST)
         requests = [one for pending in self._line_requests.values() for one in pending.requests]
         for request, position in [*requests, *self._queries]:
             self._replies.add(request, position, LOST)

@@ -116,6 +116,7 @@ class InvalidationTracker:
         ]
         self.counts["acknowledged"] += len(names)
         if not line_requests.capacity and holder.newest < line_requests.number:
+            holder.may_write_back = False
             directory.end(holder)
             names += holder.owes
         return [n for n in names if self._release(holder, n) and not self._active[n].owing]

@@ -9,6 +9,8 @@ starve, those that have waited for one batch are loaded before the next begins.
 
 An owned line may be dirty, so any use of it starts with a *recall*: a batch without writes. The
 owner ends it with an acknowledgement, or with a write-back, which runs before all that waits.
+If the owner has no lease, the use takes it off the record instead. So while an owner is on record,
+nobody has seen or changed the stored value, and its write-back is accepted.
 """
 
 from __future__ import annotations
@@ -76,8 +78,12 @@ class WriteBatch:
         self.queued: list[Write] = []
 
     @property
+    def is_invalidated(self) -> bool:
+        return self.invalidation is not None and not self.invalidation.owing
+
+    @property
     def finished(self) -> bool:
-        return self.invalidation is not None and not self.unapplied and not self.invalidation.owing
+        return not self.unapplied and self.is_invalidated
 
 
 class WriteScheduler:
@@ -210,7 +216,8 @@ class WriteScheduler:
 
     def _start_for_owner(self, write: Write) -> bool:
         """Handle a `WriteBack` that must not wait for a recall, since the recall waits for it."""
-        owner, sent = self._directory.live_owner(write.name, self._port.now()), write.write_back
+        owner = self._directory.owners.get(write.name)
+        sent = write.write_back
         if owner is None or sent is None or owner.holder.name != str(write.request.client):
             return False
         if write.identity == owner.identity:  # The response was lost.
@@ -219,6 +226,9 @@ class WriteScheduler:
             return True
         if not write.dirty or sent.version != owner.grant.version:
             return False
+        if self._directory.live_owner(write.name, self._port.now()) is None:
+            # The key may have expired since, and been missing from a listing.
+            write.operation = Cas(*write.name, sent.value, sent.version, sent.ttl_us, sent.number)
         self.counts["write_backs"] += 1
         batch = self.batches.get(write.name) or self._open(write.name)
         batch.owner = owner
@@ -228,8 +238,8 @@ class WriteScheduler:
         return True
 
     def _make_conditional(self, write: Write) -> None:
-        """A line from an earlier home is stored unless the key has changed. One whose lease from
-        this home expired is refused, but by the backend: a retry must get its original result."""
+        """A line from an earlier home is stored unless the key has changed. One that this home
+        took back is refused, but by the backend: a retry must get its original result."""
         sent = write.write_back
         assert sent is not None
         version = sent.version if sent.term < self._term else NO_VERSION
@@ -240,11 +250,12 @@ class WriteScheduler:
         # This node may have lost leadership. Cachers retry the fetches, which checks that again.
         self.blocked_fetches -= len(batch.fetches)
         batch.fetches.clear()
-        if not owner.holder.gone:
+        if owner.holder.may_write_back:
             number, version = batch.writes[0].operation.number - 1, owner.grant.version
             self._directory.record(owner.holder, batch.name, number, version, self._port.now())
             self._directory.owners[batch.name] = owner
-            self._recall(batch.name)
+            if self._directory.live_owner(batch.name, self._port.now()) is not None:
+                self._recall(batch.name)
 
     def _start(self, write: Write) -> None:
         cache, key = name = write.name

@@ -3,7 +3,9 @@
 import pytest
 
 from coterie.protocols.mesi.cacher import dirty
-from coterie.protocols.mesi.messages import Increment, Owned
+from coterie.protocols.mesi.home.directory import LINGER_S
+from coterie.protocols.mesi.home.home import SWEEP_S
+from coterie.protocols.mesi.messages import Clear, Delete, Increment, Owned, WriteBack
 from coterie.protocols.mesi.timing import HOME_LEASE_S, TAKEOVER_S
 
 from support.cache_harness import CACHE, CacheHarness
@@ -20,6 +22,15 @@ def harness(request):
     assert harness.set_owned("1", b"5")
     assert not harness.wire
     return harness
+
+
+@pytest.fixture(params=[False, True], ids=["lease ended", "session ended"])
+def stall(harness, request):
+    harness.tick(HOME_LEASE_S, wake=False)
+    if request.param:
+        harness.home.directory.end_expired(harness.now)
+    harness.tick(SWEEP_S, wake=False)
+    harness.run()
 
 
 def value(harness):
@@ -73,8 +84,7 @@ def test_a_late_write_back_does_not_overwrite_at_a_new_home(harness):
     assert value(harness) == b"newer"
 
 
-def test_an_expired_lease_loses_the_write(harness):
-    harness.tick(HOME_LEASE_S, wake=False)
+def test_a_read_after_the_lease_loses_the_write(harness, stall):
     assert value(harness) == b"1"
     harness.wake("1")
     harness.run()
@@ -125,3 +135,71 @@ def test_a_read_waits_for_a_delayed_write_back(harness):
     harness.retry(sequence, client)
     harness.run()
     assert value(harness) == b"5"
+
+
+def test_a_stall_without_a_conflict_loses_nothing(harness, stall):
+    harness.wake("1")
+    harness.run()
+    assert value(harness) == b"5"
+
+
+def test_a_copy_of_the_owners_earlier_write_is_no_conflict(harness, stall):
+    client, sequence = max(harness.pending)
+    harness.retry(sequence, client)
+    harness.wake("1")
+    harness.run()
+    assert value(harness) == b"5"
+
+
+def test_a_late_write_back_can_be_retried(harness, stall):
+    harness.wake("1")
+    harness.deliver()
+    while not harness.home.port.proposals:
+        harness.execute()
+    harness.refuse_proposals()
+    client, sequence = max(harness.pending)
+    harness.retry(sequence, client)
+    harness.run()
+    assert value(harness) == b"5"
+
+
+@pytest.mark.parametrize("deletion", [Delete(*NAME), Clear(CACHE)])
+def test_a_late_write_back_undoes_no_deletion(harness, stall, deletion):
+    harness.request(deletion, 1)
+    harness.run()
+    harness.wake("1")
+    harness.run()
+    assert not last_result(harness).done and not value(harness)
+
+
+def test_a_late_write_back_revives_no_expired_key():
+    harness = CacheHarness(("1", "2"))
+    harness.write_near("1", WriteBack(*NAME, b"1", 2_000_000, 0, 100), 1)
+    harness.run()
+    assert harness.set_owned("1", b"5")
+    harness.tick(3.0, wake=False)
+    harness.run()
+    harness.wake("1")
+    harness.run()
+    assert not last_result(harness).done
+
+
+def test_a_handover_is_no_conflict():
+    harness = CacheHarness(("1", "2"), handovers=True)
+    harness.set_owned("1", b"1")
+    harness.run()
+    assert harness.set_owned("1", b"5")
+    harness.hand_over()
+    harness.run(lose="grants")
+    harness.tick(1.3, wake=False)
+    harness.fail_transfer()
+    harness.wake("1")
+    harness.run()
+    assert value(harness) == b"5"
+
+
+def test_an_owner_that_never_returns_is_forgotten(harness, stall):
+    harness.home.directory.end_expired(harness.now)
+    assert harness.home.deadline() is not None
+    harness.tick(LINGER_S, wake=False)
+    assert not harness.home.directory.owners and not harness.home.directory.held
