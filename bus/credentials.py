@@ -59,7 +59,7 @@ class Credentials:
         """As `secure`, for an attempt whose outcome goes to `reset` or `on_failure`."""
         if self.keys is not None and self._reload:
             with contextlib.suppress(KeyFileError):
-                self.keys.reload()
+                self.keys.reload(serving=False)
         self._began[endpoint] = monotonic()
         self.secure(raw, endpoint)
 

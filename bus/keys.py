@@ -88,8 +88,12 @@ class KeyFile:
         except ValueError as error:
             raise KeyFileError(f"the key file {self.path}: endpoints: {error}") from None
 
-    def reload(self) -> None:
-        """Read the file if it changed. An invalid change raises once and leaves `current` as is."""
+    def reload(self, *, serving: bool = True) -> None:
+        """Read the file if it changed. An invalid change raises once and leaves `current` as is.
+
+        A node that is `serving` must see each step of a rotation. A client reads the file only when
+        it connects, and so may miss steps.
+        """
         stamp = self._read_stamp()
         if stamp == self._stamp:
             return
@@ -100,7 +104,8 @@ class KeyFile:
             if is_exhaustion(error):  # the file is not at fault, so read it again next time
                 self._stamp = previous
             raise
-        if old.is_node(old.public) and not (new.is_node(new.public) and old.is_node(new.public)):
+        prepared = new.is_node(new.public) and old.is_node(new.public)
+        if serving and old.is_node(old.public) and not prepared:
             raise KeyFileError(
                 f"{self.path} holds a key that the other nodes may not know; "
                 "follow the steps of 'coterie keys rotate' in order"
@@ -115,8 +120,22 @@ class KeyFile:
         return status.st_ino, status.st_ctime_ns, status.st_size
 
 
+class KeysInUse(KeyFile):
+    """For the clients within a node: the keys that it has accepted, whatever is in the file."""
+
+    def __init__(self, node: KeyFile) -> None:
+        self._node = node
+        self.path = node.path
+        self.current = node.current
+
+    def reload(self, *, serving: bool = True) -> None:
+        self.current = self._node.current
+
+
 def find(path: KeyPath | None) -> KeyFile | None:
     """The given key file, or for None the one in COTERIE_KEYS. An empty path means no keys."""
+    if isinstance(path, KeysInUse):
+        return path
     if path is None:
         path = os.environ.get(VARIABLE, "").strip()
     if not isinstance(path, str | os.PathLike):

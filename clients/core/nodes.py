@@ -30,6 +30,9 @@ class Nodes:
 
     def __init__(self, endpoints: Sequence[str]) -> None:
         self.endpoints: list[str] = list(dict.fromkeys(endpoints))
+        self._configured = tuple(endpoints)
+        self.pruned = False
+        """Endpoints were forgotten. The driver closes their connections, and resets this."""
         self.publishers: dict[str, None] = {}
         """The members' latest publish endpoints."""
         self.leader: str | None = None
@@ -61,14 +64,32 @@ class Nodes:
             self.publishers = dict.fromkeys(filter(None, publish))
         for member in members:
             endpoint = member.client_endpoint
-            if not endpoint or member.node in self._reached_at:
+            previous = self._endpoint_of.get(member.node)
+            if not endpoint or endpoint == previous:
                 continue
-            if self._endpoint_of.get(member.node) == endpoint:
+            if previous is None and len(self._endpoint_of) >= ENDPOINTS_MAX:
                 continue
-            if len(self._endpoint_of) < ENDPOINTS_MAX or member.node in self._endpoint_of:
-                self._endpoint_of[member.node] = endpoint
-                if endpoint not in self.endpoints and len(self.endpoints) < ENDPOINTS_MAX:
-                    self.endpoints.append(endpoint)
+            self._endpoint_of[member.node] = endpoint
+            # The endpoint at which a node responded is enough, until the node moves.
+            needed = previous is not None or member.node not in self._reached_at
+            if needed and endpoint not in self.endpoints and len(self.endpoints) < ENDPOINTS_MAX:
+                self.endpoints.append(endpoint)
+
+    def retain(self, members: Sequence[Member]) -> None:
+        """Forget removed nodes and former addresses. `members` must come from the leader."""
+        if not 0 < len(members) < max(len(self.endpoints), len(self._endpoint_of)):
+            return
+        names = {member.node for member in members}
+        self._endpoint_of = {n: e for n, e in self._endpoint_of.items() if n in names}
+        self._reached_at = {n: e for n, e in self._reached_at.items() if n in names}
+        kept = {*self._configured, *self._endpoint_of.values(), *self._reached_at.values()}
+        for endpoint in [e for e in self.endpoints if e not in kept and e != self.leader]:
+            self.endpoints.remove(endpoint)
+            self.responded_at.pop(endpoint, None)
+            self.reconnected_at.pop(endpoint, None)
+            self.located.pop(endpoint, None)
+            self.supported.pop(endpoint, None)
+            self.pruned = True
 
     def _publisher(self, member: Member) -> str:
         """A node that advertises another host than its peers use has its PUB port there too."""
@@ -107,6 +128,8 @@ class Nodes:
             return False
         self.foreign.clear()
         self.leader, self.term = leader, located.term
+        if located.node == located.leader:
+            self.retain(located.members)
         return True
 
     def _update_disk_full(self, now: float) -> None:

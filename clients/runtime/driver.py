@@ -577,6 +577,8 @@ class Driver:
                 if endpoint not in self._connected:
                     self._connect(sockets, endpoint)
                 sockets.send(endpoint, *frames)
+            if core.nodes.pruned:
+                self._disconnect_forgotten(core, sockets)
             sockets.listen(core.nodes.publishers, core.subscriptions.topics)
         finally:
             sockets.in_turn = False
@@ -588,6 +590,13 @@ class Driver:
         if deadline is not None and not self._timer_at <= deadline <= self._timer_at + EARLY_S:
             self._arm(deadline)
         sockets.poll()
+
+    def _disconnect_forgotten(self, core: Core, sockets: ClientSockets) -> None:
+        core.nodes.pruned = False
+        for endpoint in self._connected.difference(core.nodes.endpoints):
+            self._connected.remove(endpoint)
+            sockets.disconnect(endpoint)
+            core.on_disconnected(endpoint)
 
     def _connect(self, sockets: ClientSockets, endpoint: str) -> None:
         try:

@@ -55,7 +55,8 @@ class Diagnosis(NamedTuple):
         return [
             problem
             for problem in self.problems
-            if problem.code not in (Cause.NOT_MEMBER, Cause.STORE, Cause.QUEUE_LIMIT)
+            if problem.code
+            not in (Cause.NOT_MEMBER, Cause.STORE, Cause.QUEUE_LIMIT, Cause.OVERRIDDEN)
         ]
 
 
@@ -114,6 +115,8 @@ def diagnose(
     if members and (others := ", ".join(name for name in reports if name not in members)):
         message = f"{others} answer but are not members, and store nothing"
         problems.append(Reason(Cause.NOT_MEMBER, message, "run: coterie member add NODE HOST:PORT"))
+    for report in reports.values():
+        problems += msgspec.convert(report["process"].get("overrides", []), list[Reason])
     return Diagnosis(
         problems + _missing_bodies(reports) + _queue_limits(reports) + _store_problems(reports),
         0 if down or not partitions else max(0, min(g.ready() - g.majority for g in groups)),

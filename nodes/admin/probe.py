@@ -73,6 +73,8 @@ class NodeProbe:
         self._client = random.SystemRandom().getrandbits(63) | 1
         self._sequence = 0
         self._connected: set[str] = set()
+        self._members: list[str] = []
+        """The client endpoints in the last member list."""
         self.slow: set[str] = set()
         """The endpoints that let the last request time out on an open connection."""
         self.mismatches: dict[str, str] = {}
@@ -151,6 +153,19 @@ class NodeProbe:
                 resolver.demote(endpoint, tried[0])
         if not self._accepted and (causes := [refusals[e] for e in targets if e in refusals]):
             raise PermissionDenied(causes[0])
+        return responses
+
+    def locate(self, endpoints: Sequence[str], timeout_s: float) -> dict[str, Located]:
+        """Ask these nodes for the members. If all are silent, ask the members last heard of."""
+        responses: dict[str, Located] = {}
+        for targets in (endpoints, [e for e in self._members if e not in endpoints]):
+            if targets and not responses:
+                responses = located(
+                    self.request(targets, Locate(), timeout_s=timeout_s, enough=members_known)
+                )
+        for response in responses.values():
+            if response.leader:
+                self._members = [m.client_endpoint for m in response.members if m.client_endpoint]
         return responses
 
     def _extend(self, deadline: float, endpoints: Iterable[str]) -> float:
@@ -356,9 +371,7 @@ def find_members(
 ) -> dict[str, str]:
     """Node names ("?" if unknown) by endpoint: the given endpoints, and the advertised ones of the
     other members."""
-    located_by = located(
-        probe.request(endpoints, Locate(), timeout_s=timeout_s, enough=members_known)
-    )
+    located_by = probe.locate(endpoints, timeout_s)
     names = {endpoint: response.node for endpoint, response in located_by.items()}
     for response in located_by.values():
         for member in response.members:

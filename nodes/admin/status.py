@@ -13,11 +13,11 @@ import msgspec
 
 from ...bus.keys import KeyPath
 from ...protocols.queue.quotas import UNLIMITED
-from ...protocols.session.messages import Describe, Locate
+from ...protocols.session.messages import Describe
 from ...protocols.versions import CLUSTER
 from ..monitoring.reasons import OUTAGES, Cause, describe_bytes, version_mismatch
 from .diagnosis import Diagnosis, Node, diagnose
-from .probe import NodeProbe, await_leader, located, members_known, reads, reports
+from .probe import NodeProbe, await_leader, reads, reports
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -51,6 +51,7 @@ LASTING = (
     Cause.DISK_FULL,
     Cause.FOREIGN_CLUSTER,
     Cause.QUEUE_LIMIT,
+    Cause.OVERRIDDEN,
 )
 
 
@@ -103,16 +104,15 @@ class Observer:
         on trust. With `trust_followers`, so is a leader that has followers but does not respond to
         us. Raises ValueError for an invalid endpoint."""
         probe = self._probe
-        located_by = located(
-            probe.request(self._given, Locate(), timeout_s=wait_s, enough=members_known)
-        )
+        located_by = probe.locate(self._given, wait_s)
         advertised = {
             member.node: member.client_endpoint
             for response in located_by.values()
             for member in response.members
         }
         reached = {response.node for response in located_by.values()}
-        targets = [*self._given, *(e for node, e in advertised.items() if node not in reached)]
+        unreached = [e for node, e in advertised.items() if node not in reached]
+        targets = [*self._given, *located_by, *unreached]
         responses = reports(probe.request(targets, Describe(), timeout_s=wait_s))
         slow = frozenset(probe.slow)
         # Two clusters may use the same names.

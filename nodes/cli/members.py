@@ -32,7 +32,7 @@ from ..config.addresses import own_address, parse_address, parse_name
 from ..config.configuration import NodeConfiguration
 from ..config.sources import ConfigurationError, Sources
 from ..monitoring.reasons import WAIT
-from ..server.join import join_cluster, saved_peers
+from ..server.join import join_cluster, rebound, saved_peers
 from .common import endpoints_option, json_option, listed
 from .progress import count_bar
 
@@ -80,7 +80,8 @@ def joined_peers(sources: Sources, dry_run: bool) -> str:
     directory = sources.data_dir(name)
     known = saved_peers(directory)
     if known is not None:
-        return known
+        bind = sources.given("bind")
+        return rebound(known, name, bind) if bind and not sources.given("advertise") else known
     try:
         address = own_address(sources.given("bind"), sources.given("advertise"))
         alone = sources.flags["peers"] = f"{parse_name(name)}={address}"

@@ -8,9 +8,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-import ssl
 
 from ...bus import descriptors
+from .certificate import Certificate
 from .connections import Listener
 
 HANDSHAKE_S = 3.0
@@ -26,7 +26,7 @@ class Acceptor:
     """Passes the connections of `listening` to `listener`, until `close` closes that socket."""
 
     def __init__(
-        self, listening: socket.socket, listener: Listener, tls: ssl.SSLContext | None
+        self, listening: socket.socket, listener: Listener, tls: Certificate | None
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._listening, self._listener, self._tls = listening, listener, tls
@@ -70,10 +70,11 @@ class Acceptor:
                 connection.recv(65_536)  # closing with unread input would reset the connection
 
     async def _start(self, connection: socket.socket) -> None:
+        context = self._tls.context() if self._tls else None
         timeout_s = HANDSHAKE_S if self._tls else None
         try:
             await self._loop.connect_accepted_socket(
-                self._listener, connection, ssl=self._tls, ssl_handshake_timeout=timeout_s
+                self._listener, connection, ssl=context, ssl_handshake_timeout=timeout_s
             )
         except OSError:  # the handshake failed, or the client has left
             connection.close()

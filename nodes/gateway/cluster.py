@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import NamedTuple, TypeVar
 
+from ...bus.keys import KeyPath
 from ...clients.cache.cache import AsyncCache
 from ...clients.core.calls import RESPONSE_GRACE_S
 from ...clients.core.core import Call
@@ -81,7 +82,9 @@ class Cluster:
     """The cluster operations that routes use. The first endpoint is the local node. Every method
     can raise `CoterieError`."""
 
-    def __init__(self, endpoints: Sequence[str], name: str, keys: str = "", user: int = 0) -> None:
+    def __init__(
+        self, endpoints: Sequence[str], name: str, keys: KeyPath = "", user: int = 0
+    ) -> None:
         self._driver = Driver(settings(list(endpoints), name, 10.0, 5.0, keys))
         self._driver.user = user
         self._driver.read_at = tuple(endpoints[:1])

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-import ssl
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -18,19 +17,20 @@ import msgspec
 from aiohttp import HttpVersion11, web
 
 from ...bus import descriptors
+from ...bus.keys import KeyPath, KeysInUse
 from ...clients.errors import CoterieError
 from ...clients.runtime.wire_codec import codec_for
 from ...protocols.users.messages import User
 from ...protocols.users.rules import NODE, Rights
 from ..access.control import OUT_OF_DATE, AccessControl
 from ..config.configuration import NodeConfiguration
-from ..config.tls import server_context
 from ..descriptors import with_descriptors
 from ..engine.engine import Engine
 from . import paths
 from .about import VERSION, About
 from .acceptor import Acceptor
 from .caches import CacheRoutes
+from .certificate import Certificate
 from .cluster import Cluster
 from .connections import CONNECTIONS_MAX, Listener
 from .dashboard.caches import CacheViews, read_caches
@@ -92,13 +92,13 @@ async def serve(
         tuple(dict.fromkeys((own, *others))),
         configuration.http_token,
         configuration.http_hosts,
-        keys=str(configuration.keys or ""),
+        keys=KeysInUse(configuration.keys) if configuration.keys else "",
     )
     # Or the first request would build it, and stall Raft and the cache leases on this loop.
     await asyncio.to_thread(codec_for, [])
     gateway = with_descriptors(Gateway, options, status, access, engine)
     certificate, key = configuration.http_tls_cert, configuration.http_tls_key
-    tls = with_descriptors(server_context, certificate, key) if certificate else None
+    tls = with_descriptors(Certificate, certificate, key) if certificate else None
     try:
         await gateway.start(listening, tls)
         return await stopped
@@ -113,7 +113,7 @@ class GatewayOptions(msgspec.Struct, frozen=True):
     endpoints: Sequence[str]
     token: str = ""
     names: frozenset[str] = frozenset()
-    keys: str = ""
+    keys: KeyPath = ""
 
 
 class Gateway:
@@ -172,7 +172,7 @@ class Gateway:
             CacheViews(cluster, self._caches, self._replica),
         )
 
-    async def start(self, listening: socket.socket, tls: ssl.SSLContext | None = None) -> None:
+    async def start(self, listening: socket.socket, tls: Certificate | None = None) -> None:
         loop = asyncio.get_running_loop()
         most = min(CONNECTIONS_MAX, descriptors.limit() // 2)  # the rest is for the bus
         self._listener = Listener(self._handle, self._failed, loop, most)

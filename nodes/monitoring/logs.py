@@ -101,6 +101,7 @@ class ChangeLogger:
         writes: Callable[[], tuple[float, float]],
         configuration: Callable[[], Configuration | None],
         health: Callable[[], Sequence[Reason]],
+        overrides: Callable[[], Sequence[Reason]] = tuple,
     ) -> None:
         self._loop = loop
         self._dropped = dropped
@@ -111,6 +112,8 @@ class ChangeLogger:
         self._health = health
         self._causes: list[str] | None = None
         self._was_healthy = False
+        self._overrides = overrides
+        self._overridden: Sequence[Reason] = ()
         self._logged: dict[str, tuple[float, int]] = {}
         self._timer: asyncio.TimerHandle | None = None
 
@@ -139,9 +142,17 @@ class ChangeLogger:
             self._was_healthy = True
             log(info, "healthy")
 
+    def _log_overrides(self) -> None:
+        overridden = self._overrides()
+        for reason in overridden:
+            if reason not in self._overridden:
+                log(warning, "setting overridden", reason=str(reason))
+        self._overridden = overridden
+
     def poll(self, now: float) -> None:
         """Log what has changed, at the monotonic time `now`."""
         self._log_health()
+        self._log_overrides()
         found = self._configuration()
         if found is not None and found != self._known:
             self._known = found

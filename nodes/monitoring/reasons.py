@@ -30,6 +30,7 @@ class Cause(StrEnum):
     # The node stays healthy: everything else works, and restarting it would not help.
     STORE = "store"
     QUEUE_LIMIT = "queue_limit"
+    OVERRIDDEN = "overridden"
 
 
 OUTAGES = frozenset({Cause.UNAVAILABLE, Cause.MAJORITY_LOST, Cause.LAST_REPLICA})

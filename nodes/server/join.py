@@ -10,7 +10,7 @@ import json
 from pathlib import Path
 
 from ..admin.administration import Administration
-from ..config.addresses import parse_address, peer_address
+from ..config.addresses import own_address, parse_address, peer_address
 from ..files import replace_file
 from ..identity import FILE as IDENTITY
 
@@ -26,6 +26,15 @@ def saved_peers(directory: Path) -> str | None:
     except (OSError, ValueError, KeyError, TypeError):
         pass  # node start-up reports unreadable files
     return None
+
+
+def rebound(peers: str, name: str, bind: str) -> str:
+    """The saved `peers`, with this node at `bind` if that is an address that others can use."""
+    try:
+        own = f"{name}={own_address(bind, None)}"
+    except ValueError:  # A wildcard; or a mistake, which the configuration reports.
+        return peers
+    return ",".join(own if peer.startswith(f"{name}=") else peer for peer in peers.split(","))
 
 
 def join_cluster(cluster: Administration, name: str, address: str, directory: Path) -> str:

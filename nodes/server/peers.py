@@ -2,7 +2,8 @@
 
 Settings give the first addresses. Group 0's configuration overrides them, and a node's own
 introduction overrides both until the configuration changes. A node whose own address has changed
-keeps the host names in its settings, because its peers may have moved with it.
+prefers its settings, because its peers may have moved with it. An IP address there may also be out
+of date, so it alternates with the recorded one until either connects.
 """
 
 from __future__ import annotations
@@ -16,12 +17,16 @@ from ...protocols.records import Configuration, Member, NodeId
 REMOVED_PEERS_MAX = 8
 """The most recently removed nodes stay connected so that they learn of their removal."""
 
+RETRY_S = 3.0
+"""The interval between calls to `PeerLinks.retry`."""
+
 
 class Sockets(Protocol):
     """The part of `NodeSockets` used here."""
 
     def connect_peer(self, node: str, peers: str, publish: str) -> bool: ...
     def disconnect_peer(self, node: str) -> None: ...
+    def peer_connection_age_s(self, node: str) -> float | None: ...
 
 
 class PeerLinks:
@@ -31,9 +36,12 @@ class PeerLinks:
         self._sockets = sockets
         self._node = node
         self._configured = {m.node: (m.peer_endpoint, m.publish_endpoint) for m in configured}
-        self._linked: dict[NodeId, tuple[str, str]] = {}
+        self.linked: dict[NodeId, tuple[str, str]] = {}
         self._unlinked: dict[NodeId, tuple[str, str]] = {}
         """Peers not connected for lack of file descriptors; retried every turn."""
+        self._alternatives: dict[NodeId, tuple[str, str]] = {}
+        self.isolated = False
+        """It has peers, and none was connected at the last `retry`."""
         self._followed: Configuration | None = None
         self._link(self._configured)
 
@@ -41,37 +49,57 @@ class PeerLinks:
         """Called at the end of every turn with the configuration as it is now."""
         if configuration is self._followed or configuration is None:
             if self._unlinked:
-                self._link(self._unlinked | self._linked)
+                self._link(self._unlinked | self.linked)
             return
         self._followed = configuration
         wanted = dict(self._configured)
         removed = [node for node, _ in configuration.removed[-REMOVED_PEERS_MAX:]]
-        wanted.update({node: self._linked[node] for node in removed if node in self._linked})
+        wanted.update({node: self.linked[node] for node in removed if node in self.linked})
         for member in configuration.members:
             if member.peer_endpoint:
                 wanted[member.node] = (member.peer_endpoint, member.publish_endpoint)
+        self._alternatives = {}
         if wanted.get(self._node) != self._configured.get(self._node):
             for node, endpoints in self._configured.items():
                 host = endpoints[0].partition("://")[2].rpartition(":")[0]
-                if host and not is_ip(host):
+                if not host or wanted[node] == endpoints:
+                    continue
+                if not is_ip(host):
                     wanted[node] = endpoints
+                elif self.linked.get(node) == wanted[node]:
+                    self._alternatives[node] = endpoints
+                else:
+                    self._alternatives[node] = wanted[node]
+                    wanted[node] = endpoints
+        self._link(wanted)
+
+    def retry(self) -> None:
+        """Try the other address of each peer that has two and is not connected."""
+        silent = [node for node in self.linked if self._sockets.peer_connection_age_s(node) is None]
+        self.isolated = 0 < len(silent) == len(self.linked)
+        wanted = self._unlinked | self.linked
+        for node in silent:
+            if node in self._alternatives:
+                wanted[node] = self._alternatives[node]
+                self._alternatives[node] = self.linked[node]
         self._link(wanted)
 
     def on_introduction(self, member: Member) -> None:
         """Use the addresses from a member's introduction."""
         endpoints = (member.peer_endpoint, member.publish_endpoint)
         if all(endpoints):
-            self._link({**self._unlinked, **self._linked, member.node: endpoints})
+            self._alternatives.pop(member.node, None)
+            self._link({**self._unlinked, **self.linked, member.node: endpoints})
 
     def _link(self, wanted: dict[NodeId, tuple[str, str]]) -> None:
-        for node in [node for node in self._linked if node not in wanted]:
+        for node in [node for node in self.linked if node not in wanted]:
             self._sockets.disconnect_peer(node)
-            del self._linked[node]
+            del self.linked[node]
         self._unlinked = {}
         for node, endpoints in wanted.items():
-            if node != self._node and self._linked.get(node) != endpoints:
+            if node != self._node and self.linked.get(node) != endpoints:
                 if self._sockets.connect_peer(node, *endpoints):
-                    self._linked[node] = endpoints
+                    self.linked[node] = endpoints
                 else:
-                    self._linked.pop(node, None)
+                    self.linked.pop(node, None)
                     self._unlinked[node] = endpoints

@@ -55,7 +55,8 @@ from ..system import monotonic_s, processor_s, raise_descriptor_limit, resident_
 from .gc_policy import Collector
 from .housekeeping import Housekeeping
 from .key_watcher import KeyWatcher
-from .peers import PeerLinks
+from .overrides import overrides
+from .peers import RETRY_S, PeerLinks
 from .permissions import enforce
 from .receiver import Receiver
 from .sender import Sender
@@ -195,6 +196,7 @@ class NodeProcess:
             writes=self._writer.write_times,
             configuration=self.engine.log.configuration,
             health=self._check_health,
+            overrides=self._overrides,
         )
 
     def _assemble(self, plugins: list[Plugin]) -> Engine:
@@ -254,6 +256,7 @@ class NodeProcess:
             loop.add_reader(parent, self._on_parent, parent)
         configured = self.configuration.members
         self._peers = PeerLinks(self._sockets, self._node, configured)
+        loop.call_later(RETRY_S, self._retry_peers)
         # The log thread must not wait the default 5 ms for the GIL after a sync: that costs a third
         # of the throughput at 128 clients.
         sys.setswitchinterval(SWITCH_S)
@@ -441,6 +444,11 @@ class NodeProcess:
         else:
             logs.log(logs.info, "accepting connections")
 
+    def _retry_peers(self) -> None:
+        if not self._stopped.done():
+            self._peers.retry()
+            self._loop.call_later(RETRY_S, self._retry_peers)
+
     def _on_parent(self, parent: int) -> None:
         if not os.read(parent, 1):
             self._loop.remove_reader(parent)
@@ -470,6 +478,7 @@ class NodeProcess:
                 "history": list(self._history.samples),
                 "incarnation": f"{self.engine.identity.incarnation:016x}",
                 "health": msgspec.to_builtins(self._check_health()),
+                "overrides": msgspec.to_builtins(self._overrides()),
                 "up_s": round(monotonic_s() - self._began_s, 3),
                 "memory_bytes": resident_bytes(),
                 "cpu_s": round(processor_s(), 3),
@@ -490,6 +499,9 @@ class NodeProcess:
                 "dropped": self._dropped(),
             },
         }
+
+    def _overrides(self) -> list[Reason]:
+        return list(overrides(self.configuration, self._peers, bool(self._store_urls)))
 
     def _check_health(self) -> list[Reason]:
         return [*self._process_reasons(), *self._health.check(monotonic_s())]

@@ -446,8 +446,8 @@ class MesiPlugin:
         self._replies.flush(self.port)
 
     def _send_line_requests(self, group: GroupId, line_requests: LineRequests) -> None:
-        to = self._routes.home(group)
-        if to is not None:
+        awaits_response = bool(line_requests.fetches) or line_requests.renew
+        for to in self._routes.targets(group, awaits_response):
             self.port.send(to, NodeRequest(group, self.cacher.name, line_requests))
 
     # Time

@@ -177,3 +177,17 @@ def test_steps_out_of_order_and_foreign_files_are_refused():
     ):
         with pytest.raises(ValueError, match=message):
             rotate(step, files, admin=False)
+
+
+def test_only_a_serving_node_must_see_each_step_of_a_rotation(tmp_path):
+    file = tmp_path / "node.key"
+    keys.save(file, keys.new_cluster()[0])
+    node = keys.KeyFile(file)
+    gateway = keys.find(keys.KeysInUse(node))
+    tool = keys.find(file)
+    keys.save(file, keys.new_cluster()[0], replace=True)
+    with pytest.raises(keys.KeyFileError, match="in order"):
+        node.reload()
+    for client in (gateway, tool):
+        client.reload(serving=False)
+    assert gateway.current == node.current != tool.current

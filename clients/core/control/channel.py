@@ -173,6 +173,8 @@ class ControlChannel:
         if isinstance(result, KeepAliveResponse):
             nodes = self._nodes
             nodes.learn(result.members)
+            if result.term >= nodes.term:
+                nodes.retain(result.members)
             nodes.observe_log_time(result.log_time_us, now)
             if (
                 self._sessions.on_keepalive(sequence, sent, result, now)

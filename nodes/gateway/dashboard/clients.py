@@ -8,6 +8,7 @@ from typing import Literal
 
 import msgspec
 
+from ....bus.keys import KeyPath
 from ....protocols.session.messages import ClientList, ListClients
 from ....protocols.users.rules import Rights
 from ...admin.probe import NodeProbe, find_members
@@ -39,7 +40,7 @@ class ClientPage(msgspec.Struct):
 
 
 class ClientViews:
-    def __init__(self, endpoints: Sequence[str], keys: str) -> None:
+    def __init__(self, endpoints: Sequence[str], keys: KeyPath) -> None:
         self._endpoints, self._keys = endpoints, keys
         self._shared = Shared(self._read)
 
@@ -63,6 +64,8 @@ class ClientViews:
             responses = probe.request(nodes, ListClients(), timeout_s=WAIT_S)
         lists = {e: found for e, found in responses.items() if isinstance(found, ClientList)}
         incomplete = [name for e, name in nodes.items() if e not in lists or lists[e].more]
+        if lists:  # An endpoint without a name is then that of a removed or moved node.
+            incomplete = [name for name in incomplete if name != "?"]
         return merge(lists.values()), sorted(incomplete)
 
 

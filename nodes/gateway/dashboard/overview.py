@@ -11,6 +11,7 @@ from typing import Literal
 
 import msgspec
 
+from ....bus.keys import KeyPath
 from ....clients.errors import PermissionDenied
 from ....protocols.users.rules import Rights
 from ...admin.diagnosis import Report
@@ -24,6 +25,9 @@ from .queries import NoQuery, view
 
 PAUSE_S = 0.1
 """Between the samples that confirm an outage."""
+
+IDLE_S = 15.0
+"""Unused connections are then closed, or they would keep retrying old addresses and keys."""
 
 
 class NodeCache(msgspec.Struct):
@@ -107,12 +111,15 @@ class ClusterOverview(msgspec.Struct):
 class Overview:
     """Polls the nodes from a thread, and only while someone asks."""
 
-    def __init__(self, cluster: Cluster, node: str, endpoints: Sequence[str], keys: str) -> None:
+    def __init__(
+        self, cluster: Cluster, node: str, endpoints: Sequence[str], keys: KeyPath
+    ) -> None:
         self._node, self._endpoints, self._keys = node, endpoints, keys
         self._cluster = cluster
         self._responding = 0
         self._thread = ThreadPoolExecutor(1, "dashboard")
         self._observer: Observer | None = None
+        self._idle_timer: asyncio.TimerHandle | None = None
         self._silent: set[str] = set()
         self._available = True
         self._shared = Shared(self._read)
@@ -132,6 +139,8 @@ class Overview:
         return msgspec.structs.replace(overview, overloads=overloads)
 
     def close(self) -> None:
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
         self._thread.submit(self._disconnect)
         self._thread.shutdown(wait=False)
 
@@ -167,13 +176,18 @@ class Overview:
         return status
 
     async def _read(self) -> tuple[ClusterOverview, int]:
-        status = await asyncio.get_running_loop().run_in_executor(self._thread, self._sample)
+        loop = asyncio.get_running_loop()
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        self._idle_timer = loop.call_later(IDLE_S, self._thread.submit, self._disconnect)
+        status = await loop.run_in_executor(self._thread, self._sample)
         reports = {name: report for name, _, report in status.nodes if report}
         commits, problems = commit_indexes(status), status.diagnosis.problems
         count = max((report["placement"]["partitions"] for report in reports.values()), default=0)
+        degraded = any(problem.code != Cause.OVERRIDDEN for problem in problems)
         overview = ClusterOverview(
             self._node,
-            "unavailable" if not status.available else "degraded" if problems else "healthy",
+            "unavailable" if not status.available else "degraded" if degraded else "healthy",
             status.diagnosis.tolerates,
             problems,
             [_node(*node, commits) for node in status.nodes],

@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import dataclasses
+
+from coterie.nodes.config.configuration import NodeConfiguration
+from coterie.nodes.server.join import rebound
+from coterie.nodes.server.overrides import overrides
 from coterie.nodes.server.peers import REMOVED_PEERS_MAX, PeerLinks
 from coterie.protocols.records import Configuration, Member
 
@@ -10,6 +15,7 @@ class Sockets:
     def __init__(self) -> None:
         self.linked: dict[str, tuple[str, str]] = {}
         self.exhausted = False
+        self.listening: list[str] = []
 
     def connect_peer(self, node: str, peers: str, publish: str) -> bool:
         self.linked.pop(node, None)
@@ -19,6 +25,9 @@ class Sockets:
 
     def disconnect_peer(self, node: str) -> None:
         del self.linked[node]
+
+    def peer_connection_age_s(self, node: str) -> float | None:
+        return 1.0 if self.linked[node][0] in self.listening else None
 
 
 def member(node: str, where: str = "") -> Member:
@@ -73,3 +82,58 @@ def test_connect_is_retried_after_running_out_of_descriptors() -> None:
     sockets.exhausted = False
     links.follow(configuration)
     assert sockets.linked == {"b": ("B2/peers", "B2/pub"), "c": ("C/peers", "C/pub")}
+
+
+def configured(a=7001, b=7002, c=7003, **flags) -> NodeConfiguration:
+    peers = f"a=127.0.0.1:{a},b=127.0.0.1:{b},c=127.0.0.1:{c}"
+    return NodeConfiguration.from_options({}, name="a", peers=peers, **flags)
+
+
+def restarted(node: NodeConfiguration, sockets: Sockets) -> PeerLinks:
+    links = PeerLinks(sockets, "a", node.members)
+    links.follow(Configuration(7, configured().members))
+    return links
+
+
+def test_a_moved_node_finds_each_peer_at_its_configured_or_recorded_address() -> None:
+    sockets = Sockets()
+    links = restarted(configured(9001, 9002, 9003), sockets)
+    links.retry()
+    assert links.isolated
+    sockets.listening = ["tcp://127.0.0.1:9102", "tcp://127.0.0.1:7103"]
+    for _ in range(3):
+        links.retry()
+        assert [sockets.linked[node][0] for node in "bc"] == sockets.listening
+    assert not links.isolated
+
+
+def reported(node: NodeConfiguration) -> list[str]:
+    return [str(reason) for reason in overrides(node, restarted(node, Sockets()), False)]
+
+
+def test_overridden_settings_are_reported() -> None:
+    assert not reported(configured())
+    (text,) = reported(configured(b=9002))
+    assert "b=127.0.0.1:9002" in text and "127.0.0.1:7102" in text
+    (text,) = reported(configured(initial_store="redis://127.0.0.1"))
+    assert "--store embedded" in text
+    assert not reported(configured(initial_store="redis://127.0.0.1", store="embedded"))
+
+
+def test_a_joined_node_reports_saved_addresses_that_no_longer_fit() -> None:
+    def joined(**flags):
+        return dataclasses.replace(configured(**flags), join=("tcp://127.0.0.1:7002",))
+
+    assert not reported(joined(b=9002)), "the operator did not write this entry"
+    (text,) = reported(joined(advertise="127.0.0.2:7001"))
+    assert "127.0.0.1:7101" in text and "127.0.0.2:7101" in text
+    links = restarted(joined(), Sockets())
+    links.retry()
+    (reason,) = overrides(joined(), links, False)
+    assert "reaches none" in reason.message
+
+
+def test_a_joined_node_follows_its_bind_address() -> None:
+    saved = "a=127.0.0.1:1:2:3,ab=127.0.0.1:4:5:6"
+    assert rebound(saved, "a", "127.0.0.2:7:8:9") == "a=127.0.0.2:7:8:9,ab=127.0.0.1:4:5:6"
+    assert rebound(saved, "a", "0.0.0.0") == saved

@@ -19,6 +19,7 @@ from coterie.__main__ import cli
 from coterie.bus import keys
 from coterie.nodes.config.configuration import ConfigurationError, NodeConfiguration
 from coterie.nodes.gateway import permissions
+from coterie.nodes.gateway.certificate import Certificate
 from coterie.nodes.gateway.server import Gateway, GatewayOptions
 from coterie.protocols.users.rules import KINDS
 
@@ -298,3 +299,17 @@ def test_tls_settings_are_checked_before_the_node_starts(tls):
     ]:
         with pytest.raises(ConfigurationError, match=text):
             NodeConfiguration.from_options({}, name="n", peers="n=127.0.0.1:7001", **flags)
+
+
+def test_a_certificate_is_reloaded_once_its_files_are_valid(tls):
+    chain, key = map(Path, tls.values())
+    certificate = Certificate(chain, key)
+    first = certificate.context()
+    content = chain.read_text()
+    chain.unlink()
+    assert certificate.context() is first
+    chain.write_text(content[:100])
+    assert certificate.context() is first
+    chain.write_text(content + "\n")
+    renewed = certificate.context()
+    assert renewed is not first and certificate.context() is renewed
