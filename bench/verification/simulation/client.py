@@ -62,6 +62,7 @@ class SimulatedClient:
         self._wake_s = float("inf")
         self.before_flush: Callable[[], None] | None = None
         """Runs between a turn's input and its output, as the application's tasks may."""
+        self.on_completed: Callable[[str, Call], None] = lambda *_: None
         self.lag_s = 0.0
         """How long a frame waits for the next turn. Frames that arrive meanwhile share it."""
         core_source = random.Random(source.getrandbits(62))
@@ -139,6 +140,7 @@ class SimulatedClient:
                     self.completed += 1
                     if isinstance(call.result, Unavailable | Indeterminate):
                         self.timed_out_s = self.scheduler.now
+                    self.on_completed(self.name, call)
                     call.future(call)
             completed = core.take_completed()
         lost = core.take_losses()

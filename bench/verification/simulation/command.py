@@ -66,6 +66,8 @@ def _faults(context: click.Context, parameter: click.Parameter, value: str) -> s
 @click.option(
     "--replace-disks", is_flag=True, help="Also wipe node after node, waiting only for /health."
 )
+@click.option("--strict", is_flag=True, help="Only routine events; any error or loss fails a run.")
+@click.option("--one-dead", is_flag=True, help="As --strict, with one of at least five nodes dead.")
 @click.option("--users", is_flag=True, help="Enforce permissions in every run, not only in some.")
 @click.option(
     "--require-paths", is_flag=True, help="Fail if no run reaches one of the counted paths."
@@ -80,6 +82,8 @@ def command(
     groups: int,
     faults: str,
     replace_disks: bool,
+    strict: bool,
+    one_dead: bool,
     users: bool,
     require_paths: bool,
     processes: int,
@@ -98,7 +102,12 @@ def command(
         raise click.UsageError("--require-paths goes with --seeds")
     if replace_disks and nodes < 3:
         raise click.UsageError("--replace-disks needs at least 3 nodes")
-    options = Options(seconds, nodes, groups, faults, replace_disks, users)
+    if one_dead:
+        strict = True
+        nodes = max(nodes, 5)
+    if strict and (faults or replace_disks or nodes < 3):
+        raise click.UsageError("a strict run needs 3 nodes, and no --faults or --replace-disks")
+    options = Options(seconds, nodes, groups, faults, replace_disks, users, strict, one_dead)
     gc.set_threshold(*GC_THRESHOLDS)
     if seed is not None:
         _run_one(seed, options, trace)

@@ -136,6 +136,10 @@ class SimulatedNode:
     def paused(self) -> bool:
         return self.scheduler.now < self.paused_until_s
 
+    @property
+    def leaving(self) -> bool:
+        return self.up and self._turns.leaving_until is not None
+
     def leads(self, group: int = CONTROL) -> bool:
         """Whether the node believes that it leads the group."""
         return self.engine is not None and self.engine.log.leader(group)[0] == self.name

@@ -15,6 +15,7 @@ from ....bus.codec import Codec
 from ....nodes.engine.assembly import bus_codec
 from ....protocols.placement.plugin import PlacementPlugin
 from ....protocols.plugin import Plugin
+from ....protocols.queue.messages import QueueSettings
 from ....protocols.queue.plugin import QueuePlugin
 from ....protocols.raft.settings import Settings
 from ....protocols.registry import builtin
@@ -28,7 +29,9 @@ from .mix import (
     draw_queue_storage,
     draw_queues,
 )
-from .network import draw_conditions
+from .network import Conditions, draw_conditions
+
+STRICT_GROUPS = 4
 
 
 class Options(msgspec.Struct, frozen=True):
@@ -42,6 +45,10 @@ class Options(msgspec.Struct, frozen=True):
     faults: str = ""
     replace_disks: bool = False
     users: bool = False
+    strict: bool = False
+    """Only routine events happen, and clients must not notice them."""
+    one_dead: bool = False
+    """A strict run begins with the death of a node."""
 
     def arguments(self) -> str:
         """The non-default options as arguments of `coterie simulate`."""
@@ -89,6 +96,9 @@ class Scenario:
             if options.groups
             else draw_deployment(self.stream("deployment"), options.users)
         )
+        if options.strict:
+            self.drawn.groups = options.groups or STRICT_GROUPS
+            self.deployment = Deployment(users=options.users, production=True)
         self.settings = self.deployment.adjust(draw_settings(source, self.drawn.groups))
         self.flow = draw_flow_control(self.stream("flow control"), self.deployment)
         self.conditions = draw_conditions(source)
@@ -98,7 +108,17 @@ class Scenario:
         self.queue_storage = draw_queue_storage(self.stream("queue storage"))
         if self.queues and not self.deployment.production:
             self.settings = draw_reclaiming(self.stream("reclaiming"), self.settings)
+        if options.strict:
+            self._remove_hazards()
         self.codec = shared_codec(self.plugins())
+
+    def _remove_hazards(self) -> None:
+        """Leave nothing that would excuse an error, a miss or a redelivery."""
+        self.conditions = Conditions()
+        self.caches.external = False
+        self.caches.publication_loss = 0.0
+        self.caches.memory_bytes = 0
+        self.queues = dict.fromkeys(self.queues, QueueSettings())
 
     def stream(self, purpose: str) -> random.Random:
         """A new random stream that depends only on the seed and the purpose."""

@@ -21,6 +21,7 @@ from .faults import disk, network, process
 from .faults.injector import Faults, Kinds
 from .faults.replacement import DiskReplacer
 from .faults.rollback import waits_for_lost_log
+from .faults.routine import Routine
 from .membership import Membership, Operator
 from .network import Network
 from .paths import NodePaths
@@ -160,7 +161,10 @@ class Simulation:
         self._paths.start()
         if self.users is not None:
             self.users.start()
-        self.scheduler.at(0.5 + source.random(), self.faults.start)
+        if self.scenario.options.strict:
+            Routine(self.faults).start()
+        else:
+            self.scheduler.at(0.5 + source.random(), self.faults.start)
         if self.scenario.options.replace_disks:
             DiskReplacer(self.faults, self.scenario.stream("replacement")).start()
         if self.cluster.store is not None:

@@ -80,7 +80,7 @@ class Storage:
         self.snapshot_disk = SimulatedDisk(scenario.stream(f"snapshots/{node.name}"), 0)
         self.sync_s = self.scenario.drawn.sync_s
         self.slow_until_s = 0.0
-        self.stall_share = 0.01
+        self.stall_share = 0.0 if scenario.options.strict else 0.01
         """The share of syncs that stall although the disk is not slow."""
         self.in_flight: list[Record] = []
         self._empty = True

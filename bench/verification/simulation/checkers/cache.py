@@ -66,7 +66,23 @@ class CacheChecker(Checker):
         """The history of each write-back key."""
         self.on_written: list[Callable[[Name], None]] = []
         """Called when a write has returned."""
+        self.strict = False
+        self._stored_s: dict[Name, float] = {}
+        """When each key was first stored under the strict checks."""
         self._lost = (0, 0.0)
+
+    def note_stored(self, name: Name) -> None:
+        if self.strict and not self.mode.max_bytes and name[1] != EXPIRING:
+            self._stored_s.setdefault(name, self.scheduler.now)
+
+    def note_miss(self, who: str, name: Name, began: float) -> None:
+        """A strict run deletes no volatile value, so it must keep each one."""
+        if name not in self.deleting and self._stored_s.get(name, began) < began:
+            raise Violation(f"strict: {who} misses {name}")
+
+    def note_dirty_lost(self, who: str, error: Exception) -> None:
+        if self.strict:
+            raise Violation(f"strict: {who} gets {error!r}")
 
     def floor(self, name: Name) -> float:
         """The oldest version that a read starting now may return."""

@@ -18,6 +18,7 @@ from .counter import CounterChecker
 from .locks import LockChecker
 from .queues import QueueChecker
 from .shadow import Committed
+from .strict import StrictChecker
 
 
 class Checkers:
@@ -33,6 +34,7 @@ class Checkers:
         count = scenario.drawn.groups - 1
         self.reached: set[str] = set()
         """The names of the `PATHS` that the run has reached."""
+        self.strict = StrictChecker()
         self.locks = LockChecker()
         self.counter = CounterChecker(nodes)
         self.partitions = {group: CounterChecker(nodes, group) for group in range(1, count + 1)}
@@ -48,6 +50,11 @@ class Checkers:
         """The first settings that a client saw, by cache and group (0: any)."""
         self.node_caches = NodeCacheChecker(nodes)
         self.queues = QueueChecker(nodes, scheduler, committed, scenario.queues, count)
+
+    def begin_strict(self) -> None:
+        self.strict.enabled = True
+        for cache in self.caches.values():
+            cache.strict = True
 
     def on_response(self, request: Request, results: Sequence[Result]) -> None:
         """Note the write-backs that a node refuses. Their client may never get the response."""

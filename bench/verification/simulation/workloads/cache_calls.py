@@ -74,6 +74,8 @@ class CacheCalls:
                     checker.bounded(client.name, name, began, entry)
                 else:
                     checker.read(client.name, name, floor, entry)
+                    if not entry.version:
+                        checker.note_miss(client.name, name, began)
             done()
 
         if self.lru is None:
@@ -139,6 +141,8 @@ class CacheCalls:
             if draw > 0.8:
                 return Increment(cache, key, ttl_us=ttl_us)
             return Touch(cache, key, ttl_us) if draw < 0.2 else Set(cache, key, value, ttl_us)
+        if draw < 0.15 and self._client.scenario.options.strict and not checker.mode.durable:
+            return Set(cache, key, value)  # a deletion would excuse every later miss
         if draw < 0.02:
             checker.deleting.update((cache, each) for each in KEYS)
             return Clear(cache)
@@ -161,6 +165,7 @@ class CacheCalls:
             value = b"%d" % result.value
         else:
             return
+        self._checker.note_stored(name)
         self._checker.wrote(name, floor, result.version, value)
         if self._checker.store is not None:
             self._reached.add("external_store")

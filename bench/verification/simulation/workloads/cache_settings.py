@@ -30,6 +30,8 @@ class CacheSettingsWorkload(Workload):
 
     @classmethod
     def draw(cls, scenario: Scenario, source: random.Random) -> int:
+        if scenario.options.strict:
+            return 0  # its conflicts are meant to fail
         return int(scenario.caches.enabled and source.random() < 0.6)
 
     def begin(self) -> None:

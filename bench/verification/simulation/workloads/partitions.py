@@ -46,7 +46,8 @@ class PartitionWorkload(Workload):
         self._wanted: list[GroupId] = []
         self._terms: dict[GroupId, int] = {}
         self._floors: dict[tuple[GroupId, float], int] = {}
-        client.core.not_after_us = source.choice(NOT_AFTER_US)
+        if not client.scenario.options.strict:
+            client.core.not_after_us = source.choice(NOT_AFTER_US)
         client.core.add_plugin(self)
 
     @classmethod

@@ -80,6 +80,7 @@ class ClientPool:
             on_session_lost=self._on_session_lost,
         )
         client.lag_s = source.choice((0.0, 0.0005, 0.003))
+        client.on_completed = self.checkers.strict.on_completed
         client.core.locate(client.now())
         drawn = [kind for kind in WORKLOADS for _ in range(kind.draw(scenario, source))]
         for kind in drawn or [LockWorkload]:
@@ -90,6 +91,7 @@ class ClientPool:
 
     def _on_session_lost(self, client: str, session: int, left_s: float) -> None:
         self.checkers.reached.add("session_lost")
+        self.checkers.strict.forbid(f"{client} loses its session and locks")
         self.checkers.locks.lost(client, session, left_s)
 
     @property
@@ -124,6 +126,20 @@ class ClientPool:
         client.crashed = True
         self._add()
         return client.name
+
+    def replace(self, source: random.Random) -> str:
+        """Let a random client finish its work and close, and return its name."""
+        client = source.choice([each for each in self._living() if not each.finishing])
+        client.finishing = True
+        self._close_when_idle(client)
+        self._add()
+        return client.name
+
+    def _close_when_idle(self, client: SimulatedClient) -> None:
+        if client.running:
+            client.later(self._close_when_idle, client)
+        else:
+            client.close()
 
     def pause(self, source: random.Random) -> str:
         """Pause a random client and return its name."""

@@ -205,6 +205,8 @@ class QueueWorkload(Workload):
         if isinstance(result, list):
             for held in result:
                 delivery = held.delivery
+                if delivery.deliveries > 1:
+                    self.checkers.strict.forbid(f"{name}: {delivery.body!r} is redelivered")
                 note = self.checker.note(name, self.client.name, "get")
                 found: dict[str, Value] = {
                     "body": delivery.body.decode(), "id": str(delivery.id), "token": delivery.token,
@@ -239,7 +241,7 @@ class QueueWorkload(Workload):
             RunningJob(client, self.checker, name, delivery, work_s, finish).watch()
             return
         draw = self.random.random()
-        if self.client.finishing or draw < 0.7:
+        if client.finishing or client.scenario.options.strict or draw < 0.7:
             verb = ACK
         elif draw < 0.95:
             verb = self.random.choice((NACK, RELEASE, REJECTED))

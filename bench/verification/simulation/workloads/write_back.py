@@ -32,6 +32,7 @@ class WriteBackLoops:
         self._client = client
         self._random = source
         self._caches = caches
+        self._checker = checker
         self._cache = checker.mode.name
         self._reached = reached
         self._histories = checker.write_backs
@@ -99,17 +100,24 @@ class WriteBackLoops:
             entry = call.result
             if type(entry) is Entry:
                 history[index] = self._done(record, int(entry.value) if entry.version else None)
+                if not entry.version:
+                    self._checker.note_miss(
+                        self._client.name, (self._cache, key), record.invoked / 1e9
+                    )
             self._client.after(self._random.expovariate(1 / READ_PACE_S), self._read_step)
 
         def on_written(call: Any) -> None:
             result, lost = call.result, self._caches.lost.pop(self._cache, None)
             self._writing = False
             if lost is not None:
+                self._checker.note_dirty_lost(self._client.name, lost)
                 self._reached.add("dirty_lost")
                 history.append(self._done(self._record("lost", key)))
             if type(result) is Written:
                 history[index] = self._done(record, result.version)
-                if not result.version:
+                if result.version:
+                    self._checker.note_stored((self._cache, key))
+                else:
                     self._reached.add("local_write")
             elif result is None and lost is None:
                 history[index] = self._done(record)
