@@ -527,13 +527,20 @@ class Raft:
 
     def flush(self) -> None:
         """End the turn: apply, append proposals, write and send."""
-        turn, left = self.turn, self.settings.apply_operations
+        turn = self.turn
         turn.note_activity()
         if self.aligned:
             self._beat(self.port.now())
+        # Clients wait for the groups that this node leads, so those have a budget of their own.
+        led = followed = self.settings.apply_operations
         for group in turn.touched:
             if group.acknowledged or group.replica.applied < group.commit or group.reads.waiting:
-                left = applying.apply_committed(group, left, self.snapshots, self.digests)
+                if group.role is Role.LEADER:
+                    led = applying.apply_committed(group, led, self.snapshots, self.digests)
+                else:
+                    followed = applying.apply_committed(
+                        group, followed, self.snapshots, self.digests
+                    )
         if self.bodies.deadline < FOREVER:
             self.bodies.advance()
         for group in turn.touched:

@@ -37,6 +37,8 @@ class Settings(msgspec.Struct, frozen=True):
     - `standby_entries`, `standby_bytes`: limits of what is held back from a standby.
     - `follower_apply_bytes`: a follower applies entries after it has received and acknowledged
       this much, and at each heartbeat. 0 applies them at once.
+    - `apply_operations`: what one turn applies for the groups that the node leads, and again for
+      those that it follows. A commit takes several turns, so this bounds its delay under load.
     - `copy_entries`: the most entries that are rewritten in the WAL instead of snapshotted.
     - `promotion_entries`: the largest lag at which a learner is promoted.
     - `tail_bytes`: how much of each log stays in memory.
@@ -85,7 +87,7 @@ class Settings(msgspec.Struct, frozen=True):
     window_bytes: int = 4 * MIB
     uncommitted_bytes: int = 16 * MIB
     waiting_reads: int = 65_536
-    apply_operations: int = 4_096
+    apply_operations: int = 1_024
     promotion_entries: int = 64
     tail_bytes: int = 16 * MIB
     replicated_tail_bytes: int = MIB // 2

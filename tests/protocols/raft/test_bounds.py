@@ -174,6 +174,29 @@ def test_a_turn_applies_only_so_much() -> None:
     assert 80 < len(cluster.texts("n1")) < 130 and raft.deadline() == cluster.time
 
 
+def test_a_followed_groups_backlog_does_not_delay_a_led_group() -> None:
+    cluster = RaftCluster(groups=2, settings=Settings(apply_operations=100))
+    cluster.elect("n1", 0)
+    cluster.elect("n1", 1)
+    assert cluster.nodes["n1"].transfer_leadership(0, "n2")
+    cluster.flush("n1")
+    cluster.settle()
+    assert cluster.leaders(0) == ["n2"]
+    for number in range(50):
+        cluster.propose("n2", *[f"{number}/{i}" for i in range(20)])
+    cluster.deliver(sender="n2")
+    cluster.propose("n1", "waited for", group=1)
+    cluster.deliver(sender="n1", to="n3")
+    raft, followed = cluster.nodes["n1"], cluster.group("n1", 0)
+    followed.commit = followed.log.last_index
+    followed.touch()
+    for packet in cluster.on_wire(sender="n3", to="n1"):
+        raft.on_message("n3", packet.message)
+    raft.flush()
+    assert cluster.texts("n1", 1) == ["waited for"]
+    assert 80 < len(cluster.texts("n1", 0)) < 130
+
+
 def test_all_heartbeats_leave_at_one_beat() -> None:
     cluster = RaftCluster(groups=5)
     for group in range(5):
