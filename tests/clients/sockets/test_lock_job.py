@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
@@ -90,6 +91,10 @@ class Terminal:
         self._shell.kill()
         self._shell.wait()
         os.close(self._master)
+
+
+def is_stopped(pid):
+    return "State:\tT" in Path(f"/proc/{pid}/status").read_text()
 
 
 @pytest.fixture
@@ -182,12 +187,16 @@ def test_ctrl_c_also_ends_background_work(terminal):
 
 
 def test_the_job_reads_the_terminal_before_and_after_ctrl_z(terminal):
-    terminal.start('read a; echo "got $a"; read b </dev/tty; echo "got $b"', f"{LOCK} | cat")
+    script = 'echo "job=$$;"; read a; echo "got $a"; read b </dev/tty; echo "got $b"'
+    terminal.start(script, f"{LOCK} | cat")
     terminal.pid("wrapper")
+    job = terminal.pid("job")
     terminal.type("one\n")
     terminal.expect("got one")
     terminal.type("\x1a")
     terminal.code()
+    # The shell waits only for its own children. A reader that has yet to stop takes typed input.
+    until(lambda: is_stopped(job), "the job stops")
     terminal.type("fg\ntwo\n")
     terminal.expect("got two")
     assert terminal.code() == 0
