@@ -302,13 +302,15 @@ class CacheClientPlugin:
             for waiter in flight.waiters:
                 if isinstance(waiter.requester, Call):
                     self._core.complete(waiter.requester, CoterieError(CLOSED))
-        groups = cacher.groups()
+        cacher.dirty.close(self._lrus)
+        # Even without a lease: a home forgets an owner that leaves, and refuses its write-back.
+        owned = [pending.line.lease.group for pending in cacher.dirty.pending.values()]
+        groups = list(dict.fromkeys([*cacher.groups(), *owned]))
         for group in cacher.leases:
             if group not in groups:  # No write waits for it, but the home can free its rows.
                 cacher.number += 1
                 self._core.send_oneway(group, PLUGIN, NearRequest(LineRequests(cacher.number, 0)))
         assert self._writes is not None
-        cacher.dirty.close(self._lrus)
         self._writes.send(now, force=True)
         cacher.drop()  # `forget` frees the lines, which must not delay the write-backs.
         self._writes.leave_when_clean(groups)

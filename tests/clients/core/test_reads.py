@@ -28,7 +28,17 @@ from coterie.clients.runtime.wire_codec import codec_for
 from coterie.protocols import versions
 from coterie.protocols.errors import Code
 from coterie.protocols.mesi.cacher import Cacher
-from coterie.protocols.mesi.messages import Entries, Entry, Get, Read, ReadMany, Set, Written, topic
+from coterie.protocols.mesi.messages import (
+    Entries,
+    Entry,
+    Get,
+    Owned,
+    Read,
+    ReadMany,
+    Set,
+    Written,
+    topic,
+)
 from coterie.protocols.plugin import Failure, Result
 
 CLUSTER = 77
@@ -256,6 +266,37 @@ def test_a_write_near_that_gets_a_response_after_the_client_closed_reaches_its_c
     for frame in codec.encode_response("mesi", CLUSTER, 1, request.sequences, [Written(True, 7)]):
         client.core.receive(NODES[0], frame, client.now)
     assert write.completed and write.result == Written(True, 7)
+
+
+def test_closing_gives_up_an_expired_lease_only_after_its_write_backs() -> None:
+    client = Reader()
+    client.core.nodes.supported[NODES[0]] = (1, {versions.CLUSTER: 2})
+    client.core._on_leaders(NODES[0], [(1, 5, 1_000_000)], 1, client.now)
+    lru = client.caches.open_lru("c", 10)
+    cacher = client.caches.cacher
+    assert cacher is not None
+    name = ("c", "key")
+    cacher.end_write(name, cacher.begin_write(name, client.now), 1, Owned(7, 5, 1), b"old", 0)
+    assert lru.lines[name].write(b"new", 0, client.now)
+    client.now += 2.0
+    client.core.close(client.now, 2.0)
+    codec = client.core._codec
+
+    def requests() -> list[Any]:
+        frames = [frame for _, frame in client.core.flush(client.now)]
+        decoded = [
+            codec.decode(one, CLUSTER, (Kind.REQUEST,), first_contact=True) for one in frames
+        ]
+        return [request for plugin, _, request in decoded if plugin == "mesi"]
+
+    [write_back] = requests()
+    assert write_back.operations[0].value == b"new"
+    for frame in codec.encode_response(
+        "mesi", CLUSTER, 1, write_back.sequences, [Written(True, 8)]
+    ):
+        client.core.receive(NODES[0], frame, client.now)
+    [leave] = requests()
+    assert leave.operations[0].line_requests.capacity == 0
 
 
 def test_only_so_many_caches_have_near_lines(monkeypatch: pytest.MonkeyPatch) -> None:
