@@ -64,8 +64,10 @@ from .write_backs import WriteBacks
 
 T = TypeVar("T")
 ABSENT = object()
-MAP_STEP = 5_000
-"""Keys of a batch that are handled without letting the loop run."""
+KEYS_AT_ONCE = 5_000
+"""Keys of a batch that are looked up without letting the loop run."""
+STEP_S = 0.005
+"""How long a batch is encoded or decoded without letting the loop run."""
 MANY_AT_ONCE = 5
 """Concurrent batch reads of 1,000 keys each, limited so that the node can serve other clients."""
 
@@ -145,10 +147,13 @@ class AsyncCache(Named):
 
     async def _map(self, function: Callable[[Any], Any], items: list[Any]) -> list[Any]:
         """Map in steps, between which the loop can send keepalives and write-backs."""
-        results = list(map(function, items[:MAP_STEP]))
-        for start in range(MAP_STEP, len(items), MAP_STEP):
-            await self._let_timers_run()
-            results += map(function, items[start : start + MAP_STEP])
+        results = []
+        pause_at = now() + STEP_S
+        for item in items:
+            if now() >= pause_at:
+                await self._let_timers_run()
+                pause_at = now() + STEP_S
+            results.append(function(item))
         return results
 
     async def _get_latest(self, key: str, default: Any) -> Any:
@@ -177,10 +182,10 @@ class AsyncCache(Named):
         if self._wanted:
             await self._declare(self._wanted)
         distinct = list(dict.fromkeys(keys))
-        values = await self._get_step(distinct[:MAP_STEP])
-        for start in range(MAP_STEP, len(distinct), MAP_STEP):
+        values = await self._get_step(distinct[:KEYS_AT_ONCE])
+        for start in range(KEYS_AT_ONCE, len(distinct), KEYS_AT_ONCE):
             await self._let_timers_run()
-            values.update(await self._get_step(distinct[start : start + MAP_STEP]))
+            values.update(await self._get_step(distinct[start : start + KEYS_AT_ONCE]))
         return values
 
     async def _get_step(self, keys: list[str]) -> dict[str, Any]:
@@ -193,7 +198,9 @@ class AsyncCache(Named):
             key: one.value for key, one in lines.items() if one.version and one.value is not None
         }
         loads = self._encoder.loads
-        return found if loads is None else {key: loads(value) for key, value in found.items()}
+        if loads is None:
+            return found
+        return dict(zip(found, await self._map(loads, list(found.values())), strict=True))
 
     async def set(self, key: str, value: Any, *, ttl: Duration | None = None) -> int:
         """Store a value and return its version. It expires after `ttl` seconds, if given.

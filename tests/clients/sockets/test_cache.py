@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import threading
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -543,14 +544,15 @@ def test_cachetools_takes_it_for_a_cache(client: coterie.Client, name: str) -> N
 def test_a_large_batch_lets_the_loop_run(
     cluster: coterie.LocalCluster, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cache_api, "MAP_STEP", 4)
+    monkeypatch.setattr(cache_api, "KEYS_AT_ONCE", 4)
     values = {str(number): b"v" for number in range(10)}
     in_this_turn: list[bytes] = []
 
     class Codec:
         def dumps(self, value: bytes) -> bytes:
             in_this_turn.append(value)
-            assert len(in_this_turn) <= 4
+            assert len(in_this_turn) == 1
+            time.sleep(cache_api.STEP_S)  # as a large value takes
             asyncio.get_running_loop().call_soon(in_this_turn.clear)
             return value
 
