@@ -1,7 +1,8 @@
 """Holds back a page of keys, or their count, while a holder may still contradict it.
 
 A backend shows a write before its invalidation is complete. A result therefore waits for the
-invalidations that were in progress when it was computed. Later writes cannot starve it.
+invalidations of its cache that were in progress when it was computed. Later writes cannot starve
+it. The query does not tell the page's range, because it moves on past expired keys.
 """
 
 from __future__ import annotations
@@ -39,8 +40,8 @@ class Listings:
         query: Any = request.operations[position]
         awaited = [
             batch
-            for (cache, key), batch in self._batches.items()
-            if cache == query.cache and not batch.is_invalidated and _covers(query, result, key)
+            for (cache, _), batch in self._batches.items()
+            if cache == query.cache and not batch.is_invalidated
         ]
         if awaited and len(self.held) < HELD_MAX:
             self.held.append(HeldListing(request, position, result, awaited))
@@ -59,9 +60,3 @@ class Listings:
         for listing in self.held:
             self._replies.add(listing.request, listing.position, failure)
         self.held.clear()
-
-
-def _covers(query: Any, result: KeyList | Sized, key: str) -> bool:
-    if not key or isinstance(result, Sized):
-        return True
-    return key > query.after and (not result.more or key <= result.keys[-1])

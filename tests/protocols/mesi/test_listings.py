@@ -2,9 +2,10 @@
 
 import pytest
 
+from coterie.protocols.mesi import machine
 from coterie.protocols.mesi.home import listings
 from coterie.protocols.mesi.home.home import LOST
-from coterie.protocols.mesi.messages import Delete, KeyList, ListKeys, Size
+from coterie.protocols.mesi.messages import Delete, KeyList, ListKeys, Set, Size
 from coterie.protocols.mesi.timing import HOME_LEASE_S
 from coterie.protocols.plugin import Request
 
@@ -79,9 +80,26 @@ def test_it_waits_for_no_later_write():
     assert harness.listed == [KeyList(tuple("ijl"), False)] and (99, 11) not in harness.results
 
 
-@pytest.mark.parametrize("query", [ListKeys(CACHE, "k"), ListKeys(CACHE, "", 1), Size("other")])
-def test_it_waits_for_no_key_outside_its_range(query):
+@pytest.mark.parametrize("query", [ListKeys("other"), Size("other")])
+def test_it_waits_for_no_other_cache(query):
     assert unacknowledged().ask(query)
+
+
+def test_it_waits_for_a_key_among_expired_ones(monkeypatch):
+    monkeypatch.setattr(machine, "STEP", 1)
+    harness = unacknowledged(volatile=True)
+    monkeypatch.setattr(harness.home.backend.volatile, "on_deadline", lambda: None)
+    for sequence, key in enumerate(["k1", "k2"], 20):
+        harness.request(Set(CACHE, key, b"v", ttl_us=1), sequence)
+    harness.run()
+    harness.tick(0.001)
+    listed = harness.ask(ListKeys(CACHE, "j"))
+    for _ in range(3):
+        harness.tick(0.001)
+        harness.run()
+    assert not listed
+    harness.tick(HOME_LEASE_S, wake=False)
+    assert listed == [KeyList(("l",), False)]
 
 
 def test_waiting_listings_are_bounded_and_end_with_the_home(monkeypatch):
