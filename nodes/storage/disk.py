@@ -281,11 +281,15 @@ class FileDisk:
         finally:
             os.close(file)
 
-    def _check_space(self, size: int) -> None:
-        """Fail early, so that retries do not keep taking the last free blocks from others."""
+    def has_room(self, size: int) -> bool:
+        """Whether so many bytes are free. True if the file system does not tell."""
         stats = os.statvfs(self.directory)
         free = stats.f_bavail if os.geteuid() else stats.f_bfree
-        if stats.f_blocks and size > free * stats.f_frsize:
+        return not stats.f_blocks or size <= free * stats.f_frsize
+
+    def _check_space(self, size: int) -> None:
+        """Fail early, so that retries do not keep taking the last free blocks from others."""
+        if not self.has_room(size):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def _file(self, name: str) -> int:

@@ -47,6 +47,9 @@ RETAINED_SEGMENTS = 16
 """For followers, the log may grow to this many full segments plus twice its snapshots. A link that
 is faster than the writes carries the snapshots before the log has grown by their size."""
 
+SPARE_SEGMENTS = 3
+"""It keeps nothing for them unless the disk has room for this many more, and for new snapshots."""
+
 OVERSIZED = 8
 """A log is worth shrinking if it has this many times the size of a first segment, and twice that
 of the snapshots that shrinking may rewrite."""
@@ -76,6 +79,7 @@ class Log:
         segment_bytes: int = 64 * MIB,
         first_segment_bytes: int = 4 * MIB,
         mode: Mode = "fsync",
+        has_room: Callable[[int], bool] = lambda size: True,
     ) -> None:
         if len(node.encode()) > 255:
             raise ValueError(f"node id {node!r} is longer than 255 bytes: choose a shorter one")
@@ -96,6 +100,8 @@ class Log:
         self.retained: Sequence[Retained] = ()
         """What followers need. Any thread may replace it."""
         self._retained_bytes = RETAINED_SEGMENTS * segment_bytes
+        self._spare_bytes = SPARE_SEGMENTS * segment_bytes
+        self._has_room = has_room
         self._disk = disk
         self._segments = Segments(disk, segment_bytes, first_segment_bytes)
         self._states: dict[GroupId, StateRecord] = {}
@@ -356,10 +362,16 @@ class Log:
         return segments.first < segments.released
 
     def _retained_segments(self) -> Iterator[int]:
-        if self._segments.bytes <= self._retained_bytes + 2 * self._snapshot_bytes():
+        if self.retained and self._may_grow():
             for retained in self.retained:
                 if segment := self._index.segment_of(retained.group, retained.index + 1):
                     yield segment
+
+    def _may_grow(self) -> bool:
+        snapshot_bytes = self._snapshot_bytes()
+        if self._segments.bytes > self._retained_bytes + 2 * snapshot_bytes:
+            return False
+        return self._has_room(self._spare_bytes + snapshot_bytes)
 
     def remove_released(self) -> None:
         """Delete obsolete segments, oldest first. Raises `DiskFailed`."""

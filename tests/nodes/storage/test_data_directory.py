@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import errno
+import os
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -14,7 +16,7 @@ from coterie.nodes.monitoring import logs
 from coterie.nodes.storage.data_directory import Storage, open_storage
 from coterie.nodes.storage.disk import DiskFull, FileDisk
 from coterie.nodes.storage.snapshots import CorruptSnapshot, file_name, new_digest
-from coterie.protocols.records import Entry, EntryRecord, Snapshot, SnapshotRecord
+from coterie.protocols.records import Entry, EntryRecord, Retained, Snapshot, SnapshotRecord
 
 CONTENT = b"some state"
 
@@ -188,3 +190,19 @@ def test_disk_errors_are_typed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(identities, "note_boot", full)
     with pytest.raises(DiskFull, match="Free some space"):
         open_storage(configuration(tmp_path / "node1"))
+
+
+def test_the_log_keeps_entries_for_a_follower_only_while_the_disk_has_room(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    storage = open_storage(configuration(tmp_path))
+    log = storage.log
+    log.retained = [Retained(1, 0)]
+    for index in range(1, 9):
+        log.write(log.encode([EntryRecord(1, Entry(index, 1, 0, 1, bytes(40_000)))]))
+    log.write(log.encode([SnapshotRecord(1, Snapshot(8, 1, 100_000, bytes(16)))]))
+    assert not log.release()
+    nearly_full = SimpleNamespace(f_blocks=1, f_frsize=1, f_bavail=250_000, f_bfree=250_000)
+    monkeypatch.setattr(os, "statvfs", lambda path: nearly_full)
+    assert log.release()
+    close(storage)
