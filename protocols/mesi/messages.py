@@ -628,7 +628,8 @@ CopiedWindow: TypeAlias = tuple[int, int, int, dict[int, VolatileResult]]
 
 
 class HandoverChunk(Message, frozen=True, tag=57):
-    """From the home of `term` to its successor: drop `removed`, then store `rows`.
+    """From the home of `term` to its successor: drop `removed`, then store `rows`, each as the most
+    recently used of its cache. Then store those of `older` that are absent, each as the least.
 
     Chunk 0 is empty; its ack shows the successor's clock.
     `attempt` tells the handovers of one home apart.
@@ -640,14 +641,18 @@ class HandoverChunk(Message, frozen=True, tag=57):
     index: int
     removed: tuple[Name, ...] = ()
     rows: tuple[CopiedRow, ...] = ()
+    older: tuple[CopiedRow, ...] = ()
 
 
 class HandoverAck(Message, frozen=True, tag=58):
+    """Without `takes_older`, the successor is of a release that ignores `HandoverChunk.older`."""
+
     group: int
     term: int
     attempt: int
     index: int
     clock_us: int
+    takes_older: bool = False
 
 
 class HandoverDone(Message, frozen=True, tag=59):

@@ -57,6 +57,10 @@ class Table(msgspec.Struct):
         if type(self.rows) is OrderedDict:
             self.rows.move_to_end(key)
 
+    def mark_oldest(self, key: str) -> None:
+        if type(self.rows) is OrderedDict:
+            self.rows.move_to_end(key, last=False)
+
 
 def memory_needed(key: str, value: bytes) -> int:
     """The most that a row can add to `Table.memory`."""

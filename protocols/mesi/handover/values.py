@@ -2,11 +2,14 @@
 
 Every row of the copy is current, unless its name is in `ValueSender.unconfirmed()`. The successor
 drops those names, so a copy that is cut short at any point has misses but no outdated value.
+
+The caches take turns, each with its most recently used values first, so such a copy keeps the most
+useful ones. The successor puts each at the old end of its eviction queue, and changes at the other.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Iterator
 
 from ...plugin import NodeId
@@ -36,9 +39,10 @@ class ValueSender:
         self._volatile = home.backend.volatile
         self._target = target
         self._attempt = attempt
-        self._uncopied = [(c, list(t.rows)) for c, t in self._volatile.machine.tables.items()]
-        self._position = 0
-        """In the keys of the last cache of `_uncopied`."""
+        tables = self._volatile.machine.tables
+        self._uncopied = deque((cache, deque(table.rows)) for cache, table in tables.items())
+        """Each cache's keys, least recently used first."""
+        self._hottest_first = False
         self._changed: OrderedDict[Name, None] = OrderedDict()
         self._in_flight: HandoverChunk | None = None
         self._first_sent_at = self._resend_at = 0.0
@@ -69,7 +73,7 @@ class ValueSender:
     def unconfirmed(self) -> tuple[Name, ...]:
         """The names that may be outdated in the copy, or their whole caches if they are many."""
         names = list(self._changed)
-        if self._in_flight is not None:
+        if self._in_flight is not None:  # A change to one of its `older` rows is in `_changed`.
             names += [*self._in_flight.removed, *(row[:2] for row in self._in_flight.rows)]
         return tuple(names if len(names) <= 4 * CHUNK_ROWS else _whole_caches(names))
 
@@ -77,6 +81,7 @@ class ValueSender:
         if self._in_flight is not None and ack.index == self._in_flight.index:
             self._in_flight = None
             self.acknowledged += 1
+            self._hottest_first = ack.takes_older
             self._ahead_us = ack.clock_us - int(self._home.port.clock() * 1e6)
 
     def send(self, now: float) -> None:
@@ -93,30 +98,32 @@ class ValueSender:
         clock_us, size = int(home.port.clock() * 1e6), 0
         removed: list[Name] = []
         rows: list[CopiedRow] = []
-        for name in self._take_names() if self.acknowledged else ():
+        older: list[CopiedRow] = []
+        for name, is_older in self._take_names() if self.acknowledged else ():
             row = machine.lookup(name)
             if row is None or 0 < row.deadline_us <= clock_us:
                 removed.append(name)
             else:
-                rows.append((*name, row.version, row.value, self._deadline_us(row, clock_us)))
+                copied = (*name, row.version, row.value, self._deadline_us(row, clock_us))
+                (older if is_older else rows).append(copied)
                 size += len(row.value)
-            if len(rows) + len(removed) >= CHUNK_ROWS or size >= CHUNK_BYTES:
+            if len(rows) + len(older) + len(removed) >= CHUNK_ROWS or size >= CHUNK_BYTES:
                 break
         index = self.acknowledged
         return HandoverChunk(
-            home.group, home.term, self._attempt, index, tuple(removed), tuple(rows)
+            home.group, home.term, self._attempt, index, tuple(removed), tuple(rows), tuple(older)
         )
 
-    def _take_names(self) -> Iterator[Name]:
+    def _take_names(self) -> Iterator[tuple[Name, bool]]:
+        """Yield each name, and whether it was used before all that its cache has in the copy."""
         while self._changed:
-            yield self._changed.popitem(last=False)[0]
+            yield self._changed.popitem(last=False)[0], False
         while self._uncopied:
-            cache, keys = self._uncopied[-1]
-            key = keys[self._position]
-            self._position = (self._position + 1) % len(keys)
-            if not self._position:
-                self._uncopied.pop()
-            yield cache, key
+            cache, keys = self._uncopied.popleft()
+            key = keys.pop() if self._hottest_first else keys.popleft()
+            if keys:
+                self._uncopied.append((cache, keys))
+            yield (cache, key), self._hottest_first
 
     def _deadline_us(self, row: Row, clock_us: int) -> int:
         if not row.deadline_us:
@@ -143,14 +150,23 @@ class ValueReceiver:
         """Store the next chunk. True if this one is to be acknowledged."""
         if chunk.index == self.stored:
             self.stored += 1
-            self.apply(chunk.removed, chunk.rows)
+            self.apply(chunk.removed, chunk.rows, chunk.older)
         return chunk.index < self.stored
 
-    def apply(self, removed: tuple[Name, ...], rows: tuple[CopiedRow, ...] = ()) -> None:
+    def apply(
+        self,
+        removed: tuple[Name, ...],
+        rows: tuple[CopiedRow, ...] = (),
+        older: tuple[CopiedRow, ...] = (),
+    ) -> None:
         machine, before = self.machine, self.machine.memory
         for name in removed:
             machine.discard(name)
         for cache, key, version, value, deadline_us in rows:
             machine.insert((cache, key), Row(version, value, deadline_us))
+        for cache, key, version, value, deadline_us in older:
+            if machine.lookup((cache, key)) is None:  # Otherwise it came as a change.
+                machine.insert((cache, key), Row(version, value, deadline_us))
+                machine.tables[cache].mark_oldest(key)
         self._memory.volatile += machine.memory - before
         self._memory.evict()

@@ -1,12 +1,15 @@
 """Planned moves of a home, complete and cut short."""
 
+import msgspec
 import pytest
 
 from coterie.protocols.errors import Code
 from coterie.protocols.mesi.handover import manager, outgoing, values
 from coterie.protocols.mesi.messages import (
+    Configure,
     DecideSettings,
     Delete,
+    HandoverAck,
     HandoverDone,
     Increment,
     LineRequests,
@@ -22,7 +25,7 @@ KEYS = "klmn"
 
 @pytest.fixture
 def harness(monkeypatch):
-    """Volatile values that take two chunks, and a holder of the first."""
+    """Volatile values that take two chunks, last used in the order n, k, l, m. "a" holds k."""
     monkeypatch.setattr(values, "CHUNK_ROWS", 2)
     harness = CacheHarness(("a", "1"), volatile=True, handovers=True)
     for sequence, key in enumerate(KEYS):
@@ -30,6 +33,8 @@ def harness(monkeypatch):
     harness.run()
     harness.read("a")
     harness.run()
+    for key in "lm":
+        assert harness.read_at_home(harness.term, key)
     return harness
 
 
@@ -80,6 +85,69 @@ def test_the_new_home_serves_all_values_at_once(harness):
     harness.set(b"new", 10)
     harness.run()
     assert harness.results[99, 10].version > harness.results[99, 3].version
+
+
+def eviction_order(harness, cache=CACHE):
+    return "".join(harness.home.backend.volatile.machine.tables[cache].rows)
+
+
+def test_the_new_home_evicts_in_the_same_order(harness):
+    harness.hand_over()
+    harness.run()
+    move(harness)
+    assert eviction_order(harness) == "nklm"
+
+
+def test_a_value_written_before_its_turn_in_the_copy_is_evicted_last(harness):
+    copy_one_chunk(harness)
+    harness.set(b"new", 10, "n")
+    harness.run()
+    harness.cut_off = ()
+    wait(harness, 0.2)
+    move(harness)
+    assert eviction_order(harness) == "klmn" and stored(harness)["n"] == b"new"
+
+
+def test_a_copy_that_is_cut_short_has_the_hottest_values_of_each_cache(harness):
+    harness.log.machine.apply(harness.log.moment, Configure("pages", False, 0, 1))
+    for sequence, key in enumerate("xyz", 10):
+        harness.request(Set("pages", key, b"v"), sequence)
+    harness.run()
+    copy_one_chunk(harness)
+    wait(harness, 0.6)
+    harness.cut_off = ()
+    move(harness)
+    assert (eviction_order(harness), eviction_order(harness, "pages")) == ("m", "z")
+
+
+def test_an_older_successor_gets_all_values_in_eviction_order(harness, monkeypatch):
+    send = harness.send
+
+    def as_released(to, message):
+        if type(message[1]) is HandoverAck:
+            message = ("handover", msgspec.structs.replace(message[1], takes_older=False))
+        assert not getattr(message[1], "older", ())
+        send(to, message)
+
+    monkeypatch.setattr(harness, "send", as_released)
+    harness.hand_over()
+    harness.run()
+    move(harness)
+    assert eviction_order(harness) == "nklm"
+
+
+def test_a_value_that_changes_while_its_first_copy_is_unacknowledged_is_a_miss(harness):
+    harness.hand_over()
+    for _ in range(3):
+        harness.deliver()
+    harness.drop()
+    harness.cut_off = ("home2",)
+    harness.set(b"new", 10, "m")
+    harness.run()
+    harness.cut_off = ()
+    move(harness)
+    wait(harness, HOME_LEASE_S + 0.05)
+    assert stored(harness) == {"l": b"old"}
 
 
 def test_writes_during_the_copy_follow(harness):
@@ -155,6 +223,8 @@ def test_the_copy_stays_within_the_memory_limit(harness):
     harness.hand_over()
     harness.run()
     assert 0 < memory.volatile <= 700
+    move(harness)
+    assert eviction_order(harness) == "lm"
 
 
 def test_an_unused_copy_is_freed(harness):
