@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from coterie.protocols.mesi.cacher.dirty import DirtyLines
 from coterie.protocols.mesi.cacher.invalidation import Invalidator
+from coterie.protocols.mesi.handover.leases import LeaseRecall
 from coterie.protocols.mesi.home.home import Home
 from coterie.protocols.mesi.home.router import Router
 from coterie.protocols.mesi.home.writes import WriteScheduler
@@ -27,6 +28,20 @@ def writer_lines_use_the_invalidation_scale(patch: Patch) -> None:
 
     patch.setattr(Router, "latest_version", with_offset)
     patch.setattr(Invalidator, "take_acks", take_acks)
+
+
+@safeguard(test="protocols/mesi/test_mixed_modes.py::test_a_failed_handover_settles_no_later_clear")
+def a_recall_has_a_floor_per_cache(patch: Patch) -> None:
+    """A handover recalls durable caches with a floor above the volatile versions."""
+    recall = LeaseRecall.__init__
+
+    def with_one_floor(self, home):
+        latest = home.port.moment(home.group).number + home.backend.volatile.offset
+        with patch.context() as inner:
+            inner.setattr(Router, "latest_version", lambda *_: latest)
+            recall(self, home)
+
+    patch.setattr(LeaseRecall, "__init__", with_one_floor)
 
 
 @safeguard(test="protocols/mesi/test_settings.py::test_a_refusal_by_one_partition_changes_none")

@@ -189,3 +189,13 @@ def an_upgrade_begins_an_era(patch: Patch) -> None:
         return upgraded
 
     patch.setattr(granting.Granter, "make_exclusive", make_exclusive)
+
+
+@safeguard(
+    test="simulation/test_real_time.py"
+    "::test_reads_wait_for_a_short_stall_that_a_transfer_keeps_out_of_the_log"
+)
+def reads_wait_for_a_deferred_mark(patch: Patch) -> None:
+    """Until a transfer ends, reads return what expired in a stall during it."""
+    never = property(lambda _: 0, lambda *_: None)
+    patch.setattr(group.Group, "deferred_mark", never, raising=False)

@@ -21,7 +21,8 @@ class LeaseRecall:
     def __init__(self, home: Home) -> None:
         self._home = home
         self._owing: dict[Holder, dict[str, int]] = {}
-        """The floor of each cache whose invalidation is unacknowledged."""
+        """The floor of each cache whose invalidation is unacknowledged. With one floor for all, a
+        late acknowledgement could settle a later clear of a cache whose versions are lower."""
         self._owned = list(home.directory.owners)
         """Yet to be recalled. The acknowledgement of a whole cache waits for no write-back."""
         self._recalled: list[Name] = []
