@@ -47,9 +47,6 @@ from .renewal import NodeOf, Renewer
 REVALIDATE_S = 0.25
 """Readers of lines whose lease has expired wait this long for its renewal, and then fetch them."""
 
-LAG_S, LAGS_MAX = 0.02, 3
-"""If the timer for that is this late, the wait starts again, up to so many times."""
-
 RETRY_S, RETRY_MAX_S = 0.1, 0.8
 """First and longest delay before an unanswered fetch is resent."""
 
@@ -122,7 +119,6 @@ class Cacher:
         self._sample_at = -FOREVER
         self._unpark_at = FOREVER
         self._sweep_at = FOREVER
-        self._lags = 0
 
     def open_lru(
         self, cache: str = "", capacity: int = 100, eviction: Eviction = "lru"
@@ -198,7 +194,7 @@ class Cacher:
                 self.completed.append((waiter.requester, entry))
             self.fetches.finish(flight)
         if not self.fetches.parked:
-            self._unpark_at, self._lags = FOREVER, 0
+            self._unpark_at = FOREVER
 
     def cancel(self, name: Name, waiter: Any) -> None:
         """Remove a reader. A fetch that was already sent continues."""
@@ -486,7 +482,9 @@ class Cacher:
         if now >= self.dirty.flush_at:
             self.dirty.release_all(keep=True)
         if now >= self._unpark_at:
-            self._end_revalidation(now)
+            self._unpark_at = FOREVER
+            for group in list(self.fetches.parked):
+                self._unpark(group)
         if now < self._scan_at:
             return
         self._scan_at = FOREVER
@@ -511,15 +509,6 @@ class Cacher:
                 self._scan_at = min(self._scan_at, flight.waiters[0].arrived_at + self._timeout_s)
         if len(self.flights) > SCAN_FREELY_MAX:
             self._scan_at = max(self._scan_at, now + SCAN_PAUSE_S * len(self.flights))
-
-    def _end_revalidation(self, now: float) -> None:
-        if now > self._unpark_at + LAG_S and self._lags < LAGS_MAX:
-            # This process is behind, so the response may be unread. Fetching would add to its load.
-            self._unpark_at, self._lags = now + REVALIDATE_S, self._lags + 1
-            return
-        for group in list(self.fetches.parked):
-            self._unpark(group)
-        self._unpark_at, self._lags = FOREVER, 0
 
     def drop(self) -> None:
         """Forget all lines, leases and requests. Message numbers keep rising."""

@@ -8,6 +8,8 @@ renewals arrive together, and share a node's turns and read rounds.
 
 One `RenewLeases` serves all homes on a node. A lease that it could not renew is requested with a
 `LineRequests`, whose sender also searches for the group's leader.
+
+Coherence rests only on `extend`. Everything else here decides which reads are hits.
 """
 
 from __future__ import annotations
@@ -50,7 +52,8 @@ class Renewer:
 
     def extend(self, lease: Lease, sent: float) -> None:
         """The home has granted the lease that was requested at `sent`."""
-        lease.until, lease.sent_at = max(lease.until, sent + LEASE_S), -FOREVER
+        lease.until = max(lease.until, sent + LEASE_S)
+        lease.sent_at = -FOREVER
         if self.check_at == FOREVER:
             self.check_at = _next_check(sent)
 
@@ -98,9 +101,12 @@ class Renewer:
         return groups
 
     def _check(self, now: float) -> None:
-        hits, self._hits = self._hits, self._lines.hits()
+        hits = self._lines.hits()
+        was_read = hits != self._hits or now < self._used_until
+        self._hits = hits
         dirty = bool(self._dirty.modified or self._dirty.pending)
-        used, last_end = dirty or hits != self._hits or now < self._used_until, -FOREVER
+        used = dirty or was_read
+        last_end = -FOREVER
         for group, lease in self._leases.items():
             last_end = max(last_end, lease.until)
             recent = now < max(lease.sent_at, lease.until - LEASE_S) + RECENT_S

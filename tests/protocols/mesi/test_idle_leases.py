@@ -5,7 +5,7 @@ import math
 import pytest
 
 from coterie.protocols.mesi import renewals
-from coterie.protocols.mesi.cacher.cacher import LAGS_MAX, REVALIDATE_S, Cacher
+from coterie.protocols.mesi.cacher.cacher import REVALIDATE_S, Cacher
 from coterie.protocols.mesi.cacher.renewal import RENEW_S
 from coterie.protocols.mesi.home import directory
 from coterie.protocols.mesi.home.home import SWEEP_S
@@ -108,16 +108,6 @@ def test_a_holder_whose_lease_ends_during_a_write_keeps_its_other_lines():
     harness.read("a", "l")
     harness.run()
     assert harness.read("a", "m").value == b"old" and harness.read("a", "k") is None
-
-
-def test_a_process_that_lags_waits_longer_for_its_renewal():
-    harness = lapsed()
-    harness.read("a")
-    for _ in range(LAGS_MAX):
-        harness.tick(2 * REVALIDATE_S)
-    assert [message[0] for _, message in harness.wire] == ["renew"]
-    harness.tick(2 * REVALIDATE_S)
-    assert harness.wire[-1][1][2].fetches
 
 
 def test_a_renewal_drops_only_the_lines_that_changed():
