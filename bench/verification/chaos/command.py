@@ -1,7 +1,7 @@
 """The `coterie chaos` command.
 
-It exits 0 if all histories are valid and the cluster converged, 1 with a diagram if a history is
-invalid, and 70 if a process crashed or the cluster did not recover.
+It exits 0 if all histories are valid and the cluster converged, 1 if a history is invalid or a
+strict run saw a violation, and 70 if a process crashed or the cluster did not recover.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from types import FrameType
 from typing import NoReturn
 
 import click
+from click.core import ParameterSource
 
 from ....bus import parsing
 from ....clients.cli.values import Seconds, ShellPath
@@ -24,9 +25,17 @@ from ....protocols.versions import CLUSTER_VERSION
 from . import release, workloads
 from .faults import KINDS
 from .mix import APIS, USERS_SINCE, Mix, draw
+from .report import Report
 from .run import Options, Run
+from .strict.events import EVENTS, WITH_ONE_DEAD
+from .strict.report import StrictReport
+from .strict.run import StrictOptions, StrictRun
+from .strict.sizes import REAL, SMALL
 
 EXIT_VIOLATED, EXIT_BROKEN = 1, 70
+
+STRICT_ONLY = ("strict", "one_dead", "real_sizes", "events")
+EVERY_MODE = ("minutes", "nodes", "seed", "data", "failures", "secure", "as_json")
 
 
 def _some(
@@ -46,7 +55,7 @@ def _some(
 
 @click.command("chaos")
 @click.option("--minutes", default=1.0, show_default=True, type=click.FloatRange(0.01))
-@click.option("--nodes", default=3, show_default=True, type=click.IntRange(1, 9))
+@click.option("--nodes", type=click.IntRange(1, 9), help="[3, or 5 with --one-dead]")
 @click.option(
     "--seed", type=click.IntRange(0), help="Seed for the mix and the fault order [random]."
 )
@@ -93,10 +102,20 @@ def _some(
 @click.option("--spill/--no-spill", default=None,
               help="Give queues so little memory that most messages go through the disk "
               "[drawn].")  # fmt: skip
+@click.option("--strict", is_flag=True,
+              help="Default settings and routine events only. "
+              "Any error or loss fails.")  # fmt: skip
+@click.option("--one-dead", is_flag=True,
+              help="Like --strict, with one of five nodes left dead.")  # fmt: skip
+@click.option("--real-sizes", is_flag=True,
+              help="In a strict run: 100,000 near lines per worker, 2,000 queues and a backlog of "
+              "128 MiB.")  # fmt: skip
+@click.option("--events", default="", callback=_some(tuple(EVENTS)), metavar="KIND,…",
+              help=f"Events of a strict run [all]: {', '.join(EVENTS)}.")  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print the report as one JSON object.")
 def chaos(
     minutes: float,
-    nodes: int,
+    nodes: int | None,
     seed: int | None,
     chosen: tuple[str, ...],
     faults: tuple[str, ...],
@@ -112,6 +131,10 @@ def chaos(
     forget_syncs: int,
     secure: bool | None,
     spill: bool | None,
+    strict: bool,
+    one_dead: bool,
+    real_sizes: bool,
+    events: tuple[str, ...],
     as_json: bool,
 ) -> NoReturn:
     """Run real nodes and clients under faults and check the clients' histories.
@@ -120,9 +143,31 @@ def chaos(
 
     As root on Linux, each process gets its own network namespace. Otherwise the faults that need
     one are skipped and listed. Only failing histories are left on disk.
+
+    A strict run draws no mix and needs no root. Its nodes have keys unless --no-secure is given,
+    and keep their data in a temporary directory. From 15 minutes on, it also fails if memory,
+    descriptors or threads grow.
     """
     if seed is None:
         seed = random.SystemRandom().randrange(1_000_000)
+    nodes = nodes or (5 if one_dead else 3)
+    _refuse_other_modes_flags(strict=strict or one_dead)
+    if strict or one_dead:
+        keys = secure is not False
+        strict_options = StrictOptions(
+            minutes=minutes,
+            nodes=nodes,
+            seed=seed,
+            sizes=REAL if real_sizes else SMALL,
+            events=_events(events, nodes, keys=keys, one_dead=one_dead),
+            one_dead=one_dead,
+            keys=keys,
+            directory=data,
+            failures=failures.absolute(),
+        )
+        signal.signal(signal.SIGTERM, _interrupt)
+        _echo(f"chaos: {nodes} nodes, seed {seed}, {', '.join(strict_options.events)}")
+        _exit(StrictRun(strict_options, _echo).go(), as_json=as_json)
     if upgrade_from is None and faults and "upgrade" not in faults:
         upgrade_from = "none"
     first_version, source = _origin(upgrade_from)
@@ -141,10 +186,39 @@ def chaos(
         mix, forget_syncs,
     )  # fmt: skip
     signal.signal(signal.SIGTERM, _interrupt)
-    click.echo(f"chaos: {nodes} nodes, seed {seed}, {', '.join(chosen)}", err=True)
-    report = Run(options, lambda text: click.echo(text, err=True)).go()
+    _echo(f"chaos: {nodes} nodes, seed {seed}, {', '.join(chosen)}")
+    _exit(Run(options, _echo).go(), as_json=as_json)
+
+
+def _echo(text: str) -> None:
+    click.echo(text, err=True)
+
+
+def _exit(report: Report | StrictReport, *, as_json: bool) -> NoReturn:
     click.echo(json.dumps(report.as_dict()) if as_json else report.text())
     sys.exit({"violated": EXIT_VIOLATED, "broken": EXIT_BROKEN}.get(report.result, 0))
+
+
+def _refuse_other_modes_flags(*, strict: bool) -> None:
+    context = click.get_current_context()
+    for parameter in context.command.params:
+        name = parameter.name or ""
+        given = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
+        if given and name not in EVERY_MODE and (name in STRICT_ONLY) != strict:
+            rule = "cannot be used with" if strict else "needs"
+            raise click.UsageError(f"{parameter.opts[0]} {rule} --strict or --one-dead")
+
+
+def _events(chosen: tuple[str, ...], nodes: int, *, keys: bool, one_dead: bool) -> tuple[str, ...]:
+    """The chosen events of a strict run, or all that fit it."""
+    nodes_min = 5 if one_dead else 3
+    if nodes < nodes_min:
+        raise click.BadParameter(f"this mode needs at least {nodes_min}", param_hint="--nodes")
+    possible = WITH_ONE_DEAD if one_dead else tuple(EVENTS)
+    possible = tuple(kind for kind in possible if keys or kind != "rotate-keys")
+    if not set(chosen) <= set(possible):
+        raise click.BadParameter(f"this mode has {', '.join(possible)}", param_hint="--events")
+    return chosen or possible
 
 
 def _origin(text: str | None) -> tuple[int | None, str]:

@@ -12,6 +12,12 @@ from .mix import Mix
 from .workloads.base import CheckResult, added
 
 
+def row(head: str, counts: Mapping[str, int]) -> list[str]:
+    """A line of counts, or none if there are no counts."""
+    summary = ", ".join(f"{count} {name}" for name, count in counts.items())
+    return [f"{head:<12}{summary}"] if summary else []
+
+
 class Report(msgspec.Struct):
     """Totals of all rounds. `result` is "linearizable", "violated" or "broken" (a process failed or
     the cluster did not recover). `lacking` lists the faults that could not run, and
@@ -84,10 +90,6 @@ class Report(msgspec.Struct):
         )
 
     def text(self) -> str:
-        def row(head: str, counts: dict[str, int]) -> list[str]:
-            summary = ", ".join(f"{count} {name}" for name, count in counts.items())
-            return [f"{head:<12}{summary}"] if summary else []
-
         lines = [
             f"{self.result}: {self.nodes} nodes, {self.seconds / 60:.1f} minutes, "
             f"{self.rounds} rounds, seed {self.seed}, disk: {self.on_disk}",

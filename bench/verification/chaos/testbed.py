@@ -13,10 +13,11 @@ from concurrent.futures import ThreadPoolExecutor
 from ....clients.errors import CoterieError
 from ..histories.store_losses import Loss
 from .client_pool import ClientPool
-from .cluster import WAIT_S, ChaosCluster
+from .cluster import ChaosCluster
 from .log import now
 from .mix import PARTITIONS
 from .network import Network
+from .observed import WAIT_S
 from .redis_servers import RedisServers
 from .workloads.base import key_in
 
@@ -163,10 +164,10 @@ class Testbed:
             self.release(index)
 
 
-def wait_until(failure: str, problem: Callable[[], str]) -> None:
+def wait_until(failure: str, problem: Callable[[], str], poll_s: float = 0.1) -> None:
     """Poll until `problem` returns "". Raises `Broken`."""
     deadline = time.monotonic() + CONVERGE_S
     while found := problem():
         if time.monotonic() > deadline:
             raise Broken(f"{failure} after {CONVERGE_S:g} s: {found}")
-        time.sleep(0.1)
+        time.sleep(poll_s)

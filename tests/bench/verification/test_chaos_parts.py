@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from coterie.bench.verification.chaos import faults, workloads
-from coterie.bench.verification.chaos.cluster import _behind
 from coterie.bench.verification.chaos.damage import flip, power_off, truncate
 from coterie.bench.verification.chaos.node import FORGETS, UndoLogDisk, read_undo_log, undo_log_path
+from coterie.bench.verification.chaos.observed import _behind
 from coterie.bench.verification.chaos.report import Report
 from coterie.bench.verification.chaos.switch import DELAYED_MAX, Link, Switch
 from coterie.bench.verification.chaos.workloads.base import CheckResult, padded, text_of

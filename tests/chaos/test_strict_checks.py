@@ -1,0 +1,231 @@
+"""Each kind of violation fails a strict run, and so does growth."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import threading
+from types import SimpleNamespace
+from unittest.mock import MagicMock
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+
+from coterie import DirtyLost, Empty, LockLost, SessionExpired, StaleLease, Unavailable
+from coterie.bench.verification.chaos import command
+from coterie.bench.verification.chaos.strict import checks, growth
+from coterie.bench.verification.chaos.strict.activities import Activities
+from coterie.bench.verification.chaos.strict.checks import Numbered
+from coterie.bench.verification.chaos.strict.growth import Samples, Usage
+from coterie.bench.verification.chaos.strict.http_caller import HttpCaller
+from coterie.bench.verification.chaos.strict.messages import Assignment, Violation
+from coterie.bench.verification.chaos.strict.report import FAILURES_MAX, StrictReport
+from coterie.bench.verification.chaos.strict.run import StrictRun
+from coterie.bench.verification.chaos.strict.sizes import REAL, SMALL
+from coterie.bench.verification.chaos.strict.worker import Worker
+
+ASSIGNMENT = Assignment(name="worker1", worker=0, sizes=SMALL, seed=1, keys="", token="")
+TIMELINE = [(0.0, "start"), (1.0, "stop node2"), (float("inf"), "start node2")]
+
+
+def new_report():
+    return StrictReport(nodes=3, seed=1, sizes=SMALL)
+
+
+@pytest.fixture
+def kinds(capfdbinary):
+    """Run a step as a client process would, and return the kinds that the report then has."""
+
+    def kinds(step, *arguments):
+        with Activities("worker1").checking("a step"):
+            step(*arguments)
+        report = new_report()
+        for line in capfdbinary.readouterr().out.splitlines():
+            text = report.add(msgspec.json.decode(line, type=Violation), TIMELINE)
+            assert 'after "stop node2"' in text and text in report.text()
+        assert report.result == ("violated" if report.violations else "clean")
+        return list(report.violations)
+
+    return kinds
+
+
+@pytest.mark.parametrize(
+    ("error", "kind"),
+    [
+        (Unavailable("no leader"), "error"),
+        (ConnectionResetError(), "error"),
+        (LockLost("lost"), "lost lock"),
+        (SessionExpired("expired"), "lost lock"),
+        (StaleLease("stale"), "redelivery"),
+        (DirtyLost("lost"), "lost write-back"),
+    ],
+)
+def test_any_exception_is_a_violation(kinds, error, kind):
+    assert kinds(MagicMock(side_effect=error)) == [kind]
+
+
+def test_an_error_that_a_client_only_logs_is_a_violation(kinds):
+    logger = logging.Logger("client")
+    logger.addHandler(Activities("worker1"))
+    assert kinds(logger.warning, "slow") == []
+    assert kinds(logger.error, "failed") == ["error"]
+
+
+def test_an_error_in_a_nodes_log_is_a_violation_once():
+    options = SimpleNamespace(nodes=3, seed=1, sizes=SMALL, directory=None, keys=False)
+    run = StrictRun(options, print)
+    log = "time=1 level=warning msg=slow\ntime=2 level=error msg=failed\n"
+    run._cluster = SimpleNamespace(indexes=[0], log=lambda _: log, name=lambda _: "node1")
+    run._check_logs()
+    run._check_logs()
+    assert run.report.violations == {"error": 1}
+
+
+@pytest.mark.parametrize(
+    ("cache", "value", "expected"),
+    [
+        ("durable", b"6", []),
+        ("durable", b"5", ["wrong value"]),
+        ("volatile", b"5", ["wrong value"]),
+        ("volatile", None, ["volatile miss"]),
+        ("write-back", b"overwritten", ["lost write-back"]),
+    ],
+)
+def test_a_turn_must_find_the_previous_turns_values(kinds, cache, value, expected):
+    values = {"counters": b"6", "durable": b"6", "volatile": b"6", "write-back": b"6", cache: value}
+    client = MagicMock()
+    client.cache().incr.return_value = 7
+    caches = {name: MagicMock(**{"get.return_value": one}) for name, one in values.items()}
+    assert kinds(checks.take_turn, client, caches, 0) == expected
+
+    def respond(method, path, body=b""):
+        if path.startswith("/cache/"):
+            return values[path.split("/")[2]]
+        return b'{"session": "s", "token": 1}'
+
+    caller = HttpCaller(ASSIGNMENT, Activities("visitors"))
+    caller._request = respond
+    assert kinds(caller._take_turn) == expected
+
+
+def test_one_missing_line_in_a_batch_is_a_volatile_miss(kinds):
+    cache = MagicMock(**{"get_many.return_value": {"a": checks.line_value("a")}})
+    assert kinds(checks.read_lines, "volatile", cache, ["a"]) == []
+    assert kinds(checks.read_lines, "volatile", cache, ["a", "b"]) == ["volatile miss"]
+
+
+def test_messages_must_come_once_whole_and_in_order(kinds):
+    numbered = Numbered("jobs")
+    bodies = [numbered.next_body() for _ in range(5)]
+    assert kinds(numbered.check, bodies[0], 1) == []
+    assert kinds(numbered.check, bodies[0], 1) == ["redelivery"]
+    assert kinds(numbered.check, bodies[1], 2) == ["redelivery"]
+    assert kinds(numbered.check, bodies[3], 1) == ["lost message"]
+    assert kinds(numbered.check, bodies[4][:-1], 1) == ["wrong value"]
+    client = MagicMock()
+    client.queue().get.side_effect = Empty("none")
+    assert kinds(checks.pass_message, client, numbered) == ["lost message"]
+
+
+@pytest.mark.parametrize(("lost", "rival_wins"), [(False, False), (True, False), (False, True)])
+def test_a_held_lock_must_stay_held(kinds, lost, rival_wins):
+    client = MagicMock()
+    client.lock().lost = lost
+    client.lock().acquire.return_value = rival_wins
+    client.lock().release.side_effect = LockLost("lost") if lost else None
+    worker = Worker(client, ASSIGNMENT, Activities("worker1"))
+    assert kinds(worker._check_held) == (["lost lock"] if lost or rival_wins else [])
+
+
+def test_the_report_counts_every_violation_and_describes_the_first():
+    report = new_report()
+    for _ in range(FAILURES_MAX + 5):
+        report.add(Violation(2.0, "worker1", "error", "failed"), TIMELINE)
+    assert (report.violations, len(report.failures)) == ({"error": FAILURES_MAX + 5}, FAILURES_MAX)
+
+
+def judged(value_at, resource="memory_kib", minutes=30):
+    samples = Samples()
+    for second in range(90):
+        samples.add(second, "node1", Usage(100, 100, 100)._replace(**{resource: value_at(second)}))
+    report = new_report()
+    report.add_growth(samples.growth(90), minutes)
+    return report
+
+
+@pytest.mark.parametrize("resource", Usage._fields)
+def test_growth_of_five_percent_fails(resource):
+    report = judged(lambda second: 105 if second >= 60 else 100, resource)
+    assert report.result == "violated"
+    assert report.failures == [f"growth in node1: {resource} 100 → 105 (+5.0%)"]
+    assert judged(lambda second: 104.9 if second >= 60 else 100, resource).result == "clean"
+
+
+def test_warming_up_and_a_brief_peak_are_not_growth():
+    assert judged(lambda second: 1 + min(second, 30)).result == "clean"
+    assert judged(lambda second: 900 if second == 80 else 100).result == "clean"
+
+
+def test_a_short_run_shows_its_growth_and_says_that_it_is_not_judged():
+    report = judged(lambda second: 1 + second, minutes=2)
+    assert report.result == "clean" and "not judged" in report.text() and "%" in report.text()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_usage_sees_memory_descriptors_and_threads():
+    before = growth.usage(os.getpid())
+    ended = threading.Event()
+    threads = [threading.Thread(target=ended.wait) for _ in range(20)]
+    descriptors = [os.open(os.devnull, os.O_RDONLY) for _ in range(100)]
+    memory = b"x" * (64 << 20)
+    for thread in threads:
+        thread.start()
+    after = growth.usage(os.getpid())
+    ended.set()
+    for descriptor in descriptors:
+        os.close(descriptor)
+    assert after.memory_kib > before.memory_kib + len(memory) / 2048
+    assert after.descriptors > before.descriptors and after.threads > before.threads
+
+
+@pytest.fixture
+def invoke(monkeypatch):
+    """Run the command without a cluster. Its run ends with a given result."""
+
+    def invoke(*arguments, result="clean"):
+        run = MagicMock()
+        run().go.return_value = msgspec.structs.replace(new_report(), result=result)
+        monkeypatch.setattr(command, "StrictRun", run)
+        monkeypatch.setattr(command.signal, "signal", lambda *_: None)
+        return CliRunner().invoke(command.chaos, arguments), run.call_args.args[:1]
+
+    return invoke
+
+
+@pytest.mark.parametrize(("result", "code"), [("clean", 0), ("violated", 1), ("broken", 70)])
+def test_the_result_decides_the_exit_code(invoke, result, code):
+    assert invoke("--strict", result=result)[0].exit_code == code
+
+
+def test_the_flags_choose_nodes_sizes_and_events(invoke):
+    _, (options,) = invoke("--strict", "--real-sizes")
+    assert (options.nodes, options.sizes, options.keys) == (3, REAL, True)
+    assert "rotate-keys" in options.events
+    _, (options,) = invoke("--one-dead")
+    assert (options.nodes, options.one_dead) == (5, True) and "restart" not in options.events
+
+
+@pytest.mark.parametrize(
+    ("arguments", "words"),
+    [
+        ("--strict --faults kill", "--faults cannot be used with --strict"),
+        ("--real-sizes", "--real-sizes needs --strict"),
+        ("--one-dead --nodes 3", "at least 5"),
+        ("--strict --no-secure --events rotate-keys", "this mode has restart"),
+    ],
+)
+def test_flags_that_would_have_no_effect_are_refused(invoke, arguments, words):
+    ran, options = invoke(*arguments.split())
+    assert ran.exit_code != 0 and words in ran.output and not options
