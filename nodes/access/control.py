@@ -132,7 +132,7 @@ class AccessControl:
             return self._admit_unknown(request, key, current)
         user = rights.user
         if not current and user.id >= scopes.FIRST_USER and not self._is_harmless(request):
-            self._refused.append((request, [OUT_OF_DATE] * len(request.operations)))
+            self.refuse(request, OUT_OF_DATE)
             return None
         if not user.admin:
             request = self._permitted(rights, request)
@@ -146,6 +146,11 @@ class AccessControl:
             request.session = 0  # only group 0 can verify it
         return request
 
+    def refuse(self, request: Request, failure: Failure) -> None:
+        """Respond to a request that was not admitted. Its client id names no user, so the response
+        must bypass the filter in `finish`."""
+        self._refused.append((request, [failure] * len(request.operations)))
+
     def _is_harmless(self, request: Request) -> bool:
         """Discovery and `coterie status` must work without a quorum."""
         return all(self._permissions.get(type(one)) is ANY_USER for one in request.operations)
@@ -157,8 +162,7 @@ class AccessControl:
         if current:
             reason = "the HTTP user was removed" if self._trusted(key) else f"no user has key {key}"
             self.audit.denied("", label_of(type(request.operations[0])), reason)
-        failure = UNKNOWN_USER if current else OUT_OF_DATE
-        self._refused.append((request, [failure] * len(request.operations)))
+        self.refuse(request, UNKNOWN_USER if current else OUT_OF_DATE)
         return None
 
     def _permitted(self, rights: Rights, request: Request) -> Request:

@@ -83,6 +83,7 @@ class Access(Protocol):
     """Permission checks; see `nodes/access/control.py`."""
 
     def admit(self, request: Request) -> Request | None: ...
+    def refuse(self, request: Request, failure: Failure) -> None: ...
     def notification(self, client: ClientId, notification: Notification) -> Notification | None: ...
     def finish(self, effects: Effects) -> None: ...
 
@@ -213,11 +214,14 @@ class Engine:
             self._scheduler.wake(request.plugin)
             plugin.on_request(request)
             return
-        self.refuse(request, failure)
+        self._effects.responses.append((request, [failure] * len(request.operations)))
 
     def refuse(self, request: Request, failure: Failure) -> None:
-        """Respond to each of a request's operations with `failure`."""
-        self._effects.responses.append((request, [failure] * len(request.operations)))
+        """In place of `on_request`, respond to each of a request's operations with `failure`."""
+        if self.access is not None:
+            self.access.refuse(request, failure)
+        else:
+            self._effects.responses.append((request, [failure] * len(request.operations)))
 
     def disk_full(self) -> bool:
         return self.refusing is not None and self.refusing.code is Code.DISK_FULL

@@ -16,6 +16,7 @@ from coterie.nodes.gateway import routing
 from coterie.nodes.gateway import users as http_users
 from coterie.nodes.gateway.errors import HttpError
 from coterie.nodes.gateway.server import Gateway, GatewayOptions
+from coterie.nodes.server.fair_queue import REFUSED
 from coterie.protocols import scopes
 from coterie.protocols.coordination import messages as coordination
 from coterie.protocols.errors import Code
@@ -422,3 +423,12 @@ def test_a_denial_is_logged_under_the_released_label(node, user):
     node.call(user, receive("secret"))
     node.call(user, queue.GetStats("secret", exact=True))
     assert [fields["action"] for _, fields in node.log] == ["Attend", "Look"]
+
+
+def test_a_query_refused_for_overload_is_not_taken_for_a_removed_users():
+    node = Node()
+    random_id = 0x1234_5678_9ABC_DEF0
+    request = Request("mesi", random_id, 0, 1, 0, 10**8, [1], [mesi.Size("open")], "ann")
+    node.engine.begin(node.engine.now)
+    node.engine.refuse(request, REFUSED)
+    assert node.engine.end().responses == [(request, [REFUSED])]
