@@ -26,7 +26,7 @@ class _Launcher(Launcher):
 
     def copy_key(self, index: int) -> Path:
         own = self.directory / f"{self.plans[index].name}.key"
-        key_files.save(own, key_files.load(self.directory / NODE_KEY), replace=True)
+        key_files.save(own, key_files.load(self.directory / NODE_KEY), replace=own.exists())
         return own
 
 

@@ -81,7 +81,8 @@ class Worker:
             list(pool.map(lambda q: self._client.queue(q.queue).put(q.next_body()), self._queues))
         for name in self._lines:
             for batch in self._batches(name):
-                self._read(name, batch)
+                with self._activities.checking("first read"):
+                    self._read(name, batch)
 
     def _batches(self, name: str) -> Iterator[range]:
         lines = range(self._lines[name])
