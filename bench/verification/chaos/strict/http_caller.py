@@ -25,9 +25,9 @@ class HttpCaller:
 
     def activities(self) -> list[Activity]:
         return [
-            Activity("HTTP turns", 0.7, self._take_turn),
-            Activity("HTTP messages", 0.7, self._pass_message),
-            Activity("dashboard", 0.4, self._look),
+            Activity("HTTP turns", 0.3, self._take_turn),
+            Activity("HTTP messages", 0.4, self._pass_message),
+            Activity("dashboard", 0.2, self._look),
         ]
 
     def _request(self, method: str, path: str, body: bytes | dict[str, Any] = b"") -> bytes | None:

@@ -20,8 +20,8 @@ from .sizes import BACKLOG_BODY_BYTES, WORKERS
 TURNS = "turns"
 BATCH_LINES = 250
 BATCH_MESSAGES = 64
-FLUSH_EVERY = 40
-JOB_S = 0.4
+FLUSH_EVERY = 20
+JOB_S = 1.0
 
 
 class Worker:
@@ -59,14 +59,14 @@ class Worker:
         with self._client.queue(self._jobs.queue).consume(self._run_job):
             self._activities.run(
                 [
-                    Activity("held lock", 1, self._check_held),
-                    Activity(TURNS, 1.5, self._take_turn),
-                    Activity("durable lines", 6, partial(read, DURABLE)),
-                    Activity("volatile lines", 1, partial(read, VOLATILE)),
-                    Activity("write-backs", 10, self._write),
-                    Activity("queues", 3, lambda: pass_message("messages", next(queues))),
-                    Activity("backlog", 2, partial(pass_message, "from disk", self._backlog)),
-                    Activity("jobs", 1, self._put_job),
+                    Activity("held lock", 0.5, self._check_held),
+                    Activity(TURNS, 0.7, self._take_turn),
+                    Activity("durable lines", 4, partial(read, DURABLE)),
+                    Activity("volatile lines", 0.7, partial(read, VOLATILE)),
+                    Activity("write-backs", 4, self._write),
+                    Activity("queues", 1.7, lambda: pass_message("messages", next(queues))),
+                    Activity("backlog", 0.7, partial(pass_message, "from disk", self._backlog)),
+                    Activity("jobs", 0.5, self._put_job),
                 ]
             )
             self._await_jobs()
