@@ -13,12 +13,9 @@ from ..testbed import Broken, wait_until
 from . import data
 from .clients import Clients
 from .cluster import StrictCluster
-from .messages import EVERYTHING
+from .messages import EVERYTHING, VETERAN
 from .sizes import Sizes
 from .worker import TURNS
-
-VETERAN = 0
-"""This node is never restarted or removed, so that nothing hides a leak."""
 
 PAUSE_S = (0.1, 0.95)
 POLL_S = 0.5

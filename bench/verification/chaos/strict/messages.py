@@ -6,6 +6,9 @@ import msgspec
 
 from .sizes import Sizes
 
+VETERAN = 0
+"""This node is never restarted or removed, so that nothing hides a leak."""
+
 
 class Assignment(msgspec.Struct, frozen=True, kw_only=True):
     """A process's argument. `worker` is None for the process of short-lived and HTTP clients."""

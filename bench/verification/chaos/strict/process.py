@@ -10,7 +10,7 @@ import msgspec
 from .....clients.sync import Client
 from .activities import Activities
 from .http_caller import HttpCaller
-from .messages import Assignment
+from .messages import VETERAN, Assignment
 from .visitors import visitors
 from .worker import Worker
 
@@ -24,9 +24,11 @@ def main(assignment: Assignment) -> None:
         caller = HttpCaller(assignment, activities)
         activities.run([*visitors(assignment, activities), *caller.activities()])
         return
+    # A client never forgets the endpoints that it was given, so only the lasting one is.
+    endpoint = activities.orders.endpoints[VETERAN]
     with (
         activities.checking("start or end"),
-        Client(activities.orders.endpoints, name=assignment.name, keys=assignment.keys) as client,
+        Client(endpoint, name=assignment.name, keys=assignment.keys) as client,
     ):
         Worker(client, assignment, activities).run()
 

@@ -23,9 +23,9 @@ from . import data
 from .checks import ERROR
 from .clients import ClientProcess, Clients
 from .cluster import StrictCluster
-from .events import EVENTS, VETERAN, Operator
+from .events import EVENTS, Operator
 from .growth import Samples
-from .messages import Assignment, Violation
+from .messages import VETERAN, Assignment, Violation
 from .report import StrictReport
 from .sizes import WORKERS, Sizes
 
