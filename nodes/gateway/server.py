@@ -1,7 +1,7 @@
 """The HTTP server: checks each request, routes it and writes the response.
 
 Every request gets a success or a typed error. HTTP traffic cannot stall the node's event loop:
-bodies are small, every wait is bounded, and a disconnect cancels the request.
+handlers start in slices of time, every wait is bounded, and a disconnect cancels the request.
 """
 
 from __future__ import annotations
@@ -45,6 +45,7 @@ from .guard import authenticate, check_origin, check_token
 from .idempotency import IdempotencyCache
 from .locks import LockRoutes
 from .openapi import document
+from .pacing import BULK_BYTES, BulkWindow, Pacer
 from .permissions import ADMIN, FILTERED, PERMISSIONS, PUBLIC
 from .queues import QueueRoutes
 from .routing import Request, Response, Route, routes_of
@@ -149,6 +150,8 @@ class Gateway:
         about.document = lambda: document(routes, VERSION, bool(options.token or access))
         self._encode = msgspec.json.Encoder().encode
         self._in_flight = 0
+        self._pacer = Pacer()
+        self._bulk = BulkWindow()
         self._responses: Counter[int] = Counter()
         self._acceptor: Acceptor | None = None
         self._listener: Listener | None = None
@@ -245,9 +248,16 @@ class Gateway:
         target = target._replace(rest=rest)
         query = route.parse_query(target.query)
         checked = Request(route.method, target, headers, body, message, rights, query)
-        if self._users is not None and rights is not NODE and route.path in self._proxied:
-            return await self._users.handle(route, checked)
-        return await route.handler(checked)
+        if len(body) <= BULK_BYTES:
+            return await self._run(route, checked)
+        async with self._bulk.room(len(body)):
+            return await self._run(route, checked)
+
+    async def _run(self, route: Route, request: Request) -> Response:
+        await self._pacer.wait((route.method, route.path))
+        if self._users is not None and request.rights is not NODE and route.path in self._proxied:
+            return await self._users.handle(route, request)
+        return await route.handler(request)
 
     def _authorize(self, request: web.BaseRequest, route: Route | None) -> Rights:
         """Return the caller. Raises `HttpError`."""

@@ -1,0 +1,97 @@
+"""Keeps a flood of HTTP requests from delaying the node's turns, or other requests."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Hashable
+from itertools import chain, islice, zip_longest
+from time import monotonic
+
+from .errors import HttpError
+
+SLICE_S = 0.005
+"""An iteration of the loop starts no further handler after this long."""
+
+WOKEN_MAX = 32
+"""Waiting requests that may try to start in one iteration."""
+
+BULK_BYTES = 16 << 10
+BULK_IN_FLIGHT_BYTES = 8 << 20
+BULK_WAIT_S = 10.0
+
+
+class Pacer:
+    """Starts handlers in slices of time, between which the node runs. Routes take turns."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[Hashable, dict[asyncio.Event, None]] = {}
+        """By route, the next one first."""
+        self._until: float | None = None
+        """The end of the current slice."""
+        self._scheduled = False
+
+    async def wait(self, route: Hashable) -> None:
+        """Return when the caller may run up to its next `await`."""
+        if not self._waiting and self._has_time():
+            return
+        woken = asyncio.Event()
+        lane = self._waiting.setdefault(route, {})
+        lane[woken] = None
+        try:
+            while await woken.wait() and not self._has_time():
+                woken.clear()
+        finally:
+            del lane[woken]
+            del self._waiting[route]
+            if lane:
+                self._waiting[route] = lane
+
+    def _has_time(self) -> bool:
+        if self._until is not None:
+            return monotonic() < self._until
+        self._until = monotonic() + SLICE_S
+        self._schedule()
+        return True
+
+    def _schedule(self) -> None:
+        if not self._scheduled:
+            self._scheduled = True
+            asyncio.get_running_loop().call_soon(self._end_slice)
+
+    def _end_slice(self) -> None:
+        self._scheduled = False
+        self._until = None
+        if self._waiting:
+            in_turns = chain.from_iterable(zip_longest(*self._waiting.values()))
+            for woken in islice(filter(None, in_turns), WOKEN_MAX):
+                woken.set()
+            self._schedule()
+
+
+class BulkWindow:
+    """Bounds the large bodies in the gateway's client, where small writes wait behind them."""
+
+    def __init__(self) -> None:
+        self._in_flight_bytes = 0
+        self._first = asyncio.Lock()
+        """Held by the request that is next."""
+        self._freed = asyncio.Event()
+
+    @contextlib.asynccontextmanager
+    async def room(self, size: int) -> AsyncIterator[None]:
+        """Raises `HttpError` if there is no room in time."""
+        try:
+            async with asyncio.timeout(BULK_WAIT_S), self._first:
+                while self._in_flight_bytes >= BULK_IN_FLIGHT_BYTES:
+                    self._freed.clear()
+                    await self._freed.wait()
+        except TimeoutError:
+            text = f"the request waited for {BULK_WAIT_S:g} s behind other large ones; retry later"
+            raise HttpError(429, "Busy", text) from None
+        self._in_flight_bytes += size
+        try:
+            yield
+        finally:
+            self._in_flight_bytes -= size
+            self._freed.set()
