@@ -25,6 +25,21 @@ _ITEMS: dict[type[Any], Callable[[Any], int]] = {
 }
 _BATCHES = frozenset(_ITEMS)
 
+
+def _fill_bytes(message: Any) -> int:
+    return sum([len(fill.value) for fill in message.grants.fills if fill.value])
+
+
+_VALUE_BYTES: dict[type[Any], Callable[[Any], int]] = {
+    mesi.Entry: lambda entry: len(entry.value),
+    mesi.Entries: lambda many: sum([len(one.value) for one in many.entries if one is not None]),
+    mesi.Taken: lambda taken: len(taken.value),
+    mesi.NearResponse: _fill_bytes,
+    mesi.NearNotification: _fill_bytes,
+    mesi.NodeResponse: _fill_bytes,
+}
+_WITH_VALUES = frozenset(_VALUE_BYTES)
+
 _URGENT = frozenset(
     (
         session.Describe,
@@ -46,6 +61,13 @@ def cost_of(operations: Sequence[Any], size: int) -> int:
         items = sum([_ITEMS[type(one)](one) for one in operations if type(one) in _BATCHES])
         cost += items // ITEMS_PER_COST
     return cost
+
+
+def value_bytes(messages: Sequence[Any]) -> int:
+    """The size of the cached values in a node's outgoing messages."""
+    if _WITH_VALUES.isdisjoint(map(type, messages)):
+        return 0
+    return sum([_VALUE_BYTES[type(one)](one) for one in messages if type(one) in _WITH_VALUES])
 
 
 def is_urgent(operation: Any) -> bool:

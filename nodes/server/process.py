@@ -137,6 +137,9 @@ class NodeProcess:
             on_request=clients.record,
         )
         self._requests = self._receiver.requests
+        self._sender = Sender(
+            self._codec, self._sockets, self._counters, monotonic_s, self._requests.charge
+        )
         self._key_watcher = KeyWatcher(self._sockets)
         self._disk_thread = DiskThread(loop.call_soon_threadsafe)
         self._housekeeping = Housekeeping(
@@ -179,9 +182,7 @@ class NodeProcess:
             clock=monotonic_s,
             schedule=self._schedule,
             receive=self._receiver.receive,
-            send=Sender(
-                self._codec, self._sockets, self._counters, monotonic_s, self._requests.charge
-            ).send,
+            send=self._sender.send,
             writer=self._writer,
             maintenance=self._maintenance,
             space=self._space,
@@ -357,7 +358,8 @@ class NodeProcess:
         ended = monotonic_s()
         self._counters.turn(ended - began, operations)
         self._sockets.in_turn = False
-        if self._sockets.pending() or self._requests.has_work(self.engine):
+        has_backlog = self._sender.has_work() or self._requests.has_work(self.engine)
+        if self._sockets.pending() or has_backlog:
             self._schedule()
         self._set_timer(ended)
 

@@ -16,6 +16,7 @@ from ...protocols.plugin import Failure, Message, Notification, Request, Result
 from ..engine.engine import Effects, Engine
 from ..monitoring import logs
 from ..monitoring.counters import Counters
+from .bulk_output import BulkOutput
 
 CHARGED_BYTES = 64 * 1024
 """A smaller response costs little beside its request."""
@@ -49,9 +50,16 @@ class Sender:
         self._counters = counters
         self._clock = clock
         self._numbering = Numbering()
+        self._bulk = BulkOutput()
+
+    def has_work(self) -> bool:
+        """Whether output waits for another turn."""
+        return self._bulk.waiting_bytes > 0
 
     def send(self, engine: Engine, effects: Effects) -> None:
         """Send the output of one turn, peers first."""
+        if dropped := self._bulk.pace(effects):
+            self._counters.dropped["send_full"] += dropped
         if effects.messages:
             self.send_peers(engine, effects.messages)
         if effects.published:

@@ -1,0 +1,83 @@
+"""A turn sends a bounded amount of cached values, however many reads complete in it."""
+
+from collections import defaultdict
+from types import SimpleNamespace
+
+import pytest
+
+from coterie.clients.runtime.wire_codec import codec_for
+from coterie.nodes.engine.engine import Effects
+from coterie.nodes.monitoring.counters import Counters
+from coterie.nodes.server import bulk_output
+from coterie.nodes.server.sender import Sender
+from coterie.protocols.mesi import messages as mesi
+from coterie.protocols.plugin import Request
+
+MIB = 1 << 20
+PER_TURN = bulk_output.TURN_BYTES // MIB
+LARGE = mesi.Entry(1, bytes(MIB))
+GRANTS = mesi.LineGrants(1, 1, fills=(mesi.Fill("c", "k", 0, 1, 1, 1, bytes(MIB)),))
+ENGINE = SimpleNamespace(
+    identity=SimpleNamespace(cluster=1, node="n1", incarnation=1),
+    log=SimpleNamespace(recorded_incarnation=lambda node: 1),
+)
+
+
+class Node:
+    def __init__(self):
+        self.counters = Counters()
+        self.sender = Sender(codec_for([]), self, self.counters, float)
+
+    def send_client(self, receiver, *frames):
+        self.sent[receiver] += sum(map(len, frames))
+
+    send_peer = send_client
+
+    def turn(self, **effects):
+        """Return the whole MiB sent, by receiver."""
+        self.sent = defaultdict(int)
+        self.sender.send(ENGINE, Effects(**effects))
+        return {receiver: size // MIB for receiver, size in self.sent.items()}
+
+    def drain(self):
+        turns = []
+        while self.sender.has_work():
+            turns.append(self.turn())
+        return turns
+
+
+def responses(route, result, count):
+    request = Request("mesi", 1, 0, 0, 0, 0, [1], [mesi.Read("c", "k")], route)
+    return [(request, [result])] * count
+
+
+@pytest.mark.parametrize(
+    "effects",
+    [
+        {"responses": responses("a", LARGE, 3 * PER_TURN)},
+        {"responses": responses("a", mesi.Entries((None, LARGE)), 3 * PER_TURN)},
+        {"responses": responses("a", mesi.Taken(True, bytes(MIB), 1), 3 * PER_TURN)},
+        {"responses": responses("a", mesi.NearResponse(GRANTS), 3 * PER_TURN)},
+        {"notifications": {("a", "mesi"): [mesi.NearNotification(1, GRANTS)] * 3 * PER_TURN}},
+        {"messages": {("a", "mesi"): [mesi.NodeResponse(1, "c", GRANTS)] * 3 * PER_TURN}},
+    ],
+)
+def test_values_leave_over_several_turns(effects):
+    node = Node()
+    assert [node.turn(**effects), *node.drain()] == [{"a": PER_TURN}] * 3
+
+
+def test_small_responses_never_wait_and_receivers_take_turns():
+    node = Node()
+    assert "web" in node.turn(
+        responses=responses("a", LARGE, 50) + responses("web", mesi.Entry(1, b"v"), 1)
+    )
+    assert node.turn(responses=responses("b", LARGE, 1)) == {"a": PER_TURN - 1, "b": 1}
+
+
+def test_a_full_backlog_drops_only_for_receivers_that_wait(monkeypatch):
+    monkeypatch.setattr(bulk_output, "WAITING_BYTES", 2 * MIB)
+    node = Node()
+    node.turn(responses=responses("a", LARGE, PER_TURN + 5) + responses("b", LARGE, 1))
+    assert node.drain() == [{"a": 2, "b": 1}]
+    assert node.counters.dropped["send_full"] == 3
