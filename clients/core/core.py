@@ -138,7 +138,6 @@ class Core:
         self.group_of = routes.group_of
         self.primary = routes.primary
         self.leader_of = routes.leader_of
-        self.on_disconnected = routes.on_disconnected
         self.log_time_us = routes.log_time_us
         self.add_plugin = self._plugins.add
         self.keepalive_soon = self._plugins.keepalive_soon
@@ -295,6 +294,13 @@ class Core:
     def on_connected(self, endpoint: str, now: float) -> None:
         self.nodes.reconnected_at[endpoint] = now
         self.watch.on_connected(endpoint, now)
+
+    def on_disconnected(self, endpoint: str) -> None:
+        """The node may have moved or been replaced. Only a session's keepalives report that, so
+        other clients ask for the members while they still know one."""
+        self._routes.on_disconnected(endpoint)
+        if self.session is None and not self.closing:
+            self.probe()
 
     def receive_published(self, topic: bytes, frame: bytes, now: float) -> None:
         self.subscriptions.receive(self._codec, self.nodes.cluster, topic, frame, now)

@@ -488,6 +488,7 @@ class Driver:
     def _on_disconnected(self, endpoint: str) -> None:
         if self.core is not None:
             self.core.on_disconnected(endpoint)
+            self.flush_soon()
 
     def _probe(self, endpoint: str) -> None:
         if self.core is not None:

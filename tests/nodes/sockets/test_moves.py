@@ -63,6 +63,15 @@ def test_tools_and_clients_let_go_of_a_removed_node():
         until(lambda: observer.sample().available, "the status from the other members")
 
 
+def test_a_client_without_a_session_learns_of_a_new_node_when_another_stops():
+    with new_cluster(partitions=1) as cluster, cluster.client() as client:
+        client.status()
+        nodes = client._driver.core.nodes
+        added = cluster.add_node()
+        cluster.stop(0)
+        until(lambda: cluster.endpoints[added] in nodes.endpoints, "the new node's endpoint")
+
+
 def test_the_gateway_uses_the_keys_that_its_node_has_accepted(tmp_path):
     (port,) = find_free(1)
     log = tmp_path / "output"
