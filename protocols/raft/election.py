@@ -18,6 +18,9 @@ def on_election_timeout(group: Group) -> None:
     if group.leader_has_grace():
         group.wait_for_leader()
         return
+    if _transfer_has_grace(group):
+        group.reset_election_timer()
+        return
     if not group.voting:
         group.deadline = FOREVER
         group.forget_leader()
@@ -26,6 +29,18 @@ def on_election_timeout(group: Group) -> None:
     _count_pre_vote(group, group.node)
     if group.role is Role.PRE_CANDIDATE:
         _request_pre_votes(group)
+
+
+def _transfer_has_grace(group: Group) -> bool:
+    """Whether we voted for the target of a transfer, and its election may be only slow. A handover
+    is valid for that one term, so another election would lose the volatile values."""
+    term, voted_at = group.transfer_vote
+    if term != group.term or group.leader is not None:
+        return False
+    waited_s = group.turn.port.now() - voted_at
+    if group.vote == group.node:
+        return group.role is Role.CANDIDATE and waited_s < group.settings.peer_grace_s
+    return group.turn.detector.leader_has_grace(group.vote, waited_s, paused_s=0.0)
 
 
 def _request_pre_votes(group: Group) -> None:
@@ -74,6 +89,8 @@ def campaign(group: Group, transfer: bool) -> None:
     """
     group.become_candidate()
     term, log, turn = group.term, group.log, group.turn
+    if transfer:
+        group.transfer_vote = (term, turn.port.now())
     for node in other_voters(group):
         turn.send_when_durable(
             node, RequestVote(group.group, term, log.last_index, log.last_term, transfer)
@@ -148,6 +165,8 @@ def on_request_vote(group: Group, sender: NodeId, message: RequestVote) -> None:
     if granted:
         if group.vote != sender:
             group.vote, group.dirty = sender, True
+            if message.transfer:
+                group.transfer_vote = (group.term, group.turn.port.now())
         group.reset_election_timer()
     group.turn.send_when_durable(
         sender, VoteResponse(group.group, group.term, granted, group.incarnation)

@@ -151,6 +151,8 @@ class Group:
         self.proposed: dict[int, tuple[list[Command], list[Token]]] = {}
         self.transferee: NodeId | None = None
         self.transfer_last_beat = 0
+        self.transfer_vote = (-1, 0.0)
+        """The term and time of our last vote for the target of a transfer."""
         self.checked = 0
         # Growth since the last snapshot, and the write that recorded that snapshot.
         self.grown_bytes, self.saved_number = 0, replica.number

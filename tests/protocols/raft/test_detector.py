@@ -7,7 +7,7 @@ import pytest
 from coterie.nodes.access.freshness import STALE_S, Freshness
 from coterie.protocols.raft.detector import FailureDetector
 from coterie.protocols.raft.group import Role
-from coterie.protocols.raft.messages import AppendEntries, RequestPreVote, RequestVote
+from coterie.protocols.raft.messages import AppendEntries, RequestPreVote, RequestVote, VoteResponse
 from coterie.protocols.raft.settings import PEER_GRACE_S, Settings
 
 from support.raft_harness import RaftCluster
@@ -247,3 +247,33 @@ def test_an_unheard_follower_gets_no_empty_appends():
     cluster.cut = lambda packet: packet.sender == "n2"
     cluster.advance(4.0)
     assert cluster.group("n2").last_append_at <= cut_at + TIMEOUT_S
+
+
+def begin_slow_transfer(cluster):
+    """n2 campaigns and gets both votes, but neither arrives."""
+    cluster.nodes["n1"].transfer_leadership(0, "n2")
+    cluster.flush("n1")
+    while not cluster.on_wire(kind=VoteResponse):
+        assert cluster.deliver()
+    cluster.drop(kind=VoteResponse)
+
+
+def test_a_slow_election_in_a_transfer_is_not_started_again(cluster):
+    begin_slow_transfer(cluster)
+    cluster.advance(1.0)
+    assert {cluster.group(name).term for name in cluster.nodes} == {cluster.term + 1}
+    cluster.hand("n1", "n2", VoteResponse(0, cluster.term + 1, True, cluster.incarnations["n1"]))
+    assert cluster.leaders() == ["n2"]
+
+
+def test_a_transfer_whose_votes_are_lost_ends_after_the_grace(cluster):
+    begin_slow_transfer(cluster)
+    cluster.advance(PEER_GRACE_S + TIMEOUT_S)
+    assert len(cluster.leaders()) == 1
+
+
+def test_a_transfer_to_a_node_that_dies_gets_no_grace(cluster):
+    begin_slow_transfer(cluster)
+    cluster.crash("n2")
+    cluster.advance(TIMEOUT_S)
+    assert len(cluster.leaders()) == 1
