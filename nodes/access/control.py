@@ -48,6 +48,7 @@ from .freshness import Freshness
 from .redaction import REDACTIONS
 
 TICK_S = 0.05
+CATCH_UP_S = 3.0
 
 UNKNOWN_USER = Failure(
     Code.PERMISSION_DENIED, "this user was removed or never added; see 'coterie user ls'"
@@ -101,6 +102,10 @@ class AccessControl:
 
     def is_current(self) -> bool:
         return self._engine.clock() < self._freshness.until
+
+    def is_catching_up(self) -> bool:
+        """Whether this node fell behind only just now, as in a transfer or a short pause."""
+        return 0 <= self._engine.clock() - self._freshness.until < CATCH_UP_S
 
     def is_user(self, key: str) -> bool | None:
         """None if this node cannot tell yet."""

@@ -22,7 +22,7 @@ from ...clients.errors import CoterieError
 from ...clients.runtime.wire_codec import codec_for
 from ...protocols.users.messages import User
 from ...protocols.users.rules import NODE, Rights
-from ..access.control import OUT_OF_DATE, AccessControl
+from ..access.control import OUT_OF_DATE, TICK_S, AccessControl
 from ..config.configuration import NodeConfiguration
 from ..descriptors import with_descriptors
 from ..engine.engine import Engine
@@ -237,6 +237,8 @@ class Gateway:
             matched = methods.get("GET")
         route, rest, message = matched or (None, None, "")
         if route is None or target.resource not in UNGUARDED:
+            if route is not None and PERMISSIONS.get(route.path) == FILTERED:
+                await self._await_current_users()
             rights = self._authorize(request, route)
             if self._in_flight > REQUESTS_MAX:
                 text = f"{REQUESTS_MAX} requests are in progress at this node; retry later"
@@ -258,6 +260,11 @@ class Gateway:
         if self._users is not None and request.rights is not NODE and route.path in self._proxied:
             return await self._users.handle(route, request)
         return await route.handler(request)
+
+    async def _await_current_users(self) -> None:
+        """Other routes go through a client, which retries while this node catches up."""
+        while self._access is not None and self._access.is_catching_up():  # noqa: ASYNC110
+            await asyncio.sleep(TICK_S)
 
     def _authorize(self, request: web.BaseRequest, route: Route | None) -> Rights:
         """Return the caller. Raises `HttpError`."""

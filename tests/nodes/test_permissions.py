@@ -2,13 +2,13 @@
 
 import asyncio
 import json
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from coterie.bench.verification.simulation import counter
 from coterie.nodes.access.audit import DENIALS_PER_S
-from coterie.nodes.access.control import AccessControl
+from coterie.nodes.access.control import CATCH_UP_S, AccessControl
 from coterie.nodes.access.redaction import REDACTIONS
 from coterie.nodes.engine.assembly import assemble, replicas_of
 from coterie.nodes.gateway import permissions as http
@@ -432,3 +432,24 @@ def test_a_query_refused_for_overload_is_not_taken_for_a_removed_users():
     node.engine.begin(node.engine.now)
     node.engine.refuse(request, REFUSED)
     assert node.engine.end().responses == [(request, [REFUSED])]
+
+
+@pytest.mark.parametrize("behind_s", [0.1, CATCH_UP_S + 0.1])
+def test_a_listing_waits_for_a_node_that_is_only_briefly_behind(behind_s):
+    node = Node()
+    gateway = Gateway(GatewayOptions("n", ["tcp://127.0.0.1:1"]), dict, node.access)
+    node.access._freshness.until = node.engine.now - behind_s
+    current = []
+
+    def authorize(request, route):
+        current.append(node.access.is_current())
+        raise HttpError(418, "Done", "the rest is not under test")
+
+    async def request():
+        asyncio.get_running_loop().call_soon(node.run, 0.2)
+        await gateway._dispatch(Mock(raw_path="/api/locks", method="GET"))
+
+    gateway._authorize = authorize
+    with pytest.raises(HttpError):
+        asyncio.run(request())
+    assert current == [behind_s < CATCH_UP_S]
