@@ -17,7 +17,14 @@ WOKEN_MAX = 32
 """Waiting requests that may try to start in one iteration."""
 
 BULK_BYTES = 16 << 10
+"""A body up to this size never waits for room."""
+
+BULK_HELD_BYTES = 64 << 20
+"""Of large bodies in memory. The others stay in their sockets. Slow uploads count too."""
+
 BULK_IN_FLIGHT_BYTES = 8 << 20
+"""Of those in the gateway's client, where small writes wait behind them."""
+
 BULK_WAIT_S = 10.0
 
 
@@ -70,20 +77,24 @@ class Pacer:
 
 
 class BulkWindow:
-    """Bounds the large bodies in the gateway's client, where small writes wait behind them."""
+    """Admits requests in order, while those admitted have less than `limit_bytes`."""
 
-    def __init__(self) -> None:
+    def __init__(self, limit_bytes: int) -> None:
+        self._limit_bytes = limit_bytes
         self._in_flight_bytes = 0
         self._first = asyncio.Lock()
         """Held by the request that is next."""
         self._freed = asyncio.Event()
 
+    def room(self, size: int) -> contextlib.AbstractAsyncContextManager[None]:
+        """Entering raises `HttpError` if there is no room in time."""
+        return self._wait_for_room(size) if size > BULK_BYTES else contextlib.nullcontext()
+
     @contextlib.asynccontextmanager
-    async def room(self, size: int) -> AsyncIterator[None]:
-        """Raises `HttpError` if there is no room in time."""
+    async def _wait_for_room(self, size: int) -> AsyncIterator[None]:
         try:
             async with asyncio.timeout(BULK_WAIT_S), self._first:
-                while self._in_flight_bytes >= BULK_IN_FLIGHT_BYTES:
+                while self._in_flight_bytes >= self._limit_bytes:
                     self._freed.clear()
                     await self._freed.wait()
         except TimeoutError:

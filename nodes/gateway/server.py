@@ -45,7 +45,7 @@ from .guard import authenticate, check_origin, check_token
 from .idempotency import IdempotencyCache
 from .locks import LockRoutes
 from .openapi import document
-from .pacing import BULK_BYTES, BulkWindow, Pacer
+from .pacing import BULK_HELD_BYTES, BULK_IN_FLIGHT_BYTES, BulkWindow, Pacer
 from .permissions import ADMIN, FILTERED, PERMISSIONS, PUBLIC
 from .queues import QueueRoutes
 from .routing import Request, Response, Route, routes_of
@@ -151,7 +151,8 @@ class Gateway:
         self._encode = msgspec.json.Encoder().encode
         self._in_flight = 0
         self._pacer = Pacer()
-        self._bulk = BulkWindow()
+        self._held = BulkWindow(BULK_HELD_BYTES)
+        self._passed_on = BulkWindow(BULK_IN_FLIGHT_BYTES)
         self._responses: Counter[int] = Counter()
         self._acceptor: Acceptor | None = None
         self._listener: Listener | None = None
@@ -246,14 +247,13 @@ class Gateway:
         if route is None:
             raise _no_route(request.method, methods)
         takes_body = route.method == "POST" or route.raw
-        body = await _body(request, route) if takes_body else b""
         target = target._replace(rest=rest)
-        query = route.parse_query(target.query)
-        checked = Request(route.method, target, headers, body, message, rights, query)
-        if len(body) <= BULK_BYTES:
-            return await self._run(route, checked)
-        async with self._bulk.room(len(body)):
-            return await self._run(route, checked)
+        async with self._held.room(_expected_bytes(request, route)):
+            body = await _body(request, route) if takes_body else b""
+            query = route.parse_query(target.query)
+            checked = Request(route.method, target, headers, body, message, rights, query)
+            async with self._passed_on.room(len(body)):
+                return await self._run(route, checked)
 
     async def _run(self, route: Route, request: Request) -> Response:
         await self._pacer.wait((route.method, route.path))
@@ -313,6 +313,14 @@ def _no_route(method: str, methods: Mapping[str, object]) -> HttpError:
     allowed = ", ".join(methods).replace("GET", "GET, HEAD")
     text = f"{method[:32]} is not allowed on this path; use {allowed}"
     return HttpError(405, "MethodNotAllowed", text, {"Allow": allowed})
+
+
+def _expected_bytes(request: web.BaseRequest, route: Route) -> int:
+    """The size of a binary body that will be read. A chunked one may reach the limit."""
+    if not route.raw or not request.can_read_body:
+        return 0
+    size = request.content_length or route.body_bytes
+    return size if size <= route.body_bytes else 0
 
 
 async def _body(request: web.BaseRequest, route: Route) -> bytes:

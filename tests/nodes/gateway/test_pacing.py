@@ -19,6 +19,7 @@ class Site:
     def __init__(self, monkeypatch):
         self.now = 0.0
         self.log = []
+        self.read_bytes = 0
         self.finish = asyncio.Event()
         self.gateway = server.Gateway(server.GatewayOptions("n", ["tcp://127.0.0.1:1"]), dict)
         for routes in self.gateway._by_resource.values():
@@ -27,6 +28,7 @@ class Site:
         monkeypatch.setattr(server, "_body", self._body)
 
     async def _body(self, request, route):
+        self.read_bytes += len(request.body)
         return request.body
 
     async def _handle(self, request):
@@ -38,6 +40,8 @@ class Site:
     def request(self, method, path, body=b""):
         headers = CIMultiDict(Host="localhost")
         request = SimpleNamespace(method=method, raw_path=path, headers=headers, body=body)
+        request.can_read_body = bool(body)
+        request.content_length = len(body)
         return asyncio.ensure_future(self.gateway._dispatch(request))
 
     async def take_turns(self, count):
@@ -79,13 +83,14 @@ def test_large_bodies_wait_for_each_other_but_small_ones_do_not(monkeypatch):
     site = Site(monkeypatch)
 
     async def run():
-        flood = [site.request("PUT", "/cache/c/k", bytes(MIB)) for _ in range(20)]
+        flood = [site.request("PUT", "/cache/c/k", bytes(MIB)) for _ in range(80)]
         small = site.request("POST", "/queue/q", b"job")
         await site.take_turns(100)
         assert site.log.count("cache") == pacing.BULK_IN_FLIGHT_BYTES // MIB
         assert "queue" in site.log
-        monkeypatch.setattr(pacing, "BULK_WAIT_S", 0)
-        with pytest.raises(HttpError) as refused:
+        assert site.read_bytes == pacing.BULK_HELD_BYTES + len(b"job")
+        with monkeypatch.context() as patch, pytest.raises(HttpError) as refused:
+            patch.setattr(pacing, "BULK_WAIT_S", 0)
             await site.request("PUT", "/cache/c/k", bytes(MIB))
         assert refused.value.status == 429
         site.finish.set()
