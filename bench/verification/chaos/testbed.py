@@ -164,10 +164,13 @@ class Testbed:
             self.release(index)
 
 
-def wait_until(failure: str, problem: Callable[[], str], poll_s: float = 0.1) -> None:
+def wait_until(
+    failure: str, problem: Callable[[], str], poll_s: float = 0.1, timeout_s: float | None = None
+) -> None:
     """Poll until `problem` returns "". Raises `Broken`."""
-    deadline = time.monotonic() + CONVERGE_S
+    timeout_s = timeout_s or CONVERGE_S
+    deadline = time.monotonic() + timeout_s
     while found := problem():
         if time.monotonic() > deadline:
-            raise Broken(f"{failure} after {CONVERGE_S:g} s: {found}")
+            raise Broken(f"{failure} after {timeout_s:g} s: {found}")
         time.sleep(poll_s)

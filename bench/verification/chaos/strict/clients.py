@@ -18,6 +18,9 @@ from ..testbed import Broken, wait_until
 from . import process
 from .messages import Assignment, Orders, Status, Violation
 
+PREPARE_S = 600.0
+"""Before they follow their first orders, the workers fill their queues and near caches."""
+
 
 class ClientProcess:
     def __init__(
@@ -89,6 +92,7 @@ class Clients:
         wait_until(
             "no progress",
             lambda: ", ".join(name for one in self.processes for name in one.behind(orders)),
+            timeout_s=PREPARE_S if orders.number == 1 else None,
         )
 
     def counts(self) -> dict[str, int]:

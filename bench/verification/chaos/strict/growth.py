@@ -23,8 +23,13 @@ class Usage(NamedTuple):
     threads: float
 
 
+QUANTILES = Usage(memory_kib=0.5, descriptors=0.1, threads=0.1)
+"""What stands for a third's samples. Descriptors and threads come and go with every short-lived
+client, and a leak raises the level to which they return."""
+
+
 class Growth(msgspec.Struct, frozen=True):
-    """The medians of the second and the last third."""
+    """The levels of the second and the last third."""
 
     process: str
     resource: str
@@ -73,6 +78,10 @@ class Samples:
             second = [sample for at_s, sample in series if seconds / 3 <= at_s < 2 * seconds / 3]
             last = [sample for at_s, sample in series if at_s >= 2 * seconds / 3]
             for field, resource in enumerate(Usage._fields if second and last else ()):
-                medians = (statistics.median(one[field] for one in part) for part in (second, last))
-                rows.append(Growth(name, resource, *medians))
+                rows.append(Growth(name, resource, _level(second, field), _level(last, field)))
         return rows
+
+
+def _level(samples: Sequence[Usage], field: int) -> float:
+    values = sorted(sample[field] for sample in samples)
+    return values[int(QUANTILES[field] * len(values))]

@@ -85,17 +85,19 @@ class StrictRun:
         keys, token = self._cluster.add_user()
         with self._cluster.client() as client:
             data.fill(client, options.sizes)
-        for worker in (*range(WORKERS), None):
+
+        def start(name: str, worker: int | None) -> None:
             assignment = Assignment(
-                name="visitors" if worker is None else f"worker{worker + 1}",
-                worker=worker,
-                sizes=options.sizes,
-                seed=options.seed,
-                keys=keys,
+                name=name, worker=worker, sizes=options.sizes, seed=options.seed, keys=keys,
                 token=token,
-            )
+            )  # fmt: skip
             process = ClientProcess(assignment, self._cluster.data_dir, self._violated)
             self._clients.processes.append(process)
+
+        for worker in range(WORKERS):
+            start(f"worker{worker + 1}", worker)
+        self._operator.publish()
+        start("visitors", None)
         self._operator.publish()
         self._echo(f"the clients are ready after {time.monotonic() - self._timeline[0][0]:.0f} s")
         if options.one_dead:
