@@ -22,9 +22,6 @@ from .write_back import WriteBackLoops
 BURST_CALLS, BURST_S = 12, 0.002
 """Enough overlapping calls to make a client busy."""
 
-IDLE_S = (1.1, 1.5)
-"""Long enough for the client's leases to expire."""
-
 
 class CacheWorkload(Workload):
     """A loop makes one call at a time, and sometimes a burst, as concurrent tasks do."""
@@ -40,8 +37,6 @@ class CacheWorkload(Workload):
         """How often a loop makes its next call in the turn in which the last one ended."""
         self._lines = client.scenario.caches.near if source.random() < 0.75 else 0
         self._races = source.choice((0.2, 0.5, 0.8))
-        self._idleness = source.choice((0.0, 0.05, 0.1, 0.1))
-        self._idle_until = 0.0
         self._caches: list[CacheCalls] = []
         self._racers: dict[str, Callable[[str], None]] = {}
         self._plugin = CacheClientPlugin(
@@ -90,26 +85,7 @@ class CacheWorkload(Workload):
         CacheKeysLoop(client, source, self._plugin, checker, self.checkers.reached).start()
 
     def _rest(self) -> None:
-        now = self.client.scheduler.now
-        if self._caches and now >= self._idle_until + 1 and self.random.random() < self._idleness:
-            self._fall_idle(self.random.uniform(*IDLE_S))
-        rest_s = max(0.0, self._idle_until - now) + self.random.expovariate(1 / self._pace_s)
-        self.client.after(rest_s, self._step)
-
-    def _fall_idle(self, seconds: float) -> None:
-        """Pause all loops between two reads of rarely written keys. Sometimes one is written."""
-        client, cache = self.client, self.random.choice(self._caches)
-        self._idle_until = client.scheduler.now + seconds
-        keys = self.random.sample(KEYS[len(HOT_KEYS) :], 3)
-        for key in keys:
-            client.running += 2
-            cache.read(key, client.ended)
-            client.after(seconds + self.random.random() * BURST_S, cache.read, key, client.ended)
-        if self.random.random() < 0.7:
-            client.running += 1
-            client.after(
-                self.random.uniform(1.0, seconds), cache.write, keys[0], client.ended, False
-            )
+        self.client.after(self.random.expovariate(1 / self._pace_s), self._step)
 
     def _step(self) -> None:
         if self.client.finishing:
@@ -152,8 +128,6 @@ class CacheWorkload(Workload):
         """Use a key in the turn that acknowledges its invalidation, and let either message arrive
         first. Chance alone rarely does."""
         cacher = self._plugin.cacher
-        if cacher is not None and cacher.counts["revalidated"]:
-            self.checkers.reached.add("revalidation")
         if cacher is not None and not self.client.finishing:
             for cache, key in [name for acks in cacher.invalidator.acks.values() for name in acks]:
                 if key and cache in self._racers and self.random.random() < self._races:

@@ -13,6 +13,7 @@ from .base import Workload
 from .cache import CacheWorkload
 from .cache_settings import CacheSettingsWorkload
 from .counter import CounterWorkload
+from .idle_reader import IdleReaderWorkload
 from .locks import LockWorkload
 from .partitions import PartitionWorkload, RawCounterClient
 from .queues import QueueWorkload
@@ -53,6 +54,8 @@ class ClientPool:
     def start(self) -> None:
         for _ in range(self.random.randint(2, 4)):
             self._add()
+        if self.cluster.scenario.caches.enabled:
+            self._add((IdleReaderWorkload,))
         for raw in self._raw.values():
             raw.work()
         self._reconnect()
@@ -66,7 +69,7 @@ class ClientPool:
                     client.after(0, client.on_connected, name)
         self.scheduler.at(self.scheduler.awake_s + RECONNECT_S, self._reconnect)
 
-    def _add(self) -> None:
+    def _add(self, kinds: tuple[type[Workload], ...] = WORKLOADS) -> None:
         name, scenario = f"client{len(self._all) + 1}", self.cluster.scenario
         source = random.Random(self.random.getrandbits(62))
         client = self._all[name] = SimulatedClient(
@@ -82,7 +85,7 @@ class ClientPool:
         client.lag_s = source.choice((0.0, 0.0005, 0.003))
         client.on_completed = self.checkers.strict.on_completed
         client.core.locate(client.now())
-        drawn = [kind for kind in WORKLOADS for _ in range(kind.draw(scenario, source))]
+        drawn = [kind for kind in kinds for _ in range(kind.draw(scenario, source))]
         for kind in drawn or [LockWorkload]:
             client.running += 1
             workload = kind(client, random.Random(source.getrandbits(62)), self.checkers)
