@@ -99,11 +99,9 @@ def test_the_new_home_evicts_in_the_same_order(harness):
 
 
 def test_a_value_written_before_its_turn_in_the_copy_is_evicted_last(harness):
-    copy_one_chunk(harness)
+    harness.hand_over()
     harness.set(b"new", 10, "n")
     harness.run()
-    harness.cut_off = ()
-    wait(harness, 0.2)
     move(harness)
     assert eviction_order(harness) == "klmn" and stored(harness)["n"] == b"new"
 
