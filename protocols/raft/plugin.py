@@ -424,6 +424,9 @@ class Raft:
         if held is None or held.role is not Role.LEADER:
             return 0, 0
         uncommitted = sum([led.uncommitted_bytes for led in self.turn.awake.values()])
+        if held.skipped_us and held.commands:
+            # Proposals that wait out a stall have no size yet, and one turn will encode them all.
+            uncommitted += self.settings.uncommitted_bytes
         unwritten = [name.size for name in self.bodies.unwritten if name.group in self.turn.awake]
         return uncommitted, sum(unwritten)
 
