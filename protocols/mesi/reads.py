@@ -10,8 +10,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from ..checking import is_valid_name
-from ..errors import Code
-from ..plugin import Failure, GroupId, Port, Request, Result
+from ..errors import OVERLOADED, Code
+from ..plugin import RESPONSES_BYTES, Failure, GroupId, Port, Request, Result
 from .cacher import Cacher
 from .eviction import Line, LruCache
 from .home.home import Home
@@ -27,6 +27,7 @@ RENEW_S = 0.8 * ROUND_S
 """While reads arrive, homes start a read round this often, so that no read waits for one."""
 
 _NOT_HOME = Failure(Code.NOT_LEADER, "this node cannot serve the key as its home; send a Read")
+_FRAME_FULL = Failure(Code.BUSY, "the responses to this frame are too large; retry", (OVERLOADED,))
 _BAD_GROUPS = Failure(Code.MALFORMED, f"send at most {READS_MAX} keys, and one group for each")
 
 
@@ -133,7 +134,8 @@ class CacherReads:
 class HomeReads:
     """Serves `Get` and `GetMany` from the homes' state. Keys that must wait go to the cacher.
 
-    Only absent names are validated: a stored name was validated when it was written.
+    Only absent names are validated: a stored name was validated when it was written. Reading a
+    value copies it, so reading stops when the response is full.
     """
 
     def __init__(self, port: Port, homes: Mapping[GroupId, Home], fallback: CacherReads) -> None:
@@ -153,6 +155,8 @@ class HomeReads:
         home = self._homes.get(get.group)
         if home is None:
             return _NOT_HOME
+        if self.frame_bytes >= RESPONSES_BYTES:
+            return _FRAME_FULL
         if self._clock >= self._renew_at:
             self._renew()
         entry = home.read_now(get.cache, get.key, self._clock)
@@ -165,6 +169,8 @@ class HomeReads:
     def get_many(self, request: Request, position: int, get: GetMany) -> Result | None:
         if not len(get.keys) == len(get.groups) <= READS_MAX:
             return _BAD_GROUPS
+        if self.frame_bytes >= RESPONSES_BYTES:
+            return _FRAME_FULL
         homes, cache, clock = self._homes, get.cache, self._clock
         if clock >= self._renew_at:
             self._renew()
@@ -176,13 +182,17 @@ class HomeReads:
             entry = homes[group].read_now(cache, key, clock)
             if entry is not None and (entry.version or _is_valid(cache, key)):
                 size += len(entry.value)
+                if size > ENTRIES_BYTES:
+                    break
             else:
                 entry = None
                 unread += 1
             entries.append(entry)
         self.count += len(entries) - unread
         self.frame_bytes += size
-        if unread or size > ENTRIES_BYTES:
+        if size > ENTRIES_BYTES:
+            return Entries((*entries, *[None] * (len(get.keys) - len(entries))))
+        if unread:
             return self._fallback.read_many(request, position, get, self._port.now(), entries)
         return Entries(tuple(entries))
 

@@ -52,6 +52,9 @@ from .writes import WriteScheduler
 FETCHES_MAX = 100_000
 """Waiting fetches per home. More are dropped, and cachers retry them."""
 
+ROUND_BYTES = 1 << 20
+"""Reading a value copies it. After this much, a round leaves its other fetches to the next."""
+
 SWEEP_S = 5.0
 """Interval between scans for idle sessions."""
 
@@ -121,6 +124,7 @@ class Home:
         self._line_requests: dict[str, PendingLineRequests] = {}
         self._queries: list[tuple[Request, int]] = []
         self._unconfirmed_fetches = 0
+        self._round_bytes = 0
         self._sweep_at = 0.0
         self._settling = False
 
@@ -247,13 +251,21 @@ class Home:
 
     def _serve_round(self, read: ReadRound) -> None:
         now = self.port.clock()
+        self._round_bytes = 0
         for cacher, pending in read.line_requests.items():
             route, capacity = pending.route, pending.capacity
             self._unconfirmed_fetches -= len(pending.fetches)
             self._renew(cacher, route, capacity, pending.number, now)
             self.outbox.to_cacher(cacher, route).requests += pending.requests
             for (name, mode), number in pending.fetches.items():
-                self._start_fetch(Fetch(cacher, route, capacity, name, mode, number))
+                fetch = Fetch(cacher, route, capacity, name, mode, number)
+                if self._round_bytes < ROUND_BYTES:
+                    self._start_fetch(fetch)
+                else:
+                    self._postpone(fetch)
+        first = next(iter(read.line_requests), None)
+        if first in self._line_requests:  # cachers take turns
+            self._line_requests[first] = self._line_requests.pop(first)
         queries = []
         for request, position in read.queries:
             if type(query := request.operations[position]) is GetTtl:
@@ -263,6 +275,18 @@ class Home:
         if queries:
             taken = self.backend.query(queries, now)
             self._queries += queries[taken:]
+
+    def _postpone(self, fetch: Fetch) -> None:
+        """Accept a fetch again, as if the network had delayed it."""
+        pending = self._line_requests.get(fetch.cacher)
+        if pending is None:
+            pending = self._line_requests[fetch.cacher] = PendingLineRequests(fetch.route)
+            pending.capacity = fetch.capacity
+        pending.number = max(pending.number, fetch.number)
+        key = (fetch.name, fetch.mode)
+        if key not in pending.fetches:
+            self._unconfirmed_fetches += 1
+        pending.fetches[key] = max(pending.fetches.get(key, 0), fetch.number)
 
     def _start_fetch(self, fetch: Fetch) -> None:
         name = fetch.name
@@ -405,6 +429,7 @@ class Home:
             self._replies.add(*fetch.reply_to, result)
             return
         self.counts["fetches"] += 1
+        self._round_bytes += len(value or b"")
         as_of, mode = self.backend.latest_version(fetch.name[0]), fetch.mode
         number = fetch.number
         if failure is not None and isinstance(fetch.route, int):
@@ -478,7 +503,8 @@ class Home:
             return self.invalidations.deadline() if due is None else due
         own: float | None = self.serving_at
         if self.serving:
-            own = self.port.now() if self._queries else self.invalidations.deadline()
+            is_behind = self._queries or self._line_requests
+            own = self.port.now() if is_behind else self.invalidations.deadline()
             has_sessions = self.directory.holders or self.directory.lingering
             if has_sessions and (own is None or self._sweep_at < own):
                 own = self._sweep_at

@@ -12,11 +12,13 @@ from coterie.protocols.errors import Code
 from coterie.protocols.mesi.cacher import Cacher
 from coterie.protocols.mesi.eviction import FOREVER, Lease, Line
 from coterie.protocols.mesi.messages import (
+    LINEARIZABLE,
     SHARED,
     Entries,
     Entry,
     Get,
     GetMany,
+    LineRequests,
     Read,
     ReadMany,
     Set,
@@ -219,3 +221,22 @@ def test_a_write_is_proposed_in_a_turn_that_also_had_home_reads():
     assert node.request(GET) == Entry(1, b"v")
     node.plugin.flush()
     assert node.harness.home.port.proposals
+
+
+@pytest.mark.parametrize("queries", [[GET] * READS, [GetMany("c", ("k",) * READS, (1,) * READS)]])
+def test_a_home_copies_no_more_values_than_it_sends(queries):
+    node = HomeNode(bytes(MIB))
+    node.request(*queries)
+    assert node.plugin.status()["homes"]["reads"] == RESPONSES_BYTES // MIB
+
+
+def test_large_fills_are_spread_over_rounds():
+    harness = HomeNode(bytes(MIB)).harness
+    home = harness.home
+    before = home.counts["fetches"]
+    for cacher in "xyz":
+        home.on_line_requests(cacher, "n2", LineRequests(1, 10, True, (("c", "k", LINEARIZABLE),)))
+    for filled in (1, 2, 3):
+        assert home.deadline() <= harness.now
+        home.flush()
+        assert home.counts["fetches"] == before + filled
