@@ -14,6 +14,7 @@ from ..identity import ForeignDirectory, UnreadableIdentity
 from ..monitoring import logs
 from ..storage.disk import DirectoryInUse, DiskError
 from ..storage.wal import CorruptLog, ForeignLog
+from ..system import use_one_heap
 from .process import EXIT_DISK, EXIT_REFUSED, NodeProcess
 
 EXIT_FAULT, EXIT_DATA = 1, 65
@@ -21,6 +22,7 @@ EXIT_FAULT, EXIT_DATA = 1, 65
 
 def run(configuration: NodeConfiguration) -> int:
     """Run a node until it stops, and return the exit code."""
+    use_one_heap()  # before the log's thread starts
     logs.configure(configuration.name, configuration.log_level, configuration.log_format)
 
     async def serve() -> int:

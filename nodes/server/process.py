@@ -51,7 +51,7 @@ from ..storage.log_writer import LogWriter
 from ..storage.maintenance import DiskMaintenance
 from ..storage.space import SpaceMonitor
 from ..stores.dispatcher import Store, StoreDispatcher
-from ..system import monotonic_s, processor_s, raise_descriptor_limit, resident_bytes, use_one_heap
+from ..system import monotonic_s, processor_s, raise_descriptor_limit, resident_bytes
 from .gc_policy import Collector
 from .housekeeping import Housekeeping
 from .key_watcher import KeyWatcher
@@ -92,7 +92,6 @@ class NodeProcess:
         self._began_s = monotonic_s()
 
         raise_descriptor_limit()
-        use_one_heap()
         self._waiting = contextlib.ExitStack()
         self._context: zmq.Context[Any] = zmq.Context(io_threads=IO_THREADS)
         with contextlib.ExitStack() as undo:
