@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import threading
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -545,6 +544,7 @@ def test_a_large_batch_lets_the_loop_run(
     cluster: coterie.LocalCluster, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cache_api, "KEYS_AT_ONCE", 4)
+    monkeypatch.setattr(cache_api, "STEP_S", 0.0)  # as if each value were large
     values = {str(number): b"v" for number in range(10)}
     in_this_turn: list[bytes] = []
 
@@ -552,7 +552,6 @@ def test_a_large_batch_lets_the_loop_run(
         def dumps(self, value: bytes) -> bytes:
             in_this_turn.append(value)
             assert len(in_this_turn) == 1
-            time.sleep(cache_api.STEP_S)  # as a large value takes
             asyncio.get_running_loop().call_soon(in_this_turn.clear)
             return value
 
