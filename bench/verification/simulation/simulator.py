@@ -223,8 +223,8 @@ class Simulation:
         return (
             self.clients.raw_unfinished()
             or self.membership.unplaced()
+            or unrepaired(self.nodes)  # before the lag that its redeliveries cause
             or self.membership.lagging()
-            or unrepaired(self.nodes)
             or self.upgrade.unfinished()
             or self.clients.unfinished(engines[0])
             or "; ".join(problem for node in nodes for problem in node.health_problems())
