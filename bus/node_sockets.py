@@ -17,7 +17,6 @@ member, which must not count a vote that was granted to someone else.
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections.abc import Callable, Container
 from functools import partial
 
@@ -29,6 +28,7 @@ from .connection_limit import ConnectionLimit
 from .credentials import Credentials
 from .descriptors import FOR_CLIENTS, FOR_PEERS
 from .frame import CLIENT_FRAME_BYTES, PEER_FRAME_BYTES
+from .incoming_peers import RECIPIENT, IncomingPeers, new_route, route_to
 from .keys import KEY_LENGTH, KeyFile, Keys
 from .loop_socket import (
     LoopSocket,
@@ -40,14 +40,12 @@ from .loop_socket import (
 )
 from .message_limit import CHECK_S, MessageLimit, check_all
 from .options import RawContext, RawSocket, new_socket
-from .peer_link import WANTS_ACKS, Acknowledger, PeerLink
+from .peer_link import Acknowledger, PeerLink
 from .publish_limit import PublishLimit
 from .reconnect import Connector, Listener, out_of_descriptors
 from .routes import name_of
 from .send_limit import SMALL_BYTES, SendLimit
 from .traffic import Traffic
-
-_RECIPIENT = b"to "
 
 IO_THREADS = 2
 """Peer frames get their own ZeroMQ thread. Otherwise heartbeats would wait behind a publication to
@@ -61,10 +59,6 @@ SUBSCRIPTION_BYTES = 1024
 
 SUBSCRIBER_BYTES = 1024 * 1024
 """The `MessageLimit` of all subscriptions of one connection."""
-
-
-def _route_to(node: str) -> bytes:
-    return _RECIPIENT + node.encode()[:200] + b" "
 
 
 class NodeSockets(SocketSet):
@@ -99,7 +93,8 @@ class NodeSockets(SocketSet):
         router = partial(LoopSocket, self, prefixed=True)
         publisher = partial(SendOnly, self, cause="subscriptions")
         self._keys = keys
-        self._own_route = _route_to(name) if name else b""
+        self._name = name
+        self._own_route = route_to(name) if name else b""
         self.access = Authenticator(context, loop, keys)
         self._limit_timer = loop.call_later(CHECK_S, self._check_limits)
         self._acknowledger = Acknowledger(loop, lambda *ack: self._peer_router.send_to(*ack))
@@ -126,6 +121,7 @@ class NodeSockets(SocketSet):
         for listener, kept in zip(bound, (FOR_CLIENTS, FOR_PEERS, FOR_CLIENTS), strict=True):
             self.connection_limit.guard(listener, kept)
         self._client_router.authenticated = keys is not None
+        self._incoming = IncomingPeers(self._peer_router)
         self._publish_limit = PublishLimit(self, self._publisher)
         self._limits = (
             MessageLimit(self, self._client_router, CLIENT_FRAME_BYTES),
@@ -202,7 +198,7 @@ class NodeSockets(SocketSet):
         frames = [
             frame
             for route, frame in received
-            if route.startswith(self._own_route) or not route.startswith(_RECIPIENT)
+            if route.startswith(self._own_route) or not route.startswith(RECIPIENT)
         ]
         if len(frames) < len(received):
             self.counters["wrong_node"] += len(received) - len(frames)
@@ -249,6 +245,13 @@ class NodeSockets(SocketSet):
         """How long the connection to a peer has been open, or None if there is none."""
         link = self._peers.get(node)
         return None if link is None else link.age_s()
+
+    def oldest_connection_age_s(self, node: str) -> float | None:
+        """As `peer_connection_age_s`, but the peer's connection to us counts too."""
+        ages_s = self._incoming.ages_s(node)
+        if (outgoing_s := self.peer_connection_age_s(node)) is not None:
+            ages_s.append(outgoing_s)
+        return max(ages_s, default=None)
 
     def send_client(self, route: bytes, *frames: bytes) -> bool:
         """Returns False if the client is gone or not reading. Nothing is buffered: the client
@@ -318,7 +321,7 @@ class NodeSockets(SocketSet):
         if kind == zmq.SUB:
             raw.set(zmq.SUBSCRIBE, b"")
         else:
-            raw.set(zmq.ROUTING_ID, _route_to(node) + secrets.token_bytes(16) + WANTS_ACKS)
+            raw.set(zmq.ROUTING_ID, new_route(self._name, node))
         return raw
 
     def disconnect_peer(self, node: str) -> None:

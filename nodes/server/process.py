@@ -231,7 +231,7 @@ class NodeProcess:
         engine.describe = self.status
         engine.clock = monotonic_s
         engine.wall_clock = time.time
-        cast(Raft, engine.log).detector.connection_age_s = self._sockets.peer_connection_age_s
+        cast(Raft, engine.log).detector.connection_age_s = self._sockets.oldest_connection_age_s
         return engine
 
     def _open_store(self) -> Store | None:

@@ -21,7 +21,7 @@ class FailureDetector:
 
     def __init__(self, settings: Settings) -> None:
         self.connection_age_s: Callable[[NodeId], float | None] = lambda _: None
-        """How long our connection to a peer has been open, or None. The driver replaces it."""
+        """The age of our oldest connection with a peer, or None. The driver replaces it."""
         self._grace_s = settings.peer_grace_s
         self._grace_beats = math.ceil(settings.peer_grace_s / settings.heartbeat_s)
         self._silence_beats = settings.silence_beats

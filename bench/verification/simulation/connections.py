@@ -50,7 +50,7 @@ class Connections:
         self._outages.clear()
 
     def age_s(self, node: str, peer: str) -> float | None:
-        """As `NodeSockets.peer_connection_age_s` on `node`."""
+        """As `NodeSockets.oldest_connection_age_s` on `node`."""
         now = self._scheduler.now
         if now >= self._closes_s.get(peer, 0.0):
             return None

@@ -7,6 +7,7 @@ import itertools
 import random
 import socket
 import sys
+import time
 
 import pytest
 import zmq
@@ -40,10 +41,11 @@ class Rig:
         keys.save(path, key)
         return keys.KeyFile(path)
 
-    def listen(self, key):
+    def listen(self, key, name=""):
         context = self.stack.enter_context(zmq.Context())
         ports = {"clients": FREE, "peers": FREE, "publish": FREE}
-        node = NodeSockets(context, self.loop, lambda: None, **ports, keys=key and self.file(key))
+        file = key and self.file(key)
+        node = NodeSockets(context, self.loop, lambda: None, **ports, keys=file, name=name)
         self.stack.callback(node.close)
         return node
 
@@ -143,6 +145,29 @@ async def test_a_withdrawn_admin_key_is_disconnected(rig):
     user = await rig.connect(USER, reconnect_ivl=10) or await rig.connect(USER, reconnect_ivl=10)
     assert not await rig.connect(ADMIN)
     assert await rig.assert_serves(user) == USER.public
+
+
+@with_rig
+async def test_a_peer_that_reopens_its_listeners_still_has_an_old_connection(rig):
+    rotating = dataclasses.replace(NODE, cluster=(*NODE.cluster, FOREIGN.public))
+    peer = rig.listen(rotating, "peer")
+    rig.node.connect_peer("peer", peer.peers_endpoint, peer.publish_endpoint)
+    peer.connect_peer("node", rig.node.peers_endpoint, rig.node.publish_endpoint)
+    await eventually(lambda: peer.send_peer("node", b"x") and rig.node.receive_peers(9), "a frame")
+    await eventually(lambda: rig.node.peer_connection_age_s("peer"), "our connection")
+    heard_at = time.monotonic()
+    keys.save(peer.credentials.keys, NODE, replace=True)
+    assert peer.reload_keys()
+
+    def reconnected():
+        silent_s = time.monotonic() - heard_at
+        assert rig.node.oldest_connection_age_s("peer") >= silent_s
+        return (rig.node.peer_connection_age_s("peer") or silent_s) < silent_s
+
+    await eventually(reconnected, "a new connection")
+    assert rig.node.oldest_connection_age_s("other") is None
+    peer.close()
+    await eventually(lambda: rig.node.oldest_connection_age_s("peer") is None, "the end of both")
 
 
 @with_rig

@@ -8,7 +8,7 @@ import pytest
 import zmq
 
 import coterie
-from coterie.bus import node_sockets, peer_link, watchdog
+from coterie.bus import incoming_peers, peer_link, watchdog
 from coterie.bus.client_sockets import ClientSockets
 from coterie.bus.node_sockets import NodeSockets
 
@@ -200,7 +200,9 @@ async def test_a_frame_dropped_while_connecting_needs_no_acknowledgement(rig):
 @pytest.mark.parametrize("old", [None, "sender", "receiver"])
 def test_peers_of_any_release_keep_a_working_connection(monkeypatch, old):
     if old:
-        monkeypatch.setattr(node_sockets if old == "sender" else peer_link, "WANTS_ACKS", b"other")
+        monkeypatch.setattr(
+            incoming_peers if old == "sender" else peer_link, "WANTS_ACKS", b"other"
+        )
 
     async def test(rig):
         sender, _ = await rig.peers()
