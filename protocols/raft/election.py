@@ -215,16 +215,39 @@ def _may_transfer(group: Group, target: NodeId) -> bool:
 def transfer_now(group: Group, target: NodeId) -> bool:
     """Start transferring leadership to the voter `target`.
 
-    Proposals are refused until the term changes or one election timeout has passed. That is counted
-    in heartbeats, so a pause of this process does not cancel a transfer that is about to succeed.
+    Proposals are refused until the term changes or `continue_transfer` gives up.
     """
     if not _may_transfer(group, target):
         return False
     group.transferee = target
     group.send_pending = True  # it may be a standby
-    group.transfer_last_beat = group.turn.beat + group.settings.silence_beats
+    group.transfer_began_beat = group.turn.beat
+    group.transfer_ignored_beats = 0
     send_timeout_now(group)
     return True
+
+
+def continue_transfer(group: Group, target: NodeId) -> bool:
+    """Call it with each heartbeat. False once the target has ignored us for an election timeout.
+
+    A target that is only slow has the peer grace. If it campaigned after we went on, it would lack
+    our next entry, and the election after that would lose the volatile values.
+    """
+    peer = group.peers.get(target)
+    if peer is None:
+        return False
+    if peer.match == group.log.last_index and peer.round == group.reads.round:
+        group.transfer_ignored_beats += 1
+    declined = group.transfer_ignored_beats > group.settings.silence_beats
+    if declined or not group.turn.is_alive(target, group.transfer_began_beat):
+        return False
+    send_timeout_now(group)
+    return True
+
+
+def transfer_is_overdue(group: Group) -> bool:
+    """Whether a transfer has kept entries, and so expiries, out of the log for too long to read."""
+    return group.transferee is not None and not group.turn.is_recent(group.transfer_began_beat)
 
 
 def is_healthy_voter(group: Group, node: NodeId) -> bool:
@@ -259,10 +282,6 @@ def send_timeout_now(group: Group) -> None:
     proposals that were accepted before the transfer and are not appended yet.
     """
     target = group.transferee
-    if target is None:
-        return
-    peer = group.peers.get(target)
-    if peer is None:
-        group.transferee = None
-    elif peer.match == group.log.last_index and not group.commands:
-        group.turn.port.send(target, TimeoutNow(group.group, group.term))
+    peer = None if target is None else group.peers.get(target)
+    if peer is not None and peer.match == group.log.last_index and not group.commands:
+        group.turn.port.send(peer.node, TimeoutNow(group.group, group.term))

@@ -150,7 +150,9 @@ class Group:
         self.tokens: list[Token] = []
         self.proposed: dict[int, tuple[list[Command], list[Token]]] = {}
         self.transferee: NodeId | None = None
-        self.transfer_last_beat = 0
+        self.transfer_began_beat = 0
+        self.transfer_ignored_beats = 0
+        """Heartbeats that the target acknowledged with a complete log, and did not campaign."""
         self.transfer_vote = (-1, 0.0)
         """The term and time of our last vote for the target of a transfer."""
         self.checked = 0

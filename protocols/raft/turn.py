@@ -129,7 +129,7 @@ class Turn(Generic[G]):
         self._active_at = now
 
     def just_resumed(self) -> bool:
-        """Whether this turn's messages may have waited for longer than a transfer lasts."""
+        """Whether this turn's messages may have waited until their transfer was given up."""
         self.note_activity()
         return self._active_at < self._resumed_until
 

@@ -11,11 +11,11 @@ from ..home.home import Home
 from ..messages import CopiedWindow, HandoverDone
 from ..timing import HOME_LEASE_S
 from .leases import LeaseRecall
-from .values import CHUNK_ROWS, ValueSender
+from .values import CHUNK_ROWS, SILENCE_S, ValueSender
 
 COPY_S, DRAIN_S = 3.0, 0.2
 
-HANDOVER_MAX_S = COPY_S + HOME_LEASE_S + DRAIN_S
+HANDOVER_MAX_S = COPY_S + HOME_LEASE_S + DRAIN_S + SILENCE_S
 
 RESULTS_MAX, RESULT_BYTES_MAX = 20_000, 1 << 20
 """With more, no deduplication windows are passed on, and unanswered writes are not repeated."""
@@ -27,7 +27,7 @@ TERMS_MAX = 8
 class Phase(Enum):
     COPY = "The volatile values are copied. Their changes follow in all later phases"
     RECALL = "No leases are granted, and the holders drop their lines"
-    DRAIN = "New writes wait, and those in progress finish"
+    DRAIN = "New writes wait. Those in progress finish, and their changes are copied"
     READY = "The leadership may move"
 
 
@@ -52,8 +52,9 @@ class OutgoingHandover:
         if self.phase is Phase.RECALL and self._ends(self._has_leases(now), now):
             home.pause(True)
             self.phase, self._until = Phase.DRAIN, now + DRAIN_S
-        busy = bool(home.writes.batches or home.writes.behind_reads) or values.is_behind(0, now)
-        if self.phase is Phase.DRAIN and self._ends(busy, now):
+        writing = bool(home.writes.batches or home.writes.behind_reads)
+        copying = values.is_behind(0, now) and now < self._until + SILENCE_S
+        if self.phase is Phase.DRAIN and self._ends(writing, now) and not copying:
             self.phase = Phase.READY
         values.send(now)
         if self._recall is not None:

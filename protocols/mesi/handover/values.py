@@ -24,8 +24,10 @@ CHUNK_ROWS, CHUNK_BYTES = 1_000, 256 << 10
 CHANGED_MAX = 100_000
 """If more changed names wait to be sent, their caches are dropped from the copy."""
 
-RESEND_S, SILENCE_S = 0.1, 0.5
-"""A chunk is resent at the first interval. After the second, the handover goes on without it."""
+RESEND_S = 0.1
+
+SILENCE_S = 1.2
+"""The handover then goes on without an acknowledgement. A successor may pause for a second."""
 
 DRIFT, DRIFT_MAX_US = 0.02, 120_000
 """TTLs are shortened by the drift during a handover, so that no expired value returns."""

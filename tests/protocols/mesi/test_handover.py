@@ -112,7 +112,7 @@ def test_a_copy_that_is_cut_short_has_the_hottest_values_of_each_cache(harness):
         harness.request(Set("pages", key, b"v"), sequence)
     harness.run()
     copy_one_chunk(harness)
-    wait(harness, 0.6)
+    wait(harness, values.SILENCE_S + 0.1)
     harness.cut_off = ()
     move(harness)
     assert (eviction_order(harness), eviction_order(harness, "pages")) == ("m", "z")
@@ -172,11 +172,35 @@ def test_writes_during_the_copy_follow(harness):
 def test_a_copy_that_is_cut_short_has_misses_and_no_older_value(harness, change, kept):
     copy_one_chunk(harness)
     change(harness)
-    wait(harness, 0.6)
+    wait(harness, values.SILENCE_S + 0.1)
     assert node(harness).transferring, "it does not wait for a silent successor"
     harness.cut_off = ()
     move(harness)
     assert "".join(stored(harness)) == kept
+
+
+def test_the_copy_waits_for_a_successor_that_pauses(harness):
+    copy_one_chunk(harness)
+    wait(harness, 1.0)
+    harness.cut_off = ()
+    wait(harness, 0.2)
+    move(harness)
+    assert stored(harness) == dict.fromkeys(KEYS, b"old")
+
+
+def test_the_last_changes_wait_for_a_successor_that_pauses(harness):
+    harness.cut_off = ("a",)  # The recall lasts a lease.
+    harness.hand_over()
+    harness.run()
+    wait(harness, HOME_LEASE_S - 0.1)
+    harness.cut_off = ("a", "home2")
+    harness.set(b"new", 10, "l")
+    wait(harness, 1.0)
+    assert not node(harness).transferring
+    harness.cut_off = ()
+    wait(harness, 0.2)
+    move(harness)
+    assert stored(harness)["l"] == b"new"
 
 
 def test_a_change_in_an_unacknowledged_chunk_is_a_miss(harness):

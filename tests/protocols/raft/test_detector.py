@@ -249,6 +249,48 @@ def test_an_unheard_follower_gets_no_empty_appends():
     assert cluster.group("n2").last_append_at <= cut_at + TIMEOUT_S
 
 
+def begin_transfer(cluster):
+    assert cluster.nodes["n1"].transfer_leadership(0, "n2")
+    cluster.flush("n1")
+
+
+def test_a_transfer_waits_for_a_target_that_pauses(cluster):
+    begin_transfer(cluster)
+    cluster.pause(["n2"], 1.0)
+    cluster.advance(3 * BEAT_S)
+    assert cluster.leaders() == ["n2"] and cluster.group("n2").term == cluster.term + 1
+
+
+@pytest.mark.parametrize(
+    ("fault", "limit_s"),
+    [
+        (lambda cluster: cluster.crash("n2"), TIMEOUT_S),
+        (lambda cluster: cluster.nodes["n2"].decline_transfers(), TIMEOUT_S),
+        (lambda cluster: cluster.isolate("n2"), PEER_GRACE_S),
+    ],
+    ids=["dead", "declining", "hung"],
+)
+def test_a_transfer_that_cannot_succeed_is_given_up(cluster, fault, limit_s):
+    fault(cluster)
+    begin_transfer(cluster)
+    cluster.advance(limit_s - 2 * BEAT_S)
+    assert cluster.group("n1").transferee == "n2"
+    cluster.advance(4 * BEAT_S)
+    assert cluster.group("n1").transferee is None and cluster.leaders() == ["n1"]
+
+
+def test_reads_wait_for_the_time_that_a_long_transfer_keeps_out_of_the_log(cluster):
+    group, served_at_us = cluster.group("n1"), []
+    cluster.ports["n1"].readable = lambda *_: served_at_us.append(group.replica.moment.time_us)
+    cluster.isolate("n2")
+    begin_transfer(cluster)
+    cluster.advance(TIMEOUT_S + 2 * BEAT_S)
+    asked_at_us = cluster.nodes["n1"].log_time_us(0)
+    cluster.read("n1", "token")
+    cluster.advance(PEER_GRACE_S)
+    assert len(served_at_us) == 1 and served_at_us[0] >= asked_at_us
+
+
 def begin_slow_transfer(cluster):
     """n2 campaigns and gets both votes, but neither arrives."""
     cluster.nodes["n1"].transfer_leadership(0, "n2")

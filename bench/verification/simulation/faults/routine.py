@@ -7,6 +7,9 @@ from . import process
 from .injector import Fault, Faults
 
 PAUSE_MAX_S = 1.0
+TRANSFER_S = 0.05
+"""About as long as a transfer takes, with its handover."""
+
 WARM_UP_S = 3.0
 FAILOVER_S = 5.0
 """Service must be normal this long after a node has died."""
@@ -18,7 +21,7 @@ class Routine:
     def __init__(self, faults: Faults) -> None:
         self._faults = faults
         self._one_dead = faults.scenario.options.one_dead
-        self._events: list[Fault] = [process.transfer, _pause, _replace_client]
+        self._events: list[Fault] = [process.transfer, _slow_transfer, _pause, _replace_client]
         if not self._one_dead:
             self._events += [process.restart, process.add_node, _remove_node]
 
@@ -52,6 +55,16 @@ class Routine:
 def _pause(faults: Faults, node: SimulatedNode) -> None:
     faults.count("pause", node.name)
     node.pause(faults.scheduler.now + faults.random.random() * PAUSE_MAX_S)
+
+
+def _slow_transfer(faults: Faults, node: SimulatedNode) -> None:
+    """The target of a transfer pauses at some point of it."""
+    if faults.membership.operator.busy:
+        return
+    group = faults.random.randrange(faults.scenario.drawn.groups)
+    faults.membership.operator.transfer_leadership(group, node.name)
+    faults.count("transfer", f"group {group} to {node.name}")
+    faults.later(faults.random.random() * TRANSFER_S, lambda: _pause(faults, node))
 
 
 def _replace_client(faults: Faults, node: SimulatedNode) -> None:

@@ -78,7 +78,9 @@ class PartitionWorkload(Workload):
             client.submit("tally", GetHere(), lambda call: self._got(call, checker, floor), **where)
             return
         amount = self.random.randint(1, 3)
-        deadline = client.now() + 2.0 * draw() if draw() < 0.2 else None
+        # A strict run has the default timeout: a shorter one could end within a routine pause.
+        hurried = draw() < 0.2 and not client.scenario.options.strict
+        deadline = client.now() + 2.0 * draw() if hurried else None
         checker.indeterminate += amount
         client.submit(
             "tally",
