@@ -6,7 +6,6 @@ import random
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from .....clients.core.cache import CacheClientPlugin
 from .....protocols.mesi.messages import topic
 from ..checkers.cache import EXPIRING, HOT_KEYS, KEYS
 from ..checkers.suite import Checkers
@@ -14,7 +13,7 @@ from ..client import SimulatedClient
 from ..mix import CacheMode
 from ..scenario import Scenario
 from .base import Workload
-from .cache_calls import CacheCalls
+from .cache_calls import CacheCalls, add_cache_plugin
 from .cache_keys import CacheKeysLoop
 from .declaration import Declaration
 from .write_back import WriteBackLoops
@@ -39,14 +38,7 @@ class CacheWorkload(Workload):
         self._races = source.choice((0.2, 0.5, 0.8))
         self._caches: list[CacheCalls] = []
         self._racers: dict[str, Callable[[str], None]] = {}
-        self._plugin = CacheClientPlugin(
-            client.core,
-            client.now,
-            list(client.endpoints),
-            random.Random(source.getrandbits(62)),
-            client.timeout_s,
-        )
-        client.core.add_plugin(self._plugin)
+        self._plugin = add_cache_plugin(client, source)
         client.before_flush = self._race_invalidations
 
     @classmethod

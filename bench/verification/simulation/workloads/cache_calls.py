@@ -34,6 +34,14 @@ from ..checkers.cache import EXPIRING, KEYS, CacheChecker
 from ..client import SimulatedClient
 
 
+def add_cache_plugin(client: SimulatedClient, source: random.Random) -> CacheClientPlugin:
+    own_source = random.Random(source.getrandbits(62))
+    endpoints = list(client.endpoints)
+    plugin = CacheClientPlugin(client.core, client.now, endpoints, own_source, client.timeout_s)
+    client.core.add_plugin(plugin)
+    return plugin
+
+
 class CacheCalls:
     """Each method reports its result to the checker and then calls `done`. With `lines`, the calls
     go through a near cache of that size."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 
-from .....clients.core.cache import CacheClientPlugin
 from .....protocols.mesi.messages import topic
 from ..checkers.cache import HOT_KEYS, KEYS
 from ..checkers.suite import Checkers
@@ -12,7 +11,7 @@ from ..client import SimulatedClient
 from ..mix import CacheMode
 from ..scenario import Scenario
 from .base import Workload
-from .cache_calls import CacheCalls
+from .cache_calls import CacheCalls, add_cache_plugin
 from .declaration import Declaration
 
 LAPSE_S = (1.05, 1.4)
@@ -38,14 +37,7 @@ class IdleReaderWorkload(Workload):
         self._caches: list[CacheCalls] = []
         self._reading = 0
         self._late_rounds = 0
-        self._plugin = CacheClientPlugin(
-            client.core,
-            client.now,
-            list(client.endpoints),
-            random.Random(source.getrandbits(62)),
-            client.timeout_s,
-        )
-        client.core.add_plugin(self._plugin)
+        self._plugin = add_cache_plugin(client, source)
 
     @classmethod
     def draw(cls, scenario: Scenario, source: random.Random) -> int:
