@@ -19,11 +19,8 @@ WOKEN_MAX = 32
 BULK_BYTES = 16 << 10
 """A body up to this size never waits for room."""
 
-BULK_HELD_BYTES = 64 << 20
-"""Of large bodies in memory. The others stay in their sockets. Slow uploads count too."""
-
 BULK_IN_FLIGHT_BYTES = 8 << 20
-"""Of those in the gateway's client, where small writes wait behind them."""
+"""Of large bodies in the gateway's client, where small writes wait behind them."""
 
 BULK_WAIT_S = 10.0
 

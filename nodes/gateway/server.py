@@ -11,6 +11,7 @@ import logging
 import socket
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AsyncExitStack
 from typing import Any
 
 import msgspec
@@ -45,16 +46,14 @@ from .guard import authenticate, check_origin, check_token
 from .idempotency import IdempotencyCache
 from .locks import LockRoutes
 from .openapi import document
-from .pacing import BULK_HELD_BYTES, BULK_IN_FLIGHT_BYTES, BulkWindow, Pacer
+from .pacing import BULK_IN_FLIGHT_BYTES, BulkWindow, Pacer
 from .permissions import ADMIN, FILTERED, PERMISSIONS, PUBLIC
 from .queues import QueueRoutes
 from .routing import Request, Response, Route, routes_of
 from .sessions import SessionRoutes
 from .transactions import TransactionRoutes
+from .uploads import Uploads
 from .users import UserClients
-
-BODY_S = 10.0
-"""Timeout for reading a request body."""
 
 DELIVERY_S = 10.0
 """Timeout for writing a response that has a `confirm` callback."""
@@ -151,7 +150,7 @@ class Gateway:
         self._encode = msgspec.json.Encoder().encode
         self._in_flight = 0
         self._pacer = Pacer()
-        self._held = BulkWindow(BULK_HELD_BYTES)
+        self._uploads = Uploads()
         self._passed_on = BulkWindow(BULK_IN_FLIGHT_BYTES)
         self._responses: Counter[int] = Counter()
         self._acceptor: Acceptor | None = None
@@ -248,12 +247,15 @@ class Gateway:
             raise _no_route(request.method, methods)
         takes_body = route.method == "POST" or route.raw
         target = target._replace(rest=rest)
-        async with self._held.room(_expected_bytes(request, route)):
-            body = await _body(request, route) if takes_body else b""
+        async with AsyncExitStack() as held:
+            body = await _body(request, route, self._uploads, held) if takes_body else b""
             query = route.parse_query(target.query)
             checked = Request(route.method, target, headers, body, message, rights, query)
-            async with self._passed_on.room(len(body)):
-                return await self._run(route, checked)
+            if route.raw:
+                await held.enter_async_context(self._passed_on.room(len(body)))
+            else:
+                await held.aclose()  # A long poll must not keep the room of its JSON body.
+            return await self._run(route, checked)
 
     async def _run(self, route: Route, request: Request) -> Response:
         await self._pacer.wait((route.method, route.path))
@@ -315,15 +317,9 @@ def _no_route(method: str, methods: Mapping[str, object]) -> HttpError:
     return HttpError(405, "MethodNotAllowed", text, {"Allow": allowed})
 
 
-def _expected_bytes(request: web.BaseRequest, route: Route) -> int:
-    """The size of a binary body that will be read. A chunked one may reach the limit."""
-    if not route.raw or not request.can_read_body:
-        return 0
-    size = request.content_length or route.body_bytes
-    return size if size <= route.body_bytes else 0
-
-
-async def _body(request: web.BaseRequest, route: Route) -> bytes:
+async def _body(
+    request: web.BaseRequest, route: Route, uploads: Uploads, held: AsyncExitStack
+) -> bytes:
     """Read a request body, enforcing its size, content type and timeout. Raises `HttpError`."""
     if not request.can_read_body:
         return b""
@@ -342,18 +338,14 @@ async def _body(request: web.BaseRequest, route: Route) -> bytes:
         request.writer.output_size = 0
     elif expectation and expectation != "100-continue":
         raise HttpError(417, "BadRequest", "Expect supports only 100-continue")
-    body = bytearray()
+    size = request.content_length or route.body_bytes  # A chunked body may reach the limit.
     try:
-        async with asyncio.timeout(BODY_S):
-            while chunk := await request.content.readany():
-                body += chunk
-                if len(body) > route.body_bytes:
-                    raise _too_large(route)
-    except TimeoutError:
-        raise HttpError(408, "Timeout", f"the body did not arrive within {BODY_S:g} s") from None
+        body = await uploads.receive(request.content.read, size, held)
     except web.RequestPayloadError:
         raise HttpError(400, "BadRequest", "the body cannot be read") from None
-    return bytes(body)
+    if len(body) > route.body_bytes:
+        raise _too_large(route)
+    return body
 
 
 def _too_large(route: Route) -> HttpError:

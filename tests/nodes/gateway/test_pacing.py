@@ -1,16 +1,18 @@
 """A flood of requests leaves the loop to the node, and to other requests."""
 
 import asyncio
+import io
 from types import SimpleNamespace
 
 import pytest
 from multidict import CIMultiDict
 
-from coterie.nodes.gateway import pacing, server
+from coterie.nodes.gateway import pacing, server, uploads
 from coterie.nodes.gateway.errors import HttpError
 from coterie.nodes.gateway.routing import Response
 
 MIB = 1 << 20
+CHUNK = 32 << 10
 
 
 class Site:
@@ -21,15 +23,11 @@ class Site:
         self.log = []
         self.read_bytes = 0
         self.finish = asyncio.Event()
+        self.resume = asyncio.Event()
         self.gateway = server.Gateway(server.GatewayOptions("n", ["tcp://127.0.0.1:1"]), dict)
         for routes in self.gateway._by_resource.values():
             routes[:] = [route._replace(handler=self._handle) for route in routes]
         monkeypatch.setattr(pacing, "monotonic", lambda: self.now)
-        monkeypatch.setattr(server, "_body", self._body)
-
-    async def _body(self, request, route):
-        self.read_bytes += len(request.body)
-        return request.body
 
     async def _handle(self, request):
         self.log.append(request.target.resource)
@@ -37,11 +35,22 @@ class Site:
         await self.finish.wait()
         return Response(b"")
 
-    def request(self, method, path, body=b""):
-        headers = CIMultiDict(Host="localhost")
-        request = SimpleNamespace(method=method, raw_path=path, headers=headers, body=body)
+    def request(self, method, path, body=b"", *, chunked=False, stalls_at=None):
+        """The sender stops after `stalls_at` bytes, until `resume`."""
+        stream = io.BytesIO(body)
+
+        async def read(size):
+            if stream.tell() == stalls_at:
+                await self.resume.wait()
+            chunk = stream.read(min(size, CHUNK - stream.tell() % CHUNK))
+            self.read_bytes += len(chunk)
+            return chunk
+
+        headers = CIMultiDict({"Host": "localhost", "Content-Type": "application/json"})
+        request = SimpleNamespace(method=method, raw_path=path, headers=headers)
         request.can_read_body = bool(body)
-        request.content_length = len(body)
+        request.content_length = None if chunked else len(body)
+        request.content = SimpleNamespace(read=read)
         return asyncio.ensure_future(self.gateway._dispatch(request))
 
     async def take_turns(self, count):
@@ -88,7 +97,10 @@ def test_large_bodies_wait_for_each_other_but_small_ones_do_not(monkeypatch):
         await site.take_turns(100)
         assert site.log.count("cache") == pacing.BULK_IN_FLIGHT_BYTES // MIB
         assert "queue" in site.log
-        assert site.read_bytes == pacing.BULK_HELD_BYTES + len(b"job")
+        waiting = len(flood) - uploads.PROMPT_BYTES // MIB
+        assert site.read_bytes == uploads.PROMPT_BYTES + waiting * (pacing.BULK_BYTES + 1) + len(
+            b"job"
+        )
         with monkeypatch.context() as patch, pytest.raises(HttpError) as refused:
             patch.setattr(pacing, "BULK_WAIT_S", 0)
             await site.request("PUT", "/cache/c/k", bytes(MIB))
@@ -96,5 +108,81 @@ def test_large_bodies_wait_for_each_other_but_small_ones_do_not(monkeypatch):
         site.finish.set()
         await asyncio.gather(*flood, small)
         assert site.log.count("cache") == len(flood)
+
+    asyncio.run(run())
+
+
+def test_a_small_chunked_body_does_not_wait_for_room(monkeypatch):
+    site = Site(monkeypatch)
+
+    async def run():
+        flood = [site.request("PUT", "/cache/c/k", bytes(MIB)) for _ in range(80)]
+        small = site.request("POST", "/queue/q", b"job", chunked=True)
+        await site.take_turns(100)
+        assert "queue" in site.log
+        site.finish.set()
+        await asyncio.gather(*flood, small)
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("stalls_at", [0, CHUNK, MIB - CHUNK])
+def test_stalled_uploads_hold_up_no_other(monkeypatch, stalls_at):
+    site = Site(monkeypatch)
+    monkeypatch.setattr(uploads, "PROMPT_S", 0)
+
+    async def run():
+        site.finish.set()
+        body = bytes(MIB)
+        slow = [site.request("PUT", "/cache/c/k", body, stalls_at=stalls_at) for _ in range(100)]
+        await site.request("POST", "/queue/q", body)
+        assert not any(request.done() for request in slow)
+        site.resume.set()
+        await asyncio.gather(*slow)
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("ending", ["resume", "disconnect", "timeout"])
+def test_slow_uploads_are_bounded_and_give_their_room_back(monkeypatch, ending):
+    site = Site(monkeypatch)
+    monkeypatch.setattr(uploads, "PROMPT_S", 0)
+    monkeypatch.setattr(uploads, "SLOW_BYTES", 2 * MIB)
+    monkeypatch.setattr(uploads, "BODY_S", 0.2 if ending == "timeout" else uploads.BODY_S)
+
+    async def run():
+        site.finish.set()
+        for _ in range(2):
+            site.resume.clear()
+            *slow, extra = [
+                site.request("PUT", "/cache/c/k", bytes(MIB), stalls_at=CHUNK) for _ in range(3)
+            ]
+            with pytest.raises(HttpError) as refused:
+                await extra
+            assert refused.value.status == 429
+            assert not any(request.done() for request in slow)
+            if ending == "resume":
+                site.resume.set()
+            for request in slow if ending == "disconnect" else ():
+                request.cancel()
+            results = await asyncio.gather(*slow, return_exceptions=True)
+            statuses = {getattr(result, "status", None) for result in results}
+            assert statuses == {{"resume": 200, "disconnect": None, "timeout": 408}[ending]}
+
+    asyncio.run(run())
+
+
+def test_long_polls_with_large_bodies_hold_up_no_upload(monkeypatch):
+    monkeypatch.setattr(uploads, "PROMPT_BYTES", MIB)
+    site = Site(monkeypatch)
+
+    async def run():
+        padded = b"{}".ljust(2 * CHUNK)
+        polls = [site.request("POST", "/queue/q/receive", padded) for _ in range(200)]
+        upload = site.request("PUT", "/cache/c/k", bytes(MIB))
+        await site.take_turns(1_000)
+        assert "cache" in site.log
+        site.finish.set()
+        await asyncio.gather(*polls, upload)
 
     asyncio.run(run())

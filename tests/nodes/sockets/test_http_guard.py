@@ -13,7 +13,7 @@ import pytest
 from aiohttp import web
 
 import coterie
-from coterie.nodes.gateway import guard, server
+from coterie.nodes.gateway import guard, server, uploads
 from coterie.nodes.gateway.connections import CONNECTIONS_MAX
 from coterie.nodes.gateway.routing import BODY_BYTES_MAX
 
@@ -232,7 +232,7 @@ def test_a_body_may_come_in_drips(node: str) -> None:
 def test_a_body_that_does_not_come_times_out(
     cluster: coterie.LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "BODY_S", 0.05)
+    monkeypatch.setattr(uploads, "BODY_S", 0.05)
     head = "POST /session HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
 
     def test(url: str) -> None:
