@@ -255,8 +255,9 @@ class Home:
         for cacher, pending in read.line_requests.items():
             route, capacity = pending.route, pending.capacity
             self._unconfirmed_fetches -= len(pending.fetches)
-            self._renew(cacher, route, capacity, pending.number, now)
-            self.outbox.to_cacher(cacher, route).requests += pending.requests
+            if pending.number or pending.requests:  # Otherwise it has only postponed fetches.
+                self._renew(cacher, route, capacity, pending.number, now)
+                self.outbox.to_cacher(cacher, route).requests += pending.requests
             for (name, mode), number in pending.fetches.items():
                 fetch = Fetch(cacher, route, capacity, name, mode, number)
                 if self._round_bytes < ROUND_BYTES:
@@ -277,12 +278,11 @@ class Home:
             self._queries += queries[taken:]
 
     def _postpone(self, fetch: Fetch) -> None:
-        """Accept a fetch again, as if the network had delayed it."""
+        """Leave a fetch to the next round. Its cacher has had its lease and response."""
         pending = self._line_requests.get(fetch.cacher)
         if pending is None:
             pending = self._line_requests[fetch.cacher] = PendingLineRequests(fetch.route)
             pending.capacity = fetch.capacity
-        pending.number = max(pending.number, fetch.number)
         key = (fetch.name, fetch.mode)
         if key not in pending.fetches:
             self._unconfirmed_fetches += 1
