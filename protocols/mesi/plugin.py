@@ -420,6 +420,7 @@ class MesiPlugin:
         """Pass messages between the cacher and homes until none remain, then send responses."""
         cacher, now = self.cacher, self.port.now()
         for _ in range(ROUNDS_MAX):
+            self._reads.respond(now)
             wanted = cacher.flush(now)
             for node, renewal in cacher.take_renewals(now):
                 if node == self.port.node:
@@ -442,7 +443,7 @@ class MesiPlugin:
                 home.flush()
         else:
             self._needs_flush = True
-        self._reads.respond()
+            self._reads.respond(now)
         self._replies.flush(self.port)
 
     def _send_line_requests(self, group: GroupId, line_requests: LineRequests) -> None:

@@ -23,6 +23,11 @@ from .validation import validate
 ENTRIES_BYTES = 4 << 20
 """Limit on the values in one `ReadMany` response."""
 
+FIRST_WAVE = 32
+"""The misses of a `ReadMany` that are fetched before anything is known of their size."""
+
+WAVE_GROWTH = 8
+
 RENEW_S = 0.8 * ROUND_S
 """While reads arrive, homes start a read round this often, so that no read waits for one."""
 
@@ -32,24 +37,58 @@ _BAD_GROUPS = Failure(Code.MALFORMED, f"send at most {READS_MAX} keys, and one g
 
 
 class PendingReadMany:
-    """A `ReadMany` that waits for some of its keys."""
+    """A `ReadMany` that waits for some of its keys. It fetches them in waves, so that it can stop
+    when the response is full."""
 
-    __slots__ = ("bytes", "entries", "failure", "missing", "position", "request")
+    __slots__ = (
+        "bytes",
+        "entries",
+        "failure",
+        "largest",
+        "missing",
+        "position",
+        "request",
+        "unfetched",
+        "wave",
+    )
 
     def __init__(
-        self, request: Request, position: int, entries: list[Entry | None], missing: int, size: int
+        self,
+        request: Request,
+        position: int,
+        entries: list[Entry | None],
+        missed: list[int],
+        size: int,
     ) -> None:
         self.request = request
         self.position = position
         self.entries = entries
-        self.missing = missing
+        self.unfetched = missed
+        self.missing = 0
+        """The fetches of the current wave that are not complete."""
+        self.wave = FIRST_WAVE
         self.bytes = size
+        self.largest = 1
         self.failure: Failure | None = None
 
     def put(self, place: int, entry: Entry) -> None:
-        self.bytes += len(entry.value)
+        size = len(entry.value)
+        self.bytes += size
+        if size > self.largest:
+            self.largest = size
         if self.bytes <= ENTRIES_BYTES:
             self.entries[place] = entry
+
+    def take_wave(self) -> list[int]:
+        """The places to read next, as far as they are likely to fit. Empty if it is complete."""
+        fitting = (ENTRIES_BYTES - self.bytes) // self.largest
+        if self.failure is not None or fitting <= 0:
+            return []
+        count = min(self.wave, fitting)
+        places = self.unfetched[:count]
+        del self.unfetched[:count]
+        self.wave *= WAVE_GROWTH
+        return places
 
 
 class CacherReads:
@@ -103,31 +142,44 @@ class CacherReads:
         failure = validate(read)
         if failure is not None:
             return failure
-        many = PendingReadMany(request, position, entries, len(missed), size)
-        for place in missed:
-            self._cacher.read((cache, read.keys[place]), (many, place), now, bounded=read.bounded)
+        return self._advance(PendingReadMany(request, position, entries, missed, size), now)
+
+    def _advance(self, many: PendingReadMany, now: float) -> Entries | None:
+        """Start the next wave of fetches, or return the result."""
+        read: Any = many.request.operations[many.position]
+        hit = self._lru.hit_bounded if read.bounded else self._lru.hit
+        while not many.missing:
+            places = many.take_wave()
+            if not places:
+                return Entries(tuple(many.entries), many.failure)
+            for place in places:
+                name = (read.cache, read.keys[place])
+                line = hit(name)  # Another reader may have fetched it meanwhile.
+                if line is None:
+                    many.missing += 1
+                    self._cacher.read(name, (many, place), now, bounded=read.bounded)
+                else:
+                    many.put(place, Entry(line.version, line.value or b"", line.state))
         return None
 
-    def respond(self) -> None:
-        """Answer the misses that the cacher has completed."""
+    def respond(self, now: float) -> None:
+        """Answer the misses that the cacher has completed. This may start further fetches."""
         cacher = self._cacher
-        if not cacher.completed:
-            return
-        completed, cacher.completed = cacher.completed, []
-        for (request, place), result in completed:
-            if type(request) is PendingReadMany:
-                self._respond_one(request, place, result)
-            else:
-                self._replies.add(request, place, result)
+        while cacher.completed:
+            completed, cacher.completed = cacher.completed, []
+            for (request, place), result in completed:
+                if type(request) is PendingReadMany:
+                    self._respond_one(request, place, result, now)
+                else:
+                    self._replies.add(request, place, result)
 
-    def _respond_one(self, many: PendingReadMany, place: int, result: Any) -> None:
+    def _respond_one(self, many: PendingReadMany, place: int, result: Any, now: float) -> None:
         many.missing -= 1
         if type(result) is Entry:
             many.put(place, result)
         else:
             many.failure = result
-        if not many.missing:
-            entries = Entries(tuple(many.entries), many.failure)
+        if not many.missing and (entries := self._advance(many, now)) is not None:
             self._replies.add(many.request, many.position, entries)
 
 

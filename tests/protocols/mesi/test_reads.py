@@ -16,17 +16,29 @@ from coterie.protocols.mesi.messages import (
     SHARED,
     Entries,
     Entry,
+    Fill,
     Get,
     GetMany,
+    LineGrants,
     LineRequests,
+    NodeResponse,
     Read,
     ReadMany,
     Set,
 )
 from coterie.protocols.mesi.plugin import READ_TIMEOUT_S, MesiPlugin
+from coterie.protocols.mesi.reads import ENTRIES_BYTES, FIRST_WAVE
 from coterie.protocols.mesi.replies import Replies
 from coterie.protocols.mesi.timing import ROUND_S
-from coterie.protocols.plugin import CONTROL, RESPONSES_BYTES, Failure, Query, Request, Result
+from coterie.protocols.plugin import (
+    CONTROL,
+    RESPONSES_BYTES,
+    Failure,
+    Moment,
+    Query,
+    Request,
+    Result,
+)
 
 from support.cache_harness import CacheHarness
 from support.fake_port import FakePort
@@ -240,3 +252,76 @@ def test_large_fills_are_spread_over_rounds():
         assert home.deadline() <= harness.now
         home.flush()
         assert home.counts["fetches"] == before + filled
+
+
+def test_postponing_a_fetch_sends_its_cacher_nothing():
+    harness = HomeNode(bytes(MIB)).harness
+    cachers = [f"x{number}" for number in range(20)]
+    for cacher in cachers:
+        fetch = LineRequests(1, 10, True, (("c", "k", LINEARIZABLE),))
+        harness.home.on_line_requests(cacher, "n2", fetch)
+    for _ in cachers:
+        harness.home.flush()
+    for cacher in cachers:
+        received = [grants for to, (_, grants) in harness.wire if to == cacher]
+        assert len([grants for grants in received if grants.leased]) == 1
+        assert len([grants for grants in received if grants.fills]) == 1
+        assert len(received) <= 3
+
+
+class RemoteHome(Port):
+    """A node that fetches every key from n2."""
+
+    def __init__(self):
+        super().__init__()
+        self.sent = []
+        self.plugin = MesiPlugin()
+        self.plugin.start(self)
+
+    def groups(self):
+        return []
+
+    def partitions(self):
+        return 1
+
+    def leader(self, group):
+        return "n2", 1
+
+    def moment(self, group):
+        return Moment()
+
+    def send(self, to, message):
+        self.sent.append(message)
+
+    def read_many(self, values):
+        """Return the entries, and how many keys were fetched. Only n2's responses cause turns."""
+        self.plugin.on_request(request(ReadMany("c", tuple(map(str, range(len(values)))))))
+        self.plugin.flush()
+        fetched = 0
+        while self.sent:
+            message = self.sent.pop(0)
+            number = message.line_requests.number
+            fills = tuple(
+                Fill(cache, key, mode, number, 1, 1, values[int(key)])
+                for cache, key, mode in message.line_requests.fetches
+            )
+            fetched += len(fills)
+            grants = LineGrants(1, 1, number, fills=fills)
+            self.plugin.on_message("n2", NodeResponse(1, message.cacher, grants))
+            self.plugin.flush()
+        return self.responded[0].entries, fetched
+
+
+@pytest.mark.parametrize("size", [MIB // 16, MIB])
+def test_a_node_stops_fetching_when_its_response_is_full(size):
+    entries, fetched = RemoteHome().read_many([bytes(size)] * 400)
+    fitting = ENTRIES_BYTES // size
+    assert len(entries) - entries.count(None) == fitting
+    assert fetched == max(FIRST_WAVE, fitting)
+
+
+def test_a_node_fetches_all_keys_that_fit():
+    values = [b"%d" % number for number in range(1_000)]
+    entries, fetched = RemoteHome().read_many(values)
+    assert [entry.value for entry in entries] == values
+    assert fetched == len(values)
