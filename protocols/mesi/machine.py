@@ -55,7 +55,17 @@ from .messages import (
 )
 from .settings import NO_SETTINGS, Decision, SettingsTable
 from .store import RowToSave
-from .table import DEADLINE_BYTES, ROW_BYTES, Row, Table, memory_needed, pack, unpack
+from .table import (
+    DEADLINE_BYTES,
+    ROW_BYTES,
+    SHARED_BYTES,
+    Row,
+    Table,
+    memory_needed,
+    pack,
+    unpack,
+    unpack_shared,
+)
 
 BYTES_MAX = 1 << 30
 """Size limit of a partition, counting `ROW_BYTES` of overhead per value."""
@@ -147,7 +157,9 @@ class CacheMachine:
     def _stored(self, name: Name) -> Row | None:
         table = self.tables.get(name[0])
         packed = table.rows.get(name[1]) if table is not None else None
-        return None if packed is None else unpack(packed)
+        if packed is None:
+            return None
+        return unpack_shared(packed) if len(packed) > SHARED_BYTES else unpack(packed)
 
     def settings_of(self, cache: str) -> Settings:
         return self.settings.get(cache, NO_SETTINGS)

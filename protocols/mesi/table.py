@@ -24,6 +24,26 @@ class Row(msgspec.Struct, array_like=True, frozen=True, gc=False):
 unpack = msgspec.msgpack.Decoder(Row).decode
 _encode = msgspec.msgpack.Encoder().encode
 
+SHARED_BYTES = 16 << 10
+"""Rows above this size are read with `unpack_shared`."""
+
+
+class _LastUnpacked:
+    """Unpacking copies the value. Consecutive reads of one large row share the copy, because all
+    that waited for a write are served in one turn."""
+
+    def __init__(self) -> None:
+        self._last = (b"", Row(0, b""))
+
+    def unpack(self, packed: bytes) -> Row:
+        last = self._last
+        if last[0] is not packed:
+            last = self._last = (packed, unpack(packed))
+        return last[1]
+
+
+unpack_shared = _LastUnpacked().unpack
+
 
 def pack(row: Row) -> bytes:
     return bytes(memoryview(_encode(row)))  # The copy drops the encoder's spare capacity.

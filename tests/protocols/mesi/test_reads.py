@@ -13,6 +13,7 @@ from coterie.protocols.mesi.cacher import Cacher
 from coterie.protocols.mesi.eviction import FOREVER, Lease, Line
 from coterie.protocols.mesi.messages import (
     LINEARIZABLE,
+    SAMPLE,
     SHARED,
     Entries,
     Entry,
@@ -29,7 +30,7 @@ from coterie.protocols.mesi.messages import (
 from coterie.protocols.mesi.plugin import READ_TIMEOUT_S, MesiPlugin
 from coterie.protocols.mesi.reads import ENTRIES_BYTES, FIRST_WAVE
 from coterie.protocols.mesi.replies import Replies
-from coterie.protocols.mesi.timing import ROUND_S
+from coterie.protocols.mesi.timing import HOME_LEASE_S, ROUND_S
 from coterie.protocols.plugin import (
     CONTROL,
     RESPONSES_BYTES,
@@ -267,6 +268,32 @@ def test_postponing_a_fetch_sends_its_cacher_nothing():
         assert len([grants for grants in received if grants.leased]) == 1
         assert len([grants for grants in received if grants.fills]) == 1
         assert len(received) <= 3
+
+
+@pytest.mark.parametrize("volatile", [False, True])
+def test_fetches_that_waited_for_a_write_share_one_copy(volatile):
+    harness = CacheHarness(volatile=volatile)
+    for sequence in (1, 2):
+        value = bytes([sequence]) * MIB
+        harness.read("a")
+        harness.run()
+        harness.cut_off = ("a",)
+        harness.set(value, sequence)
+        harness.run()
+        for cacher in "xyz":
+            fetch = LineRequests(sequence, 0, True, (("c", "k", SAMPLE),))
+            harness.home.on_line_requests(cacher, "n2", fetch)
+        harness.home.flush()
+        harness.confirm()
+        assert harness.home.writes.blocked_fetches == 3
+        harness.wire.clear()
+        harness.tick(2 * HOME_LEASE_S)
+        grants = [message[1] for to, message in harness.wire if to in "xyz"]
+        first, *others = [fill.value for one in grants for fill in one.fills]
+        assert first == value
+        assert [other is first for other in others] == [True, True]
+        harness.wire.clear()
+        harness.cut_off = ()
 
 
 class RemoteHome(Port):
