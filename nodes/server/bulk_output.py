@@ -17,11 +17,17 @@ from ..engine.engine import Effects
 PLUGIN = "mesi"
 """Raft and queues bound their own output."""
 
-SMALL_BYTES = 16 << 10
-TURN_BYTES = 4 << 20
 
-WAITING_BYTES = 256 << 20
-"""Beyond this, a receiver that already waits loses further messages, and requests them again."""
+class OutputLimits(NamedTuple):
+    """A turn sends `turn_bytes` of the messages whose values exceed `small_bytes`.
+
+    Beyond `waiting_bytes`, a receiver that already waits loses further messages, and requests them
+    again.
+    """
+
+    small_bytes: int = 16 << 10
+    turn_bytes: int = 4 << 20
+    waiting_bytes: int = 256 << 20
 
 
 class _Waiting(NamedTuple):
@@ -36,7 +42,8 @@ class _Waiting(NamedTuple):
 class BulkOutput:
     """`pace` must see the effects of every turn."""
 
-    def __init__(self) -> None:
+    def __init__(self, limits: OutputLimits) -> None:
+        self._limits = limits
         self.waiting_bytes = 0
         self._waiting: dict[Hashable, deque[_Waiting]] = {}
         """By client route or peer, the next one first."""
@@ -45,7 +52,7 @@ class BulkOutput:
 
     def pace(self, effects: Effects) -> int:
         """Take the excess out of `effects`, and add what is due. Return the number dropped."""
-        self._bytes_left = TURN_BYTES
+        self._bytes_left = self._limits.turn_bytes
         self._dropped = 0
         if effects.responses:
             effects.responses = [
@@ -74,12 +81,12 @@ class BulkOutput:
         self, receiver: Hashable, field: str, key: Any, item: Any, messages: Sequence[Any]
     ) -> bool:
         size = value_bytes(messages)
-        if size <= SMALL_BYTES:
+        if size <= self._limits.small_bytes:
             return True
         if not self._waiting and self._bytes_left > 0:
             self._bytes_left -= size
             return True
-        if self.waiting_bytes >= WAITING_BYTES and receiver in self._waiting:
+        if self.waiting_bytes >= self._limits.waiting_bytes and receiver in self._waiting:
             self._dropped += 1
         else:
             self._waiting.setdefault(receiver, deque()).append(_Waiting(field, key, item, size))

@@ -16,7 +16,7 @@ from ...protocols.plugin import Failure, Message, Notification, Request, Result
 from ..engine.engine import Effects, Engine
 from ..monitoring import logs
 from ..monitoring.counters import Counters
-from .bulk_output import BulkOutput
+from .bulk_output import BulkOutput, OutputLimits
 
 CHARGED_BYTES = 64 * 1024
 """A smaller response costs little beside its request."""
@@ -42,6 +42,7 @@ class Sender:
         counters: Counters,
         clock: Callable[[], float],
         charge: Callable[[bytes, int], None] = lambda *_: None,
+        limits: OutputLimits | None = None,
     ) -> None:
         """`charge` is `FairQueue.charge`."""
         self._charge = charge
@@ -50,16 +51,20 @@ class Sender:
         self._counters = counters
         self._clock = clock
         self._numbering = Numbering()
-        self._bulk = BulkOutput()
+        self._bulk = BulkOutput(limits or OutputLimits())
 
     def has_work(self) -> bool:
         """Whether output waits for another turn."""
         return self._bulk.waiting_bytes > 0
 
-    def send(self, engine: Engine, effects: Effects) -> None:
-        """Send the output of one turn, peers first."""
+    def pace(self, effects: Effects) -> None:
+        """Leave in `effects` what this turn sends."""
         if dropped := self._bulk.pace(effects):
             self._counters.dropped["send_full"] += dropped
+
+    def send(self, engine: Engine, effects: Effects) -> None:
+        """Send the output of one turn, peers first."""
+        self.pace(effects)
         if effects.messages:
             self.send_peers(engine, effects.messages)
         if effects.published:

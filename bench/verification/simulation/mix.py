@@ -8,6 +8,7 @@ import random
 import msgspec
 
 from ....clients.core.window import WindowSizes
+from ....nodes.server.bulk_output import OutputLimits
 from ....nodes.server.fair_queue import Limits
 from ....protocols.mesi.eviction import Eviction
 from ....protocols.queue.messages import QueueSettings
@@ -94,6 +95,7 @@ def draw_deployment(source: random.Random, users: bool) -> Deployment:
 class FlowControl(msgspec.Struct, frozen=True):
     limits: Limits = Limits()
     windows: WindowSizes = WindowSizes()
+    output: OutputLimits = OutputLimits()
 
 
 def draw_flow_control(source: random.Random, deployment: Deployment) -> FlowControl:
@@ -108,7 +110,9 @@ def draw_flow_control(source: random.Random, deployment: Deployment) -> FlowCont
         wait_s=source.choice((0.02, 0.5)) * deployment.slowdown,
         waiting_bytes=source.choice((3_000, 100_000)),
     )
-    return FlowControl(limits, WindowSizes(least=1, initial=source.choice((2, 8)), most=8))
+    windows = WindowSizes(least=1, initial=source.choice((2, 8)), most=8)
+    output = OutputLimits(small_bytes=0, turn_bytes=1, waiting_bytes=source.choice((30, 100_000)))
+    return FlowControl(limits, windows, output)
 
 
 class CacheMode(msgspec.Struct, frozen=True):

@@ -243,8 +243,9 @@ class SimulatedNode:
             self.scenario.codec, self._on_peer_frame, encode=self.scenario.drawn.encode
         )
         subscribers = partial(self.host.subscribers, self.name)
+        flow = self.scenario.flow
         self._sockets = SimulatedSockets(
-            codec, subscribers, self.host.nodes, self.scenario.flow.limits
+            codec, subscribers, self.host.nodes, flow.limits, flow.output
         )
         self._turns = TurnRunner(
             engine=engine,
@@ -394,7 +395,7 @@ class SimulatedNode:
         if engine.now >= self._health_due:
             self._health_due = engine.now + POLL_S
             self._health.check(engine.now)
-        if inbox or self._sockets.requests.has_work(engine):
+        if self._sockets.has_work(engine):
             self._schedule_now()
         if self._turns.leaving_until is not None:
             self._schedule(self.scheduler.now + LEAVING_POLL_S)

@@ -14,6 +14,7 @@ from ....bus.codec import Codec, Envelope, PeerFrame, PublishFrame, RequestFrame
 from ....bus.frame import Kind, Malformed
 from ....nodes.engine.engine import Effects, Engine
 from ....nodes.monitoring.counters import Counters
+from ....nodes.server.bulk_output import OutputLimits
 from ....nodes.server.fair_queue import Limits
 from ....nodes.server.receiver import FRAMES_PER_TURN, Receiver
 from ....nodes.server.sender import Sender
@@ -98,6 +99,7 @@ class SimulatedSockets:
         subscribers: Callable[[bytes], list[str]],
         nodes: Collection[str],
         limits: Limits,
+        output: OutputLimits,
     ) -> None:
         self.inbox: deque[tuple[str, Any]] = deque()
         self.outgoing: list[tuple[Any, Any]] = []
@@ -109,7 +111,10 @@ class SimulatedSockets:
         counters, clock = NoCounters(), float  # time stands still within a turn
         self._receiver = Receiver(codec, self, counters, clock, limits=limits)
         self.requests = self._receiver.requests
-        self._sender = Sender(codec, self, counters, clock, self.requests.charge)
+        self._sender = Sender(codec, self, counters, clock, self.requests.charge, output)
+
+    def has_work(self, engine: Engine) -> bool:
+        return bool(self.inbox) or self._sender.has_work() or self.requests.has_work(engine)
 
     def receive(self, engine: Engine, began: float) -> int:
         """Run the receiver on each of the turn's frames."""
@@ -130,6 +135,7 @@ class SimulatedSockets:
     def send(self, engine: Engine, effects: Effects) -> None:
         """Run the sender on each part of the effects."""
         sender = self._sender
+        sender.pace(effects)
         for key, messages in effects.messages.items():
             sender.send_peers(engine, {key: messages})
         for response in effects.responses:

@@ -8,13 +8,13 @@ import pytest
 from coterie.clients.runtime.wire_codec import codec_for
 from coterie.nodes.engine.engine import Effects
 from coterie.nodes.monitoring.counters import Counters
-from coterie.nodes.server import bulk_output
+from coterie.nodes.server.bulk_output import OutputLimits
 from coterie.nodes.server.sender import Sender
 from coterie.protocols.mesi import messages as mesi
 from coterie.protocols.plugin import Request
 
 MIB = 1 << 20
-PER_TURN = bulk_output.TURN_BYTES // MIB
+PER_TURN = OutputLimits().turn_bytes // MIB
 LARGE = mesi.Entry(1, bytes(MIB))
 GRANTS = mesi.LineGrants(1, 1, fills=(mesi.Fill("c", "k", 0, 1, 1, 1, bytes(MIB)),))
 ENGINE = SimpleNamespace(
@@ -24,9 +24,11 @@ ENGINE = SimpleNamespace(
 
 
 class Node:
-    def __init__(self):
+    def __init__(self, **limits):
         self.counters = Counters()
-        self.sender = Sender(codec_for([]), self, self.counters, float)
+        self.sender = Sender(
+            codec_for([]), self, self.counters, float, limits=OutputLimits(**limits)
+        )
 
     def send_client(self, receiver, *frames):
         self.sent[receiver] += sum(map(len, frames))
@@ -75,9 +77,8 @@ def test_small_responses_never_wait_and_receivers_take_turns():
     assert node.turn(responses=responses("b", LARGE, 1)) == {"a": PER_TURN - 1, "b": 1}
 
 
-def test_a_full_backlog_drops_only_for_receivers_that_wait(monkeypatch):
-    monkeypatch.setattr(bulk_output, "WAITING_BYTES", 2 * MIB)
-    node = Node()
+def test_a_full_backlog_drops_only_for_receivers_that_wait():
+    node = Node(waiting_bytes=2 * MIB)
     node.turn(responses=responses("a", LARGE, PER_TURN + 5) + responses("b", LARGE, 1))
     assert node.drain() == [{"a": 2, "b": 1}]
     assert node.counters.dropped["send_full"] == 3
