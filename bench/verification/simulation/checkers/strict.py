@@ -5,6 +5,7 @@ from __future__ import annotations
 from .....clients.core.core import Call
 from .....clients.errors import Empty, Timeout
 from .....protocols.errors import Code
+from .....protocols.lock.messages import Downgrade, Upgrade
 from .....protocols.mesi.machine import NO_NUMBER
 from .....protocols.plugin import Failure
 from ..violation import Violation
@@ -30,5 +31,8 @@ def _is_provoked(call: Call) -> bool:
     """Whether a workload would get this error from an undisturbed cluster too."""
     result = call.result
     if isinstance(result, Failure):
+        if result.code is Code.NOT_HELD and isinstance(call.operation, Upgrade | Downgrade):
+            # It was sent before the client knew that its transaction was a deadlock's victim.
+            return call.session is not None and bool(call.session.aborted)
         return result.code in (Code.WOULD_BLOCK, Code.DEADLOCK) or result == NO_NUMBER
     return call.waits and isinstance(result, Timeout | Empty)
