@@ -135,6 +135,10 @@ class HandoverManager:
         self._poll_at = now + POLL_S
         for group in [group for group, one in self.incoming.items() if now >= one.expires_at]:
             self.incoming.pop(group).discard()
+        for group, incoming in self.incoming.items():
+            if incoming.confirming and (home := self._homes.get(group)):
+                # A home that begins to serve can inherit nothing, and it has no read round yet.
+                home.serving_at = max(home.serving_at, now + POLL_S)
         for group, outgoing in list(self.outgoing.items()):
             if self._awaits_values(outgoing):
                 continue
