@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from ...protocols.errors import Code
-from ...protocols.mesi.handover import HANDOVER_MAX_S
 from ...protocols.plugin import Failure
 from ...protocols.records import Record, WriteNumber
 from ..engine.engine import Effects, Engine
@@ -20,7 +19,10 @@ from ..storage.space import SpaceMonitor
 from ..stores.dispatcher import Submission
 
 TRANSFER_WAIT_S = 1.0
-"""How long a graceful stop starts transfers. A handover in progress may then finish."""
+"""How long a graceful stop accepts transfers, and repeats those that were turned down."""
+
+STOP_MAX_S = 5.5
+"""A graceful stop then ends, whatever is in progress. Operators allow a node 6 s to exit."""
 
 REDIRECT_S = 0.1
 """How long a stopping leader keeps redirecting clients, which saves them a keepalive timeout."""
@@ -77,7 +79,7 @@ class TurnRunner:
     """Must stop the node if `may_exit` is set."""
 
     leaving_until: float | None = None
-    """When a graceful stop starts no more transfers; None unless one has begun."""
+    """When `TRANSFER_WAIT_S` ends; None unless a graceful stop has begun."""
     may_exit: bool = False
     """Whether the graceful stop has finished or timed out."""
     _redirect_until: float = 0.0
@@ -121,14 +123,14 @@ class TurnRunner:
     def _transfer_leaderships(self, until: float) -> None:
         """Transfer every leadership, then stay briefly to redirect clients."""
         now, log = self.clock(), self.engine.log
-        if now < until and not log.transfer():
-            self._redirect_until = min(until, now + REDIRECT_S)
-        if now >= until - REDIRECT_S:
-            log.decline_transfers()  # There is no time left to pass a leadership on.
+        if now >= until:
+            log.decline_transfers()
+        if not log.transfer():
+            self._redirect_until = max(self._redirect_until, min(until, now + REDIRECT_S))
         # The turn that ends a handover sends its report, which an exit would drop.
         was_handing_over, self._handing_over = self._handing_over, log.is_handing_over()
         if was_handing_over or self._handing_over:
-            self._redirect_until = min(until + HANDOVER_MAX_S, now + REDIRECT_S)
+            self._redirect_until = min(until - TRANSFER_WAIT_S + STOP_MAX_S, now + REDIRECT_S)
         self.may_exit = now >= self._redirect_until
 
     def _execute(self, effects: Effects) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from ..errors import Code
 from ..plugin import CONTROL, Command, Failure
 from ..records import COMMANDS, Entry
-from . import compaction, election, replication
+from . import compaction, replication
 from .digests import Digests
 from .group import Group, Role, Token
 from .log import ENTRY_BYTES
@@ -84,8 +84,6 @@ def release_reads(group: Group) -> None:
     """Release the reads whose round is confirmed and whose index is applied."""
     if group.real_time_lag_us() > group.stall_us or group.replica.applied < group.deferred_mark:
         return  # they could see what expired during an outage
-    if election.transfer_is_overdue(group):
-        return
     confirmed = replication.confirmed_round(group)
     for plugin, token in group.reads.release(confirmed, group.replica.applied):
         group.turn.port.readable(plugin, group.group, token)

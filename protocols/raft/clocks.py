@@ -1,9 +1,9 @@
 """Measures the time that log time misses in an outage, and records it in the log.
 
-A partition's real time is its log time plus the outages recorded by `ClockMark`s. After an election
-or a stall, the leader asks the voters for their wall clocks. Each clock is compared with its own
-reading in the last mark, so a constant error cancels out. The leader adds the time that a majority
-has seen pass. Proposals wait until then, or the outage would be deducted from their TTLs.
+A partition's real time is its log time plus the outages recorded by `ClockMark`s. After an
+election, a stall or an overdue transfer, the leader asks the voters for their wall clocks. Each is
+compared with its own reading in the last mark, so a constant error cancels out. The leader adds the
+time that a majority has seen pass. Proposals wait until then, or their TTLs would lose the outage.
 
 Time is added at no other point. If a clock is stepped or drifts while the partition runs, the
 leader only records its new epoch. Message delays are rounded so that deadlines come late.

@@ -195,10 +195,12 @@ def on_timeout_now(group: Group, sender: NodeId, message: TimeoutNow) -> None:
 
 
 def start_transfer(group: Group, target: NodeId) -> bool:
-    """Start a planned transfer to the voter `target`. False while another one is being prepared.
+    """Start a planned transfer to the voter `target`. False while another one is under way.
 
     A handover may come first. It takes up to a few seconds, during which the group works as usual.
     """
+    if group.transferee is not None:
+        return group.transferee == target  # Starting again would refuse proposals for longer.
     handovers = group.turn.handovers
     if handovers is None or not _may_transfer(group, target):
         return transfer_now(group, target)
@@ -219,9 +221,10 @@ def transfer_now(group: Group, target: NodeId) -> bool:
     """
     if not _may_transfer(group, target):
         return False
-    group.transferee = target
+    group.transferee = group.last_transferee = target
     group.send_pending = True  # it may be a standby
     group.transfer_began_beat = group.turn.beat
+    group.transfer_round = group.reads.round
     group.transfer_ignored_beats = 0
     send_timeout_now(group)
     return True
@@ -236,8 +239,9 @@ def continue_transfer(group: Group, target: NodeId) -> bool:
     peer = group.peers.get(target)
     if peer is None:
         return False
-    if peer.match == group.log.last_index and peer.round == group.reads.round:
+    if peer.match == group.log.last_index and peer.round > group.transfer_round:
         group.transfer_ignored_beats += 1
+    group.transfer_round = group.reads.round
     declined = group.transfer_ignored_beats > group.settings.silence_beats
     if declined or not group.turn.is_alive(target, group.transfer_began_beat):
         return False
@@ -245,9 +249,10 @@ def continue_transfer(group: Group, target: NodeId) -> bool:
     return True
 
 
-def transfer_is_overdue(group: Group) -> bool:
-    """Whether a transfer has kept entries, and so expiries, out of the log for too long to read."""
-    return group.transferee is not None and not group.turn.is_recent(group.transfer_began_beat)
+def was_turned_down(group: Group) -> bool:
+    """Whether the last transfer of this term failed although its target responds."""
+    peer = None if group.last_transferee is None else group.peers.get(group.last_transferee)
+    return peer is not None and group.turn.is_recent(peer.last_contact_beat)
 
 
 def is_healthy_voter(group: Group, node: NodeId) -> bool:

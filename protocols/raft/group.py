@@ -150,7 +150,9 @@ class Group:
         self.tokens: list[Token] = []
         self.proposed: dict[int, tuple[list[Command], list[Token]]] = {}
         self.transferee: NodeId | None = None
+        self.last_transferee: NodeId | None = None  # in this term
         self.transfer_began_beat = 0
+        self.transfer_round = 0  # the last round before the latest heartbeat of a transfer
         self.transfer_ignored_beats = 0
         """Heartbeats that the target acknowledged with a complete log, and did not campaign."""
         self.transfer_vote = (-1, 0.0)
@@ -227,7 +229,10 @@ class Group:
             now_us = int(self.turn.port.now() * 1e6)
             step_us = now_us - self.clock_us
             if step_us > 0:
-                if step_us > self.time_step_us:
+                if self._transfer_is_overdue():
+                    self._skip(step_us)
+                    step_us = 0
+                elif step_us > self.time_step_us:
                     stalled_us = now_us - max(self.clock_us, self.turn.beat_us)
                     skipped_us = max(0, stalled_us - self.time_step_us)
                     self._skip(skipped_us)
@@ -237,6 +242,10 @@ class Group:
         elif self.leader_link is not None:
             self.observe_time(self.term, self.leader_link.clock_us + self.time_offset_us)
         return self.time_us
+
+    def _transfer_is_overdue(self) -> bool:
+        """The wait for a slow target is an outage: nobody can renew, and nothing can expire."""
+        return self.transferee is not None and not self.turn.is_recent(self.transfer_began_beat)
 
     def _skip(self, time_us: int) -> None:
         if self.group != CONTROL:
@@ -447,7 +456,7 @@ class Group:
         self.clock_us = int(self.turn.port.now() * 1e6)
         self.peers = {}
         self.track_peers()
-        self.transferee = None
+        self.transferee = self.last_transferee = None
         self.uncommitted_bytes = sum(
             size(log.get(index)) for index in range(self.commit + 1, log.last_index + 1)
         )

@@ -456,8 +456,10 @@ class Raft:
             if group.role is Role.LEADER and group.voters - group.voting:
                 done = False
                 group.touch()
+                # If all nodes are stopping, each would be turned down again and again.
+                in_vain = not self.turn.accepts_transfers and election.was_turned_down(group)
                 target = election.successor(group)
-                if group.transferee is None and target is not None:
+                if target is not None and not in_vain:
                     election.start_transfer(group, target)
         return done
 
@@ -465,8 +467,9 @@ class Raft:
         self.turn.accepts_transfers = False
 
     def is_handing_over(self) -> bool:
-        if any(group.role is Role.CANDIDATE for group in self.groups.values()):
-            return True
+        for group in self.groups.values():
+            if group.role is Role.CANDIDATE or group.transferee is not None:
+                return True
         handovers = self.turn.handovers
         return handovers is not None and any(map(handovers.running, self.groups))
 

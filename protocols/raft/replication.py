@@ -361,13 +361,6 @@ def _send_append(group: Group, peer: Progress, entries: bool) -> None:
     group.turn.port.send(peer.node, message)
 
 
-def _give_up_transfer(group: Group) -> None:
-    """Reads wait for an entry with the current time, which hides what has expired meanwhile."""
-    group.transferee = None
-    membership.tick(group)
-    group.deferred_mark = max(group.deferred_mark, group.log.last_index)
-
-
 def beat(group: Group) -> None:
     """Run the leader's periodic checks and schedule a heartbeat."""
     if not has_quorum(group):
@@ -376,7 +369,7 @@ def beat(group: Group) -> None:
     group.heartbeat_due = group.send_pending = True
     now, settings = group.turn.port.now(), group.settings
     if group.transferee is not None and not election.continue_transfer(group, group.transferee):
-        _give_up_transfer(group)
+        group.transferee = None
     # A silent follower gets no probe, which it would take as proof that we hear it.
     for peer in group.peers.values():
         if peer.state is REPLICATE and not group.turn.is_alive(peer.node, peer.last_contact_beat):

@@ -4,7 +4,7 @@ import pytest
 
 from coterie.bench.verification.simulation import scenario
 from coterie.bench.verification.simulation.network import Conditions
-from coterie.nodes.server.turn import REDIRECT_S, TRANSFER_WAIT_S
+from coterie.nodes.server.turn import REDIRECT_S, STOP_MAX_S, TRANSFER_WAIT_S
 from coterie.protocols.mesi import messages as mesi
 from coterie.protocols.mesi.handover import values
 from coterie.protocols.placement.messages import TransferLeadership
@@ -114,6 +114,17 @@ def test_a_target_that_stalls_loses_no_values(monkeypatch, stall_s):
     assert home.serving and home.backend.volatile.machine.size() == 3
 
 
+def test_a_successor_that_pauses_before_its_first_commit_keeps_the_values(monkeypatch):
+    """The pause and the round trips after it outlast the wait for the old home's leases."""
+    sim, old = with_values(monkeypatch, 3)
+    sim.network.node_delay_s = 0.05
+    target = begin_transfer(sim, old)
+    sim.wait_for(lambda: home_of(target))
+    target.pause(sim.scheduler.now + 0.99)
+    sim.wait(2)
+    assert home_of(target).serving and home_of(target).backend.volatile.machine.size() == 3
+
+
 def test_a_target_that_resumes_in_time_obeys_the_first_message(monkeypatch):
     """On a slow link, a repeat would let it win only after the leader has gone on."""
     sim, old = with_values(monkeypatch, 3)
@@ -156,3 +167,60 @@ def test_a_leader_that_stalled_stays_until_its_report_has_left(monkeypatch):
     sim.wait_for(lambda: not home_of(old))
     sim.wait(REDIRECT_S / 2)
     assert old.life == life
+
+
+@pytest.mark.parametrize("fault", ["dead", "hung"])
+def test_a_stop_tries_another_successor_if_the_first_falls_silent(monkeypatch, fault):
+    sim, old = with_values(monkeypatch, 3)
+    life = old.life
+    old.leave()
+    outgoing = old.engine._plugins["mesi"].handovers.outgoing
+    sim.wait_for(lambda: outgoing)
+    silent = sim.nodes[outgoing[1].target]
+    if fault == "dead":
+        silent.crash()
+    else:
+        silent.pause(sim.scheduler.now + 60)
+    (third,) = [node for node in sim.nodes.values() if node not in (old, silent)]
+    sim.wait_for(lambda: old.life > life, within_s=STOP_MAX_S)
+    assert home_of(third) and home_of(third).backend.volatile.machine.size() == 3
+
+
+def test_a_stop_waits_for_the_slow_target_of_a_group_without_a_handover(monkeypatch):
+    sim, _ = with_values(monkeypatch, 0)
+    (old,) = [node for node in sim.nodes.values() if node.leads()]
+    if sim.leader() is old:
+        begin_transfer(sim, old)
+        sim.wait(0.5)
+    life, group = old.life, old.engine.log.groups[0]
+    old.leave()
+    sim.wait_for(lambda: group.transferee)
+    sim.nodes[group.transferee].pause(sim.scheduler.now + 0.99)
+    sim.wait_for(lambda: old.life > life)
+    assert group.role is Role.FOLLOWER
+
+
+def test_a_stop_ends_in_time_whatever_is_in_progress(monkeypatch):
+    sim, old = with_values(monkeypatch, 0)
+    life = old.life
+    monkeypatch.setattr(type(old.engine.log), "is_handing_over", lambda _: True)
+    old.leave()
+    sim.wait_for(lambda: old.life > life, within_s=5.6)
+
+
+def test_nodes_that_all_stop_at_once_do_not_keep_each_other_waiting(monkeypatch):
+    sim, _ = with_values(monkeypatch, 3)
+    lives = {node: node.life for node in sim.nodes.values()}
+    for node in lives:
+        node.leave()
+    sim.wait_for(lambda: all(node.life > life for node, life in lives.items()), within_s=2)
+
+
+def test_a_stop_gives_up_on_peers_that_decline(monkeypatch):
+    sim, old = with_values(monkeypatch, 3)
+    life = old.life
+    for node in sim.nodes.values():
+        if node is not old:
+            node.engine.log.decline_transfers()
+    old.leave()
+    sim.wait_for(lambda: old.life > life, within_s=2)

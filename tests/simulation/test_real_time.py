@@ -67,6 +67,19 @@ def test_reads_wait_for_a_short_stall_that_a_transfer_keeps_out_of_the_log(sim):
     assert not sim.request("mesi", mesi.Get("c", "k", 1), group=0).version
 
 
+@pytest.mark.parametrize("pause_s", [1.0, 5.0])
+def test_ttls_count_the_wait_for_the_target_of_a_transfer(sim, pause_s):
+    leader = sim.leader()
+    target = next(node for node in sim.nodes.values() if node is not leader and not node.leads())
+    sim.request("mesi", mesi.Set("c", "k", b"v", SECOND // 2))
+    lag_s = sim.lag_s()
+    target.pause(sim.scheduler.now + pause_s)
+    assert leader.engine.log.hosted.transfer_now(1, target.name)
+    sim.wait(0.55)
+    assert not sim.request("mesi", mesi.Get("c", "k", 1), group=0).version
+    assert abs(sim.lag_s() - lag_s) < 0.1
+
+
 def test_an_overloaded_leader_serves_reads_after_a_failed_transfer(sim):
     leader, served = begin_transfer_to_a_dead_node(sim), []
     home = leader.engine._plugins["mesi"].homes[1]

@@ -201,21 +201,7 @@ def reads_wait_for_a_deferred_mark(patch: Patch) -> None:
     patch.setattr(group.Group, "deferred_mark", never, raising=False)
 
 
-_LONG_TRANSFER = (
-    "protocols/raft/test_detector.py"
-    "::test_reads_wait_for_the_time_that_a_long_transfer_keeps_out_of_the_log"
-)
-
-
-@safeguard(test=_LONG_TRANSFER)
-def reads_wait_during_an_overdue_transfer(patch: Patch) -> None:
-    """Reads return what has expired while a transfer waits for a slow target."""
-    patch.setattr(election, "transfer_is_overdue", lambda found: False)
-
-
-@safeguard(test=_LONG_TRANSFER)
-def reads_wait_for_an_entry_after_a_failed_transfer(patch: Patch) -> None:
-    """The first reads after a failed transfer return what expired during it."""
-    patch.setattr(
-        replication, "_give_up_transfer", lambda found: setattr(found, "transferee", None)
-    )
+@safeguard(test="protocols/raft/test_detector.py::test_log_time_stops_while_a_transfer_is_overdue")
+def an_overdue_transfer_is_an_outage(patch: Patch) -> None:
+    """While a transfer waits for a slow target, leases expire and reads return expired values."""
+    patch.setattr(group.Group, "_transfer_is_overdue", lambda _: False)

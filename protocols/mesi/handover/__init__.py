@@ -9,6 +9,5 @@ waits for a full lease and starts with no volatile values, as after a crash.
 """
 
 from .manager import HandoverManager
-from .outgoing import HANDOVER_MAX_S
 
-__all__ = ["HANDOVER_MAX_S", "HandoverManager"]
+__all__ = ["HandoverManager"]

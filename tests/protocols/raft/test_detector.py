@@ -279,16 +279,35 @@ def test_a_transfer_that_cannot_succeed_is_given_up(cluster, fault, limit_s):
     assert cluster.group("n1").transferee is None and cluster.leaders() == ["n1"]
 
 
-def test_reads_wait_for_the_time_that_a_long_transfer_keeps_out_of_the_log(cluster):
-    group, served_at_us = cluster.group("n1"), []
-    cluster.ports["n1"].readable = lambda *_: served_at_us.append(group.replica.moment.time_us)
+def test_a_refusal_is_noticed_while_read_rounds_are_in_flight(cluster):
+    cluster.nodes["n2"].decline_transfers()
+    begin_transfer(cluster)
+    for number in range(cluster.settings.silence_beats + 2):
+        cluster.read("n1", number)
+        cluster.beat("n1")
+        cluster.settle()
+    assert cluster.group("n1").transferee is None
+
+
+def test_another_request_neither_prolongs_nor_redirects_a_transfer(cluster):
     cluster.isolate("n2")
     begin_transfer(cluster)
-    cluster.advance(TIMEOUT_S + 2 * BEAT_S)
-    asked_at_us = cluster.nodes["n1"].log_time_us(0)
-    cluster.read("n1", "token")
-    cluster.advance(PEER_GRACE_S)
-    assert len(served_at_us) == 1 and served_at_us[0] >= asked_at_us
+    cluster.advance(PEER_GRACE_S / 2)
+    begin_transfer(cluster)
+    assert not cluster.nodes["n1"].transfer_leadership(0, "n3")
+    cluster.advance(PEER_GRACE_S / 2 + 2 * BEAT_S)
+    assert cluster.group("n1").transferee is None and cluster.leaders() == ["n1"]
+
+
+@pytest.mark.parametrize(("pause_s", "leader"), [(1.0, "n2"), (1.3, "n1")])
+def test_log_time_stops_while_a_transfer_is_overdue(cluster, pause_s, leader):
+    """Sessions and message leases cannot be renewed meanwhile."""
+    began_us = cluster.nodes["n1"].log_time_us(0)
+    begin_transfer(cluster)
+    cluster.pause(["n2"], pause_s)
+    cluster.advance(2 * BEAT_S)
+    assert cluster.leaders() == [leader]
+    assert cluster.nodes[leader].log_time_us(0) - began_us < 2 * TIMEOUT_S * 1e6
 
 
 def begin_slow_transfer(cluster):
