@@ -129,6 +129,9 @@ class HomePort(FakePort):
     def store(self, group: int, task: Any, token: Any) -> None:
         self.tasks.append((task, token))
 
+    def note(self, text: str) -> None:
+        """The cache's logs are not checked here."""
+
     def send(self, to: str, message: Any) -> None:
         self.harness.send(to, ("handover", message))
 

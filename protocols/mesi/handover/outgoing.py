@@ -99,6 +99,11 @@ class OutgoingHandover:
             taken=tuple(sorted(volatile.taken)),
         )
         home.port.send(self.target, done)
+        if self.values.skipped:
+            home.port.note(
+                f"partition {home.group} moved without {self.values.skipped} of its volatile"
+                f" values: {self.target} did not take them in time"
+            )
 
     def _windows(self) -> tuple[CopiedWindow, ...] | None:
         windows: list[Any] = []

@@ -37,6 +37,8 @@ class ValueSender:
     def __init__(self, home: Home, target: NodeId, attempt: int) -> None:
         self.acknowledged = 0
         """The number of chunks that the successor has stored."""
+        self.skipped = 0
+        """The values for which there was no time."""
         self._home = home
         self._volatile = home.backend.volatile
         self._target = target
@@ -63,6 +65,7 @@ class ValueSender:
 
     def skip_rest(self) -> None:
         """Send only changes from now on."""
+        self.skipped += sum(len(keys) for _, keys in self._uncopied)
         self._uncopied.clear()
 
     def is_behind(self, names: int, now: float) -> bool:

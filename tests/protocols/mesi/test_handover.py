@@ -231,12 +231,15 @@ def test_a_successor_that_lost_chunks_keeps_no_value(harness):
 
 
 def test_the_copy_has_a_time_limit(harness):
+    notes = []
+    harness.home.port.note = notes.append
     harness.hand_over()
     harness.deliver()
     harness.now += outgoing.COPY_S
     harness.run()
     move(harness)
     assert list(stored(harness)) == []
+    assert len(notes) == 1 and "moved without 4 of its volatile values" in notes[0]
 
 
 def test_the_copy_stays_within_the_memory_limit(harness):
@@ -460,7 +463,6 @@ def test_a_value_that_expires_during_the_handover_leaves_the_copy(harness):
 
 
 def test_a_retry_is_not_applied_again_after_its_cache_became_durable(harness):
-    harness.home.port.note = lambda text: None
     harness.request(Increment(CACHE, "count"), 10)
     harness.run()
     durable = Settings(stored=True, durable=True)
