@@ -31,6 +31,9 @@ READS_MAX = 65_536
 HEDGE_S = 0.5
 """A read with no response after this long is also sent to another node."""
 
+SLOW_NODE_S = 1.5
+"""A query for one node waits this long, unless that node was silent before."""
+
 CHECK_S = 0.1
 BATCH = 1_000
 
@@ -266,10 +269,15 @@ class NodeReads:
         for call in list(self._open.values()):
             if call.submitted_at > now - HEDGE_S:
                 break
-            if not call.node and call.submitted_at > now - self._timeout_s:
-                continue
-            self._close(call)
-            self._fail_unanswered(call, now)
+            if call.submitted_at <= now - self._wait_s(call):
+                self._close(call)
+                self._fail_unanswered(call, now)
+
+    def _wait_s(self, call: ReadRequest) -> float:
+        if not call.node:
+            return self._timeout_s
+        responded_at = self._core.nodes.responded_at.get(call.node, LONG_AGO)
+        return SLOW_NODE_S if responded_at > call.submitted_at - SLOW_NODE_S else HEDGE_S
 
     def _fail_held(self, lane: _Lane, now: float) -> None:
         """Fail reads that wait for room after the timeout, or twice that while others succeed."""

@@ -397,8 +397,10 @@ def rounds(deadline: float, pause_s: float = PAUSE_MS / 1000) -> Iterator[float]
 
     Short ones come first so that a dead node causes no delay; longer ones give a busy node time.
     """
+    began = time.monotonic()
     timeout_s = ROUND_S / 8
     while time.monotonic() < deadline:
         yield timeout_s
-        timeout_s = min(1.25 * timeout_s, 2 * ROUND_S)
+        # On a slow link a round can take seconds, so there may be only two or three.
+        timeout_s = min(max(1.25 * timeout_s, (time.monotonic() - began) / 3), 2 * ROUND_S)
         time.sleep(pause_s)

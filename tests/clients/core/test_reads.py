@@ -23,6 +23,7 @@ from coterie.clients.core.cache import (
 )
 from coterie.clients.core.core import Call, Core
 from coterie.clients.core.homes import HOT_KEYS, WINDOW
+from coterie.clients.core.reads import ReadRequest
 from coterie.clients.errors import Busy, CoterieError, Unavailable
 from coterie.clients.runtime.wire_codec import codec_for
 from coterie.protocols import versions
@@ -32,6 +33,7 @@ from coterie.protocols.mesi.messages import (
     Entries,
     Entry,
     Get,
+    GetCacheStats,
     Owned,
     Read,
     ReadMany,
@@ -418,3 +420,16 @@ def test_a_few_hot_keys_are_read_at_one_nodes_cache():
     assert (kinds[0], kinds[-1]) == (Get, Read)
     assert len(caches.home_read_many("c", KEYS[:32], False)) == 1
     assert len(caches.home_read_many("c", KEYS, False)) == 3
+
+
+def test_a_query_for_one_node_waits_for_a_slow_node_and_not_for_a_silent_one() -> None:
+    reader = Reader()
+    reader.core.nodes.responded_at[NODES[0]] = reader.now
+    slow, silent = (ReadRequest(operation=GetCacheStats(), node=node) for node in NODES[:2])
+    for call in slow, silent:
+        reader.caches.submit(call, reader.now)
+    reader.flush()
+    reader.pass_time(1.0)
+    assert reader.done == [silent] and isinstance(silent.result, Unavailable)
+    reader.pass_time(1.0)
+    assert reader.done == [silent, slow]
