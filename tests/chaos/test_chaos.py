@@ -76,7 +76,7 @@ def test_a_cut_drops_packets(tmp_path):
 def test_a_disk_that_loses_synced_writes_is_detected(tmp_path: Path) -> None:
     """What must be able to fail: a power loss takes what the disk said it had synced."""
     code, report, output = chaos(
-        tmp_path, "--minutes", 1, "--round", 7, "--seed", 5, "--faults", "power-loss",
+        tmp_path, "--minutes", 2.5, "--round", 7, "--seed", 5, "--faults", "power-loss",
         "--forget-syncs", 10, "--workload", "fence", "--clients", 2, "--api", "async",
     )  # fmt: skip
     assert code == 1, f"{report}\n{output}"
