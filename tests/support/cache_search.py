@@ -27,6 +27,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from coterie.protocols.mesi.cacher import Cacher
 from coterie.protocols.mesi.cacher.dirty import OwnedLine
+from coterie.protocols.mesi.cacher.response_times import ResponseTimes
 from coterie.protocols.mesi.eviction import Line
 from coterie.protocols.mesi.home.external import CHECKPOINT_S
 from coterie.protocols.mesi.machine import CacheMachine
@@ -528,7 +529,8 @@ class Space:
         return self._part({}, home)
 
     def _freeze_reader(self, one: Any) -> tuple[bytes, bytes]:
-        return self._part({k: v for k, v in one.cacher.__dict__.items() if k != "counts"}, ())
+        ignored = ("counts", "response_times")  # Without those times, retries come soonest.
+        return self._part({k: v for k, v in one.cacher.__dict__.items() if k not in ignored}, ())
 
     def _part(self, state: dict[str, Any], more: Any) -> tuple[bytes, bytes]:
         buffer = io.BytesIO()
@@ -565,6 +567,7 @@ class Space:
         one.harness = self.harness
         one.cacher = Cacher.__new__(Cacher)
         one.cacher.__dict__.update(pickle.loads(part[0])[0], counts=defaultdict(int))  # noqa: S301
+        one.cacher.response_times = ResponseTimes()
         one.lru = one.cacher.open_lru("")
         return one
 

@@ -43,12 +43,14 @@ from .fetches import FLIGHTS_MAX, WAITERS_MAX, FetchTable, InFlightFetch, Sample
 from .invalidation import Invalidator
 from .lines import LineTable
 from .renewal import NodeOf, Renewer
+from .response_times import ResponseTimes
 
 REVALIDATE_S = 0.25
 """Readers of lines whose lease has expired wait this long for its renewal, and then fetch them."""
 
 RETRY_S, RETRY_MAX_S = 0.1, 0.8
-"""First and longest delay before an unanswered fetch is resent."""
+"""First and longest delay before an unanswered fetch is resent. This wait and the one above are
+longer for a home that responds slowly."""
 
 SAMPLE_S = 0.1
 """Minimum interval between verifications of sampled hits, which bounds their cost."""
@@ -95,6 +97,7 @@ class Cacher:
         self.dirty = DirtyLines(self.lines)
         self.invalidator = Invalidator(self.lines, self.fetches, self.dirty, group_of)
         self.renewer = Renewer(self.leases, self.lines, self.dirty, node_of)
+        self.response_times = ResponseTimes()
         self.flights = self.fetches.flights
         self.writes = self.invalidator.writes
         self.counts = dict.fromkeys(
@@ -155,7 +158,8 @@ class Cacher:
             flight = self.fetches.start(name, BOUNDED if bounded else LINEARIZABLE)
             if revalidate and flight is not None:
                 self.fetches.park(flight)
-                self._unpark_at = min(self._unpark_at, now + REVALIDATE_S)
+                wait_s = REVALIDATE_S + self.response_times.allowance_s(flight.group)
+                self._unpark_at = min(self._unpark_at, now + wait_s)
         else:
             self.counts["coalesced"] += 1
         if flight is None or len(flight.waiters) >= WAITERS_MAX:
@@ -260,7 +264,9 @@ class Cacher:
             self.renewer.extend(lease, sent)
         valid = lease is not None and self._clock() < lease.until
         filled = grants.fills[-1].number if grants.fills else 0
-        self.fetches.on_answered(group, max(grants.leased, filled))
+        if answered := max(grants.leased, filled):
+            self.fetches.on_answered(group, answered)
+            self._observe_response(group, answered)
         for fill in grants.fills:
             flight = self.flights.get(((fill.cache, fill.key), fill.mode))
             # A response to a message from before this fetch may be stale.
@@ -280,6 +286,7 @@ class Cacher:
         for group, term, session, missed in response.leases:
             if missed:  # First: other threads may read as soon as the lease is valid.
                 self._invalidate(group, missed)
+            self._observe_response(group, response.number)
             lease = self._lease(group, term, session)
             if lease is not None and sent is not None:
                 self.renewer.extend(lease, sent - response.shortened_us / 1e6)
@@ -288,6 +295,9 @@ class Cacher:
         for group in response.refused:
             self.renewer.refused(group)
             self._unpark(group)
+
+    def _observe_response(self, group: int, number: int) -> None:
+        self.response_times.observe(group, self._clock() - self._sent.get(number, -FOREVER))
 
     def _invalidate(self, group: int, owed: Owed) -> None:
         for cache, key, floor in owed:
@@ -346,6 +356,7 @@ class Cacher:
             if flight.group == group:
                 self.fetches.resend(flight)
         self.renewer.responded(group)
+        self.response_times.forget(group)
 
     # Leases
 
@@ -500,7 +511,8 @@ class Cacher:
                 self.fetches.on_late(flight)
             elif is_bulk and not flight.stuck:
                 self._scan_at = min(self._scan_at, flight.sent_at + RETRY_S)
-            retry_at = flight.sent_at + (RETRY_MAX_S if is_bulk else _backoff(flight.tries))
+            wait_s = RETRY_MAX_S if is_bulk else _backoff(flight.tries)
+            retry_at = flight.sent_at + wait_s + self.response_times.allowance_s(flight.group)
             if flight.first and now >= retry_at:
                 self.fetches.resend(flight)
             elif flight.first:

@@ -345,3 +345,38 @@ def test_an_occasional_reader_renews_once_per_read(period_s):
     for start in (10.02 + phase / 15 for phase in range(5)):
         hits, renewed_at = read_at([start - 1.01, *(start + n * period_s for n in range(8))])
         assert not any(hits) and len(renewed_at) == len(hits) + 1
+
+
+def slow_exchange(harness, seconds):
+    """Let the requests in flight take this long. Return how many were sent meanwhile."""
+    before = len(harness.wire)
+    for _ in range(round(seconds / 0.05)):
+        harness.tick(0.05)
+    return len(harness.wire) - before
+
+
+def after_a_slow_response():
+    harness = lapsed()
+    harness.read("a", "x")
+    harness.tick(0.8, wake=False)
+    round_trip(harness)
+    harness.tick(HOME_LEASE_S, wake=False)
+    harness.run()
+    return harness
+
+
+@pytest.mark.parametrize("key", ["k", "y"], ids=["revalidation", "fetch"])
+def test_a_home_that_is_slow_gets_each_request_once(key):
+    harness = after_a_slow_response()
+    assert harness.read("a", key) is None
+    assert slow_exchange(harness, 0.8) == 0
+    assert slow_exchange(harness, 1.2) > 0, "a lost request is still repeated"
+
+
+def test_retries_are_quick_again_after_quick_responses():
+    harness = after_a_slow_response()
+    for key in "pqrst":
+        harness.read("a", key)
+        harness.run()
+    harness.read("a", "y")
+    assert slow_exchange(harness, 0.15) == 1
