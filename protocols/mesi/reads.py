@@ -44,12 +44,12 @@ class PendingReadMany:
         "bytes",
         "entries",
         "failure",
-        "largest",
         "missing",
         "position",
         "request",
         "unfetched",
         "wave",
+        "wave_bytes",
     )
 
     def __init__(
@@ -66,28 +66,33 @@ class PendingReadMany:
         self.unfetched = missed
         self.missing = 0
         """The fetches of the current wave that are not complete."""
-        self.wave = FIRST_WAVE
+        self.wave = 0
+        """The number of keys in the current wave."""
+        self.wave_bytes = 0
         self.bytes = size
-        self.largest = 1
         self.failure: Failure | None = None
 
     def put(self, place: int, entry: Entry) -> None:
         size = len(entry.value)
         self.bytes += size
-        if size > self.largest:
-            self.largest = size
+        self.wave_bytes += size
         if self.bytes <= ENTRIES_BYTES:
             self.entries[place] = entry
 
     def take_wave(self) -> list[int]:
-        """The places to read next, as far as they are likely to fit. Empty if it is complete."""
-        fitting = (ENTRIES_BYTES - self.bytes) // self.largest
+        """The places to read next, as far as they are likely to fit. Empty if it is complete.
+
+        The estimate is the last wave's mean, so that one large value does not shorten all waves.
+        """
+        mean_bytes = self.wave_bytes // self.wave if self.wave else 0
+        fitting = (ENTRIES_BYTES - self.bytes) // max(mean_bytes, 1)
         if self.failure is not None or fitting <= 0:
             return []
-        count = min(self.wave, fitting)
+        count = min(self.wave * WAVE_GROWTH or FIRST_WAVE, fitting)
         places = self.unfetched[:count]
         del self.unfetched[:count]
-        self.wave *= WAVE_GROWTH
+        self.wave = count
+        self.wave_bytes = 0
         return places
 
 

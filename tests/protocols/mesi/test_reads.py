@@ -302,6 +302,7 @@ class RemoteHome(Port):
     def __init__(self):
         super().__init__()
         self.sent = []
+        self.round_trips = 0
         self.plugin = MesiPlugin()
         self.plugin.start(self)
 
@@ -327,6 +328,7 @@ class RemoteHome(Port):
         fetched = 0
         while self.sent:
             message = self.sent.pop(0)
+            self.round_trips += 1
             number = message.line_requests.number
             fills = tuple(
                 Fill(cache, key, mode, number, 1, 1, values[int(key)])
@@ -352,3 +354,21 @@ def test_a_node_fetches_all_keys_that_fit():
     entries, fetched = RemoteHome().read_many(values)
     assert [entry.value for entry in entries] == values
     assert fetched == len(values)
+
+
+@pytest.mark.parametrize(
+    "sizes",
+    [[MIB] + [1] * 999, [MIB] * 3 + [1] * 997, ([MIB // 10] + [1] * 29) * 33],
+    ids=["one large", "nearly full", "scattered"],
+)
+def test_a_few_large_values_do_not_slow_the_fetches_of_small_ones(sizes):
+    home = RemoteHome()
+    entries, _ = home.read_many([bytes(size) for size in sizes])
+    assert [len(entry.value) for entry in entries] == sizes
+    assert home.round_trips <= 12
+
+
+def test_a_short_wave_of_small_values_does_not_start_all_other_fetches():
+    sizes = [MIB // 9] * FIRST_WAVE + [1] * 4 + [MIB // 9] * 900
+    _, fetched = RemoteHome().read_many([bytes(size) for size in sizes])
+    assert fetched < 3 * FIRST_WAVE
