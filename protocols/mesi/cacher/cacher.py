@@ -158,7 +158,7 @@ class Cacher:
             flight = self.fetches.start(name, BOUNDED if bounded else LINEARIZABLE)
             if revalidate and flight is not None:
                 self.fetches.park(flight)
-                wait_s = REVALIDATE_S + self.response_times.allowance_s(flight.group)
+                wait_s = REVALIDATE_S + self.response_times.allowance_s(flight.group, now)
                 self._unpark_at = min(self._unpark_at, now + wait_s)
         else:
             self.counts["coalesced"] += 1
@@ -297,7 +297,8 @@ class Cacher:
             self._unpark(group)
 
     def _observe_response(self, group: int, number: int) -> None:
-        self.response_times.observe(group, self._clock() - self._sent.get(number, -FOREVER))
+        now = self._clock()
+        self.response_times.observe(group, now - self._sent.get(number, -FOREVER), now)
 
     def _invalidate(self, group: int, owed: Owed) -> None:
         for cache, key, floor in owed:
@@ -512,7 +513,7 @@ class Cacher:
             elif is_bulk and not flight.stuck:
                 self._scan_at = min(self._scan_at, flight.sent_at + RETRY_S)
             wait_s = RETRY_MAX_S if is_bulk else _backoff(flight.tries)
-            retry_at = flight.sent_at + wait_s + self.response_times.allowance_s(flight.group)
+            retry_at = flight.sent_at + wait_s + self.response_times.allowance_s(flight.group, now)
             if flight.first and now >= retry_at:
                 self.fetches.resend(flight)
             elif flight.first:

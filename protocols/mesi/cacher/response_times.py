@@ -7,20 +7,31 @@ from ..timing import LEASE_S
 QUICK_S = 0.05
 """The cacher's fixed waits allow for responses up to this time."""
 
+MEMORY_S = 5.0
+"""An older response says nothing about a home's load, and must not delay the search for a new
+home after an idle period."""
+
 
 class ResponseTimes:
     def __init__(self) -> None:
-        self._slow_s: dict[int, float] = {}
+        self._slow: dict[int, tuple[float, float]] = {}
+        """By group, the estimate and when it expires."""
 
-    def observe(self, group: int, seconds: float) -> None:
+    def observe(self, group: int, seconds: float, now: float) -> None:
         """The estimate rises at once, and halves with each quick response."""
-        estimate_s = max(min(seconds, LEASE_S), self._slow_s.pop(group, 0.0) / 2)
+        estimate_s = max(min(seconds, LEASE_S), self._estimate_s(group, now) / 2)
         if estimate_s > QUICK_S:
-            self._slow_s[group] = estimate_s
+            self._slow[group] = (estimate_s, now + MEMORY_S)
+        else:
+            self.forget(group)
 
     def forget(self, group: int) -> None:
-        self._slow_s.pop(group, None)
+        self._slow.pop(group, None)
 
-    def allowance_s(self, group: int) -> float:
+    def allowance_s(self, group: int, now: float) -> float:
         """What to add to a wait for this group's home."""
-        return 2 * self._slow_s.get(group, 0.0)
+        return 2 * self._estimate_s(group, now)
+
+    def _estimate_s(self, group: int, now: float) -> float:
+        estimate_s, expires_at = self._slow.get(group, (0.0, 0.0))
+        return estimate_s if now < expires_at else 0.0

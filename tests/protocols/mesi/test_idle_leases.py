@@ -7,6 +7,7 @@ import pytest
 from coterie.protocols.mesi import renewals
 from coterie.protocols.mesi.cacher.cacher import REVALIDATE_S, Cacher
 from coterie.protocols.mesi.cacher.renewal import RENEW_S
+from coterie.protocols.mesi.cacher.response_times import MEMORY_S
 from coterie.protocols.mesi.home import directory
 from coterie.protocols.mesi.home.home import SWEEP_S
 from coterie.protocols.mesi.messages import (
@@ -371,6 +372,15 @@ def test_a_home_that_is_slow_gets_each_request_once(key):
     assert harness.read("a", key) is None
     assert slow_exchange(harness, 0.8) == 0
     assert slow_exchange(harness, 1.2) > 0, "a lost request is still repeated"
+
+
+@pytest.mark.parametrize("key", ["k", "y"], ids=["revalidation", "fetch"])
+def test_retries_are_quick_again_after_an_idle_period(key):
+    """The home may have been replaced meanwhile, which only a fetch finds out."""
+    harness = after_a_slow_response()
+    harness.tick(MEMORY_S, wake=False)
+    assert harness.read("a", key) is None
+    assert slow_exchange(harness, REVALIDATE_S + 0.05) > 0
 
 
 def test_retries_are_quick_again_after_quick_responses():
