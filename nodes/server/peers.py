@@ -14,9 +14,6 @@ from typing import Protocol
 from ...bus.parsing import is_ip
 from ...protocols.records import Configuration, Member, NodeId
 
-REMOVED_PEERS_MAX = 8
-"""The most recently removed nodes stay connected so that they learn of their removal."""
-
 RETRY_S = 3.0
 """The interval between calls to `PeerLinks.retry`."""
 
@@ -40,6 +37,9 @@ class PeerLinks:
         self._unlinked: dict[NodeId, tuple[str, str]] = {}
         """Peers not connected for lack of file descriptors; retried every turn."""
         self._alternatives: dict[NodeId, tuple[str, str]] = {}
+        self._removed: list[NodeId] = []
+        """Former members stay linked while they run, so that they learn of their removal. One that
+        returns later introduces itself."""
         self.isolated = False
         """It has peers, and none was connected at the last `retry`."""
         self._followed: Configuration | None = None
@@ -53,8 +53,9 @@ class PeerLinks:
             return
         self._followed = configuration
         wanted = dict(self._configured)
-        removed = [node for node, _ in configuration.removed[-REMOVED_PEERS_MAX:]]
-        wanted.update({node: self.linked[node] for node in removed if node in self.linked})
+        needed = {*self._configured, *(member.node for member in configuration.members)}
+        self._removed = [node for node, _ in configuration.removed if node not in needed]
+        wanted.update({node: self.linked[node] for node in self._removed if node in self.linked})
         for member in configuration.members:
             if member.peer_endpoint:
                 wanted[member.node] = (member.peer_endpoint, member.publish_endpoint)
@@ -74,12 +75,15 @@ class PeerLinks:
         self._link(wanted)
 
     def retry(self) -> None:
-        """Try the other address of each peer that has two and is not connected."""
+        """Of the peers that are not connected, drop the removed ones, and try the other address of
+        those that have two."""
         silent = [node for node in self.linked if self._sockets.peer_connection_age_s(node) is None]
         self.isolated = 0 < len(silent) == len(self.linked)
         wanted = self._unlinked | self.linked
         for node in silent:
-            if node in self._alternatives:
+            if node in self._removed:
+                del wanted[node]
+            elif node in self._alternatives:
                 wanted[node] = self._alternatives[node]
                 self._alternatives[node] = self.linked[node]
         self._link(wanted)

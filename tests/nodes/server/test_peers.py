@@ -7,7 +7,7 @@ import dataclasses
 from coterie.nodes.config.configuration import NodeConfiguration
 from coterie.nodes.server.join import rebound
 from coterie.nodes.server.overrides import overrides
-from coterie.nodes.server.peers import REMOVED_PEERS_MAX, PeerLinks
+from coterie.nodes.server.peers import PeerLinks
 from coterie.protocols.records import Configuration, Member
 
 
@@ -60,15 +60,27 @@ def test_an_introduction_updates_the_peer_address() -> None:
     assert sockets.linked["c"] == ("C/peers", "C/pub"), "who was removed can be told"
 
 
-def test_recently_removed_peers_stay_connected() -> None:
+def test_a_removed_peer_stays_linked_while_it_runs() -> None:
     sockets = Sockets()
     links = PeerLinks(sockets, "a", [member("a", "A")])
     links.follow(Configuration(7, (member("a"), member("b", "B"))))
     links.follow(Configuration(7, (member("a"),), (), (("b", 1),)))
+    sockets.listening = ["B/peers"]
+    links.retry()
     assert list(sockets.linked) == ["b"]
-    later = tuple((f"n{number}", 1) for number in range(REMOVED_PEERS_MAX))
-    links.follow(Configuration(7, (member("a"),), (), (("b", 1), *later)))
+    sockets.listening = []
+    links.retry()
     assert not sockets.linked
+    links.on_introduction(member("b", "B"))
+    assert list(sockets.linked) == ["b"]
+
+
+def test_a_member_with_the_name_of_a_removed_one_stays_linked_while_it_is_down() -> None:
+    sockets = Sockets()
+    links = PeerLinks(sockets, "a", [member("a", "A")])
+    links.follow(Configuration(7, (member("a"), member("b", "B")), (), (("b", 9),)))
+    links.retry()
+    assert list(sockets.linked) == ["b"]
 
 
 def test_connect_is_retried_after_running_out_of_descriptors() -> None:

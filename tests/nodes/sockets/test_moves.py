@@ -2,11 +2,15 @@
 
 import asyncio
 import contextlib
+import os
+import sys
+from pathlib import Path
 
 import pytest
 
 from coterie import AsyncClient
 from coterie.bus import keys
+from coterie.nodes.admin.administration import Administration
 from coterie.nodes.admin.status import Observer, collect
 
 from support.clusters import new_cluster
@@ -61,6 +65,34 @@ def test_tools_and_clients_let_go_of_a_removed_node():
     with new_cluster(partitions=1) as cluster, Observer(cluster.endpoints[2:]) as observer:
         asyncio.run(main(cluster, observer))
         until(lambda: observer.sample().available, "the status from the other members")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="counts descriptors in /proc")
+def test_a_node_lets_go_of_a_removed_peer_and_tells_it_when_it_returns():
+    with new_cluster(1, partitions=1) as cluster:
+
+        def zeromq_sockets():
+            return sum(map(is_eventfd, Path(f"/proc/{cluster.pid(0)}/fd").iterdir()))
+
+        cluster.add_node()
+        before = zeromq_sockets()
+        added = cluster.add_node()
+        assert zeromq_sockets() > before
+        launch = cluster._running
+        plan = launch.plans[added]
+        cluster.kill(added)
+        with Administration(cluster.endpoints[:1]) as administration:
+            administration.remove(plan.name)
+            until(lambda: administration.member(plan.name) is None, "the removal")
+        until(lambda: zeromq_sockets() <= before, "the end of the link")
+        launch.start(added)
+        until(lambda: launch.exit_code(added) == 76, "its exit as a removed node")
+
+
+def is_eventfd(descriptor):
+    with contextlib.suppress(FileNotFoundError):
+        return "eventfd" in os.readlink(descriptor)
+    return False
 
 
 def test_a_client_without_a_session_learns_of_a_new_node_when_another_stops():
