@@ -92,8 +92,15 @@ def test_backup_restores_with_all_data(today, release, tmp_path):
 def test_redis_layout_opens_with_all_data(today, release, tmp_path):
     data = extract(release, "redis", tmp_path / "data")
     with redis_server() as server:
-        for key, value, ttl_ms in load(release, "redis"):
-            if isinstance(value, dict):
+        dump = load(release, "redis")
+        ttls_ms = {key: ttl_ms for key, _, ttl_ms in dump}
+        for key, value, ttl_ms in dump:
+            if b"}:x:" in key:
+                # The values' TTLs start again, so their index of deadlines must too.
+                now_ms = server.client.time()[0] * 1000
+                values = key.replace(b"}:x:", b"}:v:") + b"\0"
+                server.client.zadd(key, {name: now_ms + ttls_ms[values + name] for name in value})
+            elif isinstance(value, dict):
                 server.client.zadd(key, value)
             elif isinstance(value, list):
                 server.client.hset(key, mapping=dict(value))
