@@ -134,6 +134,11 @@ def without(owner: type, method: str) -> Any:
     return remove
 
 
+def clear_forgets_owners(patch: pytest.MonkeyPatch) -> None:
+    """A clear repeats its recalls until no owner is left, so they must have some effect."""
+    patch.setattr(WriteScheduler, "_recall", lambda self, name: self._directory.owners.pop(name, 0))
+
+
 def read_owned_line(patch: pytest.MonkeyPatch) -> None:
     """A home serves its own copy of an owned line."""
     read = Home.read_now
@@ -235,7 +240,7 @@ def any_successor(patch: pytest.MonkeyPatch) -> None:
         (without(DirtyLines, "withhold"), "recalls"),
         (without(WriteScheduler, "_recall"), "recalls"),
         (without(WriteScheduler, "_recall"), "dirty-writes"),
-        (without(WriteScheduler, "_recall"), "dirty-clears"),
+        (clear_forgets_owners, "dirty-clears"),
         (without(WriteScheduler, "_make_conditional"), "dirty-leases"),
         (without(WriteScheduler, "_make_conditional"), "dirty-homes"),
         (without(WriteScheduler, "_restore_owner"), "dirty-refusals"),
