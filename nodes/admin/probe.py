@@ -163,9 +163,13 @@ class NodeProbe:
                 responses = located(
                     self.request(targets, Locate(), timeout_s=timeout_s, enough=members_known)
                 )
+        former = self._members
         for response in responses.values():
             if response.leader:
                 self._members = [m.client_endpoint for m in response.members if m.client_endpoint]
+        for endpoint in former:
+            if endpoint not in self._members:
+                self._drop(endpoint)  # or it would reconnect for ever
         return responses
 
     def _extend(self, deadline: float, endpoints: Iterable[str]) -> float:

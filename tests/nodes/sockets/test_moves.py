@@ -67,6 +67,15 @@ def test_tools_and_clients_let_go_of_a_removed_node():
         until(lambda: observer.sample().available, "the status from the other members")
 
 
+def test_an_observer_closes_its_connection_to_a_removed_node():
+    with new_cluster(partitions=1) as cluster, Observer(cluster.endpoints[:1]) as observer:
+        removed = cluster.endpoints[2]
+        until(lambda: observer.sample().responding == 3, "all reports")
+        cluster.remove_node(2)
+        until(lambda: len(observer.sample().nodes) == 2, "the new members")
+        assert removed not in observer._probe._sockets
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="counts descriptors in /proc")
 def test_a_node_lets_go_of_a_removed_peer_and_tells_it_when_it_returns():
     with new_cluster(1, partitions=1) as cluster:
