@@ -312,7 +312,8 @@ async def test_a_client_that_does_not_read_gets_a_bounded_backlog(rig):
         raw.connect(rig.node.clients_endpoint)
         raw.send(b"request")
         ((route, _),) = await rig.receive()
-        assert 3 <= sum(rig.node.send_client(route, MIB) for _ in range(50)) < 10
+        # Two fit the reserve. More do only if the other end's I/O thread has run meanwhile.
+        assert 2 <= sum(rig.node.send_client(route, MIB) for _ in range(50)) < 10
         assert rig.node.send_client(route, b"small")
 
         def has_room():
