@@ -19,6 +19,9 @@ from .records import GroupId
 VERSION = 3
 """The cluster version that introduced body files."""
 
+UNLIMITED = 1 << 62
+"""The bytes of a disk whose size is unknown."""
+
 _ENTRY = struct.Struct("<II")
 
 Blocks: TypeAlias = list[bytes | None]
@@ -73,11 +76,13 @@ class Ledger:
 
     `live` has every file that the state refers to, by number, and perhaps some that only unfreed
     garbage refers to. `created` holds new contents until the node takes them, after each entry.
+    `shrunk` is set until the node has deleted the files that left `live`.
     """
 
     def __init__(self) -> None:
         self.live: dict[int, BodyFile] = {}
         self.bytes = 0
+        self.shrunk = False
         self.created: list[tuple[BodyFile, bytes]] = []
 
     def create(self, number: int, blocks: Sequence[bytes]) -> BodyFile:
@@ -97,6 +102,7 @@ class Ledger:
     def remove(self, file: BodyFile) -> None:
         del self.live[file.number]
         self.bytes -= file.size
+        self.shrunk = True
 
     def take_created(self) -> list[tuple[BodyFile, bytes]]:
         created, self.created = self.created, []
@@ -126,11 +132,18 @@ class ReadFile(msgspec.Struct, frozen=True, gc=False):
     length: int
 
 
+class ReadRanges(msgspec.Struct, frozen=True, gc=False):
+    """The result is a list with the bytes that could be read of each (offset, length)."""
+
+    name: FileName
+    ranges: Sequence[tuple[int, int]]
+
+
 class RemoveFiles(msgspec.Struct, frozen=True, gc=False):
     names: Sequence[FileName]
 
 
-FileTask: TypeAlias = WriteFile | ReadFile | RemoveFiles
+FileTask: TypeAlias = WriteFile | ReadFile | ReadRanges | RemoveFiles
 
 OnBlocks: TypeAlias = Callable[[Blocks | None], None]
 """Receives the blocks that were read, or None if this node lacks the file."""
@@ -145,6 +158,20 @@ class BodySource(Protocol):
     def read(self, group: GroupId, file: BodyFile, first: int, stop: int, done: OnBlocks) -> None:
         """Read and verify blocks; `done` is called later. What is missing or damaged gets
         repaired, so a later read may succeed."""
+        ...
+
+    def read_ranges(
+        self,
+        group: GroupId,
+        file: BodyFile,
+        ranges: Sequence[tuple[int, int]],
+        done: Callable[[list[bytes]], None],
+    ) -> None:
+        """Read each (offset, length) from the disk. The caller must verify them."""
+        ...
+
+    def admit_compaction(self, group: GroupId, size: int) -> bool:
+        """Whether a file of this size may be rewritten through the group's log now."""
         ...
 
     def pin(self, group: GroupId, files: Iterable[BodyFile]) -> Callable[[], None]:

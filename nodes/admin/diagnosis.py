@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ...protocols.plugin import CONTROL, GroupId
-from ...protocols.queue.quotas import DISK, MEMORY, RESIDENT_SHARE, reserve_of
+from ...protocols.queue.quotas import DISK, MEMORY, RESIDENT_DIVISOR, reserve_of
 from ...protocols.records import VOTERS_MAX
 from ..monitoring.reasons import (
     CLUSTER_ERRORS,
@@ -160,7 +160,9 @@ def _queue_limits(reports: Mapping[str, Report]) -> list[Reason]:
             if limit := queue.get(f"{key}_max"):
                 used = queue[key]
                 if setting == DISK:  # Bodies that are still in memory count against it too.
-                    used += min(queue["memory_bytes"], queue["memory_bytes_max"] // RESIDENT_SHARE)
+                    used += min(
+                        queue["memory_bytes"], queue["memory_bytes_max"] // RESIDENT_DIVISOR
+                    )
                 if used > limit - 1.5 * reserve_of(limit):
                     limits[name] = limit
         if limits:

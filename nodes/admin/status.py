@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from ...bus.keys import KeyPath
-from ...protocols.queue.quotas import UNLIMITED
+from ...protocols.body_files import UNLIMITED
 from ...protocols.session.messages import Describe
 from ...protocols.versions import CLUSTER
 from ..monitoring.reasons import OUTAGES, Cause, describe_bytes, version_mismatch

@@ -10,7 +10,7 @@ import contextlib
 import errno
 from collections.abc import Iterator
 
-from ...protocols.body_files import FileName, FileTask, ReadFile, WriteFile
+from ...protocols.body_files import FileName, FileTask, ReadFile, ReadRanges, WriteFile
 from .disk import Disk, DiskFull, disk_error
 
 _SUFFIX, _UNFINISHED = ".bodies", "bodies.unfinished"
@@ -43,10 +43,12 @@ class BodyStore:
         self._remove(_UNFINISHED)
         return [name for name in map(parse_name, self._disk.names()) if name is not None]
 
-    def run(self, task: FileTask) -> bytes | bool | None:
+    def run(self, task: FileTask) -> bytes | list[bytes] | bool | None:
         """Carry out a task. A write that finds no space raises `DiskFull`."""
         if isinstance(task, ReadFile):
             return self.read(task.name, task.offset, task.length)
+        if isinstance(task, ReadRanges):
+            return [self.read(task.name, offset, length) or b"" for offset, length in task.ranges]
         if isinstance(task, WriteFile):
             self.write(task.name, task.data)
             return True

@@ -22,6 +22,8 @@ class DedupWindow:
         self._usage = usage
         self.entries: deque[DedupEntry] = deque()
         """Replicated state, oldest first. An id that was reused after its window appears twice."""
+        self.bytes = 0
+        """Its part of `Usage.fixed`."""
         self._latest: dict[str, DedupEntry] = {}
         self.timer: tuple[int, int] | None = None
         """The (deadline, key) in `Shared.dedup` that expires entries even if puts stop."""
@@ -33,7 +35,7 @@ class DedupWindow:
     def add(self, entry: DedupEntry, window_us: int) -> None:
         self.entries.append(entry)
         self._latest[entry.dedup_id] = entry
-        self._usage.add_fixed(ENTRY_BYTES + len(entry.dedup_id))
+        self._count(ENTRY_BYTES + len(entry.dedup_id))
         if self.timer is None:
             self._set_timer(entry.at_us + 2 * window_us)
         while len(self.entries) > DEDUP_MAX:
@@ -67,7 +69,12 @@ class DedupWindow:
 
     def check(self) -> None:
         assert len(self.entries) <= DEDUP_MAX
+        assert self.bytes == self.memory()
         assert self._latest == {entry.dedup_id: entry for entry in self.entries}
+
+    def _count(self, change: int) -> None:
+        self.bytes += change
+        self._usage.add_fixed(change)
 
     def _set_timer(self, due_us: int) -> None:
         self.timer = due_us, self.entries[0].id
@@ -82,4 +89,4 @@ class DedupWindow:
         entry = self.entries.popleft()
         if self._latest.get(entry.dedup_id) is entry:
             del self._latest[entry.dedup_id]
-        self._usage.add_fixed(-ENTRY_BYTES - len(entry.dedup_id))
+        self._count(-ENTRY_BYTES - len(entry.dedup_id))

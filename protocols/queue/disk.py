@@ -37,8 +37,10 @@ class BodyDisk:
         """Bodies in memory on their way to or from the disk."""
         return self.source.unwritten_bytes + self.reader.cached_bytes
 
-    def lead(self, port: Port, group: GroupId) -> None:
-        self.spillers[group] = Spiller(port, group, self.source, self._settings, self._wake)
+    def lead(self, port: Port, group: GroupId, is_short_of_disk: Callable[[GroupId], bool]) -> None:
+        self.spillers[group] = Spiller(
+            port, group, self.source, self._settings, self._wake, is_short_of_disk
+        )
 
     def stop_leading(self, group: GroupId) -> None:
         if group in self.spillers:

@@ -10,7 +10,10 @@ lag behind a purge, so no operation's outcome may depend on them.
 
 from __future__ import annotations
 
+import zlib
+from array import array
 from collections.abc import Sequence
+from itertools import accumulate
 
 import msgspec
 
@@ -25,23 +28,44 @@ WORK_MAX = 16_000
 
 OBJECT_WORK = 4
 
+SPARSE_DIVISOR = 16
+"""A file is sparse once this part of it is dead."""
+
 decode_block = msgspec.msgpack.Decoder(list[Row | None]).decode
 _encode = msgspec.msgpack.Encoder().encode
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
+class RowIndex:
+    """The place and checksum of each row of a verified block, so that one can be read alone."""
+
+    __slots__ = ("checksums", "offsets")
+
+    def __init__(self, block: bytes) -> None:
+        rows = _split(block) if block else []
+        sizes = list(map(len, rows))
+        self.offsets = array("I", accumulate(sizes, initial=len(block) - sum(sizes)))
+        self.checksums = array("I", map(zlib.crc32, rows))
+
+
 class FileUse(msgspec.Struct, gc=False):
     """`masks[block]` has a bit for each position in use, and `bytes` estimates their size. `peak`
-    is that size when the file was written."""
+    is that size when the file was written. `indexes` has the blocks in use that this node has read.
+    """
 
     file: BodyFile
     masks: list[int]
     bytes: int
     peak: int
+    indexes: dict[int, RowIndex] = {}
+
+    @property
+    def is_sparse(self) -> bool:
+        return SPARSE_DIVISOR * (self.peak - self.bytes) >= self.peak
 
 
 class Files:
-    """`sparse` lists the files of which at most half is in use."""
+    """`sparse` lists the files that may be worth compacting."""
 
     def __init__(self) -> None:
         self.ledger = Ledger()
@@ -57,18 +81,21 @@ class Files:
         if use is not None:
             self.ledger.remove(use.file)
             use.file, use.peak = self.ledger.create(new_number, blocks), peak or use.peak
-            if 2 * use.bytes > use.peak:  # more may have left since the leader read the file
+            use.indexes = {}
+            if not use.is_sparse:  # more may have left since the leader read the file
                 self.sparse.pop(number, None)
 
     def release(self, number: int, block: int, position: int, count: int, total: int) -> None:
         """Give up `count` consecutive rows, with `total` bytes of bodies and headers."""
         use = self.uses[number]
         use.masks[block] ^= mask(position, count)
+        if not use.masks[block]:
+            use.indexes.pop(block, None)
         use.bytes -= total + count * ROW_BYTES
         if not use.bytes:
             self.ledger.remove(self.uses.pop(number).file)
             self.sparse.pop(number, None)
-        elif 2 * use.bytes <= use.peak:
+        elif number not in self.sparse and use.is_sparse:
             self.sparse[number] = None
 
     def is_used(self, number: int, block: int, position: int) -> bool:
@@ -87,9 +114,7 @@ class Files:
         use.bytes += total + count * ROW_BYTES
 
     def restored(self) -> None:
-        self.sparse = {
-            number: None for number, use in self.uses.items() if 2 * use.bytes <= use.peak
-        }
+        self.sparse = {number: None for number, use in self.uses.items() if use.is_sparse}
 
 
 class FileBuilder:

@@ -56,7 +56,7 @@ from .messages import (
 )
 from .peeks import PendingResponse
 from .queue import Queue
-from .quotas import CACHE_SHARE, DISK_IS_BEHIND, Quotas, Weight
+from .quotas import CACHE_DIVISOR, DISK_IS_BEHIND, Quotas, Weight
 from .reader import BodyReader
 from .spilling import Proposal, SpillSettings
 from .stats import summarize
@@ -80,14 +80,12 @@ SCAN_S = 0.04
 
 FOREVER = float("inf")
 
-_WEIGHTLESS = Weight(0, 0)
-
 
 class _Admitted(msgspec.Struct):
     """Wraps the `token` of a proposal that has reserved room for its puts."""
 
     token: Any
-    weight: Weight
+    puts: list[tuple[str, Weight]]
 
 
 def _only_begins(request: Request) -> bool:
@@ -108,12 +106,12 @@ class QueuePlugin(ValidatingPlugin):
         super().__init__()
         self.quotas = Quotas(memory_bytes)
         self.spill_settings = SpillSettings()
-        self.cache_bytes = memory_bytes // CACHE_SHARE
+        self.cache_bytes = memory_bytes // CACHE_DIVISOR
         self._dispatchers: dict[GroupId, Dispatcher] = {}
         self._disk: BodyDisk | None = None
         self._reader: BodyReader | None = None
-        self._weight = _WEIGHTLESS
-        """Of the puts in the request being validated."""
+        self._puts: list[tuple[str, Weight]] = []
+        """The queue and weight of each admitted put in the request being validated."""
         self._refused_for_room = False
         self._garbage = False
         self._scan_at = 0.0
@@ -162,8 +160,11 @@ class QueuePlugin(ValidatingPlugin):
             self._respond(dispatcher, request)
         else:
             super().on_request(request)
-            self.quotas.reserve(self._weight, -1)  # unless `_submit` has taken it over
-            self._weight = _WEIGHTLESS
+            self._unreserve(self._puts)  # unless `_submit` has taken them over
+
+    def _unreserve(self, puts: list[tuple[str, Weight]]) -> None:
+        while puts:
+            self.quotas.reserve(*puts.pop(), -1)
 
     def _validate(self, request: Request, operation: Any) -> Failure | None:
         if type(operation) is not Put:
@@ -181,19 +182,19 @@ class QueuePlugin(ValidatingPlugin):
         if (refusal := quotas.admit(group, table, operation, weight, request.readable)) is not None:
             self._refused_for_room = True
             return refusal
-        resident, fixed = self._weight
-        self._weight = Weight(resident + weight.resident, fixed + weight.fixed)
+        self._puts.append((name, weight))
         dispatcher.on_put(name, len(operation.rows))
         return None
 
     def _submit(self, request: Request, command: Command, token: Any) -> None:
-        if self._weight is not _WEIGHTLESS:
-            token, self._weight = _Admitted(token, self._weight), _WEIGHTLESS
+        if self._puts:
+            token = _Admitted(token, self._puts)
+            self._puts = []
         super()._submit(request, command, token)
 
     def on_applied(self, group: GroupId, token: Any, results: Sequence[Result]) -> None:
         if type(token) is _Admitted:
-            self.quotas.reserve(token.weight, -1)
+            self._unreserve(token.puts)
             token = token.token
         if type(token) is LeaseProposal:
             token.dispatcher.on_leased(token, results)
@@ -204,7 +205,7 @@ class QueuePlugin(ValidatingPlugin):
 
     def on_failed(self, group: GroupId, token: Any, failure: Failure) -> None:
         if type(token) is _Admitted:
-            self.quotas.reserve(token.weight, -1)
+            self._unreserve(token.puts)
             token = token.token
         if type(token) is LeaseProposal:
             token.dispatcher.unreserve(token)
@@ -350,7 +351,7 @@ class QueuePlugin(ValidatingPlugin):
                 self.port, group, self._reader, self.quotas.is_out_of_memory
             )
             if disk is not None:
-                disk.lead(self.port, group)
+                disk.lead(self.port, group, self.quotas.is_short_of_disk)
 
     def stop_deliveries(self, to: Callable[[int], bool]) -> None:
         """Withdraw the credit of the selected clients' consumers."""

@@ -1,43 +1,52 @@
 """Decides whether a put fits within the memory and disk limits of its partition's nodes.
 
-The last part of each limit is a reserve. Once queues reach it, only short ones accept puts, so a
-backlog blocks nobody else. A follower that reaches it tells its leaders. The checks run before a
-put is proposed, so a node can exceed a limit by the puts in flight at other leaders.
+- A put must leave the *reserve*, the last part of each limit, free on every replica.
+- Otherwise its queue must stay within a fixed *allowance*, so that a backlog blocks nobody else.
+- Allowances have a hard cap, which counts only if a majority of the replicas has reached it.
+
+A follower that reaches a reserve tells its leaders. The checks run before a put is proposed, so a
+node can exceed a limit by the puts in flight at other leaders.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from math import ceil
 from typing import Any, NamedTuple
 
 import msgspec
 
-from ..body_files import VERSION
+from ..body_files import UNLIMITED, VERSION
 from ..errors import NOT_REMEMBERED, Code
 from ..plugin import Failure, GroupId, NodeId, Port
 from .messages import Put, ReportShortage, Shortage
-from .records import MESSAGE_BYTES, size
+from .queue import Queue
+from .records import MESSAGE_BYTES, RECORD_BYTES, ROW_BYTES, size
 from .table import QueueTable
 from .usage import Usage
 
-MEMORY, DISK = "queue_memory_bytes", "queue_disk_bytes"
+MEMORY = "queue_memory_bytes"
+DISK = "queue_disk_bytes"
 
-UNLIMITED = 1 << 62
+RESERVE_DIVISOR = 8
+RESERVE_MAX = 256 << 20
 
-RESERVE_SHARE, RESERVE_MAX = 8, 256 << 20
-"""The reserve is this fraction of a limit, up to a maximum."""
+ALLOWANCE_BYTES = 2 << 20
+"""What a queue's messages may use of each limit, however much the other queues use."""
 
-SHORT_SHARE = 8
-"""A queue is short while it uses at most this fraction of the reserve. If short queues together
-exceed the reserve, it is this fraction of what is still free."""
+ALLOWANCE_DIVISOR = 32
+"""A tiny limit has a smaller allowance."""
 
-REFUSALS_MAX, REFUSAL_TTL_S = 1_024, 5.0
-"""Queues whose last refused put is remembered, and for how long: other producers' rows may fit."""
+CAPPED_BYTES = 4 << 10
+"""What is left of the allowance at the hard cap. The number of queues bounds its total."""
 
-RESIDENT_SHARE, CACHE_SHARE, BACKLOG_SHARE = 4, 16, 8
-"""Fractions of the memory: for bodies, divided among the partitions; for blocks that were read;
-and for bodies on their way to disk."""
+RESIDENT_DIVISOR = 4
+"""Of the memory, for bodies. The partitions share it equally."""
+
+CACHE_DIVISOR = 16
+"""Of the memory, for blocks that were read."""
+
+UNWRITTEN_DIVISOR = 8
+"""Of the memory, for bodies on their way to disk."""
 
 SURVEY_S = 0.25
 """How long the result of visiting every queue is used."""
@@ -52,10 +61,6 @@ class Weight(NamedTuple):
 
     resident: int
     fixed: int
-
-    def of(self, setting: str) -> int:
-        """What it adds to a queue's share of a limit."""
-        return self.resident + self.fixed if setting == MEMORY else self.resident
 
 
 class _Survey(msgspec.Struct):
@@ -75,7 +80,7 @@ class Quotas:
         self.memory_bytes = memory_bytes
         self.disk_bytes = UNLIMITED
         self.spills = False
-        self.resident_bytes = self.resident_max = memory_bytes // RESIDENT_SHARE
+        self.resident_bytes = self.resident_max = memory_bytes // RESIDENT_DIVISOR
         """The bodies that the node, and each of its partitions, may keep in memory."""
         self.proposed = 0
         """The resident bytes of the puts in flight."""
@@ -84,8 +89,8 @@ class Quotas:
         self._used: dict[str, int] | None = None
         self._surveys: dict[tuple[str, int], _Survey] = {}
         self._surveys_until = 0.0
-        self._overheads: dict[str, tuple[float, Weight]] = {}
-        """By queue: an expiry, and the weight of a row of its last refused put without `size`."""
+        self._in_flight: dict[str, int] = {}
+        """`proposed`, by queue."""
         self._reported: dict[NodeId, tuple[float, ReportShortage]] = {}
         self._told: dict[NodeId, None] = {}
 
@@ -93,9 +98,11 @@ class Quotas:
         """Call it before entries are applied."""
         self._used = None
 
-    def reserve(self, weight: Weight, sign: int = 1) -> None:
+    def reserve(self, name: str, weight: Weight, sign: int = 1) -> None:
         self.proposed += sign * weight.resident
         self.proposed_fixed += sign * weight.fixed
+        if in_flight := self._in_flight.pop(name, 0) + sign * weight.resident:
+            self._in_flight[name] = in_flight
 
     # --- usage ---
 
@@ -132,6 +139,11 @@ class Quotas:
         """Whether even the reserve is used up."""
         return self.used()[MEMORY] > self.memory_bytes
 
+    def is_short_of_disk(self, group: GroupId) -> bool:
+        """Whether a replica of the partition has no room for a large put to a long queue."""
+        headroom = reserve_of(self.disk_bytes) // 2
+        return any(one.setting == DISK for _, one in self._shortages(group, headroom, 0))
+
     def _share(self, setting: str, group: GroupId, usage: Usage) -> int:
         """What one queue uses of a limit."""
         if setting == DISK:
@@ -146,11 +158,12 @@ class Quotas:
         survey = self._surveys.get((setting, limit))
         if survey is None:
             survey = self._surveys[setting, limit] = _Survey()
-            short = reserve_of(limit) // SHORT_SHARE
+            # A put may weigh more than its estimate, and must still count towards the cap.
+            short = 2 * allowance_of(limit)
             for group, table in self.tables():
                 for name, queue in table.queues.items():
                     share = self._share(setting, group, queue.store.usage)
-                    if share <= short:
+                    if share - _dedup_bytes(setting, queue) <= short:
                         survey.short_bytes += share
                     if share > survey.bytes:
                         survey.queue, survey.bytes = name, share
@@ -181,62 +194,100 @@ class Quotas:
     ) -> Failure | None:
         """Reserve room for a put, or return why it is refused. `readable` tells which queues the
         error may name."""
-        name, shortages = put.queue, self._shortages(group, weight)
-        for node, shortage in shortages:
-            if not self._is_short(shortage, group, table, name, weight):
-                self._remember_overhead(put, weight)
-                return _full(node, shortage, readable)
-        if shortages:
-            for setting, limit in dict.fromkeys((s.setting, s.limit) for _, s in shortages):
-                self._survey(setting, limit).short_bytes += weight.of(setting)
-        self.reserve(weight)
+        if self._shortages(group, weight.resident, weight.fixed):
+            count = len(put.rows)
+            total = sum(map(size, put.rows))
+            if obstacle := self._obstacle(group, table, put.queue, count, total):
+                return self._full(*obstacle, readable)
+            for (setting, _), survey in self._surveys.items():
+                survey.short_bytes += _estimate(setting, count, total)
+        self.reserve(put.queue, weight)
         return None
 
     def has_room(
         self, group: GroupId, table: QueueTable, name: str, count: int, total: int
     ) -> bool:
-        """Whether `count` rows of `total` bytes would be admitted. They are taken to be like the
-        last refused ones; otherwise a producer that waits for room would retry in a tight loop."""
-        known = self._overheads.get(name)
-        row = known[1] if known and self.port.now() < known[0] else Weight(MESSAGE_BYTES, 0)
-        weight = Weight(count * row.resident + total, count * row.fixed)
-        shortages = self._shortages(group, weight)
-        return all(self._is_short(one, group, table, name, weight) for _, one in shortages)
+        """Whether `count` rows of `total` bytes would be admitted, whatever their options."""
+        return self._obstacle(group, table, name, count, total) is None
 
-    def _remember_overhead(self, put: Put, weight: Weight) -> None:
-        count, resident = len(put.rows), weight.resident - sum(map(size, put.rows))
-        row = Weight(ceil(resident / count), ceil(weight.fixed / count))
-        self._overheads.pop(put.queue, None)
-        self._overheads[put.queue] = self.port.now() + REFUSAL_TTL_S, row
-        if len(self._overheads) > REFUSALS_MAX:
-            del self._overheads[next(iter(self._overheads))]
+    def _obstacle(
+        self, group: GroupId, table: QueueTable, name: str, count: int, total: int
+    ) -> tuple[NodeId, Shortage] | None:
+        """The shortage that refuses these rows."""
+        queue = table.queues.get(name)
+        capped: dict[NodeId, Shortage] = {}
+        for node, shortage in self._shortages(group, _estimate(DISK, count, total), 0):
+            setting = shortage.setting
+            allowance = allowance_of(shortage.limit)
+            more = _estimate(setting, count, total)
+            share = more + self._in_flight.get(name, 0)
+            if queue is not None:
+                share += self._share(setting, group, queue.store.usage)
+            if share - _dedup_bytes(setting, queue) > allowance:
+                return node, shortage
+            if share > min(CAPPED_BYTES, allowance // 4) and self._is_capped(shortage, more):
+                capped[node] = shortage
+        if len(capped) > 1 or (capped and len(self.port.members()) < 3):
+            return next(iter(capped.items()))
+        return None
 
-    def _shortages(self, group: GroupId, weight: Weight) -> list[tuple[NodeId, Shortage]]:
-        """The reserves, on any replica, that a put would use."""
-        resident, fixed = weight.resident + self.proposed, weight.fixed + self.proposed_fixed
+    def _is_capped(self, shortage: Shortage, more: int) -> bool:
+        """Whether the limit is used up, and short queues hold their whole part of it."""
+        limit = shortage.limit
+        cap = limit // 2 if shortage.setting == MEMORY else reserve_of(limit)
+        return shortage.free < 0 and self._survey(shortage.setting, limit).short_bytes + more > cap
+
+    def _shortages(
+        self, group: GroupId, resident: int, fixed: int
+    ) -> list[tuple[NodeId, Shortage]]:
+        """The reserves, on any replica, that a put of this weight would use."""
+        resident += self.proposed
+        fixed += self.proposed_fixed
         own = self._reached(fixed if self._spills(group) else fixed + resident, resident)
-        found = [(self.port.node, self._shortage(*one)) for one in own]
+        shortages = [(self.port.node, self._shortage(*one)) for one in own]
         for node, (until_s, report) in self._reported.items():
             if group in report.groups and self.port.now() < until_s:
-                found += [(node, shortage) for shortage in report.shortages]
-        return found
+                shortages += [(node, shortage) for shortage in report.shortages]
+        return shortages
 
-    def _is_short(
-        self, shortage: Shortage, group: GroupId, table: QueueTable, name: str, weight: Weight
-    ) -> bool:
-        """Whether the queue may use the reserve for this put."""
-        setting, reserve = shortage.setting, reserve_of(shortage.limit)
-        queue, more = table.queues.get(name), weight.of(setting)
-        own = more + (self._share(setting, group, queue.store.usage) if queue is not None else 0)
-        if own > reserve // SHORT_SHARE:
-            return False
-        crowded = self._survey(setting, shortage.limit).short_bytes + more > reserve
-        return not crowded or own <= shortage.free // SHORT_SHARE
+    def _full(
+        self, node: NodeId, shortage: Shortage, readable: Callable[[str], bool] | None
+    ) -> Failure:
+        name = shortage.queue
+        what = "memory" if shortage.setting == MEMORY else "disk space"
+        text = f"{node} has too little {what} left for queues ({shortage.setting}={shortage.limit})"
+        if not name:
+            advice = "put less at once"
+        elif readable is not None and not readable(name):
+            advice = "another user's queue holds the most: have messages taken out of it"
+        elif dead := self._dominant_dead_letters(name, shortage.setting):
+            advice = (
+                f"queue {name!r} holds {shortage.bytes} bytes, mostly in {dead} dead letters:"
+                " redrive them, discard them with 'coterie queue purge --dead'"
+            )
+        else:
+            advice = f"queue {name!r} holds {shortage.bytes} bytes: take messages out of it"
+        return Failure(Code.FULL, f"{text}; {advice}, or raise the setting", (NOT_REMEMBERED,))
+
+    def _dominant_dead_letters(self, name: str, setting: str) -> int:
+        """The number of a queue's dead letters if they are most of what it uses, otherwise 0."""
+        for _, table in self.tables():
+            if (queue := table.queues.get(name)) is not None:
+                store = queue.store
+                dead = len(store.dead)
+                if setting == MEMORY:
+                    most = dead > len(store.waiting) + len(store.delayed)
+                    most = most and dead * RECORD_BYTES > store.fresh.count
+                else:
+                    ready = store.bytes + store.length * ROW_BYTES
+                    most = 2 * ready < store.usage.sealed + store.usage.resident
+                return dead if most and dead > len(store.leased) else 0
+        return 0
 
     def is_behind(self, group: GroupId, table: QueueTable, name: str, unwritten: int) -> bool:
         """Whether puts come faster than their bodies reach the disk. The longest queues wait
         first."""
-        waiting, limit = unwritten + self.proposed, self.memory_bytes // BACKLOG_SHARE
+        waiting, limit = unwritten + self.proposed, self.memory_bytes // UNWRITTEN_DIVISOR
         if waiting + table.shared.resident <= limit or not self._spills(group):
             return False
         queue = table.queues.get(name)
@@ -269,16 +320,18 @@ class Quotas:
 
 
 def reserve_of(limit: int) -> int:
-    return min(limit // RESERVE_SHARE, RESERVE_MAX)
+    return min(limit // RESERVE_DIVISOR, RESERVE_MAX)
 
 
-def _full(node: NodeId, shortage: Shortage, readable: Callable[[str], bool] | None) -> Failure:
-    what = "memory" if shortage.setting == MEMORY else "disk space"
-    text = f"{node} has too little {what} left for queues ({shortage.setting}={shortage.limit})"
-    if not shortage.queue:
-        advice = "put less at once"
-    elif readable is None or readable(shortage.queue):
-        advice = f"queue {shortage.queue!r} holds {shortage.bytes} bytes: take messages out of it"
-    else:
-        advice = "another user's queue holds the most: have messages taken out of it"
-    return Failure(Code.FULL, f"{text}; {advice}, or raise the setting", (NOT_REMEMBERED,))
+def allowance_of(limit: int) -> int:
+    return min(limit // ALLOWANCE_DIVISOR, ALLOWANCE_BYTES)
+
+
+def _estimate(setting: str, count: int, total: int) -> int:
+    """What rows add to a queue's share. A producer that waits for room names no options."""
+    return total + count * (MESSAGE_BYTES + RECORD_BYTES if setting == MEMORY else MESSAGE_BYTES)
+
+
+def _dedup_bytes(setting: str, queue: Queue | None) -> int:
+    """They outlast their messages, so no consumer could bring them under an allowance."""
+    return queue.dedup.bytes if queue is not None and setting == MEMORY else 0

@@ -16,7 +16,7 @@ from ..body_files import VERSION, Blocks, BodyFile, BodySource
 from ..checking import RETRY_S
 from ..plugin import GroupId, Port
 from ..replica import leader_command
-from .files import OBJECT_WORK, WORK_MAX, FileUse, compact_block
+from .files import OBJECT_WORK, SPARSE_DIVISOR, WORK_MAX, FileUse, compact_block
 from .messages import Compact, Seal, SealPart
 from .table import QueueTable
 
@@ -27,8 +27,9 @@ FOREVER = float("inf")
 
 
 class SpillSettings(NamedTuple):
-    """A file is compacted once it is sparse and nothing has left it for `quiet_s`, so that one
-    which is being drained is not. A file under a quarter of a block is left as it is."""
+    """A file is compacted once half of it is dead and nothing has left it for `quiet_s`, so that
+    one which is being drained is not. In a shortage, it is enough that it is sparse and little has
+    left. A file under a quarter of a block is left as it is."""
 
     block_bytes: int = 64 << 10
     file_bytes: int = 4 << 20
@@ -51,15 +52,17 @@ class Spiller:
         source: BodySource,
         settings: SpillSettings,
         wake: Callable[[], object],
+        is_short_of_disk: Callable[[GroupId], bool],
     ) -> None:
         self._port = port
         self._group = group
         self._source = source
         self._settings = settings
         self._wake = wake
+        self._is_short_of_disk = is_short_of_disk
         self.closed = False
-        self._seal_at = self._review_at = 0.0
-        self._compacting = False
+        self._seal_at = self._review_at = self._compact_at = 0.0
+        self._compacting = self._urgent = False
         self._seen: dict[int, int] = {}
         """The bytes in use of each sparse file at the last review."""
         self._quiet: deque[int] = deque()
@@ -68,19 +71,24 @@ class Spiller:
         table = self._table()
         wanted = self._seal_at if self._must_seal(table, resident_max) else FOREVER
         if not self._compacting and (self._quiet or table.shared.files.sparse):
-            wanted = min(wanted, 0.0 if self._quiet else self._review_at)
+            wanted = min(wanted, self._compact_at if self._quiet else self._review_at)
         return wanted
 
     def on_deadline(self, resident_max: int) -> None:
         table, now = self._table(), self._port.now()
         if now >= self._seal_at and self._must_seal(table, resident_max):
             self._seal(table)
-        if not self._compacting and not self._quiet and now >= self._review_at:
+        if not self._compacting and now >= self._review_at:
             self._review(table, now)
-        while self._quiet and not self._compacting:
-            number = self._quiet.popleft()
-            if number in table.shared.files.sparse:
-                self._compact(number, table.shared.files.uses[number])
+        files = table.shared.files
+        while self._quiet and not self._compacting and now >= self._compact_at:
+            number = self._quiet[0]
+            if number not in files.sparse:
+                self._quiet.popleft()
+            elif self._source.admit_compaction(self._group, files.uses[number].bytes):
+                self._compact(self._quiet.popleft(), files.uses[number])
+            else:
+                self._compact_at = now + RETRY_S
 
     # --- sealing ---
 
@@ -115,16 +123,26 @@ class Spiller:
     # --- compaction ---
 
     def _review(self, table: QueueTable, now: float) -> None:
-        files, seen = table.shared.files, self._seen
-        self._review_at, self._seen = now + self._settings.quiet_s, {}
+        """List the files to compact, the emptiest first."""
+        files = table.shared.files
+        seen = self._seen
+        self._seen = {}
+        self._review_at = now + self._settings.quiet_s
+        # A shortage reclaims all that it can, or puts would be refused again at once.
+        unfinished = self._urgent and bool(self._quiet)
+        urgent = unfinished or (bool(files.sparse) and self._is_short_of_disk(self._group))
+        self._urgent = urgent
+        chosen = []
         for number in list(files.sparse):
             use = files.uses[number]
             if 4 * use.file.size < self._settings.block_bytes:
                 del files.sparse[number]
-            elif seen.get(number) == use.bytes:
-                self._quiet.append(number)
-            else:
+            elif urgent or 2 * use.bytes <= use.peak:
                 self._seen[number] = use.bytes
+                drain_max = use.peak // SPARSE_DIVISOR if urgent else 0
+                if number in seen and seen[number] - use.bytes <= drain_max:
+                    chosen.append((use.bytes / use.peak, number))
+        self._quiet = deque(number for _, number in sorted(chosen))
 
     def _compact(self, number: int, use: FileUse) -> None:
         self._compacting = True

@@ -12,13 +12,22 @@ removals take turns.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
 from itertools import islice
 
 import msgspec
 
-from ..body_files import BodyFile, FileName, OnBlocks, ReadFile, RemoveFiles, WriteFile
+from ..body_files import (
+    UNLIMITED,
+    BodyFile,
+    FileName,
+    OnBlocks,
+    ReadFile,
+    ReadRanges,
+    RemoveFiles,
+    WriteFile,
+)
 from ..records import GroupId
 from ..replica import Replica
 from .group import FOREVER, Group
@@ -54,6 +63,8 @@ class Bodies:
         """By group and number. The last are repaired first."""
         self.unwritten: dict[FileName, bytes] = {}
         self.unwritten_bytes = 0
+        self.limit = UNLIMITED
+        """What body files may use of the disk. The node keeps it current."""
         self._only_in_wal: set[FileName] = set()
         """The unwritten files that entries have created. The others are copies from peers."""
         self.on_wanted: Callable[[], None] = lambda: None
@@ -165,6 +176,24 @@ class Bodies:
         self._busy = False
         self._start_task()
 
+    # --- room ---
+
+    def admit_compaction(self, group: GroupId, size: int) -> bool:
+        return not self.unwritten
+
+    def may_copy(self, group: GroupId) -> bool:
+        return not self.lacking_room(group)
+
+    def lacking_room(self, group: GroupId) -> int:
+        """By how many bytes the files that a replica has yet to copy would exceed the limit.
+
+        A part of them would only take up room. A damaged file already has its own.
+        """
+        sizes = self.sizes(group)
+        needed = sum(file.size for file in self.missing(group) if file.number not in sizes)
+        excess = self.stored_bytes() + self.unwritten_bytes + needed - self.limit
+        return max(0, excess) if needed else 0
+
     # --- reading ---
 
     def read(self, group: GroupId, file: BodyFile, first: int, stop: int, done: OnBlocks) -> None:
@@ -175,6 +204,15 @@ class Bodies:
             self.deadline = self._turn.port.now()
         else:
             self._turn.port.body_task(ReadFile(name, start, end - start), on_read)
+
+    def read_ranges(
+        self,
+        group: GroupId,
+        file: BodyFile,
+        ranges: Sequence[tuple[int, int]],
+        done: Callable[[list[bytes]], None],
+    ) -> None:
+        self._turn.port.body_task(ReadRanges(_name(group, file), ranges), done)
 
     def _on_read(
         self,

@@ -107,6 +107,9 @@ class BodyRepair:
         """
         bodies, retries = self._bodies, []
         for number in sorted(bodies.wanted, key=lambda number: not self._leads(number)):
+            if not bodies.may_copy(number):
+                self.deadline = now + self._timeout_s
+                continue
             files, unneeded, found = bodies.wanted[number], [], None
             for wanted in reversed(files.values()):
                 if not bodies.is_live(number, wanted.file):
@@ -126,7 +129,7 @@ class BodyRepair:
                 return found
         found = min(retries, key=lambda retry: retry[1].retry_at, default=None)
         if found is not None and now < found[1].retry_at:
-            self.deadline = found[1].retry_at
+            self.deadline = min(self.deadline, found[1].retry_at)
             return None
         return found
 

@@ -2,111 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
 from typing import Any
 
 import pytest
 
-from coterie.protocols.body_files import Blocks, BodyFile, OnBlocks
 from coterie.protocols.errors import Code
-from coterie.protocols.plugin import Failure, Message
+from coterie.protocols.plugin import Failure
 from coterie.protocols.queue import dispatcher
 from coterie.protocols.queue.deliveries import LOST, RETRY_S
 from coterie.protocols.queue.messages import (
-    ACK,
     NACK,
     ROOM,
     ConditionMet,
     ConditionStatus,
-    Declare,
     Delivery,
     Peek,
     Purge,
-    QueueSettings,
     ReportShortage,
     Settle,
     Settlement,
     Shortage,
     WatchCondition,
 )
-from coterie.protocols.queue.quotas import DISK, MEMORY, REFUSAL_TTL_S, REPORT_TTL_S, SURVEY_S
-from coterie.protocols.queue.spilling import SpillSettings
+from coterie.protocols.queue.quotas import DISK, MEMORY, REPORT_TTL_S, SURVEY_S
 
+from support.backlog_leader import BODIES, KIB, Leader
 from support.control_group import code
-from support.queue_leader import Harness, come, put, update_credit
+from support.queue_leader import come, put, update_credit
 from support.queue_partition import SECOND
-
-KIB = 1024
-BODIES = [b"%04d" % number * 250 for number in range(40)]
-"""Four to a block."""
-
-
-class Leader(Harness):
-    """Also its own `BodySource`. Reads wait in `reads` until `finish_reads`."""
-
-    def __init__(self, memory_bytes: int = 1 << 20) -> None:
-        super().__init__(memory_bytes=memory_bytes)
-        self.unwritten_bytes = 0
-        self.reads: list[tuple[BodyFile, int, int, OnBlocks]] = []
-        self.damaged: set[int] = set()
-        """Blocks, of any file."""
-        self.sent: list[tuple[str, Message]] = []
-        self.port.send = lambda to, message: self.sent.append((to, message))  # type: ignore[method-assign]
-        self.plugin.quotas.resident_bytes = 8 * KIB
-        self.plugin.spill_settings = SpillSettings(block_bytes=4_000)
-        self.plugin.attach(self, lambda: None)
-        self.elect()
-        self.declare("q", "short")
-
-    def declare(self, *names: str) -> None:
-        self.request(*(Declare(name, QueueSettings()) for name in names))
-
-    def read(self, group: int, file: BodyFile, first: int, stop: int, done: OnBlocks) -> None:
-        self.reads.append((file, first, stop, done))
-
-    def pin(self, group: int, files: Iterable[BodyFile]) -> Callable[[], None]:
-        raise NotImplementedError
-
-    def blocks(self, file: BodyFile) -> Blocks:
-        data = dict(self.table.shared.files.ledger.created)[file]
-        blocks = file.split(0, file.count, data)
-        return [None if n in self.damaged else block for n, block in enumerate(blocks)]
-
-    def finish_reads(self) -> None:
-        """The last first. A file that has been replaced is missing."""
-        self.rest()
-        while self.reads:
-            file, first, stop, done = self.reads.pop()
-            live = file.number in self.table.shared.files.ledger.live
-            done(self.blocks(file)[first:stop] if live else None)
-            self.rest()
-
-    def wait(self, seconds: float) -> None:
-        self.pass_time(seconds)
-        self.turn()
-        self.finish_reads()
-
-    def put(self, *bodies: bytes, **row: Any) -> Any:
-        (result,) = self.request(put(*bodies, **row))
-        self.rest()
-        return result
-
-    def fill(self, **row: Any) -> Failure:
-        """Put until not even one byte fits."""
-        bodies = BODIES[:8]
-        for _ in range(1_000):
-            if isinstance(result := self.put(*bodies, **row), Failure):
-                if len(bodies) == 1:
-                    return result
-                bodies = [b"x"]
-        raise AssertionError("the queue does not become full")
-
-    def received(self) -> list[bytes]:
-        return [body for _, _, bodies in self.notified() for body in bodies]
-
-    def acknowledge(self, count: int) -> None:
-        held = list(self.table.queues["q"].store.leased.values())[-count:]
-        self.request(Settle("q", tuple(Settlement(r.id, r.token, ACK) for r in held)))
 
 
 @pytest.fixture
@@ -299,17 +222,6 @@ def test_a_producer_of_delayed_messages_waits_until_they_fit() -> None:
     env.request(Purge("q"))
     env.rest()
     assert (7, ConditionMet("q", ROOM)) in env.notifications()
-
-
-def test_the_weight_of_a_refused_put_is_forgotten() -> None:
-    env = Leader(memory_bytes=64 * KIB)
-    headers = tuple((f"h{number}", "v") for number in range(60))
-    env.plugin.quotas.disk_bytes = 1
-    assert env.put(b"x", headers=headers).code is Code.FULL
-    env.plugin.quotas.disk_bytes = 1 << 20
-    assert env.request(WatchCondition("q", ROOM, 100, 100)) == [ConditionStatus(False)]
-    env.wait(REFUSAL_TTL_S)
-    assert env.request(WatchCondition("q", ROOM, 100, 100)) == [ConditionStatus(True)]
 
 
 @pytest.mark.parametrize("last", [{}, {"group": "g"}, {"ttl_us": 3600 * SECOND}])

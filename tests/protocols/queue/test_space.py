@@ -1,0 +1,188 @@
+"""Allowances, the reclaiming of dead bytes, and how much of a backlog is read."""
+
+import pytest
+
+from coterie.protocols.errors import Code
+from coterie.protocols.plugin import Failure
+from coterie.protocols.queue.deliveries import RETRY_S
+from coterie.protocols.queue.messages import (
+    ACK,
+    REJECTED,
+    ROOM,
+    DeleteQueue,
+    Put,
+    ReportShortage,
+    Row,
+    Settle,
+    Settlement,
+    Shortage,
+    WatchCondition,
+)
+from coterie.protocols.queue.quotas import DISK, MEMORY, SURVEY_S, allowance_of
+from coterie.protocols.queue.spilling import SpillSettings
+from coterie.protocols.records import Member
+
+from support.backlog_leader import BODIES, KIB, Leader
+from support.queue_leader import come, put
+from support.queue_partition import SECOND
+
+LATER = {"delay_us": 900 * SECOND}
+
+
+def consume(env, count, verb=ACK, queue="q"):
+    """Settle up to `count` messages, and return their bodies."""
+    come(env, queue=queue, credit=count, waiting=count)
+    env.finish_reads()
+    got = [one for _, frame in env.notifications() for one in frame.deliveries]
+    come(env, queue=queue, credit=0, waiting=0)
+    if got:
+        env.request(Settle(queue, tuple(Settlement(one.id, one.token, verb) for one in got)))
+    return [one.body for one in got]
+
+
+def fill_short_queues(env, count, **row):
+    for number in range(count):
+        env.declare(f"s{number}")
+        env.wait(SURVEY_S)
+        for _ in range(3):
+            env.put(BODIES[0], name=f"s{number}", **row)
+    env.wait(SURVEY_S)
+
+
+def test_dedup_ids_do_not_use_up_an_allowance():
+    env = Leader(memory_bytes=128 * KIB)
+    env.fill(**LATER)
+    for number in range(100):
+        assert env.put(b"order", name="short", dedup_id=str(number)).ids
+        assert consume(env, 1, queue="short") == [b"order"]
+        env.wait(SURVEY_S)
+    assert env.plugin.quotas.is_out_of_memory()
+
+
+def test_other_workers_do_not_use_up_an_allowance():
+    env = Leader(memory_bytes=128 * KIB)
+    env.put(*[b"x"] * 1_000)
+    consume(env, 1_000, REJECTED)
+    assert env.plugin.quotas.used()[MEMORY] > 4 * 128 * KIB
+    assert env.put(*BODIES[:2], name="short").ids
+
+
+@pytest.mark.parametrize(("setting", "row"), [(DISK, {}), (MEMORY, LATER)])
+def test_allowances_have_a_hard_cap_that_spares_an_empty_queue(setting, row):
+    env = Leader(memory_bytes=128 * KIB)
+    env.plugin.quotas.disk_bytes = 128 * KIB if setting == DISK else 1 << 30
+    env.fill(**row)
+    fill_short_queues(env, 100, **row)
+    assert env.plugin.quotas.used()[setting] <= (128 if setting == DISK else 192) * KIB
+    assert env.put(b"hello", name="short").ids
+
+
+def test_the_hard_cap_counts_only_on_a_majority():
+    env = Leader()
+    env.port.members = lambda: [Member(f"node{n}", n, True) for n in (1, 2, 3)]
+    fill_short_queues(env, 10)
+    report = ReportShortage((1,), (Shortage(DISK, 128 * KIB, free=-KIB, queue="q", bytes=1),))
+    env.plugin.on_message("node2", report)
+    assert env.put(BODIES[0], name="short").ids
+    env.plugin.on_message("node3", report)
+    assert env.put(BODIES[0], name="short").code is Code.FULL
+
+
+def test_puts_in_flight_count_towards_an_allowance():
+    env = Leader()
+    env.plugin.quotas.disk_bytes = 128 * KIB
+    env.fill()
+    for _ in range(8):
+        env.send(put(BODIES[0], name="short"))
+    env.rest()
+    assert 0 < env.table.queues["short"].store.bytes <= allowance_of(128 * KIB)
+
+
+@pytest.mark.parametrize("row", [LATER, {"group": "g"}, {"headers": (("", ""),) * 9, **LATER}])
+def test_a_waiting_producer_is_told_of_room_only_if_its_put_fits(row):
+    env = Leader(memory_bytes=32 * KIB)
+    outcomes = set()
+    for _ in range(40):
+        (status,) = env.request(WatchCondition("q", ROOM, 4, 4))
+        outcomes.add((status.met, not isinstance(env.put(*[b"x"] * 4, **row), Failure)))
+    assert outcomes == {(True, True), (False, False)}
+
+
+@pytest.mark.parametrize("setting", [DISK, MEMORY])
+def test_full_says_when_dead_letters_hold_the_space(setting):
+    env = Leader(memory_bytes=64 * KIB if setting == MEMORY else 1 << 20)
+    env.plugin.quotas.disk_bytes = 256 * KIB
+    assert "dead" not in env.fill().text
+    env.plugin.quotas.disk_bytes = 128 * KIB if setting == DISK else 1 << 30
+    consume(env, 200, REJECTED)
+    env.wait(SURVEY_S)
+    text = env.put(b"x").text
+    assert setting in text and "200 dead letters" in text and "purge --dead" in text
+
+
+@pytest.mark.parametrize("short", ["", "leader", "follower"])
+def test_dead_bytes_are_reclaimed_in_a_shortage(short):
+    env = Leader()
+    env.request(put(*BODIES[:34]), put(*BODIES[34:], name="short"))
+    env.rest()
+    files = env.table.shared.files
+    assert len(files.uses) == 1
+    env.request(DeleteQueue("short"))
+    if short == "leader":
+        env.plugin.quotas.disk_bytes = 44 * KIB
+    for _ in range(4):
+        if short == "follower":
+            shortage = Shortage(DISK, 44 * KIB, free=KIB, queue="q", bytes=1)
+            env.plugin.on_message("node2", ReportShortage((1,), (shortage,)))
+        env.wait(2.1)
+    assert files.ledger.bytes // 1_000 == (34 if short else 40)
+    assert consume(env, 40) == BODIES[:34]
+
+
+def with_small_cache():
+    env = Leader()
+    env.plugin.cache_bytes = 16 * KIB
+    env.plugin.spill_settings = SpillSettings(block_bytes=4_000, quiet_s=1e9)
+    env.plugin.attach(env, lambda: None)
+    env.elect()
+    return env
+
+
+@pytest.mark.parametrize("pause_s", [0, 2.1])
+@pytest.mark.parametrize(
+    "options",
+    [
+        lambda n: {},
+        lambda n: {"group": str(n // 20)},
+        lambda n: {"priority": n % 20},
+        lambda n: {"priority": n % 20, "ttl_us": 9_000 * SECOND},
+    ],
+)
+def test_a_backlog_is_read_at_most_twice(options, pause_s):
+    env = with_small_cache()
+    bodies = [b"%04d" % number * 50 for number in range(400)]
+    env.request(Put("q", tuple(Row(body, **options(n)) for n, body in enumerate(bodies))))
+    env.rest()
+    stored = env.table.shared.files.ledger.bytes
+    received = []
+    while batch := consume(env, 20):
+        received += batch
+        env.wait(pause_s)
+        env.wait(pause_s)
+    assert sorted(received) == bodies
+    assert stored <= env.bytes_read <= 2 * stored
+
+
+def test_a_row_that_was_damaged_after_its_block_was_read_is_not_delivered():
+    env = with_small_cache()
+    env.put(*BODIES)
+    assert consume(env, 1) == BODIES[:1]
+    env.wait(3)
+    env.wait(3)
+    env.damaged = {0}
+    come(env)
+    env.finish_reads()
+    assert env.received() == []
+    env.damaged = set()
+    env.wait(2 * RETRY_S)
+    assert env.received() == BODIES[1:2]

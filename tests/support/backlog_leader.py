@@ -1,0 +1,111 @@
+"""The leader of one partition, with body files on a fake disk."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from coterie.protocols.body_files import Blocks, BodyFile, OnBlocks
+from coterie.protocols.plugin import Failure, Message
+from coterie.protocols.queue.messages import (
+    ACK,
+    Declare,
+    QueueSettings,
+    Settle,
+    Settlement,
+)
+from coterie.protocols.queue.spilling import SpillSettings
+
+from support.queue_leader import Harness, put
+
+KIB = 1024
+BODIES = [b"%04d" % number * 250 for number in range(40)]
+"""Four to a block."""
+
+
+class Leader(Harness):
+    """Also its own `BodySource`. Reads wait in `reads` until `finish_reads`."""
+
+    def __init__(self, memory_bytes: int = 1 << 20) -> None:
+        super().__init__(memory_bytes=memory_bytes)
+        self.unwritten_bytes = 0
+        self.reads: list[tuple[BodyFile, int, int, OnBlocks]] = []
+        self.row_reads = []
+        self.bytes_read = 0
+        self.damaged: set[int] = set()
+        """Blocks, of any file."""
+        self.sent: list[tuple[str, Message]] = []
+        self.port.send = lambda to, message: self.sent.append((to, message))  # type: ignore[method-assign]
+        self.plugin.quotas.resident_bytes = 8 * KIB
+        self.plugin.spill_settings = SpillSettings(block_bytes=4_000)
+        self.plugin.attach(self, lambda: None)
+        self.elect()
+        self.declare("q", "short")
+
+    def declare(self, *names: str) -> None:
+        self.request(*(Declare(name, QueueSettings()) for name in names))
+
+    def read(self, group: int, file: BodyFile, first: int, stop: int, done: OnBlocks) -> None:
+        self.reads.append((file, first, stop, done))
+        self.bytes_read += file.offset(stop) - file.offset(first)
+
+    def read_ranges(self, group, file, ranges, done):
+        data = bytearray(dict(self.table.shared.files.ledger.created)[file])
+        for block in self.damaged:
+            data[file.offset(block) : file.offset(block + 1)] = bytes(
+                file.offset(block + 1) - file.offset(block)
+            )
+        pieces = [bytes(data[offset : offset + length]) for offset, length in ranges]
+        self.bytes_read += sum(map(len, pieces))
+        self.row_reads.append(lambda: done(pieces))
+
+    def admit_compaction(self, group, size):
+        return True
+
+    def pin(self, group: int, files: Iterable[BodyFile]) -> Callable[[], None]:
+        raise NotImplementedError
+
+    def blocks(self, file: BodyFile) -> Blocks:
+        data = dict(self.table.shared.files.ledger.created)[file]
+        blocks = file.split(0, file.count, data)
+        return [None if n in self.damaged else block for n, block in enumerate(blocks)]
+
+    def finish_reads(self) -> None:
+        """The last first. A file that has been replaced is missing."""
+        self.rest()
+        while self.reads or self.row_reads:
+            if self.row_reads:
+                self.row_reads.pop()()
+                self.rest()
+                continue
+            file, first, stop, done = self.reads.pop()
+            live = file.number in self.table.shared.files.ledger.live
+            done(self.blocks(file)[first:stop] if live else None)
+            self.rest()
+
+    def wait(self, seconds: float) -> None:
+        self.pass_time(seconds)
+        self.turn()
+        self.finish_reads()
+
+    def put(self, *bodies: bytes, **row: Any) -> Any:
+        (result,) = self.request(put(*bodies, **row))
+        self.rest()
+        return result
+
+    def fill(self, **row: Any) -> Failure:
+        """Put until not even one byte fits."""
+        bodies = BODIES[:8]
+        for _ in range(1_000):
+            if isinstance(result := self.put(*bodies, **row), Failure):
+                if len(bodies) == 1:
+                    return result
+                bodies = [b"x"]
+        raise AssertionError("the queue does not become full")
+
+    def received(self) -> list[bytes]:
+        return [body for _, _, bodies in self.notified() for body in bodies]
+
+    def acknowledge(self, count: int) -> None:
+        held = list(self.table.queues["q"].store.leased.values())[-count:]
+        self.request(Settle("q", tuple(Settlement(r.id, r.token, ACK) for r in held)))
