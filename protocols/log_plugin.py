@@ -173,6 +173,14 @@ class LogPlugin(Plugin, Protocol):
         """Free the oldest WAL segment: snapshot these groups or rewrite their live entries."""
         ...
 
+    def on_disk_full(self, full: bool) -> None:
+        """This node's disk has become full, or has room again."""
+        ...
+
+    def refusal(self, group: GroupId) -> Failure | None:
+        """Why the followers' disks take only those writes of a group that free space."""
+        ...
+
     def on_saved(self, group: GroupId, snapshot: Snapshot) -> None: ...
     def on_save_failed(self, group: GroupId) -> None:
         """The disk is full: `save` it later."""

@@ -25,6 +25,7 @@ from ..monitoring.reasons import (
     disk_full,
     foreign_cluster,
     group_reasons,
+    no_room_for_bodies,
     queue_limit,
     store_problem,
 )
@@ -139,13 +140,26 @@ def _withheld_votes(reports: Mapping[str, Report], leaderless: Sequence[GroupId]
     return reasons
 
 
+def room_shortage(report: Report) -> Reason | None:
+    """Why a node cannot copy some of the bodies that it lacks."""
+    groups = report["raft"]["groups"].items()
+    waiting = {int(n): state for n, state in groups if state.get("lacking_room")}
+    if not waiting:
+        return None
+    missing = {group: state["missing_bodies"] for group, state in waiting.items()}
+    lacking = min(state["lacking_room"] for state in waiting.values())
+    return no_room_for_bodies(report["node"], missing, lacking)
+
+
 def _missing_bodies(reports: Mapping[str, Report]) -> list[Reason]:
     reasons = []
     for name, report in reports.items():
         groups = report["raft"]["groups"].items()
-        if missing := {
-            int(n): size for n, state in groups if (size := state.get("missing_bodies"))
-        }:
+        missing = {int(n): size for n, state in groups if (size := state.get("missing_bodies"))}
+        if shortage := room_shortage(report):
+            reasons.append(shortage)
+            missing = {n: size for n, size in missing.items() if n not in shortage.groups}
+        if missing:
             reasons.append(bodies_missing(name, missing))
     return reasons
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from .diagnosis import Report
+from .diagnosis import Report, room_shortage
 
 MEBIBYTE = 1 << 20
 
@@ -16,13 +16,17 @@ class Refill:
         self._missing: dict[str, dict[str, int]] = {}
         """Bytes, by node and group."""
         self._total: dict[str, int] = {}
+        self._shortages: list[str] = []
         self.nodes: list[str] = []
         """The responding nodes that lack body files."""
 
     def update(self, reports: Iterable[Report]) -> bool:
         """Take a new sample. True if any replica lacks less than before."""
         advanced, self.nodes = False, []
+        self._shortages = []
         for report in reports:
+            if shortage := room_shortage(report):
+                self._shortages.append(str(shortage))
             node, groups = report["node"], report["raft"]["groups"]
             # Earlier releases report neither key.
             missing = {number: group.get("missing_bodies", 0) for number, group in groups.items()}
@@ -40,7 +44,9 @@ class Refill:
 
     @property
     def note(self) -> str:
-        """Who copies, and how far it has come; "" if nobody does."""
+        """Who copies, and how far it has come or why it waits; "" if nobody does."""
+        if self._shortages:
+            return min(self._shortages)
         if not self.nodes:
             return ""
         missing = sum(sum(self._missing[node].values()) for node in self.nodes)

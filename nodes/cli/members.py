@@ -186,7 +186,7 @@ def remove(name: str, endpoints: str, wait: bool, timeout: float | None, as_json
             "its StatefulSet down, and only then delete its data"
         )
     else:
-        click.echo(f"{name} is leaving and its partitions are moving; see: coterie member ls")
+        click.echo(f"{name} is leaving and its partitions are moving; see: coterie status")
 
 
 @member.command("wait")

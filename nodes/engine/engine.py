@@ -47,6 +47,7 @@ from ...protocols.plugin import (
 from ...protocols.records import Identity, Member, Record, Retained, Snapshot
 from ...protocols.replica import SESSIONS, Replica
 from ...protocols.users.messages import PLUGIN as USERS
+from .full_disk import refused
 from .scheduler import FOREVER, Scheduler
 from .version_gate import VersionGate, select
 
@@ -203,9 +204,7 @@ class Engine:
             )
         elif request.group not in self.replicas:
             failure = self._not_held(request.group)
-        elif self.refusing is not None and not isinstance(request.operations[0], Query):
-            failure = self.refusing
-        elif gated := self.gate.failures(request.plugin, request.group, request.operations):
+        elif gated := self._refused(request):
             self._effects.responses.append((select(request, list(gated)), list(gated.values())))
             rest = [n for n in range(len(request.operations)) if n not in gated]
             self.on_request(select(request, rest), admitted=True)
@@ -215,6 +214,18 @@ class Engine:
             plugin.on_request(request)
             return
         self._effects.responses.append((request, [failure] * len(request.operations)))
+
+    def _refused(self, request: Request) -> Mapping[int, Failure]:
+        """The operations that a disk or the cluster version does not allow, by position."""
+        operations = request.operations
+        failure = self.refusing or self.log.refusal(request.group)
+        if (
+            failure
+            and not isinstance(operations[0], Query)
+            and (some := refused(operations, failure))
+        ):
+            return some
+        return self.gate.failures(request.plugin, request.group, operations)
 
     def refuse(self, request: Request, failure: Failure) -> None:
         """In place of `on_request`, respond to each of a request's operations with `failure`."""

@@ -96,7 +96,7 @@ def describe_groups(groups: list[int]) -> str:
 
 
 def disk_full(node: str) -> Reason:
-    step = "free some space; the node then resumes by itself"
+    step = "free some space or purge a queue; the node then resumes by itself"
     return Reason(Cause.DISK_FULL, f"the disk of {node} is full", step)
 
 
@@ -170,6 +170,19 @@ def bodies_missing(node: str, missing: Mapping[int, int]) -> Reason:
         f" bodies in {describe_groups(groups)}",
         "keep all nodes running and run 'coterie member wait'; if the amount does not fall,"
         " start the stopped nodes or put the lost files back into bodies/",
+        tuple(groups),
+    )
+
+
+def no_room_for_bodies(node: str, missing: Mapping[int, int], lacking: int) -> Reason:
+    """`missing` has the bytes by group. The next copy starts with `lacking` more bytes of room."""
+    groups = sorted(missing)
+    return Reason(
+        Cause.BODIES_MISSING,
+        f"{node} waits for room to copy {describe_bytes(sum(missing.values()))} of message bodies"
+        f" in {describe_groups(groups)}, and lacks at least {describe_bytes(lacking)}",
+        f"consume or purge a queue, add a node, or give {node} more disk space and a"
+        " --queue-disk-bytes to match; the copy then starts by itself",
         tuple(groups),
     )
 

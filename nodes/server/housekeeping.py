@@ -1,17 +1,20 @@
-"""Periodic chores that need the operating system: the queues' disk limit, and freeing memory."""
+"""Periodic chores that need the operating system: measuring the disk, and freeing memory."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import shutil
-from collections.abc import Callable
 
-from ...protocols.queue.quotas import Quotas
+from ...protocols.queue.quotas import RESIDENT_DIVISOR, Quotas
+from ...protocols.raft.bodies import Bodies
+from ...protocols.room import Room
 from ..config.configuration import NodeConfiguration
 from ..storage.log import SEGMENTS_MAX
+from ..storage.room import LOG_ROOM_BYTES, Budget, Usage
 from ..storage.snapshot_tasks import Execute
 from ..storage.snapshots import KEPT
+from ..storage.space import SpaceMonitor
 from ..system import release_free_memory
 
 PERIOD_S = 2.0
@@ -20,19 +23,19 @@ CACHE_BYTES = 256 << 20
 """The assumed size of the caches, if they have no limit."""
 
 
-def default_disk_limit(configuration: NodeConfiguration, total: int, free: int, used: int) -> int:
-    """What queues may use of a disk, on which their files take `used` bytes now.
-
-    The margin holds the WAL and every snapshot at their largest, or else half of a small disk. A
-    backlog that fits in memory is allowed in any case, because the margin covers it.
-    """
+def budget_of(configuration: NodeConfiguration) -> Budget:
     state = configuration.queue_memory_bytes + (configuration.cache_memory_bytes or CACHE_BYTES)
-    margin = (SEGMENTS_MAX + 2) * configuration.segment_bytes + (KEPT + 1) * state
-    return max(used + free - min(margin, total // 2), configuration.queue_memory_bytes // 4)
+    return Budget(
+        # A segment is at least as large as a batch, whatever the setting.
+        log_bytes=(SEGMENTS_MAX + 2) * max(configuration.segment_bytes, LOG_ROOM_BYTES),
+        snapshot_bytes=(KEPT + 1) * state,
+        least_bytes=configuration.queue_memory_bytes // RESIDENT_DIVISOR,
+        limit_bytes=configuration.queue_disk_bytes,
+    )
 
 
 class Housekeeping:
-    """`stored_bytes` gives the size of the body files on disk."""
+    """Keeps the room of `quotas` and `bodies` current."""
 
     def __init__(
         self,
@@ -40,17 +43,22 @@ class Housekeeping:
         loop: asyncio.AbstractEventLoop,
         execute: Execute,
         quotas: Quotas,
-        stored_bytes: Callable[[], int],
+        bodies: Bodies,
+        space: SpaceMonitor,
     ) -> None:
         self._configuration = configuration
         self._loop = loop
         self._execute = execute
         self._quotas = quotas
-        self._stored_bytes = stored_bytes
+        self._bodies = bodies
+        self._space = space
+        self._budget = budget_of(configuration)
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
 
     def begin(self) -> None:
+        if self._budget.limit_bytes is not None:  # the disk may not tell its size
+            self._set_room(Room(limit=self._budget.limit_bytes))
         self._on_done(self._work())
 
     def end(self) -> None:
@@ -58,23 +66,24 @@ class Housekeeping:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _work(self) -> tuple[int, int] | None:
-        """Runs in the disk thread. Returns the disk's total and free bytes, if they are known."""
+    def _work(self) -> Usage | None:
+        """Runs in the disk thread. Returns the disk's usage, if it is known."""
         release_free_memory()
         with contextlib.suppress(OSError):
             usage = shutil.disk_usage(self._configuration.data_dir)
             if usage.total:
-                return usage.total, usage.free
+                return self._space.measure(usage.total, usage.free)
         return None
 
-    def _on_done(self, usage: tuple[int, int] | None) -> None:
-        configuration = self._configuration
-        if configuration.queue_disk_bytes is not None:
-            self._quotas.disk_bytes = configuration.queue_disk_bytes
-        elif usage is not None:
-            used = self._stored_bytes()
-            self._quotas.disk_bytes = default_disk_limit(configuration, *usage, used)
+    def _on_done(self, usage: Usage | None) -> None:
+        if usage is not None:
+            stored = self._bodies.stored_bytes()
+            self._set_room(self._space.on_measured(self._budget, usage, stored))
         self._schedule()
+
+    def _set_room(self, room: Room) -> None:
+        self._bodies.room = room
+        self._quotas.set_room(room)
 
     def _schedule(self) -> None:
         if not self._closed:

@@ -141,13 +141,6 @@ class NodeProcess:
         )
         self._key_watcher = KeyWatcher(self._sockets)
         self._disk_thread = DiskThread(loop.call_soon_threadsafe)
-        self._housekeeping = Housekeeping(
-            configuration,
-            loop,
-            self._disk_thread.execute,
-            next(one for one in plugins if isinstance(one, QueuePlugin)).quotas,
-            cast(Raft, self.engine.log).bodies.stored_bytes,
-        )
         self._space = SpaceMonitor(
             storage.disk,
             storage.log,
@@ -156,6 +149,14 @@ class NodeProcess:
             call_later=loop.call_later,
             on_change=self._on_space_changed,
             on_failed=self._on_write_failed,
+        )
+        self._housekeeping = Housekeeping(
+            configuration,
+            loop,
+            self._disk_thread.execute,
+            next(one for one in plugins if isinstance(one, QueuePlugin)).quotas,
+            cast(Raft, self.engine.log).bodies,
+            self._space,
         )
         self._maintenance = DiskMaintenance(
             storage.snapshots,

@@ -100,7 +100,10 @@ class TurnRunner:
         self.maintenance.deliver(engine)
         self.store.deliver(engine)
         slow_disk = DISK_IS_SLOW if writer.backlog > BACKLOG_RECORDS else None
-        engine.refusing = self.space.failure or slow_disk
+        refusing = self.space.failure or slow_disk
+        if refusing is not engine.refusing:
+            engine.refusing = refusing
+            engine.log.on_disk_full(engine.disk_full())
         operations = self.receive(engine, now)
         if self.leaving_until is not None:
             self._transfer_leaderships(self.leaving_until)

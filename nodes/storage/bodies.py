@@ -12,6 +12,7 @@ from collections.abc import Iterator
 
 from ...protocols.body_files import FileName, FileTask, ReadFile, ReadRanges, WriteFile
 from .disk import Disk, DiskFull, disk_error
+from .room import require_room
 
 _SUFFIX, _UNFINISHED = ".bodies", "bodies.unfinished"
 
@@ -58,6 +59,7 @@ class BodyStore:
 
     def write(self, name: FileName, data: bytes) -> None:
         try:
+            require_room(self._disk, len(data))
             self._disk.create(_UNFINISHED, 0)
             self._disk.append(_UNFINISHED, data)
             self._disk.sync(_UNFINISHED)

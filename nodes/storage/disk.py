@@ -53,7 +53,7 @@ class DiskFull(DiskError):
     """The disk is full. `room` is the number of bytes the log can still take."""
 
     code = Code.DISK_FULL
-    advice = "Free some space on the disk of the data directory"
+    advice = "Free some space on the disk of the data directory, or purge a queue"
     snapshot_bytes = 0
     """The size that a snapshot had reached when it failed."""
 
@@ -128,6 +128,8 @@ class Disk(Protocol):
 
     def names(self) -> list[str]: ...
 
+    def has_room(self, size: int) -> bool: ...
+
     def remove(self, name: str) -> None:
         """Remove durably."""
         ...
@@ -151,7 +153,7 @@ class FileDisk:
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.directory.chmod(0o700)
         self._files: dict[str, int] = {}
-        self._released_bytes = 0
+        self._reserve_bytes = reserve_bytes
         self._lock = self._hold() if hold else -1
         try:
             sync_directory(self.directory.parent)
@@ -230,7 +232,6 @@ class FileDisk:
     def release_reserve(self) -> bool:
         """Free the reserved space. Returns False if there is none."""
         try:
-            self._released_bytes = (self.directory / _RESERVE).stat().st_size
             self.remove(_RESERVE)
         except FileNotFoundError:
             return False
@@ -238,7 +239,7 @@ class FileDisk:
 
     def restore_reserve(self) -> None:
         """Take back the space that `release_reserve` freed. Raises OSError."""
-        self._set_aside(self._released_bytes)
+        self._set_aside(self._reserve_bytes)
 
     def close(self) -> None:
         """Close the files and unlock the directory. Idempotent."""

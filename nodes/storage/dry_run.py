@@ -78,6 +78,9 @@ class ReadOnlyDisk:
         with open(self._directory / name, "rb") as file:
             return os.pread(file.fileno(), size, offset)
 
+    def has_room(self, size: int) -> bool:
+        return True
+
     def _discard(self, *arguments: object, **named: object) -> None:
         pass
 
@@ -130,7 +133,8 @@ def dry_run(directory: Path, progress: Progress = silent) -> DirectoryReport:
 
 def _needed_files(bodies: Path, replica: Replica, state: GroupState) -> list[BodyFile]:
     """The files of the state at the commit index, and at the end of the log, which may or may not
-    be committed. A file that the log creates may be absent: the node writes it again."""
+    be committed. A file that the log creates may be absent: the node writes it again. So may one
+    that the log drops, because the stored commit index lags."""
     live, absent = replica.body_files.live, set[int]()
     committed = dict(live)
     for entry in state.entries:
@@ -140,6 +144,9 @@ def _needed_files(bodies: Path, replica: Replica, state: GroupState) -> list[Bod
                     absent.add(file.number)
             if entry.index == state.commit:
                 committed = dict(live)
+    for number, file in committed.items():
+        if number not in live and not path_of(bodies, replica.group, file).exists():
+            absent.add(number)
     return [file for number, file in sorted((committed | live).items()) if number not in absent]
 
 

@@ -86,6 +86,7 @@ class Log:
         self.node = node
         self.incarnation = incarnation
         self.mode = mode
+        self.least_segment_bytes = min(first_segment_bytes, segment_bytes)
         self.fresh = False
         """True if `open` found no log."""
         self.unclean = False
@@ -382,6 +383,20 @@ class Log:
         """The group's snapshot according to the log on disk."""
         record = self._snapshots.get(group)
         return record.snapshot if record is not None else None
+
+    def snapshots(self) -> list[SnapshotRecord]:
+        """Those of all groups."""
+        return list(self._snapshots.values())
+
+    @property
+    def stored_bytes(self) -> int:
+        return self._segments.bytes
+
+    def sync(self) -> None:
+        """Make durable what a relaxed log has written. Any thread may call it. Raises OSError."""
+        segment = self._segment
+        if self.mode == "relaxed" and segment is not None:
+            self._segments.sync(segment.header.number)
 
     def read(self, group: GroupId, first: int, bytes_max: int) -> list[Entry]:
         """Read committed entries from `first`, up to `bytes_max` but at least one. Returns none if

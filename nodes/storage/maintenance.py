@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ...protocols.body_files import FileTask
+from ...protocols.body_files import FileTask, RemoveFiles
 from ...protocols.records import Entry, GroupId, Snapshot
 from ..engine.engine import Engine
 from .bodies import BodyStore
@@ -45,6 +45,7 @@ class DiskMaintenance:
     ) -> None:
         self._tasks = SnapshotTasks(store, log, self, execute, clock)
         self._bodies = bodies
+        self._log = log
         self._execute = execute
         self._schedule = schedule
         self._results: list[tuple[str, tuple[Any, ...]]] = []
@@ -65,6 +66,8 @@ class DiskMaintenance:
     def _run_body_task(self, task: FileTask, done: Callable[[Any], None]) -> None:
         def job() -> Any:
             try:
+                if isinstance(task, RemoveFiles):
+                    self._log.sync()  # the entries that ended their use
                 return self._bodies.run(task)
             except OSError as error:
                 return disk_error("keeping message bodies", error)

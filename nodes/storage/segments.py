@@ -13,6 +13,9 @@ from ...protocols.records import NodeId
 from . import wal
 from .disk import Disk, DiskFull, disk_error
 
+LAST_RESORT_DIVISOR = 64
+"""A write that has no room for a segment of the first size gets this part of one."""
+
 
 def segment_name(number: int) -> str:
     return f"{number:04d}.wal"
@@ -88,7 +91,7 @@ class Segments:
         """Start the segment after `last`, with room for `payload` bytes."""
         number = last.header.number + 1 if last else 1
         with self._making:
-            size = self._make(number, wal.size_for(payload))
+            size = self._make(number, payload)
             header = wal.Header(
                 node,
                 incarnation,
@@ -106,28 +109,38 @@ class Segments:
     def allocate(self, number: int, payload: int) -> None:
         """Create the file that `roll` needs. A failure leaves the log as it was."""
         with self._making:
-            self._made = (number, self._make(number, wal.size_for(payload)))
+            self._made = (number, self._make(number, payload))
 
-    def _make(self, number: int, least: int) -> int:
+    def _make(self, number: int, payload: int) -> int:
         """Create the segment's file unless it was preallocated, and return its size."""
+        least = wal.size_for(payload)
         made, self._made = self._made, None
         if made is not None:
             if made[1] >= least:
                 return made[1]
             self._remove(number)
-        return self._create(number, least)
+        return self._create(number, least, urgent=payload > 0)
 
-    def _create(self, number: int, least: int = 0) -> int:
-        """Create a segment's file, a small one if space is short, and return its size."""
-        size = max(least, self._size(number))
-        try:
-            self._disk.create(segment_name(number), size)
-        except OSError as error:
-            smaller = max(least, self._first_segment_bytes)
-            if smaller >= size or not isinstance(disk_error("", error), DiskFull):
-                raise
-            size = smaller
-            self._disk.create(segment_name(number), size)
+    def _create(self, number: int, least: int = 0, *, urgent: bool = False) -> int:
+        """Create a segment's file, a small one if space is short, and return its size. It is
+        `urgent` if a write waits for it."""
+        first = self._size(self._smallest)
+        sizes = [self._size(number), first]
+        if not self._disk.has_room(2 * sizes[0] + first):
+            del sizes[0]  # Snapshots need room too, or no segment is ever released.
+        if urgent:
+            sizes += [first // LAST_RESORT_DIVISOR // wal.SECTOR * wal.SECTOR, least]
+        *larger, size = dict.fromkeys(max(least, size) for size in sizes)
+        for attempt in larger:
+            try:
+                return self._create_exactly(number, attempt)
+            except OSError as error:
+                if not isinstance(disk_error("", error), DiskFull):
+                    raise
+        return self._create_exactly(number, size)
+
+    def _create_exactly(self, number: int, size: int) -> int:
+        self._disk.create(segment_name(number), size)
         self._sizes[number] = size
         return size
 

@@ -76,7 +76,7 @@ class _Save(_Stream):
         super().__init__(group, index, term, stream)
         self.buffer = bytearray()
         self.name = ""
-        self.unsynced = 0
+        self.written = self.unsynced = 0
 
     def take(self, chunk: bytes) -> None:
         super().take(chunk)
@@ -268,7 +268,8 @@ class SnapshotTasks:
             self._store.begin(save.name)
         save.unsynced += len(block)
         sync = save.unsynced >= SYNC_BYTES
-        self._store.append(save.name, block, sync)
+        self._store.append(save.name, block, sync, save.written)
+        save.written += len(block)
         if sync:
             save.unsynced = 0
 

@@ -17,6 +17,7 @@ from ...protocols.replica import Replica
 from ...protocols.restoring import restore
 from ...protocols.snapshot import DamagedSnapshot, UnknownFormat
 from .disk import MIB, Disk, disk_error
+from .room import require_room
 from .wal import CorruptLog, ForeignLog
 
 BLOCK_BYTES = 256 * 1024
@@ -108,7 +109,8 @@ class SnapshotStore:
         """Create the temporary file."""
         self._disk.create(name, 0)
 
-    def append(self, name: str, block: bytes, sync: bool) -> None:
+    def append(self, name: str, block: bytes, sync: bool, written: int = 0) -> None:
+        require_room(self._disk, len(block), written)
         self._disk.append(name, block)
         if sync:
             self._disk.sync(name)
@@ -116,6 +118,7 @@ class SnapshotStore:
     def probe(self, size: int) -> None:
         """Raise OSError unless a file of this size fits."""
         name = f"probe{_UNFINISHED}"
+        require_room(self._disk, size)
         self._disk.create(name, size)
         self._disk.remove(name)
 
@@ -189,6 +192,9 @@ class SnapshotStore:
     def drop_older(self, group: GroupId, snapshot: Snapshot) -> None:
         own = [each.snapshot for each in self._kept() if each.group == group]
         self._remove(group, [old for old in own if old.index < snapshot.index])
+
+    def stored_bytes(self) -> int:
+        return sum(each.snapshot.size for each in self._kept())
 
     def _kept(self) -> list[GroupSnapshot]:
         """The snapshots there are, by group and age."""

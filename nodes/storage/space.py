@@ -1,21 +1,29 @@
-"""Tracks a full disk from the first failed write until there is space again.
+"""Measures the disk, and tracks a full one until there is space again.
 
-The reserve is released at once, so that the node can still transfer leadership and follow. The disk
-counts as full until the reserve, the next log segment and the failed snapshot all fit together.
+A disk is full when a write fails or a small log segment would not fit. The reserve and the older
+snapshots are then given up, so that the log can still take the entries that free space. It stays
+full until the reserve, the next log segment and the file that failed all fit together.
 Nodes and the simulator share this code.
 """
 
 from __future__ import annotations
 
+import errno
+import os
 from collections.abc import Callable
 from typing import Protocol
 
 from ...protocols.errors import Code
 from ...protocols.plugin import Failure
+from ...protocols.room import Room
 from .disk import RETRY_FULL_S, DiskError, DiskFull, disk_error
 from .log import Log
+from .room import Budget, Usage, divide
 from .snapshot_tasks import Execute
 from .snapshots import SnapshotStore
+
+PROBES_MAX = 14
+"""A file that has not failed again in this many probes is no longer needed: retries come sooner."""
 
 
 class Reserve(Protocol):
@@ -23,9 +31,11 @@ class Reserve(Protocol):
 
     def restore_reserve(self) -> None: ...
 
+    def has_room(self, size: int) -> bool: ...
+
 
 class SpaceMonitor:
-    """`failure` is the response to client writes while the disk is full, otherwise None."""
+    """`failure` is the response to most writes while the disk is full, otherwise None."""
 
     def __init__(
         self,
@@ -47,10 +57,25 @@ class SpaceMonitor:
         self._on_change = on_change
         self._on_failed = on_failed
         self._snapshot_bytes = 0
+        self._probes_left = 0
         self._failed_again = False
 
+    def measure(self, total: int, free: int) -> Usage:
+        """Runs in the disk thread. The result, which lacks the bodies, must reach `on_measured`."""
+        snapshots = self._snapshots.stored_bytes()
+        return Usage(total, free, bodies=0, log=self._log.stored_bytes, snapshots=snapshots)
+
+    def on_measured(self, budget: Budget, usage: Usage, bodies: int) -> Room:
+        least = self._log.least_segment_bytes
+        # `free` leaves out the blocks that only root may use.
+        if self.failure is None and usage.free < least and not self._reserve.has_room(least):
+            self.on_full(_no_room())
+        return divide(budget, usage._replace(bodies=bodies))
+
     def on_full(self, error: DiskFull) -> None:
-        self._snapshot_bytes = max(self._snapshot_bytes, error.snapshot_bytes)
+        if error.snapshot_bytes:
+            self._snapshot_bytes = max(self._snapshot_bytes, error.snapshot_bytes)
+            self._probes_left = PROBES_MAX
         self._failed_again = True
         if self.failure is None:
             self.failure = Failure(Code.DISK_FULL, f"disk full on {self._log.node}: {error}")
@@ -62,17 +87,23 @@ class SpaceMonitor:
         self._reserve.release_reserve()
 
     def _start_probe(self) -> None:
-        if self._log.stalled:
-            self._wait()  # the log needs any free space first
-        else:
-            self._failed_again = False
-            self._execute(self._probe, self._on_probed)
+        self._probes_left -= 1
+        if self._probes_left < 0:
+            self._snapshot_bytes = 0
+        self._failed_again = False
+        self._execute(self._probe, self._on_probed)
 
     def _probe(self) -> DiskError | None:
         """Allocate for real, because free space says nothing of quotas and file size limits."""
         try:
+            for record in self._log.snapshots():
+                self._snapshots.drop_older(record.group, record.snapshot)
+            if self._log.stalled:
+                return _no_room()  # the log needs any free space first
             self._reserve.restore_reserve()
             self._log.prepare()
+            if not self._reserve.has_room(self._log.least_segment_bytes):
+                return _no_room()
             if self._snapshot_bytes:
                 self._snapshots.probe(self._snapshot_bytes)
         except OSError as error:
@@ -89,3 +120,7 @@ class SpaceMonitor:
         else:
             self.failure, self._snapshot_bytes = None, 0
             self._on_change(None)
+
+
+def _no_room() -> DiskFull:
+    return DiskFull("checking for free space", OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))

@@ -66,6 +66,9 @@ BUSY_POLL_S, IDLE_POLL_S = 0.1, 1.0
 BOOTSTRAP_WAIT_S = 2.0
 """How long the creation of partitions waits for an absent configured node."""
 
+REPAIR_WAIT_S = 0.5
+"""How long a leader that lacks message bodies keeps a partition, if another voter has them."""
+
 TRANSFER_ATTEMPTS = 3
 """Leadership transfers that a leaving leader tries before it removes itself."""
 
@@ -451,17 +454,21 @@ class PlacementPlugin(Replicated):
     def _return_leaderships(self, groups: Groups, table: PlacementTable) -> None:
         """Return partitions to preferred leaders that have been healthy for a while.
 
-        At most one per second, to avoid a burst of elections after a restart.
+        At most one per second, to avoid a burst of elections after a restart. A partition whose
+        bodies this node lacks goes sooner, to any voter that has them.
         """
         now = self.port.now()
         for group in groups.led():
             row = table.groups.get(group)
-            preferred = row.nodes[0] if row is not None else self.port.node
-            if preferred == self.port.node or not groups.is_healthy_voter(group, preferred):
+            complete = groups.has_bodies(group)
+            candidates = () if row is None else row.nodes[:1] if complete else row.nodes
+            preferred = next((n for n in candidates if groups.is_fit_to_lead(group, n)), None)
+            if preferred is None:
                 self._healthy_since.pop(group, None)
                 continue
             since = self._healthy_since.setdefault(group, now)
-            if now >= since + self._return_s and now >= self._returned_at + min(1, self._return_s):
+            return_at = max(since + self._return_s, self._returned_at + min(1, self._return_s))
+            if now >= (return_at if complete else since + REPAIR_WAIT_S):
                 self._returned_at = now
                 del self._healthy_since[group]
                 groups.transfer_leadership(group, preferred)

@@ -18,6 +18,7 @@ import msgspec
 from ..body_files import UNLIMITED, VERSION
 from ..errors import NOT_REMEMBERED, Code
 from ..plugin import Failure, GroupId, NodeId, Port
+from ..room import Room
 from .messages import Put, ReportShortage, Shortage
 from .queue import Queue
 from .records import MESSAGE_BYTES, RECORD_BYTES, ROW_BYTES, size
@@ -72,13 +73,13 @@ class _Survey(msgspec.Struct):
 
 
 class Quotas:
-    """`disk_bytes` may be changed at any time. `spills` is False on a node without body files."""
+    """`spills` is False on a node without body files."""
 
     port: Port
 
     def __init__(self, memory_bytes: int) -> None:
         self.memory_bytes = memory_bytes
-        self.disk_bytes = UNLIMITED
+        self.disk_bytes = self._disk_ceiling = UNLIMITED
         self.spills = False
         self.resident_bytes = self.resident_max = memory_bytes // RESIDENT_DIVISOR
         """The bodies that the node, and each of its partitions, may keep in memory."""
@@ -93,6 +94,10 @@ class Quotas:
         """`proposed`, by queue."""
         self._reported: dict[NodeId, tuple[float, ReportShortage]] = {}
         self._told: dict[NodeId, None] = {}
+
+    def set_room(self, room: Room) -> None:
+        self.disk_bytes = room.limit
+        self._disk_ceiling = room.ceiling
 
     def forget_usage(self) -> None:
         """Call it before entries are applied."""
@@ -174,7 +179,7 @@ class Quotas:
         used = self.used()
         limits = (
             (MEMORY, self.memory_bytes, self.memory_bytes - used[MEMORY] - memory),
-            (DISK, self.disk_bytes, self.disk_bytes - used[DISK] - disk),
+            (DISK, self.disk_bytes, min(self.disk_bytes, self._disk_ceiling) - used[DISK] - disk),
         )
         return [(name, limit, free) for name, limit, free in limits if free < reserve_of(limit)]
 

@@ -2,7 +2,8 @@
 
 - A new file stays in memory until it is durable. Until then the WAL has its contents, because no
   snapshot that refers to it is recorded.
-- A file is removed only once a recorded snapshot no longer refers to it (`reclaim.py`).
+- A file is removed once a committed entry has ended its use. That needs no snapshot, because
+  entries are applied without bodies: a restarted node misses the file only until that entry.
 - A file that is missing or damaged is `wanted`, and copied from peers (`body_repair.py`).
 
 One write or removal is in flight at a time, so that reads do not queue behind many. Writes and
@@ -30,11 +31,20 @@ from ..body_files import (
 )
 from ..records import GroupId
 from ..replica import Replica
+from ..room import Room
 from .group import FOREVER, Group
 from .turn import Turn
 
 REMOVALS_MAX = 8
 """Files removed by one disk task."""
+
+COMPACTION_BYTES_PER_S = 16 << 20
+
+COMPACTION_ROOM_FACTOR = 4
+"""The free space that a compaction needs, in multiples of its size: other leaders compact too."""
+
+COMPACTION_FILL_S = 16
+"""A node's compactions take at least this long to write as much as is free."""
 
 
 class Wanted(msgspec.Struct, gc=False):
@@ -63,8 +73,10 @@ class Bodies:
         """By group and number. The last are repaired first."""
         self.unwritten: dict[FileName, bytes] = {}
         self.unwritten_bytes = 0
-        self.limit = UNLIMITED
-        """What body files may use of the disk. The node keeps it current."""
+        self.room = Room()
+        """The node keeps it current."""
+        self.majority_room: Callable[[Group], int] = lambda _: UNLIMITED
+        self._compact_at = 0.0
         self._only_in_wal: set[FileName] = set()
         """The unwritten files that entries have created. The others are copies from peers."""
         self.on_wanted: Callable[[], None] = lambda: None
@@ -92,10 +104,26 @@ class Bodies:
 
     def take_created(self, replica: Replica) -> None:
         """Store the files of the entry just applied. After a restart they may be there already."""
+        for group in self._groups.values():
+            self.remove_unused(group)
+        number = replica.group
         for file, data in replica.body_files.take_created():
-            if self.stored.get(replica.group, {}).get(file.number) != file.size:
-                self._only_in_wal.add(_name(replica.group, file))
-                self.write(replica.group, file, data)
+            stored = self.stored.get(number, {}).get(file.number) == file.size
+            if stored or file.number not in replica.body_files.live:
+                continue
+            if self._groups[number].voting or self._room_left(number) >= file.size:
+                self._only_in_wal.add(_name(number, file))
+                self.write(number, file, data)
+            else:  # No commit relies on a learner.
+                self.wanted.setdefault(number, {})[file.number] = Wanted(file)
+                self.on_wanted()
+
+    def remove_unused(self, group: Group) -> None:
+        """Remove the files that the applied state has dropped, once our own log shows that."""
+        replica = group.replica
+        if replica.body_files.shrunk and group.durable_index >= replica.applied:
+            replica.body_files.shrunk = False
+            self.prune(group.group, replica.number, replica.body_files.live)
 
     def write(self, group: GroupId, file: BodyFile, data: bytes) -> None:
         name = _name(group, file)
@@ -179,20 +207,35 @@ class Bodies:
     # --- room ---
 
     def admit_compaction(self, group: GroupId, size: int) -> bool:
-        return not self.unwritten
+        """An entry that does not fit would block the log, and with it every purge."""
+        now = self._turn.port.now()
+        free = min(self.room.free, self.majority_room(self._groups[group]))
+        if now < self._compact_at or free <= COMPACTION_ROOM_FACTOR * size:
+            return False
+        self._compact_at = now + size / min(COMPACTION_BYTES_PER_S, free / COMPACTION_FILL_S)
+        return True
 
     def may_copy(self, group: GroupId) -> bool:
-        return not self.lacking_room(group)
+        held = self._groups.get(group)
+        ample = held is None or held.replica.body_files.bytes <= self._room_left(group)
+        return ample or not self.lacking_room(group)
 
     def lacking_room(self, group: GroupId) -> int:
-        """By how many bytes the files that a replica has yet to copy would exceed the limit.
+        """By how many bytes the files that a replica has yet to copy exceed its room.
 
         A part of them would only take up room. A damaged file already has its own.
         """
+        if not self.wanted.get(group):
+            return 0
         sizes = self.sizes(group)
         needed = sum(file.size for file in self.missing(group) if file.number not in sizes)
-        excess = self.stored_bytes() + self.unwritten_bytes + needed - self.limit
-        return max(0, excess) if needed else 0
+        return max(0, needed - self._room_left(group)) if needed else 0
+
+    def _room_left(self, group: GroupId) -> int:
+        """The limit was applied to a voter's messages when they were put."""
+        room = self.room
+        most = room.ceiling if self._groups[group].voting else min(room.ceiling, room.limit)
+        return most - self.stored_bytes() - self.unwritten_bytes
 
     # --- reading ---
 

@@ -267,8 +267,14 @@ def is_healthy_voter(group: Group, node: NodeId) -> bool:
     )
 
 
+def is_fit_to_lead(group: Group, node: NodeId) -> bool:
+    """Whether the peer is a healthy voter that has its message bodies, and room on its disk."""
+    healthy = is_healthy_voter(group, node)
+    return healthy and not group.peers[node].incomplete and node not in group.turn.full_peers
+
+
 def successor(group: Group) -> NodeId | None:
-    """The responsive voter with the longest log.
+    """The responsive voter with the longest log, preferring those that are fit to lead.
 
     Ties are broken at random, so a retry can avoid a node that cannot lead (its disk is full too).
     """
@@ -276,6 +282,9 @@ def successor(group: Group) -> NodeId | None:
     responsive = [peer for peer in group.voting_peers if peer.last_contact_beat >= recent]
     if not responsive:
         return None
+    with_room = [peer for peer in responsive if peer.node not in group.turn.full_peers]
+    fit = [peer for peer in with_room if is_fit_to_lead(group, peer.node)]
+    responsive = fit or with_room or responsive
     match = max(peer.match for peer in responsive)
     return group.turn.port.random.choice([peer.node for peer in responsive if peer.match == match])
 

@@ -182,6 +182,12 @@ class HostedGroups:
         """Whether the peer is a voter that responded recently and is nearly caught up."""
         return election.is_healthy_voter(self._groups[group], node)
 
+    def is_fit_to_lead(self, group: GroupId, node: NodeId) -> bool:
+        return election.is_fit_to_lead(self._groups[group], node)
+
+    def has_bodies(self, group: GroupId) -> bool:
+        return self._turn.has_bodies(group)
+
     def transfer_leadership(self, group: GroupId, node: NodeId) -> bool:
         """Start a leadership transfer (thesis §3.10). Returns False if that is not possible."""
         self._groups[group].touch()

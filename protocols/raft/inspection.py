@@ -18,7 +18,8 @@ def status(group: Group, incoming: IncomingSnapshot | None, bodies: Bodies) -> d
     `log_first` is the first entry in memory. `match` and `sending` are per peer and set on the
     leader only. `sending` and `receiving` give snapshot progress as [bytes done, total].
     `longer_logs` are the nodes for which a restarted replica reserves its vote. `missing_bodies`
-    are the bytes of the body files that it has yet to copy from other replicas.
+    are the bytes of the body files that it has yet to copy from other replicas. The copy waits
+    for `lacking_room` more bytes.
     """
     log, last, guard = group.log, group.snapshot, group.guard
     return {
@@ -38,6 +39,7 @@ def status(group: Group, incoming: IncomingSnapshot | None, bodies: Bodies) -> d
         "receiving": [incoming.offset, incoming.snapshot.size] if incoming is not None else None,
         "body_bytes": group.replica.body_files.bytes,
         "missing_bodies": sum(file.size for file in bodies.missing(group.group)),
+        "lacking_room": bodies.lacking_room(group.group),
         "time_us": group.clock() if group.hibernating else group.time_us,
         "hibernating": group.hibernating,
         "members": [

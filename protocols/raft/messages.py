@@ -250,9 +250,31 @@ class BlocksFetched(Message, frozen=True, tag=21):
     behind: bool
 
 
+class DiskReport(Message, frozen=True, tag=22):
+    """The sender's disk is full, or no longer is. Only for nodes that support cluster version 4.
+
+    It has `free` bytes, and body files of `groups`. With `unwritten`, some of them found no room.
+    """
+
+    full: bool
+    free: int = 0
+    unwritten: bool = False
+    groups: tuple[int, ...] = ()
+
+
+class FilesInUse(Message, frozen=True, tag=23):
+    """The response to a `DiskReport`: the state at operation `number` refers to no other body
+    files. With `complete`, the sender has them all."""
+
+    group: int
+    number: int
+    files: tuple[int, ...]
+    complete: bool
+
+
 MESSAGES: tuple[type[Message], ...] = (
     RequestPreVote, PreVoteResponse, RequestVote, VoteResponse, AppendEntries, AppendAccepted,
     AppendRejected, Heartbeat, HeartbeatResponse, TimeoutNow, Introduce, Introduced,
     InstallSnapshot, SnapshotReceived, Digested, ReadClock, ClockReading, NodeHeartbeat,
-    NodeHeartbeatResponse, IncompleteResponse, FetchBlocks, BlocksFetched,
+    NodeHeartbeatResponse, IncompleteResponse, FetchBlocks, BlocksFetched, DiskReport, FilesInUse,
 )  # fmt: skip

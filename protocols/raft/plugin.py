@@ -36,6 +36,7 @@ from .catch_up import Fetches
 from .clocks import Clocks, on_read_clock
 from .digests import Digests
 from .foreign import ForeignPeers
+from .full_disks import FullDisks
 from .group import FOREVER, Group, Role
 from .hibernation import FollowerHibernation, LeaderHibernation
 from .hosted_groups import HostedGroups
@@ -47,7 +48,9 @@ from .messages import (
     BlocksFetched,
     ClockReading,
     Digested,
+    DiskReport,
     FetchBlocks,
+    FilesInUse,
     Heartbeat,
     HeartbeatResponse,
     IncompleteResponse,
@@ -141,11 +144,11 @@ class Raft:
             self.turn, configured, tuple(plugins), self._join, self._members, self.configuration
         )
         self.supported = tuple(plugins)
-        self.upgrades = Upgrades(
-            self.groups,
-            self.supported,
-            lambda node: self.port.send(node, self.bootstrap.introduction()),
-        )
+        self.upgrades = Upgrades(self.groups, self.supported, self._poll_versions)
+        self.full_disks = FullDisks(self.turn, self.groups, self.bodies, self._poll_versions)
+        self.turn.full_peers = self.full_disks.peers
+        self.turn.is_spared = self.full_disks.is_spared
+        self.bodies.majority_room = self.full_disks.majority_room
         self.admission = Admission(self.groups[CONTROL], self.bootstrap.introduction)
         self.foreign = ForeignPeers()
         self.clocks = Clocks()
@@ -193,6 +196,9 @@ class Raft:
         """Keep the bootstrap entry for late joiners. They can also join without it."""
         if control.log.base == 0 and control.log.get(1).kind == CONFIGURATION:
             self.bootstrap.payload = control.log.get(1).payload
+
+    def _poll_versions(self, node: NodeId) -> None:
+        self.port.send(node, self.bootstrap.introduction())
 
     def _members(self) -> list[NodeId]:
         return list(self.groups[CONTROL].members)
@@ -270,6 +276,9 @@ class Raft:
             self.bootstrap.on_introduced(message)
             if self.cluster and message.cluster == self.cluster:
                 self.admission.on_introduced(message)
+                self.full_disks.on_versions(sender, message.supported)
+        elif type(message) is DiskReport:
+            self.full_disks.on_report(sender, message)
         elif self.bootstrap.cluster:
             group = self.groups.get(message.group)  # type: ignore[attr-defined]
             if group is not None:
@@ -281,7 +290,9 @@ class Raft:
         if handler is not None:
             if group.hibernating and type(message) is RequestPreVote and group.has_recent_leader():
                 return
-            if self.bodies.unwritten_bytes > self.settings.unwritten_bytes and _has_data(message):
+            # On a full disk the leader decides, because a purge may need this replica.
+            behind = self.bodies.unwritten_bytes > self.settings.unwritten_bytes
+            if behind and _has_data(message) and not self.port.disk_full():
                 return  # as if it were lost; the leader sends it again
             group.touch()
             handler(group, sender, message)
@@ -289,6 +300,8 @@ class Raft:
             self.repair.on_fetch(group, sender, message)
         elif type(message) is BlocksFetched:
             self.repair.on_fetched(sender, message)
+        elif type(message) is FilesInUse:
+            self.full_disks.on_files_in_use(group, sender, message)
         elif type(message) is InstallSnapshot:
             group.touch()
             group.leader_commit = max(group.leader_commit, message.snapshot.index)
@@ -459,6 +472,8 @@ class Raft:
                 # If all nodes are stopping, each would be turned down again and again.
                 in_vain = not self.turn.accepts_transfers and election.was_turned_down(group)
                 target = election.successor(group)
+                # Each election takes some of the space that full nodes have left.
+                in_vain |= target in self.full_disks.peers and self.port.disk_full()
                 if target is not None and not in_vain:
                     election.start_transfer(group, target)
         return done
@@ -487,6 +502,7 @@ class Raft:
             self.bodies.deadline,
             self.repair.deadline,
             self.reclaimer.deadline,
+            self.full_disks.deadline,
         )
         return found if found < FOREVER else None
 
@@ -504,6 +520,8 @@ class Raft:
             self.repair.on_deadline()
         if now >= self.reclaimer.deadline:
             self.reclaimer.on_deadline()
+        if now >= self.full_disks.deadline:
+            self.full_disks.on_deadline()
         for group in self.timers.take_due(now):
             group.touch()
             if group.role is Role.LEADER:
@@ -608,6 +626,12 @@ class Raft:
 
     def compact(self, groups: Sequence[GroupId]) -> None:
         self.snapshots.compact(groups)
+
+    def on_disk_full(self, full: bool) -> None:
+        self.full_disks.set_full(full)
+
+    def refusal(self, group: GroupId) -> Failure | None:
+        return self.full_disks.refusal(group) if self.full_disks.peers else None
 
     def on_saved(self, group: GroupId, snapshot: Snapshot) -> None:
         self.snapshots.on_saved(group, snapshot)

@@ -1,7 +1,8 @@
 """Gives disk space back when a group's state shrinks.
 
-A snapshot is the only way to drop an older snapshot or a body file. Growth alone would not cause
-one after a drain, a purge or an expiry, so groups that have changed are reviewed periodically.
+A snapshot is the only way to drop an older one. Growth alone would not cause one after a drain, a
+purge or an expiry, so groups that have changed are reviewed periodically. A review also removes
+the body files that are no longer in use.
 """
 
 from __future__ import annotations
@@ -16,10 +17,6 @@ from ..replica import Replica
 from .bodies import Bodies
 from .group import FOREVER, Group
 from .turn import Turn
-
-SNAPSHOT_FACTOR = 4
-"""While consumption goes on, a snapshot must free this many times its size. Once it has stopped,
-the inverse is enough."""
 
 
 class Capture(NamedTuple):
@@ -59,8 +56,8 @@ class Reclaimer:
         self._bodies = bodies
         self._request = request
         self.deadline = FOREVER
-        self.changed: dict[GroupId, tuple[int, int]] = {}
-        """The groups to review, with the footprint and unused bytes of their last review."""
+        self.changed: dict[GroupId, int] = {}
+        """The groups to review, with the footprint at their last review."""
         self.recorded: deque[Recorded] = deque()
         self._saved_footprints: dict[GroupId, int] = {}
 
@@ -72,7 +69,7 @@ class Reclaimer:
     def on_applied(self, number: GroupId) -> None:
         if not self.changed:
             self.deadline = self._turn.port.now() + self._turn.settings.reclaim_s
-        self.changed[number] = (0, 0)
+        self.changed[number] = -1
 
     def on_recorded(self, group: Group, capture: Capture, previous: Snapshot | None) -> None:
         assert group.snapshot is not None
@@ -104,27 +101,21 @@ class Reclaimer:
         """A group stays under review until two reviews agree, because garbage is freed in steps."""
         for number, before in list(self.changed.items()):
             group = self._groups.get(number)
-            if group is None or self._review(group, before) == before:
+            if group is None or self._review(group, before):
                 del self.changed[number]
         turn = self._turn
         self.deadline = turn.port.now() + turn.settings.reclaim_s if self.changed else FOREVER
 
-    def _review(self, group: Group, before: tuple[int, int]) -> tuple[int, int]:
-        replica, last, least = group.replica, group.snapshot, self._turn.settings.reclaim_bytes
-        footprint, unused = found = replica.footprint(), self._unused_bytes(replica)
-        self.changed[group.group] = found
-        size = last.size if last is not None else 0
-        worthwhile = size // SNAPSHOT_FACTOR if unused == before[1] else size * SNAPSHOT_FACTOR
-        shrunk = size > least and 2 * footprint < self._saved_footprints.get(group.group, 0)
-        if not shrunk and unused <= max(least, worthwhile):
-            return found
-        if last is None or last.index < replica.applied:
-            self._request(group)
-        elif group.recorded_write <= self._turn.durable:
-            self._prune(group.group, Capture.of(replica))  # the snapshot left out garbage
-        return found
-
-    def _unused_bytes(self, replica: Replica) -> int:
-        sizes, live = self._bodies.sizes(replica.group), replica.body_files.live
-        last = replica.number
-        return sum(size for number, size in sizes.items() if number <= last and number not in live)
+    def _review(self, group: Group, before: int) -> bool:
+        """Return whether the group has settled."""
+        replica = group.replica
+        last = group.snapshot
+        footprint = self.changed[group.group] = replica.footprint()
+        self._bodies.remove_unused(group)
+        shrunk = 2 * footprint < self._saved_footprints.get(group.group, 0)
+        if shrunk and last is not None and last.size > self._turn.settings.reclaim_bytes:
+            if last.index < replica.applied:
+                self._request(group)
+            else:
+                self._saved_footprints[group.group] = footprint  # the snapshot left out garbage
+        return footprint == before and not replica.body_files.shrunk

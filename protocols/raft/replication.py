@@ -322,6 +322,8 @@ def send(group: Group) -> None:
             commit = min(group.commit, peer.match)
             heartbeat = Heartbeat(group.group, group.term, commit, time_us, reads.round)
             group.turn.port.send(peer.node, heartbeat)
+        if peer.node in group.turn.full_peers and group.turn.is_spared(group, peer.node):
+            continue
         if peer.next <= group.log.base:
             catch_up.send(group, peer)
         elif peer.state is REPLICATE:

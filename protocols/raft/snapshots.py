@@ -117,7 +117,10 @@ class Snapshots:
             if group is None or number in self.wanted or self._in_progress(number):
                 continue
             behind = group.replica.applied > (group.snapshot.index if group.snapshot else 0)
-            if (behind and not compaction.is_cheap(group)) or not compaction.copy_forward(group):
+            if self.turn.port.disk_full():  # Rewritten entries could use up the log's last room.
+                if behind:
+                    self.schedule(group)
+            elif (behind and not compaction.is_cheap(group)) or not compaction.copy_forward(group):
                 self.schedule(group)
 
     def forget(self, number: GroupId) -> None:
@@ -205,20 +208,6 @@ class Snapshots:
                 self._record(group, self._unrecorded.pop(number))
                 if group.snapshot is not previous:
                     self.reclaimer.on_recorded(group, capture, previous)
-            elif self._is_superseded(number):
-                del self._unrecorded[number], self._captures[number]
-                self.schedule(self.groups[number])
-
-    def _is_superseded(self, number: GroupId) -> bool:
-        """Whether our own saved snapshot waits only for drained files, which may never fit.
-
-        A follower that missed the drain learns of it from a received snapshot.
-        """
-        incoming = self.incoming.get(number)
-        newest = self.groups[number].replica if incoming is None else incoming.replica
-        if newest is None or (incoming is not None and incoming.written):
-            return False
-        return not self.bodies.needs_wal(number, newest.body_files.live)
 
     def _record(self, group: Group, snapshot: Snapshot) -> None:
         """Install a received snapshot, or record our own."""
@@ -274,6 +263,9 @@ class Snapshots:
             incoming.offset = 0
         if incoming.replica is not None and not incoming.written:
             self.wanted = {group.group: None, **self.wanted}
+            # Our own snapshot comes first, and must not wait for drained files that may never fit.
+            kept = incoming.replica.body_files.live | self.bodies.stored.get(group.group, {})
+            self.bodies.prune(group.group, incoming.replica.number, kept)
         received = SnapshotReceived(
             group.group,
             group.term,

@@ -7,7 +7,7 @@ write number per turn is enough.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Generic, TypeVar
 
 from ..log_plugin import Handovers, LogPort
@@ -45,6 +45,7 @@ class Turn(Generic[G]):
     - `disk_reads`: the term of each pending read, by (group, index or offset, snapshot digest).
     - `promotable`: whether a caught-up learner of a group may become a voter.
     - `has_bodies`: whether this node has all body files of a group, as far as it knows.
+    - `full_peers`, `is_spared`: see `full_disks.py`.
     """
 
     port: LogPort
@@ -63,6 +64,8 @@ class Turn(Generic[G]):
         self.writing: list[G] = []
         self.promotable: Callable[[GroupId, NodeId], bool] = lambda _, node: node in self.configured
         self.has_bodies: Callable[[GroupId], bool] = lambda _: True
+        self.full_peers: Container[NodeId] = ()
+        self.is_spared: Callable[[G, NodeId], bool] = lambda *_: False
         self.held: deque[tuple[WriteNumber, list[Response]]] = deque(maxlen=HELD_TURNS_MAX)
         self.written: WriteNumber = 0
         self.durable: WriteNumber = 0

@@ -7,7 +7,9 @@ import pytest
 
 from coterie.nodes.config.configuration import NodeConfiguration
 from coterie.nodes.server import housekeeping
-from coterie.nodes.server.housekeeping import Housekeeping, default_disk_limit
+from coterie.nodes.server.housekeeping import Housekeeping, budget_of
+from coterie.nodes.storage.room import Usage, divide
+from coterie.nodes.storage.space import SpaceMonitor
 from coterie.protocols.queue.quotas import UNLIMITED, Quotas
 
 MIB, GIB = 1 << 20, 1 << 30
@@ -17,6 +19,10 @@ MARGIN = 1632 * MIB
 
 def configured(**flags):
     return NodeConfiguration.from_options({}, **flags)
+
+
+def default_disk_limit(configuration, total, free, used):
+    return divide(budget_of(configuration), Usage(total, free, used, log=0, snapshots=0)).limit
 
 
 @pytest.mark.parametrize(
@@ -45,7 +51,20 @@ class Node:
         self.usage = Mock(return_value=SimpleNamespace(total=100 * GIB, free=50 * GIB))
         monkeypatch.setattr(housekeeping.shutil, "disk_usage", self.usage)
         self.quotas = Quotas(256 * MIB)
-        self.chores = Housekeeping(configured(**flags), self, self.execute, self.quotas, lambda: 0)
+        self.bodies = Mock(stored_bytes=lambda: 0)
+        self.disk = Mock(has_room=lambda size: size <= self.usage.return_value.free)
+        self.space = SpaceMonitor(
+            self.disk,
+            Mock(stored_bytes=0, least_segment_bytes=4 * MIB),
+            Mock(stored_bytes=lambda: 0),
+            execute=self.execute,
+            call_later=Mock(),
+            on_change=Mock(),
+            on_failed=Mock(),
+        )
+        self.chores = Housekeeping(
+            configured(**flags), self, self.execute, self.quotas, self.bodies, self.space
+        )
         self.chores.begin()
 
     def call_later(self, delay, callback):
@@ -70,6 +89,24 @@ def test_the_limit_follows_the_free_space_unless_it_is_set(monkeypatch):
     node.tick()
     assert node.quotas.disk_bytes == 20 * GIB - MARGIN
     assert Node(monkeypatch, queue_disk_bytes="1GiB").quotas.disk_bytes == GIB
+
+
+def test_a_limit_that_is_set_cannot_fill_the_disk(monkeypatch):
+    node = Node(monkeypatch, queue_disk_bytes="900GiB")
+    assert node.quotas.disk_bytes == node.bodies.room.limit == 50 * GIB - 96 * MIB
+
+
+def test_the_log_and_the_snapshots_grow_into_the_margin():
+    usage = Usage(100 * GIB, 50 * GIB - 600 * MIB, bodies=0, log=64 * MIB, snapshots=536 * MIB)
+    assert divide(budget_of(configured()), usage).limit == 50 * GIB - MARGIN
+
+
+def test_a_disk_is_full_before_a_write_has_failed(monkeypatch):
+    node = Node(monkeypatch)
+    assert node.space.failure is None
+    node.usage.return_value.free = MIB
+    node.tick()
+    assert node.space.failure is not None and node.disk.release_reserve.called
 
 
 def test_a_disk_of_unknown_size_keeps_the_last_limit(monkeypatch):

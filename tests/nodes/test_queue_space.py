@@ -3,6 +3,7 @@
 import pytest
 
 from coterie.nodes.admin.diagnosis import diagnose
+from coterie.nodes.admin.refill import Refill
 from coterie.nodes.admin.status import Status, queue_space, summary
 from coterie.nodes.monitoring.reasons import Cause
 
@@ -80,6 +81,15 @@ def test_a_replica_that_lacks_bodies_does_not_count_as_a_copy(nodes):
     assert problem.message == "c has yet to copy or repair 3.0 MiB of message bodies in group 1"
     assert status.ok and status.diagnosis.tolerates == 0
     assert queue_space(status).splitlines()[3].endswith("3.0 MiB")
+
+
+def test_a_copy_that_waits_for_room_says_so_with_the_figures(nodes):
+    nodes[2][2]["raft"]["groups"]["1"] |= {"missing_bodies": 3 * MIB, "lacking_room": MIB}
+    (problem,) = observed(nodes).diagnosis.pending
+    assert "c waits for room to copy 3.0 MiB" in problem.message and "1.0 MiB" in problem.message
+    refill = Refill()
+    refill.update(report for _, _, report in nodes)
+    assert refill.note == str(problem)
 
 
 def test_nodes_of_an_older_release_report_no_disk_space(nodes):

@@ -48,6 +48,9 @@ class MemoryDisk:
     def read(self, name: str) -> bytes:
         return bytes(self.files[name])
 
+    def has_room(self, size: int) -> bool:
+        return True
+
     def names(self) -> list[str]:
         return sorted(self.files)
 
@@ -136,6 +139,9 @@ class FailingDisk:
         data = self._do(lambda: self.disk.read(name))
         assert isinstance(data, bytes)
         return data
+
+    def has_room(self, size: int) -> bool:
+        return True
 
     def names(self) -> list[str]:
         names = self._do(self.disk.names)

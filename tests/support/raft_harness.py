@@ -242,8 +242,10 @@ class Port(FakePort):
     def retain(self, retained: Sequence[Retained]) -> None:
         """This disk compacts only when a test says so."""
 
+    full = False
+
     def disk_full(self) -> bool:
-        return False
+        return self.full
 
     def drop_older(self, group: int, snapshot: Snapshot) -> None:
         self.tasks.append(("drop_older", (group, snapshot)))

@@ -160,6 +160,9 @@ class SimulatedDisk:
         self._take_room(RESERVE_BYTES - self._reserve)
         self._reserve = RESERVE_BYTES
 
+    def has_room(self, size: int) -> bool:
+        return self.room is None or size <= self.room
+
     def _take_room(self, size: int) -> None:
         if self.room is not None:
             if size > self.room:

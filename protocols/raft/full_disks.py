@@ -1,0 +1,152 @@
+"""What the nodes do for each other while disks are full.
+
+A full node tells the other members twice a second.
+
+- They respond with the body files that are still in use, and it deletes the rest. So a purge frees
+  its space even if its log cannot take the entry.
+- A group without a majority that has room accepts only writes that free space. The reserves of its
+  full members are left for those.
+- Any other group sends no entries to a node that has no room for their body files.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+from ..body_files import UNLIMITED
+from ..errors import Code
+from ..plugin import CONTROL, Failure
+from ..records import GroupId, NodeId
+from ..versions import Versions, cluster_version
+from .bodies import Bodies
+from .group import FOREVER, Group, Role
+from .messages import DiskReport, FilesInUse
+from .turn import Turn
+
+VERSION = 4
+"""Older nodes cannot decode these messages. It need not be in force: full disks may prevent it."""
+
+REPORT_S = 0.5
+REPORT_TTL_S = 3.0
+
+
+class _Received(NamedTuple):
+    report: DiskReport
+    until_s: float
+
+
+class FullDisks:
+    """`poll(node)` asks a node for its versions; the response must reach `on_versions`."""
+
+    def __init__(
+        self,
+        turn: Turn[Group],
+        groups: Mapping[GroupId, Group],
+        bodies: Bodies,
+        poll: Callable[[NodeId], None],
+    ) -> None:
+        self._turn = turn
+        self._groups = groups
+        self._bodies = bodies
+        self._poll = poll
+        self.deadline = FOREVER
+        self.peers: dict[NodeId, _Received] = {}
+        """The peers whose disks are full."""
+        self._full = False
+        self._told: dict[NodeId, None] = {}
+        self._complete: dict[GroupId, dict[NodeId, int]] = {}
+        """The operation number of each peer that has all of a group's files, since our report."""
+
+    @property
+    def _free(self) -> int:
+        free = self._bodies.room.free
+        return 0 if free == UNLIMITED else free
+
+    # --- as the full node ---
+
+    def set_full(self, full: bool) -> None:
+        self._full = full
+        self.deadline = self._turn.port.now()
+
+    def on_deadline(self) -> None:
+        now = self._turn.port.now()
+        for node in [node for node, received in self.peers.items() if received.until_s <= now]:
+            del self.peers[node]
+        self.deadline = now + REPORT_S if self._full or self.peers else FOREVER
+        self._complete.clear()
+        if not self._full:
+            while self._told:
+                self._turn.port.send(self._told.popitem()[0], DiskReport(full=False))
+            return
+        control = self._groups[CONTROL]
+        contact = self._report if control.replica.moment.cluster_version >= VERSION else self._poll
+        for node in control.members:
+            if node != control.node:
+                contact(node)
+
+    def on_versions(self, node: NodeId, supported: Versions) -> None:
+        if self._full and cluster_version(supported) >= VERSION:
+            self._report(node)
+
+    def _report(self, node: NodeId) -> None:
+        bodies = self._bodies
+        report = DiskReport(
+            full=True,
+            free=self._free,
+            unwritten=bool(bodies.unwritten),
+            groups=tuple(number for number in self._groups if bodies.sizes(number)),
+        )
+        self._told[node] = None
+        self._turn.port.send(node, report)
+
+    def on_files_in_use(self, group: Group, sender: NodeId, message: FilesInUse) -> None:
+        """Any replica's applied state is committed, so no later state needs another older file."""
+        self._bodies.prune(group.group, message.number, dict.fromkeys(message.files))
+        member = group.members.get(sender)
+        if message.complete and member is not None and member.voter and not group.voting:
+            complete = self._complete.setdefault(group.group, {})
+            complete[sender] = message.number
+            if 2 * len(complete) > group.voters and self._bodies.lacking_room(group.group):
+                # A copy that cannot be finished gives its room back, and starts again when it fits.
+                self._bodies.prune(group.group, min(complete.values()), ())
+                self._bodies.find_missing(group)
+
+    # --- as its peer ---
+
+    def on_report(self, sender: NodeId, report: DiskReport) -> None:
+        port = self._turn.port
+        if not report.full:
+            self.peers.pop(sender, None)
+            return
+        self.peers[sender] = _Received(report, port.now() + REPORT_TTL_S)
+        self.deadline = min(self.deadline, port.now() + REPORT_S)
+        for number in report.groups:
+            if (group := self._groups.get(number)) is not None:
+                files = tuple(group.replica.body_files.live)
+                sizes = self._bodies.sizes(number)
+                complete = self._bodies.is_complete(number) and all(file in sizes for file in files)
+                port.send(sender, FilesInUse(number, group.replica.number, files, complete))
+
+    def majority_room(self, group: Group) -> int:
+        """On a leader: the free bytes that a majority has, or `UNLIMITED` if it is not full."""
+        rooms = [self._free if self._full else UNLIMITED] * group.voting
+        for peer in group.voting_peers:
+            if peer.node in self.peers:
+                rooms.append(self.peers[peer.node].report.free)
+            elif self._turn.is_alive(peer.node, peer.last_contact_beat):
+                rooms.append(UNLIMITED)
+        return min(sorted(rooms, reverse=True)[: group.voters // 2 + 1], default=UNLIMITED)
+
+    def refusal(self, number: GroupId) -> Failure | None:
+        """The response to writes that free no space, if the group needs a full follower."""
+        group = self._groups[number]
+        if group.role is not Role.LEADER or self.majority_room(group) == UNLIMITED:
+            return None
+        names = ", ".join(node for node in group.members if node in self.peers)
+        return Failure(Code.DISK_FULL, f"disk full on {names}; purge a queue or free some space")
+
+    def is_spared(self, group: Group, node: NodeId) -> bool:
+        """Whether a full peer gets no entries. Its unwritten files keep its log from shrinking."""
+        unwritten = self.peers[node].report.unwritten
+        return unwritten and group.group != CONTROL and self.majority_room(group) == UNLIMITED

@@ -1,0 +1,16 @@
+"""What the protocols know of their node's disk. `nodes/storage/room.py` computes it."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from .body_files import UNLIMITED
+
+
+class Room(NamedTuple):
+    """`limit` is `queue_disk_bytes` as it is in force. Beyond `ceiling`, body files would take what
+    the log and the next snapshots need. `free` is the disk's free space."""
+
+    limit: int = UNLIMITED
+    ceiling: int = UNLIMITED
+    free: int = UNLIMITED

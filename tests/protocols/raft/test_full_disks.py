@@ -1,0 +1,148 @@
+"""Room for body files, and what nodes do for a peer whose disk is full."""
+
+import pytest
+
+from coterie.protocols.errors import Code
+from coterie.protocols.raft import election
+from coterie.protocols.raft.full_disks import REPORT_TTL_S
+from coterie.protocols.raft.group import FOREVER
+from coterie.protocols.raft.messages import AppendEntries, DiskReport
+from coterie.protocols.room import Room
+
+from support.body_cluster import FILE, GROUP, REVIEWS_S, Cluster, is_repair
+
+
+@pytest.fixture
+def cluster():
+    return Cluster(cluster_version=4)
+
+
+def fill(cluster, *names, full=True, free=0):
+    for name in names:
+        cluster.ports[name].full = full
+        cluster.nodes[name].bodies.room = cluster.nodes[name].bodies.room._replace(free=free)
+        cluster.nodes[name].on_disk_full(full)
+    cluster.advance(0.1)
+
+
+def test_a_full_node_deletes_purged_files_without_their_entry(cluster):
+    kept, purged = cluster.create(2)
+    cluster.cut = lambda packet: packet.to == "n2" and type(packet.message) is AppendEntries
+    cluster.remove(purged)
+    fill(cluster, "n2")
+    assert cluster.files("n2") == [kept]
+
+
+def test_it_keeps_files_that_a_lagging_peer_does_not_know(cluster):
+    cluster.cut = lambda packet: packet.to == "n3" and type(packet.message) is AppendEntries
+    numbers = cluster.create(2)
+    fill(cluster, "n2")
+    assert cluster.files("n2") == numbers
+
+
+def test_older_nodes_get_no_reports():
+    cluster = Cluster(cluster_version=3)
+    sent = []
+    cluster.cut = lambda packet: sent.append(type(packet.message))
+    fill(cluster, "n2")
+    assert sent and DiskReport not in sent
+
+
+def test_writes_are_refused_only_without_a_majority_that_has_room(cluster):
+    leader = cluster.nodes["n1"]
+    fill(cluster, "n2")
+    assert leader.refusal(GROUP) is None
+    fill(cluster, "n3")
+    assert leader.refusal(GROUP).code is Code.DISK_FULL and "n2, n3" in leader.refusal(GROUP).text
+    fill(cluster, "n3", full=False)
+    assert leader.refusal(GROUP) is None
+    cluster.crash("n3")
+    cluster.advance(2)
+    assert leader.refusal(GROUP).code is Code.DISK_FULL
+
+
+def test_a_report_expires(cluster):
+    fill(cluster, "n2")
+    cluster.crash("n2")
+    cluster.advance(REPORT_TTL_S + 1)
+    assert not cluster.nodes["n1"].full_disks.peers
+    assert cluster.nodes["n1"].full_disks.deadline == FOREVER
+
+
+def test_a_node_without_room_for_files_gets_entries_only_when_it_is_needed(cluster):
+    cluster.disks["n2"].body_room = 0
+    cluster.create(41)
+    fill(cluster, "n2")
+    cluster.apply("later")
+    assert cluster.texts("n2", GROUP) == []
+    cluster.crash("n3")
+    cluster.advance(2)
+    assert cluster.texts("n2", GROUP) == ["later"]
+
+
+def test_full_nodes_do_not_pass_leadership_around(cluster):
+    fill(cluster, "n1", "n2", "n3")
+    cluster.nodes["n1"].transfer()
+    cluster.advance(1)
+    assert cluster.leaders(GROUP) == ["n1"]
+    fill(cluster, "n3", full=False)
+    cluster.nodes["n1"].transfer()
+    cluster.advance(1)
+    assert cluster.leaders(GROUP) == ["n3"]
+
+
+def test_a_successor_has_its_bodies(cluster):
+    [number] = cluster.create()
+    cluster.cut = is_repair
+    cluster.damage("n2", number, 0)
+    cluster.read_file("n2", number)
+    cluster.advance(1)
+    assert {election.successor(cluster.group("n1", GROUP)) for _ in range(30)} == {"n3"}
+
+
+def test_a_compaction_needs_room_on_a_majority_and_is_paced(cluster):
+    bodies = cluster.nodes["n1"].bodies
+    fill(cluster, "n2", "n3", free=2 * FILE)
+    assert not bodies.admit_compaction(GROUP, FILE)
+    fill(cluster, "n3", free=8 * FILE)
+    assert bodies.admit_compaction(GROUP, FILE)
+    assert not bodies.admit_compaction(GROUP, FILE)
+
+
+def test_a_restart_needs_no_file_that_was_removed_after_the_snapshot(cluster):
+    kept, drained = cluster.create(2)
+    cluster.compact("n2", GROUP)
+    cluster.remove(drained)
+    cluster.advance(REVIEWS_S)
+    assert cluster.files("n2") == [kept]
+    cluster.restart("n2")
+    cluster.advance(REVIEWS_S)
+    assert cluster.nodes["n2"].bodies.is_complete(GROUP) and cluster.files("n2") == [kept]
+
+
+@pytest.mark.parametrize("room", [Room(limit=2 * FILE), Room(ceiling=2 * FILE)])
+def test_a_learner_copies_nothing_until_everything_fits(room):
+    cluster = Cluster(4, learners=["n4"])
+    first, *rest = cluster.fall_behind("n4", 3)
+    cluster.restart("n4")
+    bodies = cluster.nodes["n4"].bodies
+    bodies.room = room
+    cluster.advance(3)
+    assert cluster.files("n4") == [] and bodies.lacking_room(GROUP) == FILE
+    cluster.remove(first)
+    cluster.advance(3)
+    assert cluster.files("n4") == rest
+
+
+@pytest.mark.parametrize("damaged", [False, True])
+def test_a_full_learner_gives_up_a_partial_copy_if_a_majority_has_it(damaged):
+    cluster = Cluster(4, learners=["n4"], cluster_version=4)
+    cluster.nodes["n4"].bodies.room = Room(limit=2 * FILE)
+    numbers = cluster.create(3)
+    assert cluster.files("n4") == numbers[:2]
+    cluster.cut = is_repair
+    for name in ("n2", "n3") if damaged else ():
+        cluster.damage(name, numbers[0], 0)
+        cluster.read_file(name, numbers[0])
+    fill(cluster, "n4")
+    assert cluster.files("n4") == (numbers[:2] if damaged else [])

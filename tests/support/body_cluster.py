@@ -1,0 +1,135 @@
+"""Raft nodes whose state machine creates and removes body files."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+
+from coterie.protocols.body_files import BodyFile, FileName, Ledger
+from coterie.protocols.plugin import Moment, Result
+from coterie.protocols.raft.messages import FetchBlocks
+from coterie.protocols.raft.settings import Settings
+from coterie.protocols.replica import Replica
+
+from support.raft_harness import Note, Noted, Notes, Packet, RaftCluster
+
+GROUP = 1
+BLOCK, BLOCKS = 1000, 4
+FILE = BLOCK * BLOCKS
+SETTINGS = Settings(reclaim_bytes=FILE // 2, repair_bytes=2 * BLOCK, unwritten_bytes=40 * FILE)
+REVIEWS_S = 4 * SETTINGS.reclaim_s
+
+
+class Filing(Notes):
+    """The note "create" makes a file, "remove N" removes one, and "clear" drops all other notes."""
+
+    def attach(self, replica: Replica) -> None:
+        self.ledger = replica.body_files = Ledger()
+
+    def apply(self, moment: Moment, operation: Note) -> Result:
+        verb, _, number = operation.text.partition(" ")
+        if verb == "create":
+            blocks = [bytes([moment.number, block]) * (BLOCK // 2) for block in range(BLOCKS)]
+            self.ledger.create(moment.number, blocks)
+        elif verb == "remove":
+            self.ledger.remove(self.ledger.live[int(number)])
+        elif verb == "clear":
+            self.texts.clear()
+        else:
+            self.texts.append(operation.text)
+        return Noted(moment.number)
+
+    def snapshot(self) -> Iterable[bytes]:
+        return [msgspec.msgpack.encode((self.texts, list(self.ledger.live.values())))]
+
+    def restore(self, chunk: bytes) -> None:
+        self.texts, files = msgspec.msgpack.decode(chunk, type=tuple[list[str], list[BodyFile]])
+        for file in files:
+            self.ledger.add(file)
+
+
+class Cluster(RaftCluster):
+    """n1 leads both groups. `lost` has what the nodes have given up."""
+
+    def __init__(self, nodes: int = 3, **options: Any) -> None:
+        self.lost: list[tuple[str, int, list[bool]]] = []
+        super().__init__(nodes, groups=2, settings=SETTINGS, machine=Filing, **options)
+        self.nodes["n1"].turn.promotable = lambda *_: False
+        for group in (0, GROUP):
+            self.set_deadline("n1", self.time, group)
+        self.advance(0.01)
+        assert self.leaders(GROUP) == ["n1"]
+
+    def boot(self, name: str, client_endpoint: str = "") -> Any:
+        raft = super().boot(name, client_endpoint)
+        raft.repair.on_lost = lambda _, file, blocks: self.lost.append(
+            (name, file.number, [block is None for block in blocks])
+        )
+        return raft
+
+    def apply(self, *texts: str) -> list[int]:
+        """Apply notes on all reachable nodes, and return their operation numbers."""
+        token = self.propose("n1", *texts, token=object(), group=GROUP)
+        self.settle()
+        self.advance(2 * SETTINGS.heartbeat_s)
+        results: Any = self.ports["n1"].applied_results[token]
+        return [result.count for result in results]
+
+    def create(self, count: int = 1) -> list[int]:
+        return self.apply(*["create"] * count)
+
+    def remove(self, *numbers: int) -> None:
+        self.apply(*(f"remove {number}" for number in numbers))
+
+    def files(self, name: str) -> list[int]:
+        return sorted(file.number for file in self.disks[name].bodies)
+
+    def file(self, number: int) -> BodyFile:
+        return self.group("n1", GROUP).replica.body_files.live[number]
+
+    def damage(self, name: str, number: int, *blocks: int) -> None:
+        data = bytearray(self.disks[name].bodies[named(number)])
+        for block in blocks:
+            data[block * BLOCK] ^= 1
+        self.disks[name].bodies[named(number)] = bytes(data)
+
+    def read_file(self, name: str, number: int) -> Any:
+        results: list[Any] = []
+        self.nodes[name].bodies.read(GROUP, self.file(number), 0, BLOCKS, results.append)
+        self.flush(name)
+        return results[0]
+
+    def is_intact(self, name: str, number: int) -> bool:
+        data = self.disks[name].bodies.get(named(number), b"")
+        return None not in self.file(number).split(0, BLOCKS, data)
+
+    def fall_behind(self, name: str, count: int) -> list[int]:
+        """Create files while a node is down, so that it needs a snapshot."""
+        self.crash(name)
+        numbers = self.create(count)
+        self.compact("n1", GROUP)
+        self.restart_and_elect("n1")
+        return numbers
+
+    def restart_and_elect(self, name: str) -> None:
+        self.restart(name)
+        self.nodes[name].turn.promotable = lambda *_: False
+        self.time += SETTINGS.election_timeout_max_s
+        for other in self.nodes:
+            for group in (0, GROUP):
+                self.set_deadline(other, self.time + (other != "n1") * 5, group)
+        self.advance(0.01)
+        assert self.leaders(GROUP) == ["n1"]
+
+    def taken(self, name: str) -> int:
+        return self.nodes[name].snapshots.taken
+
+
+def named(number: int) -> FileName:
+    return FileName(GROUP, number, FILE)
+
+
+def is_repair(packet: Packet) -> bool:
+    return type(packet.message) is FetchBlocks
