@@ -164,10 +164,13 @@ class AsyncClient:
         max_length: int | None = None,
         max_bytes: int | None = None,
         on_full: OnFull = "reject",
+        dead_retention: Duration | None = None,
         codec: Codec = None,
     ) -> AsyncQueue:
         """Return a durable queue. See `Client.queue` for the settings."""
-        defaults = settings_of(visibility, max_deliveries, max_length, max_bytes, on_full)
+        defaults = settings_of(
+            visibility, max_deliveries, max_length, max_bytes, on_full, dead_retention
+        )
         return AsyncQueue(self._channel, name, defaults, codec=codec)
 
     @on_loop()

@@ -208,6 +208,7 @@ class Client:
         max_length: int | None = None,
         max_bytes: int | None = None,
         on_full: OnFull = "reject",
+        dead_retention: Duration | None = None,
         codec: Codec = None,
     ) -> Queue:
         """Return a durable queue.
@@ -221,9 +222,12 @@ class Client:
             max_length: Limit on the number of ready and delayed messages.
             max_bytes: Limit on their total size.
             on_full: What a put does at a limit: "reject", "drop_oldest" or "block".
+            dead_retention: Seconds after which a dead letter is deleted. Needs cluster version 4.
             codec: Encodes bodies, as for `cache`. It belongs to this object and is not stored.
         """
-        defaults = settings_of(visibility, max_deliveries, max_length, max_bytes, on_full)
+        defaults = settings_of(
+            visibility, max_deliveries, max_length, max_bytes, on_full, dead_retention
+        )
         return Queue(self._channel, name, defaults, codec=codec)
 
     queues = blocking(AsyncClient.queues)

@@ -183,10 +183,11 @@ def stats(name: str, as_json: bool) -> None:
 @queue.command()
 @endpoints_option
 @click.argument("name")
-def purge(name: str) -> None:
+@click.option("--dead", is_flag=True, help="Delete only the dead letters.")
+def purge(name: str, dead: bool) -> None:
     """Delete the ready and delayed messages of the queue NAME and print their count."""
     with opened(name) as found:
-        click.echo(str(found.purge()))
+        click.echo(str(found.purge(dead=dead)))
 
 
 @queue.command()

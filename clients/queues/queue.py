@@ -10,6 +10,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Unpack
 
+from msgspec.structs import replace
+
 from ...protocols.errors import NOT_REMEMBERED, Code
 from ...protocols.plugin import Failure
 from ...protocols.plugin import Message as Request
@@ -17,7 +19,6 @@ from ...protocols.queue.messages import (
     ACK,
     Configure,
     Counted,
-    Declare,
     Declared,
     DeleteQueue,
     GetStats,
@@ -40,6 +41,7 @@ from ..core.queues.records import (
     PutRequest,
     SettleRequest,
     Subscription,
+    declaration,
     is_missing,
 )
 from ..errors import Full, TooLarge, expect, result_of, unexpected
@@ -260,14 +262,23 @@ class AsyncQueue(Named):
         unknown = [name for name in settings if name not in known]
         if unknown:
             raise TypeError(f"a queue has no setting {unknown[0]!r}; it has {', '.join(known)}")
-        settings_of(**{**known, **settings})  # a refused call must not create the queue
-        stored = await self._request(Declare(self.name, self._defaults), Declared)
+        checked = settings_of(**{**known, **settings})  # a refused call must not create the queue
+        stored = await self._request(declaration(self.name, self._defaults), Declared)
+        retention_us = checked.dead_retention_us if "dead_retention" in settings else None
+        if retention_us == 0 and not await self._has_retention():
+            retention_us = None  # so that an older cluster accepts its own `stats()["settings"]`
         wanted = None
         while stored.settings != wanted:  # retry if another client changed them
             before = stored.settings
-            wanted = settings_of(**{**settings_dict(before), **settings})
-            stored = await self._request(Configure(self.name, wanted, before=before), Declared)
+            merged = settings_of(**{**settings_dict(before), **settings})
+            wanted = declaration(self.name, merged).settings
+            change = Configure(self.name, wanted, before=before, dead_retention_us=retention_us)
+            stored = await self._request(change, Declared)
         await self._remember_settings(stored.settings)
+
+    async def _has_retention(self) -> bool:
+        status = await self._get_stats()
+        return status is not None and status.dead_retention_us > 0
 
     async def pause(self) -> None:
         """Stop deliveries until `resume`. Existing leases are unaffected."""
@@ -278,7 +289,7 @@ class AsyncQueue(Named):
         await self._set_paused(False)
 
     async def _set_paused(self, paused: bool) -> None:
-        await self._request(Declare(self.name, self._defaults), Declared)
+        await self._request(declaration(self.name, self._defaults), Declared)
         await self._request(Configure(self.name, None, paused), Declared)
 
     async def peek(self, n: int = 1) -> list[PeekedMessage]:
@@ -290,11 +301,14 @@ class AsyncQueue(Named):
         1,000 and 1 MiB)."""
         return await self._peek(n, True)
 
-    async def purge(self) -> int:
-        """Delete all ready and delayed messages and return their count. Leased messages stay."""
+    async def purge(self, *, dead: bool = False) -> int:
+        """Delete all ready and delayed messages and return their count. Leased messages stay.
+
+        With `dead`, delete only the dead letters. That needs cluster version 4.
+        """
         count, more = 0, True
         while more:
-            counted = await self._request(Purge(self.name), Counted, NOTHING)
+            counted = await self._request(Purge(self.name, bool(dead)), Counted, NOTHING)
             count, more = count + counted.count, counted.more
         return count
 
@@ -336,7 +350,9 @@ class AsyncQueue(Named):
         its `oldest` ready message, lifetime totals, settings and partition."""
         status = await self._get_stats()
         if status is None:
-            status = QueueStats(self.name, self._defaults, False, *[0] * 13)
+            declare = declaration(self.name, self._defaults)
+            status = QueueStats(self.name, declare.settings, False, *[0] * 13)
+            status = replace(status, dead_retention_us=declare.dead_retention_us)
         return {**stats_dict(status), **await self._location()}
 
     async def delete(self) -> bool:

@@ -12,7 +12,7 @@ from typing import Any, Literal, TypedDict
 
 from ...protocols.queue.messages import BLOCK, DROP_OLDEST, REJECT, QueueSettings, Row
 from ..arguments import Duration, check_lease, check_seconds
-from ..core.queues.records import Receiver
+from ..core.queues.records import FullSettings, Receiver
 from ..errors import TooLarge
 from ..runtime.clock import now
 
@@ -48,8 +48,9 @@ def settings_of(
     max_length: int | None,
     max_bytes: int | None,
     on_full: str,
-) -> QueueSettings:
-    """Convert queue settings to their wire form. Raises ValueError or TypeError."""
+    dead_retention: Duration | None = None,
+) -> FullSettings:
+    """Validate and convert queue settings. Raises ValueError or TypeError."""
     visibility = check_lease("visibility", visibility)
     if max_deliveries < 1:
         raise ValueError("max_deliveries must be 1 or more")
@@ -58,12 +59,18 @@ def settings_of(
             raise ValueError(f"{name} must be 1 or more, or None for no limit")
     if on_full not in ON_FULL:
         raise ValueError(f"on_full must be one of {', '.join(ON_FULL)}, not {on_full!r}")
-    return QueueSettings(
+    retention_us = 0
+    if dead_retention is not None:
+        retention_us = round(check_seconds("dead_retention", dead_retention) * 1e6)
+        if not retention_us:
+            raise ValueError("dead_retention must be over 0, or None to keep dead letters")
+    return FullSettings(
         round(visibility * 1e6),
         index(max_deliveries),
         index(max_length or 0),
         index(max_bytes or 0),
         ON_FULL[on_full],
+        dead_retention_us=retention_us,
     )
 
 

@@ -58,7 +58,7 @@ def peeked(seen: PeekedRow, loads: Loads | None) -> PeekedMessage:
     )
 
 
-def settings_dict(settings: QueueSettings) -> dict[str, Any]:
+def settings_dict(settings: QueueSettings, dead_retention_us: int = 0) -> dict[str, Any]:
     """Convert settings to the keyword arguments of `Client.queue`."""
     return {
         "visibility": settings.visibility_us / 1e6,
@@ -66,6 +66,7 @@ def settings_dict(settings: QueueSettings) -> dict[str, Any]:
         "max_length": settings.max_length or None,
         "max_bytes": settings.max_bytes or None,
         "on_full": ON_FULL.get(settings.on_full, "reject"),
+        "dead_retention": dead_retention_us / 1e6 or None,
     }
 
 
@@ -88,7 +89,7 @@ def stats_dict(status: QueueStats) -> dict[str, Any]:
         "dropped": status.dropped,
         "expired": status.expired,
         "duplicates": status.duplicates,
-        "settings": settings_dict(status.settings),
+        "settings": settings_dict(status.settings, status.dead_retention_us),
     }
 
 

@@ -118,6 +118,7 @@ class QueueSettings(msgspec.Struct):
     max_length: int | None
     max_bytes: int | None
     on_full: str
+    dead_retention: float | None
 
 
 class QueueStats(msgspec.Struct):

@@ -68,6 +68,7 @@ _SETTINGS = Failure(
     "visibility is from 1 ms to 12 h, max_deliveries from 1; max_length and max_bytes are not"
     " negative; on_full is reject, drop_oldest or block; the dedup window is at most 366 days",
 )
+_RETENTION = Failure(Code.MALFORMED, "the retention of dead letters is from 0 to 366 days")
 _IDS = Failure(Code.MALFORMED, f"name at most {STEP} messages at once; ids must not be negative")
 _BAD_CREDIT = Failure(
     Code.MALFORMED,
@@ -132,12 +133,16 @@ def _settings(settings: QueueSettings) -> Failure | None:
     return None if good else _SETTINGS
 
 
+def _retention(operation: Declare | Configure) -> Failure | None:
+    return None if 0 <= (operation.dead_retention_us or 0) <= LATER_MAX_US else _RETENTION
+
+
 def _declare(operation: Declare) -> Failure | None:
-    return _queue(operation) or _settings(operation.settings)
+    return _queue(operation) or _settings(operation.settings) or _retention(operation)
 
 
 def _configure(operation: Configure) -> Failure | None:
-    refused = _queue(operation)
+    refused = _queue(operation) or _retention(operation)
     if refused is None and operation.settings is not None:
         return _settings(operation.settings)
     return refused

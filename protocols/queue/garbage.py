@@ -30,13 +30,19 @@ def free_ready(store: MessageStore) -> Iterator[None]:
     return _chain(steps)
 
 
+def free_dead(store: MessageStore) -> Iterator[None]:
+    """Detach the dead letters now, and return the steps that free them."""
+    steps = (_records(store, store.dead, None), _keys(store.dead_order))
+    store.clear_dead()
+    return _chain(steps)
+
+
 def free_all(store: MessageStore) -> Iterator[None]:
     """Return the steps that free a store that is no longer used."""
     return _chain((
         free_ready(store),
         _records(store, store.leased, store.shared.due),
-        _records(store, store.dead, None),
-        _keys(store.dead_order),
+        free_dead(store),
     ))  # fmt: skip
 
 

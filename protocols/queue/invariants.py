@@ -61,6 +61,9 @@ def check_deadlines(queues: Collection[Queue], shared: Shared, garbage: bool) ->
         for record in queue.store.waiting.values():
             if record.row.ttl_us:
                 assert ttl.pop(record.id) is queue.store
+    retained = [q.store for q in queues if q.store.dead and q.store.dead_retention_us]
+    timers = dict(shared.retention.due(1 << 62, 1 << 62))
+    assert timers == {next(iter(store.dead)): store for store in retained}
     names = [name for _, name in shared.dedup.due(1 << 62, 1 << 62)]
     assert len(names) == len(dict.fromkeys(names)) or garbage
     assert all(queue.name in names for queue in queues if queue.dedup.entries)

@@ -64,21 +64,29 @@ class Row(Message, frozen=True):
     wall_us: int = 0
 
 
+@since(4, "dead_retention_us")
 class Declare(Operation, frozen=True, tag=0):
-    """Create the queue with these settings, unless it exists."""
+    """Create the queue with these settings, unless it exists.
+
+    `dead_retention_us` is how long a dead letter is kept; 0: for ever. It is not part of
+    `QueueSettings`, which older clients compare and replace whole.
+    """
 
     queue: str
     settings: QueueSettings
+    dead_retention_us: int = 0
 
 
+@since(4, "dead_retention_us")
 class Configure(Operation, frozen=True, tag=1):
     """Replace a queue's settings, and pause or resume delivery; None leaves a value unchanged.
-    `before` makes the settings a compare-and-set. Returns `Declared` or NO_QUEUE."""
+    `before` makes `settings` a compare-and-set. Returns `Declared` or NO_QUEUE."""
 
     queue: str
     settings: QueueSettings | None = None
     paused: bool | None = None
     before: QueueSettings | None = None
+    dead_retention_us: int | None = None
 
 
 class Declared(Result, frozen=True, tag=2):
@@ -224,10 +232,12 @@ class ConditionMet(Notification, frozen=True, tag=12):
     condition: int
 
 
+@since(4, "dead")
 class Purge(Operation, frozen=True, tag=13):
-    """Drop all that is ready or delayed; what is leased stays."""
+    """Drop all that is ready or delayed, or with `dead` only the dead letters."""
 
     queue: str
+    dead: bool = False
 
 
 class DeleteQueue(Operation, frozen=True, tag=14):
@@ -309,6 +319,7 @@ class QueueStats(Message, frozen=True):
     duplicates: int
     consumers: int = 0
     held: int = 0
+    dead_retention_us: int = 0
 
 
 class QueueStatsList(Result, frozen=True, tag=20):
@@ -334,7 +345,8 @@ class Leased(Result, frozen=True, tag=22):
 
 class Expire(Internal, frozen=True, tag=23):
     """Up to 256 passed delay, lease or ttl deadlines, as (queue, message id, deadline). Message id
-    0 expires up to 1,000 of the queue's `dedup_id`s."""
+    0 expires up to 1,000 of the queue's `dedup_id`s, and the id of its first dead letter as many
+    dead letters."""
 
     rows: tuple[tuple[str, int, int], ...]
 

@@ -13,8 +13,8 @@ expires. A client holds one suspect of a queue at a time, which separates them b
 delivery. From its third delivery on, a suspect first waits for a while and then goes behind the
 messages that were there, so the others make progress. A nack shows that it is survivable.
 
-Time. Delays, TTLs and ages count real time. Leases and the deduplication window count log time,
-because a client can neither settle nor retry during an outage.
+Time. Delays, TTLs, ages and the retention of dead letters count real time. Leases and the
+deduplication window count log time, because a client can neither settle nor retry during an outage.
 
 Every operation does bounded work. Larger jobs are paged, or detach their messages to be freed
 later.
@@ -37,7 +37,7 @@ from ..scopes import user_of
 from .dedup import DedupWindow
 from .files import BLOCK_ROWS
 from .fresh import UNLIMITED
-from .garbage import free_all, free_ready
+from .garbage import free_all, free_dead, free_ready
 from .messages import (
     ACK,
     BEGIN,
@@ -390,7 +390,7 @@ class Queue:
         elif verb == RELEASE:
             self._requeue(_uncounted(record), moment)
         elif verb == REJECTED:
-            self._dead_letter(record, row.reason)
+            self._dead_letter(record, moment, row.reason)
         elif verb == EXTEND:
             self.store.put_leased(replace(record, due_us=time_us + row.argument_us))
         else:
@@ -419,7 +419,7 @@ class Queue:
         elif verb == RELEASE:
             self._requeue(_uncounted(record), moment)
         elif verb == REJECTED:
-            self._dead_letter(record, row.reason)
+            self._dead_letter(record, moment, row.reason)
         elif verb == EXTEND:
             store.put_leased(replace(record, due_us=time_us + row.argument_us))
         else:
@@ -466,7 +466,19 @@ class Queue:
             store.take_waiting(record)
             self._expire_ttl(record)
             return True
+        if store.dead_timer == (deadline_us, message):
+            self._expire_dead(moment)
+            return True
         return False
+
+    def _expire_dead(self, moment: Moment) -> None:
+        store = self.store
+        for _ in range(STEP):
+            if store.dead_timer is None or store.dead_timer[0] > moment.real_time_us:
+                return
+            record = store.dead[store.dead_timer[1]]
+            store.take_dead(record)
+            self._expire_ttl(record)
 
     def recall(self, moment: Moment, client: int, consumer: int, up_to: int, limit: int) -> int:
         """Requeue a consumer's prefetched messages with tokens up to `up_to`."""
@@ -499,7 +511,7 @@ class Queue:
         spared = expired and over > 0 and record.reason != SUSPECT and moment.cluster_version >= 3
         if record.begun and over >= 0 and not spared:
             reason = f"delivered {record.deliveries} times; {why}"
-            self._dead_letter(record, reason, token=record.token if expired else 0)
+            self._dead_letter(record, moment, reason, token=record.token if expired else 0)
         elif not expired:
             self._requeue(_refused(record), moment, delay_us)
         elif self._is_suspect(record, moment):
@@ -534,10 +546,11 @@ class Queue:
             due_us = min(due_us, record.expires_us)
         self.store.put_delayed(replace(record, due_us=due_us))
 
-    def _dead_letter(self, record: Record, reason: str, *, token: int = 0) -> None:
+    def _dead_letter(self, record: Record, moment: Moment, reason: str, *, token: int = 0) -> None:
         store = self.store
         reason = reason[:REASON_MAX]
-        store.put_dead(replace(record, token=token, begun=False, due_us=0, reason=reason))
+        died_us = moment.real_time_us if moment.cluster_version >= 4 else 0
+        store.put_dead(replace(record, token=token, begun=False, due_us=died_us, reason=reason))
         if len(store.dead) > DEAD_MAX:
             oldest = store.dead[store.dead_order.first]
             store.take_dead(oldest)
@@ -549,6 +562,10 @@ class Queue:
     def purge(self) -> tuple[int, Iterator[None]]:
         """Drop ready and delayed messages. Return their count and the steps that free them."""
         return self.store.length, free_ready(self.store)
+
+    def purge_dead(self) -> tuple[int, Iterator[None]]:
+        """As `purge`, for the dead letters."""
+        return len(self.store.dead), free_dead(self.store)
 
     def delete(self) -> Iterator[None]:
         """Drop everything and return the steps that free it."""
@@ -598,6 +615,7 @@ class Queue:
             duplicates=self.duplicates,
             consumers=consumers,
             held=store.blocked,
+            dead_retention_us=store.dead_retention_us,
         )
 
     def check(self) -> None:

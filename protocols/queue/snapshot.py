@@ -75,8 +75,21 @@ class SealedRecordPart(msgspec.Struct, array_like=True, frozen=True, gc=False, t
     records: list[SealedRecord]
 
 
+class RetentionPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7):
+    """Only for a queue that has a retention, which needs cluster version 4."""
+
+    dead_retention_us: int
+
+
 Part: TypeAlias = (
-    QueuePart | FreshPart | RecordPart | DedupPart | FilePart | SealedFreshPart | SealedRecordPart
+    QueuePart
+    | FreshPart
+    | RecordPart
+    | DedupPart
+    | FilePart
+    | SealedFreshPart
+    | SealedRecordPart
+    | RetentionPart
 )
 
 _decode = msgspec.msgpack.Decoder(list[Part]).decode
@@ -89,6 +102,7 @@ class Copy(msgspec.Struct, gc=False):
     fresh: list[tuple[int, list[SealedBatch], int, list[Batch]]]
     records: tuple[list[Record], ...]
     dedup: list[DedupEntry]
+    dead_retention_us: int
 
 
 def capture(queues: dict[str, Queue], shared: Shared) -> Iterator[bytes]:
@@ -105,7 +119,13 @@ def _copy(queue: Queue) -> Copy:
     head = QueuePart(queue.name, queue.settings, queue.paused, counts)
     containers = (queue.store.waiting, queue.store.delayed, queue.store.leased, queue.store.dead)
     records = tuple(list(container.values()) for container in containers)
-    return Copy(head, queue.store.fresh.copy(), records, list(queue.dedup.entries))
+    return Copy(
+        head=head,
+        fresh=queue.store.fresh.copy(),
+        records=records,
+        dedup=list(queue.dedup.entries),
+        dead_retention_us=queue.store.dead_retention_us,
+    )
 
 
 class _Chunks:
@@ -150,6 +170,8 @@ def _encode(copies: list[Copy], chunks: _Chunks) -> Iterator[bytes]:
         chunks.records += 1
         chunks.bytes += ENCODED_BYTES + len(copy.head.name)
         chunks.add(copy.head)
+        if copy.dead_retention_us:
+            chunks.add(RetentionPart(copy.dead_retention_us))
         for level, sealed, taken, batches in copy.fresh:
             yield from _sealed(chunks, FIRST_PRIORITY - level, sealed)
             yield from _fresh(chunks, FIRST_PRIORITY - level, taken, batches)
@@ -254,6 +276,8 @@ def _restore_messages(queue: Queue, part: Part) -> None:
         for row in (record.row for record in part.records):
             files.claim(row.file, row.block, row.position, 1, row.size)
         _restore_records(store, part.place, [Record(*astuple(record)) for record in part.records])
+    elif type(part) is RetentionPart:
+        store.set_dead_retention(part.dead_retention_us)
     else:
         assert type(part) is DedupPart
         for entry in part.records:

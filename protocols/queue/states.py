@@ -58,6 +58,8 @@ TRANSITIONS = (
         [DELAYED, READY, DEAD], "overflow", [ABSENT], "`drop_oldest`, or too many dead letters"
     ),
     Transition([DELAYED, READY], "purge", [ABSENT]),
+    Transition([DEAD], "purge", [ABSENT], "With `dead=True`"),
+    Transition([DEAD], "deadline", [ABSENT], "After `dead_retention`"),
     Transition([DELAYED, READY, PREFETCHED, LEASED, DEAD], "delete", [ABSENT], "Of the queue"),
 )
 

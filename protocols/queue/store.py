@@ -54,7 +54,8 @@ class Shared(Totals):
     """The deadline indexes and totals that the queues of a partition share.
 
     In log time, `due` indexes leases and `dedup` the queues that have `dedup_id`s to expire. In
-    real time, `delays` indexes delayed messages and `ttl` waiting ones.
+    real time, `delays` indexes delayed messages, `ttl` waiting ones, and `retention` the first dead
+    letter of each queue that has a retention.
     """
 
     def __init__(self) -> None:
@@ -62,6 +63,7 @@ class Shared(Totals):
         self.due: Deadlines[MessageStore] = Deadlines()
         self.delays: Deadlines[MessageStore] = Deadlines()
         self.ttl: Deadlines[MessageStore] = Deadlines()
+        self.retention: Deadlines[MessageStore] = Deadlines()
         self.dedup: Deadlines[str] = Deadlines()
 
     @property
@@ -89,8 +91,11 @@ class MessageStore:
         self.usage = Usage(shared)
         self.bytes = 0
         self.leased: dict[int, Record] = {}
-        self.dead: dict[int, Record] = {}
+        self.dead: OrderedDict[int, Record] = OrderedDict()
         self.dead_order: SortedKeys[int] = SortedKeys()
+        self.dead_retention_us = 0
+        self.dead_timer: tuple[int, int] | None = None
+        """The (deadline, id) in `Shared.retention`."""
         self.holders: dict[tuple[int, int], dict[int, int]] = {}
         """By (client, consumer): lease token to message id."""
         self.in_flight: dict[str, int] = {}
@@ -299,11 +304,34 @@ class MessageStore:
         self.dead[record.id] = record
         self.dead_order.add(record.id)
         self.usage.add_fixed(text_memory(record.reason))
+        self._reset_dead_timer()
 
     def take_dead(self, record: Record) -> None:
         del self.dead[record.id]
         self.dead_order.remove(record.id)
         self.usage.add_fixed(-text_memory(record.reason))
+        self._reset_dead_timer()
+
+    def clear_dead(self) -> None:
+        """Detach the dead letters."""
+        self.dead = OrderedDict()
+        self.dead_order = SortedKeys()
+        self._reset_dead_timer()
+
+    def set_dead_retention(self, retention_us: int) -> None:
+        self.dead_retention_us = retention_us
+        self._reset_dead_timer()
+
+    def _reset_dead_timer(self) -> None:
+        """Dead letters expire in the order in which they died, so only the first needs a timer."""
+        if self.dead_timer is not None:
+            self.shared.retention.drop(*self.dead_timer)
+            self.dead_timer = None
+        if self.dead and self.dead_retention_us:
+            first = next(iter(self.dead.values()))
+            died_us = first.due_us or first.at_us
+            self.dead_timer = (died_us + self.dead_retention_us, first.id)
+            self.shared.retention.add(*self.dead_timer, self)
 
     # --- sealing --------------------------------------------------------------------------------
 

@@ -126,7 +126,9 @@ class QueueTable:
             return Declared(queue.settings, queue.paused)
         if len(self.queues) >= QUEUES_MAX:
             return _TABLE_FULL
-        self.queues[operation.queue] = Queue(operation.queue, self.shared, operation.settings)
+        queue = Queue(operation.queue, self.shared, operation.settings)
+        queue.store.set_dead_retention(operation.dead_retention_us)
+        self.queues[queue.name] = queue
         insort(self.names, operation.queue)
         return Declared(operation.settings, created=True)
 
@@ -136,6 +138,8 @@ class QueueTable:
             return NO_QUEUE
         if operation.settings is not None and operation.before in (None, queue.settings):
             queue.settings = operation.settings
+        if operation.dead_retention_us is not None:
+            queue.store.set_dead_retention(operation.dead_retention_us)
         if operation.paused is not None:
             queue.paused = operation.paused
         self.dirty[queue.name] = None
@@ -158,7 +162,7 @@ class QueueTable:
         queue = self.queues.get(operation.queue)
         if queue is None:
             return NO_QUEUE
-        count, steps = queue.purge()
+        count, steps = queue.purge_dead() if operation.dead else queue.purge()
         self._garbage.append(steps)
         self.dirty[queue.name] = None
         return Counted(count)
@@ -238,13 +242,14 @@ class QueueTable:
     # --- deadlines ------------------------------------------------------------------------------
 
     def deadlines_pending(self) -> bool:
-        return bool(self.shared.due or self.shared.delays or self.shared.ttl or self.shared.dedup)
+        shared = self.shared
+        return bool(shared.due or shared.delays or shared.ttl or shared.dedup or shared.retention)
 
     def next_deadline_us(self, outage_us: int = 0) -> int | None:
         """A lower bound on the log time at which `passed` finds something, if it ever will."""
         shared = self.shared
         times = [shared.due.next_us(), shared.dedup.next_us()]
-        for real_us in (shared.delays.next_us(), shared.ttl.next_us()):
+        for real_us in (shared.delays.next_us(), shared.ttl.next_us(), shared.retention.next_us()):
             if real_us is not None:
                 times.append(real_us - outage_us)
         return min([time for time in times if time is not None], default=None)
@@ -270,6 +275,10 @@ class QueueTable:
             timer = self.queues[name].dedup.timer if name in self.queues else None
             if timer is not None and timer[1] == key:  # not that of a deleted namesake
                 found.append((name, 0, 0))
+        # Each of these rows expires many messages, so take one at a time.
+        for message, store in self.shared.retention.due(time_us + outage_us, 1):
+            if store.dead_timer is not None and len(found) < limit:
+                found.append((store.name, message, store.dead_timer[0]))
         return tuple(found)
 
     def _is_live(self, store: MessageStore) -> bool:

@@ -170,6 +170,26 @@ def test_an_old_node_lists_by_prefix_and_the_newer_cache_calls_are_unsupported(o
                 assert dict(cache) == {"a": b"", "c": b""}
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("release", ["9fbc5f7"], indirect=True)
+def test_an_old_node_refuses_to_delete_dead_letters(old, tmp_path):
+    with contextlib.closing(Nodes(tmp_path, 1)) as nodes:
+        nodes.start(0, old)
+        with coterie.Client(nodes.endpoints, timeout=60) as client:
+            jobs = client.queue("jobs")
+            jobs.put(b"good")
+            jobs.configure(**jobs.stats()["settings"])
+            for call in (
+                lambda: jobs.purge(dead=True),
+                lambda: jobs.configure(dead_retention=5),
+                lambda: client.queue("new", dead_retention=5).put(b"x"),
+                lambda: client.queue("new", dead_retention=5).get(timeout=5),
+            ):
+                with pytest.raises(coterie.Unsupported, match="cluster version 4"):
+                    call()
+            assert jobs.qsize() == 1
+
+
 def test_a_released_backlog_opens_whole_and_moves_to_disk(old, new, tmp_path):
     old.configure_raft(snapshot_operations=20)  # part in a snapshot, part in the log
     new.env |= mixed_backlog.SMALL_MEMORY

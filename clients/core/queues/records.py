@@ -9,7 +9,7 @@ import msgspec
 
 from ....protocols.errors import Code
 from ....protocols.plugin import Failure, GroupId, Message
-from ....protocols.queue.messages import Delivery, QueueSettings, Row, Settlement
+from ....protocols.queue.messages import Declare, Delivery, QueueSettings, Row, Settlement
 from ..policy import LONG_AGO, NEVER
 from ..records import Call
 
@@ -62,6 +62,19 @@ class QueueState(msgspec.Struct, eq=False):
 
 UNKNOWN = QueueState("")
 DEFAULT_SETTINGS = QueueSettings()
+
+
+class FullSettings(QueueSettings, frozen=True):
+    """Adds the setting that requests carry beside their `QueueSettings`. Never sent as it is."""
+
+    dead_retention_us: int = 0
+
+
+def declaration(name: str, settings: QueueSettings) -> Declare:
+    """Convert either kind of settings to their wire form."""
+    fields = msgspec.structs.asdict(settings)
+    retention_us = fields.pop("dead_retention_us", 0)
+    return Declare(name, QueueSettings(**fields), retention_us)
 
 
 class QueueRequest(Call, eq=False, kw_only=True):

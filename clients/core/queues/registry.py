@@ -6,11 +6,11 @@ from collections.abc import Callable
 from typing import Any
 
 from ....protocols.plugin import GroupId, Message
-from ....protocols.queue.messages import Declare, Declared
+from ....protocols.queue.messages import Declared
 from ...errors import CoterieError, Indeterminate
 from ..calls import Deadlines
 from ..core import Call, Core
-from .records import PLUGIN, QueueRequest, QueueState
+from .records import PLUGIN, QueueRequest, QueueState, declaration
 
 QUEUES_MAX = 10_000
 """Beyond this many queues, the oldest idle ones are forgotten."""
@@ -74,7 +74,7 @@ class QueueRegistry:
         queue = request.queue
         if not queue.declared:
             queue.declared = queue.declaring = True
-            operation = Declare(queue.name, request.defaults)
+            operation = declaration(queue.name, request.defaults)
             self.send(
                 queue, operation, lambda call: self._on_declared(queue, call), now, waits=True
             )

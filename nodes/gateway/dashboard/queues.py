@@ -45,6 +45,10 @@ class MessageQuery(Named):
     limit: Limit = 20
 
 
+class PurgeQuery(Named):
+    dead: bool = False
+
+
 class RedriveQuery(Named):
     id: str | msgspec.UnsetType = msgspec.UNSET
 
@@ -199,9 +203,9 @@ class QueueViews:
         return await self.one(query, rights)
 
     @view("POST /api/queue/purge")
-    async def purge(self, query: Named, rights: Rights) -> Affected:
-        """Delete ready and delayed messages."""
-        count = await (await self._existing(query)).purge()
+    async def purge(self, query: PurgeQuery, rights: Rights) -> Affected:
+        """Delete ready and delayed messages, or with `dead` only the dead letters."""
+        count = await (await self._existing(query)).purge(dead=query.dead)
         self._readings.expire()
         return Affected(count)
 

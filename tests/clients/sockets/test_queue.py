@@ -487,6 +487,25 @@ def test_settings_belong_to_the_queue_and_not_to_a_client(
     assert found["partition"] in range(1, 13) and found["primary"].startswith("node")
 
 
+def test_dead_letters_are_purged_or_expire(client: coterie.Client, name: str) -> None:
+    q = client.queue(name, dead_retention=3_600)
+    assert q.stats()["settings"]["dead_retention"] == 3_600
+    q.put_many([b"purged", b"expired", b"good"])
+    q.get(timeout=5).reject()
+    assert q.purge(dead=True) == 1
+    q.get(timeout=5).reject()
+    client.queue(name).configure(max_length=9)
+    assert q.stats()["settings"]["dead_retention"] == 3_600
+    q.configure(dead_retention=0.01)
+    until(lambda: q.stats()["expired"] == 1, "the expiry")
+    q.configure(dead_retention=None)
+    stats = q.stats()
+    assert (stats["ready"], stats["dead"], stats["settings"]["dead_retention"]) == (1, 0, None)
+    for bad in (0, -1, 1e9):
+        with pytest.raises(ValueError, match="dead_retention"):
+            q.configure(dead_retention=bad)
+
+
 def test_a_queue_can_be_paused_peeked_purged_and_deleted(q: coterie.Queue) -> None:
     q.put_many([b"a", b"b", b"c"])
     assert [seen.body for seen in q.peek(2)] == [b"a", b"b"]

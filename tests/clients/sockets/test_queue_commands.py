@@ -140,6 +140,7 @@ def test_peek_stats_purge_and_redrive_report_their_results(
     shown = queue("stats", name).stdout.decode()
     assert "visibility" in shown and "ready           2" in shown
     assert queue("redrive", name).stdout == b"1\n"
+    assert queue("purge", name, "--dead").stdout == b"0\n"
     assert queue("purge", name).stdout == b"3\n"
     missing = queue("stats", f"{name}/none")
     assert missing.returncode == 1 and b"there is no queue" in missing.stderr

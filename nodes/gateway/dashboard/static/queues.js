@@ -65,20 +65,23 @@ export async function queue({ name = "", offset = 0, dead_offset = 0 }, user) {
     call("api/queue/messages", deadQuery),
   ]);
   const buttons = actions(stats, user);
+  const retention = stats.settings.dead_retention;
   const deadColumns = [
     ...MESSAGES,
     ui.text("Reason", (message) => h("span.name", message.reason || "–")),
     ui.figure("Action", buttons.redrive),
   ];
   const content = [
-    ui.heading(name, state(stats), buttons.pause, buttons.purge, stats.dead > 0 && buttons.redriveAll),
+    ui.heading(name, state(stats), buttons.pause, buttons.purge,
+      stats.dead > 0 && buttons.redriveAll, stats.dead > 0 && buttons.purgeDead),
     ui.tiles(
       ["Ready", number(stats.ready)], ["Oldest", oldest(stats)], ["Leased", number(stats.leased)],
       ["Delayed", number(stats.delayed)], ["Dead letters", number(stats.dead)],
       ["Size", bytes(stats.bytes)], ["Consumers", number(stats.consumers)]),
     ui.note(`${number(stats.put)} put, ${number(stats.acked)} acknowledged, ` +
       `${number(stats.redelivered)} redelivered. Visibility timeout ` +
-      `${duration(stats.settings.visibility)}. Partition ${stats.partition} on ${stats.primary}.`),
+      `${duration(stats.settings.visibility)}. Partition ${stats.partition} on ${stats.primary}.` +
+      (retention ? ` Dead letters are kept for ${duration(retention)}.` : "")),
     ui.card("Dead letters", ui.table(deadColumns, dead.items, "No dead letters."),
       ui.pager(deadQuery, dead.more, null, "dead_offset")),
     ui.card("Next messages", ui.table(MESSAGES, next.items, "No message is ready."),
@@ -102,6 +105,9 @@ function actions({ name, paused, ready, delayed, dead }, user) {
       `Delete all ready and delayed messages of “${name}” (now ${number(ready + delayed)})? ` +
         "This cannot be undone.",
       ({ count }) => `Deleted ${plural(count, "message")}.`),
+    purgeDead: button("Delete dead letters", "purge",
+      `Delete all dead letters of “${name}” (now ${number(dead)})? This cannot be undone.`,
+      ({ count }) => `Deleted ${plural(count, "dead letter")}.`, { dead: true }),
     redriveAll: button("Redrive all", "redrive",
       `Requeue ${plural(dead, "dead letter")} of “${name}”?`, requeued),
     redrive: ({ id }) => button("Redrive", "redrive", `Requeue message ${id}?`, requeued, { id }),
