@@ -27,8 +27,8 @@ DISPATCH_MAX = 4_096
 """Approximate limit on messages leased per entry. The rest wait for the next turn."""
 
 RETRYING_MAX = 10_000
-"""A nack with a delay turns a few bytes of a backlog into a record in memory. On a node that is out
-of memory, a queue with this many of them leases no new messages until some are due."""
+"""A failed delivery turns a few bytes of a backlog into a record in memory. On a node that is out
+of memory, a queue with this many messages awaiting redelivery leases no fresh ones."""
 
 RECONNECT_GRACE_S = 3.0
 """Time for consumers to reach a new leader before their prefetched messages are recalled."""
@@ -181,19 +181,15 @@ class Dispatcher:
         return False
 
     def _supply(self, queue: Queue) -> int:
+        expected = self._expected.get(queue.name, 0)
         if self._only_redelivers(queue):
-            # A lease takes messages by rank, so it must stop short of the first fresh one.
-            ahead = queue.store.count_ahead(queue.store.order, DISPATCH_MAX)
-            return min(ahead - self._leases_in_flight(queue), queue.leases_left)
-        coming = self.incoming.get(queue.name, 0) + self._expected.get(queue.name, 0)
-        return min(queue.store.available + coming, queue.leases_left, DISPATCH_MAX)
-
-    def _leases_in_flight(self, queue: Queue) -> int:
-        return sum(count for (name, _, _), count in self._proposed.items() if name == queue.name)
+            supply = len(queue.store.order) + min(0, expected)
+        else:
+            supply = queue.store.available + expected + self.incoming.get(queue.name, 0)
+        return min(supply, queue.leases_left, DISPATCH_MAX)
 
     def _only_redelivers(self, queue: Queue) -> bool:
-        many = queue.store.retrying >= RETRYING_MAX or queue.store.excess_suspects > 0
-        return many and self._is_out_of_memory()
+        return queue.store.retrying >= RETRYING_MAX and self._is_out_of_memory()
 
     def dispatch(self, table: QueueTable, names: Iterable[str], backoff: bool) -> None:
         """Propose leases in one command. During `backoff`, only mark the queues for later."""
@@ -219,9 +215,15 @@ class Dispatcher:
                 found = self.registry.share(name, supply, now, STEP)
             if queue.store.suspects and not found and supply <= 0:
                 found = self._share_suspects(queue, now)
+            # Before version 4, a fresh message of a better rank is leased in place of a record.
+            no_fresh = (
+                self._only_redelivers(queue) and self._port.moment(self.group).cluster_version >= 4
+            )
             for share in found:
                 consumer, count = share.consumer, share.count
-                leases.append(Lease(name, consumer.client, consumer.number, count, share.begun))
+                leases.append(
+                    Lease(name, consumer.client, consumer.number, count, share.begun, no_fresh)
+                )
                 consumer.proposed += count
                 self._proposed[consumer.key] = self._proposed.get(consumer.key, 0) + count
                 total += count
@@ -257,8 +259,6 @@ class Dispatcher:
         leases take the suspects along."""
         store, shares = queue.store, dict[int, Share]()
         left = min(len(store.suspects), queue.leases_left, STEP)
-        if self._only_redelivers(queue):
-            left = store.count_ahead(store.suspect_ranks(), left) - self._leases_in_flight(queue)
         consumers = self.registry.queues.get(queue.name, {}).values()
         proposed = {consumer.client for consumer in consumers if consumer.proposed}
         for consumer in consumers:

@@ -43,7 +43,7 @@ def check_store(store: MessageStore) -> None:
     assert list(store.order) == sorted(record.rank for record in offered if not record.reason)
     assert list(store.suspects) == sorted(suspect_key(h) for h in offered if h.reason)
     assert store.suspects_held == Counter(h.client for h in store.leased.values() if h.reason)
-    assert store.retrying == sum(record.deliveries > 0 for record in store.delayed.values())
+    assert store.retrying == sum(record.deliveries > 0 for record in waiting)
     assert list(store.dead_order) == sorted(store.dead)
     leases = {token: i for holder in store.holders.values() for token, i in holder.items()}
     assert leases == {record.token: record.id for record in store.leased.values()}

@@ -326,14 +326,17 @@ class QueueStatsList(Result, frozen=True, tag=20):
     queues: tuple[QueueStats, ...]
 
 
+@since(4, "no_fresh")
 class Lease(Internal, frozen=True, tag=21):
-    """Proposed by the leader: give up to `count` ready messages to a consumer of a client."""
+    """Proposed by the leader: give up to `count` ready messages to a consumer of a client.
+    With `no_fresh`, give only those that already have a record in memory."""
 
     queue: str
     client: int
     consumer: int
     count: int
     begun: bool
+    no_fresh: bool = False
 
 
 class Leased(Result, frozen=True, tag=22):

@@ -309,8 +309,9 @@ class Queue:
         given, left, expired_max = 0, LEASE_BYTES, self.expired + STEP
         while given < count and left > 0 and not self.paused and self.expired < expired_max:
             fresh = self.store.fresh
+            has_fresh = fresh.count and not lease.no_fresh
             first = self.store.next_waiting(lease.client) if self.store.waiting else None
-            if first is not None and (not fresh.count or first[0] < fresh.first_rank):
+            if first is not None and (not has_fresh or first[0] < fresh.first_rank):
                 record = first[1]
                 self.store.take_waiting(record)
                 if record.is_overdue(moment):
@@ -319,7 +320,7 @@ class Queue:
                     left -= self._lease_one(record, lease, token + given, due_us)
                     given += 1
                 continue
-            if not fresh.count:
+            if not has_fresh:
                 break
             taken = fresh.take(count - given, left, below=first[0] if first else None)
             self.store.lease_fresh(lease, token + given, due_us, taken)

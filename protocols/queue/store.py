@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
-from itertools import islice, takewhile
 from typing import cast
 
 import msgspec
@@ -112,7 +111,7 @@ class MessageStore:
         self.suspects: SortedKeys[int] = SortedKeys()
         self.delayed: OrderedDict[int, Record] = OrderedDict()
         self.retrying = 0
-        """Delayed messages that have been delivered before."""
+        """Waiting and delayed messages that have been delivered before."""
         self.groups: dict[str, Group] = {}
         self.pinned = self.pinned_bytes = 0
         """Ready messages behind a leased message of their group. They are never dropped."""
@@ -162,6 +161,7 @@ class MessageStore:
 
     def put_waiting(self, record: Record) -> None:
         self.waiting[record.id] = record
+        self.retrying += record.deliveries > 0
         row = record.row
         self.bytes += size(row)
         if row.ttl_us:
@@ -174,6 +174,7 @@ class MessageStore:
 
     def take_waiting(self, record: Record) -> None:
         del self.waiting[record.id]
+        self.retrying -= record.deliveries > 0
         row = record.row
         self.bytes -= size(row)
         if row.ttl_us:
@@ -207,12 +208,6 @@ class MessageStore:
             if first is None or position < first:
                 return position, self.waiting[key & ID_MASK]
         return None if first is None else (first, self.waiting[first & ID_MASK])
-
-    def count_ahead(self, ranks: Iterable[int], most: int) -> int:
-        """How many of these ascending ranks come before every fresh message, up to `most`."""
-        if self.fresh.count:
-            ranks = takewhile(self.fresh.first_rank.__gt__, ranks)
-        return sum(1 for _ in islice(ranks, most))
 
     def suspect_ranks(self) -> Iterator[int]:
         excess = self.excess_suspects

@@ -266,11 +266,11 @@ def test_a_queue_that_only_redelivers_serves_the_suspects_ahead_of_its_backlog(
     env.notifications()
     monkeypatch.setattr(dispatcher.Dispatcher, "_only_redelivers", lambda *_: True)
     come(env, 3, client=9)
-    assert env.received() == ([] if backlog else [b"poison"])
+    assert env.received() == [b"poison"]
 
 
 def test_expiries_do_not_move_a_backlog_into_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.protocols.queue.store.SUSPECTS_MAX", 10)
+    monkeypatch.setattr(dispatcher, "RETRYING_MAX", 10)
     env = Leader(memory_bytes=32 * KIB)
     env.put(*[b"x"] * 300)
     queue = env.table.queues["q"]
