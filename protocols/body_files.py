@@ -14,7 +14,7 @@ from typing import Protocol, TypeAlias
 
 import msgspec
 
-from .records import GroupId
+from .records import GroupId, NodeId
 
 VERSION = 3
 """The cluster version that introduced body files."""
@@ -177,6 +177,33 @@ class BodySource(Protocol):
     def pin(self, group: GroupId, files: Iterable[BodyFile]) -> Callable[[], None]:
         """Keep these files on disk until the returned function is called."""
         ...
+
+
+class Survey(msgspec.Struct, frozen=True, gc=False):
+    """What all members together have of a file. Those `unheard` may have more."""
+
+    blocks: Blocks
+    unheard: tuple[NodeId, ...]
+
+
+class RepairSource(Protocol):
+    """The repair of a node's body files, as other plugins see it."""
+
+    def is_wanted(self, group: GroupId, file: BodyFile) -> bool:
+        """Whether this node knows that it cannot read the whole file."""
+        ...
+
+    def is_stuck(self, group: GroupId, file: BodyFile) -> bool:
+        """Whether the file is wanted, and its repair has failed or lacks room."""
+        ...
+
+    def survey(self, group: GroupId, file: BodyFile, done: Callable[[Survey], None]) -> None:
+        """Attempt a repair that asks every member, ahead of the others. `done` is called later."""
+        ...
+
+
+def lacking_blocks(blocks: Blocks) -> tuple[int, ...]:
+    return tuple(number for number, block in enumerate(blocks) if block is None)
 
 
 class BackupPiece(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -32,6 +32,7 @@ from .common import (
     timeout_option,
 )
 from .lines import input_lines
+from .lost import lost
 from .values import Seconds
 
 if TYPE_CHECKING:
@@ -65,6 +66,9 @@ def queue() -> None:
 
     A queue is created by its first put or get.
     """
+
+
+queue.add_command(lost)
 
 
 @queue.command()

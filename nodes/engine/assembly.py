@@ -97,8 +97,7 @@ def assemble(
             raft.turn.handovers, plugin.handovers.transfers = plugin.handovers, raft.hosted
             plugin.handovers.wake = partial(engine.called, plugin.name)
         elif isinstance(plugin, QueuePlugin):
-            plugin.attach(raft.bodies, partial(engine.called, plugin.name))
-            raft.repair.on_lost = plugin.on_lost
+            plugin.attach(raft.bodies, raft.repair, partial(engine.called, plugin.name))
         elif isinstance(plugin, UsersPlugin):
             plugin.kinds += tuple(other.name for other in third_party(plugins))
     return engine

@@ -1,14 +1,16 @@
-"""The queue plugin's use of a node's body files: one reader, and a `Spiller` per led partition."""
+"""The queue plugin's use of a node's body files: one reader, and the jobs of each led partition."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from ..body_files import BodySource
+from ..body_files import BodySource, RepairSource
 from ..plugin import GroupId, Port
+from .losses import Losses
 from .peeks import Peeks
 from .reader import BodyReader
 from .spilling import FOREVER, Spiller, SpillSettings
+from .unreadable import UnreadableMarker
 
 CACHE_IDLE_S = 2.0
 """The cache of blocks is emptied when it has not been used for this long."""
@@ -20,6 +22,7 @@ class BodyDisk:
     def __init__(
         self,
         source: BodySource,
+        repair: RepairSource,
         settings: SpillSettings,
         cache_bytes: int,
         wake: Callable[[], object],
@@ -28,6 +31,9 @@ class BodyDisk:
         self.reader = BodyReader(source, cache_bytes, wake)
         self.peeks = Peeks(self.reader)
         self.spillers: dict[GroupId, Spiller] = {}
+        self.markers: dict[GroupId, UnreadableMarker] = {}
+        self.losses: dict[GroupId, Losses] = {}
+        self._repair = repair
         self._settings = settings
         self._wake = wake
         self._clear_cache_at = 0.0
@@ -41,10 +47,14 @@ class BodyDisk:
         self.spillers[group] = Spiller(
             port, group, self.source, self._settings, self._wake, is_short_of_disk
         )
+        self.markers[group] = UnreadableMarker(port, group, self.source, self._repair, self._wake)
+        self.losses[group] = Losses(port, group, self._repair, self.spillers[group], self._wake)
 
     def stop_leading(self, group: GroupId) -> None:
         if group in self.spillers:
             self.spillers.pop(group).closed = True
+            self.markers.pop(group).closed = True
+            self.losses.pop(group).close()
 
     @property
     def cache_deadline(self) -> float:
@@ -56,3 +66,5 @@ class BodyDisk:
             self.reader.clear_if_unused()
         for spiller in self.spillers.values():
             spiller.on_deadline(resident_max)
+        for marker in self.markers.values():
+            marker.on_deadline()

@@ -20,7 +20,7 @@ from .messages import ConsumerCredit, Lease, Leased, MessagesReady
 from .parking import ParkedConsumers
 from .queue import Queue
 from .reader import BodyReader
-from .records import STEP
+from .records import STEP, Record
 from .table import QueueTable
 
 DISPATCH_MAX = 4_096
@@ -55,11 +55,12 @@ class Dispatcher:
         group: GroupId,
         reader: BodyReader | None,
         is_out_of_memory: Callable[[], bool],
+        on_read_failed: Callable[[Sequence[Record]], None],
     ) -> None:
         self._port = port
         self._is_out_of_memory = is_out_of_memory
         self.group = group
-        self.sender = DeliverySender(port, group, reader, self._mark_dirty)
+        self.sender = DeliverySender(port, group, reader, self._mark_dirty, on_read_failed)
         self.registry = ConsumerRegistry()
         self.parked = ParkedConsumers()
         self.ready = False

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from bisect import insort
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from operator import attrgetter
 from typing import NamedTuple
 
 from .files import FileBuilder
@@ -103,9 +104,26 @@ class Fresh:
             batches.append(batch)
 
     def put_sealed(self, priority: int, batch: SealedBatch) -> None:
-        """Append a batch from a snapshot."""
-        self._lane(priority).sealed.append(batch)
+        """Insert a batch from a snapshot, or one that was set aside."""
+        sealed = self._lane(priority).sealed
+        if sealed and batch.first < sealed[-1].first:
+            insort(sealed, batch, key=attrgetter("first"))
+        else:
+            sealed.append(batch)
         self.count += batch.count
+
+    def take_sealed_if(self, test: Callable[[SealedBatch], bool]) -> tuple[int, SealedBatch] | None:
+        """Remove the next batch if it is sealed and passes the test. Return its priority too."""
+        level = self.levels[0]
+        lane = self.lanes[level]
+        if not lane.sealed or not test(lane.sealed[0]):
+            return None
+        batch = lane.sealed.popleft()
+        self.count -= batch.count
+        if not lane.batches and not lane.sealed:
+            del self.lanes[level]
+            self.levels.remove(level)
+        return FIRST_PRIORITY - level, batch
 
     def _lane(self, priority: int) -> Lane:
         level = FIRST_PRIORITY - priority

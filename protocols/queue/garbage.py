@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, MutableMapping
 
 from ..sorted_keys import SortedKeys
+from .aside import Aside
 from .deadlines import Deadlines
 from .fresh import UNLIMITED, Fresh
 from .records import GROUP_BYTES, STEP, Record, text_memory
@@ -19,6 +20,7 @@ def free_ready(store: MessageStore) -> Iterator[None]:
     """Detach the ready and delayed messages now, and return the steps that free them."""
     steps = (
         _fresh(store.fresh, store.usage),
+        _aside(store.aside, store.usage),
         _records(store, store.waiting, store.shared.ttl),
         _records(store, store.delayed, store.shared.delays),
         _keys(store.order),
@@ -67,6 +69,16 @@ def _fresh(fresh: Fresh, usage: Usage) -> Iterator[None]:
             if work >= STEP:
                 work = 0
                 yield
+
+
+def _aside(aside: Aside, usage: Usage) -> Iterator[None]:
+    while aside.files:
+        _, blocks = aside.files.popitem()
+        for block in blocks.values():
+            for _, sealed in block.batches:
+                usage.add_fixed(-sealed.memory)
+                usage.drop_sealed(sealed, sealed.count, sealed.total)
+        yield
 
 
 def _records(

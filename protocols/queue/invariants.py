@@ -15,8 +15,8 @@ from .usage import Totals, Usage
 
 def check_store(store: MessageStore) -> None:
     containers = (store.waiting, store.delayed, store.leased, store.dead)
-    fresh = [message for message, _, _ in store.fresh]
-    assert len(fresh) == store.fresh.count
+    fresh = [message for message, _ in store.fresh_rows()]
+    assert len(fresh) == store.fresh.count + store.aside.fresh_count
     ids = [*fresh, *(message for container in containers for message in container)]
     assert len(dict.fromkeys(ids)) == len(ids), f"{store.name}: a message is in two places"
     assert all(
@@ -25,7 +25,7 @@ def check_store(store: MessageStore) -> None:
     waiting = [
         record for container in (store.waiting, store.delayed) for record in container.values()
     ]
-    rows = [row for _, _, row in store.fresh] + [record.row for record in waiting]
+    rows = [row for _, row in store.fresh_rows()] + [record.row for record in waiting]
     assert store.bytes == sum(map(size, rows))
     in_flight = {h.row.group: h.id for h in store.leased.values() if h.row.group}
     assert in_flight == store.in_flight, f"{store.name}: more than one of a group is under way"
@@ -40,6 +40,11 @@ def check_store(store: MessageStore) -> None:
     for name, first in firsts.items():
         if name not in in_flight and first in store.waiting:
             offered.append(store.waiting[first])
+    aside = {message for block in store.aside.blocks() for message in block.ids}
+    assert aside <= {record.id for record in offered}
+    for file, blocks in store.aside.files.items():
+        assert blocks and blocks.keys() <= set(store.shared.unreadable[file])
+    offered = [record for record in offered if record.id not in aside]
     assert list(store.order) == sorted(record.rank for record in offered if not record.reason)
     assert list(store.suspects) == sorted(suspect_key(h) for h in offered if h.reason)
     assert store.suspects_held == Counter(h.client for h in store.leased.values() if h.reason)
@@ -81,7 +86,7 @@ def check_usage(queues: Collection[Queue], shared: Shared) -> None:
         usage.add_fixed(queue.dedup.memory())
         for field in ("resident", "fixed", "sealed", "unsealed"):
             assert getattr(usage, field) == getattr(store.usage, field), (queue.name, field)
-        for row in chain((r.row for r in store.records()), (row for _, _, row in store.fresh)):
+        for row in chain((r.row for r in store.records()), (row for _, row in store.fresh_rows())):
             if type(row) is SealedRow:
                 assert not files.is_used(row.file, row.block, row.position)
                 files.claim(row.file, row.block, row.position, 1, row.size)
@@ -97,9 +102,8 @@ def _recount(store: MessageStore, totals: Totals) -> Usage:
     usage.add_fixed(GROUP_BYTES * len(store.groups))
     for record in store.records():
         usage.add_record(record)
-    for lane in store.fresh.lanes.values():
-        usage.add_fixed(sum(batch.memory for batch in lane.sealed))
-    for _, _, row in store.fresh:
+    usage.add_fixed(sum(batch.memory for batch in store.sealed_batches()))
+    for _, row in store.fresh_rows():
         if type(row) is SealedRow:
             usage.add_sealed(1, row.size)
         else:

@@ -434,9 +434,55 @@ class ReportShortage(Message, frozen=True, tag=31):
     shortages: tuple[Shortage, ...]
 
 
+@since(4)
+class MarkUnreadable(Internal, frozen=True, tag=32):
+    """Leases pass over the messages in these blocks of a body file. It replaces the file's earlier
+    mark, and returns the messages that were passed over to their places."""
+
+    file: int
+    blocks: tuple[int, ...]
+
+
+@since(4)
+class ListLostBodies(Query, frozen=True, tag=33):
+    """Ask every member for the body files that the leader has found missing or damaged."""
+
+    after: int = 0
+
+
+class LostFile(Message, frozen=True):
+    """No member has these `blocks` of the file that is named by `number` and `size`. `queues` has
+    each queue's number of messages in them."""
+
+    number: int
+    size: int
+    blocks: tuple[int, ...]
+    queues: tuple[tuple[str, int], ...]
+
+
+class LostBodies(Result, frozen=True, tag=34):
+    """Unless `last` is 0, repeat the query after it. If members are `unheard`, they may have a file
+    that the others lack, and nothing is listed."""
+
+    files: tuple[LostFile, ...]
+    last: int = 0
+    unheard: tuple[str, ...] = ()
+
+
+@since(4)
+class GiveUpBodies(Operation, frozen=True, tag=35):
+    """Have the leader propose a `Compact` of a `LostFile`, if every member responds and exactly
+    these blocks are still lost. Returns `Counted`: 1 if it did, and not `found` if the file is no
+    longer in use. This operation itself never enters the log."""
+
+    number: int
+    blocks: Annotated[tuple[int, ...], Meta(max_length=IDS_PER_OPERATION)]
+
+
 MESSAGES: tuple[type[Message], ...] = (
     Declare, Configure, Declared, Put, Stored, Settle, Settled, UpdateCredit, CreditUpdated,
     Delivered, WatchCondition, ConditionStatus, ConditionMet, Purge, DeleteQueue, Redrive, Counted,
     Peek, Peeked, GetStats, QueueStatsList, Lease, Leased, Expire, Recall, Processed, SettleOwn,
-    ParkConsumers, MessagesReady, Seal, Compact, ReportShortage,
+    ParkConsumers, MessagesReady, Seal, Compact, ReportShortage, MarkUnreadable, ListLostBodies,
+    LostBodies, GiveUpBodies,
 )  # fmt: skip

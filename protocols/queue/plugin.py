@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Literal
 
 import msgspec
 
-from ..body_files import Blocks, BodyFile, BodySource
+from ..body_files import BodySource, RepairSource
 from ..checking import RETRY_S, Checks, ValidatingPlugin
 from ..errors import Code
 from ..plugin import (
@@ -44,6 +44,8 @@ from .messages import (
     CreditUpdated,
     Expire,
     GetStats,
+    GiveUpBodies,
+    ListLostBodies,
     ParkConsumers,
     Peek,
     Put,
@@ -58,6 +60,7 @@ from .peeks import PendingResponse
 from .queue import Queue
 from .quotas import CACHE_DIVISOR, DISK_IS_BEHIND, Quotas, Weight
 from .reader import BodyReader
+from .records import Record
 from .spilling import Proposal, SpillSettings
 from .stats import summarize
 from .table import NO_QUEUE, QueueTable, is_satisfied
@@ -93,6 +96,12 @@ def _only_begins(request: Request) -> bool:
     return isinstance(only, Settle) and {row.verb for row in only.rows} == {BEGIN}
 
 
+def _concerns_losses(request: Request) -> bool:
+    """These requests need a frame of their own. The table refuses them in any other."""
+    operations = request.operations
+    return len(operations) == 1 and type(operations[0]) in (ListLostBodies, GiveUpBodies)
+
+
 class QueuePlugin(ValidatingPlugin):
     """Serves the requests in `messages.py`. Until `attach` is called, bodies stay in memory."""
 
@@ -119,9 +128,9 @@ class QueuePlugin(ValidatingPlugin):
         """Whether the last flush visited the partitions that this node only follows."""
         self._lingering: dict[GroupId, tuple[float, Request]] = {}
 
-    def attach(self, source: BodySource, wake: Callable[[], object]) -> None:
+    def attach(self, source: BodySource, repair: RepairSource, wake: Callable[[], object]) -> None:
         """Use the node's body files. `wake` gives this plugin a turn."""
-        self._disk = BodyDisk(source, self.spill_settings, self.cache_bytes, wake)
+        self._disk = BodyDisk(source, repair, self.spill_settings, self.cache_bytes, wake)
         self._reader, self.quotas.spills = self._disk.reader, True
 
     def start(self, port: Port) -> None:
@@ -130,11 +139,6 @@ class QueuePlugin(ValidatingPlugin):
     def on_message(self, sender: NodeId, message: Message) -> None:
         if type(message) is ReportShortage:
             self.quotas.on_report(sender, message)
-
-    def on_lost(self, group: GroupId, file: BodyFile, blocks: Blocks) -> None:
-        """Some blocks of a body file are damaged on every replica."""
-        if self._disk is not None and group in self._disk.spillers:
-            self._disk.spillers[group].on_lost(file, blocks)
 
     def machine(self, group: GroupId) -> QueueTable | None:
         return QueueTable() if group != CONTROL else None
@@ -158,6 +162,8 @@ class QueuePlugin(ValidatingPlugin):
             and all(isinstance(one, UpdateCredit) for one in request.operations)
         ):
             self._respond(dispatcher, request)
+        elif _concerns_losses(request) and request.group != CONTROL and self._disk is not None:
+            self.port.read(request.group, request)
         else:
             super().on_request(request)
             self._unreserve(self._puts)  # unless `_submit` has taken them over
@@ -225,7 +231,10 @@ class QueuePlugin(ValidatingPlugin):
             return
         if not dispatcher.ready:
             dispatcher.start()
-        self._respond(dispatcher, token)
+        if _concerns_losses(token) and self._disk is not None:
+            self._disk.losses[group].on_request(token)
+        else:
+            self._respond(dispatcher, token)
 
     def _respond(self, dispatcher: Dispatcher, request: Request) -> None:
         response = PendingResponse(partial(self.port.reply, request))
@@ -251,6 +260,8 @@ class QueuePlugin(ValidatingPlugin):
             return QueueStatsList(tuple(found))
         if type(query) is WatchCondition:
             return self._await(dispatcher, table, client, query)
+        if type(query) is ListLostBodies:
+            return table.query(self.port.moment(group), query)
         queue, moment = table.queues.get(query.queue), self.port.moment(group)
         if type(query) is Peek and self._disk and queue is not None and queue.store.usage.sealed:
             return self._disk.peeks.run(group, queue, query, moment, response)
@@ -348,10 +359,18 @@ class QueuePlugin(ValidatingPlugin):
             disk.stop_leading(group)
         if leader == self.port.node and group != CONTROL:
             self._dispatchers[group] = Dispatcher(
-                self.port, group, self._reader, self.quotas.is_out_of_memory
+                self.port,
+                group,
+                self._reader,
+                self.quotas.is_out_of_memory,
+                partial(self._on_read_failed, group),
             )
             if disk is not None:
                 disk.lead(self.port, group, self.quotas.is_short_of_disk)
+
+    def _on_read_failed(self, group: GroupId, records: Sequence[Record]) -> None:
+        assert self._disk is not None
+        self._disk.markers[group].on_read_failed(records)
 
     def stop_deliveries(self, to: Callable[[int], bool]) -> None:
         """Withdraw the credit of the selected clients' consumers."""
@@ -386,6 +405,8 @@ class QueuePlugin(ValidatingPlugin):
         shared, resident_max = table.shared, self.quotas.resident_max
         if (shared.resident > resident_max or shared.files.sparse) and self._disk is not None:
             wanted = min(wanted, max(now, self._disk.spillers[group].deadline(resident_max)))
+        if shared.unreadable and self._disk is not None:
+            wanted = min(wanted, max(now, self._disk.markers[group].deadline()))
         if dispatcher.sender.retries:
             wanted = min(wanted, dispatcher.sender.retries[0][0])
         if dispatcher.registry.count or dispatcher.registry.waiting:
@@ -433,6 +454,7 @@ class QueuePlugin(ValidatingPlugin):
         if next_us is not None and next_us <= time_us:
             rows = table.passed(time_us, EXPIRIES_MAX, outage_us)
             if rows:
+                dispatcher.sender.release_unsent(rows)
                 due.append(Expire(rows))
         for key, at in list(islice(dispatcher.registry.recalls.items(), RECALLS_MAX)):
             if at > now:

@@ -306,22 +306,33 @@ class Queue:
             moment.number * IDS_PER_OPERATION,
             moment.time_us + self.settings.visibility_us,
         )
-        given, left, expired_max = 0, LEASE_BYTES, self.expired + STEP
-        while given < count and left > 0 and not self.paused and self.expired < expired_max:
+        shared = self.store.shared
+        given = 0
+        left = LEASE_BYTES
+        skipped = 0
+        while given < count and left > 0 and not self.paused and skipped < STEP:
             fresh = self.store.fresh
             has_fresh = fresh.count and not lease.no_fresh
             first = self.store.next_waiting(lease.client) if self.store.waiting else None
             if first is not None and (not has_fresh or first[0] < fresh.first_rank):
                 record = first[1]
+                if shared.unreadable and shared.is_unreadable(record.row):
+                    self.store.set_aside(record)
+                    skipped += 1
+                    continue
                 self.store.take_waiting(record)
                 if record.is_overdue(moment):
                     self._expire_ttl(record)
+                    skipped += 1
                 else:
                     left -= self._lease_one(record, lease, token + given, due_us)
                     given += 1
                 continue
             if not has_fresh:
                 break
+            if shared.unreadable and self.store.set_fresh_aside():
+                skipped += 1
+                continue
             taken = fresh.take(count - given, left, below=first[0] if first else None)
             self.store.lease_fresh(lease, token + given, due_us, taken)
             given += taken.number

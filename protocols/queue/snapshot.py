@@ -81,6 +81,20 @@ class RetentionPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
     dead_retention_us: int
 
 
+class UnreadablePart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=8):
+    """Precedes the queues (cluster version 4)."""
+
+    file: int
+    blocks: tuple[int, ...]
+
+
+class AsidePart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=9):
+    """An `AsideBlock`. It follows the queue's records (cluster version 4)."""
+
+    batches: list[tuple[int, SealedBatch]]
+    ids: list[int]
+
+
 Part: TypeAlias = (
     QueuePart
     | FreshPart
@@ -90,6 +104,8 @@ Part: TypeAlias = (
     | SealedFreshPart
     | SealedRecordPart
     | RetentionPart
+    | UnreadablePart
+    | AsidePart
 )
 
 _decode = msgspec.msgpack.Decoder(list[Part]).decode
@@ -102,13 +118,15 @@ class Copy(msgspec.Struct, gc=False):
     fresh: list[tuple[int, list[SealedBatch], int, list[Batch]]]
     records: tuple[list[Record], ...]
     dedup: list[DedupEntry]
+    aside: list[AsidePart]
     dead_retention_us: int
 
 
 def capture(queues: dict[str, Queue], shared: Shared) -> Iterator[bytes]:
     """Capture the queues now and encode them lazily."""
     files = {n: FilePart(n, use.file, use.peak) for n, use in shared.files.uses.items()}
-    return _encode([_copy(queue) for queue in queues.values()], _Chunks(files))
+    marks = [UnreadablePart(*mark) for mark in shared.unreadable.items()]
+    return _encode(marks, [_copy(queue) for queue in queues.values()], _Chunks(files))
 
 
 def _copy(queue: Queue) -> Copy:
@@ -123,6 +141,7 @@ def _copy(queue: Queue) -> Copy:
         head=head,
         fresh=queue.store.fresh.copy(),
         records=records,
+        aside=[AsidePart(list(one.batches), list(one.ids)) for one in queue.store.aside.blocks()],
         dedup=list(queue.dedup.entries),
         dead_retention_us=queue.store.dead_retention_us,
     )
@@ -138,6 +157,12 @@ class _Chunks:
 
     def add(self, part: Part) -> None:
         self._parts.append(part)
+
+    def add_whole(self, part: Part, size: int) -> Iterator[bytes]:
+        """Add a part that is never split, and yield the chunk if that fills it."""
+        self.add(part)
+        for _ in self.cut([size]):
+            yield from self.take()
 
     def describe(self, number: int) -> None:
         """Add the part of a body file, unless that was done."""
@@ -163,7 +188,9 @@ class _Chunks:
         self.records, self.bytes = records, bytes_
 
 
-def _encode(copies: list[Copy], chunks: _Chunks) -> Iterator[bytes]:
+def _encode(marks: list[UnreadablePart], copies: list[Copy], chunks: _Chunks) -> Iterator[bytes]:
+    for mark in marks:
+        yield from chunks.add_whole(mark, len(mark.blocks))
     copies.reverse()
     while copies:
         copy = copies.pop()
@@ -177,6 +204,7 @@ def _encode(copies: list[Copy], chunks: _Chunks) -> Iterator[bytes]:
             yield from _fresh(chunks, FIRST_PRIORITY - level, taken, batches)
         for place, records in enumerate(copy.records):
             yield from _records(chunks, place, records)
+        yield from _aside(chunks, copy.aside)
         yield from _dedup(chunks, copy.dedup)
     yield from chunks.take()
 
@@ -230,6 +258,15 @@ def _records(chunks: _Chunks, place: int, records: list[Record]) -> Iterator[byt
         add(records[start:])
 
 
+def _aside(chunks: _Chunks, parts: list[AsidePart]) -> Iterator[bytes]:
+    for part in parts:
+        total = ENCODED_BYTES * len(part.ids)
+        for _, batch in part.batches:
+            chunks.describe(batch.file)
+            total += len(batch.index)
+        yield from chunks.add_whole(part, total)
+
+
 def _resident_size(row: Row) -> int:
     return len(row.group) if type(row) is SealedRow else size(row)
 
@@ -255,6 +292,8 @@ def restore(queues: dict[str, Queue], shared: Shared, chunk: bytes) -> None:
                 queue.expired, queue.duplicates,
             ) = part.counts  # fmt: skip
             queues[queue.name] = queue
+        elif type(part) is UnreadablePart:
+            shared.unreadable[part.file] = part.blocks
         elif type(part) is FilePart:
             shared.files.restore(part.number, part.file, part.peak)
         else:
@@ -276,6 +315,12 @@ def _restore_messages(queue: Queue, part: Part) -> None:
         for row in (record.row for record in part.records):
             files.claim(row.file, row.block, row.position, 1, row.size)
         _restore_records(store, part.place, [Record(*astuple(record)) for record in part.records])
+    elif type(part) is AsidePart:
+        for priority, sealed in part.batches:
+            files.claim(sealed.file, sealed.block, sealed.position, sealed.count, sealed.total)
+            store.put_sealed(priority, sealed, aside=True)
+        for message in part.ids:
+            store.set_aside(store.waiting[message])
     elif type(part) is RetentionPart:
         store.set_dead_retention(part.dead_retention_us)
     else:

@@ -12,7 +12,7 @@ from heapq import nlargest
 from itertools import islice
 from typing import NamedTuple
 
-from ..body_files import VERSION, Blocks, BodyFile, BodySource
+from ..body_files import VERSION, Blocks, BodySource
 from ..checking import RETRY_S
 from ..plugin import GroupId, Port
 from ..replica import leader_command
@@ -157,22 +157,28 @@ class Spiller:
         blocks[first : first + len(read or ())] = read or ()
         lacking = any(mask and block is None for mask, block in zip(use.masks, blocks, strict=True))
         if use.bytes and not lacking and not self.closed:
-            self._replace(number, use, blocks)
+            self._replace(number, use, blocks, self._on_compacted)
 
-    def on_lost(self, file: BodyFile, blocks: Blocks) -> None:
-        """Give up the blocks that no replica has. Their messages become dead letters."""
-        for number, use in self._table().shared.files.uses.items():
-            if use.file == file and not self._compacting:
-                self._port.note(
-                    f"body file {file.number} of group {self._group} has {blocks.count(None)}"
-                    " blocks that are damaged on every replica; their messages become dead letters"
-                )
-                self._replace(number, use, blocks)
+    def give_up(self, number: int, blocks: Blocks, done: Callable[[bool], None]) -> None:
+        """Rewrite a file without the blocks that are None. Their messages become dead letters when
+        they are next leased. `done` gets whether that was applied."""
 
-    def _replace(self, number: int, use: FileUse, blocks: Blocks) -> None:
+        def on_compacted(applied: bool) -> None:
+            self._on_compacted(applied)
+            done(applied)
+
+        size = sum(len(block or b"") for block in blocks)
+        if self._compacting or (size and not self._source.admit_compaction(self._group, size)):
+            done(False)
+        else:
+            self._replace(number, self._table().shared.files.uses[number], blocks, on_compacted)
+
+    def _replace(
+        self, number: int, use: FileUse, blocks: Blocks, done: Callable[[bool], None]
+    ) -> None:
         self._compacting = True
         kept = [compact_block(b or b"", mask) for b, mask in zip(blocks, use.masks, strict=True)]
-        self._propose(Compact(number, tuple(kept), use.bytes), self._on_compacted)
+        self._propose(Compact(number, tuple(kept), use.bytes), done)
 
     def _on_compacted(self, applied: bool) -> None:
         self._compacting = False

@@ -14,7 +14,7 @@ from .store import MessageStore
 class MessageState(Enum):
     ABSENT = "Not yet put, or removed for good"
     DELAYED = "Waiting for its delay to end"
-    READY = "Waiting for a consumer, or behind its group"
+    READY = "Waiting for a consumer, behind its group, or for its body"
     PREFETCHED = "Leased to a consumer's buffer. The delivery does not count yet"
     LEASED = "Leased and handed to the application. The delivery counts"
     DEAD = "A dead letter"
@@ -72,6 +72,6 @@ def state_of(store: MessageStore, message: int) -> MessageState:
         return DELAYED
     if message in store.dead:
         return DEAD
-    if message in store.waiting or any(found == message for found, _, _ in store.fresh):
+    if message in store.waiting or any(found == message for found, _ in store.fresh_rows()):
         return READY
     return ABSENT

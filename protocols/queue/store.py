@@ -4,10 +4,10 @@ Each message is in exactly one container, and moves by a `take_*` followed by a 
 messages are in `fresh` (batches) or `waiting` (individual records); `order` ranks the waiting ones
 that may be leased now. A message group offers only its first message, and only while none of the
 group is leased, so groups are delivered in order, one at a time. A suspect (see `queue.py`) is
-ranked in `suspects` instead.
+ranked in `suspects` instead. Ready messages whose bodies cannot be read wait in `aside`.
 
-`fresh`, `waiting`, `delayed`, `leased` and `dead` are replicated state, including their order.
-Everything else is derived.
+`fresh`, `waiting`, `aside`, `delayed`, `leased` and `dead` are replicated state, including their
+order. Everything else is derived.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ..sorted_keys import SortedKeys
+from .aside import Aside
 from .deadlines import Deadlines
 from .files import FileBuilder
 from .fresh import UNLIMITED, Fresh, Taken
@@ -64,6 +65,13 @@ class Shared(Totals):
         self.ttl: Deadlines[MessageStore] = Deadlines()
         self.retention: Deadlines[MessageStore] = Deadlines()
         self.dedup: Deadlines[str] = Deadlines()
+        self.unreadable: dict[int, tuple[int, ...]] = {}
+        """Replicated state: by file, the blocks that leases pass over."""
+
+    def is_unreadable(self, body: Row | SealedBatch) -> bool:
+        if not isinstance(body, SealedRow | SealedBatch):
+            return False
+        return body.block in self.unreadable.get(body.file, ())
 
     @property
     def memory(self) -> int:
@@ -106,6 +114,7 @@ class MessageStore:
     def clear(self) -> None:
         """Detach the ready and delayed messages."""
         self.fresh = Fresh()
+        self.aside = Aside()
         self.waiting: dict[int, Record] = {}
         self.order: SortedKeys[int] = SortedKeys()
         self.suspects: SortedKeys[int] = SortedKeys()
@@ -118,12 +127,12 @@ class MessageStore:
 
     @property
     def ready(self) -> int:
-        return self.fresh.count + len(self.waiting)
+        return self.fresh.count + self.aside.fresh_count + len(self.waiting)
 
     @property
     def blocked(self) -> int:
-        """Ready messages that wait behind another message of their group."""
-        return len(self.waiting) - len(self.order) - len(self.suspects)
+        """Ready messages that wait behind another message of their group, or for their bodies."""
+        return self.ready - self.available - len(self.suspects)
 
     @property
     def available(self) -> int:
@@ -137,7 +146,7 @@ class MessageStore:
     @property
     def length(self) -> int:
         """What `max_length` bounds."""
-        return self.fresh.count + len(self.waiting) + len(self.delayed)
+        return self.ready + len(self.delayed)
 
     @property
     def count(self) -> int:
@@ -152,9 +161,12 @@ class MessageStore:
         self.bytes += total
         self.usage.add_rows(batch.rows, total)
 
-    def put_sealed(self, priority: int, batch: SealedBatch) -> None:
+    def put_sealed(self, priority: int, batch: SealedBatch, *, aside: bool = False) -> None:
         """Append a batch from a snapshot."""
-        self.fresh.put_sealed(priority, batch)
+        if aside:
+            self.aside.add_batch(priority, batch)
+        else:
+            self.fresh.put_sealed(priority, batch)
         self.bytes += batch.total
         self.usage.add_fixed(batch.memory)
         self.usage.add_sealed(batch.count, batch.total)
@@ -194,6 +206,8 @@ class MessageStore:
             self.order.add(record.rank)
 
     def _unrank(self, record: Record) -> None:
+        if self.aside.files and self.aside.discard_record(record):
+            return
         if record.reason:
             self.suspects.remove(suspect_key(record))
         else:
@@ -212,6 +226,28 @@ class MessageStore:
     def suspect_ranks(self) -> Iterator[int]:
         excess = self.excess_suspects
         return (FRONT if n < excess else key >> 64 for n, key in enumerate(self.suspects))
+
+    # --- unreadable -----------------------------------------------------------------------------
+
+    def set_aside(self, record: Record) -> None:
+        """Stop offering a ranked record."""
+        self._unrank(record)
+        self.aside.add_record(record)
+
+    def set_fresh_aside(self) -> bool:
+        """Set the next fresh batch aside if it is unreadable, and return whether it was."""
+        taken = self.fresh.take_sealed_if(self.shared.is_unreadable)
+        if taken is not None:
+            self.aside.add_batch(*taken)
+        return taken is not None
+
+    def bring_back(self, file: int, block: int) -> None:
+        """Return a block's messages from `aside` to their places."""
+        taken = self.aside.take(file, block)
+        for priority, batch in taken.batches:
+            self.fresh.put_sealed(priority, batch)
+        for message in taken.ids:
+            self._rank(self.waiting[message])
 
     # --- delayed --------------------------------------------------------------------------------
 
@@ -361,6 +397,9 @@ class MessageStore:
     def drop_oldest_ready(self, count: int, bytes_max: int) -> int:
         """Drop some of the oldest messages that could be leased: at most `count`, stopping once
         `bytes_max` is reached. Return how many, which is 0 only if there is none."""
+        if self.aside.files:  # or they could fill the queue for good
+            file = min(self.aside.files)
+            self.bring_back(file, min(self.aside.files[file]))
         offered = self.oldest_offered()
         if self.fresh.count and (offered is None or self.fresh.oldest()[0] < offered.id):
             below = UNLIMITED if offered is None else offered.id
@@ -469,6 +508,20 @@ class MessageStore:
                 found = self.waiting[message]
             key = self.order.first_from((level + 1) << 64)
         return found
+
+    def sealed_batches(self) -> Iterator[SealedBatch]:
+        for lane in self.fresh.lanes.values():
+            yield from lane.sealed
+        for _, batch in self.aside.batches():
+            yield batch
+
+    def fresh_rows(self) -> Iterator[tuple[int, Row]]:
+        """The id and row of each message that has no record. Slow, so only for checks."""
+        for message, _, row in self.fresh:
+            yield message, row
+        for priority, sealed in self.aside.batches():
+            for batch in sealed.split(priority, sealed.count, UNLIMITED, UNLIMITED)[0]:
+                yield from enumerate(batch.rows, batch.first)
 
     def records(self) -> Iterator[Record]:
         for container in (self.waiting, self.delayed, self.leased, self.dead):

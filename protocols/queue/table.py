@@ -34,8 +34,11 @@ from .messages import (
     Delivered,
     Expire,
     GetStats,
+    GiveUpBodies,
     Lease,
     Leased,
+    ListLostBodies,
+    MarkUnreadable,
     Peek,
     Peeked,
     PeekedRow,
@@ -60,6 +63,9 @@ from .store import ID_MASK, MessageStore, Shared
 
 PEEK_BYTES = 1 << 20
 """Limit on bodies and headers per peek. The first message is always returned."""
+
+PEEK_SCAN_MAX = 20 * STEP
+"""Messages that a peek looks at, including the unreadable ones that it leaves out."""
 
 STATS_MAX = 1_000
 
@@ -94,6 +100,8 @@ class QueueTable:
             Recall: self._recall,
             Seal: self._seal,
             Compact: self._compact,
+            MarkUnreadable: self._mark_unreadable,
+            GiveUpBodies: lambda moment, operation: _NOT_READ,
         }
 
     def attach(self, replica: Replica) -> None:
@@ -105,7 +113,7 @@ class QueueTable:
     def query(self, moment: Moment, query: Any) -> Result:
         if type(query) is GetStats:
             return QueueStatsList(tuple(self.stats(query, moment.real_time_us)))
-        if isinstance(query, UpdateCredit):
+        if isinstance(query, UpdateCredit | ListLostBodies):
             return _NOT_READ
         queue = self.queues.get(query.queue)
         if queue is None:
@@ -237,6 +245,18 @@ class QueueTable:
         self.shared.files.replace(
             operation.file, moment.number, operation.blocks, operation.used_bytes
         )
+        return Processed(len(operation.blocks))
+
+    def _mark_unreadable(self, moment: Moment, operation: MarkUnreadable) -> Result:
+        file = operation.file
+        if operation.blocks:
+            self.shared.unreadable[file] = operation.blocks
+        else:
+            self.shared.unreadable.pop(file, None)
+        for queue in self.queues.values():
+            for block in list(queue.store.aside.files.get(file, ())):
+                queue.store.bring_back(file, block)
+                self.dirty[queue.name] = None
         return Processed(len(operation.blocks))
 
     # --- deadlines ------------------------------------------------------------------------------
@@ -379,7 +399,10 @@ def is_satisfied(queue: Queue, condition: int, count: int, total: int) -> bool:
 def peek(queue: Queue, query: Peek, moment: Moment) -> list[Record]:
     records, total = [], 0
     live = (record for record in _next(queue) if not record.is_overdue(moment))
-    for record in islice(_dead(queue) if query.dead else live, min(query.count, STEP)):
+    shared = queue.store.shared
+    scanned = islice(_dead(queue) if query.dead else live, PEEK_SCAN_MAX)
+    readable = (record for record in scanned if not shared.is_unreadable(record.row))
+    for record in islice(readable, min(query.count, STEP)):
         total += size(record.row)
         if total > PEEK_BYTES and total > size(record.row):
             break

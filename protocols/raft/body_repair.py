@@ -3,26 +3,36 @@
 This also fills a replica that was installed from a snapshot. An attempt starts with the intact
 blocks of the local copy, and requests the rest from each member in turn. So a file is repaired
 even if every copy of it is damaged, as long as each block survives somewhere.
+
+Nothing is given up here. Failed repairs are retried in turn, at a rate that does not grow with
+their number. A file is retried at once if it appears on this disk (`body_probes.py`), if a peer
+announces that it has repaired it, or if a silent peer responds again.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
 
 import msgspec
 
-from ..body_files import Blocks, BodyFile
+from ..body_files import Blocks, BodyFile, Survey, lacking_blocks
 from ..records import GroupId, NodeId
 from .bodies import Bodies, Wanted
+from .body_probes import BodyProbes
 from .group import FOREVER, Group
 from .messages import BlocksFetched, FetchBlocks
 from .turn import Turn
 
-FAILURES_MAX = 3
-"""Attempts after which a block that no member has counts as lost. A read error may be transient."""
-
 SERVED_BYTES_MAX = 4 << 20
+
+REPAIRED = -1
+"""As the `first` of a `BlocksFetched`, announces that the sender now has the whole file. Older
+nodes ignore it, as a response that they do not expect."""
+
+WARNING_ATTEMPTS = 2
+"""Failed attempts before a warning. A read error may be transient."""
 
 PATIENCE_MAX = 32
 """The most by which late responses multiply the timeout of a request."""
@@ -30,7 +40,8 @@ PATIENCE_MAX = 32
 
 class Attempt(msgspec.Struct, gc=False):
     """`peers[0]` has a request for the blocks from `first`. `exists` is set once any member is seen
-    to have the file, and `uncertain` if a member that could have it has not said."""
+    to have the file, and `unheard` lists those that could have it and have not said. Only a
+    survey has `done`."""
 
     group: GroupId
     wanted: Wanted
@@ -38,7 +49,8 @@ class Attempt(msgspec.Struct, gc=False):
     blocks: Blocks = []
     first: int = 0
     exists: bool = False
-    uncertain: bool = False
+    unheard: dict[NodeId, None] = {}
+    done: Callable[[Survey], None] | None = None
 
     def expects(self, sender: NodeId, message: BlocksFetched) -> bool:
         if not self.blocks:
@@ -48,20 +60,23 @@ class Attempt(msgspec.Struct, gc=False):
 
 
 class BodyRepair:
-    """`on_lost` gets what is left of a file that is damaged on every member. A file that no member
-    has is not given up, because an operator may be able to put it back."""
+    """Implements `RepairSource`."""
 
     def __init__(self, turn: Turn[Group], groups: Mapping[GroupId, Group], bodies: Bodies) -> None:
         self._turn = turn
         self._groups = groups
         self._bodies = bodies
         bodies.on_wanted = self._on_wanted
-        self.on_lost: Callable[[GroupId, BodyFile, Blocks], None] = lambda *_: None
-        self.deadline = FOREVER
+        self._probes = BodyProbes(bodies, lambda: turn.port.now(), self._retry_now)
+        self._surveys: deque[tuple[GroupId, BodyFile, Callable[[Survey], None]]] = deque()
+        self._retry_at = 0.0
+        """No retry begins before this time."""
+        self._due_at = FOREVER
         self.repaired = 0
         self._attempt: Attempt | None = None
         self._silent: set[NodeId] = set()
-        """The peers that have not responded since a request timed out. They are asked last."""
+        """The peers that have not responded since a request timed out. They are asked last,
+        and only in retries and surveys while another peer responds."""
         self._patience = 1
         self._serving = 0
 
@@ -69,24 +84,67 @@ class BodyRepair:
     def _timeout_s(self) -> float:
         return 2 * self._turn.settings.election_timeout_max_s
 
+    @property
+    def deadline(self) -> float:
+        return min(self._due_at, self._probes.deadline)
+
+    def is_wanted(self, group: GroupId, file: BodyFile) -> bool:
+        bodies = self._bodies
+        return file.number in bodies.wanted.get(group, ()) and not bodies.is_unwritten(group, file)
+
+    def is_stuck(self, group: GroupId, file: BodyFile) -> bool:
+        if not self.is_wanted(group, file):
+            return False
+        failed = self._bodies.wanted[group][file.number].attempts > 0
+        return failed or not self._bodies.may_copy(group)
+
+    def survey(self, group: GroupId, file: BodyFile, done: Callable[[Survey], None]) -> None:
+        self._surveys.append((group, file, done))
+        self._on_wanted()
+
+    def _retry_now(self, group: GroupId, wanted: Wanted) -> None:
+        files = self._bodies.wanted.get(group, {})
+        if wanted.file.number in files:
+            files[wanted.file.number] = files.pop(wanted.file.number)
+            wanted.retry_at = 0.0
+            self._on_wanted()
+
+    def _retry_all(self) -> None:
+        for files in self._bodies.wanted.values():
+            for wanted in files.values():
+                wanted.retry_at = 0.0
+        self._on_wanted()
+
     def _on_wanted(self) -> None:
         if self._attempt is None:
-            self.deadline = self._turn.port.now()
+            self._due_at = self._turn.port.now()
 
     def on_deadline(self) -> None:
+        now = self._turn.port.now()
+        if now >= self._probes.deadline:
+            self._probes.on_deadline()
+        if now < self._due_at:
+            return
         attempt = self._attempt
         if attempt is None:
             self._begin()
         else:
             self._silent.add(attempt.peers[0])
-            attempt.uncertain = True
+            attempt.unheard[attempt.peers[0]] = None
             self._request(attempt, attempt.wanted.file.count)
 
     def _begin(self) -> None:
         bodies, now = self._bodies, self._turn.port.now()
-        self.deadline = FOREVER
+        self._due_at = FOREVER
+        while self._surveys:
+            number, file, done = self._surveys.popleft()
+            if number in self._groups:
+                wanted = bodies.wanted.get(number, {}).get(file.number, Wanted(file))
+                self._start(Attempt(number, wanted, self._peers(number), done=done))
+                return
+            done(Survey([None] * file.count, (self._turn.port.node,)))
         if bodies.unwritten_bytes > self._turn.settings.unwritten_bytes // 4:
-            self.deadline = now + self._turn.settings.heartbeat_s
+            self._due_at = now + self._turn.settings.heartbeat_s
             return
         found = self._next(now)
         if found is None:
@@ -94,11 +152,24 @@ class BodyRepair:
                 self._silent, self._patience = set(), 1
             return
         number, wanted = found
-        group, file = self._groups[number], wanted.file
+        attempt = Attempt(number, wanted, self._peers(number))
+        responsive = [node for node in attempt.peers if node not in self._silent]
+        if responsive and not wanted.retry_at:
+            attempt.unheard = dict.fromkeys(attempt.peers[len(responsive) :])
+            attempt.peers = responsive
+        self._start(attempt)
+
+    def _peers(self, number: GroupId) -> list[NodeId]:
+        group = self._groups[number]
         peers = [node for node in group.members if node != group.node]
-        peers.sort(key=lambda node: (node in self._silent, node == group.leader))
-        self._attempt, self.deadline = Attempt(number, wanted, peers), FOREVER
-        bodies.read(number, file, 0, file.count, partial(self._on_own_copy, self._attempt))
+        return sorted(peers, key=lambda node: (node in self._silent, node == group.leader))
+
+    def _start(self, attempt: Attempt) -> None:
+        self._attempt = attempt
+        self._due_at = FOREVER
+        file = attempt.wanted.file
+        attempt.wanted.retry_at = self._turn.port.now() + self._timeout_s
+        self._bodies.read(attempt.group, file, 0, file.count, partial(self._on_own_copy, attempt))
 
     def _next(self, now: float) -> tuple[GroupId, Wanted] | None:
         """Choose a file, in the groups that this node leads first: consumers may wait for it.
@@ -108,7 +179,7 @@ class BodyRepair:
         bodies, retries = self._bodies, []
         for number in sorted(bodies.wanted, key=lambda number: not self._leads(number)):
             if not bodies.may_copy(number):
-                self.deadline = now + self._timeout_s
+                self._due_at = now + self._timeout_s
                 continue
             files, unneeded, found = bodies.wanted[number], [], None
             for wanted in reversed(files.values()):
@@ -128,8 +199,8 @@ class BodyRepair:
             if found is not None:
                 return found
         found = min(retries, key=lambda retry: retry[1].retry_at, default=None)
-        if found is not None and now < found[1].retry_at:
-            self.deadline = min(self.deadline, found[1].retry_at)
+        if found is not None and now < (retry_at := max(found[1].retry_at, self._retry_at)):
+            self._due_at = min(self._due_at, retry_at)
             return None
         return found
 
@@ -154,17 +225,26 @@ class BodyRepair:
         first = attempt.first = blocks.index(None, start)
         stop = file.stop(first, self._turn.settings.repair_bytes)
         port.send(attempt.peers[0], FetchBlocks(attempt.group, file, first, stop))
-        self.deadline = port.now() + self._patience * self._timeout_s
+        self._due_at = port.now() + self._patience * self._timeout_s
 
     def on_fetched(self, sender: NodeId, message: BlocksFetched) -> None:
-        attempt, was_silent = self._attempt, sender in self._silent
-        self._silent.discard(sender)
+        attempt = self._attempt
+        was_silent = sender in self._silent
+        if was_silent:
+            self._silent.discard(sender)
+            self._retry_all()
+        if message.first == REPAIRED:
+            wanted = self._bodies.wanted.get(message.group, {}).get(message.number)
+            if wanted is not None:
+                self._retry_now(message.group, wanted)
+            return
         if attempt is None or not attempt.expects(sender, message):
             if was_silent:  # its link or disk is slow, and would never meet the same timeout
                 self._patience = min(2 * self._patience, PATIENCE_MAX)
             return
         file, first = attempt.wanted.file, attempt.first
-        attempt.uncertain |= message.behind
+        if message.behind:
+            attempt.unheard[sender] = None
         attempt.exists |= bool(message.blocks)
         for block, data in zip(range(first, file.count), message.blocks, strict=False):
             if data is not None and file.is_intact(block, data):
@@ -173,31 +253,44 @@ class BodyRepair:
 
     def _finish(self, attempt: Attempt) -> None:
         wanted, now = attempt.wanted, self._turn.port.now()
-        self._attempt, self.deadline = None, now
-        if not self._bodies.is_live(attempt.group, wanted.file):
-            return
-        wanted.nowhere = not attempt.exists and (wanted.nowhere or not attempt.uncertain)
-        intact = [block for block in attempt.blocks if block is not None]
-        if len(intact) == wanted.file.count:
-            self.repaired += 1
-            self._bodies.write(attempt.group, wanted.file, b"".join(intact))
-            return
-        wanted.retry_at = now + self._timeout_s
-        wanted.failures = wanted.failures + 1 if attempt.exists and not attempt.uncertain else 0
-        # An entry of an earlier leader may replace the file with an intact one.
-        group = self._groups[attempt.group]
-        if wanted.failures >= FAILURES_MAX and group.replica.applied >= group.first_of_term:
-            self.on_lost(attempt.group, wanted.file, attempt.blocks)
+        self._attempt, self._due_at = None, now
+        if self._bodies.is_live(attempt.group, wanted.file):
+            wanted.nowhere = not attempt.exists and (wanted.nowhere or not attempt.unheard)
+            if None in attempt.blocks:
+                self._on_failed(attempt)
+            elif attempt.done is None or self._bodies.may_copy(attempt.group):
+                self._store(attempt)
+        if attempt.done is not None:
+            attempt.done(Survey(attempt.blocks, tuple(attempt.unheard)))
+
+    def _store(self, attempt: Attempt) -> None:
+        file = attempt.wanted.file
+        self.repaired += 1
+        self._bodies.write(attempt.group, file, b"".join(block or b"" for block in attempt.blocks))
+        if attempt.wanted.attempts:
+            announcement = BlocksFetched(attempt.group, file.number, REPAIRED, (), False)
+            for peer in self._peers(attempt.group):
+                self._turn.port.send(peer, announcement)
+
+    def _on_failed(self, attempt: Attempt) -> None:
+        wanted = attempt.wanted
+        file = wanted.file
+        self._retry_at = self._turn.port.now() + self._timeout_s
+        # Compaction leaves empty blocks, which show nothing.
+        lacking = lacking_blocks(attempt.blocks)
+        probed = next((n for n in lacking if file.offset(n + 1) > file.offset(n)), None)
+        if probed is not None:
+            self._probes.watch(attempt.group, file.number, probed)
         wanted.attempts += 1
-        if wanted.attempts == FAILURES_MAX and not wanted.failures:
+        if wanted.attempts == WARNING_ATTEMPTS:
             self._warn_stalled(attempt)
 
     def _warn_stalled(self, attempt: Attempt) -> None:
         file = attempt.wanted.file
-        if attempt.uncertain:
+        if attempt.unheard:
             advice = "Start the members that are down, or replace their data directories"
         else:
-            advice = "Put it back, or create an empty file of that name to give up its messages"
+            advice = "Put it back, or give up its messages with 'coterie queue lost --give-up'"
         self._turn.port.warn(
             "body file unavailable",
             f"no member that responds can repair bodies/{attempt.group}-{file.number}-{file.size}"

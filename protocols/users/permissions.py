@@ -117,6 +117,8 @@ PERMISSIONS: dict[type[Any], Permission] = {
     queue.WatchCondition: READ_QUEUE,
     queue.Peek: READ_QUEUE,
     queue.GetStats: Permission(QUEUE, READ, lambda query: (query.prefix,) if query.exact else ()),
+    queue.ListLostBodies: ADMIN,
+    queue.GiveUpBodies: ADMIN,
     mesi.Set: WRITE_CACHE,
     mesi.WriteBack: WRITE_CACHE,
     mesi.Add: WRITE_CACHE,

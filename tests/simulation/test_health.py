@@ -328,7 +328,6 @@ def test_a_damaged_file_on_one_disk_is_unhealthy():
     file = cluster.add_body_file(holders=())
     cluster.until_healthy()
     name = cluster.leader(0)
-    cluster.raft(name).repair.on_lost = lambda *_: None
     cluster.raft(name).bodies.write(0, file, b"bodice")
     cluster.until(lambda: all(cluster.health(other) for other in cluster.others(name)))
 

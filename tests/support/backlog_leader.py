@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from coterie.protocols.body_files import Blocks, BodyFile, OnBlocks
+from coterie.protocols.body_files import Blocks, BodyFile, OnBlocks, Survey
 from coterie.protocols.plugin import Failure, Message
 from coterie.protocols.queue.messages import (
     ACK,
@@ -24,7 +24,7 @@ BODIES = [b"%04d" % number * 250 for number in range(40)]
 
 
 class Leader(Harness):
-    """Also its own `BodySource`. Reads wait in `reads` until `finish_reads`."""
+    """Also its own `BodySource` and `RepairSource`. Reads wait in `reads` until `finish_reads`."""
 
     def __init__(self, memory_bytes: int = 1 << 20) -> None:
         super().__init__(memory_bytes=memory_bytes)
@@ -34,11 +34,15 @@ class Leader(Harness):
         self.bytes_read = 0
         self.damaged: set[int] = set()
         """Blocks, of any file."""
+        self.repair_fails = True
+        self.unheard: tuple[str, ...] = ()
+        self.known = 0
+        """The last token that the test's consumer has seen."""
         self.sent: list[tuple[str, Message]] = []
         self.port.send = lambda to, message: self.sent.append((to, message))  # type: ignore[method-assign]
         self.plugin.quotas.resident_bytes = 8 * KIB
         self.plugin.spill_settings = SpillSettings(block_bytes=4_000)
-        self.plugin.attach(self, lambda: None)
+        self.plugin.attach(self, self, lambda: None)
         self.elect()
         self.declare("q", "short")
 
@@ -61,6 +65,15 @@ class Leader(Harness):
 
     def admit_compaction(self, group, size):
         return True
+
+    def is_wanted(self, group: int, file: BodyFile) -> bool:
+        return bool(self.damaged)
+
+    def is_stuck(self, group: int, file: BodyFile) -> bool:
+        return bool(self.damaged) and self.repair_fails
+
+    def survey(self, group: int, file: BodyFile, done: Callable[[Survey], None]) -> None:
+        self.read(group, file, 0, file.count, lambda blocks: done(Survey(blocks, self.unheard)))
 
     def pin(self, group: int, files: Iterable[BodyFile]) -> Callable[[], None]:
         raise NotImplementedError

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from coterie.protocols.body_files import BodyFile, FileName, Ledger
+from coterie.protocols.body_files import BodyFile, FileName, Ledger, Survey, lacking_blocks
 from coterie.protocols.plugin import Moment, Result
 from coterie.protocols.raft.messages import FetchBlocks
 from coterie.protocols.raft.settings import Settings
@@ -51,10 +51,9 @@ class Filing(Notes):
 
 
 class Cluster(RaftCluster):
-    """n1 leads both groups. `lost` has what the nodes have given up."""
+    """n1 leads both groups."""
 
     def __init__(self, nodes: int = 3, **options: Any) -> None:
-        self.lost: list[tuple[str, int, list[bool]]] = []
         super().__init__(nodes, groups=2, settings=SETTINGS, machine=Filing, **options)
         self.nodes["n1"].turn.promotable = lambda *_: False
         for group in (0, GROUP):
@@ -62,12 +61,13 @@ class Cluster(RaftCluster):
         self.advance(0.01)
         assert self.leaders(GROUP) == ["n1"]
 
-    def boot(self, name: str, client_endpoint: str = "") -> Any:
-        raft = super().boot(name, client_endpoint)
-        raft.repair.on_lost = lambda _, file, blocks: self.lost.append(
-            (name, file.number, [block is None for block in blocks])
-        )
-        return raft
+    def survey(self, number: int) -> tuple[tuple[int, ...], tuple[str, ...]]:
+        """The blocks that n1 finds nowhere, and the members that it has not heard."""
+        surveys: list[Survey] = []
+        self.nodes["n1"].repair.survey(GROUP, self.file(number), surveys.append)
+        self.advance(3)
+        [survey] = surveys
+        return lacking_blocks(survey.blocks), survey.unheard
 
     def apply(self, *texts: str) -> list[int]:
         """Apply notes on all reachable nodes, and return their operation numbers."""

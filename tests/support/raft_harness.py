@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from coterie.protocols.body_files import FileName, FileTask, ReadFile, WriteFile
+from coterie.protocols.body_files import FileName, FileTask, ReadFile, ReadRanges, WriteFile
 from coterie.protocols.commands import CommandCodec, Window
 from coterie.protocols.plugin import (
     Command,
@@ -571,6 +571,9 @@ class RaftCluster:
             result = sum(map(len, disk.bodies.values())) + len(task.data) <= disk.body_room
             if result:
                 disk.bodies[task.name] = task.data
+        elif isinstance(task, ReadRanges):
+            data = disk.bodies.get(task.name, b"")
+            result = [data[offset : offset + length] for offset, length in task.ranges]
         elif isinstance(task, ReadFile):
             if task.name in disk.bodies:
                 result = disk.bodies[task.name][task.offset : task.offset + task.length]

@@ -12,6 +12,7 @@ import pytest
 
 import coterie
 
+from support.clusters import new_cluster
 from support.fixtures import module_client  # noqa: F401
 from support.processes import DEADLINE_S, clean_environment, until
 
@@ -119,6 +120,35 @@ def test_lines_are_put_as_they_come(
     assert [seen.body for seen in client.queue(name).peek(9)] == [
         b"one", b"two", b"three", b"", b"last",
     ]  # fmt: skip
+
+
+def test_lost_gives_up_bodies_only_on_confirmation(queue: Command) -> None:
+    with new_cluster() as cluster, cluster.client() as client:
+        lost = ("lost", "--endpoints", ",".join(cluster.endpoints))
+        assert json.loads(queue(*lost, "--json").stdout) == []
+        jobs = client.queue("jobs", max_deliveries=1)
+        for _ in range(7):
+            jobs.put_many([bytes(10_000)] * 100)
+
+        def copies() -> list[Path]:
+            return list(cluster.data_dir.glob("node*/bodies/*.bodies"))
+
+        until(lambda: len(copies()) == 3, "a body file on each node")
+        (name,) = {copy.name for copy in copies()}
+        for copy in copies():
+            copy.unlink()
+        jobs.get(timeout=DEADLINE_S).ack()
+        count = 699 - jobs.qsize()
+        listing = [{"file": name, "queues": {"jobs": count}}]
+        assert queue(*lost, "--give-up", sent=b"y\n").returncode == 64
+        assert queue(*lost, "--give-up", "--yes", "typo").returncode == 1
+        assert json.loads(queue(*lost, "--json").stdout) == listing
+        assert queue(*lost, "--give-up", "--yes", name).returncode == 0
+        with jobs.consume(lambda message: None):
+            until(lambda: jobs.stats()["dead"] == count, "the dead letters")
+            until(lambda: jobs.stats()["acked"] == 700 - count, "the other messages")
+        assert json.loads(queue(*lost, "--json").stdout) == []
+        assert int(queue("purge", *lost[1:], "jobs", "--dead").stdout) == count
 
 
 def test_peek_stats_purge_and_redrive_report_their_results(

@@ -98,6 +98,9 @@ def test_a_click_redrives_pauses_and_purges(page, visit, client):
     page.confirm("Resume")
     page.shows("idle")
     assert [queue.stats()[key] for key in ("ready", "dead", "paused")] == [0, 1, False]
+    page.confirm("Delete dead letters")
+    page.shows("Deleted 1 dead letter.", "#outcome")
+    assert queue.stats()["dead"] == 0
 
 
 def test_a_read_only_user_cannot_purge(page, visit, client, http):

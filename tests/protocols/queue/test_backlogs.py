@@ -9,7 +9,7 @@ import pytest
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Failure
 from coterie.protocols.queue import dispatcher
-from coterie.protocols.queue.deliveries import LOST, RETRY_S
+from coterie.protocols.queue.deliveries import RETRY_S
 from coterie.protocols.queue.messages import (
     NACK,
     ROOM,
@@ -128,20 +128,6 @@ def test_a_read_of_an_earlier_term_sends_nothing(env: Leader) -> None:
     assert env.received() == BODIES[:1]
 
 
-def test_the_messages_of_a_lost_block_become_dead_letters(env: Leader) -> None:
-    env.damaged = {1}
-    come(env, credit=40, waiting=40)
-    env.finish_reads()
-    (file,) = env.table.shared.files.ledger.live.values()
-    env.plugin.on_lost(1, file, env.blocks(file))
-    env.rest()
-    env.damaged = set()
-    env.wait(2 * RETRY_S)
-    assert env.received() == BODIES[:4] + BODIES[8:]
-    (dead,) = env.request(Peek("q", 9, dead=True))
-    assert [(one.body, one.reason) for one in dead.messages] == [(b"", LOST)] * 4
-
-
 def test_a_peek_waits_for_the_disk(env: Leader) -> None:
     env.send(Peek("q", 6), Peek("short", 1))
     env.turn()
@@ -252,7 +238,7 @@ def test_nacks_with_a_delay_do_not_move_a_backlog_into_memory(
 
 
 @pytest.mark.parametrize("backlog", [False, True])
-def test_a_queue_that_only_redelivers_serves_the_suspects_ahead_of_its_backlog(
+def test_a_queue_that_only_redelivers_serves_the_suspects_even_behind_its_backlog(
     monkeypatch: pytest.MonkeyPatch, backlog: bool
 ) -> None:
     env = Leader()

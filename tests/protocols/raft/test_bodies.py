@@ -6,7 +6,7 @@ import struct
 
 import pytest
 
-from coterie.protocols.body_files import BodyFile, Ledger, WriteFile
+from coterie.protocols.body_files import BodyFile, FileName, Ledger, WriteFile
 from coterie.protocols.errors import Code
 from coterie.protocols.raft.bodies import REMOVALS_MAX
 from coterie.protocols.raft.group import FOREVER
@@ -224,7 +224,7 @@ def test_a_file_is_pieced_together_from_damaged_copies(cluster: Cluster) -> None
         cluster.damage(name, number, *blocks)
     assert [block is None for block in cluster.read_file("n1", number)] == [True, True, False, True]
     cluster.advance(3)
-    assert all(cluster.is_intact(name, number) for name in cluster.names) and not cluster.lost
+    assert all(cluster.is_intact(name, number) for name in cluster.names)
 
 
 def test_a_block_that_was_damaged_on_the_way_is_refused(cluster: Cluster) -> None:
@@ -238,18 +238,18 @@ def test_a_block_that_was_damaged_on_the_way_is_refused(cluster: Cluster) -> Non
     assert cluster.is_intact("n1", number)
 
 
-def test_a_block_is_given_up_only_once_every_member_has_said_it_lacks_it(cluster: Cluster) -> None:
+def test_a_block_is_lost_only_once_every_member_has_said_it_lacks_it(cluster: Cluster) -> None:
     [number] = cluster.create()
     for name in cluster.names:
         cluster.damage(name, number, 2)
     cluster.crash("n3")
     cluster.read_file("n1", number)
     cluster.advance(10)
-    assert not cluster.lost
+    assert cluster.survey(number) == ((2,), ("n3",))
     assert "Start the members that are down" in cluster.ports["n1"].warnings[-1][1]
     cluster.restart("n3")
     cluster.advance(10)
-    assert ("n1", number, [False, False, True, False]) in cluster.lost
+    assert cluster.survey(number) == ((2,), ())
 
 
 def test_a_member_that_has_yet_to_create_the_file_is_waited_for(cluster: Cluster) -> None:
@@ -258,26 +258,57 @@ def test_a_member_that_has_yet_to_create_the_file_is_waited_for(cluster: Cluster
     for name in ("n1", "n2"):
         cluster.damage(name, number, 2)
     cluster.read_file("n1", number)
-    cluster.advance(10)
+    assert cluster.survey(number) == ((2,), ("n3",))
     cluster.cut = lambda _: False
     cluster.advance(3)
-    assert cluster.is_intact("n1", number) and not cluster.lost
+    assert cluster.is_intact("n1", number)
 
 
-def test_a_new_leader_gives_up_nothing_before_it_has_applied_its_log(cluster: Cluster) -> None:
-    """The others have deleted the file, because an entry has compacted or drained it."""
-    [number] = cluster.create()
-    cluster.compact("n1", GROUP)
-    cluster.remove(number)
-    for name in ("n2", "n3"):
-        cluster.compact(name, GROUP)
-    cluster.damage("n1", number, 2)
-    cluster.cut = lambda packet: type(packet.message) is AppendEntries
-    cluster.restart_and_elect("n1")
-    cluster.read_file("n1", number)
-    cluster.advance(5)
-    assert cluster.files("n2") == cluster.files("n3") == []
-    assert cluster.leaders(GROUP) == ["n1"] and not cluster.lost
+def lose_many(cluster: Cluster) -> dict[FileName, bytes]:
+    """Delete many files on every node, and return them."""
+    numbers = cluster.create(30)
+    copies = dict(cluster.disks["n1"].bodies)
+    for disk in cluster.disks.values():
+        disk.bodies.clear()
+    for number in numbers:
+        cluster.read_file("n1", number)
+    return copies
+
+
+@pytest.mark.parametrize("down", [False, True])
+@pytest.mark.parametrize("name", ["n1", "n2"])
+def test_one_of_many_missing_files_is_noticed_soon_after_a_slow_copy(
+    cluster: Cluster, name: str, down: bool
+) -> None:
+    if down:
+        cluster.crash("n3")
+    copies = lose_many(cluster)
+    cluster.advance(2)
+    for file in list(copies)[::10]:
+        for length in range(0, FILE + 1, BLOCK):
+            cluster.advance(0.4)
+            cluster.disks[name].bodies[file] = copies[file][:length]
+        cluster.advance(2.5)
+        assert not cluster.nodes["n1"].repair.is_wanted(GROUP, cluster.file(file.number))
+
+
+def test_a_member_that_returns_is_asked_for_every_missing_file(cluster: Cluster) -> None:
+    copies = lose_many(cluster)
+    cluster.cut = lambda packet: is_repair(packet) and packet.to == "n3"
+    cluster.advance(3)
+    cluster.disks["n3"].bodies.update(list(copies.items())[::10])
+    cluster.cut = lambda _: False
+    cluster.advance(2.5)
+    assert len(cluster.files("n1")) == 3
+
+
+def test_retries_do_not_grow_with_the_number_of_missing_files(cluster: Cluster) -> None:
+    lose_many(cluster)
+    cluster.advance(2)
+    packets: list[Packet] = []
+    cluster.cut = lambda packet: bool(packets.append(packet))
+    cluster.advance(3)
+    assert 0 < sum(is_repair(one) and one.sender == "n1" for one in packets) <= 12
 
 
 def test_a_file_that_no_member_has_is_not_given_up(cluster: Cluster) -> None:
@@ -285,7 +316,7 @@ def test_a_file_that_no_member_has_is_not_given_up(cluster: Cluster) -> None:
     copies = [disk.bodies.pop(named(number)) for disk in cluster.disks.values()]
     assert cluster.read_file("n1", number) is None
     cluster.advance(10)
-    assert not cluster.lost and "Put it back" in cluster.ports["n1"].warnings[-1][1]
+    assert "coterie queue lost" in cluster.ports["n1"].warnings[-1][1]
     cluster.disks["n3"].bodies[named(number)] = copies[0]
     cluster.advance(3)
     assert all(cluster.is_intact(name, number) for name in cluster.names)

@@ -7,9 +7,10 @@ from typing import Any
 
 from .....nodes.engine.engine import Engine
 from .....protocols.placement.ring import partition_of
-from .....protocols.queue.messages import QueueSettings
+from .....protocols.queue.messages import LostFile, QueueSettings
 from .....protocols.queue.queue import Queue
 from .....protocols.queue.records import Record as Message
+from .....protocols.queue.records import SealedRow
 from .....protocols.scopes import scoped
 from ...histories.history import Outcome, Record, Value
 from ...histories.queues import check_queue
@@ -54,6 +55,19 @@ def _describe(queue: Queue) -> str:
     return f"{queue.name} has {queue.store.length} waiting and {len(leased)} leased {leased[:5]}"
 
 
+def _ids_in(queue: Queue, lost: LostFile) -> list[str]:
+    store = queue.store
+    uses = store.shared.files.uses
+    rows = [*store.fresh_rows(), *((record.id, record.row) for record in store.records())]
+    return [
+        str(message)
+        for message, row in rows
+        if type(row) is SealedRow
+        and uses[row.file].file.number == lost.number
+        and row.block in lost.blocks
+    ]
+
+
 class QueueChecker(Checker):
     def __init__(
         self,
@@ -75,6 +89,10 @@ class QueueChecker(Checker):
         self.resting: dict[SimulatedClient, bool] = {}
         """Whether a client's consumer is taking a break with messages in its prefetch buffer."""
         self.bodies = 0
+        self.discarding: set[str] = set()
+        """The queues whose dead letters an operator may have discarded."""
+        self._given_up: dict[str, set[str]] = {name: set() for name in self.names}
+        """By queue: the ids of the messages that an operator has agreed to lose."""
 
     @property
     def now_us(self) -> int:
@@ -88,6 +106,22 @@ class QueueChecker(Checker):
         note = PendingOperation(process, action, self.now_us, **arguments)
         self.notes[queue].append(note)
         return note
+
+    def allow_loss(self, lost: LostFile) -> None:
+        """Excuse the messages in these blocks, but only of the queues that were listed."""
+        for name, _ in lost.queues:
+            for engine in engines_of(self.nodes):
+                if (queue := self._queue(engine, name)) is not None:
+                    self._given_up[name].update(_ids_in(queue, lost))
+
+    def _excused(self, name: str) -> list[Value]:
+        """The unacknowledged bodies that an operator may have removed."""
+        notes = self.notes[name]
+        acked = {n.arguments["body"] for n in notes if n.action == "ack" and n.outcome == "done"}
+        removed = [n for n in notes if n.action == "put" and n.result in self._given_up[name]]
+        if name in self.discarding:
+            removed += [n for n in notes if n.action == "reject" and n.outcome != "refused"]
+        return [n.arguments["body"] for n in removed if n.arguments["body"] not in acked]
 
     def left(self) -> list[str]:
         """The queues that hold anything but dead letters and the long jobs of crashed workers."""
@@ -153,9 +187,13 @@ class QueueChecker(Checker):
                     kept = (*queue.store.dead.values(), *self._abandoned(queue))
                     group = self._group(name)
                     table = engine.replicas[group].machines["queue"]
-                    remaining = [body_of(self.nodes, group, table, held).decode() for held in kept]
+                    remaining = [
+                        body_of(self.nodes, group, table, held).decode()
+                        for held in kept
+                        if str(held.id) not in self._given_up[name]
+                    ]
             end = self.note(name, "the end", "remaining")
-            end.end(self.now_us, "done", remaining)
+            end.end(self.now_us, "done", remaining + self._excused(name))
             records = [note.record(number, name) for number, note in enumerate(self.notes[name])]
             verdict = check_queue(records)
             for violation in verdict.violations:

@@ -40,6 +40,7 @@ from ..client import SimulatedClient
 from ..mix import LONG_LEASE_US
 from ..scenario import Scenario
 from .base import Workload, may_have_happened
+from .queue_operator import QueueOperator
 
 VERBS = {ACK: "ack", NACK: "nack", RELEASE: "release", REJECTED: "reject"}
 
@@ -83,6 +84,10 @@ class QueueWorkload(Workload):
         self.client.running += len(more)
         for chain in (self._get, *more):
             self.client.later(chain)
+        scenario = self.client.scenario
+        if scenario.stream("queue operators").random() < 0.5 and not scenario.options.strict:
+            source = scenario.stream(f"queue operator {self.client.name}")
+            QueueOperator(self.client, source, self.checker).schedule()
 
     def _submit(self, request: QueueRequest, future: Any) -> None:
         request.future = future

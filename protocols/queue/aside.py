@@ -1,0 +1,71 @@
+"""The ready messages of one queue that leases have passed over, because their block is unreadable.
+
+This is replicated state (cluster version 4). A batch leaves `Fresh` whole, so a missing backlog
+takes no more memory than an intact one. A record stays in `waiting` and loses only its rank, so
+its ttl runs on and the rest of its group stays behind it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import msgspec
+
+from .records import Record, SealedRow
+from .sealed import SealedBatch
+
+
+class AsideBlock(msgspec.Struct, gc=False):
+    """The messages of one block: (priority, batch) pairs, and the ids of records."""
+
+    batches: list[tuple[int, SealedBatch]] = []
+    ids: dict[int, None] = {}
+
+
+class Aside:
+    """`files` is indexed by file and block. `fresh_count` is the number of messages in batches."""
+
+    __slots__ = ("files", "fresh_count")
+
+    def __init__(self) -> None:
+        self.files: dict[int, dict[int, AsideBlock]] = {}
+        self.fresh_count = 0
+
+    def add_batch(self, priority: int, batch: SealedBatch) -> None:
+        self._block(batch).batches.append((priority, batch))
+        self.fresh_count += batch.count
+
+    def add_record(self, record: Record) -> None:
+        assert type(record.row) is SealedRow
+        self._block(record.row).ids[record.id] = None
+
+    def discard_record(self, record: Record) -> bool:
+        """Return whether it was here."""
+        row = record.row
+        if type(row) is not SealedRow:
+            return False
+        block = self.files.get(row.file, {}).get(row.block)
+        if block is None or record.id not in block.ids:
+            return False
+        del block.ids[record.id]
+        if not block.ids and not block.batches:
+            self.take(row.file, row.block)
+        return True
+
+    def take(self, file: int, block: int) -> AsideBlock:
+        taken = self.files[file].pop(block)
+        if not self.files[file]:
+            del self.files[file]
+        self.fresh_count -= sum(batch.count for _, batch in taken.batches)
+        return taken
+
+    def blocks(self) -> Iterator[AsideBlock]:
+        for blocks in self.files.values():
+            yield from blocks.values()
+
+    def batches(self) -> Iterator[tuple[int, SealedBatch]]:
+        for block in self.blocks():
+            yield from block.batches
+
+    def _block(self, address: SealedRow | SealedBatch) -> AsideBlock:
+        return self.files.setdefault(address.file, {}).setdefault(address.block, AsideBlock())
