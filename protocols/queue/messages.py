@@ -80,7 +80,8 @@ class Declare(Operation, frozen=True, tag=0):
 @since(4, "dead_retention_us")
 class Configure(Operation, frozen=True, tag=1):
     """Replace a queue's settings, and pause or resume delivery; None leaves a value unchanged.
-    `before` makes `settings` a compare-and-set. Returns `Declared` or NO_QUEUE."""
+    `before` makes `settings` a compare-and-set, and the retention changes only if they are then in
+    force. Returns `Declared` or NO_QUEUE."""
 
     queue: str
     settings: QueueSettings | None = None

@@ -146,7 +146,7 @@ class QueueTable:
             return NO_QUEUE
         if operation.settings is not None and operation.before in (None, queue.settings):
             queue.settings = operation.settings
-        if operation.dead_retention_us is not None:
+        if operation.dead_retention_us is not None and operation.settings in (None, queue.settings):
             queue.store.set_dead_retention(operation.dead_retention_us)
         if operation.paused is not None:
             queue.paused = operation.paused

@@ -46,8 +46,8 @@ NEVER_REFUSED = {
 }
 """These succeed whatever the state. `Withdraw` also reports a deadlock."""
 
-NEVER_LOGGED = {mesi.WriteBack}
-"""The home logs a `Set` or a `Cas` in its place."""
+NEVER_LOGGED = {mesi.WriteBack, queue.GiveUpBodies}
+"""The leader logs a `Set`, a `Cas` or a `Compact` in their place."""
 
 
 def one_of(*values):
@@ -113,6 +113,7 @@ FIELDS = {
     "user": any_user, "rules": any_rules,
     "id": lambda world: world.random.choice([0, *world.replica.machines["_users"].by_id]),
     "client_endpoint": any_name, "peer_endpoint": any_name, "publish_endpoint": any_name,
+    (queue.Configure, "dead_retention_us"): one_of(None, 0, SECOND),
     (queue.Put, "rows"): several(any_row, 4),
     (queue.Settle, "rows"): several(any_settlement, 1),
     (queue.SettleOwn, "rows"): several(any_settlement, 1),
