@@ -62,7 +62,7 @@ class SlowLink:
         self.writes += 1
         write = Set("cache", str(self.writes % KEYS), bytes(VALUE_BYTES))
         operator = self.sim.operator
-        operator._leader_hint = self.leader.name
+        operator.leader_hint = self.leader.name
         results = []
         operator.request("mesi", 1, write, results.append, operator.log_time_us(1) + 5_000_000)
         self.run(seconds)

@@ -1,7 +1,7 @@
 """The simulated nodes and their supervisor, which does what a node's error message advises.
 
 A stopped node is restarted. A node that rejects its disk gets an empty one; that is a violation
-unless a fault damaged the disk. A full disk is cleared after a while.
+unless a fault damaged the disk. A `disk_full` fault is cleared after a while.
 """
 
 from __future__ import annotations

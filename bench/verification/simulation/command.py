@@ -20,6 +20,7 @@ from rich.progress import track
 
 from ....clients.cli.values import Seconds
 from ....nodes.system import processor_s
+from .mix import TAKEN_DISKS
 from .paths import PATHS
 from .scenario import Options
 from .simulator import KINDS, Failed, Simulation, Summary
@@ -66,6 +67,11 @@ def _faults(context: click.Context, parameter: click.Parameter, value: str) -> s
 @click.option(
     "--replace-disks", is_flag=True, help="Also wipe node after node, waiting only for /health."
 )
+@click.option(
+    "--fill-disks",
+    type=click.Choice(list(TAKEN_DISKS)),
+    help="Fill small disks in every run. Another program takes the rest of this many.",
+)
 @click.option("--strict", is_flag=True, help="Only routine events; any error or loss fails a run.")
 @click.option("--one-dead", is_flag=True, help="As --strict, with one of at least five nodes dead.")
 @click.option("--users", is_flag=True, help="Enforce permissions in every run, not only in some.")
@@ -82,6 +88,7 @@ def command(
     groups: int,
     faults: str,
     replace_disks: bool,
+    fill_disks: str | None,
     strict: bool,
     one_dead: bool,
     users: bool,
@@ -107,7 +114,11 @@ def command(
         nodes = max(nodes, 5)
     if strict and (faults or replace_disks or nodes < 3):
         raise click.UsageError("a strict run needs 3 nodes, and no --faults or --replace-disks")
-    options = Options(seconds, nodes, groups, faults, replace_disks, users, strict, one_dead)
+    if fill_disks and (strict or replace_disks or groups == 1):
+        raise click.UsageError("--fill-disks needs 2 groups, and no --strict or --replace-disks")
+    options = Options(
+        seconds, nodes, groups, faults, replace_disks, users, strict, one_dead, fill_disks or ""
+    )
     gc.set_threshold(*GC_THRESHOLDS)
     if seed is not None:
         _run_one(seed, options, trace)

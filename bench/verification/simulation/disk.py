@@ -18,6 +18,8 @@ import errno
 import random
 from typing import Any, Literal, TypeAlias
 
+from .volume import Volume
+
 SECTOR = 512
 
 RESERVE_BYTES = 16 * 1024
@@ -64,7 +66,9 @@ class SimulatedDisk:
         self.ever_damaged = False
         """Stays set, because a node does not read its body files when it starts."""
         self.room: int | None = None
-        """Free bytes; None means unlimited."""
+        """Free bytes while a fault limits this directory, otherwise None."""
+        self.volume: Volume | None = None
+        """None has no limit."""
         self._reserve = RESERVE_BYTES
         self._random = source
         self._files: dict[str, File] = {}
@@ -153,20 +157,29 @@ class SimulatedDisk:
 
     def release_reserve(self) -> None:
         """Free the space reserved for a full disk."""
+        if self.volume is not None:
+            self.volume.release_reserve()
         if self.room is not None:
             self.room, self._reserve = self.room + self._reserve, 0
 
     def restore_reserve(self) -> None:
+        if self.volume is not None:
+            self.volume.restore_reserve()
         self._take_room(RESERVE_BYTES - self._reserve)
         self._reserve = RESERVE_BYTES
 
+    def stored_bytes(self) -> int:
+        return sum(len(file.cache) for file in self._files.values())
+
     def has_room(self, size: int) -> bool:
+        if self.volume is not None and size > self.volume.free:
+            return False
         return self.room is None or size <= self.room
 
     def _take_room(self, size: int) -> None:
+        if not self.has_room(size):
+            raise OSError(errno.ENOSPC, "No space left on device")
         if self.room is not None:
-            if size > self.room:
-                raise OSError(errno.ENOSPC, "No space left on device")
             self.room -= size
 
     def _may_fail(self, call: Call) -> None:
@@ -320,7 +333,7 @@ class SimulatedDisk:
         self._failing[call] = ""
 
     def heal(self) -> None:
-        """Free space and cancel pending errors. Corruption remains."""
+        """Lift `room` and cancel pending errors. Corruption remains, and so does a full volume."""
         self.room = None
         self._failing.clear()
 

@@ -10,6 +10,8 @@ import msgspec
 from ....clients.core.window import WindowSizes
 from ....nodes.server.bulk_output import OutputLimits
 from ....nodes.server.fair_queue import Limits
+from ....nodes.storage.log import SEGMENTS_MAX
+from ....nodes.storage.room import Budget
 from ....protocols.mesi.eviction import Eviction
 from ....protocols.queue.messages import QueueSettings
 from ....protocols.queue.plugin import MEMORY_BYTES
@@ -21,6 +23,11 @@ QUEUES = ("jobs", "mail", "logs")
 
 LONG_LEASE_US = 3_600_000_000
 """Outlasts any run, so that no expiry hides a lease that the client has forgotten."""
+
+BACKLOG_PUT_BYTES = 16 * 1024
+
+TAKEN_DISKS = {"none": 0, "one": 1, "two": 2, "all": 99}
+"""Of how many small disks another program takes the rest."""
 
 ROUND_TRIP_S = 0.03
 """The longest round trip that the default timeouts are used for."""
@@ -192,6 +199,28 @@ def draw_queue_storage(source: random.Random) -> QueueStorage:
             quiet_s=source.choice((0.02, 0.3)),
         ),
     )
+
+
+class SmallDisks(msgspec.Struct, frozen=True):
+    """Disks that a backlog fills within seconds. Another program takes the rest of `taken`."""
+
+    budget: Budget
+    taken: int
+
+    def draw_capacity(self, source: random.Random) -> int:
+        margin = self.budget.log_bytes + self.budget.snapshot_bytes
+        return margin + round(BACKLOG_PUT_BYTES * 36 * 3 ** source.random())
+
+
+def draw_small_disks(source: random.Random, segment_bytes: int, taken: str) -> SmallDisks:
+    """`taken` is a key of `TAKEN_DISKS`, or "" to draw one."""
+    budget = Budget(
+        # A segment is at least as large as a batch, which may have several puts.
+        log_bytes=(SEGMENTS_MAX + 2) * max(segment_bytes, 4 * BACKLOG_PUT_BYTES),
+        snapshot_bytes=16 * BACKLOG_PUT_BYTES,
+        least_bytes=8 * BACKLOG_PUT_BYTES,
+    )
+    return SmallDisks(budget, TAKEN_DISKS[taken or source.choice(list(TAKEN_DISKS))])
 
 
 def draw_queues(source: random.Random, groups: int) -> dict[str, QueueSettings]:

@@ -14,6 +14,7 @@ from ....nodes.access.control import AccessControl
 from ....nodes.engine.assembly import assemble, versions_of
 from ....nodes.engine.engine import Effects, Engine
 from ....nodes.monitoring.health import POLL_S, HealthMonitor
+from ....nodes.monitoring.reasons import disk_full
 from ....nodes.server.receiver import FRAMES_PER_TURN
 from ....nodes.server.turn import LEAVING_POLL_S, TurnRunner
 from ....nodes.storage.bodies import BodyStore
@@ -22,6 +23,8 @@ from ....nodes.storage.maintenance import DiskMaintenance
 from ....nodes.storage.space import SpaceMonitor
 from ....nodes.storage.wal import CorruptLog
 from ....protocols.plugin import CONTROL, Failure, Message, Request, Result
+from ....protocols.queue.plugin import QueuePlugin
+from ....protocols.raft.messages import DiskReport, FilesInUse
 from ....protocols.raft.plugin import Raft
 from ....protocols.records import GroupId, GroupState, Identity, Member, Record, StateRecord
 from ....protocols.users.rules import INITIAL_ADMIN
@@ -29,6 +32,7 @@ from ....protocols.versions import CLUSTER, common_versions
 from .clock import Clock
 from .connections import Connections
 from .disk import SimulatedDisk
+from .housekeeping import Housekeeping
 from .network import Network
 from .scenario import Scenario
 from .scheduler import Scheduler
@@ -36,6 +40,7 @@ from .sockets import SimulatedCodec, SimulatedSockets
 from .storage import LogGone, Storage
 from .store import SimulatedStore, StoreConnection
 from .trace import Trace
+from .violation import Violation
 
 INBOX_FRAMES = 4_000
 TURN_S, FRAME_S = 0.000_05, 0.000_02
@@ -43,6 +48,9 @@ TURN_S, FRAME_S = 0.000_05, 0.000_02
 
 RAN_MAX_S = 0.1
 """A longer gap between turns counts as a pause, not as running time."""
+
+SINCE_VERSION_4 = (DiskReport, FilesInUse)
+"""A released node drops the whole frame that has one of these."""
 
 Screen = Callable[[str, Sequence[Message]], Sequence[Message]]
 """Given the sender and the messages of a frame, returns those that arrive."""
@@ -140,6 +148,10 @@ class SimulatedNode:
     def leaving(self) -> bool:
         return self.up and self._turns.leaving_until is not None
 
+    @property
+    def disk_full(self) -> bool:
+        return self.up and self._space.failure is not None
+
     def leads(self, group: int = CONTROL) -> bool:
         """Whether the node believes that it leads the group."""
         return self.engine is not None and self.engine.log.leader(group)[0] == self.name
@@ -152,7 +164,10 @@ class SimulatedNode:
         """Why `/health` would not return 200; empty if it would."""
         if not self.up or self.paused:
             return [f"{self.name} does not respond"]
-        return [reason.message for reason in self._health.check(self.now())]
+        reasons = self._health.check(self.now())
+        if self.disk_full:
+            reasons.append(disk_full(self.name))
+        return [reason.message for reason in reasons]
 
     # Lifecycle
 
@@ -194,6 +209,8 @@ class SimulatedNode:
         self.engine = engine
         self.host.connections.on_start(self.name)
         cast(Raft, engine.log).detector.connection_age_s = self._connection_age_s
+        if self.version < 4:  # a released node does not report its full disk
+            cast(Any, engine.log).full_disks.set_full = lambda _: None
         if self.scenario.deployment.users:
             trusted = dict.fromkeys(("admin", "operator", "raw"), INITIAL_ADMIN)
             engine.access = AccessControl(
@@ -204,6 +221,10 @@ class SimulatedNode:
                 lambda *_: None,
             )
         self._build_process(engine)
+        if (small := self.scenario.small_disks) is not None:
+            quotas = next(one for one in plugins if isinstance(one, QueuePlugin)).quotas
+            bodies = cast(Raft, engine.log).bodies
+            Housekeeping(small.budget, storage, self._space, quotas, bodies).begin()
         self.trace.note("start", self.name, f"incarnation {storage.disk.incarnation}")
         self.last_contact, self.led_since_s = {}, {}
         with contextlib.suppress(ProcessEnded):
@@ -332,6 +353,8 @@ class SimulatedNode:
         ours = self.engine.identity.cluster
         if cluster and ours and cluster != ours:
             return frame  # it is reported, not delivered
+        if self.version < 4 and any(type(one) in SINCE_VERSION_4 for one in frame.messages):
+            raise Violation(f"{self.name} is too old to decode a message from {frame.sender}")
         self.last_contact[frame.sender] = self.ran_s
         if self.rolled_back and self._screen is not None:
             messages = self._screen(frame.sender, frame.messages)

@@ -25,6 +25,11 @@ PATHS = {
     "torn_write": "a node lost power in the middle of a write",
     "corruption": "a node refused its damaged disk",
     "disk_full": "a node refused writes because its disk was full",
+    "disk_limit": "a backlog grew until the size of a disk refused a put",
+    "copy_waited_for_room": "a replica put off copying body files that would not fit",
+    "disk_report": "a node learned that a peer's disk was full",
+    "purge_with_full_minority": "a purge alone healed a full minority of a partition's disks",
+    "purge_with_full_majority": "a purge alone healed a partition that had no majority with room",
     "request_waited": "a request waited for its share of a turn",
     "overload_refusal": "an overloaded node refused a request",
     "held_calls": "a client held calls back because its window was full",
@@ -121,6 +126,10 @@ class NodePaths:
             uses = table.shared.files.uses if table is not None else {}
             if any(use.file.number != number for number, use in uses.items()):
                 yield "body_compaction"
+        if any(raft.bodies.lacking_room(group) for group in raft.groups):
+            yield "copy_waited_for_room"
+        if raft.full_disks.peers:
+            yield "disk_report"
         if raft.repair.repaired:
             yield "body_repair"
         sessions: Any = engine._plugins["session"]

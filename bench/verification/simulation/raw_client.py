@@ -31,7 +31,7 @@ class RawClient:
         self.client = source.getrandbits(62) + 1
         self._sequence = 0
         self._pending: tuple[str, int, Message, Callable[[Result], None]] | None = None
-        self._leader_hint = ""
+        self.leader_hint = ""
         self._not_after_us = 0
 
     @property
@@ -65,8 +65,8 @@ class RawClient:
             return
         plugin, group, operation, _ = self._pending
         names = list(self.cluster.nodes)
-        to, self._leader_hint = (
-            self._leader_hint if self._leader_hint in names else self.random.choice(names),
+        to, self.leader_hint = (
+            self.leader_hint if self.leader_hint in names else self.random.choice(names),
             "",
         )
         for frame in self.cluster.scenario.codec.encode_request(
@@ -85,7 +85,7 @@ class RawClient:
             return
         result = response.results[0]
         if isinstance(result, Failure) and result.code in RETRYABLE:
-            self._leader_hint = result.detail[0] if result.detail else ""
+            self.leader_hint = result.detail[0] if result.detail else ""
             return  # the retry timer resends it
         done, self._pending = self._pending[3], None
         done(result)

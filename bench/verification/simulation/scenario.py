@@ -13,6 +13,7 @@ import msgspec
 
 from ....bus.codec import Codec
 from ....nodes.engine.assembly import bus_codec
+from ....protocols import body_files
 from ....protocols.placement.plugin import PlacementPlugin
 from ....protocols.plugin import Plugin
 from ....protocols.queue.messages import QueueSettings
@@ -21,23 +22,28 @@ from ....protocols.raft.settings import Settings
 from ....protocols.registry import builtin
 from .counter import Counter, Tally
 from .mix import (
+    BACKLOG_PUT_BYTES,
     CacheSetup,
     Deployment,
+    SmallDisks,
     draw_deployment,
     draw_flow_control,
     draw_listed_cache,
     draw_queue_storage,
     draw_queues,
+    draw_small_disks,
 )
 from .network import Conditions, draw_conditions
 
 STRICT_GROUPS = 4
 
+SMALL_DISKS_SHARE = 0.25
+
 
 class Options(msgspec.Struct, frozen=True):
     """With `groups` 0 or `faults` "" the seed chooses. Otherwise `faults` is a comma-separated list
     of kinds, which are injected at a high rate. Setting `groups` also fixes the deployment: no link
-    delay, no upgrade, and users only if asked for."""
+    delay, no upgrade, and users and small disks only if asked for."""
 
     seconds: float = 10.0
     nodes: int = 3
@@ -49,6 +55,8 @@ class Options(msgspec.Struct, frozen=True):
     """Only routine events happen, and clients must not notice them."""
     one_dead: bool = False
     """A strict run begins with the death of a node."""
+    fill_disks: str = ""
+    """A key of `TAKEN_DISKS`, which gives every run small disks."""
 
     def arguments(self) -> str:
         """The non-default options as arguments of `coterie simulate`."""
@@ -99,6 +107,8 @@ class Scenario:
         if options.strict:
             self.drawn.groups = options.groups or STRICT_GROUPS
             self.deployment = Deployment(users=options.users, production=True)
+        if options.fill_disks:
+            self.drawn.groups = max(2, self.drawn.groups)
         self.settings = self.deployment.adjust(draw_settings(source, self.drawn.groups))
         self.flow = draw_flow_control(self.stream("flow control"), self.deployment)
         self.conditions = draw_conditions(source)
@@ -108,9 +118,37 @@ class Scenario:
         self.queue_storage = draw_queue_storage(self.stream("queue storage"))
         if self.queues and not self.deployment.production:
             self.settings = draw_reclaiming(self.stream("reclaiming"), self.settings)
+        self.small_disks: SmallDisks | None = None
+        self._draw_small_disks()
         if options.strict:
             self._remove_hazards()
         self.codec = shared_codec(self.plugins())
+
+    def _draw_small_disks(self) -> None:
+        options = self.options
+        source = self.stream("small disks")
+        fixed = options.groups or options.replace_disks or self.deployment.production
+        drawn = source.random() < SMALL_DISKS_SHARE and self.drawn.groups > 1 and not fixed
+        if not drawn and not options.fill_disks:
+            return
+        self.small_disks = draw_small_disks(source, self.drawn.segment_bytes, options.fill_disks)
+        # Memory and batches are small beside a real disk too. Bodies must go to files.
+        replace = msgspec.structs.replace
+        version = max(self.deployment.first_version, body_files.VERSION)
+        self.deployment = replace(self.deployment, first_version=version)
+        self.settings = replace(
+            self.settings,
+            append_bytes=min(self.settings.append_bytes, BACKLOG_PUT_BYTES),
+            window_bytes=min(self.settings.window_bytes, 2 * BACKLOG_PUT_BYTES),
+        )
+        storage = self.queue_storage
+        self.queue_storage = replace(
+            storage,
+            resident_bytes=min(storage.resident_bytes, BACKLOG_PUT_BYTES),
+            spill=storage.spill._replace(
+                block_bytes=min(storage.spill.block_bytes, 1_000), file_bytes=2 * BACKLOG_PUT_BYTES
+            ),
+        )
 
     def _remove_hazards(self) -> None:
         """Leave nothing that would excuse an error, a miss or a redelivery."""
@@ -160,6 +198,7 @@ class Scenario:
                 f"listed    {self.listed_cache}",
                 f"queues    {self.queues}",
                 f"bodies    {self.queue_storage}",
+                f"disks     {self.small_disks}",
                 f"network   {self.conditions}",
                 f"settings  {settings}",
             )

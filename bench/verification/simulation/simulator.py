@@ -22,6 +22,7 @@ from .faults.injector import Faults, Kinds
 from .faults.replacement import DiskReplacer
 from .faults.rollback import waits_for_lost_log
 from .faults.routine import Routine
+from .faults.shortage import Shortage
 from .membership import Membership, Operator
 from .network import Network
 from .paths import NodePaths
@@ -31,6 +32,7 @@ from .trace import Trace
 from .upgrade import RollingUpgrade
 from .users import Users
 from .violation import Violation
+from .volume import scaled_log_room
 from .workloads.pool import ClientPool
 
 LIVENESS_S = 30.0
@@ -117,6 +119,8 @@ class Simulation:
         self.upgrade = RollingUpgrade(cluster)
         self._paths = NodePaths(cluster, self.checkers.reached)
         self.faults = Faults(scenario, cluster, self.membership, self.clients, KINDS)
+        small = scenario.small_disks
+        self.shortage = Shortage(self.faults, small) if small is not None else None
 
     def describe(self) -> str:
         return f"{self.scenario.describe()}\n{self.faults.describe()}"
@@ -124,8 +128,9 @@ class Simulation:
     def run(self) -> Summary:
         """Run both phases. Raises `Failed`."""
         try:
-            self._run_with_faults()
-            self._converge()
+            with scaled_log_room():
+                self._run_with_faults()
+                self._converge()
             self.verify()
         except Exception as error:
             cause = (
@@ -165,6 +170,8 @@ class Simulation:
             Routine(self.faults).start()
         else:
             self.scheduler.at(0.5 + source.random(), self.faults.start)
+        if self.shortage is not None:
+            self.shortage.start()
         if self.scenario.options.replace_disks:
             DiskReplacer(self.faults, self.scenario.stream("replacement")).start()
         if self.cluster.store is not None:
@@ -205,6 +212,8 @@ class Simulation:
             node.receive(sender, frame)
         elif to == self.operator.name:
             self.operator.receive(frame)
+        elif self.shortage is not None and to in self.shortage.clients:
+            self.shortage.clients[to].receive(frame)
         else:
             self.clients.receive(sender, to, frame)
 
@@ -214,6 +223,8 @@ class Simulation:
         engines = [node.engine for node in nodes if node.engine is not None]
         if len(engines) < len(nodes):
             return "a node is down"
+        if self.shortage is not None and (unfinished := self.shortage.unfinished()):
+            return unfinished
         leaders = [engine.log.leader(CONTROL) for engine in engines]
         if leaders[0][0] is None or any(leader != leaders[0] for leader in leaders):
             return f"group 0 has no leader on whom all agree: {leaders}"

@@ -23,6 +23,7 @@ from ....protocols.records import Entry, GroupId, GroupState, Record
 from .disk import SimulatedDisk
 from .scenario import Scenario
 from .scheduler import Scheduler
+from .volume import LOG_BYTES_PER_S, SPEEDUP, Volume
 
 FIRST_SEGMENT_BYTES = 8 * 1024
 
@@ -78,6 +79,7 @@ class Storage:
             scenario.stream(f"disk/{node.name}"), self.random.getrandbits(62) + 1
         )
         self.snapshot_disk = SimulatedDisk(scenario.stream(f"snapshots/{node.name}"), 0)
+        self._mount()
         self.sync_s = self.scenario.drawn.sync_s
         self.slow_until_s = 0.0
         self.stall_share = 0.0 if scenario.options.strict else 0.01
@@ -90,6 +92,18 @@ class Storage:
         self.body_files: list[FileName] = []
         """Those found at the last start. They share the disk of the snapshots."""
         self._clear()
+
+    def _mount(self) -> None:
+        """A replacement has the capacity of the disk that it replaces."""
+        if (small := self.scenario.small_disks) is not None:
+            capacity = small.draw_capacity(self.scenario.stream(f"capacity/{self.node.name}"))
+            self.disk.volume = self.snapshot_disk.volume = Volume(capacity, self.disks)
+
+    @property
+    def volume(self) -> Volume:
+        """Only in runs with small disks."""
+        assert self.disk.volume is not None
+        return self.disk.volume
 
     def _clear(self) -> None:
         self.durable = 0
@@ -128,12 +142,16 @@ class Storage:
             random.Random(self.random.getrandbits(62)), self.random.getrandbits(62) + 1
         )
         self.snapshot_disk = SimulatedDisk(random.Random(self.random.getrandbits(62)), 0)
+        self._mount()
         self.in_flight = []
         self._empty = True
 
     def open(self) -> Mapping[GroupId, GroupState]:
         """Recover as a real node does, raising the same errors."""
         self._clear()
+        if self.disk.volume is not None:
+            with contextlib.suppress(OSError):  # a real node runs without its reserve too
+                self.disk.volume.restore_reserve()
         try:
             log = (ForgetfulLog if self.scenario.drawn.forgetful else Log)(
                 self.disk,
@@ -141,6 +159,7 @@ class Storage:
                 incarnation=self.disk.incarnation,
                 segment_bytes=self.scenario.drawn.segment_bytes,
                 first_segment_bytes=FIRST_SEGMENT_BYTES,
+                has_room=self.disk.has_room,
             )
             recovered = log.open()
             if log.fresh and self.disk.cluster and not self._empty:
@@ -217,12 +236,13 @@ class Storage:
         writes, self._writes = self._writes, []
         self._writing = True
         records = self.in_flight = [record for write in writes for record in write[1]]
+        batch = self.log.encode(records)
         try:
-            self.log.write(self.log.encode(records))
+            self.log.write(batch)
         except DiskFull as error:
             self._wait_for_space(error, writes[-1][0])
         else:
-            self._sync(writes[-1][0])
+            self._sync(writes[-1][0], len(batch.payload))
 
     def _wait_for_space(self, error: DiskFull, number: int) -> None:
         """Retry the stalled write, as `LogWriter` does."""
@@ -252,9 +272,11 @@ class Storage:
 
         self.scheduler.at(self.scheduler.now + seconds, fire)
 
-    def _sync(self, number: int) -> None:
+    def _sync(self, number: int, size: int = 0) -> None:
         draw = self.random.random()
         seconds = self.sync_s * (0.5 + draw)
+        if self.disk.volume is not None:
+            seconds += size / LOG_BYTES_PER_S
         if draw < self.stall_share or self.scheduler.now < self.slow_until_s:
             seconds += self.random.random() * 0.5
         self.scheduler.at(self.scheduler.now + seconds, self._written, self.node.life, number)
@@ -293,7 +315,8 @@ class Storage:
                 self.node.on_full(error)
             self.disk.settle()
         oldest, now = self.log.oldest, self.scheduler.now
-        if oldest != self._compaction[0] or now >= self._compaction[1] + COMPACTION_RETRY_S:
+        retry_s = COMPACTION_RETRY_S / (1 if self.disk.volume is None else SPEEDUP)
+        if oldest != self._compaction[0] or now >= self._compaction[1] + retry_s:
             groups = self.log.pinning()
             if groups:
                 self._compaction = oldest, now

@@ -1,0 +1,114 @@
+"""Fills small disks while the members change, and then purges the backlogs.
+
+Another program may take the rest of some disks, and never gives it back. No other disk may become
+full. The run's usual convergence then shows that the purges alone have healed every node.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ..mix import SmallDisks
+from ..node import SimulatedNode
+from ..violation import Violation
+from ..workloads.backlog import Backlog
+from .injector import Faults
+from .process import add_node, remove_node
+
+STEP_S = 0.1
+CHANGES_MAX = 3
+
+LATE_S = 3.0
+"""This long before the faults stop, the other program no longer waits for a refused put."""
+
+PURGEABLE_BYTES = 384 * 1024
+"""It spares a node with fewer bodies, whose purge would leave no room for the log to grow."""
+
+
+class Shortage:
+    """`clients` need their frames."""
+
+    def __init__(self, faults: Faults, disks: SmallDisks) -> None:
+        self._faults = faults
+        self._nodes = faults.cluster.nodes
+        self._reached = faults.clients.checkers.reached
+        self._random = source = faults.scenario.stream("shortage")
+        partitions = range(1, faults.scenario.drawn.groups)
+        groups = source.sample(partitions, min(len(partitions), source.randint(1, 2)))
+        self._backlogs = [Backlog(faults.cluster, group) for group in groups]
+        self.clients = {
+            client.name: client
+            for backlog in self._backlogs
+            for client in (*backlog.producers, backlog.operator)
+        }
+        self._victims_max = disks.taken
+        self._victims: list[str] = []
+        self._changes = 0
+        self._purge_early_s = source.choice((0.0, 0.0, 1.0))
+
+    def start(self) -> None:
+        for backlog in self._backlogs:
+            backlog.start()
+        self._step()
+
+    def unfinished(self) -> str:
+        return "; ".join(backlog.unfinished for backlog in self._backlogs if backlog.unfinished)
+
+    def _step(self) -> None:
+        scheduler = self._faults.scheduler
+        scheduler.at(scheduler.awake_s + STEP_S, self._step)
+        if scheduler.asleep:
+            return
+        self._check_disks()
+        left_s = self._faults.end_s - scheduler.now
+        if left_s <= self._purge_early_s:
+            self._purge()
+            return
+        at_limit = any(backlog.refused for backlog in self._backlogs)
+        if at_limit:
+            self._reached.add("disk_limit")
+        if self._changes < CHANGES_MAX and self._random.random() < (0.1 if at_limit else 0.02):
+            self._change_members()
+        if (at_limit or left_s < LATE_S) and self._random.random() < 0.3:
+            self._take_disks()
+
+    def _change_members(self) -> None:
+        self._changes += 1
+        share = 0.7 if len(self._faults.membership.wanted) > 3 else 0.1
+        change = remove_node if self._random.random() < share else add_node
+        change(self._faults, next(iter(self._nodes.values())))
+
+    def _take_disks(self) -> None:
+        """A victim that has recovered before the purge loses its free space again."""
+        nodes = [node for node in self._nodes.values() if self._may_take(node)]
+        self._random.shuffle(nodes)
+        for node in nodes:
+            if node.name not in self._victims and len(self._victims) < self._victims_max:
+                self._victims.append(node.name)
+            if node.name in self._victims and node.storage.volume.free:
+                self._faults.count("disk_taken", node.name)
+                node.storage.volume.take_rest()
+
+    def _may_take(self, node: SimulatedNode) -> bool:
+        if node.engine is None or not node.storage.volume.has_reserve:
+            return False
+        raft: Any = node.engine.log
+        return bool(raft.bodies.stored_bytes() >= PURGEABLE_BYTES)
+
+    def _check_disks(self) -> None:
+        if "disk_full" in self._faults.counts:
+            return
+        for node in self._nodes.values():
+            if node.disk_full and not node.storage.volume.taken:
+                raise Violation(f"{node.name} has filled its own disk")
+
+    def _purge(self) -> None:
+        for backlog in self._backlogs:
+            if backlog.purging:
+                continue
+            nodes = self._nodes.values()
+            holders = [n for n in nodes if n.engine and backlog.group in n.engine.replicas]
+            if full := sum(node.disk_full and node.storage.volume.taken > 0 for node in holders):
+                part = "majority" if 2 * full >= len(holders) else "minority"
+                self._reached.add(f"purge_with_full_{part}")
+            backlog.purge()

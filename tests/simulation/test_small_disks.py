@@ -1,0 +1,147 @@
+"""Backlogs on small, unequal disks."""
+
+from functools import partial
+
+import msgspec
+import pytest
+
+from coterie.bench.verification.simulation.faults import shortage
+from coterie.bench.verification.simulation.network import Conditions
+from coterie.bench.verification.simulation.scenario import Options
+from coterie.bench.verification.simulation.simulator import Failed, Simulation
+from coterie.bench.verification.simulation.workloads.backlog import Backlog
+from coterie.protocols.queue.quotas import Quotas
+from coterie.protocols.raft import full_disks
+from coterie.protocols.raft.bodies import Bodies
+from coterie.protocols.raft.body_repair import BodyRepair
+
+pytestmark = pytest.mark.slow
+
+MIB = 1 << 20
+
+
+@pytest.fixture(autouse=True)
+def only_scripted_changes_of_members(monkeypatch):
+    monkeypatch.setattr(shortage, "CHANGES_MAX", 0)
+
+
+def scripted(taken="none", seconds=10.0, **settings):
+    """A run with one backlog, and no other clients or faults."""
+    sim = Simulation(1, Options(seconds, groups=2, fill_disks=taken))
+    sim.scenario.settings = msgspec.structs.replace(sim.scenario.settings, **settings)
+    sim.network.conditions = Conditions()
+    sim.faults.start = sim.clients.start = lambda: None
+    for node in sim.nodes.values():
+        node.storage.stall_share = 0.0
+    return sim
+
+
+def resize(sim, **mebibytes):
+    for name, size in mebibytes.items():
+        sim.nodes[name].storage.volume.capacity = round(size * MIB)
+
+
+@pytest.mark.parametrize(
+    ("taken", "count", "part"),
+    [("one", 1, "minority"), ("two", 2, "majority"), ("all", 3, "majority")],
+)
+def test_a_purge_alone_heals_disks_that_another_program_has_filled(taken, count, part):
+    sim = scripted(taken)
+    assert f"purge_with_full_{part}" in sim.run().paths
+    assert sum(node.storage.volume.taken > 0 for node in sim.nodes.values()) == count
+    assert all(node.life == 1 for node in sim.nodes.values())
+
+
+def test_a_run_without_the_purge_ends_unhealthy(monkeypatch):
+    monkeypatch.setattr(Backlog, "purge", lambda self: setattr(self, "unfinished", ""))
+    sim = scripted("all")
+    with pytest.raises(Failed, match="no convergence"):
+        sim.run()
+    nodes = sim.nodes.items()
+    assert any(f"the disk of {name} is full" in node.health_problems() for name, node in nodes)
+
+
+def test_puts_fill_a_disk_unless_they_obey_its_measured_room(monkeypatch):
+    assert "disk_limit" in scripted().run().paths
+    monkeypatch.setattr(Quotas, "set_room", lambda *_: None)
+    with pytest.raises(Failed, match="has filled its own disk"):
+        scripted().run()
+
+
+def with_move_to_small_disk():
+    sim = scripted(seconds=14.0)
+    resize(sim, node1=2.5, node2=2.5, node3=2.5)
+
+    def add():
+        sim.membership.add()
+        resize(sim, node4=1.25)
+
+    sim.scheduler.at(8.0, add)
+    return sim
+
+
+def test_a_move_to_a_small_disk_waits_for_the_purge(monkeypatch):
+    assert "copy_waited_for_room" in with_move_to_small_disk().run().paths
+    monkeypatch.setattr(Bodies, "_room_left", lambda *_: 100 * MIB)
+    with pytest.raises(Failed, match="node4 has filled its own disk"):
+        with_move_to_small_disk().run()
+
+
+def with_an_old_node():
+    """node1 supports only version 3 until the purge."""
+    sim = scripted("all")
+    node = sim.nodes["node1"]
+
+    def start_old():
+        del node.start
+        newest = sim.cluster.installed_version
+        sim.cluster.installed_version = 3
+        node.start()
+        sim.cluster.installed_version = newest
+
+    node.start = start_old
+    sim.scheduler.at(12.0, node.leave)
+    return sim
+
+
+def test_an_old_node_gets_no_disk_reports(monkeypatch):
+    assert "disk_report" in with_an_old_node().run().paths
+    monkeypatch.setattr(full_disks, "VERSION", 3)
+    with pytest.raises(Failed, match="node1 is too old"):
+        with_an_old_node().run()
+
+
+def test_a_leader_without_its_bodies_leads_again_only_when_it_has_them(monkeypatch):
+    sim = scripted(seconds=100.0)
+    scheduler = sim.scheduler
+
+    def until(condition):
+        while not condition():
+            assert scheduler.now < 30.0
+            scheduler.run_until(scheduler.now + 0.01)
+
+    def lose_a_file(node):
+        raft = node.engine.log
+        file = next(iter(raft.replicas[1].body_files.live.values()))
+        node.storage.snapshot_disk.remove(f"1-{file.number}-{file.size}.bodies")
+        raft.bodies.read(1, file, 0, 1, lambda _: None)
+        until(lambda: not raft.bodies.is_complete(1))
+
+    for node in sim.nodes.values():
+        node.start()
+    sim.shortage.start()
+    until(lambda: "disk_limit" in sim.checkers.reached and not sim.membership.unplaced())
+    table = sim.nodes["node1"].engine.replicas[0].machines["placement"]
+    preferred, second, complete = (sim.nodes[name] for name in table.groups[1].nodes)
+    _, term = preferred.engine.log.leader(1)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(BodyRepair, "on_fetched", lambda *_: None)
+        lose_a_file(second)
+        lose_a_file(preferred)
+        until(partial(complete.leads, 1))
+        scheduler.run_until(scheduler.now + 4 * sim.scenario.settings.return_s)
+        assert preferred.engine.log.leader(1) == (complete.name, term + 1)
+
+    until(partial(preferred.leads, 1))
+    assert preferred.engine.log.bodies.is_complete(1)
