@@ -7,6 +7,7 @@ A full node tells the other members twice a second.
 - A group without a majority that has room accepts only writes that free space. The reserves of its
   full members are left for those.
 - Any other group sends no entries to a node that has no room for their body files.
+- A leader without room for its body files hands over, even to a full peer that has written its own.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from ..errors import Code
 from ..plugin import CONTROL, Failure
 from ..records import GroupId, NodeId
 from ..versions import Versions, cluster_version
+from . import election
 from .bodies import Bodies
 from .group import FOREVER, Group, Role
 from .messages import DiskReport, FilesInUse
@@ -84,6 +86,22 @@ class FullDisks:
         for node in control.members:
             if node != control.node:
                 contact(node)
+        if self._bodies.unwritten:
+            for group in self._groups.values():
+                if group.role is Role.LEADER:
+                    self._hand_over(group)
+
+    def _hand_over(self, group: Group) -> None:
+        """Unwritten files prevent our snapshots, which our log and lagging followers need."""
+        if election.was_turned_down(group):
+            return  # each attempt holds up the purge
+        if election.successor(group) not in self.peers:
+            return  # a peer with room gets every full node's leadership
+        for node, received in self.peers.items():
+            if not received.report.unwritten and election.is_healthy_voter(group, node):
+                group.touch()
+                election.start_transfer(group, node)
+                return
 
     def on_versions(self, node: NodeId, supported: Versions) -> None:
         if self._full and cluster_version(supported) >= VERSION:

@@ -91,6 +91,16 @@ def test_full_nodes_do_not_pass_leadership_around(cluster):
     assert cluster.leaders(GROUP) == ["n3"]
 
 
+def test_a_leader_with_unwritten_files_hands_over_to_a_full_peer_without_any(cluster):
+    cluster.disks["n1"].body_room = cluster.disks["n2"].body_room = 0
+    cluster.create()
+    term = cluster.group("n1", GROUP).term
+    fill(cluster, "n1", "n2", "n3")
+    cluster.advance(3)
+    assert cluster.leaders(GROUP) == ["n3"]
+    assert cluster.group("n3", GROUP).term == term + 1
+
+
 def test_a_successor_has_its_bodies(cluster):
     [number] = cluster.create()
     cluster.cut = is_repair
