@@ -25,6 +25,7 @@ nav:
   - Running a cluster:
       - deployment.md
       - sizing.md
+      - space.md
       - configuration.md
       - security.md
       - permissions.md

@@ -1,0 +1,156 @@
+"""Nodes on real, small file systems of unequal sizes. The way out is the runbook's script."""
+
+import contextlib
+import re
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+import coterie
+from coterie.nodes.admin.status import collect
+
+from support.clusters import new_cluster
+from support.processes import clean_environment, until
+from support.releases import ROOT, Installation, export_release
+
+pytestmark = pytest.mark.slow
+
+MIB = 1 << 20
+SECTION = (ROOT / "docs" / "runbook.md").read_text().split("## Full disk or queue")[1]
+RUNBOOK = re.search(r"```sh\n(.*?)```", SECTION, re.S)[1].replace("600", "60")
+KEPT = [b"%05d" % number * 2_000 for number in range(300)]
+SMALL = {
+    "COTERIE_QUEUE_MEMORY_BYTES": "4MiB",
+    "COTERIE_CACHE_MEMORY_BYTES": "1MiB",
+    "COTERIE_SEGMENT_BYTES": "1MiB",
+}
+"""With a small margin, one more partition does not fit."""
+
+
+@pytest.fixture
+def disks(tmp_path):
+    def mount(*mebibytes):
+        for number, size in enumerate(mebibytes, 1):
+            path = tmp_path / "data" / f"node{number}"
+            path.mkdir(parents=True)
+            command = ["mount", "-t", "tmpfs", "-o", f"size={size}m", "tmpfs", path]
+            if subprocess.run(command).returncode:
+                pytest.skip("needs root, to mount a tmpfs")
+            mounts.callback(subprocess.run, ["umount", "-l", path])
+        return tmp_path / "data"
+
+    with contextlib.ExitStack() as mounts:
+        yield mount
+
+
+def free(cluster, node):
+    return shutil.disk_usage(cluster.data_dir / f"node{node + 1}").free
+
+
+def take_the_rest(cluster, node):
+    path = cluster.data_dir / f"node{node + 1}" / "other"
+    with open(path, "ab", buffering=0) as file, contextlib.suppress(OSError):
+        while True:
+            file.write(bytes(MIB))
+
+
+def shell(cluster, script):
+    prelude = f'set -e; coterie() {{ {sys.executable} -P -m coterie "$@"; }}\n'
+    env = clean_environment(COTERIE_ENDPOINTS=",".join(cluster.endpoints))
+    done = subprocess.run(["sh", "-c", prelude + script], env=env, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+def full_nodes(cluster):
+    nodes = collect(cluster.endpoints).nodes
+    return sum(bool(report and report["process"]["disk_full"]) for _, _, report in nodes)
+
+
+def fill_every_partition(client):
+    named = (client.queue(f"q{number}") for number in range(16))
+    queues = list({queue.stats()["partition"]: queue for queue in named}.values())
+    with contextlib.suppress(coterie.Full):
+        while True:
+            for queue in queues:
+                queue.put_many([bytes(MIB // 4)] * 4)
+    return [queue.name for queue in queues]
+
+
+def purge(cluster, names):
+    """Follow the runbook for several queues."""
+    steps, _, wait = RUNBOOK.rstrip().rpartition("\n")
+    shell(cluster, "".join(steps.replace("backlog", name) + "\n" for name in names) + wait)
+
+
+def assert_whole(cluster):
+    with cluster.client() as client, client.lock("a", timeout=10):
+        client.cache("c").set("k", b"v")
+        kept = client.queue("kept")
+        assert [kept.get(timeout=10).body for _ in KEPT] == KEPT
+
+
+@pytest.mark.parametrize("count", [1, 2, 3])
+def test_a_purge_alone_heals_disks_that_another_program_filled(disks, count):
+    with new_cluster(data_dir=disks(300, 340, 400)) as cluster, cluster.client() as client:
+        client.queue("kept").put_many(KEPT)
+        backlog = client.queue("backlog")
+        for _ in range(90):
+            backlog.put_many([bytes(MIB // 4)] * 4)
+        for node in range(count):
+            take_the_rest(cluster, node)
+            until(lambda node=node: full_nodes(cluster) > node, "the node is full")
+            if node == 0:  # The site goes on, and uses up this node's log.
+                for number in range(80):
+                    client.cache("pages").set(str(number), bytes(MIB // 2))
+                client.cache("pages").clear()
+                client.queue("empty").put(b"x")
+        with cluster.client() as worker:
+            worker.queue("backlog").get(timeout=10).ack()
+        purge(cluster, ["backlog"])
+        assert_whole(cluster)
+
+
+def test_a_removal_waits_for_room_and_says_so(disks):
+    data = disks(200, 220, 210, 240)
+    with new_cluster(4, data_dir=data, env=SMALL, partitions=4) as cluster:
+        with cluster.client() as client:
+            client.queue("kept").put_many(KEPT)
+            names = fill_every_partition(client)
+            cluster.kill(3)
+            shell(cluster, "coterie member remove node4")
+            until(lambda: "waits for room" in shell(cluster, "coterie status"), "the move waits")
+            client.queue("empty").put(b"x")
+            assert not full_nodes(cluster) and min(free(cluster, n) for n in range(3)) > 8 * MIB
+        purge(cluster, names)
+        assert_whole(cluster)
+
+
+def test_a_purge_heals_directories_that_a_release_filled(disks, tmp_path):
+    (source := tmp_path / "source").mkdir()
+    if not export_release(source, "9fbc5f7"):
+        pytest.skip("needs the git history")
+    old = Installation(tmp_path / "old", source)
+    data = disks(320, 320, 320, 320)
+    with new_cluster(4, data_dir=data, env=SMALL | old.env, partitions=4) as cluster:
+        with cluster.client() as client:
+            client.queue("kept").put_many(KEPT)
+            names = fill_every_partition(client)
+            cluster.kill(3)
+            shell(cluster, "coterie member remove node4")
+            until(lambda: full_nodes(cluster) >= 2, "the copies have filled two disks")
+            with contextlib.suppress(coterie.CoterieError):
+                for _ in range(400):
+                    client.cache("c").set("k", bytes(1 << 15))
+        (old.directory / "coterie").unlink()
+        (old.directory / "coterie").symlink_to(ROOT)
+        for node in range(3):
+            cluster.kill(node)
+            if free(cluster, node) < 16 * MIB:
+                take_the_rest(cluster, node)
+        for node in range(3):
+            cluster.restart(node)
+        purge(cluster, names)
+        assert_whole(cluster)
