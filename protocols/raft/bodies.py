@@ -107,14 +107,16 @@ class Bodies:
         for group in self._groups.values():
             self.remove_unused(group)
         number = replica.group
+        held = self._groups[number]
+        relied_on = held.voting and replica.applied not in held.missed
         for file, data in replica.body_files.take_created():
             stored = self.stored.get(number, {}).get(file.number) == file.size
             if stored or file.number not in replica.body_files.live:
                 continue
-            if self._groups[number].voting or self._room_left(number) >= file.size:
+            if relied_on or self._room_left(number) >= file.size:
                 self._only_in_wal.add(_name(number, file))
                 self.write(number, file, data)
-            else:  # No commit relies on a learner.
+            else:  # No commit relies on a learner, or on a voter that is catching up.
                 self.wanted.setdefault(number, {})[file.number] = Wanted(file)
                 self.on_wanted()
 

@@ -80,6 +80,8 @@ def on_append_entries(group: Group, sender: NodeId, message: AppendEntries) -> N
         # A delayed duplicate must not truncate the log; only a conflict does.
         entries = entries[log.known(entries) :]
     if entries:
+        if message.commit >= entries[0].index:
+            _note_missed(group, entries[0].index, min(message.commit, matched))
         group.follow(entries)
         group.deferred_bytes += total_size(entries)
     group.deferred_commit = max(group.deferred_commit, min(message.commit, matched))
@@ -88,6 +90,12 @@ def on_append_entries(group: Group, sender: NodeId, message: AppendEntries) -> N
     group.turn.send_when_durable(
         sender, AppendAccepted(group.group, group.term, matched, message.round, group.incarnation)
     )
+
+
+def _note_missed(group: Group, first: int, last: int) -> None:
+    """A majority has stored these entries without us, and so has their body files."""
+    missed = group.missed
+    group.missed = range(missed.start if missed.stop == first else first, last + 1)
 
 
 def _reject(group: Group, leader: NodeId, message: AppendEntries, term: int | None) -> None:

@@ -87,6 +87,15 @@ def test_a_move_to_a_small_disk_waits_for_the_purge(monkeypatch):
         with_move_to_small_disk().run()
 
 
+@pytest.mark.parametrize("tail_bytes", [0, 16 * MIB], ids=["snapshot", "entries"])
+def test_a_small_disk_is_not_filled_by_the_backlog_that_its_node_missed(tail_bytes):
+    sim = scripted(seconds=14.0, tail_bytes=tail_bytes)
+    resize(sim, node1=2.5, node2=2.5, node3=1.25)
+    sim.scheduler.at(1.5, sim.nodes["node3"].crash)
+    sim.scheduler.at(9.0, sim.nodes["node3"].start)
+    assert "copy_waited_for_room" in sim.run().paths
+
+
 def with_an_old_node():
     """node1 supports only version 3 until the purge."""
     sim = scripted("all")

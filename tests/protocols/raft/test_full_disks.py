@@ -144,6 +144,22 @@ def test_a_learner_copies_nothing_until_everything_fits(room):
     assert cluster.files("n4") == rest
 
 
+def test_a_voter_exceeds_its_room_only_for_files_whose_commit_may_rely_on_it(cluster):
+    bodies = cluster.nodes["n2"].bodies
+    bodies.room = Room(ceiling=FILE)
+    cluster.cut = lambda packet: packet.to == "n2" and type(packet.message) is AppendEntries
+    missed = cluster.create(2) + cluster.create()
+    cluster.cut = lambda _: False
+    cluster.advance(1)
+    assert cluster.files("n2") == missed[:1]
+    cluster.crash("n3")
+    needed = cluster.create()
+    assert cluster.files("n2") == missed[:1] + needed
+    bodies.room = Room()
+    cluster.advance(3)
+    assert cluster.files("n2") == missed + needed
+
+
 @pytest.mark.parametrize("damaged", [False, True])
 def test_a_full_learner_gives_up_a_partial_copy_if_a_majority_has_it(damaged):
     cluster = Cluster(4, learners=["n4"], cluster_version=4)
