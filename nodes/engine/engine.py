@@ -47,7 +47,7 @@ from ...protocols.plugin import (
 from ...protocols.records import Identity, Member, Record, Retained, Snapshot
 from ...protocols.replica import SESSIONS, Replica
 from ...protocols.users.messages import PLUGIN as USERS
-from .full_disk import refused
+from .full_disk import is_postponed, refused
 from .scheduler import FOREVER, Scheduler
 from .version_gate import VersionGate, select
 
@@ -218,7 +218,7 @@ class Engine:
     def _refused(self, request: Request) -> Mapping[int, Failure]:
         """The operations that a disk or the cluster version does not allow, by position."""
         operations = request.operations
-        failure = self.refusing or self.log.refusal(request.group)
+        failure = self.log.refusal(request.group) or self.refusing
         if (
             failure
             and not isinstance(operations[0], Query)
@@ -355,6 +355,10 @@ class EnginePort:
     def propose(self, group: GroupId, command: Command, token: Any) -> None:
         if gated := self._engine.gate.failures(self._plugin, group, command.operations):
             self.failed(self._plugin, group, token, gated[min(gated)])
+            return
+        failure = self._engine.log.refusal(group)
+        if failure is not None and is_postponed(command.operations, failure):
+            self.failed(self._plugin, group, token, failure)
             return
         self._engine.proposals += 1
         self._engine.log.propose(self._plugin, group, command, token)

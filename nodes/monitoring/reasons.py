@@ -169,7 +169,8 @@ def bodies_missing(node: str, missing: Mapping[int, int]) -> Reason:
         f"{node} has yet to copy or repair {describe_bytes(sum(missing.values()))} of message"
         f" bodies in {describe_groups(groups)}",
         "keep all nodes running and run 'coterie member wait'; if the amount does not fall,"
-        " start the stopped nodes or put the lost files back into bodies/",
+        " start the stopped nodes, put the lost files back into bodies/, or see"
+        " 'coterie queue lost'",
         tuple(groups),
     )
 

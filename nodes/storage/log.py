@@ -392,6 +392,10 @@ class Log:
     def stored_bytes(self) -> int:
         return self._segments.bytes
 
+    @property
+    def spare_bytes(self) -> int:
+        return self._segments.spare_bytes
+
     def sync(self) -> None:
         """Make durable what a relaxed log has written. Any thread may call it. Raises OSError."""
         segment = self._segment

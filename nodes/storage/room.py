@@ -22,22 +22,26 @@ LOG_ROOM_FACTOR = 4
 
 class Budget(NamedTuple):
     """From a node's settings: the log and all snapshots at their largest, the limit that queues get
-    even within the margin, and the operator's limit, if any."""
+    even within the margin, and the operator's limit, if any. The log's last `purge_bytes` are kept
+    for purges."""
 
     log_bytes: int
     snapshot_bytes: int
     least_bytes: int
     limit_bytes: int | None = None
+    purge_bytes: int = MIB
 
 
 class Usage(NamedTuple):
-    """A disk's size and free bytes, and what this node's files take of it."""
+    """A disk's size and free bytes, and what this node's files take of it. `log_spare` is the part
+    of the log that is still blank."""
 
     total: int
     free: int
     bodies: int
     log: int
     snapshots: int
+    log_spare: int = 0
 
 
 def divide(budget: Budget, usage: Usage) -> Room:
@@ -52,7 +56,8 @@ def divide(budget: Budget, usage: Usage) -> Room:
         unused_margin = max(margin - usage.log - usage.snapshots, margin // 2)
         limit = max(available - unused_margin, budget.least_bytes)
     limit = min(limit, max(ceiling, budget.least_bytes))
-    return Room(limit=limit, ceiling=ceiling, free=usage.free)
+    exhausted = usage.free + usage.log_spare < budget.purge_bytes
+    return Room(limit=limit, ceiling=ceiling, free=usage.free, exhausted=exhausted)
 
 
 def require_room(disk: Disk, size: int, written: int = 0) -> None:

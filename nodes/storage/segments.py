@@ -60,6 +60,14 @@ class Segments:
         """The size of all segments, including the preallocated one."""
         return sum(self._sizes.copy().values())  # other threads change it
 
+    @property
+    def spare_bytes(self) -> int:
+        """What can be written without creating a file."""
+        segment = self._segment
+        made = self._made
+        rest = segment.header.size - wal.position(segment.offset) if segment is not None else 0
+        return rest + (made[1] if made is not None else 0)
+
     def start_small(self) -> None:
         """Give the next segment the first size. Raises OSError."""
         assert self._segment is not None

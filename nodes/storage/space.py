@@ -62,8 +62,14 @@ class SpaceMonitor:
 
     def measure(self, total: int, free: int) -> Usage:
         """Runs in the disk thread. The result, which lacks the bodies, must reach `on_measured`."""
-        snapshots = self._snapshots.stored_bytes()
-        return Usage(total, free, bodies=0, log=self._log.stored_bytes, snapshots=snapshots)
+        return Usage(
+            total,
+            free,
+            bodies=0,
+            log=self._log.stored_bytes,
+            snapshots=self._snapshots.stored_bytes(),
+            log_spare=self._log.spare_bytes,
+        )
 
     def on_measured(self, budget: Budget, usage: Usage, bodies: int) -> Room:
         least = self._log.least_segment_bytes

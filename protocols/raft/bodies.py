@@ -48,14 +48,12 @@ COMPACTION_FILL_S = 16
 
 
 class Wanted(msgspec.Struct, gc=False):
-    """A file to repair. Of the failed `attempts`, `failures` counts the consecutive ones in which
-    every member said that it lacks a block. `nowhere`: every member said that it lacks the whole
-    file, and none has shown any of it since."""
+    """A file to repair, after failed `attempts`. `nowhere`: every member said that it lacks the
+    whole file, and none has shown any of it since."""
 
     file: BodyFile
     retry_at: float = 0.0
     attempts: int = 0
-    failures: int = 0
     nowhere: bool = False
 
 

@@ -5,8 +5,9 @@ A full node tells the other members twice a second.
 - They respond with the body files that are still in use, and it deletes the rest. So a purge frees
   its space even if its log cannot take the entry.
 - A group without a majority that has room accepts only writes that free space. The reserves of its
-  full members are left for those.
-- Any other group sends no entries to a node that has no room for their body files.
+  full members are left for those, and the end of a reserve for purges alone.
+- Any other partition sends no entries to a full node that has body files. They would use up the
+  reserve, which another partition may need for its purge.
 - A leader without room for its body files hands over, even to a full peer that has written its own.
 """
 
@@ -19,6 +20,7 @@ from ..body_files import UNLIMITED
 from ..errors import Code
 from ..plugin import CONTROL, Failure
 from ..records import GroupId, NodeId
+from ..room import EXHAUSTED
 from ..versions import Versions, cluster_version
 from . import election
 from .bodies import Bodies
@@ -114,6 +116,7 @@ class FullDisks:
             free=self._free,
             unwritten=bool(bodies.unwritten),
             groups=tuple(number for number in self._groups if bodies.sizes(number)),
+            exhausted=bodies.room.exhausted,
         )
         self._told[node] = None
         self._turn.port.send(node, report)
@@ -146,25 +149,42 @@ class FullDisks:
                 complete = self._bodies.is_complete(number) and all(file in sizes for file in files)
                 port.send(sender, FilesInUse(number, group.replica.number, files, complete))
 
-    def majority_room(self, group: Group) -> int:
-        """On a leader: the free bytes that a majority has, or `UNLIMITED` if it is not full."""
-        rooms = [self._free if self._full else UNLIMITED] * group.voting
+    def _needed(self, group: Group) -> list[DiskReport]:
+        """On a leader: the reports of the full voters that the roomiest majority includes."""
+        full = []
+        lacking = group.voters // 2 + 1
+        if group.voting and self._full:
+            full.append(DiskReport(True, self._free, exhausted=self._bodies.room.exhausted))
+        elif group.voting:
+            lacking -= 1
         for peer in group.voting_peers:
             if peer.node in self.peers:
-                rooms.append(self.peers[peer.node].report.free)
+                full.append(self.peers[peer.node].report)
             elif self._turn.is_alive(peer.node, peer.last_contact_beat):
-                rooms.append(UNLIMITED)
-        return min(sorted(rooms, reverse=True)[: group.voters // 2 + 1], default=UNLIMITED)
+                lacking -= 1
+        full.sort(key=lambda report: (report.exhausted, -report.free))
+        return full[: max(0, lacking)]
+
+    def majority_room(self, group: Group) -> int:
+        """The free bytes that a majority has, or `UNLIMITED` if it is not full."""
+        return min((report.free for report in self._needed(group)), default=UNLIMITED)
+
+    def is_exhausted(self, group: Group) -> bool:
+        return any(report.exhausted for report in self._needed(group))
 
     def refusal(self, number: GroupId) -> Failure | None:
-        """The response to writes that free no space, if the group needs a full follower."""
-        group = self._groups[number]
-        if group.role is not Role.LEADER or self.majority_room(group) == UNLIMITED:
+        """The response to writes that free no space, if the group needs a full replica."""
+        if not self.peers and not self._full:
             return None
-        names = ", ".join(node for node in group.members if node in self.peers)
-        return Failure(Code.DISK_FULL, f"disk full on {names}; purge a queue or free some space")
+        group = self._groups.get(number)
+        if group is None or group.role is not Role.LEADER or not self._needed(group):
+            return None
+        full = [n for n in group.members if n in self.peers or (self._full and n == group.node)]
+        text = f"disk full on {', '.join(full)}; purge a queue or free some space"
+        return Failure(Code.DISK_FULL, text, (EXHAUSTED,) if self.is_exhausted(group) else ())
 
     def is_spared(self, group: Group, node: NodeId) -> bool:
-        """Whether a full peer gets no entries. Its unwritten files keep its log from shrinking."""
-        unwritten = self.peers[node].report.unwritten
-        return unwritten and group.group != CONTROL and self.majority_room(group) == UNLIMITED
+        """Whether a full peer gets no entries. Group 0 goes on longer, because it ends moves."""
+        report = self.peers[node].report
+        spared = bool(report.groups) and (group.group != CONTROL or report.exhausted)
+        return spared and not self._needed(group)

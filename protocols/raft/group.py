@@ -109,6 +109,7 @@ class Group:
         self.leader_hears_quorum = True  # as of its last heartbeat
         self.following_since = FOREVER  # the current leader, without an election timeout
         self.leader_commit = 0  # the highest commit index heard, even beyond our log
+        self.missed = range(0)  # the latest entries that were committed before we received them
         self.guard = self.new_guard() if turn.restarted and self.settings.restart_grace else None
         self.overrun_heartbeats = 0  # consecutive heartbeats that commit beyond our log
         self.votes: dict[NodeId, bool] = {}

@@ -254,12 +254,14 @@ class DiskReport(Message, frozen=True, tag=22):
     """The sender's disk is full, or no longer is. Only for nodes that support cluster version 4.
 
     It has `free` bytes, and body files of `groups`. With `unwritten`, some of them found no room.
+    `exhausted` is that of its `Room`.
     """
 
     full: bool
     free: int = 0
     unwritten: bool = False
     groups: tuple[int, ...] = ()
+    exhausted: bool = False
 
 
 class FilesInUse(Message, frozen=True, tag=23):

@@ -147,6 +147,7 @@ class Raft:
         self.upgrades = Upgrades(self.groups, self.supported, self._poll_versions)
         self.full_disks = FullDisks(self.turn, self.groups, self.bodies, self._poll_versions)
         self.turn.full_peers = self.full_disks.peers
+        self.turn.is_exhausted = self.full_disks.is_exhausted
         self.turn.is_spared = self.full_disks.is_spared
         self.bodies.majority_room = self.full_disks.majority_room
         self.admission = Admission(self.groups[CONTROL], self.bootstrap.introduction)
@@ -631,7 +632,7 @@ class Raft:
         self.full_disks.set_full(full)
 
     def refusal(self, group: GroupId) -> Failure | None:
-        return self.full_disks.refusal(group) if self.full_disks.peers else None
+        return self.full_disks.refusal(group)
 
     def on_saved(self, group: GroupId, snapshot: Snapshot) -> None:
         self.snapshots.on_saved(group, snapshot)

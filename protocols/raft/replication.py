@@ -388,5 +388,6 @@ def beat(group: Group) -> None:
             peer.needs_empty_append = group.turn.is_recent(peer.last_contact_beat)
     if group.transferee is not None:
         return  # with another entry, the voters would refuse the target's shorter log
-    if now - group.appended_at >= settings.tick_s and group.replica.deadlines_pending():
+    due = now - group.appended_at >= settings.tick_s and group.replica.deadlines_pending()
+    if due and not group.turn.is_exhausted(group):
         membership.tick(group)

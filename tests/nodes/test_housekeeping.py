@@ -55,7 +55,7 @@ class Node:
         self.disk = Mock(has_room=lambda size: size <= self.usage.return_value.free)
         self.space = SpaceMonitor(
             self.disk,
-            Mock(stored_bytes=0, least_segment_bytes=4 * MIB),
+            Mock(stored_bytes=0, spare_bytes=0, least_segment_bytes=4 * MIB),
             Mock(stored_bytes=lambda: 0),
             execute=self.execute,
             call_later=Mock(),

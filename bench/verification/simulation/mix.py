@@ -219,6 +219,7 @@ def draw_small_disks(source: random.Random, segment_bytes: int, taken: str) -> S
         log_bytes=(SEGMENTS_MAX + 2) * max(segment_bytes, 4 * BACKLOG_PUT_BYTES),
         snapshot_bytes=16 * BACKLOG_PUT_BYTES,
         least_bytes=8 * BACKLOG_PUT_BYTES,
+        purge_bytes=24 * 1024,
     )
     return SmallDisks(budget, TAKEN_DISKS[taken or source.choice(list(TAKEN_DISKS))])
 

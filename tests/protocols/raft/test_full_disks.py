@@ -7,7 +7,7 @@ from coterie.protocols.raft import election
 from coterie.protocols.raft.full_disks import REPORT_TTL_S
 from coterie.protocols.raft.group import FOREVER
 from coterie.protocols.raft.messages import AppendEntries, DiskReport
-from coterie.protocols.room import Room
+from coterie.protocols.room import EXHAUSTED, Room
 
 from support.body_cluster import FILE, GROUP, REVIEWS_S, Cluster, is_repair
 
@@ -59,6 +59,14 @@ def test_writes_are_refused_only_without_a_majority_that_has_room(cluster):
     cluster.crash("n3")
     cluster.advance(2)
     assert leader.refusal(GROUP).code is Code.DISK_FULL
+
+
+def test_the_end_of_a_reserve_counts_only_if_the_majority_needs_it(cluster):
+    cluster.nodes["n2"].bodies.room = Room(exhausted=True)
+    fill(cluster, "n1", "n2", "n3")
+    assert cluster.nodes["n1"].refusal(GROUP).detail == ()
+    cluster.nodes["n1"].bodies.room = Room(exhausted=True)
+    assert cluster.nodes["n1"].refusal(GROUP).detail == (EXHAUSTED,)
 
 
 def test_a_report_expires(cluster):
