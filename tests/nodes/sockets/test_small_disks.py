@@ -133,6 +133,7 @@ def test_a_purge_heals_directories_that_a_release_filled(disks, tmp_path):
     if not export_release(source, "9fbc5f7"):
         pytest.skip("needs the git history")
     old = Installation(tmp_path / "old", source)
+    old.customize(f"import sys; sys.path.insert(0, {str(old.directory)!r})")
     data = disks(320, 320, 320, 320)
     with new_cluster(4, data_dir=data, env=SMALL | old.env, partitions=4) as cluster:
         with cluster.client() as client:
