@@ -1,4 +1,4 @@
-"""Notices when an operator puts back a body file whose repair has failed.
+"""Notices when an operator puts back a body file whose repair has failed or lacks room.
 
 A repair attempt reads the whole file and asks every member, which is too much to repeat often for
 many files. A probe reads one lacking block from this node's own disk.
@@ -6,9 +6,10 @@ many files. A probe reads one lacking block from this node's own disk.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 
+from ..body_files import BodyFile
 from ..records import GroupId
 from .bodies import Bodies, Wanted
 from .group import FOREVER
@@ -32,11 +33,22 @@ class BodyProbes:
         self.deadline = FOREVER
         self._lacking: dict[tuple[GroupId, int], int] = {}
         """A block of each file, by group and number."""
+        self._found: set[tuple[GroupId, int]] = set()
         self._left: list[tuple[GroupId, int]] = []
         self._reads = 0
 
-    def watch(self, group: GroupId, number: int, block: int) -> None:
-        self._lacking[group, number] = block
+    def is_watched(self, group: GroupId, file: BodyFile) -> bool:
+        return (group, file.number) in self._lacking
+
+    def was_found(self, group: GroupId, file: BodyFile) -> bool:
+        return (group, file.number) in self._found
+
+    def watch(self, group: GroupId, file: BodyFile, lacking: Iterable[int]) -> None:
+        # Compaction leaves empty blocks, which show nothing.
+        block = next((n for n in lacking if file.offset(n + 1) > file.offset(n)), None)
+        if block is None:
+            return
+        self._lacking[group, file.number] = block
         if not self._reads:
             self.deadline = min(self.deadline, self._now() + PAUSE_S)
 
@@ -51,6 +63,7 @@ class BodyProbes:
             wanted = self._bodies.wanted.get(group, {}).get(number)
             if wanted is None:
                 del self._lacking[group, number]
+                self._found.discard((group, number))
                 continue
             block = self._lacking[group, number]
             start = wanted.file.offset(block)
@@ -65,6 +78,7 @@ class BodyProbes:
         self._reads -= 1
         data = b"".join(pieces)
         if data and wanted.file.is_intact(block, data):
+            self._found.add((group, wanted.file.number))
             self._on_found(group, wanted)
         if not self._reads:
             self._read_some()

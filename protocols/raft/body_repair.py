@@ -96,7 +96,15 @@ class BodyRepair:
         if not self.is_wanted(group, file):
             return False
         failed = self._bodies.wanted[group][file.number].attempts > 0
-        return failed or not self._bodies.may_copy(group)
+        return failed or not self._has_room(group, file)
+
+    def _has_room(self, group: GroupId, file: BodyFile) -> bool:
+        return self._is_on_disk(group, file) or self._bodies.may_copy(group)
+
+    def _is_on_disk(self, group: GroupId, file: BodyFile) -> bool:
+        """Whether the file is damaged or was put back, so that its repair takes no more room."""
+        stored = self._bodies.stored.get(group, ())
+        return file.number in stored or self._probes.was_found(group, file)
 
     def survey(self, group: GroupId, file: BodyFile, done: Callable[[Survey], None]) -> None:
         self._surveys.append((group, file, done))
@@ -178,15 +186,18 @@ class BodyRepair:
         """
         bodies, retries = self._bodies, []
         for number in sorted(bodies.wanted, key=lambda number: not self._leads(number)):
-            if not bodies.may_copy(number):
+            may_copy = bodies.may_copy(number)
+            if not may_copy:
                 self._due_at = now + self._timeout_s
-                continue
             files, unneeded, found = bodies.wanted[number], [], None
             for wanted in reversed(files.values()):
                 if not bodies.is_live(number, wanted.file):
                     unneeded.append(wanted.file.number)
                 elif bodies.is_unwritten(number, wanted.file):
                     continue
+                elif not may_copy and not self._is_on_disk(number, wanted.file):
+                    if not self._probes.is_watched(number, wanted.file):
+                        self._probes.watch(number, wanted.file, range(wanted.file.count))
                 elif wanted.retry_at:
                     retries.append((number, wanted))
                 else:
@@ -258,7 +269,7 @@ class BodyRepair:
             wanted.nowhere = not attempt.exists and (wanted.nowhere or not attempt.unheard)
             if None in attempt.blocks:
                 self._on_failed(attempt)
-            elif attempt.done is None or self._bodies.may_copy(attempt.group):
+            elif attempt.done is None or self._has_room(attempt.group, wanted.file):
                 self._store(attempt)
         if attempt.done is not None:
             attempt.done(Survey(attempt.blocks, tuple(attempt.unheard)))
@@ -274,13 +285,8 @@ class BodyRepair:
 
     def _on_failed(self, attempt: Attempt) -> None:
         wanted = attempt.wanted
-        file = wanted.file
         self._retry_at = self._turn.port.now() + self._timeout_s
-        # Compaction leaves empty blocks, which show nothing.
-        lacking = lacking_blocks(attempt.blocks)
-        probed = next((n for n in lacking if file.offset(n + 1) > file.offset(n)), None)
-        if probed is not None:
-            self._probes.watch(attempt.group, file.number, probed)
+        self._probes.watch(attempt.group, wanted.file, lacking_blocks(attempt.blocks))
         wanted.attempts += 1
         if wanted.attempts == WARNING_ATTEMPTS:
             self._warn_stalled(attempt)

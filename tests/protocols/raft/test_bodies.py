@@ -12,6 +12,7 @@ from coterie.protocols.raft.bodies import REMOVALS_MAX
 from coterie.protocols.raft.group import FOREVER
 from coterie.protocols.raft.messages import AppendEntries, BlocksFetched, FetchBlocks
 from coterie.protocols.records import Member
+from coterie.protocols.room import Room
 
 from support.body_cluster import (
     BLOCK,
@@ -490,3 +491,32 @@ def test_the_snapshots_of_a_cleared_state_go(cluster: Cluster, restart: bool) ->
     cluster.advance(REVIEWS_S)
     [(_, snapshot)] = cluster.disks["n2"].snapshots
     assert snapshot.size < BLOCK
+
+
+def wait_for_room(cluster):
+    """Leave n3 with one file, and without room for three others. Return all their numbers."""
+    numbers = cluster.create() + cluster.fall_behind("n3", 3)
+    cluster.restart("n3")
+    cluster.nodes["n3"].bodies.room = Room(ceiling=2 * FILE)
+    cluster.advance(3)
+    assert not cluster.nodes["n3"].bodies.may_copy(GROUP)
+    return numbers
+
+
+def test_a_damaged_file_is_repaired_while_a_copy_waits_for_room():
+    cluster = Cluster()
+    held, *_ = wait_for_room(cluster)
+    cluster.damage("n3", held, 1)
+    cluster.read_file("n3", held)
+    cluster.advance(3)
+    assert cluster.is_intact("n3", held)
+    assert cluster.files("n3") == [held]
+
+
+def test_a_file_that_is_put_back_is_noticed_while_a_copy_waits_for_room():
+    cluster = Cluster()
+    held, put_back, *rest = wait_for_room(cluster)
+    cluster.disks["n3"].bodies[named(put_back)] = cluster.disks["n1"].bodies[named(put_back)]
+    cluster.advance(3)
+    assert sorted(file.number for file in cluster.nodes["n3"].bodies.missing(GROUP)) == rest
+    assert cluster.files("n3") == [held, put_back]
