@@ -155,6 +155,8 @@ class HealthMonitor:
         return {n: size for n in voters if (size := bodies.awaited_bytes(n))}
 
     def _isolated(self, group: GroupId) -> bool:
+        if self._raft.port.disk_full():
+            return False  # the leader holds its entries back on purpose
         return self._progress[group].isolated and group not in self._raft.snapshots.incoming
 
     def _node_reasons(self, table: PlacementTable) -> Iterator[Reason]:

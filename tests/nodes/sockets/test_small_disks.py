@@ -69,6 +69,18 @@ def full_nodes(cluster):
     return sum(bool(report and report["process"]["disk_full"]) for _, _, report in nodes)
 
 
+def make_full(cluster, count):
+    """Nodes free their old snapshots and segments and resume, so take that space too."""
+
+    def are_full():
+        for node in range(count):
+            if (cluster.data_dir / f"node{node + 1}" / "log" / "reserve").exists():
+                take_the_rest(cluster, node)
+        return full_nodes(cluster) == count
+
+    until(are_full, f"{count} nodes are full")
+
+
 def fill_every_partition(client):
     named = (client.queue(f"q{number}") for number in range(16))
     queues = list({queue.stats()["partition"]: queue for queue in named}.values())
@@ -100,13 +112,13 @@ def test_a_purge_alone_heals_disks_that_another_program_filled(disks, count):
         for _ in range(90):
             backlog.put_many([bytes(MIB // 4)] * 4)
         for node in range(count):
-            take_the_rest(cluster, node)
-            until(lambda node=node: full_nodes(cluster) > node, "the node is full")
+            make_full(cluster, node + 1)
             if node == 0:  # The site goes on, and uses up this node's log.
                 for number in range(80):
                     client.cache("pages").set(str(number), bytes(MIB // 2))
                 client.cache("pages").clear()
                 client.queue("empty").put(b"x")
+        make_full(cluster, count)
         with cluster.client() as worker:
             worker.queue("backlog").get(timeout=10).ack()
         purge(cluster, ["backlog"])
