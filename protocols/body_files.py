@@ -76,13 +76,15 @@ class Ledger:
 
     `live` has every file that the state refers to, by number, and perhaps some that only unfreed
     garbage refers to. `created` holds new contents until the node takes them, after each entry.
-    `shrunk` is set until the node has deleted the files that left `live`.
+    `shrunk` is set until the node has deleted the files that left `live`. `origins` has, for each
+    live file that replaced another, the number of the first file of that line.
     """
 
     def __init__(self) -> None:
         self.live: dict[int, BodyFile] = {}
         self.bytes = 0
         self.shrunk = False
+        self.origins: dict[int, int] = {}
         self.created: list[tuple[BodyFile, bytes]] = []
 
     def create(self, number: int, blocks: Sequence[bytes]) -> BodyFile:
@@ -103,6 +105,7 @@ class Ledger:
         del self.live[file.number]
         self.bytes -= file.size
         self.shrunk = True
+        self.origins.pop(file.number, None)
 
     def take_created(self) -> list[tuple[BodyFile, bytes]]:
         created, self.created = self.created, []

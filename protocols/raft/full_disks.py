@@ -34,6 +34,10 @@ VERSION = 4
 REPORT_S = 0.5
 REPORT_TTL_S = 3.0
 
+REPLACED_BYTES_MAX = 64 << 20
+"""What a node deletes of files that its peers have compacted, each time that it is full. That is
+enough to resume and get their successors. They still hold live bodies, so it deletes no more."""
+
 
 class _Received(NamedTuple):
     report: DiskReport
@@ -58,6 +62,7 @@ class FullDisks:
         self.peers: dict[NodeId, _Received] = {}
         """The peers whose disks are full."""
         self._full = False
+        self._replaced_bytes = 0
         self._told: dict[NodeId, None] = {}
         self._complete: dict[GroupId, dict[NodeId, int]] = {}
         """The operation number of each peer that has all of a group's files, since our report."""
@@ -71,6 +76,7 @@ class FullDisks:
 
     def set_full(self, full: bool) -> None:
         self._full = full
+        self._replaced_bytes = 0
         self.deadline = self._turn.port.now()
 
     def on_deadline(self) -> None:
@@ -123,15 +129,33 @@ class FullDisks:
 
     def on_files_in_use(self, group: Group, sender: NodeId, message: FilesInUse) -> None:
         """Any replica's applied state is committed, so no later state needs another older file."""
-        self._bodies.prune(group.group, message.number, dict.fromkeys(message.files))
+        ledger = group.replica.body_files
+        in_use = dict.fromkeys(message.files)
+        compacted = dict.fromkeys(message.origins)
+        replaced = {
+            number: size
+            for number, size in self._bodies.sizes(group.group).items()
+            if number in ledger.live
+            and number <= message.number
+            and number not in in_use
+            and ledger.origins.get(number, number) in compacted
+        }
+        self._bodies.prune(group.group, message.number, in_use | replaced)
         member = group.members.get(sender)
-        if message.complete and member is not None and member.voter and not group.voting:
-            complete = self._complete.setdefault(group.group, {})
-            complete[sender] = message.number
-            if 2 * len(complete) > group.voters and self._bodies.lacking_room(group.group):
-                # A copy that cannot be finished gives its room back, and starts again when it fits.
-                self._bodies.prune(group.group, min(complete.values()), ())
-                self._bodies.find_missing(group)
+        if not (self._full and message.complete and member is not None and member.voter):
+            return
+        complete = self._complete.setdefault(group.group, {})
+        complete[sender] = message.number
+        if 2 * len(complete) <= group.voters:
+            return
+        if not group.voting and self._bodies.lacking_room(group.group):
+            # A copy that cannot be finished gives its room back, and starts again when it fits.
+            self._bodies.prune(group.group, min(complete.values()), ())
+            self._bodies.find_missing(group)
+        elif replaced and self._replaced_bytes < REPLACED_BYTES_MAX:
+            self._replaced_bytes += replaced.popitem()[1]
+            self._bodies.prune(group.group, message.number, in_use | replaced)
+            self._complete.clear()  # a file at a time, until there is room
 
     # --- as its peer ---
 
@@ -147,7 +171,9 @@ class FullDisks:
                 files = tuple(group.replica.body_files.live)
                 sizes = self._bodies.sizes(number)
                 complete = self._bodies.is_complete(number) and all(file in sizes for file in files)
-                port.send(sender, FilesInUse(number, group.replica.number, files, complete))
+                origins = tuple(group.replica.body_files.origins.values())
+                response = FilesInUse(number, group.replica.number, files, complete, origins)
+                port.send(sender, response)
 
     def _needed(self, group: Group) -> list[DiskReport]:
         """On a leader: the reports of the full voters that the roomiest majority includes."""

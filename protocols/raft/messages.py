@@ -266,12 +266,13 @@ class DiskReport(Message, frozen=True, tag=22):
 
 class FilesInUse(Message, frozen=True, tag=23):
     """The response to a `DiskReport`: the state at operation `number` refers to no other body
-    files. With `complete`, the sender has them all."""
+    files. With `complete`, the sender has them all. `origins` are those of its `Ledger`."""
 
     group: int
     number: int
     files: tuple[int, ...]
     complete: bool
+    origins: tuple[int, ...]
 
 
 MESSAGES: tuple[type[Message], ...] = (

@@ -30,7 +30,11 @@ class Filing(Notes):
 
     def apply(self, moment: Moment, operation: Note) -> Result:
         verb, _, number = operation.text.partition(" ")
-        if verb == "create":
+        if verb == "replace":
+            self.ledger.remove(self.ledger.live[int(number)])
+            self.ledger.create(moment.number, [b"rest"])
+            self.ledger.origins[moment.number] = int(number)
+        elif verb == "create":
             blocks = [bytes([moment.number, block]) * (BLOCK // 2) for block in range(BLOCKS)]
             self.ledger.create(moment.number, blocks)
         elif verb == "remove":

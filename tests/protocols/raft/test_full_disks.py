@@ -33,6 +33,21 @@ def test_a_full_node_deletes_purged_files_without_their_entry(cluster):
     assert cluster.files("n2") == [kept]
 
 
+@pytest.mark.parametrize(("peers", "kept"), [(2, 3), (1, 5)])
+def test_it_deletes_few_compacted_files_and_only_if_a_majority_has_the_rest(
+    cluster, monkeypatch, peers, kept
+):
+    monkeypatch.setattr("coterie.protocols.raft.full_disks.REPLACED_BYTES_MAX", 2 * FILE)
+    numbers = cluster.create(5)
+    cluster.cut = lambda packet: packet.to == "n2" and type(packet.message) is AppendEntries
+    cluster.apply(*(f"replace {number}" for number in numbers))
+    if peers == 1:
+        cluster.crash("n3")
+    fill(cluster, "n2")
+    cluster.advance(5)
+    assert cluster.files("n2") == numbers[:kept]
+
+
 def test_it_keeps_files_that_a_lagging_peer_does_not_know(cluster):
     cluster.cut = lambda packet: packet.to == "n3" and type(packet.message) is AppendEntries
     numbers = cluster.create(2)
