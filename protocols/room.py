@@ -11,11 +11,17 @@ EXHAUSTED = "exhausted"
 
 
 class Room(NamedTuple):
-    """`limit` is `queue_disk_bytes` as it is in force. Beyond `ceiling`, body files would take what
-    the log and the next snapshots need. `free` is the disk's free space. With `exhausted`, the log
-    has only the room left that is kept for a purge."""
+    """Sizes are in bytes.
+
+    - `limit`: `queue_disk_bytes` as it is in force.
+    - `ceiling`: beyond it, body files would take what the log and the next snapshots need.
+    - `capacity`: beyond it, they cannot be written.
+    - `free`: the disk's free space, with the node's reserve.
+    - `exhausted`: the log has only the room left that is kept for a purge.
+    """
 
     limit: int = UNLIMITED
     ceiling: int = UNLIMITED
+    capacity: int = UNLIMITED
     free: int = UNLIMITED
     exhausted: bool = False

@@ -24,6 +24,7 @@ from ..monitoring.reasons import (
     bodies_missing,
     disk_full,
     foreign_cluster,
+    full_majority,
     group_reasons,
     no_room_for_bodies,
     queue_limit,
@@ -89,9 +90,11 @@ def diagnose(
         for report in responses
         if report["cluster"] not in (0, cluster)
     ]
-    problems += group_reasons(
-        (group.number, group.outage(quorum, bool(earlier))) for group in groups
-    )
+    outages = {group.number: group.outage(quorum, bool(earlier)) for group in groups}
+    blocked = [g.number for g in groups if outages[g.number] is Cause.UNAVAILABLE and g.is_full()]
+    problems += group_reasons(pair for pair in outages.items() if pair[0] not in blocked)
+    if blocked:
+        problems.append(full_majority(blocked))
     if quorum and not partitions:
         problems.append(Reason(Cause.UNAVAILABLE, "the partitions are not created yet", "retry"))
     leaderless = [group.number for group in groups if not group.led]
@@ -252,6 +255,12 @@ class _Group:
         serves = quorum if self.number == CONTROL else self.led
         stalled = sampled_before and self._stalled()
         return None if writable and serves and not stalled else Cause.UNAVAILABLE
+
+    def is_full(self) -> bool:
+        """Whether a majority responds, but too few of them have room."""
+        responding = [name for name in self._voters if name in self._replicas]
+        with_room = sum(not self._disk_full(name) for name in responding)
+        return with_room < self.majority <= len(responding)
 
     def _stalled(self) -> bool:
         """Whether the leader has long had entries to commit, and still commits none."""

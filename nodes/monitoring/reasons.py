@@ -100,6 +100,15 @@ def disk_full(node: str) -> Reason:
     return Reason(Cause.DISK_FULL, f"the disk of {node} is full", step)
 
 
+def full_majority(groups: list[int]) -> Reason:
+    return Reason(
+        Cause.UNAVAILABLE,
+        f"data is unavailable: full disks block most writes in {describe_groups(groups)}",
+        "free some space, or consume or purge queues until the nodes resume",
+        tuple(groups),
+    )
+
+
 def unresponsive_peers(node: str, groups: list[int]) -> Reason:
     return Reason(
         Cause.BEHIND,

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import shutil
 
-from ...protocols.queue.quotas import RESIDENT_DIVISOR, Quotas
+from ...protocols.queue.quotas import ALLOWANCE_BYTES, ALLOWANCE_DIVISOR, RESIDENT_DIVISOR, Quotas
 from ...protocols.raft.bodies import Bodies
 from ...protocols.room import Room
 from ..config.configuration import NodeConfiguration
@@ -25,11 +25,13 @@ CACHE_BYTES = 256 << 20
 
 def budget_of(configuration: NodeConfiguration) -> Budget:
     state = configuration.queue_memory_bytes + (configuration.cache_memory_bytes or CACHE_BYTES)
+    resident = configuration.queue_memory_bytes // RESIDENT_DIVISOR
     return Budget(
         # A segment is at least as large as a batch, whatever the setting.
         log_bytes=(SEGMENTS_MAX + 2) * max(configuration.segment_bytes, LOG_ROOM_BYTES),
         snapshot_bytes=(KEPT + 1) * state,
-        least_bytes=configuration.queue_memory_bytes // RESIDENT_DIVISOR,
+        # A full disk must not shrink the allowance.
+        least_bytes=max(resident, ALLOWANCE_DIVISOR * ALLOWANCE_BYTES),
         limit_bytes=configuration.queue_disk_bytes,
     )
 

@@ -229,6 +229,9 @@ class FileDisk:
         (self.directory / name).unlink()
         sync_directory(self.directory)
 
+    def reserved_bytes(self) -> int:
+        return self._reserve_bytes if (self.directory / _RESERVE).exists() else 0
+
     def release_reserve(self) -> bool:
         """Free the reserved space. Returns False if there is none."""
         try:

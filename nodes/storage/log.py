@@ -93,6 +93,8 @@ class Log:
         """True after `open` if acknowledged writes of a relaxed log may be missing."""
         self.torn_bytes = 0
         """How many bytes of a torn write `open` cut off."""
+        self.short_of_room = False
+        """While it is set, the log keeps only its current segment. Any thread may set it."""
         self.stalled = False
         """True from a write that found no space until `resume` completes it."""
         self._unwritten: deque[tuple[Batch, bool, int]] = deque()
@@ -309,6 +311,8 @@ class Log:
         return self._index.needing(self._segments.first)
 
     def _first_wanted(self) -> int:
+        if self.short_of_room and self._segment is not None:
+            return self._segment.header.number
         return max(self._shrunk_to, self._segments.first + self._segments.count - SEGMENTS_MAX)
 
     @property

@@ -42,6 +42,7 @@ class Usage(NamedTuple):
     log: int
     snapshots: int
     log_spare: int = 0
+    reserve: int = 0
 
 
 def divide(budget: Budget, usage: Usage) -> Room:
@@ -56,8 +57,10 @@ def divide(budget: Budget, usage: Usage) -> Room:
         unused_margin = max(margin - usage.log - usage.snapshots, margin // 2)
         limit = max(available - unused_margin, budget.least_bytes)
     limit = min(limit, max(ceiling, budget.least_bytes))
-    exhausted = usage.free + usage.log_spare < budget.purge_bytes
-    return Room(limit=limit, ceiling=ceiling, free=usage.free, exhausted=exhausted)
+    free = usage.free + usage.reserve
+    exhausted = free + usage.log_spare < budget.purge_bytes
+    capacity = available - LOG_ROOM_BYTES
+    return Room(limit=limit, ceiling=ceiling, capacity=capacity, free=free, exhausted=exhausted)
 
 
 def require_room(disk: Disk, size: int, written: int = 0) -> None:

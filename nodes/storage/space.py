@@ -1,8 +1,8 @@
 """Measures the disk, and tracks a full one until there is space again.
 
-A disk is full when a write fails or a small log segment would not fit. The reserve and the older
-snapshots are then given up, so that the log can still take the entries that free space. It stays
-full until the reserve, the next log segment and the file that failed all fit together.
+A disk is full when a write fails or a small log segment would not fit. The reserve, older snapshots
+and older segments are then given up, so that the log can still take the entries that free space. It
+stays full until the reserve, the next log segment and the file that failed all fit together.
 Nodes and the simulator share this code.
 """
 
@@ -30,6 +30,8 @@ class Reserve(Protocol):
     def release_reserve(self) -> object: ...
 
     def restore_reserve(self) -> None: ...
+
+    def reserved_bytes(self) -> int: ...
 
     def has_room(self, size: int) -> bool: ...
 
@@ -69,6 +71,7 @@ class SpaceMonitor:
             log=self._log.stored_bytes,
             snapshots=self._snapshots.stored_bytes(),
             log_spare=self._log.spare_bytes,
+            reserve=self._reserve.reserved_bytes(),
         )
 
     def on_measured(self, budget: Budget, usage: Usage, bodies: int) -> Room:
@@ -76,6 +79,7 @@ class SpaceMonitor:
         # `free` leaves out the blocks that only root may use.
         if self.failure is None and usage.free < least and not self._reserve.has_room(least):
             self.on_full(_no_room())
+        self._log.short_of_room = self.failure is not None or usage.free < budget.log_bytes // 2
         return divide(budget, usage._replace(bodies=bodies))
 
     def on_full(self, error: DiskFull) -> None:
@@ -85,6 +89,7 @@ class SpaceMonitor:
         self._failed_again = True
         if self.failure is None:
             self.failure = Failure(Code.DISK_FULL, f"disk full on {self._log.node}: {error}")
+            self._log.short_of_room = True
             self._wait()
             self._on_change(self.failure)
 
@@ -125,6 +130,7 @@ class SpaceMonitor:
             self._wait()
         else:
             self.failure, self._snapshot_bytes = None, 0
+            self._log.short_of_room = False
             self._on_change(None)
 
 

@@ -75,6 +75,7 @@ class Bodies:
         """The node keeps it current."""
         self.majority_room: Callable[[Group], int] = lambda _: UNLIMITED
         self._compact_at = 0.0
+        self._peak_bytes = 0
         self._only_in_wal: set[FileName] = set()
         """The unwritten files that entries have created. The others are copies from peers."""
         self.on_wanted: Callable[[], None] = lambda: None
@@ -144,6 +145,7 @@ class Bodies:
 
     def prune(self, group: GroupId, last: int, kept: Container[int]) -> None:
         """Remove the group's files up to number `last`, except those `kept`."""
+        self._peak_bytes = max(self._peak_bytes, self.stored_bytes())
         for number, size in self.sizes(group).items():
             if number <= last and number not in kept:
                 self.stored.get(group, {}).pop(number, None)
@@ -232,9 +234,13 @@ class Bodies:
         return max(0, needed - self._room_left(group)) if needed else 0
 
     def _room_left(self, group: GroupId) -> int:
-        """The limit was applied to a voter's messages when they were put."""
+        """The limit was applied to a voter's messages when they were put. It may also take
+        back room that it has freed, or a compaction on a tight disk would cost it its copy."""
         room = self.room
-        most = room.ceiling if self._groups[group].voting else min(room.ceiling, room.limit)
+        if self._groups[group].voting:
+            most = max(room.ceiling, min(self._peak_bytes, room.capacity))
+        else:
+            most = min(room.ceiling, room.limit)
         return most - self.stored_bytes() - self.unwritten_bytes
 
     # --- reading ---

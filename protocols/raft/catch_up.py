@@ -81,6 +81,13 @@ def _send_entries(
     """Send entries read from disk. An empty result means that only a snapshot covers them."""
     if peer.next > group.log.base or first not in (peer.next, peer.next - 1):
         return  # the peer has moved on
+    if _may_lack_room(group, peer):
+        snapshot = group.snapshot
+        if snapshot is None or snapshot.index < group.log.base:
+            _wait_for_snapshot(group, peer, request)
+            return
+        if 2 * snapshot.size <= group.turn.peer_free(peer.node):
+            entries = ()
     if not entries:
         _begin_snapshot(group, peer, request)
         return
@@ -99,6 +106,13 @@ def _send_entries(
         peer.known = (last.index, last.term)
         term = last.term
         group.turn.port.send(peer.node, message)
+
+
+def _may_lack_room(group: Group, peer: Progress) -> bool:
+    """Missed puts could use up a full peer's reserve. A recent snapshot leaves their bodies out,
+    but a full leader may be unable to take one."""
+    full = peer.node in group.turn.full_peers
+    return full and bool(group.replica.body_files.live) and not group.turn.port.disk_full()
 
 
 def _begin_snapshot(group: Group, peer: Progress, request: RequestSnapshot) -> None:

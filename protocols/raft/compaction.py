@@ -21,7 +21,11 @@ def trim(group: Group) -> None:
 
 def trim_replicated(group: Group) -> None:
     """Evict what all peers have, or the partitions' logs would hold each value a second time."""
-    limit = min([group.durable_index, *(peer.match for peer in group.peers.values())])
+    turn = group.turn
+    limit = group.durable_index
+    for node, peer in group.peers.items():
+        if not (node in turn.full_peers and turn.is_spared(group, node)):
+            limit = min(limit, peer.match)
     _trim(group, group.settings.replicated_tail_bytes, limit)
 
 

@@ -209,6 +209,9 @@ class FullDisks:
         text = f"disk full on {', '.join(full)}; purge a queue or free some space"
         return Failure(Code.DISK_FULL, text, (EXHAUSTED,) if self.is_exhausted(group) else ())
 
+    def peer_free(self, node: NodeId) -> int:
+        return self.peers[node].report.free
+
     def is_spared(self, group: Group, node: NodeId) -> bool:
         """Whether a full peer gets no entries. Group 0 goes on longer, because it ends moves."""
         report = self.peers[node].report

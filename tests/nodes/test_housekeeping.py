@@ -10,7 +10,7 @@ from coterie.nodes.server import housekeeping
 from coterie.nodes.server.housekeeping import Housekeeping, budget_of
 from coterie.nodes.storage.room import Usage, divide
 from coterie.nodes.storage.space import SpaceMonitor
-from coterie.protocols.queue.quotas import UNLIMITED, Quotas
+from coterie.protocols.queue.quotas import UNLIMITED, Quotas, allowance_of
 
 MIB, GIB = 1 << 20, 1 << 30
 MARGIN = 1632 * MIB
@@ -38,6 +38,11 @@ def test_the_default_limit_leaves_a_margin(total, free, used, limit):
     assert default_disk_limit(configured(), total, free, used) == limit
 
 
+def test_a_full_disk_keeps_the_allowance_whatever_the_memory():
+    limit = default_disk_limit(configured(queue_memory_bytes="32MiB"), GIB, 0, 0)
+    assert allowance_of(limit) == 2 * MIB
+
+
 def test_the_margin_grows_with_what_a_snapshot_may_hold():
     larger = configured(cache_memory_bytes="1280MiB")
     assert default_disk_limit(larger, 100 * GIB, 50 * GIB, 0) == 47 * GIB - MARGIN
@@ -53,6 +58,7 @@ class Node:
         self.quotas = Quotas(256 * MIB)
         self.bodies = Mock(stored_bytes=lambda: 0)
         self.disk = Mock(has_room=lambda size: size <= self.usage.return_value.free)
+        self.disk.reserved_bytes.return_value = 0
         self.space = SpaceMonitor(
             self.disk,
             Mock(stored_bytes=0, spare_bytes=0, least_segment_bytes=4 * MIB),

@@ -25,6 +25,7 @@ from coterie.protocols.queue import queue
 from coterie.protocols.queue import states as message_states
 from coterie.protocols.queue.messages import (
     DROP_OLDEST,
+    Configure,
     DeleteQueue,
     Expire,
     Purge,
@@ -159,6 +160,7 @@ def walk_message(rng):
         max_length=1,
         on_full=DROP_OLDEST,
     )
+    partition.apply(Configure("q", dead_retention_us=rng.choice([0, 0, 2 * SECOND])))
     row = {"delay_us": rng.choice([0, SECOND]), "ttl_us": rng.choice([0, 3 * SECOND])}
     (message,) = partition.put(b"body", **row).ids
     jobs, leases = partition.queue(), []
@@ -188,7 +190,7 @@ def walk_message(rng):
     }
     last_events = {
         "overflow": overflow,
-        "purge": lambda: partition.apply(Purge("q")),
+        "purge": lambda: partition.apply(Purge("q", dead=rng.random() < 0.5)),
         "delete": lambda: partition.apply(DeleteQueue("q")),
     }
     names = rng.choices([*events, *["lease", "deadline"] * 2], k=rng.randrange(20))
@@ -199,7 +201,9 @@ def walk_message(rng):
         before, expired = state(), jobs.expired
         (events | last_events)[name]()
         if state() is not before:
-            yield before.name, "TTL ends" if jobs.expired > expired else name, state().name
+            # The end of a retention is counted as an expiry too.
+            ttl_ended = jobs.expired > expired and before is not message_states.DEAD
+            yield before.name, "TTL ends" if ttl_ended else name, state().name
 
 
 def test_message_follows_its_table(monkeypatch):

@@ -155,6 +155,9 @@ class SimulatedDisk:
             self.room += len(file.cache)
         self._calls.append(("remove", file, name))
 
+    def reserved_bytes(self) -> int:
+        return self._reserve if self.volume is None else self.volume.reserved_bytes()
+
     def release_reserve(self) -> None:
         """Free the space reserved for a full disk."""
         if self.volume is not None:

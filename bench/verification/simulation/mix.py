@@ -18,6 +18,7 @@ from ....protocols.queue.plugin import MEMORY_BYTES
 from ....protocols.queue.spilling import SpillSettings
 from ....protocols.raft.settings import PEER_GRACE_S, Settings
 from ....protocols.records import CLUSTER_VERSION
+from .volume import RESERVE_BYTES
 
 QUEUES = ("jobs", "mail", "logs")
 
@@ -219,7 +220,7 @@ def draw_small_disks(source: random.Random, segment_bytes: int, taken: str) -> S
         log_bytes=(SEGMENTS_MAX + 2) * max(segment_bytes, 4 * BACKLOG_PUT_BYTES),
         snapshot_bytes=16 * BACKLOG_PUT_BYTES,
         least_bytes=8 * BACKLOG_PUT_BYTES,
-        purge_bytes=24 * 1024,
+        purge_bytes=RESERVE_BYTES * 3 // 8,
     )
     return SmallDisks(budget, TAKEN_DISKS[taken or source.choice(list(TAKEN_DISKS))])
 

@@ -54,6 +54,9 @@ class Volume:
     def take_rest(self) -> None:
         self.taken += self.free
 
+    def reserved_bytes(self) -> int:
+        return self._reserve
+
     def release_reserve(self) -> None:
         self._reserve = 0
 

@@ -81,6 +81,10 @@ def make_full(cluster, count):
     until(are_full, f"{count} nodes are full")
 
 
+def await_small_logs(cluster):
+    until(lambda: len(list(cluster.data_dir.glob("*/log/*.wal"))) <= 6, "the logs have shrunk")
+
+
 def fill_every_partition(client):
     named = (client.queue(f"q{number}") for number in range(16))
     queues = list({queue.stats()["partition"]: queue for queue in named}.values())
@@ -122,6 +126,40 @@ def test_a_purge_alone_heals_disks_that_another_program_filled(disks, count):
         with cluster.client() as worker:
             worker.queue("backlog").get(timeout=10).ack()
         purge(cluster, ["backlog"])
+        assert_whole(cluster)
+
+
+def test_full_disks_reclaim_a_part_of_each_file(disks):
+    env = {"COTERIE_QUEUE_MEMORY_BYTES": "21MiB"}  # what a partition has by default
+    with new_cluster(data_dir=disks(400, 420, 440), env=env, partitions=1) as cluster:
+        with cluster.client() as client:
+            client.queue("kept").put_many(KEPT)
+            queues = [client.queue(f"q{number}") for number in range(10)]
+            for queue in queues * 100:
+                queue.put_many([bytes(10_000)] * 12)
+        await_small_logs(cluster)
+        make_full(cluster, 3)
+        purge(cluster, ["q0", "q1", "q2"])
+        assert_whole(cluster)
+
+
+def test_a_full_node_that_missed_many_puts_can_replace_a_dead_one(disks):
+    env = {"COTERIE_QUEUE_MEMORY_BYTES": "32MiB"}
+    with new_cluster(data_dir=disks(300, 600, 600), env=env, partitions=1) as cluster:
+        with cluster.client() as client:
+            client.queue("kept").put_many(KEPT)
+            backlog = client.queue("backlog")
+            for _ in range(60):
+                backlog.put_many([bytes(MIB // 4)] * 4)
+            await_small_logs(cluster)
+            make_full(cluster, 1)
+            busy = client.queue("busy")
+            for _ in range(150):
+                busy.put(bytes(200_000))
+                busy.get(timeout=10).ack()
+            cluster.kill(3 - cluster.leader(1))
+            assert backlog.purge() == 240
+        until(lambda: not full_nodes(cluster), "the node resumes")
         assert_whole(cluster)
 
 

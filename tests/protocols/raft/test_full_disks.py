@@ -142,6 +142,16 @@ def test_a_compaction_needs_room_on_a_majority_and_is_paced(cluster):
     assert not bodies.admit_compaction(GROUP, FILE)
 
 
+def test_a_voter_takes_back_the_room_that_it_has_freed(cluster):
+    [first] = cluster.create()
+    cluster.nodes["n2"].bodies.room = Room(ceiling=0)
+    cluster.cut = lambda packet: packet.to == "n2"
+    successors = cluster.apply(f"replace {first}")
+    cluster.cut = lambda _: False
+    cluster.advance(REVIEWS_S)
+    assert cluster.files("n2") == successors
+
+
 def test_a_restart_needs_no_file_that_was_removed_after_the_snapshot(cluster):
     kept, drained = cluster.create(2)
     cluster.compact("n2", GROUP)
