@@ -133,8 +133,7 @@ def dry_run(directory: Path, progress: Progress = silent) -> DirectoryReport:
 
 def _needed_files(bodies: Path, replica: Replica, state: GroupState) -> list[BodyFile]:
     """The files of the state at the commit index, and at the end of the log, which may or may not
-    be committed. A file that the log creates may be absent: the node writes it again. So may one
-    that the log drops, because the stored commit index lags."""
+    be committed. A file that the log creates may be absent: the node writes it again."""
     live, absent = replica.body_files.live, set[int]()
     committed = dict(live)
     for entry in state.entries:
@@ -144,9 +143,6 @@ def _needed_files(bodies: Path, replica: Replica, state: GroupState) -> list[Bod
                     absent.add(file.number)
             if entry.index == state.commit:
                 committed = dict(live)
-    for number, file in committed.items():
-        if number not in live and not path_of(bodies, replica.group, file).exists():
-            absent.add(number)
     return [file for number, file in sorted((committed | live).items()) if number not in absent]
 
 

@@ -29,7 +29,7 @@ from ..body_files import (
     RemoveFiles,
     WriteFile,
 )
-from ..records import GroupId
+from ..records import GroupId, WriteNumber
 from ..replica import Replica
 from ..room import Room
 from .group import FOREVER, Group
@@ -80,6 +80,8 @@ class Bodies:
         """The unwritten files that entries have created. The others are copies from peers."""
         self.on_wanted: Callable[[], None] = lambda: None
         self._obsolete: dict[FileName, None] = {}
+        self._commit_write: WriteNumber = 0
+        """Removals wait for this write, or `wal verify` would miss their files."""
         self._pins: Counter[FileName] = Counter()
         self._busy = self._wrote_last = False
         self._paused_until = 0.0
@@ -124,6 +126,9 @@ class Bodies:
         replica = group.replica
         if replica.body_files.shrunk and group.durable_index >= replica.applied:
             replica.body_files.shrunk = False
+            group.dirty = True  # stores the commit index
+            group.touch()
+            self._commit_write = self._turn.written + 1
             self.prune(group.group, replica.number, replica.body_files.live)
 
     def write(self, group: GroupId, file: BodyFile, data: bytes) -> None:
@@ -174,6 +179,9 @@ class Bodies:
         for name in [n for n in self.unwritten if n in self._obsolete and n not in self._pins]:
             self._free(name)
         names = list(islice((n for n in self._obsolete if n not in self._pins), REMOVALS_MAX))
+        if names and self._turn.durable < self._commit_write and not port.disk_full():
+            names = []
+            self.deadline = min(self.deadline, port.now() + self._turn.settings.heartbeat_s)
         writable = self.unwritten and port.now() >= self._paused_until
         if writable and not (names and self._wrote_last):
             self._busy = self._wrote_last = True

@@ -35,7 +35,8 @@ LABELS = {
     "queue": """
         Declare Configure Declared Put Stored Settle Settled Attend Attended - Await Awaited -
         Purge DeleteQueue Redrive Counted Peek Peeked Look Looked Lease Leased Expire Recall
-        Stepped SettleOwn ParkConsumers - Seal Compact -
+        Stepped SettleOwn ParkConsumers - Seal Compact - MarkUnreadable ListLostBodies LostBodies
+        GiveUpBodies
     """,
     "mesi": """
         Read Entry ReadMany Entries Set Add Cas Delete Take Increment Touch Clear Written Taken

@@ -158,7 +158,9 @@ def test_a_restart_needs_no_file_that_was_removed_after_the_snapshot(cluster):
     cluster.remove(drained)
     cluster.advance(REVIEWS_S)
     assert cluster.files("n2") == [kept]
+    commit = cluster.group("n2", GROUP).commit
     cluster.restart("n2")
+    assert cluster.group("n2", GROUP).commit == commit
     cluster.advance(REVIEWS_S)
     assert cluster.nodes["n2"].bodies.is_complete(GROUP) and cluster.files("n2") == [kept]
 
