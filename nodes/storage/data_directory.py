@@ -113,7 +113,6 @@ def _log(configuration: NodeConfiguration, disk: FileDisk, identity: Identity) -
         incarnation=identity.incarnation,
         segment_bytes=configuration.segment_bytes,
         mode=configuration.durability,
-        has_room=disk.has_room,
     )
 
 

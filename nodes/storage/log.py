@@ -79,7 +79,6 @@ class Log:
         segment_bytes: int = 64 * MIB,
         first_segment_bytes: int = 4 * MIB,
         mode: Mode = "fsync",
-        has_room: Callable[[int], bool] = lambda size: True,
     ) -> None:
         if len(node.encode()) > 255:
             raise ValueError(f"node id {node!r} is longer than 255 bytes: choose a shorter one")
@@ -104,7 +103,6 @@ class Log:
         """What followers need. Any thread may replace it."""
         self._retained_bytes = RETAINED_SEGMENTS * segment_bytes
         self._spare_bytes = SPARE_SEGMENTS * segment_bytes
-        self._has_room = has_room
         self._disk = disk
         self._segments = Segments(disk, segment_bytes, first_segment_bytes)
         self._states: dict[GroupId, StateRecord] = {}
@@ -376,7 +374,7 @@ class Log:
         snapshot_bytes = self._snapshot_bytes()
         if self._segments.bytes > self._retained_bytes + 2 * snapshot_bytes:
             return False
-        return self._has_room(self._spare_bytes + snapshot_bytes)
+        return self._disk.has_room(self._spare_bytes + snapshot_bytes)
 
     def remove_released(self) -> None:
         """Delete obsolete segments, oldest first. Raises `DiskFailed`."""

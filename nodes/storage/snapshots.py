@@ -81,6 +81,7 @@ class SnapshotStore:
         self._obsolete: dict[GroupSnapshot, None] = {}
         """The files that exist only because they are retained."""
         self._verified: dict[str, None] = {}
+        self._last_finished: dict[GroupId, Snapshot] = {}
 
     def clean(self, named: Mapping[GroupId, Snapshot]) -> None:
         """At startup, delete everything but each group's current and previous snapshot. Raises
@@ -132,6 +133,7 @@ class SnapshotStore:
         still refers to."""
         self._disk.sync(name)
         self._disk.rename(name, file_name(group, snapshot))
+        self._last_finished[group] = snapshot
         own = [each.snapshot for each in self._kept() if each.group == group]
         # A recreated replica's snapshot may be older than those of the dropped one.
         self._remove(group, [old for old in own[:-KEPT] if old not in (named, snapshot)])
@@ -190,8 +192,11 @@ class SnapshotStore:
             self._remove(group, [snapshot])
 
     def drop_older(self, group: GroupId, snapshot: Snapshot) -> None:
+        """The last file stays even so. It may be that of a recreated replica, whose record waits
+        in a stalled log."""
+        last = self._last_finished.get(group)
         own = [each.snapshot for each in self._kept() if each.group == group]
-        self._remove(group, [old for old in own if old.index < snapshot.index])
+        self._remove(group, [old for old in own if old.index < snapshot.index and old != last])
 
     def stored_bytes(self) -> int:
         return sum(each.snapshot.size for each in self._kept())

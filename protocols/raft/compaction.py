@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 from ..records import DropRecord, EntryRecord, Snapshot, SnapshotRecord
 from ..replica import Replica
 from .group import LEADER_LOST, Group
+from .log import total_size
 
 
 def trim(group: Group) -> None:
@@ -70,6 +71,7 @@ def mark(group: Group) -> None:
 def record(group: Group, snapshot: Snapshot) -> None:
     """Record a durable snapshot in the WAL."""
     group.snapshot = snapshot
+    group.rewritten_bytes = 0
     group.turn.records.append(SnapshotRecord(group.group, snapshot))
     group.recorded_write = group.turn.written + 1  # the write at the end of this turn
     group.touch()
@@ -84,10 +86,11 @@ def is_newer(group: Group, snapshot: Snapshot) -> bool:
 def is_cheap(group: Group) -> bool:
     """Whether rewriting the entries after the snapshot is cheaper than a new snapshot.
 
-    The rewrite is one batch that blocks other writes, so its length is limited too.
+    Earlier rewrites count, or groups could push each other out of a short log for ever. The rewrite
+    is one batch that blocks other writes, so its length is limited too.
     """
     last, log = group.snapshot, group.log
-    if last is None or log.bytes > last.size:
+    if last is None or group.rewritten_bytes + log.bytes > last.size:
         return False
     return log.last_index - last.index <= group.settings.copy_entries
 
@@ -102,8 +105,9 @@ def copy_forward(group: Group) -> bool:
     first = group.snapshot.index + 1 if group.snapshot is not None else 1
     if log.base >= first:
         return False
-    for index in range(first, log.last_index + 1):
-        group.turn.records.append(EntryRecord(group.group, log.get(index)))
+    entries = log.between(first, log.last_index)
+    group.turn.records += [EntryRecord(group.group, entry) for entry in entries]
+    group.rewritten_bytes += total_size(entries)
     group.unwritten = True
     group.touch()
     return True

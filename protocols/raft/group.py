@@ -162,6 +162,8 @@ class Group:
         # Growth since the last snapshot, and the write that recorded that snapshot.
         self.grown_bytes, self.saved_number = 0, replica.number
         self.recorded_write = 0
+        self.rewritten_bytes = 0
+        """What `copy_forward` has written since that snapshot."""
         if replica.header is not None:
             self.remember_configuration(replica.header)
         for entry in self.log.entries:

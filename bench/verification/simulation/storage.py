@@ -159,7 +159,6 @@ class Storage:
                 incarnation=self.disk.incarnation,
                 segment_bytes=self.scenario.drawn.segment_bytes,
                 first_segment_bytes=FIRST_SEGMENT_BYTES,
-                has_room=self.disk.has_room,
             )
             recovered = log.open()
             if log.fresh and self.disk.cluster and not self._empty:

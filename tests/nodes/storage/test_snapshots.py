@@ -126,6 +126,15 @@ def test_a_much_larger_predecessor_is_removed(restart: bool) -> None:
     assert disk.names() == [file_name(1, small), file_name(2, large)]
 
 
+def test_a_recreated_replicas_snapshot_stays_while_the_log_names_the_dropped_one() -> None:
+    disk = MemoryDisk()
+    store = SnapshotStore(disk)
+    dropped = put(store, b"dropped", index=9)
+    received = put(store, b"received", index=5, named=dropped)
+    store.drop_older(1, dropped)
+    assert file_name(1, received) in disk.names()
+
+
 def test_the_start_refuses_to_go_on_without_what_the_log_names() -> None:
     disk = MemoryDisk()
     store = SnapshotStore(disk)

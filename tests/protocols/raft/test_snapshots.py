@@ -489,6 +489,23 @@ def test_many_small_entries_are_saved_rather_than_copied() -> None:
     assert group.snapshot is not None and group.snapshot.index == group.replica.applied
 
 
+def test_entries_are_rewritten_only_until_that_has_cost_as_much_as_a_snapshot() -> None:
+    cluster = RaftCluster(1)
+    cluster.fire("n1")
+    raft, group = cluster.nodes["n1"], cluster.group("n1")
+    first = Snapshot(group.replica.applied, group.term, 10_000, b"x" * 16)
+    compaction.record(group, first)
+    fill(cluster, 8)
+    rewrites = 0
+    while group.snapshot == first:
+        rewrites += 1
+        assert rewrites < 100
+        raft.compact([0])
+        cluster.flush("n1")
+    assert rewrites > 2
+    assert group.rewritten_bytes == 0
+
+
 def test_a_heartbeat_never_waits_for_a_snapshot(cluster: RaftCluster) -> None:
     """The peer answers nothing any more, and the others are served as before."""
     cluster.compact("n1")
