@@ -48,7 +48,7 @@ def apply_committed(group: Group, left: int, snapshots: Snapshots, digests: Dige
             group.turn.port.changed(group.group, plugin)
         if log.bytes > settings.tail_bytes:
             compaction.trim(group)
-        elif group.group and log.bytes > settings.replicated_tail_bytes:
+        elif log.bytes > settings.replicated_tail_bytes:
             compaction.trim_replicated(group)
     if group.reads.waiting:
         release_reads(group)

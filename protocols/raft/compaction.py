@@ -21,7 +21,7 @@ def trim(group: Group) -> None:
 
 
 def trim_replicated(group: Group) -> None:
-    """Evict what all peers have, or the partitions' logs would hold each value a second time."""
+    """Evict what all peers have, or the logs would grow for hours and hold each value twice."""
     turn = group.turn
     limit = group.durable_index
     for node, peer in group.peers.items():

@@ -42,7 +42,8 @@ class Settings(msgspec.Struct, frozen=True):
     - `copy_entries`: the most entries that are rewritten in the WAL instead of snapshotted.
     - `promotion_entries`: the largest lag at which a learner is promoted.
     - `tail_bytes`: how much of each log stays in memory.
-    - `replicated_tail_bytes`: the same for a partition, while no peer is known to need more.
+    - `replicated_tail_bytes`: the same, while no peer is known to need more. Small entries take
+      about three times their size in memory.
     - `snapshot_bytes`, `snapshot_operations`: growth that triggers a snapshot, provided that
       the log grew by more than the size of the last one.
     - `save_pause_s`: delay before the next snapshot after a full disk.
@@ -90,7 +91,7 @@ class Settings(msgspec.Struct, frozen=True):
     apply_operations: int = 1_024
     promotion_entries: int = 64
     tail_bytes: int = 16 * MIB
-    replicated_tail_bytes: int = MIB // 2
+    replicated_tail_bytes: int = MIB // 8
     snapshot_bytes: int = 64 * MIB
     snapshot_operations: int = 250_000
     save_pause_s: float = 5.0

@@ -471,6 +471,14 @@ def test_a_long_log_has_each_group_saved_or_copied_forward(cluster: RaftCluster)
     assert cluster.group("n1").log.last_index == snapshot.index + 1
 
 
+def test_the_control_group_keeps_little_of_what_all_peers_have() -> None:
+    cluster = RaftCluster(3, settings=Settings(replicated_tail_bytes=500))
+    cluster.elect("n1")
+    fill(cluster, 100)
+    for name in cluster.nodes:
+        assert cluster.group(name).log.bytes < 1_000
+
+
 def test_many_small_entries_are_saved_rather_than_copied() -> None:
     """A copy is one batch, and no other write passes it."""
     cluster = RaftCluster(1, settings=Settings(copy_entries=8))
