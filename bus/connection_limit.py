@@ -21,7 +21,8 @@ from .loop_socket import SocketSet
 from .monitor import Monitor
 from .reconnect import Listener
 
-CHECK_S = 0.1
+CHECK_S, RELAXED_CHECK_S = 0.1, 1.0
+"""The second applies while half of the descriptors are free."""
 
 EVICT_S, EVICTED = 1.0, 8
 """When no descriptor at all has been free for this long, this many clients are disconnected."""
@@ -98,7 +99,9 @@ class ConnectionLimit:
             self._timer = self._owner.loop.call_later(0, self._on_timer)
 
     def _on_timer(self) -> None:
-        self._timer = self._owner.loop.call_later(CHECK_S, self._on_timer)
+        relaxed = not self.full and descriptors.lowest_free() < descriptors.limit() // 2
+        delay_s = RELAXED_CHECK_S if relaxed and not self._accepted else CHECK_S
+        self._timer = self._owner.loop.call_later(delay_s, self._on_timer)
         self.enforce()
 
     def enforce(self) -> None:

@@ -7,11 +7,13 @@ the messages delivered from it. Only Linux has that count; elsewhere nothing is 
 
 from __future__ import annotations
 
+import asyncio
 import fcntl
 import socket
 import struct
 import sys
 import termios
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import islice
@@ -25,6 +27,11 @@ WATCH_BYTES = 1024 * 1024
 CHECK_S, RECHECK_S, CHECK_PER_CONNECTION_S = 0.035, 0.005, 0.000_5
 """Time between checks, and the same while a check is `urgent`. It grows with the connections that
 were checked, as the cost does."""
+
+TURN_WAIT_S = 0.025
+"""How long a check that is due waits for a turn. With `CHECK_S`, it spans a heartbeat interval."""
+
+READING_CPU_S = 0.002
 
 CONNECTIONS_PER_CHECK = 100
 """Besides the watched ones. A thousand at once would block the loop for a heartbeat interval."""
@@ -105,11 +112,39 @@ class MessageLimit:
             self._socket.on_message = None
 
 
-def check_all(limits: Sequence[MessageLimit]) -> float:
-    """Check these limits and return the seconds until the next check."""
-    checked = max([limit.check() for limit in limits])
-    delay_s = RECHECK_S if any(limit.urgent for limit in limits) else CHECK_S
-    return delay_s + checked * CHECK_PER_CONNECTION_S
+class LimitChecks:
+    """Checks the limits of a node's sockets, at little cost while libzmq has little to do.
+
+    A check rides on a turn of the node if one comes in time, which saves waking the loop. It is
+    skipped until the process's other threads have used enough CPU time to read a few MiB.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, limits: Sequence[MessageLimit]) -> None:
+        self._loop = loop
+        self._limits = limits
+        self._due_at = 0.0
+        self._checked_cpu_s = 0.0
+        self._timer = loop.call_later(CHECK_S, self._check)
+
+    def on_turn(self) -> None:
+        if time.monotonic() >= self._due_at:
+            self._check()
+
+    def _check(self) -> None:
+        delay_s = CHECK_S
+        cpu_s = time.process_time() - time.thread_time()
+        urgent = any(limit.urgent for limit in self._limits)
+        if urgent or cpu_s >= self._checked_cpu_s + READING_CPU_S:
+            self._checked_cpu_s = cpu_s
+            checked = max([limit.check() for limit in self._limits])
+            urgent = any(limit.urgent for limit in self._limits)
+            delay_s = (RECHECK_S if urgent else CHECK_S) + checked * CHECK_PER_CONNECTION_S
+        self._due_at = time.monotonic() + delay_s
+        self._timer.cancel()
+        self._timer = self._loop.call_later(delay_s + (0 if urgent else TURN_WAIT_S), self._check)
+
+    def close(self) -> None:
+        self._timer.cancel()
 
 
 def bytes_read(descriptor: int) -> int:

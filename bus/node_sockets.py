@@ -38,7 +38,7 @@ from .loop_socket import (
     is_loopback,
     messages,
 )
-from .message_limit import CHECK_S, MessageLimit, check_all
+from .message_limit import LimitChecks, MessageLimit
 from .options import RawContext, RawSocket, new_socket
 from .peer_link import Acknowledger, PeerLink
 from .publish_limit import PublishLimit
@@ -96,7 +96,8 @@ class NodeSockets(SocketSet):
         self._name = name
         self._own_route = route_to(name) if name else b""
         self.access = Authenticator(context, loop, keys)
-        self._limit_timer = loop.call_later(CHECK_S, self._check_limits)
+        self._limits: list[MessageLimit] = []
+        self.limit_checks = LimitChecks(loop, self._limits)
         self._acknowledger = Acknowledger(loop, lambda *ack: self._peer_router.send_to(*ack))
         self.connection_limit = ConnectionLimit(self)
         bound: list[Listener] = []
@@ -123,15 +124,11 @@ class NodeSockets(SocketSet):
         self._client_router.authenticated = keys is not None
         self._incoming = IncomingPeers(self._peer_router)
         self._publish_limit = PublishLimit(self, self._publisher)
-        self._limits = (
+        self._limits += (
             MessageLimit(self, self._client_router, CLIENT_FRAME_BYTES),
             MessageLimit(self, self._peer_router, PEER_FRAME_BYTES),
             MessageLimit(self, self._publisher, SUBSCRIBER_BYTES),
         )
-
-    def _check_limits(self) -> None:
-        delay_s = check_all(self._limits)
-        self._limit_timer = self.loop.call_later(delay_s, self._check_limits)
 
     def key_of(self, route: bytes) -> str:
         """The authenticated public key of a route's client, or "" on a node without keys."""
@@ -333,7 +330,7 @@ class NodeSockets(SocketSet):
         for node in list(self._peers):
             self.disconnect_peer(node)
         self._acknowledger.close()
-        self._limit_timer.cancel()
+        self.limit_checks.close()
         self.connection_limit.close()
         super().close()
         self.access.close()

@@ -32,6 +32,9 @@ POLL_S = 0.25
 ELECTION_TIMEOUTS = 8
 """A group may be leaderless for this many election timeouts: enough for three split votes."""
 
+HIBERNATING_POLL_S = 2.0
+"""The interval of checks while nothing happens. It finds a leader that no longer hears us."""
+
 LAG_S = 5.0
 """How far a replica that had caught up may fall behind."""
 
@@ -86,6 +89,10 @@ class _Progress:
             return Cause.BEHIND
         return Cause.BEHIND if now - self._current_as_of > max(LAG_S, self._election_s) else None
 
+    def note_hibernation(self, at: float) -> None:
+        """It had a leader at this time, though nothing was checked."""
+        self._led_at = max(self._led_at, at)
+
     def excuse(self, now: float) -> None:
         """Start the lag allowance anew."""
         self._goal = None
@@ -120,6 +127,19 @@ class HealthMonitor:
         self._node = raft.identity.node
         self._progress: dict[GroupId, _Progress] = {}
         self._proven = False
+        self._healthy_until = -FOREVER
+        """Until then, the last check holds for as long as all groups hibernate."""
+
+    def is_still_healthy(self, now: float) -> bool:
+        """Whether a periodic `check` can be skipped."""
+        if now >= self._healthy_until or not self._all_hibernate():
+            return False
+        for progress in self._progress.values():
+            progress.note_hibernation(now)
+        return True
+
+    def _all_hibernate(self) -> bool:
+        return all(group.hibernating for group in self._raft.groups.values())
 
     def check(self, now: float) -> list[Reason]:
         """Why the node is not healthy; empty if it is. `now` is on the engine's clock."""
@@ -138,6 +158,8 @@ class HealthMonitor:
         if missing := self._missing_bodies():
             reasons.append(bodies_missing(self._node, missing))
         self._proven |= not reasons
+        settled = not reasons and self._all_hibernate()
+        self._healthy_until = now + HIBERNATING_POLL_S if settled else -FOREVER
         return reasons
 
     def _track(self, now: float) -> dict[GroupId, Cause | None]:

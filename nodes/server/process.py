@@ -196,7 +196,7 @@ class NodeProcess:
             dropped=self._dropped,
             writes=self._writer.write_times,
             configuration=self.engine.log.configuration,
-            health=self._check_health,
+            health=self._poll_health,
             overrides=self._overrides,
         )
 
@@ -357,6 +357,7 @@ class NodeProcess:
         operations = self._turns.run(began)
         ended = monotonic_s()
         self._counters.turn(ended - began, operations)
+        self._sockets.limit_checks.on_turn()
         self._sockets.in_turn = False
         has_backlog = self._sender.has_work() or self._requests.has_work(self.engine)
         if self._sockets.pending() or has_backlog:
@@ -504,6 +505,11 @@ class NodeProcess:
 
     def _overrides(self) -> list[Reason]:
         return list(overrides(self.configuration, self._peers, bool(self._store_urls)))
+
+    def _poll_health(self) -> list[Reason]:
+        if self._health.is_still_healthy(monotonic_s()):
+            return list(self._process_reasons())
+        return self._check_health()
 
     def _check_health(self) -> list[Reason]:
         return [*self._process_reasons(), *self._health.check(monotonic_s())]

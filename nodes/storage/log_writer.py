@@ -80,6 +80,8 @@ class LogWriter:
         self._submitted = 0
         self._written = 0
         self._times: deque[float] = deque(maxlen=1024)
+        self._quantiles = (0.0, 0.0)
+        self._quantiles_of = 0
         self._began = float("inf")
         self._idle_s: float | None = QUIET_S
         """How long to wait for a write. None unless the log may have to shrink meanwhile."""
@@ -107,10 +109,12 @@ class LogWriter:
 
     def write_times(self) -> tuple[float, float]:
         """Median and 99th percentile of the last 1,024 writes with their sync, in seconds."""
-        times = sorted(self._times)
-        if not times:
-            return 0.0, 0.0
-        return times[len(times) // 2], times[len(times) * 99 // 100]
+        written = self._written
+        if written != self._quantiles_of:
+            times = sorted(self._times)
+            self._quantiles_of = written
+            self._quantiles = times[len(times) // 2], times[len(times) * 99 // 100]
+        return self._quantiles
 
     def close(self) -> None:
         """Write what is queued, close the log, end the thread. Idempotent."""

@@ -466,6 +466,26 @@ def test_the_grace_of_a_hung_leader_does_not_shorten_the_allowance_for_elections
     assert 0 in cluster.health(survivor)["no_leader"]
 
 
+def test_periodic_checks_are_skipped_only_while_all_groups_hibernate():
+    def poll():
+        cluster.sim.scheduler.run_until(cluster.sim.scheduler.now + 0.25)
+        now = cluster.nodes[survivor].now()
+        return None if monitor.is_still_healthy(now) else monitor.check(now)
+
+    cluster = Cluster()
+    cluster.run(2)
+    survivor = cluster.others(cluster.leader(0))[0]
+    monitor = cluster.monitors[cluster.raft(survivor)]
+    results = [poll() for _ in range(15)]
+    assert not any(results) and 1 <= results.count([]) <= 3
+    for name in cluster.others(survivor):
+        cluster.nodes[name].crash(power=False)
+    crashed_at = cluster.sim.scheduler.now
+    while not poll():
+        assert cluster.sim.scheduler.now < crashed_at + 5
+    assert cluster.sim.scheduler.now > crashed_at + 2.2, "the allowance for elections is whole"
+
+
 def withheld_vote(cluster, name):
     problems = diagnose(cluster.reports(), quorum=False).problems
     return next(p for p in problems if p.code == "vote_withheld" and p.message.startswith(name))

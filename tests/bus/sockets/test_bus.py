@@ -244,7 +244,7 @@ def test_many_connections_are_checked_a_few_at_a_time(monkeypatch, foreign) -> N
     async def test() -> None:
         node, dealers = Node(), [foreign.socket(zmq.DEALER) for _ in range(10)]
         node.echo = False
-        node.sockets._limit_timer.cancel()
+        node.sockets.limit_checks.close()
         async with closing(node, *dealers):
             for dealer in dealers:
                 dealer.connect(node.sockets.clients_endpoint)

@@ -83,9 +83,9 @@ class Rig:
     async def checked(self, times=1):
         """Wait until the message limits have been checked."""
         for _ in range(times):
-            await eventually(
-                lambda last=self.node._limit_timer: self.node._limit_timer is not last, "a check"
-            )
+            checks = self.node.limit_checks
+            checks._checked_cpu_s = -1.0
+            await eventually(lambda checks=checks: checks._checked_cpu_s != -1.0, "a check")
 
     async def assert_serves(self, raw):
         raw.send(b"request")
