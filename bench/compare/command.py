@@ -23,7 +23,14 @@ from .report import OURS, Comparison, Row, html, show, summarize
 from .systems.base import System
 from .workloads import WORKLOADS
 
-RIVALS = {"redis": "redis-server", "etcd": "etcd", "nats": "nats-server", "bare": "", "durable": ""}
+RIVALS = {
+    "redis": "redis-server",
+    "etcd": "etcd",
+    "nats": "nats-server",
+    "rabbitmq": "rabbitmq-server",
+    "bare": "",
+    "durable": "",
+}
 """The program that each needs. The rival `x` is the class `X` in `systems/x.py`."""
 
 
@@ -46,10 +53,10 @@ def compare(
     as_json: bool,
     report: Path | None,
 ) -> None:
-    """Compare coterie with Redis, etcd and NATS on this machine.
+    """Compare coterie with Redis, etcd, NATS and RabbitMQ on this machine.
 
-    Starts whichever of redis-server, etcd and nats-server is on PATH, on loopback. Their clients
-    come with the 'compare' extra. Progress goes to standard error.
+    Starts whichever of redis-server, etcd, nats-server and rabbitmq-server is on PATH, on loopback.
+    Their clients come with the 'compare' extra. Progress goes to standard error.
     """
     if report is not None and not os.access(f"{report.parent}/.", os.W_OK):
         raise click.BadParameter(f"cannot write in {report.parent}", param_hint="--report")

@@ -37,6 +37,8 @@ BACKLOG_PER_SECOND = 100_000
 """Messages in the backlog for each second of `--seconds`."""
 BACKLOG_BODY = random.Random(1).randbytes(1024)
 BACKLOG_TASKS, BACKLOG_BATCH = 4, 100
+JOBS_PER_SECOND = 5_000
+"""What one worker drains for each second of `--seconds`."""
 HEAP_PERIOD_S = 0.25
 WARM_UP_S = 0.2
 WAIT_S = 30.0
@@ -148,6 +150,15 @@ async def async_lock_rate(open_lock: Callable[[str], Any], seconds: float) -> fl
 
     calls = [functools.partial(once, open_lock(f"lock{n}")) for n in range(LOCK_TASKS)]
     return await task_rate(calls, seconds)
+
+
+def drain_rate(fill: Callable[[int], None], drain: Callable[[int], None], seconds: float) -> float:
+    """Return the jobs per second of one worker, from its start until it has stopped."""
+    count = max(1, round(JOBS_PER_SECOND * seconds))
+    fill(count)
+    began = time.perf_counter()
+    drain(count)
+    return count / (time.perf_counter() - began)
 
 
 class DjangoLoad(msgspec.Struct):
@@ -268,7 +279,9 @@ WORKLOADS = {
         "Django cache.get, hot key", ("redis",), django_get_rate, needs="django"
     ),
     "lock": Workload("acquire + release", STORES),
-    "queue": Workload("put + get + ack", ("redis", "nats")),
+    "put": Workload("put", ("rabbitmq",)),
+    "queue": Workload("put + get + ack", ("redis", "nats", "rabbitmq")),
+    "consume": Workload("one worker, no-op jobs", ("rabbitmq",)),
     "celery": Workload("Celery, no-op tasks", ("redis",), needs="celery"),
     "get_tasks": Workload(f"get, {TASKS} tasks", STORES, on_cache(reads, tasks=TASKS)),
     "get_many_tasks": Workload(
@@ -279,7 +292,9 @@ WORKLOADS = {
     ),
     "lock_tasks": Workload(f"acquire + release, {LOCK_TASKS} tasks", ("bare", *STORES)),
     "queue_tasks": Workload(f"put + get + ack, {TASKS} tasks", ("redis", "nats")),
-    "queue_latency": Workload(f"put to receipt at {RATE}/s", ("nats", "redis"), unit="ms"),
+    "queue_latency": Workload(
+        f"put to receipt at {RATE}/s", ("nats", "redis", "rabbitmq"), unit="ms"
+    ),
     "get_processes": Workload(f"get, {PROCESSES} processes", ("redis",), in_processes("get")),
     "set_processes": Workload(f"set, {PROCESSES} processes", ("redis",), in_processes("set")),
     "put_processes": Workload(f"put, {PROCESSES} processes", ("redis",), in_processes("put")),

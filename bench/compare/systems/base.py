@@ -9,7 +9,7 @@ import subprocess
 import tempfile
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -38,15 +38,23 @@ class System(ABC):
     async def start(self) -> None:
         """Start the servers and store the data that workloads read."""
 
-    def spawn(self, command: str) -> None:
-        """Run a server in a temporary directory."""
+    def spawn(
+        self, command: str, files: Mapping[str, str] = {}, variables: Mapping[str, str] = {}
+    ) -> None:
+        """Run a server in a temporary directory with these files. In the values of its environment
+        variables, "{directory}" stands for that directory."""
         directory = self.stack.enter_context(tempfile.TemporaryDirectory(prefix="coterie-compare-"))
+        for name, text in files.items():
+            Path(directory, name).write_text(text)
+        environment = {"PATH": os.environ.get("PATH", os.defpath)}  # servers read settings from it
+        for name, value in variables.items():
+            environment[name] = value.replace("{directory}", directory)
         log = Path(directory, "server.log")
         with log.open("wb") as output:
             process = subprocess.Popen(
                 command.split(),
                 cwd=directory,
-                env={"PATH": os.environ.get("PATH", os.defpath)},  # etcd reads settings from it
+                env=environment,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
@@ -62,9 +70,11 @@ class System(ABC):
         """That of the largest server."""
         return max(map(heap_bytes, self.pids()))
 
-    async def wait_until_ready(self, attempt: Callable[[], Awaitable[object]]) -> None:
+    async def wait_until_ready(
+        self, attempt: Callable[[], Awaitable[object]], wait_s: float = WAIT_S
+    ) -> None:
         """Repeat `attempt` until it does not raise. Raises RuntimeError if a server exits."""
-        deadline = time.monotonic() + WAIT_S
+        deadline = time.monotonic() + wait_s
         while True:
             try:
                 await attempt()
@@ -75,7 +85,7 @@ class System(ABC):
                         output = log.read_text(errors="replace")[-1000:].strip()
                         raise RuntimeError(f"the server exited: {output}") from error
                 if time.monotonic() > deadline:
-                    raise RuntimeError(f"not ready after {WAIT_S:g} s: {error!r}") from error
+                    raise RuntimeError(f"not ready after {wait_s:g} s: {error!r}") from error
             await asyncio.sleep(0.05)
 
 

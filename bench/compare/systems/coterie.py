@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from importlib.metadata import version
@@ -71,6 +73,29 @@ class Coterie(System):
         with self.cluster.client() as client:
             queue = client.queue("jobs")
             return w.blocking_rate(once, seconds)
+
+    def put(self, seconds: float) -> float:
+        with self.cluster.client() as client:
+            queue = client.queue("unread")
+            rate = w.blocking_rate(lambda: queue.put(w.VALUE), seconds)
+            queue.delete()
+            return rate
+
+    def consume(self, seconds: float) -> float:
+        def fill(count: int) -> None:
+            for start in range(0, count, w.JOBS_PER_SECOND):
+                queue.put_many([w.VALUE] * min(w.JOBS_PER_SECOND, count - start))
+
+        def drain(count: int) -> None:
+            numbers = itertools.count(1)
+            done = threading.Event()
+            with queue.consume(lambda _: done.set() if next(numbers) == count else None):
+                if not done.wait(w.WAIT_S + 100 * seconds):
+                    raise RuntimeError("the worker did not get all jobs")
+
+        with self.cluster.client() as client:
+            queue = client.queue("drained")
+            return w.drain_rate(fill, drain, seconds)
 
     async def lock_tasks(self, seconds: float) -> float:
         async with self.cluster.async_client() as client:
