@@ -1,7 +1,7 @@
 """Queue iterators and consumers.
 
 An iterator that ends releases its prefetched messages. A handler's exception is reported and its
-message redelivered; the consumer keeps running.
+message redelivered; the consumer keeps running. A consumer does not wait for each ack (`acks.py`).
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ from ..arguments import Duration, refuse_awaitable, wait_of
 from ..core.queues.records import Receiver, Subscription, Unsubscribe
 from ..errors import CLOSED, CoterieError, Empty, Unavailable
 from ..runtime.sync_api import blocking
+from ..runtime.threads import report_in_thread
+from .acks import UnconfirmedAcks
 from .inbox import Inbox
 from .message import AsyncMessage, Message, is_cancelled
 from .requests import make_receiver
@@ -61,8 +63,15 @@ class AsyncMessages:
         return await self._inbox.receive(receiver)
 
     async def close(self) -> None:
-        """End the iteration and release prefetched messages. Received ones stay leased."""
+        """End the iteration, release prefetched messages and wait for unconfirmed acks. Other
+        received messages stay leased."""
         self._end()
+        await self._wait_for_acks()
+
+    async def _wait_for_acks(self) -> None:
+        channel = self._inbox.channel
+        if channel.can_wait():
+            await channel.driver.state(UnconfirmedAcks).wait(channel, self._subscription.name)
 
     def _end(self) -> None:
         sub = self._subscription
@@ -88,6 +97,7 @@ class Messages:
 
     _next: Callable[..., Any] = blocking(AsyncMessages.__anext__)
     _get_many = blocking(AsyncMessages.get_many)
+    _wait_for_acks = blocking(AsyncMessages._wait_for_acks)
     close = blocking(AsyncMessages.close)
 
     def get_many(self, n: int, timeout: Duration | None = None) -> list[Message]:
@@ -137,8 +147,8 @@ class AsyncConsumer:
         self._messages._end()
 
     async def join(self) -> None:
-        """Wait until the consumer has stopped and its handlers have finished. Raises RuntimeError
-        if called from a handler."""
+        """Wait until the consumer has stopped, its handlers have finished and their acks are
+        confirmed. Raises RuntimeError if called from a handler."""
         if asyncio.current_task() in self._tasks:
             raise RuntimeError("a handler cannot wait for itself; let another task join")
         await asyncio.wait(self._tasks)
@@ -162,6 +172,7 @@ class AsyncConsumer:
             self._loop.call_exception_handler(
                 {"message": f"{self._messages!r} ended", "exception": error}
             )
+        await self._messages._wait_for_acks()
 
     async def _take(self) -> None:
         async for message in self._messages:
@@ -170,6 +181,8 @@ class AsyncConsumer:
                     result = self.handler(message)
                     if inspect.isawaitable(result):
                         await result
+                    if not message._lease.receipt.settled:
+                        await message._ack_in_background()
             except (KeyboardInterrupt, SystemExit):
                 raise
             except BaseException as error:
@@ -219,8 +232,8 @@ class Consumer:
         self._messages._end()
 
     def join(self) -> None:
-        """Wait until the consumer has stopped and its handlers have finished. Raises RuntimeError
-        if called from a handler."""
+        """Wait until the consumer has stopped, its handlers have finished and their acks are
+        confirmed. Raises RuntimeError if called from a handler."""
         if threading.current_thread() in self._threads:
             raise RuntimeError("a handler cannot wait for itself; let another thread join")
         if os.getpid() != self._pid:
@@ -260,13 +273,16 @@ class Consumer:
             ended.set()
 
     def _work(self) -> None:
-        for message in Messages(self._messages):
+        messages = Messages(self._messages)
+        for message in messages:
             try:
                 with message:
                     self._handle(message)
+                    if not message._lease.receipt.settled:
+                        message._ack_and_go_on(receives_next=True)
             except Exception as error:
-                details = (type(error), error, error.__traceback__, threading.current_thread())
-                threading.excepthook(threading.ExceptHookArgs(details))
+                report_in_thread(error)
+        messages._wait_for_acks()
 
     def _handle(self, message: Message) -> None:
         """Treat SystemExit as a failure, or one message would end each worker in turn."""

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Any
 
-from ...protocols.queue.messages import ACK, EXTEND, NACK, REJECTED, RELEASE, Settlement
+from ...protocols.queue.messages import ACK, EXTEND, NACK, REJECTED, RELEASE, UNATTENDED, Settlement
 from ..arguments import Duration, check_lease, check_seconds
 from ..codecs import Loads
 from ..core.queues.records import Lease, Receipt, SettleRequest
@@ -18,6 +18,7 @@ from ..runtime.driver import Driver
 from ..runtime.pickling import refuse_pickling
 from ..runtime.signals import uninterrupted_entry
 from ..runtime.sync_api import blocking
+from .acks import UNCONFIRMED_MAX, PendingAck, UnconfirmedAcks
 
 NACK_S, NACK_MAX_S = 1.0, 60.0
 REASON_BYTES_MAX = 1_024
@@ -135,6 +136,39 @@ class BaseMessage:
         receipt.settled, receipt.auto_extend = True, False
         self._unacked.pop(receipt, None)
 
+    async def _ack_in_background(self, *, receives_next: bool = False) -> None:
+        """With `receives_next`, the caller goes straight on to receive, and both share a frame."""
+        channel = self._channel
+        channel.attach()
+        acks = channel.driver.state(UnconfirmedAcks)
+        waits = acks.is_full() or not self._can_spare_a_delivery()
+        request = self._request(ACK, 0 if waits else UNATTENDED)
+        ack = request.future = PendingAck(acks, self._lease.queue.name, self.id)
+        request.done = ack.on_response
+        request.persistent = True
+        submit = channel.submit_with_next if receives_next else channel.submit
+        channel.commit(self._send_ack, acks, submit, request)
+        if waits or len(acks.pending) > UNCONFIRMED_MAX:  # other threads may have added theirs
+            channel.wake()
+            await ack.wait(channel)
+            acks.report_failures()
+
+    def _send_ack(
+        self, acks: UnconfirmedAcks, submit: Callable[[Call], None], request: SettleRequest
+    ) -> None:
+        acks.pending.append(request.future)  # a duplicate only takes a place in the window
+        try:
+            submit(request)
+        except CoterieError as error:
+            request.future.set_result(error)
+        self._mark_settled()
+
+    def _can_spare_a_delivery(self) -> bool:
+        """If the next message kills the process, this one may be redelivered. That must not happen
+        twice, or a finished message could follow the poison to the dead letters."""
+        settings = self._lease.queue.settings
+        return self.deliveries == 1 and settings is not None and settings.max_deliveries > 1
+
     def _release_nowait(self) -> None:
         request = self._request(RELEASE)
         request.persistent = True
@@ -162,13 +196,16 @@ class AsyncMessage(BaseMessage):
 
     __slots__ = ()
 
-    async def ack(self) -> None:
+    async def ack(self, *, wait: bool = True) -> None:
         """Acknowledge the message. Once this returns, it is never delivered again.
 
         Raises `StaleLease` if it was already redelivered. After `Indeterminate` it may still be
         redelivered: delivery is at least once.
+
+        Without `wait`, the ack is sent but may be unconfirmed, as a consumer's is. A crash can then
+        redeliver the message. A failure goes to the hook that gets a handler's errors.
         """
-        await self._settle(ACK)
+        await (self._settle(ACK) if wait else self._ack_in_background())
 
     async def nack(self, delay: Duration = 0.0) -> None:
         """Report a failed attempt. The message is redelivered after at least `delay` seconds."""
@@ -244,6 +281,7 @@ class Message(BaseMessage):
     release = blocking(AsyncMessage.release, releases=True)
     reject = blocking(AsyncMessage.reject, releases=True)
     extend = blocking(AsyncMessage.extend, releases=True)
+    _ack_and_go_on = blocking(BaseMessage._ack_in_background)
     __exit__ = blocking(AsyncMessage.__aexit__, releases=True)
 
     @uninterrupted_entry

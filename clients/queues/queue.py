@@ -223,8 +223,8 @@ class AsyncQueue(Named):
     ) -> AsyncConsumer:
         """Start `concurrency` tasks that call `handler(message)` inside `async with message`.
 
-        The handler may be a coroutine function. With `auto_extend`, leases are renewed while it
-        runs.
+        A finished message is acknowledged as by `ack(wait=False)`. The handler may be a coroutine
+        function. With `auto_extend`, leases are renewed while it runs.
         """
         return AsyncConsumer(self._subscribe(auto_extend), handler, concurrency)
 
@@ -504,7 +504,8 @@ class Queue:
     ) -> Consumer:
         """Start `concurrency` threads that call `handler(message)` inside `with message`.
 
-        With `auto_extend`, leases are renewed while the handler runs.
+        A finished message is acknowledged as by `ack(wait=False)`. With `auto_extend`, leases are
+        renewed while the handler runs.
         """
         return Consumer(self._impl._subscribe(auto_extend), handler, concurrency)
 

@@ -79,6 +79,7 @@ class Driver:
         self.read_at: tuple[str, ...] = ()
         """Endpoints for cache reads. Empty means any configured endpoint."""
         self.closed = False
+        self.is_sync = False
         self.eager = False
         """Flush without another loop iteration. For callers that are threads and not tasks."""
         self._states: dict[object, Any] = {}
@@ -194,6 +195,8 @@ class Driver:
         elif not self._flush_scheduled:
             self._flush_scheduled = True
             self._loop.call_soon(self._flush)
+
+    submit_with_next = submit
 
     def adopt(self, attempt: Attempt) -> None:
         """As `submit`, for a call that its thread has already sent."""

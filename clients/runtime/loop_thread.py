@@ -91,6 +91,7 @@ class LoopThread:
         self.driver = driver
         self._closed = False
         self._grace_s = CLOSE_S
+        driver.is_sync = True
         driver.run_callbacks = run_callbacks
         driver.at_exit = lambda: self.close(EXIT_S)
         driver.close_dropped = self._stop
@@ -151,6 +152,14 @@ class LoopThread:
         except BaseException:
             self._post(self._adopt)
             raise
+
+    def submit_with_next(self, call: Call) -> None:
+        self._inbox.append((self._submit, (call,)))
+        if self._closed:
+            self._reject_pending()
+
+    def wake(self) -> None:
+        self._post(self._adopt)
 
     def submit_all(self, calls: Sequence[Call]) -> None:
         self.attach()
@@ -282,7 +291,7 @@ class LoopThread:
         try:
             loop.run_forever()
             if not self.can_wait():  # otherwise this is the spare thread of `_start`
-                loop.run_until_complete(self.driver.close(self._grace_s))
+                loop.run_until_complete(self._close_driver())
             if tasks := asyncio.all_tasks(loop):  # threads are waiting for them
                 for task in tasks:
                     task.cancel()
@@ -293,6 +302,10 @@ class LoopThread:
                 self._thread_id = None  # a later thread may get the same id
                 self._direct.close()
                 self._reject_pending()
+
+    async def _close_driver(self) -> None:
+        self._drain()  # what `submit_with_next` has left
+        await self.driver.close(self._grace_s)
 
     def _post(self, step: Callable[..., None], *args: Any) -> None:
         self._inbox.append((step, args))

@@ -198,5 +198,10 @@ def _work(waiting: deque[Callable[[], object]]) -> None:
         try:
             refuse_awaitable(callback(), "an on_lost callback")
         except Exception as error:
-            details = (type(error), error, error.__traceback__, threading.current_thread())
-            threading.excepthook(threading.ExceptHookArgs(details))
+            report_in_thread(error)
+
+
+def report_in_thread(error: BaseException) -> None:
+    """Report an error as if it had ended this thread."""
+    details = (type(error), error, error.__traceback__, threading.current_thread())
+    threading.excepthook(threading.ExceptHookArgs(details))

@@ -115,6 +115,10 @@ class Stored(Result, frozen=True, tag=4):
     failure: Failure | None = None
 
 
+UNATTENDED = 1
+"""As the argument of an ACK: no caller waits for it. It has no effect on the queue."""
+
+
 class Settlement(Message, frozen=True):
     """A consumer's action on one message. `argument_us` is the delay of a NACK or the new lease
     duration of an EXTEND. `reason` is for REJECTED."""

@@ -36,9 +36,11 @@ from .consumers import CONSUMER_TTL_S
 from .disk import BodyDisk
 from .dispatcher import Dispatcher, LeaseProposal
 from .messages import (
+    ACK,
     BEGIN,
     MESSAGES,
     ROOM,
+    UNATTENDED,
     ConditionMet,
     ConditionStatus,
     CreditUpdated,
@@ -74,9 +76,11 @@ EXPIRIES_MAX = 256
 RECALLS_MAX = 16
 """Recalls proposed in one entry."""
 
-LINGER_S = 0.002
-"""How long a report that messages were begun waits to share an entry with the next request, which
-is usually their acknowledgement. No caller waits for it."""
+LINGER_S = 0.005
+"""How long settlements that no caller waits for may wait to share an entry with later requests."""
+
+LINGERING_MAX = 64
+"""Such requests per partition."""
 
 SCAN_S = 0.04
 """How often partitions that this node only follows are checked for garbage."""
@@ -89,11 +93,6 @@ class _Admitted(msgspec.Struct):
 
     token: Any
     puts: list[tuple[str, Weight]]
-
-
-def _only_begins(request: Request) -> bool:
-    only = request.operations[0] if len(request.operations) == 1 else None
-    return isinstance(only, Settle) and {row.verb for row in only.rows} == {BEGIN}
 
 
 def _concerns_losses(request: Request) -> bool:
@@ -126,7 +125,7 @@ class QueuePlugin(ValidatingPlugin):
         self._scan_at = 0.0
         self._scanned = True
         """Whether the last flush visited the partitions that this node only follows."""
-        self._lingering: dict[GroupId, tuple[float, Request]] = {}
+        self._lingering: dict[GroupId, tuple[float, list[Request]]] = {}
 
     def attach(self, source: BodySource, repair: RepairSource, wake: Callable[[], object]) -> None:
         """Use the node's body files. `wake` gives this plugin a turn."""
@@ -146,12 +145,32 @@ class QueuePlugin(ValidatingPlugin):
     # --- requests -------------------------------------------------------------------------------
 
     def on_request(self, request: Request) -> None:
-        if request.group in self._lingering:
-            self._serve(self._lingering.pop(request.group)[1])
-        elif request.group in self._dispatchers and _only_begins(request):
-            self._lingering[request.group] = self.port.now() + LINGER_S, request
-            return
+        group, lingering = request.group, self._lingering
+        if group in self._dispatchers and self._may_linger(request):
+            requests = lingering.setdefault(group, (self.port.now() + LINGER_S, []))[1]
+            if len(requests) < LINGERING_MAX:
+                requests.append(request)
+                return
+        if group in lingering:
+            self._end_lingering(group)
         self._serve(request)
+
+    def _may_linger(self, request: Request) -> bool:
+        for operation in request.operations:
+            if not isinstance(operation, Settle) or not operation.rows:
+                return False
+            queue = self._table(request.group).queues.get(operation.queue)
+            # The rest of a message group waits for an ack.
+            acks = queue is not None and not queue.store.in_flight
+            for row in operation.rows:
+                unattended = acks and row.verb == ACK and row.argument_us == UNATTENDED
+                if not unattended and row.verb != BEGIN:
+                    return False
+        return True
+
+    def _end_lingering(self, group: GroupId) -> None:
+        for request in self._lingering.pop(group)[1]:
+            self._serve(request)
 
     def _serve(self, request: Request) -> None:
         dispatcher = self._dispatchers.get(request.group)
@@ -428,9 +447,8 @@ class QueuePlugin(ValidatingPlugin):
 
     def on_deadline(self) -> None:
         now = self.port.now()
-        while self._lingering:  # even if not due, so that no expiry or recall overtakes them
-            _, (_, request) = self._lingering.popitem()
-            self._serve(request)
+        for group in list(self._lingering):  # even if not due, so that no expiry overtakes them
+            self._end_lingering(group)
         if now >= self.quotas.report_at:
             self._scan_at = now
         if self._disk is not None:

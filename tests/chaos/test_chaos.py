@@ -22,7 +22,8 @@ from coterie.bench.verification.chaos.mix import Mix
 from coterie.bench.verification.chaos.namespaces import missing
 from coterie.bench.verification.chaos.workloads import queue
 from coterie.bench.verification.chaos.workloads.base import ClientConfig, Work
-from coterie.bench.verification.histories.history import decode
+from coterie.bench.verification.chaos.workloads.workers import WorkersWorkload
+from coterie.bench.verification.histories.history import Record, decode
 from coterie.clients.runtime import direct
 from coterie.clients.runtime.direct import DirectPath
 from coterie.protocols.versions import CLUSTER_VERSION
@@ -169,6 +170,33 @@ def test_jobs_keep_their_leases_through_an_outage(tmp_path):
     assert code == 0, f"{report}\n{output}"
     assert report["faults"] == {"outage": 1} and report["reached"]["lease audits"] == 1
     assert report["operations"].keys() & {"jobs: extend refused", "jobs: extend unknown"}
+
+
+def test_killed_workers_lose_nothing_and_repeat_few_jobs(tmp_path):
+    code, report, output = chaos(
+        tmp_path, "--minutes", 0.4, "--seed", 1, "--workload", "workers", "--faults", "kill",
+    )  # fmt: skip
+    assert code == 0, f"{report}\n{output}"
+    assert report["operations"]["workers: kill done"] > 0
+
+
+@pytest.mark.parametrize(
+    ("lost", "repeated", "failed_acks", "failures"),
+    [(0, 101, 0, 0), (0, 102, 0, 1), (0, 102, 1, 0), (1, 0, 0, 1)],
+)
+def test_the_check_of_killed_workers(lost, repeated, failed_acks, failures):
+    cycle = Record(
+        process="worker",
+        number=1,
+        key="jobs",
+        action="kill",
+        arguments={"handlers": 1},
+        invoked=1,
+        returned=2,
+        outcome="done",
+        result={"lost": lost, "repeated": repeated, "failed_acks": failed_acks},
+    )
+    assert len(WorkersWorkload().check([cycle]).failures) == failures
 
 
 @NEEDED

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import islice
-from typing import Any
+from typing import Any, TypeAlias
 
 from ....protocols.plugin import Failure
 from ....protocols.queue.messages import (
@@ -44,6 +44,9 @@ def is_transient(result: object) -> bool:
     if type(result) is Failure:
         return result.code in SETTLEMENT.codes
     return isinstance(result, TRANSIENT_ERRORS)
+
+
+Batch: TypeAlias = list[tuple[Receipt, Settlement]]
 
 
 class AutomaticSettlements:
@@ -84,12 +87,12 @@ class AutomaticSettlements:
         if self._ready:
             queues, self._ready = self._ready, {}
             for queue in queues:
-                while self._may_send(queue):
+                while self.may_send(queue):
                     self._send(queue, list(islice(queue.automatic, BATCH_ROWS)), now)
         if self._failed:
             self._retry_timer.start(SETTLEMENT, None, now)
 
-    def _may_send(self, queue: QueueState) -> bool:
+    def may_send(self, queue: QueueState) -> bool:
         room = queue.automatic_in_flight < BATCHES_IN_FLIGHT
         return bool(queue.automatic) and room and queue not in self._failed
 
@@ -98,6 +101,14 @@ class AutomaticSettlements:
         if queue.automatic:
             keys = ((token, verb) for token in dict.fromkeys(tokens) for verb in VERBS)
             self._send(queue, [key for key in keys if key in queue.automatic], now)
+
+    def take_all(self, queue: QueueState) -> Batch:
+        """Hand over a queue's settlements, to go first in a caller's batch. The result must reach
+        `on_result`."""
+        batch = list(queue.automatic.values())
+        queue.automatic = {}
+        queue.automatic_in_flight += 1
+        return batch
 
     def close(self, now: float) -> None:
         queues = {**self._ready, **self._failed}
@@ -112,19 +123,16 @@ class AutomaticSettlements:
         for start in range(0, len(taken), BATCH_ROWS):
             self._send_batch(queue, taken[start : start + BATCH_ROWS], now)
 
-    def _send_batch(
-        self, queue: QueueState, batch: list[tuple[Receipt, Settlement]], now: float
-    ) -> None:
+    def _send_batch(self, queue: QueueState, batch: Batch, now: float) -> None:
         queue.automatic_in_flight += 1
         operation = Settle(queue.name, tuple([row for _, row in batch]))
-        self._registry.send(
-            queue, operation, lambda call: self._on_response(queue, batch, call), now, waits=True
-        )
 
-    def _on_response(
-        self, queue: QueueState, batch: list[tuple[Receipt, Settlement]], call: Call
-    ) -> None:
-        result: Any = call.result
+        def on_response(call: Call) -> None:
+            self.on_result(queue, batch, call.result)
+
+        self._registry.send(queue, operation, on_response, now, waits=True)
+
+    def on_result(self, queue: QueueState, batch: Batch, result: Any) -> None:
         queue.automatic_in_flight -= 1
         if type(result) is Settled:
             for (receipt, row), outcome in zip(batch, result.outcomes, strict=False):

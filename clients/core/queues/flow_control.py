@@ -171,7 +171,7 @@ class FlowControl:
         if is_denied(queue.declare_error) or (queue.declaring and queue.settings is None):
             return False  # one forbidden queue would get the whole keepalive denied
         if stream.buffer and not stream.receivers and now - stream.held_since > HOLD_S:
-            stream.prefetch = 0
+            stream.prefetch = stream.taken = 0
             self._receivers.release_buffer(stream)
             self._streams.mark_changed(stream)
         elif stream.prefetch and not stream.receivers:

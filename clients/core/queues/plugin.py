@@ -178,8 +178,8 @@ class QueueClientPlugin:
         self._receivers.flush(now)
         self._flow.flush(now)
         self._leases.flush(now)
-        self._automatic.flush(now)
         self._settlements.flush(now)
+        self._automatic.flush(now)
         self._puts.flush(now)
         self._waits.flush(now)
 

@@ -18,12 +18,16 @@ SAMPLE_S = 0.1
 def resize_prefetch(stream: Stream, now: float) -> None:
     """Size a stream's prefetch buffer from its recent consumption rate."""
     passed = now - stream.taken_since
-    if stream.begun or not stream.open or passed < SAMPLE_S:
+    if stream.begun or not stream.open:
         return
-    rate = stream.taken / passed
+    # The start of a sample gives a lower bound, so the buffer can double with each round trip.
+    rate = stream.taken / max(passed, PREFETCH_S)
     prefetch = min(PREFETCH_MAX, max(0, int(rate * PREFETCH_S) - stream.peak_wanted))
     if stream.average_bytes:
         prefetch = min(prefetch, int(PREFETCH_BYTES / stream.average_bytes))
+    if passed < SAMPLE_S:
+        stream.prefetch = max(prefetch, stream.prefetch)
+        return
     # Grow at once but shrink by halves, so a short pause does not empty the buffer.
     stream.prefetch = max(prefetch, stream.prefetch // 2)
     stream.taken, stream.taken_since, stream.peak_wanted = 0, now, 0

@@ -6,6 +6,7 @@ cluster continues as an automatic one.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from ....protocols.errors import Code
@@ -14,7 +15,7 @@ from ....protocols.queue.messages import DONE, EXTEND, Settle, Settled
 from ...errors import Busy, Indeterminate, Unavailable, unexpected
 from ..policy import LONG_AGO
 from ..records import Call
-from .automatic import BATCH_ROWS, AutomaticSettlements, is_transient
+from .automatic import BATCH_ROWS, AutomaticSettlements, Batch, is_transient
 from .records import QueueState, SettleRequest, is_missing
 from .registry import QueueRegistry
 
@@ -74,26 +75,36 @@ class Settlements:
 
     def submit_alone(self, request: SettleRequest, now: float) -> None:
         self._count += 1
-        self._send(request.queue, [request], now)
+        self._send(request.queue, [], [request], now)
 
     def flush(self, now: float) -> None:
         if self._pending:
             queues, self._pending = self._pending, {}
             for queue in queues.values():
                 requests, queue.settlements = queue.settlements, []
+                fits = len(queue.automatic) + len(requests) <= BATCH_ROWS
+                if fits and self._automatic.may_send(queue):
+                    # An ack and the start of the next message share an operation.
+                    self._send(queue, self._automatic.take_all(queue), requests, now)
+                    continue
                 self._automatic.send_ahead(queue, (one.row.token for one in requests), now)
                 for start in range(0, len(requests), BATCH_ROWS):
-                    self._send(queue, requests[start : start + BATCH_ROWS], now)
+                    self._send(queue, [], requests[start : start + BATCH_ROWS], now)
 
-    def _send(self, queue: QueueState, batch: list[SettleRequest], now: float) -> None:
-        operation = Settle(queue.name, tuple([request.row for request in batch]))
-        self._registry.send(queue, operation, lambda call: self._on_response(batch, call), now)
+    def _send(
+        self, queue: QueueState, automatic: Batch, batch: list[SettleRequest], now: float
+    ) -> None:
+        rows = [row for _, row in automatic] + [request.row for request in batch]
+        done = partial(self._on_response, automatic, batch)
+        self._registry.send(queue, Settle(queue.name, tuple(rows)), done, now)
 
-    def _on_response(self, batch: list[SettleRequest], call: Call) -> None:
+    def _on_response(self, automatic: Batch, batch: list[SettleRequest], call: Call) -> None:
         self._count -= len(batch)
         result: Any = call.result
+        if automatic:
+            self._automatic.on_result(batch[0].queue, automatic, result)
         if type(result) is Settled:
-            for request, outcome in zip(batch, result.outcomes, strict=False):
+            for request, outcome in zip(batch, result.outcomes[len(automatic) :], strict=False):
                 if request.lease is not None and (outcome != DONE or request.row.verb != EXTEND):
                     request.lease.receipt.auto_extend = False
                 self._finish(request, None if outcome == DONE else STALE)

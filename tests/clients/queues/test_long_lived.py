@@ -10,13 +10,14 @@ from types import SimpleNamespace
 import pytest
 
 from coterie.clients.core.queues import automatic, leases
-from coterie.clients.core.queues.records import Subscription
+from coterie.clients.core.queues.records import Receiver, SettleRequest, Subscription
 from coterie.clients.errors import Busy, Indeterminate, Unavailable
 from coterie.clients.queues.inbox import Inbox
 from coterie.clients.queues.message import AsyncMessage, Message
 from coterie.protocols.errors import Code
 from coterie.protocols.queue.messages import (
     ACK,
+    BEGIN,
     BLOCK,
     EXTEND,
     NACK,
@@ -29,6 +30,7 @@ from coterie.protocols.queue.messages import (
     QueueSettings,
     Row,
     Settle,
+    Settlement,
 )
 
 from support.client_harness import ENDPOINTS
@@ -248,6 +250,32 @@ def test_a_lost_prefetch_is_released_when_the_consumer_stops_taking(cluster, use
     cluster.lose_notification = lambda notification: False
     user.pass_time(3.0)
     assert cluster.counts("jobs") == (5, 0, 0, 0)
+
+
+def test_an_ack_and_the_next_begun_report_share_an_operation(cluster, user):
+    fill(cluster, 10)
+    subscription = prefetching(user)
+    (finished,) = user.take(subscription).result
+    before = cluster.table("jobs").queues["jobs"].delivered
+    plugin = user.core._plugins.by_name["queue"]
+    row = Settlement(finished.delivery.id, finished.delivery.token, ACK)
+    ack = SettleRequest(key="jobs", row=row, lease=finished, future=object())
+    plugin.submit(ack, user.now)
+    plugin.submit(Receiver(key="jobs", subscription=subscription), user.now)
+    plugin.flush(user.now)
+    [call] = user.core._partition_calls.unrouted
+    assert [row.verb for row in call.operation.rows] == [BEGIN, ACK]
+    user.pass_time(0.01)
+    assert ack.completed and ack.result is None
+    assert cluster.table("jobs").queues["jobs"].delivered == before + 1
+
+
+def test_a_fast_consumer_prefetches_within_its_first_sample(cluster, user):
+    fill(cluster, 100)
+    subscription = Subscription("jobs", LONG)
+    for _ in range(10):
+        user.take(subscription)
+    assert len(subscription.stream.buffer) > 1
 
 
 def test_a_late_duplicate_does_not_release_a_running_job(cluster, user):

@@ -16,6 +16,7 @@ from coterie.protocols.queue.messages import (
     EXTEND,
     NACK,
     ROOM,
+    UNATTENDED,
     ConditionMet,
     ConditionStatus,
     Configure,
@@ -682,6 +683,40 @@ def test_a_begin_shares_an_entry_with_the_ack_that_follows(env: Harness) -> None
         env.turn()
     assert env.kinds() == ["Settle", "Settle"]
     assert [list(results) for _, results in env.port.responses] == [[Settled((DONE,))]] * 2
+
+
+def send_acks(env: Harness, argument: int) -> None:
+    for held in list(env.table.queues["q"].store.leased.values()):
+        env.send(Settle("q", (Settlement(held.id, held.token, ACK, argument),)))
+        env.turn()
+
+
+def test_unattended_acks_share_an_entry_after_a_short_wait(env: Harness) -> None:
+    env.request(put(b"a", b"b", b"c"))
+    come(env, credit=3)
+    send_acks(env, UNATTENDED)
+    assert env.table.queues["q"].acked == 0
+    env.pass_time(plugin.LINGER_S)
+    env.turn()
+    assert env.table.queues["q"].acked == 3
+
+
+def test_few_unattended_acks_wait_together(env: Harness) -> None:
+    count = plugin.LINGERING_MAX + 1
+    env.request(put(*[b"a"] * count))
+    come(env, credit=count)
+    send_acks(env, UNATTENDED)
+    assert env.table.queues["q"].acked == count
+
+
+@pytest.mark.parametrize(("argument", "group"), [(0, ""), (UNATTENDED, "g")])
+def test_an_ack_that_a_caller_or_a_group_needs_does_not_wait(
+    env: Harness, argument: int, group: str
+) -> None:
+    env.request(Put("q", (Row(b"a", group=group),)))
+    come(env, 1)
+    send_acks(env, argument)
+    assert env.table.queues["q"].acked == 1
 
 
 def test_a_delivery_that_empties_the_queue_needs_no_further_turn(env: Harness) -> None:

@@ -6,6 +6,7 @@ from .fence import FenceWorkload
 from .jobs import JobsWorkload
 from .lock import LockWorkload
 from .queue import QueueWorkload
+from .workers import WorkersWorkload
 from .write_back import WriteBackWorkload
 
 WORKLOADS: dict[str, type[Workload]] = {
@@ -16,4 +17,5 @@ WORKLOADS: dict[str, type[Workload]] = {
     "cache": CacheWorkload,
     "volatile": VolatileWorkload,
     "write-back": WriteBackWorkload,
+    "workers": WorkersWorkload,
 }

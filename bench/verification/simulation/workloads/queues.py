@@ -28,6 +28,7 @@ from .....protocols.queue.messages import (
     NACK,
     REJECTED,
     RELEASE,
+    UNATTENDED,
     MessagesReady,
     Row,
     Settlement,
@@ -261,7 +262,8 @@ class QueueWorkload(Workload):
         note = self.checker.note(
             name, self.client.name, VERBS[verb], body=delivery.body.decode(), token=delivery.token
         )
-        row = Settlement(delivery.id, delivery.token, verb, delay_us)
+        unattended = verb == ACK and self.random.random() < 0.5
+        row = Settlement(delivery.id, delivery.token, verb, UNATTENDED if unattended else delay_us)
         settling = SettleRequest(key=name, row=row, lease=held)
 
         def done(call: Any) -> None:

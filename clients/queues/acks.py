@@ -1,0 +1,129 @@
+"""Acks that the program does not wait for.
+
+Each is an ordinary persistent settlement. The window here bounds how many finished messages a crash
+can redeliver: beyond it, a caller waits for its ack after all.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections import deque
+from typing import Any
+
+from ..core.records import Call
+from ..errors import CoterieError, unexpected
+from ..runtime.channel import Channel
+from ..runtime.clock import now
+from ..runtime.driver import Driver
+from ..runtime.state import ClientState
+from ..runtime.threads import report_in_thread
+
+UNCONFIRMED_MAX = 100
+"""Per client."""
+
+UNCONFIRMED_S = 0.25
+
+
+class PendingAck:
+    """Takes the place of a request's future."""
+
+    __slots__ = ("_acks", "_done", "_waiters", "message_id", "queue", "sent_at", "submitted")
+
+    started = True
+    """Keeps the request off the direct path, which would wait for the response."""
+
+    def __init__(self, acks: UnconfirmedAcks, queue: str, message_id: str) -> None:
+        self.queue = queue
+        self.message_id = message_id
+        self.sent_at = now()
+        self.submitted = False
+        self._acks = acks
+        self._done = False
+        self._waiters: list[Any] = []
+
+    def done(self) -> bool:
+        return self._done
+
+    def set_result(self, result: object) -> None:
+        if result is not None:
+            self._acks.failures.append((self, unexpected(result)))
+        self._done = True
+        with contextlib.suppress(RuntimeError):  # no thread can start at exit
+            self._acks.on_done()
+        for waiter in self._waiters:
+            if not waiter.done():
+                with contextlib.suppress(RuntimeError):  # its loop has closed
+                    waiter.set_result(None)
+
+    def on_response(self, call: Call) -> None:
+        self.set_result(call.result)
+
+    async def wait(self, channel: Channel) -> None:
+        """Wait for the response, or for the client's timeout."""
+        if not self._done:
+            waiter = channel.future()
+            self._waiters.append(waiter)
+            if not self._done:  # the loop's thread may have missed the waiter
+                await waiter
+
+
+class UnconfirmedAcks(ClientState):
+    """One client's window. Application threads append to it, and the loop removes."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+        self.after_fork()
+
+    def after_fork(self) -> None:
+        self.pending: deque[PendingAck] = deque()
+        self.failures: deque[tuple[PendingAck, BaseException]] = deque()
+        self._reporting = threading.RLock()
+        self._report_scheduled = False
+
+    def is_full(self) -> bool:
+        try:
+            oldest = self.pending[0]
+        except IndexError:
+            return False
+        return len(self.pending) >= UNCONFIRMED_MAX or now() - oldest.sent_at > UNCONFIRMED_S
+
+    def on_done(self) -> None:
+        pending = self.pending
+        with contextlib.suppress(IndexError):  # while the client closes, any thread fails calls
+            while pending and pending[0].done():
+                pending.popleft()
+        if self.failures and not self._report_scheduled:
+            self._report_scheduled = True
+            self._driver.run_callbacks([self.report_failures])
+
+    async def wait(self, channel: Channel, queue: str) -> None:
+        """Wait for the acks that have been sent to a queue, and report those that failed."""
+        with contextlib.suppress(CoterieError):  # the client has closed, which waits for them
+            for ack in list(self.pending):
+                if ack.queue == queue:
+                    await ack.wait(channel)
+        self.report_failures()
+
+    def report_failures(self) -> None:
+        with self._reporting:
+            self._report_scheduled = False
+            while self.failures:
+                ack, error = self.failures.popleft()
+                self._report(f"the ack of message {ack.message_id} of {ack.queue!r} failed", error)
+
+    def _report(self, text: str, error: BaseException) -> None:
+        """Use the hook that gets a handler's errors."""
+        loop = None if self._driver.is_sync else asyncio._get_running_loop()
+        if loop is not None:
+            loop.call_exception_handler({"message": text, "exception": error})
+        else:
+            error.add_note(text)
+            report_in_thread(error)
+
+    def has_unsent_writes(self) -> bool:
+        return bool(self.pending)
+
+    def on_closed(self) -> None:
+        self.report_failures()
