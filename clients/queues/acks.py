@@ -20,7 +20,7 @@ from ..runtime.driver import Driver
 from ..runtime.state import ClientState
 from ..runtime.threads import report_in_thread
 
-UNCONFIRMED_MAX = 100
+UNCONFIRMED_MAX = 250
 """Per client."""
 
 UNCONFIRMED_S = 0.25

@@ -17,6 +17,7 @@ from typing import Any
 from ..arguments import Duration, refuse_awaitable, wait_of
 from ..core.queues.records import Receiver, Subscription, Unsubscribe
 from ..errors import CLOSED, CoterieError, Empty, Unavailable
+from ..runtime.clock import now
 from ..runtime.sync_api import blocking
 from ..runtime.threads import report_in_thread
 from .acks import UnconfirmedAcks
@@ -51,6 +52,13 @@ class AsyncMessages:
                     continue  # the cluster was replaced, which the driver has logged
                 raise
             return message
+
+    def _take_begun(self) -> Any:
+        """Return a message that was begun ahead, or None. For worker threads, which no signal
+        interrupts."""
+        sub = self._subscription
+        lease = None if sub.ended or sub.stream is None else sub.stream.take_begun(now())
+        return lease and self._inbox.add([lease])[0]
 
     async def get_many(self, n: int, timeout: Duration | None = None) -> list[AsyncMessage]:
         """Wait for a message, then return up to `n` (at most 1,000) that are ready.
@@ -213,6 +221,8 @@ class Consumer:
         _check(concurrency)
         self.handler = handler
         self._messages = messages
+        # Only extensions keep a lease whole while it waits behind another message.
+        messages._subscription.begins_ahead = messages._subscription.auto_extend
         self._pid = os.getpid()
         # Not Thread.join: before Python 3.13, interrupting it marks a running thread as ended.
         self._ended = [threading.Event() for _ in range(concurrency)]
@@ -274,12 +284,12 @@ class Consumer:
 
     def _work(self) -> None:
         messages = Messages(self._messages)
-        for message in messages:
+        while message := self._messages._take_begun() or next(messages, None):
             try:
                 with message:
                     self._handle(message)
                     if not message._lease.receipt.settled:
-                        message._ack_and_go_on(receives_next=True)
+                        message.ack(wait=False)
             except Exception as error:
                 report_in_thread(error)
         messages._wait_for_acks()

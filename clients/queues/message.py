@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from types import TracebackType
 from typing import Any
 
@@ -136,38 +136,27 @@ class BaseMessage:
         receipt.settled, receipt.auto_extend = True, False
         self._unacked.pop(receipt, None)
 
-    async def _ack_in_background(self, *, receives_next: bool = False) -> None:
-        """With `receives_next`, the caller goes straight on to receive, and both share a frame."""
+    async def _ack_in_background(self) -> None:
         channel = self._channel
         channel.attach()
         acks = channel.driver.state(UnconfirmedAcks)
-        waits = acks.is_full() or not self._can_spare_a_delivery()
+        waits = acks.is_full() or not self._lease.can_spare_a_delivery
         request = self._request(ACK, 0 if waits else UNATTENDED)
         ack = request.future = PendingAck(acks, self._lease.queue.name, self.id)
         request.done = ack.on_response
         request.persistent = True
-        submit = channel.submit_with_next if receives_next else channel.submit
-        channel.commit(self._send_ack, acks, submit, request)
+        channel.commit(self._send_ack, acks, request)
         if waits or len(acks.pending) > UNCONFIRMED_MAX:  # other threads may have added theirs
-            channel.wake()
             await ack.wait(channel)
             acks.report_failures()
 
-    def _send_ack(
-        self, acks: UnconfirmedAcks, submit: Callable[[Call], None], request: SettleRequest
-    ) -> None:
+    def _send_ack(self, acks: UnconfirmedAcks, request: SettleRequest) -> None:
         acks.pending.append(request.future)  # a duplicate only takes a place in the window
         try:
-            submit(request)
+            self._channel.submit(request)
         except CoterieError as error:
             request.future.set_result(error)
         self._mark_settled()
-
-    def _can_spare_a_delivery(self) -> bool:
-        """If the next message kills the process, this one may be redelivered. That must not happen
-        twice, or a finished message could follow the poison to the dead letters."""
-        settings = self._lease.queue.settings
-        return self.deliveries == 1 and settings is not None and settings.max_deliveries > 1
 
     def _release_nowait(self) -> None:
         request = self._request(RELEASE)
@@ -281,7 +270,6 @@ class Message(BaseMessage):
     release = blocking(AsyncMessage.release, releases=True)
     reject = blocking(AsyncMessage.reject, releases=True)
     extend = blocking(AsyncMessage.extend, releases=True)
-    _ack_and_go_on = blocking(BaseMessage._ack_in_background)
     __exit__ = blocking(AsyncMessage.__aexit__, releases=True)
 
     @uninterrupted_entry

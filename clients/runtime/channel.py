@@ -41,12 +41,6 @@ class Channel(Protocol):
     def submit(self, call: Call) -> None:
         """Start a call."""
 
-    def submit_with_next(self, call: Call) -> None:
-        """Start a call in the turn of this caller's next one, or of `wake`. One must follow."""
-
-    def wake(self) -> None:
-        """Have the driver take a turn."""
-
     def submit_all(self, calls: Sequence[Call]) -> None:
         """Give each call a future and start them in one turn, so that they share frames."""
 

@@ -34,8 +34,6 @@ class Handle:
         self.submit_soon, self.cancel = channel.submit_soon, channel.cancel
         self.attach, self.future, self.can_wait = channel.attach, channel.future, channel.can_wait
         self.caller, self.set_deadline = channel.caller, channel.set_deadline
-        self.submit_with_next = channel.submit_with_next
-        self.wake = channel.wake
 
     @property
     def closed(self) -> bool:

@@ -153,14 +153,6 @@ class LoopThread:
             self._post(self._adopt)
             raise
 
-    def submit_with_next(self, call: Call) -> None:
-        self._inbox.append((self._submit, (call,)))
-        if self._closed:
-            self._reject_pending()
-
-    def wake(self) -> None:
-        self._post(self._adopt)
-
     def submit_all(self, calls: Sequence[Call]) -> None:
         self.attach()
         if calls and type(calls[0]) is ReadRequest:
@@ -291,7 +283,7 @@ class LoopThread:
         try:
             loop.run_forever()
             if not self.can_wait():  # otherwise this is the spare thread of `_start`
-                loop.run_until_complete(self._close_driver())
+                loop.run_until_complete(self.driver.close(self._grace_s))
             if tasks := asyncio.all_tasks(loop):  # threads are waiting for them
                 for task in tasks:
                     task.cancel()
@@ -302,10 +294,6 @@ class LoopThread:
                 self._thread_id = None  # a later thread may get the same id
                 self._direct.close()
                 self._reject_pending()
-
-    async def _close_driver(self) -> None:
-        self._drain()  # what `submit_with_next` has left
-        await self.driver.close(self._grace_s)
 
     def _post(self, step: Callable[..., None], *args: Any) -> None:
         self._inbox.append((step, args))

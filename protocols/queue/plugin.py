@@ -79,8 +79,8 @@ RECALLS_MAX = 16
 LINGER_S = 0.005
 """How long settlements that no caller waits for may wait to share an entry with later requests."""
 
-LINGERING_MAX = 64
-"""Such requests per partition."""
+LINGERING_ROWS = 64
+"""That many are worth an entry of their own."""
 
 SCAN_S = 0.04
 """How often partitions that this node only follows are checked for garbage."""
@@ -93,6 +93,12 @@ class _Admitted(msgspec.Struct):
 
     token: Any
     puts: list[tuple[str, Weight]]
+
+
+class _Lingering(msgspec.Struct):
+    until_s: float
+    requests: list[Request] = []
+    rows: int = 0
 
 
 def _concerns_losses(request: Request) -> bool:
@@ -125,7 +131,7 @@ class QueuePlugin(ValidatingPlugin):
         self._scan_at = 0.0
         self._scanned = True
         """Whether the last flush visited the partitions that this node only follows."""
-        self._lingering: dict[GroupId, tuple[float, list[Request]]] = {}
+        self._lingering: dict[GroupId, _Lingering] = {}
 
     def attach(self, source: BodySource, repair: RepairSource, wake: Callable[[], object]) -> None:
         """Use the node's body files. `wake` gives this plugin a turn."""
@@ -145,31 +151,35 @@ class QueuePlugin(ValidatingPlugin):
     # --- requests -------------------------------------------------------------------------------
 
     def on_request(self, request: Request) -> None:
-        group, lingering = request.group, self._lingering
-        if group in self._dispatchers and self._may_linger(request):
-            requests = lingering.setdefault(group, (self.port.now() + LINGER_S, []))[1]
-            if len(requests) < LINGERING_MAX:
-                requests.append(request)
+        group = request.group
+        if group in self._dispatchers and (rows := self._unattended_rows(request)):
+            lingering = self._lingering.setdefault(group, _Lingering(self.port.now() + LINGER_S))
+            lingering.rows += rows
+            if lingering.rows < LINGERING_ROWS:
+                lingering.requests.append(request)
                 return
-        if group in lingering:
+        if group in self._lingering:
             self._end_lingering(group)
         self._serve(request)
 
-    def _may_linger(self, request: Request) -> bool:
+    def _unattended_rows(self, request: Request) -> int:
+        """The number of a request's settlements if nothing waits for any of them, otherwise 0."""
+        count = 0
         for operation in request.operations:
-            if not isinstance(operation, Settle) or not operation.rows:
-                return False
+            if not isinstance(operation, Settle):
+                return 0
             queue = self._table(request.group).queues.get(operation.queue)
             # The rest of a message group waits for an ack.
-            acks = queue is not None and not queue.store.in_flight
+            ungrouped = queue is not None and not queue.store.in_flight
             for row in operation.rows:
-                unattended = acks and row.verb == ACK and row.argument_us == UNATTENDED
+                unattended = ungrouped and row.verb == ACK and row.argument_us == UNATTENDED
                 if not unattended and row.verb != BEGIN:
-                    return False
-        return True
+                    return 0
+            count += len(operation.rows)
+        return count
 
     def _end_lingering(self, group: GroupId) -> None:
-        for request in self._lingering.pop(group)[1]:
+        for request in self._lingering.pop(group).requests:
             self._serve(request)
 
     def _serve(self, request: Request) -> None:
@@ -406,8 +416,8 @@ class QueuePlugin(ValidatingPlugin):
         wanted = self.quotas.report_at
         if self._disk is not None:
             wanted = min(wanted, max(now, self._disk.cache_deadline))
-        for until, _ in self._lingering.values():
-            wanted = min(wanted, until)
+        for lingering in self._lingering.values():
+            wanted = min(wanted, lingering.until_s)
         for group, dispatcher in self._dispatchers.items():
             wanted = min(wanted, self._partition_deadline(group, dispatcher, now))
         return wanted if wanted < FOREVER else None

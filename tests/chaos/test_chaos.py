@@ -182,7 +182,7 @@ def test_killed_workers_lose_nothing_and_repeat_few_jobs(tmp_path):
 
 @pytest.mark.parametrize(
     ("lost", "repeated", "failed_acks", "failures"),
-    [(0, 101, 0, 0), (0, 102, 0, 1), (0, 102, 1, 0), (1, 0, 0, 1)],
+    [(0, 251, 0, 0), (0, 252, 0, 1), (0, 252, 1, 0), (1, 0, 0, 1)],
 )
 def test_the_check_of_killed_workers(lost, repeated, failed_acks, failures):
     cycle = Record(

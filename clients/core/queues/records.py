@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections import deque
 from typing import Any
 
@@ -146,17 +147,26 @@ NO_RECEIPT = Receipt(UNKNOWN, 0, 0)
 
 class Lease(msgspec.Struct, eq=False):
     """A message leased to this client. On the local clock, the lease as delivered ends at
-    `expires_at` and the message's ttl at `ttl_at`."""
+    `expires_at` and the message's ttl at `ttl_at`. `reported`: its start has been sent."""
 
     queue: QueueState
     delivery: Delivery
     expires_at: float
     ttl_at: float = NEVER
     receipt: Receipt = msgspec.field(default_factory=lambda: NO_RECEIPT)
+    reported: bool = False
 
     def __post_init__(self) -> None:
         if self.receipt is NO_RECEIPT:
             self.receipt = Receipt(self.queue, self.delivery.id, self.delivery.token)
+
+    @property
+    def can_spare_a_delivery(self) -> bool:
+        """Whether a crash in another message's handler may cost this one a delivery. That must not
+        happen twice, or it could follow a poison message to the dead letters."""
+        settings = self.queue.settings
+        first = self.delivery.deliveries == 1
+        return first and settings is not None and settings.max_deliveries > 1
 
 
 class Subscription(msgspec.Struct, eq=False):
@@ -169,6 +179,8 @@ class Subscription(msgspec.Struct, eq=False):
     ended: bool = False
     client: int = 0
     """The id of the core that `stream` belongs to."""
+    begins_ahead: bool = False
+    """Its receivers try `Stream.take_begun` first."""
 
 
 class Unsubscribe(QueueRequest, eq=False, kw_only=True):
@@ -201,6 +213,8 @@ class Stream(msgspec.Struct, eq=False):
     - `wanted`: how many messages the receivers want; `peak_wanted` is its recent maximum.
     - `leaving`: some receivers may have `empty_at` set.
     - `buffer`: the prefetch buffer; `prefetch` is its target size.
+    - `begun_ahead`: messages that precede the buffer and are reported as begun. Until
+      `begun_until`, other threads may take them without a turn of the core.
     - `known_token`: every delivery up to this token has arrived.
     - `allowance`: the credit that the leader still has.
     - `granted_at`: when the last keepalive with credit was sent.
@@ -219,6 +233,8 @@ class Stream(msgspec.Struct, eq=False):
     wanted: int = 0
     leaving: bool = False
     buffer: deque[Lease] = msgspec.field(default_factory=deque)
+    begun_ahead: deque[Lease] = msgspec.field(default_factory=deque)
+    begun_until: float = LONG_AGO
     known_token: int = 0
     allowance: int = 0
     granted_at: float = LONG_AGO
@@ -240,7 +256,21 @@ class Stream(msgspec.Struct, eq=False):
     @property
     def idle(self) -> bool:
         busy = self.receivers or self.buffer or self.prefetch or self.lingers or self.allowance
-        return not busy
+        return not (busy or self.begun_ahead)
+
+    def take_begun(self, now: float) -> Lease | None:
+        """Thread-safe."""
+        try:
+            return self.begun_ahead.popleft() if now < self.begun_until else None
+        except IndexError:
+            return None
+
+    def take_back(self) -> None:
+        """Return to the buffer what was begun ahead and no thread has taken."""
+        with contextlib.suppress(IndexError):
+            while self.begun_ahead:
+                self.buffer.appendleft(self.begun_ahead.pop())
+                self.taken = max(0, self.taken - 1)
 
     @property
     def evictable(self) -> bool:

@@ -34,12 +34,12 @@ def single():
 
 @pytest.fixture
 def held(single, name):
-    """A client with 150 received messages, whose node is paused."""
+    """A client with 300 received messages, whose node is paused."""
     with single.client(timeout=1.0) as client:
         queue = client.queue(name)
-        queue.put_many(numbered(150))
-        messages = queue.get_many(150)
-        assert len(messages) == 150
+        queue.put_many(numbered(300))
+        messages = queue.get_many(300)
+        assert len(messages) == 300
         single.pause(0)
         try:
             yield queue, messages

@@ -702,7 +702,7 @@ def test_unattended_acks_share_an_entry_after_a_short_wait(env: Harness) -> None
 
 
 def test_few_unattended_acks_wait_together(env: Harness) -> None:
-    count = plugin.LINGERING_MAX + 1
+    count = plugin.LINGERING_ROWS
     env.request(put(*[b"a"] * count))
     come(env, credit=count)
     send_acks(env, UNATTENDED)
