@@ -90,10 +90,11 @@ def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
             for name, operation in operations.items():
                 if name in vars(owner):
                     _patch(owner, name, wrap, kind, operation)
-    # Both APIs go through these three coroutines.
+    # Both APIs go through these coroutines.
     _patch(AsyncQueue, "_put", _send)
     _patch(Inbox, "receive", _receive)
     _patch(BaseMessage, "_settle", _settle)
+    _patch(BaseMessage, "_ack_in_background", _ack_in_background)
     _patch(Message, "__enter__", _sync_enter)
     _patch(Message, "__exit__", _sync_exit)
     _patch(AsyncMessage, "__aenter__", _async_enter)
@@ -263,6 +264,11 @@ def _settle(method: Method) -> Method:
             await method(self, verb, *args)
 
     return settle
+
+
+def _ack_in_background(method: Method) -> Method:
+    traced = _settle(lambda self, verb: method(self))
+    return lambda self: traced(self, ACK)
 
 
 def _start_processing(message: BaseMessage) -> None:

@@ -17,7 +17,6 @@ from typing import Any
 from ..arguments import Duration, refuse_awaitable, wait_of
 from ..core.queues.records import Receiver, Subscription, Unsubscribe
 from ..errors import CLOSED, CoterieError, Empty, Unavailable
-from ..runtime.clock import now
 from ..runtime.sync_api import blocking
 from ..runtime.threads import report_in_thread
 from .acks import UnconfirmedAcks
@@ -52,13 +51,6 @@ class AsyncMessages:
                     continue  # the cluster was replaced, which the driver has logged
                 raise
             return message
-
-    def _take_begun(self) -> Any:
-        """Return a message that was begun ahead, or None. For worker threads, which no signal
-        interrupts."""
-        sub = self._subscription
-        lease = None if sub.ended or sub.stream is None else sub.stream.take_begun(now())
-        return lease and self._inbox.add([lease])[0]
 
     async def get_many(self, n: int, timeout: Duration | None = None) -> list[AsyncMessage]:
         """Wait for a message, then return up to `n` (at most 1,000) that are ready.
@@ -284,7 +276,7 @@ class Consumer:
 
     def _work(self) -> None:
         messages = Messages(self._messages)
-        while message := self._messages._take_begun() or next(messages, None):
+        for message in messages:
             try:
                 with message:
                     self._handle(message)

@@ -13,6 +13,7 @@ from ..codecs import Loads
 from ..core.queues.records import Lease, Receipt, Receiver
 from ..errors import Empty, unexpected
 from ..runtime.channel import Channel
+from ..runtime.clock import now
 from ..runtime.threads import current_caller
 from .message import AsyncMessage, BaseMessage
 
@@ -35,6 +36,10 @@ class Inbox:
 
     async def receive(self, receiver: Receiver) -> list[Any]:
         """Wait for messages. Raises `Empty`. If interrupted, it leaves nothing leased."""
+        sub = receiver.subscription
+        # Only worker threads begin ahead, and no signal interrupts those.
+        if sub is not None and sub.begins_ahead and (lease := sub.take_begun(now())):
+            return self.add([lease])
         result = await self.channel.request(receiver, True)
         try:
             if type(result) is list:

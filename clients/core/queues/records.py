@@ -180,7 +180,17 @@ class Subscription(msgspec.Struct, eq=False):
     client: int = 0
     """The id of the core that `stream` belongs to."""
     begins_ahead: bool = False
-    """Its receivers try `Stream.take_begun` first."""
+    """Its receivers try `take_begun` first."""
+
+    def take_begun(self, now: float) -> Lease | None:
+        """Return the next message that was begun ahead, if any. Thread-safe."""
+        stream = self.stream
+        if stream is None or self.ended or now >= stream.begun_until:
+            return None
+        try:
+            return stream.begun_ahead.popleft()
+        except IndexError:
+            return None
 
 
 class Unsubscribe(QueueRequest, eq=False, kw_only=True):
@@ -257,13 +267,6 @@ class Stream(msgspec.Struct, eq=False):
     def idle(self) -> bool:
         busy = self.receivers or self.buffer or self.prefetch or self.lingers or self.allowance
         return not (busy or self.begun_ahead)
-
-    def take_begun(self, now: float) -> Lease | None:
-        """Thread-safe."""
-        try:
-            return self.begun_ahead.popleft() if now < self.begun_until else None
-        except IndexError:
-            return None
 
     def take_back(self) -> None:
         """Return to the buffer what was begun ahead and no thread has taken."""

@@ -183,6 +183,7 @@ class QueueWorkload(Workload):
             self._tap = Subscription(
                 name, self.settings[name], auto_extend=self.random.random() < 0.3
             )
+            self._tap.begins_ahead = self._tap.auto_extend and self.random.random() < 0.5
         tap = self._tap
         if client.finishing or self.random.random() < (0.01 if self._fast else 0.1):
             self._tap = None
@@ -190,6 +191,9 @@ class QueueWorkload(Workload):
                 Unsubscribe(key=tap.name, subscription=tap),
                 lambda call: client.later(self._iterate),
             )
+            return
+        if (lease := tap.take_begun(client.now())) is not None:
+            self._has_got(tap.name, [lease], tap)
             return
         receiver = Receiver(
             key=tap.name, defaults=tap.defaults, subscription=tap,
