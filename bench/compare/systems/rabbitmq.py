@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
+import shutil
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
 from typing import Any
@@ -20,6 +21,9 @@ PREFETCH = 100
 QUEUES = ("jobs", "paced", "drained", "unread")
 PERSISTENT = pika.BasicProperties(delivery_mode=2)
 START_S = 120.0
+
+UNWRAPPED = {"/usr/sbin/rabbitmq-server": "/usr/lib/rabbitmq/bin/rabbitmq-server"}
+"""The script of a system package switches to the service's user and directories."""
 
 
 class Rabbitmq(System):
@@ -48,8 +52,9 @@ class Rabbitmq(System):
             "cluster_formation.peer_discovery_backend = classic_config",
             *(f"cluster_formation.classic_config.nodes.{n} = {x}" for n, x in enumerate(names)),
         ]
+        program = shutil.which("rabbitmq-server") or "rabbitmq-server"
         self.spawn(
-            "rabbitmq-server",
+            UNWRAPPED.get(program, program),
             files={"rabbitmq.conf": "\n".join(settings) + "\n", "plugins": "[].\n"},
             variables={
                 "HOME": "{directory}",
@@ -59,6 +64,7 @@ class Rabbitmq(System):
                 # Also for the helper nodes that the server starts.
                 "ERL_AFLAGS": "-start_epmd false -kernel inet_dist_use_interface {127,0,0,1}",
                 "RABBITMQ_CONFIG_FILE": "{directory}/rabbitmq.conf",
+                "RABBITMQ_CONF_ENV_FILE": "{directory}/none",
                 "RABBITMQ_DIST_PORT": str(peer_port),
                 "RABBITMQ_ENABLED_PLUGINS_FILE": "{directory}/plugins",
                 "RABBITMQ_ERLANG_COOKIE": cookie,

@@ -17,8 +17,10 @@ from coterie.bench.compare.workloads import WORKLOADS
 
 from support.processes import command_line
 
-MISSING = [name for name in ("redis-server", "etcd", "nats-server") if not shutil.which(name)]
-MISSING += [name for name in ("hiredis", "aetcd", "nats") if not importlib.util.find_spec(name)]
+SERVERS = ("redis-server", "etcd", "nats-server", "rabbitmq-server")
+CLIENTS = ("hiredis", "aetcd", "nats", "pika")
+MISSING = [name for name in SERVERS if not shutil.which(name)]
+MISSING += [name for name in CLIENTS if not importlib.util.find_spec(name)]
 NEEDS_RIVALS = pytest.mark.skipif(bool(MISSING), reason=f"not installed: {MISSING}")
 
 SMALL = """
