@@ -2,8 +2,8 @@
 
 A disk is full when a write fails or a small log segment would not fit. The reserve, older snapshots
 and older segments are then given up, so that the log can still take the entries that free space. It
-stays full until the reserve, the next log segment and the file that failed all fit together.
-Nodes and the simulator share this code.
+stays full until the reserve, the next log segment and the file that failed all fit together. A node
+that starts without room for its reserve is full too. Nodes and the simulator share this code.
 """
 
 from __future__ import annotations
@@ -77,7 +77,8 @@ class SpaceMonitor:
     def on_measured(self, budget: Budget, usage: Usage, bodies: int) -> Room:
         least = self._log.least_segment_bytes
         # `free` leaves out the blocks that only root may use.
-        if self.failure is None and usage.free < least and not self._reserve.has_room(least):
+        short = usage.free < least and not self._reserve.has_room(least)
+        if self.failure is None and (short or not usage.reserve):
             self.on_full(_no_room())
         self._log.short_of_room = self.failure is not None or usage.free < budget.log_bytes // 2
         return divide(budget, usage._replace(bodies=bodies))

@@ -51,14 +51,14 @@ def test_the_margin_grows_with_what_a_snapshot_may_hold():
 class Node:
     """Runs the timers and the disk thread's jobs by hand."""
 
-    def __init__(self, monkeypatch, **flags):
+    def __init__(self, monkeypatch, reserve=16 * MIB, **flags):
         self.timers, self.jobs, self.full = [], [], False
         self.usage = Mock(return_value=SimpleNamespace(total=100 * GIB, free=50 * GIB))
         monkeypatch.setattr(housekeeping.shutil, "disk_usage", self.usage)
         self.quotas = Quotas(256 * MIB)
         self.bodies = Mock(stored_bytes=lambda: 0)
         self.disk = Mock(has_room=lambda size: size <= self.usage.return_value.free)
-        self.disk.reserved_bytes.return_value = 0
+        self.disk.reserved_bytes.return_value = reserve
         self.space = SpaceMonitor(
             self.disk,
             Mock(stored_bytes=0, spare_bytes=0, least_segment_bytes=4 * MIB),
@@ -113,6 +113,10 @@ def test_a_disk_is_full_before_a_write_has_failed(monkeypatch):
     node.usage.return_value.free = MIB
     node.tick()
     assert node.space.failure is not None and node.disk.release_reserve.called
+
+
+def test_a_node_that_starts_without_its_reserve_is_full(monkeypatch):
+    assert Node(monkeypatch, reserve=0).space.failure is not None
 
 
 def test_a_disk_of_unknown_size_keeps_the_last_limit(monkeypatch):
