@@ -63,9 +63,11 @@ class LogPort(Port, Protocol):
         """Log a condition that needs the operator's attention."""
         ...
 
-    def save(self, group: GroupId, index: int, term: int, stream: Iterator[bytes]) -> None:
+    def save(
+        self, group: GroupId, index: int, term: int, stream: Iterator[bytes], received: bool = False
+    ) -> None:
         """Write a snapshot in the background; `on_saved` follows. It replaces an unfinished save of
-        the same group."""
+        the same group. One that was `received` from a leader may use the log's room."""
         ...
 
     def digest(self, group: GroupId, index: int, stream: Iterator[bytes]) -> None:

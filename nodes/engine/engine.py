@@ -456,8 +456,10 @@ class EnginePort:
     def introduced(self, member: Member) -> None:
         self._engine._effects.introduced.append(member)
 
-    def save(self, group: GroupId, index: int, term: int, stream: Iterator[bytes]) -> None:
-        self._disk("save", group, index, term, stream)
+    def save(
+        self, group: GroupId, index: int, term: int, stream: Iterator[bytes], received: bool = False
+    ) -> None:
+        self._disk("save", group, index, term, stream, received)
 
     def digest(self, group: GroupId, index: int, stream: Iterator[bytes]) -> None:
         self._disk("digest", group, index, stream)

@@ -19,6 +19,10 @@ LOG_ROOM_BYTES = 8 * MIB
 LOG_ROOM_FACTOR = 4
 """A small file leaves this many times its size, so that a small snapshot can still free a log."""
 
+RECEIVED_ROOM_FACTOR = 1
+"""The same for a leader's snapshot, which takes the place of entries. `protocols/raft/catch_up.py`
+sends one to a full node if twice its size is free."""
+
 
 class Budget(NamedTuple):
     """From a node's settings: the log and all snapshots at their largest, the limit that queues get
@@ -63,7 +67,7 @@ def divide(budget: Budget, usage: Usage) -> Room:
     return Room(limit=limit, ceiling=ceiling, capacity=capacity, free=free, exhausted=exhausted)
 
 
-def require_room(disk: Disk, size: int, written: int = 0) -> None:
+def require_room(disk: Disk, size: int, written: int = 0, factor: int = LOG_ROOM_FACTOR) -> None:
     """Raise OSError unless a file that has `written` bytes may take `size` more."""
-    if not disk.has_room(size + min(LOG_ROOM_BYTES, LOG_ROOM_FACTOR * (written + size))):
+    if not disk.has_room(size + min(LOG_ROOM_BYTES, factor * (written + size))):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

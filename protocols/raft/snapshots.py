@@ -181,7 +181,7 @@ class Snapshots:
             incoming.written = True
             self._captures[number] = Capture.of(replica)
             stream = replica.snapshot(header.term, header.configuration_index, header.configuration)
-            self.turn.port.save(number, header.index, header.term, stream)
+            self.turn.port.save(number, header.index, header.term, stream, received=True)
             return
         if not applied:
             return  # queued for an incoming snapshot that was abandoned

@@ -222,7 +222,9 @@ class Port(FakePort):
     tasks: list[tuple[str, tuple[Any, ...]]]
     """What the disk was asked for beside writes, and has not answered."""
 
-    def save(self, group: int, index: int, term: int, stream: Iterator[bytes]) -> None:
+    def save(
+        self, group: int, index: int, term: int, stream: Iterator[bytes], received: bool = False
+    ) -> None:
         self.note(f"saves a snapshot of {index}/{term}")
         self.tasks.append(("save", (group, index, term, stream)))
 
