@@ -288,7 +288,10 @@ class FileDisk:
     def has_room(self, size: int) -> bool:
         """Whether so many bytes are free. True if the file system does not tell."""
         stats = os.statvfs(self.directory)
-        free = stats.f_bavail if os.geteuid() else stats.f_bfree
+        free = stats.f_bavail
+        if not os.geteuid():
+            # ext4 reports 2 % of its blocks, up to 4,096, as free although root cannot use them.
+            free = max(free, stats.f_bfree - min(stats.f_blocks // 50, 4096))
         return not stats.f_blocks or size <= free * stats.f_frsize
 
     def _check_space(self, size: int) -> None:

@@ -1,12 +1,14 @@
 """The last free space of a disk goes to the log."""
 
+import os
 import random
+from types import SimpleNamespace
 
 import pytest
 
 from coterie.bench.verification.simulation.disk import SimulatedDisk
 from coterie.nodes.storage.bodies import BodyStore
-from coterie.nodes.storage.disk import DiskFull
+from coterie.nodes.storage.disk import DiskFull, FileDisk
 from coterie.nodes.storage.log import Log
 from coterie.nodes.storage.snapshots import SnapshotStore
 from coterie.protocols.body_files import FileName
@@ -29,6 +31,14 @@ def test_body_files_and_snapshots_leave_room_for_the_log(disk):
     with pytest.raises(OSError, match="No space"):
         snapshots.append("new", bytes(KIB), sync=False)
     assert disk.room == 4 * KIB
+
+
+def test_root_has_no_room_in_the_blocks_that_ext4_keeps(tmp_path, monkeypatch):
+    disk = FileDisk(tmp_path, reserve_bytes=0, hold=False)
+    stats = SimpleNamespace(f_frsize=4 * KIB, f_blocks=1 << 20, f_bfree=4096 + 1, f_bavail=0)
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(os, "statvfs", lambda path: stats)
+    assert disk.has_room(4 * KIB) and not disk.has_room(8 * KIB)
 
 
 def test_the_log_uses_room_that_is_less_than_a_segment(disk):
