@@ -7,7 +7,7 @@ A full node tells the other members twice a second.
 - A group without a majority that has room accepts only writes that free space. The reserves of its
   full members are left for those, and the end of a reserve for purges alone.
 - Any other partition sends no entries to a full node that has body files. They would use up the
-  reserve, which another partition may need for its purge.
+  reserve, which another partition may need for its purge. It does send a tiny snapshot.
 - A leader without room for its body files hands over, even to a full peer that has written its own.
 """
 
@@ -37,6 +37,9 @@ REPORT_TTL_S = 3.0
 REPLACED_BYTES_MAX = 64 << 20
 """What a node deletes of files that its peers have compacted, each time that it is full. That is
 enough to resume and get their successors. They still hold live bodies, so it deletes no more."""
+
+
+TINY_SNAPSHOT_BYTES = 64 << 10
 
 
 class _Received(NamedTuple):
@@ -216,4 +219,13 @@ class FullDisks:
         """Whether a full peer gets no entries. Group 0 goes on longer, because it ends moves."""
         report = self.peers[node].report
         spared = bool(report.groups) and (group.group != CONTROL or report.exhausted)
-        return spared and not self._needed(group)
+        return spared and not self._needed(group) and not _gains_room(group, node, report)
+
+
+def _gains_room(group: Group, node: NodeId, report: DiskReport) -> bool:
+    """Whether a peer lacks a tiny snapshot, as after a cache was cleared. Its own may be large."""
+    snapshot = group.snapshot
+    if snapshot is None or report.exhausted or group.replica.body_files.live:
+        return False
+    tiny = snapshot.size <= min(TINY_SNAPSHOT_BYTES, report.free // 2)
+    return tiny and group.peers[node].match < snapshot.index

@@ -103,6 +103,19 @@ def test_a_node_without_room_for_files_gets_entries_only_when_it_is_needed(clust
     assert cluster.texts("n2", GROUP) == ["later"]
 
 
+def test_a_spared_node_catches_up_with_a_tiny_snapshot_and_no_further(cluster):
+    [number] = cluster.create()
+    cluster.nodes["n2"].bodies.stored[GROUP][number + 100] = FILE  # as of another partition
+    cluster.remove(number)
+    fill(cluster, "n2", free=1 << 20)
+    cluster.apply("cleared")
+    assert cluster.texts("n2", GROUP) == []
+    cluster.compact("n1", GROUP)
+    cluster.advance(1)
+    cluster.apply("later")
+    assert cluster.texts("n2", GROUP) == ["cleared"]
+
+
 def test_full_nodes_do_not_pass_leadership_around(cluster):
     fill(cluster, "n1", "n2", "n3")
     cluster.nodes["n1"].transfer()
