@@ -33,7 +33,8 @@ from .registry import QueueRegistry
 BATCH_ROWS = 1_000
 
 BATCHES_IN_FLIGHT = 16
-"""Per queue. Further settlements wait for a response, and then share a batch."""
+"""Per queue. Further settlements wait for a response, and then share a batch. A begun report
+does not wait, because its handler may block the client. The prefetch buffer bounds those."""
 
 VERBS = (BEGIN, EXTEND, ACK, NACK, REJECTED, RELEASE)
 """In the order that they can occur for one lease."""
@@ -64,6 +65,8 @@ class AutomaticSettlements:
         row = Settlement(receipt.id, receipt.token, verb, argument_us, reason)
         receipt.queue.automatic[receipt.token, verb] = receipt, row
         self._ready[receipt.queue] = None
+        if verb == BEGIN:
+            receipt.queue.has_unsent_begin = True
 
     def release(self, receipt: Receipt) -> None:
         """Return a message to its queue without counting an attempt."""
@@ -89,11 +92,12 @@ class AutomaticSettlements:
             for queue in queues:
                 while self.may_send(queue):
                     self._send(queue, list(islice(queue.automatic, BATCH_ROWS)), now)
+                queue.has_unsent_begin = False
         if self._failed:
             self._retry_timer.start(SETTLEMENT, None, now)
 
     def may_send(self, queue: QueueState) -> bool:
-        room = queue.automatic_in_flight < BATCHES_IN_FLIGHT
+        room = queue.has_unsent_begin or queue.automatic_in_flight < BATCHES_IN_FLIGHT
         return bool(queue.automatic) and room and queue not in self._failed
 
     def send_ahead(self, queue: QueueState, tokens: Iterable[int], now: float) -> None:

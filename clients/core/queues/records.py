@@ -26,6 +26,7 @@ class QueueState(msgspec.Struct, eq=False):
     - `unsent_puts`, `settlements`: callers' requests to send at the end of the turn.
     - `automatic`: unsent settlements that no caller waits for, by (token, verb).
       `automatic_in_flight`: batches of them awaiting a response.
+      `has_unsent_begin`: this turn has added a begun report.
     - `blocked`: puts waiting for space, in order. `unblocking`: how many are being retried.
     - `get_stream`: the stream that all callers of `get` share.
     - `in_flight`, `put_bytes`: calls, and bytes of puts, awaiting a response.
@@ -44,6 +45,7 @@ class QueueState(msgspec.Struct, eq=False):
     settlements: list[SettleRequest] = []
     automatic: dict[tuple[int, int], tuple[Receipt, Settlement]] = {}
     automatic_in_flight: int = 0
+    has_unsent_begin: bool = False
     blocked: deque[PutRequest] = msgspec.field(default_factory=deque)
     unblocking: int = 0
     joins: list[Call] = []

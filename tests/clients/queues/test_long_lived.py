@@ -232,7 +232,7 @@ def test_callers_settlements_do_not_push_other_extensions_past_the_limit(cluster
 def test_a_nack_does_not_overtake_the_begun_report(cluster, user, monkeypatch):
     fill(cluster, 10)
     subscription = prefetching(user)
-    monkeypatch.setattr(automatic, "BATCHES_IN_FLIGHT", 0)
+    monkeypatch.setattr(automatic.AutomaticSettlements, "may_send", lambda *_: False)
     (job,) = user.take(subscription).result
     user.settle(job, NACK, argument_us=60 * SECOND)
     assert cluster.table("jobs").queues["jobs"].store.delayed[job.delivery.id].deliveries == 1

@@ -199,3 +199,27 @@ with q.consume(lambda message: message.body == b"400" and os._exit(1)):
         assert crashes <= max_deliveries + 6
     assert [letter.body for letter in queue.dead_letters()] == [b"400"]
     assert queue.stats()["acked"] == JOBS - 1
+
+
+def test_a_start_is_sent_before_the_handler_however_many_acks_are_in_flight(single, name):
+    async def main():
+        async with single.async_client() as client:
+            messages = client.queue(name).messages()
+            for _ in range(JOBS):  # fills the prefetch buffer
+                await (await anext(messages)).ack(wait=False)
+            await asyncio.sleep(0.03)
+            stream = messages._subscription.stream
+            count = min(len(stream.buffer), 100)
+            single.pause(0)
+            try:
+                for _ in range(count):
+                    message = await anext(messages)
+                    unsent = len(stream.queue.automatic)
+                    assert unsent == 0
+                    await message.ack(wait=False)
+            finally:
+                single.resume(0)
+
+    with single.client() as producer:
+        producer.queue(name).put_many(numbered(3 * JOBS))
+    asyncio.run(main())
