@@ -38,8 +38,10 @@ class Inbox:
         """Wait for messages. Raises `Empty`. If interrupted, it leaves nothing leased."""
         sub = receiver.subscription
         # Only worker threads begin ahead, and no signal interrupts those.
-        if sub is not None and sub.begins_ahead and (lease := sub.take_begun(now())):
-            return self.add([lease])
+        if sub is not None and sub.begins_ahead and not self.channel.closed:
+            lease = sub.take_begun(now())
+            if lease is not None:
+                return self.add([lease])
         result = await self.channel.request(receiver, True)
         try:
             if type(result) is list:

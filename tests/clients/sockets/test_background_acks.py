@@ -223,3 +223,21 @@ def test_a_start_is_sent_before_the_handler_however_many_acks_are_in_flight(sing
     with single.client() as producer:
         producer.queue(name).put_many(numbered(3 * JOBS))
     asyncio.run(main())
+
+
+def test_no_handler_starts_after_the_client_began_to_close(cluster, watcher, name, reported):
+    def handle(message):
+        if client._channel.closed:
+            late.append(message)
+        elif begun_ahead(message) > 1:
+            client._channel.driver.close_dropped()  # as `close` begins on another thread
+
+    def begun_ahead(message):
+        return sum(len(stream.begun_ahead) for stream in message._lease.queue.streams.values())
+
+    late = []
+    watcher.queue(name).put_many(numbered(10_000))
+    with cluster.client() as client:
+        client.queue(name).consume(handle).join()
+    assert late == []
+    assert watcher.queue(name).stats()["leased"] == 1

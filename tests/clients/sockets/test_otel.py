@@ -243,3 +243,12 @@ def test_only_tracing_imports_opentelemetry():
     )
     run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd="/")
     assert run.stderr.endswith("pip install 'coterie[otel]'\n")
+
+
+def test_a_fast_worker_has_all_spans_of_each_message(jobs, spans):
+    jobs.put_many([b"secret"] * 600)
+    with jobs.consume(lambda message: None):
+        jobs.join()
+    for operation in ("receive", "process", "ack"):
+        own = [span for span in spans() if span.name == f"{operation} {jobs.name}"]
+        assert len({span.attributes.get("messaging.message.id") for span in own} - {None}) == 600
