@@ -25,6 +25,10 @@ UNCONFIRMED_MAX = 250
 
 UNCONFIRMED_S = 0.25
 
+REPORT_WAIT_S = 0.5
+"""How long to wait for another thread's report. Its hook may itself be waiting for this thread, in
+`join` or `close`."""
+
 
 class PendingAck:
     """Takes the place of a request's future."""
@@ -107,11 +111,22 @@ class UnconfirmedAcks(ClientState):
         self.report_failures()
 
     def report_failures(self) -> None:
-        with self._reporting:
+        reporting = self._reporting  # a hook may fork
+        locked = reporting.acquire(timeout=REPORT_WAIT_S)
+        try:
             self._report_scheduled = False
-            while self.failures:
-                ack, error = self.failures.popleft()
+            while failure := self._take_failure():
+                ack, error = failure
                 self._report(f"the ack of message {ack.message_id} of {ack.queue!r} failed", error)
+        finally:
+            if locked:
+                reporting.release()
+
+    def _take_failure(self) -> tuple[PendingAck, BaseException] | None:
+        try:
+            return self.failures.popleft()
+        except IndexError:
+            return None
 
     def _report(self, text: str, error: BaseException) -> None:
         """Use the hook that gets a handler's errors."""

@@ -241,3 +241,18 @@ def test_no_handler_starts_after_the_client_began_to_close(cluster, watcher, nam
         client.queue(name).consume(handle).join()
     assert late == []
     assert watcher.queue(name).stats()["leased"] == 1
+
+
+def test_the_hook_of_a_failed_ack_can_join_the_consumer(cluster, name, monkeypatch):
+    def hook(details):
+        consumer.stop()
+        consumer.join()
+        joined.set()
+
+    joined = threading.Event()
+    monkeypatch.setattr(threading, "excepthook", hook)
+    with cluster.client() as client:
+        queue = client.queue(name)
+        consumer = queue.consume(lambda message: queue.delete())
+        queue.put(b"job")
+        assert joined.wait(10)
