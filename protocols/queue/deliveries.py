@@ -92,7 +92,7 @@ class DeliverySender:
         files = queue.store.shared.files
         for frame in _frames(records):
             if self._reader is None or not queue.store.usage.sealed:
-                self._send_frame(consumer, frame, [record.row for record in frame])
+                self._send_frame(queue, consumer, frame, [record.row for record in frame])
                 continue
             grace_s = GRACE_S if resent or not queue.store.shared.unreadable else 0.0
             waiting = _Waiting(consumer, frame, resent, self._port.now() + grace_s)
@@ -101,7 +101,7 @@ class DeliverySender:
                 self.waiting[consumer.key] = waiting
                 self.stalled[queue.name] = self.stalled.get(queue.name, 0) + 1
                 return
-            self._send_frame(consumer, frame, rows)
+            self._send_frame(queue, consumer, frame, rows)
 
     def retry(self, now: float) -> None:
         """Read again what could not be read, even if its lease has ended since."""
@@ -175,11 +175,17 @@ class DeliverySender:
         unsent = _unsent(queue, consumer)
         found = {record.id: row for record, row in zip(waiting.records, rows, strict=True)}
         count = next((n for n, record in enumerate(unsent) if record.id not in found), len(unsent))
-        self._send_frame(consumer, unsent[:count], [found[record.id] for record in unsent[:count]])
+        self._send_frame(
+            queue, consumer, unsent[:count], [found[record.id] for record in unsent[:count]]
+        )
         self.send(queue, consumer, unsent[count:], resent=waiting.resent)
 
     def _send_frame(
-        self, consumer: Consumer, records: Sequence[Record], rows: Sequence[Row | None]
+        self,
+        queue: Queue,
+        consumer: Consumer,
+        records: Sequence[Record],
+        rows: Sequence[Row | None],
     ) -> None:
         now_us = self._port.log_time_us(self._group)
         real_us = now_us + self._port.moment(self._group).outage_us
@@ -194,6 +200,7 @@ class DeliverySender:
                 max(0, record.due_us - now_us),
                 record.begun,
                 max(0, record.expires_us - real_us) if row.ttl_us else None,
+                last=record.deliveries + (not record.begun) >= queue.settings.max_deliveries,
             )
             for record, row in zip(records, rows, strict=True)
             if row is not None

@@ -188,7 +188,7 @@ class CreditUpdated(Result, frozen=True, tag=8):
 class Delivery(Message, frozen=True):
     """A leased message. `deliveries` includes this one. `left_us` is the lease time left when it
     was sent, and `ttl_us` what was left of its ttl, if it has one. Unless `begun`, the delivery
-    counts only after BEGIN."""
+    counts only after BEGIN. If the `last` one fails, the message becomes a dead letter."""
 
     id: int
     token: int
@@ -199,6 +199,7 @@ class Delivery(Message, frozen=True):
     left_us: int
     begun: bool = False
     ttl_us: int | None = None
+    last: bool = False
 
 
 class Delivered(Notification, frozen=True, tag=9):

@@ -167,8 +167,9 @@ class Lease(msgspec.Struct, eq=False):
         """Whether a crash in another message's handler may cost this one a delivery. That must not
         happen twice, or it could follow a poison message to the dead letters."""
         settings = self.queue.settings
-        first = self.delivery.deliveries == 1
-        return first and settings is not None and settings.max_deliveries > 1
+        if self.delivery.deliveries > 1 or self.delivery.last:
+            return False
+        return settings is not None and settings.max_deliveries > 1  # older nodes omit `last`
 
 
 class Subscription(msgspec.Struct, eq=False):

@@ -256,3 +256,11 @@ def test_the_hook_of_a_failed_ack_can_join_the_consumer(cluster, name, monkeypat
         consumer = queue.consume(lambda message: queue.delete())
         queue.put(b"job")
         assert joined.wait(10)
+
+
+def test_a_consumer_learns_that_another_client_lowered_max_deliveries(client, watcher, name):
+    queue = client.queue(name)
+    queue.put_many([b"before", b"after"])
+    assert queue.get()._lease.can_spare_a_delivery
+    watcher.queue(name).configure(max_deliveries=1)
+    assert not queue.get()._lease.can_spare_a_delivery
