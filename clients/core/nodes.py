@@ -117,7 +117,9 @@ class Nodes:
             self._update_disk_full(now)
         if located.cluster:
             self.cluster = self.cluster or located.cluster
-        if len(self._reached_at) < ENDPOINTS_MAX or located.node in self._reached_at:
+        has_room = len(self._reached_at) < ENDPOINTS_MAX or located.node in self._reached_at
+        # A late response from a forgotten endpoint must not keep `learn` from adding it again.
+        if has_room and endpoint in self.endpoints:
             self._reached_at[located.node] = endpoint
         self.learn(located.members)
         self.observe_log_time(located.log_time_us, now)

@@ -35,3 +35,11 @@ def test_a_lagging_follower_removes_nobody():
     respond(nodes, "a", "a", a="A", b="B", c="C")
     respond(nodes, "b", "a", a="A", b="B")
     assert nodes.endpoints == ["A", "B", "C"]
+
+
+def test_a_node_that_a_stale_leader_omitted_is_found_again():
+    nodes = Nodes(["A"])
+    respond(nodes, "a", "a", a="A", b="B")
+    respond(nodes, "a", "a", a="A")
+    respond(nodes, "b", "a", a="A", b="B")  # was in flight
+    assert nodes.endpoints == ["A", "B"]
