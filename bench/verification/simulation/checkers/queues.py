@@ -110,6 +110,8 @@ class QueueChecker(Checker):
     def allow_loss(self, lost: LostFile) -> None:
         """Excuse the messages in these blocks, but only of the queues that were listed."""
         for name, _ in lost.queues:
+            if name not in self._given_up:
+                continue  # another workload's
             for engine in engines_of(self.nodes):
                 if (queue := self._queue(engine, name)) is not None:
                     self._given_up[name].update(_ids_in(queue, lost))
