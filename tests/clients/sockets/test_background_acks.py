@@ -109,7 +109,8 @@ def test_the_window_bounds_the_number_of_unconfirmed_acks(held, single, reported
 def test_the_window_bounds_their_age(held, reported):
     _, messages = held
     messages[0].ack(wait=False)
-    time.sleep(1.1 * acks.UNCONFIRMED_S)
+    sent_at = time.monotonic()
+    until(lambda: time.monotonic() > sent_at + 1.1 * acks.UNCONFIRMED_S, "it is old")
     messages[1].ack(wait=False)
     assert len(reported) == 2
 
@@ -201,15 +202,21 @@ with q.consume(lambda message: message.body == b"400" and os._exit(1)):
     assert queue.stats()["acked"] == JOBS - 1
 
 
-def test_a_start_is_sent_before_the_handler_however_many_acks_are_in_flight(single, name):
+def test_a_start_is_sent_before_the_handler_however_many_acks_are_in_flight(
+    single, name, monkeypatch
+):
+    monkeypatch.setattr(acks, "UNCONFIRMED_S", 60.0)
+    count = 40
+
     async def main():
         async with single.async_client() as client:
             messages = client.queue(name).messages()
-            for _ in range(JOBS):  # fills the prefetch buffer
-                await (await anext(messages)).ack(wait=False)
-            await asyncio.sleep(0.03)
+            await (await anext(messages)).ack()
             stream = messages._subscription.stream
-            count = min(len(stream.buffer), 100)
+            stream.prefetch = 2 * count
+            stream.taken_since += 600  # keeps this size
+            while len(stream.buffer) < count:
+                await (await anext(messages)).ack()
             single.pause(0)
             try:
                 for _ in range(count):

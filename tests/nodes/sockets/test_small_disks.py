@@ -5,7 +5,6 @@ import re
 import shutil
 import subprocess
 import sys
-import time
 
 import pytest
 
@@ -162,29 +161,6 @@ def test_a_full_node_that_missed_many_puts_can_replace_a_dead_one(disks):
             assert backlog.purge() == 240
         until(lambda: not full_nodes(cluster), "the node resumes")
         assert_whole(cluster)
-
-
-def test_a_full_node_stores_a_snapshot_of_nearly_half_its_room(disks):
-    env = {"COTERIE_QUEUE_MEMORY_BYTES": "32MiB"}
-    with (
-        new_cluster(data_dir=disks(300, 600, 600), env=env, partitions=1) as cluster,
-        cluster.client() as client,
-    ):
-        backlog = client.queue("backlog")
-        for _ in range(60):  # 4 MiB stay in the snapshot
-            backlog.put_many([bytes(MIB // 4)] * 4)
-        await_small_logs(cluster)
-        for _ in range(2):
-            make_full(cluster, 1)
-            time.sleep(1.5)  # it frees what it can, and tells the leader
-        busy = client.queue("busy")
-        for _ in range(6):
-            busy.put(bytes(200_000))
-            busy.get(timeout=10).ack()
-        (cluster.data_dir / "node1" / "more").write_bytes(bytes(free(cluster, 0) - 11 * MIB))
-        time.sleep(3)  # until it has measured its disk
-        cluster.kill(3 - cluster.leader(1))
-        assert backlog.purge() == 240
 
 
 def test_a_removal_waits_for_room_and_says_so(disks):

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
@@ -133,6 +134,22 @@ def test_a_recreated_replicas_snapshot_stays_while_the_log_names_the_dropped_one
     received = put(store, b"received", index=5, named=dropped)
     store.drop_older(1, dropped)
     assert file_name(1, received) in disk.names()
+
+
+@pytest.mark.parametrize("received", [False, True])
+def test_only_a_leaders_snapshot_may_take_half_of_the_last_room(received: bool) -> None:
+    """A leader sends a full node a snapshot if twice its size is free."""
+    size = 4 << 20
+    disk = MemoryDisk()
+    disk.has_room = lambda more: more + sum(map(len, disk.files.values())) <= 2 * size
+    receiver = Mock()
+    log = Mock(snapshot=lambda group: None)
+    tasks = SnapshotTasks(SnapshotStore(disk), log, receiver, lambda job, done: done(job()), float)
+    tasks.save(1, 7, 2, iter([bytes(BLOCK_BYTES)] * (size // BLOCK_BYTES)), received)
+    while tasks.work(0.0):
+        pass
+    assert receiver.on_saved.called == received
+    assert receiver.on_full.called != received
 
 
 def test_the_start_refuses_to_go_on_without_what_the_log_names() -> None:
