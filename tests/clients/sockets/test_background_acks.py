@@ -82,6 +82,7 @@ def test_closing_waits_for_the_acks_of_a_loop(cluster, watcher, name, closed):
         for _ in range(JOBS):
             next(messages).ack(wait=False)
         (client if closed == "client" else messages).close()
+        assert not client._channel.driver.state(acks.UnconfirmedAcks).pending
         assert watcher.queue(name).stats()["acked"] == JOBS
 
 
