@@ -2,7 +2,6 @@
 
 import asyncio
 import threading
-import time
 
 import pytest
 
@@ -107,11 +106,11 @@ def test_the_window_bounds_the_number_of_unconfirmed_acks(held, single, reported
     single.pause(0)
 
 
-def test_the_window_bounds_their_age(held, reported):
+def test_the_window_bounds_their_age(held, reported, monkeypatch):
     _, messages = held
     messages[0].ack(wait=False)
-    sent_at = time.monotonic()
-    until(lambda: time.monotonic() > sent_at + 1.1 * acks.UNCONFIRMED_S, "it is old")
+    later = acks.now() + 1.1 * acks.UNCONFIRMED_S
+    monkeypatch.setattr(acks, "now", lambda: later)
     messages[1].ack(wait=False)
     assert len(reported) == 2
 
@@ -170,19 +169,18 @@ def test_an_async_failure_goes_to_the_loop(cluster, name):
 
 def test_groups_stay_in_order_and_one_at_a_time(client, name):
     def handle(message):
-        group = message.headers["group"]
-        assert group not in running
-        running.add(group)
-        seen[group].append(message.body)
-        running.remove(group)
+        seen[message.headers["group"]].append(message.body)
+        leased.append(queue.stats()["leased"])
 
-    running, seen = set(), {group: [] for group in "abc"}
+    leased = []
+    seen = {group: [] for group in "abc"}
     queue = client.queue(name)
     for group in seen:
         queue.put_many(numbered(40), group=group, headers={"group": group})
     with queue.consume(handle, concurrency=4):
         queue.join()
     assert seen == dict.fromkeys("abc", numbered(40))
+    assert max(leased) <= len(seen)
 
 
 @pytest.mark.slow
