@@ -64,10 +64,15 @@ class LogPort(Port, Protocol):
         ...
 
     def save(
-        self, group: GroupId, index: int, term: int, stream: Iterator[bytes], received: bool = False
+        self,
+        group: GroupId,
+        index: int,
+        term: int,
+        stream: Iterator[bytes],
+        use_reserve: bool = False,
     ) -> None:
         """Write a snapshot in the background; `on_saved` follows. It replaces an unfinished save of
-        the same group. One that was `received` from a leader may use the log's room."""
+        the same group. With `use_reserve`, it may take nearly all of the log's room."""
         ...
 
     def digest(self, group: GroupId, index: int, stream: Iterator[bytes]) -> None:

@@ -135,10 +135,12 @@ class Nodes:
         return True
 
     def _update_disk_full(self, now: float) -> None:
-        recent = (found for at, found in self.located.values() if at >= now - DISK_FULL_S)
-        full = {found.node: found for found in recent if found.disk_full}
-        # One follower with a full disk blocks nothing.
-        blocks = len(full) > 1 or any(found.led or not found.leader for found in full.values())
+        recent = {one.node: one for at, one in self.located.values() if at >= now - DISK_FULL_S}
+        full = {node: one for node, one in recent.items() if one.disk_full}
+        # One follower with a full disk blocks nothing while all other nodes respond.
+        blocks = len(full) > 1 or any(
+            one.led or not one.leader or len(recent) < len(one.members) for one in full.values()
+        )
         text = f"disk full on {', '.join(sorted(full))}; free some space there"
         self._disk_full = (now, text) if blocks else None
 
@@ -198,5 +200,5 @@ class Nodes:
         """Build the error text for a call that timed out at a responsive `leader`."""
         return self.disk_full(now) or (
             f"no response for {now - call.submitted_at:.1f} s, though the {leader} answers others; "
-            f"check that it runs plugin {call.plugin!r}"
+            f"check that it runs plugin {call.plugin!r}, and 'coterie status' for full disks"
         )

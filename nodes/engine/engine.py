@@ -457,9 +457,14 @@ class EnginePort:
         self._engine._effects.introduced.append(member)
 
     def save(
-        self, group: GroupId, index: int, term: int, stream: Iterator[bytes], received: bool = False
+        self,
+        group: GroupId,
+        index: int,
+        term: int,
+        stream: Iterator[bytes],
+        use_reserve: bool = False,
     ) -> None:
-        self._disk("save", group, index, term, stream, received)
+        self._disk("save", group, index, term, stream, use_reserve)
 
     def digest(self, group: GroupId, index: int, stream: Iterator[bytes]) -> None:
         self._disk("digest", group, index, stream)

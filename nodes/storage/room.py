@@ -19,9 +19,8 @@ LOG_ROOM_BYTES = 8 * MIB
 LOG_ROOM_FACTOR = 4
 """A small file leaves this many times its size, so that a small snapshot can still free a log."""
 
-RECEIVED_ROOM_FACTOR = 1
-"""The same for a leader's snapshot, which takes the place of entries. `protocols/raft/catch_up.py`
-sends one to a full node if twice its size is free."""
+PURGE_ROOM_BYTES = 2 * MIB
+"""What a leader's snapshot leaves of a full node's reserve. A purge may be waiting for it."""
 
 
 class Budget(NamedTuple):
@@ -67,7 +66,12 @@ def divide(budget: Budget, usage: Usage) -> Room:
     return Room(limit=limit, ceiling=ceiling, capacity=capacity, free=free, exhausted=exhausted)
 
 
-def require_room(disk: Disk, size: int, written: int = 0, factor: int = LOG_ROOM_FACTOR) -> None:
+def require_room(disk: Disk, size: int, written: int = 0, use_reserve: bool = False) -> None:
     """Raise OSError unless a file that has `written` bytes may take `size` more."""
-    if not disk.has_room(size + min(LOG_ROOM_BYTES, factor * (written + size))):
+    whole = written + size
+    if use_reserve:
+        kept = min(PURGE_ROOM_BYTES, whole)
+    else:
+        kept = min(LOG_ROOM_BYTES, LOG_ROOM_FACTOR * whole)
+    if not disk.has_room(size + kept):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

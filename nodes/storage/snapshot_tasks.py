@@ -76,7 +76,7 @@ class _Save(_Stream):
         super().__init__(group, index, term, stream)
         self.buffer = bytearray()
         self.name = ""
-        self.received = False
+        self.use_reserve = False
         self.written = self.unsynced = 0
 
     def take(self, chunk: bytes) -> None:
@@ -113,12 +113,17 @@ class SnapshotTasks:
         self._saves: dict[GroupId, _Save] = {}
 
     def save(
-        self, group: GroupId, index: int, term: int, stream: Iterator[bytes], received: bool = False
+        self,
+        group: GroupId,
+        index: int,
+        term: int,
+        stream: Iterator[bytes],
+        use_reserve: bool = False,
     ) -> None:
         """Save a snapshot, abandoning the group's unfinished one; `on_saved` follows."""
         self._cancel_save(group)
         save = self._saves[group] = _Save(group, index, term, stream)
-        save.received = received
+        save.use_reserve = use_reserve
         self._pulled.append(save)
 
     def digest(self, group: GroupId, index: int, stream: Iterator[bytes]) -> None:
@@ -272,7 +277,7 @@ class SnapshotTasks:
             self._store.begin(save.name)
         save.unsynced += len(block)
         sync = save.unsynced >= SYNC_BYTES
-        self._store.append(save.name, block, sync, save.written, save.received)
+        self._store.append(save.name, block, sync, save.written, save.use_reserve)
         save.written += len(block)
         if sync:
             save.unsynced = 0

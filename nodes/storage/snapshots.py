@@ -17,7 +17,7 @@ from ...protocols.replica import Replica
 from ...protocols.restoring import restore
 from ...protocols.snapshot import DamagedSnapshot, UnknownFormat
 from .disk import MIB, Disk, disk_error
-from .room import LOG_ROOM_FACTOR, RECEIVED_ROOM_FACTOR, require_room
+from .room import require_room
 from .wal import CorruptLog, ForeignLog
 
 BLOCK_BYTES = 256 * 1024
@@ -111,10 +111,9 @@ class SnapshotStore:
         self._disk.create(name, 0)
 
     def append(
-        self, name: str, block: bytes, sync: bool, written: int = 0, received: bool = False
+        self, name: str, block: bytes, sync: bool, written: int = 0, use_reserve: bool = False
     ) -> None:
-        factor = RECEIVED_ROOM_FACTOR if received else LOG_ROOM_FACTOR
-        require_room(self._disk, len(block), written, factor)
+        require_room(self._disk, len(block), written, use_reserve)
         self._disk.append(name, block)
         if sync:
             self._disk.sync(name)

@@ -81,13 +81,11 @@ def _send_entries(
     """Send entries read from disk. An empty result means that only a snapshot covers them."""
     if peer.next > group.log.base or first not in (peer.next, peer.next - 1):
         return  # the peer has moved on
-    if _may_lack_room(group, peer):
-        snapshot = group.snapshot
-        if snapshot is None or snapshot.index < group.log.base:
+    if peer.node in group.turn.full_peers and not _fit_full_peer(group, peer, entries):
+        if _is_snapshot_stale(group) and not group.turn.port.disk_full():
             _wait_for_snapshot(group, peer, request)
             return
-        if 2 * snapshot.size <= group.turn.peer_free(peer.node):
-            entries = ()
+        entries = ()
     if not entries:
         _begin_snapshot(group, peer, request)
         return
@@ -108,11 +106,18 @@ def _send_entries(
         group.turn.port.send(peer.node, message)
 
 
-def _may_lack_room(group: Group, peer: Progress) -> bool:
-    """Missed puts could use up a full peer's reserve. A recent snapshot leaves their bodies out,
-    but a full leader may be unable to take one."""
-    full = peer.node in group.turn.full_peers
-    return full and bool(group.replica.body_files.live) and not group.turn.port.disk_full()
+def _fit_full_peer(group: Group, peer: Progress, entries: Sequence[Entry]) -> bool:
+    """Whether a full peer gets these entries. Missed puts could use up its reserve, and a recent
+    snapshot leaves their bodies out. A full leader may be unable to take one."""
+    turn = group.turn
+    prefers_snapshot = bool(group.replica.body_files.live) and not turn.port.disk_full()
+    if prefers_snapshot and (_is_snapshot_stale(group) or turn.snapshot_fits(group, peer.node)):
+        return False
+    return turn.charge(group, peer.node, entries)
+
+
+def _is_snapshot_stale(group: Group) -> bool:
+    return group.snapshot is None or group.snapshot.index < group.log.base
 
 
 def _begin_snapshot(group: Group, peer: Progress, request: RequestSnapshot) -> None:

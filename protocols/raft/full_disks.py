@@ -8,23 +8,26 @@ A full node tells the other members twice a second.
   full members are left for those, and the end of a reserve for purges alone.
 - Any other partition sends no entries to a full node that has body files. They would use up the
   reserve, which another partition may need for its purge. It does send a tiny snapshot.
+- When partitions need that node again, each sends only its share of what it missed. The largest
+  backlog there has the largest share, so that its purge can free room for the others.
 - A leader without room for its body files hands over, even to a full peer that has written its own.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from ..body_files import UNLIMITED
 from ..errors import Code
 from ..plugin import CONTROL, Failure
-from ..records import GroupId, NodeId
+from ..records import Entry, GroupId, NodeId
 from ..room import EXHAUSTED
 from ..versions import Versions, cluster_version
 from . import election
 from .bodies import Bodies
 from .group import FOREVER, Group, Role
+from .log import size as entry_size
 from .messages import DiskReport, FilesInUse
 from .turn import Turn
 
@@ -38,13 +41,20 @@ REPLACED_BYTES_MAX = 64 << 20
 """What a node deletes of files that its peers have compacted, each time that it is full. That is
 enough to resume and get their successors. They still hold live bodies, so it deletes no more."""
 
-
 TINY_SNAPSHOT_BYTES = 64 << 10
+
+
+class _Share(NamedTuple):
+    """The bytes that a partition may still send, after the entries up to `last_index`."""
+
+    left: int
+    last_index: int = 0
 
 
 class _Received(NamedTuple):
     report: DiskReport
     until_s: float
+    shares: dict[GroupId, _Share]
 
 
 class FullDisks:
@@ -120,11 +130,13 @@ class FullDisks:
 
     def _report(self, node: NodeId) -> None:
         bodies = self._bodies
+        sizes = {number: sum(bodies.sizes(number).values()) for number in self._groups}
+        largest_first = sorted(sizes, key=sizes.__getitem__, reverse=True)
         report = DiskReport(
             full=True,
             free=self._free,
             unwritten=bool(bodies.unwritten),
-            groups=tuple(number for number in self._groups if bodies.sizes(number)),
+            groups=tuple(number for number in largest_first if sizes[number]),
             exhausted=bodies.room.exhausted,
         )
         self._told[node] = None
@@ -167,7 +179,8 @@ class FullDisks:
         if not report.full:
             self.peers.pop(sender, None)
             return
-        self.peers[sender] = _Received(report, port.now() + REPORT_TTL_S)
+        shares = self.peers[sender].shares if sender in self.peers else {}
+        self.peers[sender] = _Received(report, port.now() + REPORT_TTL_S, shares)
         self.deadline = min(self.deadline, port.now() + REPORT_S)
         for number in report.groups:
             if (group := self._groups.get(number)) is not None:
@@ -212,14 +225,51 @@ class FullDisks:
         text = f"disk full on {', '.join(full)}; purge a queue or free some space"
         return Failure(Code.DISK_FULL, text, (EXHAUSTED,) if self.is_exhausted(group) else ())
 
-    def peer_free(self, node: NodeId) -> int:
-        return self.peers[node].report.free
-
     def is_spared(self, group: Group, node: NodeId) -> bool:
         """Whether a full peer gets no entries. Group 0 goes on longer, because it ends moves."""
+        report, _, shares = self.peers[node]
+        if not report.groups or (group.group == CONTROL and not report.exhausted):
+            return False
+        if _gains_room(group, node, report):
+            return False
+        if not self._needed(group):
+            shares.pop(group.group, None)
+            return True
+        if group.peers[node].sending is None or _may_send_any_snapshot(group, report):
+            return False
+        return not self.snapshot_fits(group, node)
+
+    def snapshot_fits(self, group: Group, node: NodeId) -> bool:
         report = self.peers[node].report
-        spared = bool(report.groups) and (group.group != CONTROL or report.exhausted)
-        return spared and not self._needed(group) and not _gains_room(group, node, report)
+        favored = _may_send_any_snapshot(group, report)
+        room = report.free // 2 if favored else self._small_share(report)
+        return group.snapshot is not None and group.snapshot.size <= room
+
+    def charge(self, group: Group, node: NodeId, entries: Sequence[Entry]) -> bool:
+        """Take missed entries from the group's share, or return False if they exceed it.
+
+        One write that finds no room holds up a node's whole log, and so every purge.
+        """
+        report, _, shares = self.peers[node]
+        if not entries or not report.groups or group.group == CONTROL:
+            return True
+        is_largest = group.group == report.groups[0]
+        whole = report.free * 2 // 3 if is_largest else self._small_share(report)
+        share = shares.get(group.group, _Share(whole))
+        left = share.left - sum(entry_size(e) for e in entries if e.index > share.last_index)
+        if left >= 0:
+            shares[group.group] = _Share(left, max(share.last_index, entries[-1].index))
+        return left >= 0
+
+    def _small_share(self, report: DiskReport) -> int:
+        return report.free // (4 * len(self._groups))
+
+
+def _may_send_any_snapshot(group: Group, report: DiskReport) -> bool:
+    """A node refuses a snapshot that does not fit. A waiting proposal may be a backlog's purge."""
+    if not report.groups or group.group in (CONTROL, report.groups[0]):
+        return True
+    return group.group in report.groups and bool(group.proposed)
 
 
 def _gains_room(group: Group, node: NodeId, report: DiskReport) -> bool:

@@ -253,8 +253,8 @@ class BlocksFetched(Message, frozen=True, tag=21):
 class DiskReport(Message, frozen=True, tag=22):
     """The sender's disk is full, or no longer is. Only for nodes that support cluster version 4.
 
-    It has `free` bytes, and body files of `groups`. With `unwritten`, some of them found no room.
-    `exhausted` is that of its `Room`.
+    It has `free` bytes, and body files of `groups`, the largest first. With `unwritten`, some of
+    them found no room. `exhausted` is that of its `Room`.
     """
 
     full: bool

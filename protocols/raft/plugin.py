@@ -148,7 +148,8 @@ class Raft:
         self.full_disks = FullDisks(self.turn, self.groups, self.bodies, self._poll_versions)
         self.turn.full_peers = self.full_disks.peers
         self.turn.is_exhausted = self.full_disks.is_exhausted
-        self.turn.peer_free = self.full_disks.peer_free
+        self.turn.snapshot_fits = self.full_disks.snapshot_fits
+        self.turn.charge = self.full_disks.charge
         self.turn.is_spared = self.full_disks.is_spared
         self.bodies.majority_room = self.full_disks.majority_room
         self.admission = Admission(self.groups[CONTROL], self.bootstrap.introduction)

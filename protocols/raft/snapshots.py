@@ -181,7 +181,8 @@ class Snapshots:
             incoming.written = True
             self._captures[number] = Capture.of(replica)
             stream = replica.snapshot(header.term, header.configuration_index, header.configuration)
-            self.turn.port.save(number, header.index, header.term, stream, received=True)
+            port = self.turn.port
+            port.save(number, header.index, header.term, stream, use_reserve=port.disk_full())
             return
         if not applied:
             return  # queued for an incoming snapshot that was abandoned

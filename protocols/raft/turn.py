@@ -12,7 +12,7 @@ from typing import Generic, TypeVar
 
 from ..log_plugin import Handovers, LogPort
 from ..plugin import Message
-from ..records import GroupId, Identity, NodeId, Record, WriteNumber
+from ..records import Entry, GroupId, Identity, NodeId, Record, WriteNumber
 from .detector import FailureDetector
 from .links import FollowerLink
 from .progress import Window
@@ -45,7 +45,7 @@ class Turn(Generic[G]):
     - `disk_reads`: the term of each pending read, by (group, index or offset, snapshot digest).
     - `promotable`: whether a caught-up learner of a group may become a voter.
     - `has_bodies`: whether this node has all body files of a group, as far as it knows.
-    - `full_peers`, `is_spared`, `is_exhausted`, `peer_free`: see `full_disks.py`.
+    - `full_peers`, `is_spared`, `is_exhausted`, `snapshot_fits`, `charge`: see `full_disks.py`.
     """
 
     port: LogPort
@@ -67,7 +67,8 @@ class Turn(Generic[G]):
         self.full_peers: Container[NodeId] = ()
         self.is_spared: Callable[[G, NodeId], bool] = lambda *_: False
         self.is_exhausted: Callable[[G], bool] = lambda _: False
-        self.peer_free: Callable[[NodeId], int] = lambda _: 0
+        self.snapshot_fits: Callable[[G, NodeId], bool] = lambda *_: True
+        self.charge: Callable[[G, NodeId, Sequence[Entry]], bool] = lambda *_: True
         self.held: deque[tuple[WriteNumber, list[Response]]] = deque(maxlen=HELD_TURNS_MAX)
         self.written: WriteNumber = 0
         self.durable: WriteNumber = 0

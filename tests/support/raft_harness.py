@@ -179,6 +179,7 @@ class Port(FakePort):
         self.warnings: list[tuple[str, str]] = []
         self.reached: list[Member] = []
         self.writes = 0
+        self.reserve_saves = 0
 
     @property
     def disk(self) -> Disk:
@@ -223,9 +224,10 @@ class Port(FakePort):
     """What the disk was asked for beside writes, and has not answered."""
 
     def save(
-        self, group: int, index: int, term: int, stream: Iterator[bytes], received: bool = False
+        self, group: int, index: int, term: int, stream: Iterator[bytes], use_reserve: bool = False
     ) -> None:
         self.note(f"saves a snapshot of {index}/{term}")
+        self.reserve_saves += use_reserve
         self.tasks.append(("save", (group, index, term, stream)))
 
     def digest(self, group: int, index: int, stream: Iterator[bytes]) -> None:

@@ -163,6 +163,32 @@ def test_a_full_node_that_missed_many_puts_can_replace_a_dead_one(disks):
         assert_whole(cluster)
 
 
+@pytest.mark.parametrize("dead", ["leader", "follower"])
+def test_partitions_that_catch_up_leave_room_for_the_purge(disks, dead):
+    with new_cluster(data_dir=disks(500, 1500, 1500)) as cluster:
+        with cluster.client() as client:
+            client.queue("kept").put_many(KEPT)
+            backlog = client.queue("backlog")
+            for _ in range(90):
+                backlog.put_many([bytes(MIB // 4)] * 4)
+            partition = backlog.stats()["partition"]
+            await_small_logs(cluster)
+            make_full(cluster, 1)
+            snapshots = cluster.data_dir / "node1" / "snapshots"
+            until(lambda: len(list(snapshots.glob(f"{partition}-*"))) == 1, "old files are gone")
+            make_full(cluster, 1)
+            for number in range(144):
+                client.cache("pages").set(str(number), bytes(MIB // 4))
+            leader = cluster.leader(partition)
+            cluster.kill(leader if dead == "leader" else 3 - leader)
+            # All partitions catch up while this call waits.
+            with pytest.raises(coterie.CoterieError, match="disk full on node1"):
+                client.cache("pages").set("refused", b"v")
+            assert backlog.purge() == 360
+        until(lambda: not full_nodes(cluster), "the node resumes")
+        assert_whole(cluster)
+
+
 def test_a_removal_waits_for_room_and_says_so(disks):
     data = disks(200, 220, 210, 240)
     with new_cluster(4, data_dir=data, env=SMALL, partitions=4) as cluster:

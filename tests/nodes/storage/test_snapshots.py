@@ -136,20 +136,21 @@ def test_a_recreated_replicas_snapshot_stays_while_the_log_names_the_dropped_one
     assert file_name(1, received) in disk.names()
 
 
-@pytest.mark.parametrize("received", [False, True])
-def test_only_a_leaders_snapshot_may_take_half_of_the_last_room(received: bool) -> None:
-    """A leader sends a full node a snapshot if twice its size is free."""
+@pytest.mark.parametrize(
+    ("use_reserve", "room_mib", "fits"), [(False, 8, False), (True, 6, True), (True, 5, False)]
+)
+def test_a_snapshot_that_uses_the_reserve_leaves_room_for_a_purge(use_reserve, room_mib, fits):
     size = 4 << 20
     disk = MemoryDisk()
-    disk.has_room = lambda more: more + sum(map(len, disk.files.values())) <= 2 * size
+    disk.has_room = lambda more: more + sum(map(len, disk.files.values())) <= room_mib << 20
     receiver = Mock()
     log = Mock(snapshot=lambda group: None)
     tasks = SnapshotTasks(SnapshotStore(disk), log, receiver, lambda job, done: done(job()), float)
-    tasks.save(1, 7, 2, iter([bytes(BLOCK_BYTES)] * (size // BLOCK_BYTES)), received)
+    tasks.save(1, 7, 2, iter([bytes(BLOCK_BYTES)] * (size // BLOCK_BYTES)), use_reserve)
     while tasks.work(0.0):
         pass
-    assert receiver.on_saved.called == received
-    assert receiver.on_full.called != received
+    assert receiver.on_saved.called == fits
+    assert receiver.on_full.called != fits
 
 
 def test_the_start_refuses_to_go_on_without_what_the_log_names() -> None:

@@ -1,6 +1,9 @@
 """Room for body files, and what nodes do for a peer whose disk is full."""
 
+from functools import partial
+
 import pytest
+from msgspec.structs import replace
 
 from coterie.protocols.errors import Code
 from coterie.protocols.raft import election
@@ -114,6 +117,49 @@ def test_a_spared_node_catches_up_with_a_tiny_snapshot_and_no_further(cluster):
     cluster.advance(1)
     cluster.apply("later")
     assert cluster.texts("n2", GROUP) == ["cleared"]
+
+
+def needed_after_missing(cluster, texts, free, has_larger_backlog):
+    """n2 is full and misses `texts`, which leave the leader's memory. Then n3 dies."""
+    cluster.create()
+    if has_larger_backlog:
+        sizes = cluster.nodes["n2"].bodies.sizes
+        cluster.nodes["n2"].bodies.sizes = lambda n: sizes(n) if n == GROUP else {1: 2 * FILE}
+    fill(cluster, "n2", free=free)
+    cluster.apply(*texts)
+    log = cluster.group("n1", GROUP).log
+    log.trim(log.last_index)
+    cluster.crash("n3")
+    cluster.advance(3)
+
+
+@pytest.mark.parametrize(
+    ("has_larger_backlog", "missed", "catches_up"),
+    [(False, 30_000, True), (True, 30_000, False), (True, 5_000, True)],
+)
+def test_a_partition_sends_a_full_node_only_its_share(
+    cluster, has_larger_backlog, missed, catches_up
+):
+    needed_after_missing(cluster, ["x" * missed], 80_000, has_larger_backlog)
+    assert bool(cluster.texts("n2", GROUP)) is catches_up
+
+
+def test_a_smaller_backlog_sends_its_snapshot_when_a_proposal_waits(cluster):
+    needed_after_missing(cluster, ["x" * 30_000], 80_000, has_larger_backlog=True)
+    cluster.propose("n1", "purge", token=object(), group=GROUP)
+    cluster.advance(2)
+    assert cluster.texts("n2", GROUP)[-1] == "purge"
+    assert cluster.ports["n2"].reserve_saves == 1
+
+
+def test_missed_entries_are_charged_once_and_never_take_all_the_room(cluster):
+    cluster.create()
+    fill(cluster, "n2", free=8_000)
+    charge = partial(cluster.nodes["n1"].full_disks.charge, cluster.group("n1", GROUP), "n2")
+    template = cluster.group("n1", GROUP).log.entries[-1]
+    first, second, third = (replace(template, index=n, payload=bytes(2_000)) for n in (1, 2, 3))
+    assert charge([first]) and charge([first, second]) and charge([second])
+    assert not charge([third])
 
 
 def test_full_nodes_do_not_pass_leadership_around(cluster):
