@@ -18,7 +18,7 @@ def on_election_timeout(group: Group) -> None:
     if group.leader_has_grace():
         group.wait_for_leader()
         return
-    if _transfer_has_grace(group):
+    if _transfer_has_grace(group) or _cannot_store_vote(group):
         group.reset_election_timer()
         return
     if not group.voting:
@@ -41,6 +41,13 @@ def _transfer_has_grace(group: Group) -> bool:
     if group.vote == group.node:
         return group.role is Role.CANDIDATE and waited_s < group.settings.peer_grace_s
     return group.turn.detector.leader_has_grace(group.vote, waited_s, paused_s=0.0)
+
+
+def _cannot_store_vote(group: Group) -> bool:
+    """Whether a full disk holds up our candidacy. We cannot win, and restarted voters would wait
+    for us as long as we show them a longer log (`vote_guard.py`)."""
+    is_waiting = group.role is Role.CANDIDATE and group.node not in group.votes
+    return is_waiting and group.turn.port.disk_full()
 
 
 def _request_pre_votes(group: Group) -> None:
@@ -128,7 +135,7 @@ def on_request_pre_vote(group: Group, sender: NodeId, message: RequestPreVote) -
         # A standby noticed the leader's silence first, but cannot win. Campaign in its place.
         group.deadline = group.turn.port.now()
     backed_off = group.timeout_s > group.settings.election_timeout_max_s
-    if not up_to_date and group.voting and backed_off:
+    if not up_to_date and group.voting and backed_off and not _cannot_store_vote(group):
         # Our next request may come after the sender's restart grace, so show it our log now.
         group.turn.port.send(sender, _pre_vote_request(group))
 

@@ -12,7 +12,7 @@ from coterie.protocols.raft.group import FOREVER
 from coterie.protocols.raft.messages import AppendEntries, DiskReport
 from coterie.protocols.room import EXHAUSTED, Room
 
-from support.body_cluster import FILE, GROUP, REVIEWS_S, Cluster, is_repair
+from support.body_cluster import FILE, GROUP, REVIEWS_S, SETTINGS, Cluster, is_repair
 
 
 @pytest.fixture
@@ -160,6 +160,24 @@ def test_missed_entries_are_charged_once_and_never_take_all_the_room(cluster):
     first, second, third = (replace(template, index=n, payload=bytes(2_000)) for n in (1, 2, 3))
     assert charge([first]) and charge([first, second]) and charge([second])
     assert not charge([third])
+
+
+def test_restarted_voters_do_not_wait_for_a_longer_log_that_is_stalled(cluster):
+    cluster.cut = lambda packet: type(packet.message) is AppendEntries
+    cluster.propose("n1", "only on n1", token=object(), group=GROUP)
+    cluster.settle()
+    cluster.cut = lambda packet: False
+    for name in ("n1", "n2", "n3"):
+        cluster.crash(name)
+    for name in ("n1", "n2", "n3"):
+        group = cluster.restart(name).groups[GROUP]
+        group.guard = group.new_guard()
+    cluster.ports["n1"].full = True
+    sync = cluster.sync
+    cluster.sync = lambda name, **options: name == "n1" or sync(name, **options)
+    cluster.set_deadline("n1", cluster.time, GROUP)
+    cluster.advance(2 * SETTINGS.longer_log_wait_s)
+    assert cluster.leaders(GROUP) in (["n2"], ["n3"])
 
 
 def test_full_nodes_do_not_pass_leadership_around(cluster):

@@ -91,6 +91,8 @@ class QueueChecker(Checker):
         self.bodies = 0
         self.discarding: set[str] = set()
         """The queues whose dead letters an operator may have discarded."""
+        self._listed_as_lost: dict[tuple[str, int], int] = {}
+        """How many messages an operator agreed to lose, by queue and body file."""
         self._given_up: dict[str, set[str]] = {name: set() for name in self.names}
         """By queue: the ids of the messages that an operator has agreed to lose."""
 
@@ -109,12 +111,17 @@ class QueueChecker(Checker):
 
     def allow_loss(self, lost: LostFile) -> None:
         """Excuse the messages in these blocks, but only of the queues that were listed."""
-        for name, _ in lost.queues:
+        for name, count in lost.queues:
+            listed = self._listed_as_lost.get((name, lost.number), 0)
+            self._listed_as_lost[name, lost.number] = max(listed, count)
             if name not in self._given_up:
                 continue  # another workload's
             for engine in engines_of(self.nodes):
                 if (queue := self._queue(engine, name)) is not None:
                     self._given_up[name].update(_ids_in(queue, lost))
+
+    def listed_as_lost(self, name: str) -> int:
+        return sum(count for (queue, _), count in self._listed_as_lost.items() if queue == name)
 
     def _excused(self, name: str) -> list[Value]:
         """The unacknowledged bodies that an operator may have removed."""

@@ -35,7 +35,8 @@ class Shortage:
         self._random = source = faults.scenario.stream("shortage")
         partitions = range(1, faults.scenario.drawn.groups)
         groups = source.sample(partitions, min(len(partitions), source.randint(1, 2)))
-        self._backlogs = [Backlog(faults.cluster, group) for group in groups]
+        listed_as_lost = faults.clients.checkers.queues.listed_as_lost
+        self._backlogs = [Backlog(faults.cluster, group, listed_as_lost) for group in groups]
         self.clients = {
             client.name: client
             for backlog in self._backlogs

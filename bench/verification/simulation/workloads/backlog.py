@@ -29,10 +29,14 @@ REQUEST_US = 200_000_000
 
 
 class Backlog:
-    """`refused` is set once a put has met the disk limit."""
+    """`refused` is set once a put has met the disk limit.
 
-    def __init__(self, cluster: Cluster, group: int) -> None:
+    `listed_as_lost(queue)` counts the messages that an operator has given up.
+    """
+
+    def __init__(self, cluster: Cluster, group: int, listed_as_lost: Callable[[str], int]) -> None:
         self._cluster = cluster
+        self._listed_as_lost = listed_as_lost
         self._random = cluster.scenario.stream(f"backlog/{group}")
         self.group = group
         self.refused = False
@@ -117,7 +121,7 @@ class Backlog:
             self._require(Purge(self._long), partial(self._on_purged, self._stored))
 
     def _on_purged(self, stored: int, result: Any) -> None:
-        if result.count < stored:
+        if result.count < stored - self._listed_as_lost(self._long):
             raise Violation(f"{self._long} had {result.count} of its {stored} messages")
         self.unfinished = f"{self._long} takes no put after its purge"
         self._put_again()
@@ -137,7 +141,9 @@ class Backlog:
     def _on_peeked(self, acknowledged: list[bytes], result: Any) -> None:
         bodies = [message.body for message in result.messages]
         certain = [body for body in bodies if body in acknowledged or body not in self._kept]
-        if sorted(certain) != sorted(acknowledged):
+        remaining = [body for body in acknowledged if body in certain]
+        missing = len(acknowledged) - len(remaining)
+        if sorted(certain) != sorted(remaining) or missing > self._listed_as_lost(self._short):
             raise Violation(f"{self._short} does not hold its {len(acknowledged)} messages")
         self.unfinished = ""
 
