@@ -178,23 +178,31 @@ def test_killed_workers_lose_nothing_and_repeat_few_jobs(tmp_path):
     )  # fmt: skip
     assert code == 0, f"{report}\n{output}"
     assert report["operations"]["workers: kill done"] > 0
+    assert report["reached"]["workers killed with acks in flight"] > 0
 
 
 @pytest.mark.parametrize(
-    ("lost", "repeated", "failed_acks", "failures"),
-    [(0, 251, 0, 0), (0, 252, 0, 1), (0, 252, 1, 0), (1, 0, 0, 1)],
+    ("lost", "repeated", "failed_acks", "caught", "failures"),
+    [
+        (0, 251, 0, False, 0),
+        (0, 252, 0, True, 1),
+        (0, 252, 1, True, 0),
+        (1, 0, 0, True, 1),
+        (0, 1, 0, True, 0),
+        (0, 1, 0, False, 1),
+    ],
 )
-def test_the_check_of_killed_workers(lost, repeated, failed_acks, failures):
+def test_the_check_of_killed_workers(lost, repeated, failed_acks, caught, failures):
     cycle = Record(
         process="worker",
         number=1,
         key="jobs",
         action="kill",
-        arguments={"handlers": 1},
+        arguments={"handlers": 1, "aimed": True},
         invoked=1,
         returned=2,
         outcome="done",
-        result={"lost": lost, "repeated": repeated, "failed_acks": failed_acks},
+        result={"lost": lost, "repeated": repeated, "failed_acks": failed_acks, "caught": caught},
     )
     assert len(WorkersWorkload().check([cycle]).failures) == failures
 

@@ -2,6 +2,9 @@
 
 In each cycle a worker starts on a new queue and is killed at a random job. The client then drains
 the queue. Every job must have run, and few of them both before and after the kill.
+
+A kill from outside may find no ack in flight. So every other one is *aimed*: the worker kills
+itself at the first job from that one on at which it has unconfirmed acks.
 """
 
 from __future__ import annotations
@@ -10,14 +13,16 @@ import asyncio
 import contextlib
 import itertools
 import os
+import signal
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from .....clients.aio import AsyncClient
 from .....clients.errors import CoterieError, Empty
-from .....clients.queues.acks import UNCONFIRMED_MAX
+from .....clients.queues.acks import UNCONFIRMED_MAX, UnconfirmedAcks
 from .....clients.queues.queue import AsyncQueue
 from .....clients.sync import Client
 from ...histories.history import Record
@@ -33,6 +38,9 @@ REST_S = 1.0
 FAILED_ACK = b"failed"
 """A worker prints this for each failure that its client reports. Those have left the window."""
 
+CAUGHT = b"caught"
+"""A worker prints this before it kills itself."""
+
 
 class WorkersWorkload(Workload):
     async_only = True
@@ -46,7 +54,7 @@ class WorkersWorkload(Workload):
             name = f"chaos/{work.config.name}/{work.config.round}/{cycle}"
             queue = work.client.queue(name, visibility=VISIBILITY_S, max_deliveries=1_000)
             with contextlib.suppress(CoterieError):
-                await _run_cycle(work, queue)
+                await _run_cycle(work, queue, aimed=cycle % 2 == 0)
             with contextlib.suppress(CoterieError):
                 await queue.delete()
             await work.rest(REST_S)
@@ -55,12 +63,20 @@ class WorkersWorkload(Workload):
         checked = CheckResult(operations=len(records), counts=outcomes(records))
         cycles: list[Any] = [record for record in records if record.outcome == "done"]
         checked.keys = len(cycles)
-        repeats = sum(cycle.result["repeated"] > cycle.arguments["handlers"] for cycle in cycles)
-        checked.reached = {"workers killed with acks in flight": repeats}
+        caught = sum(map(_caught_acks, cycles))
+        checked.reached = {"workers killed with acks in flight": caught}
+        aimed = [cycle for cycle in cycles if cycle.arguments["aimed"]]
+        if aimed and not caught:
+            text = f"none of {len(cycles)} kills caught an ack in flight, so nothing was tested"
+            checked.failures += pictures(aimed[0].key, [Violation("untested", text, aimed[:1])])
         for cycle in cycles:
             checked.failures += pictures(cycle.key, _violations(cycle))
         del checked.failures[FAILURES_MAX:]
         return checked
+
+
+def _caught_acks(cycle: Any) -> bool:
+    return bool(cycle.result["caught"] or cycle.result["repeated"] > cycle.arguments["handlers"])
 
 
 def _violations(cycle: Any) -> list[Violation]:
@@ -75,33 +91,37 @@ def _violations(cycle: Any) -> list[Violation]:
     return violations
 
 
-async def _run_cycle(work: Work, queue: AsyncQueue) -> None:
+async def _run_cycle(work: Work, queue: AsyncQueue, *, aimed: bool) -> None:
     jobs = [b"%d" % number for number in range(JOBS)]
     await queue.put_many(jobs)
     api = work.source.choice(("sync", "async"))
     handlers = work.source.choice((1, 1, 4))
-    record = work.begin(queue.name, "kill", api=api, handlers=handlers)
-    printed = await _run_worker(work, queue.name, api, handlers)
+    record = work.begin(queue.name, "kill", api=api, handlers=handlers, aimed=aimed)
+    printed = await _run_worker(work, queue.name, api, handlers, aimed=aimed)
     drained = await _drain(work, queue)
     if drained is not None:
         result: dict[str, Any] = {
             "lost": len(set(jobs) - drained - set(printed)),
             "repeated": len(drained.intersection(printed)),
             "failed_acks": printed.count(FAILED_ACK),
+            "caught": CAUGHT in printed,
         }
         work.log.done(record, result)
 
 
-async def _run_worker(work: Work, queue: str, api: str, handlers: int) -> list[bytes]:
+async def _run_worker(
+    work: Work, queue: str, api: str, handlers: int, *, aimed: bool
+) -> list[bytes]:
     """Return the lines that it printed before it was killed."""
+    aim_from = work.source.randrange(1, JOBS // 2) if aimed else JOBS
+    kill_at = JOBS if aimed else work.source.randrange(1, JOBS)
     worker = await asyncio.create_subprocess_exec(
         *(sys.executable, "-P", "-c", f"from {__name__} import main; main()"),
-        *(",".join(work.config.endpoints), queue, api, str(handlers)),
+        *(",".join(work.config.endpoints), queue, api, str(handlers), str(aim_from)),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
     )
     assert worker.stdout is not None
-    kill_at = work.source.randrange(1, JOBS)
     printed = b""
     try:
         while work.running and printed.count(b"\n") < kill_at and not worker.stdout.at_eof():
@@ -135,26 +155,32 @@ async def _drain(work: Work, queue: AsyncQueue) -> set[bytes] | None:
 
 def main() -> None:
     """The worker's process. It ends with its parent."""
-    endpoints, queue, api, handlers = sys.argv[1:]
+    endpoints, queue, api, handlers, aim_from = sys.argv[1:]
+    handle = partial(_run_job, int(aim_from))
     if api == "sync":
         threading.excepthook = _print_failure
         client = Client(endpoints)
-        client.queue(queue).consume(_print_job, concurrency=int(handlers))
+        client.queue(queue).consume(handle, concurrency=int(handlers))
     else:
-        consuming = _consume(endpoints, queue, int(handlers))
+        consuming = _consume(endpoints, queue, handle, int(handlers))
         threading.Thread(target=asyncio.run, args=(consuming,), daemon=True).start()
     sys.stdin.read()
     os._exit(0)
 
 
-async def _consume(endpoints: str, queue: str, handlers: int) -> None:
+async def _consume(
+    endpoints: str, queue: str, handle: Callable[[Any], None], handlers: int
+) -> None:
     asyncio.get_running_loop().set_exception_handler(_print_failure)
     async with AsyncClient(endpoints) as client:
-        await client.queue(queue).consume(_print_job, concurrency=handlers).join()
+        await client.queue(queue).consume(handle, concurrency=handlers).join()
 
 
-def _print_job(message: Any) -> None:
+def _run_job(aim_from: int, message: Any) -> None:
     os.write(1, message.body + b"\n")
+    if int(message.body) >= aim_from and message._channel.driver.state(UnconfirmedAcks).pending:
+        os.write(1, CAUGHT + b"\n")
+        signal.raise_signal(signal.SIGKILL)
 
 
 def _print_failure(*details: object) -> None:
