@@ -20,6 +20,16 @@ from .options import RawContext, RawSocket, connect, new_socket
 _NOBLOCK, _POLLIN = int(zmq.NOBLOCK), int(zmq.POLLIN)
 
 
+def connect_direct(raw: RawSocket, endpoint: str, secure: Callable[[RawSocket, str], None]) -> None:
+    """Connect a socket that gets no notifications. Raises `zmq.ZMQError`."""
+    secure(raw, endpoint)
+    raw.set(zmq.ROUTING_ID, DIRECT_ROUTE + secrets.token_bytes(16))
+    raw.set(zmq.RECONNECT_IVL_MAX, 1_000)
+    if not (addresses := resolver.addresses(endpoint)):
+        raise zmq.ZMQError(zmq.EHOSTUNREACH)
+    connect(raw, addresses[0])
+
+
 class DirectSockets:
     """A DEALER per node. Nodes send no notifications to them. Methods raise `zmq.ZMQError`."""
 
@@ -34,12 +44,7 @@ class DirectSockets:
         self.outstanding += 1  # in case this is interrupted
         raw = new_socket(context, zmq.DEALER, endpoint, max_bytes=PEER_FRAME_BYTES)
         self.open[endpoint] = raw
-        secure(raw, endpoint)
-        raw.set(zmq.ROUTING_ID, DIRECT_ROUTE + secrets.token_bytes(16))
-        raw.set(zmq.RECONNECT_IVL_MAX, 1_000)
-        if not (found := resolver.addresses(endpoint)):
-            raise zmq.ZMQError(zmq.EHOSTUNREACH)
-        connect(raw, found[0])
+        connect_direct(raw, endpoint, secure)
         self.outstanding -= 1
 
     def send(self, endpoint: str, frame: bytes) -> None:

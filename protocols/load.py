@@ -49,6 +49,7 @@ _URGENT = frozenset(
         mesi.RenewLeases,
         queue.ParkConsumers,
         queue.Settle,
+        queue.Started,
         queue.UpdateCredit,
     )
 )

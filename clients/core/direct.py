@@ -98,6 +98,13 @@ class DirectRequests:
         except UNSENDABLE:
             return b""
 
+    def encode_one_way(self, plugin: str, group: int, query: Message) -> bytes:
+        """Return the frame of a valid query that gets no response, and so needs no number."""
+        outbox = self.outbox
+        return outbox.codec.encode_request(
+            plugin, outbox.nodes.cluster, outbox.client, 0, group, 0, 0, (0,), (query,)
+        )[0]
+
     def adopt(self, attempt: Attempt, now: float) -> None:
         """Record a write as sent, and resend it if it got no response. A write to a partition must
         be the call submitted last."""

@@ -23,6 +23,7 @@ from .acks import UnconfirmedAcks
 from .inbox import Inbox
 from .message import AsyncMessage, Message, is_cancelled
 from .requests import make_receiver
+from .starts import DirectStarts
 
 CONCURRENCY_MAX = 10_000
 
@@ -213,8 +214,6 @@ class Consumer:
         _check(concurrency)
         self.handler = handler
         self._messages = messages
-        # Only extensions keep a lease whole while it waits behind another message.
-        messages._subscription.begins_ahead = messages._subscription.auto_extend
         self._pid = os.getpid()
         # Not Thread.join: before Python 3.13, interrupting it marks a running thread as ended.
         self._ended = [threading.Event() for _ in range(concurrency)]
@@ -276,7 +275,7 @@ class Consumer:
 
     def _work(self) -> None:
         messages = Messages(self._messages)
-        for message in messages:
+        while message := self._take_directly() or next(messages, None):
             try:
                 with message:
                     self._handle(message)
@@ -285,6 +284,12 @@ class Consumer:
             except Exception as error:
                 report_in_thread(error)
         messages._wait_for_acks()
+
+    def _take_directly(self) -> Any:
+        inbox = self._messages._inbox
+        channel = inbox.channel
+        lease = channel.driver.state(DirectStarts).take(channel, self._messages._subscription)
+        return lease and inbox.add([lease])[0]
 
     def _handle(self, message: Message) -> None:
         """Treat SystemExit as a failure, or one message would end each worker in turn."""

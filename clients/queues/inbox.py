@@ -13,7 +13,6 @@ from ..codecs import Loads
 from ..core.queues.records import Lease, Receipt, Receiver
 from ..errors import Empty, unexpected
 from ..runtime.channel import Channel
-from ..runtime.clock import now
 from ..runtime.threads import current_caller
 from .message import AsyncMessage, BaseMessage
 
@@ -36,12 +35,6 @@ class Inbox:
 
     async def receive(self, receiver: Receiver) -> list[Any]:
         """Wait for messages. Raises `Empty`. If interrupted, it leaves nothing leased."""
-        sub = receiver.subscription
-        # Only worker threads begin ahead, and no signal interrupts those.
-        if sub is not None and sub.begins_ahead and not self.channel.closed:
-            lease = sub.take_begun(now())
-            if lease is not None:
-                return self.add([lease])
         result = await self.channel.request(receiver, True)
         try:
             if type(result) is list:

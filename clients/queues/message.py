@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Any
 
@@ -145,15 +145,19 @@ class BaseMessage:
         ack = request.future = PendingAck(acks, self._lease.queue.name, self.id)
         request.done = ack.on_response
         request.persistent = True
-        channel.commit(self._send_ack, acks, request)
+        channel.commit(
+            self._send_ack, acks, channel.submit if waits else channel.submit_later, request
+        )
         if waits or len(acks.pending) > UNCONFIRMED_MAX:  # other threads may have added theirs
             await ack.wait(channel)
             acks.report_failures()
 
-    def _send_ack(self, acks: UnconfirmedAcks, request: SettleRequest) -> None:
+    def _send_ack(
+        self, acks: UnconfirmedAcks, submit: Callable[[Call], None], request: SettleRequest
+    ) -> None:
         acks.pending.append(request.future)  # a duplicate only takes a place in the window
         try:
-            self._channel.submit(request)
+            submit(request)
         except CoterieError as error:
             request.future.set_result(error)
         self._mark_settled()

@@ -41,6 +41,10 @@ class Channel(Protocol):
     def submit(self, call: Call) -> None:
         """Start a call."""
 
+    def submit_later(self, call: Call) -> None:
+        """Start a call that its caller does not wait for. In a burst of such calls, it may wait a
+        few milliseconds to share a turn. Later calls do not overtake it."""
+
     def submit_all(self, calls: Sequence[Call]) -> None:
         """Give each call a future and start them in one turn, so that they share frames."""
 

@@ -196,6 +196,8 @@ class Driver:
             self._flush_scheduled = True
             self._loop.call_soon(self._flush)
 
+    submit_later = submit
+
     def adopt(self, attempt: Attempt) -> None:
         """As `submit`, for a call that its thread has already sent."""
         core = self.core

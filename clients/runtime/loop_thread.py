@@ -28,6 +28,9 @@ T = TypeVar("T")
 ORDINARY_ERRORS = (CoterieError, RuntimeError, ValueError, TypeError)
 """What a release itself raises. Any other exception is taken to come from a signal handler."""
 
+BURST_S = 0.005
+"""How often the loop collects the calls of `submit_later` while they keep coming."""
+
 _caller: ContextVar[object] = ContextVar("the thread for which a coroutine runs")
 
 
@@ -108,6 +111,8 @@ class LoopThread:
         self._thread_id: int | None = None
         self._inbox: deque[tuple[Callable[..., None], Any]] = deque()
         self._direct = DirectPath(self.driver, self._inbox)
+        self._in_burst = False
+        """A timer will drain the inbox. Only the loop changes this."""
         self._woken = False
         self._waking: set[int] = set()
         """Threads about to wake the loop. A signal handler or finalizer that makes a call on one of
@@ -152,6 +157,23 @@ class LoopThread:
         except BaseException:
             self._post(self._adopt)
             raise
+
+    def submit_later(self, call: Call) -> None:
+        step = self.driver.submit_quietly if call.future is None else self._submit
+        self._inbox.append((step, (call,)))
+        if not self._in_burst or self._closed:
+            self._post(self._begin_burst)
+
+    def _begin_burst(self) -> None:
+        if not self._in_burst:
+            self._in_burst = True
+            asyncio.get_running_loop().call_later(BURST_S, self._collect_burst)
+
+    def _collect_burst(self) -> None:
+        self._in_burst = False  # first, so that a call that comes after the check wakes the loop
+        if self._inbox:
+            self._begin_burst()
+            self.driver.run_and_flush(self._drain)
 
     def submit_all(self, calls: Sequence[Call]) -> None:
         self.attach()
@@ -283,7 +305,7 @@ class LoopThread:
         try:
             loop.run_forever()
             if not self.can_wait():  # otherwise this is the spare thread of `_start`
-                loop.run_until_complete(self.driver.close(self._grace_s))
+                loop.run_until_complete(self._close_driver())
             if tasks := asyncio.all_tasks(loop):  # threads are waiting for them
                 for task in tasks:
                     task.cancel()
@@ -294,6 +316,10 @@ class LoopThread:
                 self._thread_id = None  # a later thread may get the same id
                 self._direct.close()
                 self._reject_pending()
+
+    async def _close_driver(self) -> None:
+        self._drain()  # what `submit_later` has left
+        await self.driver.close(self._grace_s)
 
     def _post(self, step: Callable[..., None], *args: Any) -> None:
         self._inbox.append((step, args))

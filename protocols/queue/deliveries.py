@@ -188,7 +188,8 @@ class DeliverySender:
         rows: Sequence[Row | None],
     ) -> None:
         now_us = self._port.log_time_us(self._group)
-        real_us = now_us + self._port.moment(self._group).outage_us
+        moment = self._port.moment(self._group)
+        real_us = now_us + moment.outage_us
         deliveries = [
             Delivery(
                 record.id,
@@ -210,7 +211,13 @@ class DeliverySender:
                 consumer.queue, [r for r, row in zip(records, rows, strict=True) if row is None]
             )
         if deliveries:
-            frame = Delivered(consumer.queue, consumer.number, consumer.sent, tuple(deliveries))
+            frame = Delivered(
+                consumer.queue,
+                consumer.number,
+                consumer.sent,
+                tuple(deliveries),
+                accepts_started=moment.cluster_version >= 4,
+            )
             consumer.mark_sent([delivery.token for delivery in deliveries])
             self._port.notify(consumer.client, frame)
 

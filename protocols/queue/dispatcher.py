@@ -21,6 +21,7 @@ from .parking import ParkedConsumers
 from .queue import Queue
 from .reader import BodyReader
 from .records import STEP, Record
+from .starts import UnloggedStarts
 from .table import QueueTable
 
 DISPATCH_MAX = 4_096
@@ -63,6 +64,7 @@ class Dispatcher:
         self.sender = DeliverySender(port, group, reader, self._mark_dirty, on_read_failed)
         self.registry = ConsumerRegistry()
         self.parked = ParkedConsumers()
+        self.starts = UnloggedStarts()
         self.ready = False
         """Entries of earlier terms are applied, so the table shows every lease."""
         self.dirty: dict[str, None] = {}

@@ -205,13 +205,15 @@ class Delivery(Message, frozen=True):
 class Delivered(Notification, frozen=True, tag=9):
     """Deliveries in token order. `after` is the previous token sent; a consumer that lacks it
     missed a notification and sets `ConsumerCredit.resend`. With `deleted` there are none: the queue
-    was deleted, so the consumer must discard what it prefetched."""
+    was deleted, so the consumer must discard what it prefetched. `accepts_started`: the cluster
+    version allows `Started`."""
 
     queue: str
     consumer: int
     after: int
     deliveries: tuple[Delivery, ...]
     deleted: bool = False
+    accepts_started: bool = False
 
 
 class WatchCondition(Query, frozen=True, tag=10):
@@ -485,10 +487,20 @@ class GiveUpBodies(Operation, frozen=True, tag=35):
     blocks: Annotated[tuple[int, ...], Meta(max_length=IDS_PER_OPERATION)]
 
 
+@since(4)
+class Started(Query, frozen=True, tag=36):
+    """A prefetched message is about to reach the application. The leader proposes its BEGIN unless
+    the client's own follows soon. It needs a frame of its own, and gets no response."""
+
+    queue: str
+    id: int
+    token: int
+
+
 MESSAGES: tuple[type[Message], ...] = (
     Declare, Configure, Declared, Put, Stored, Settle, Settled, UpdateCredit, CreditUpdated,
     Delivered, WatchCondition, ConditionStatus, ConditionMet, Purge, DeleteQueue, Redrive, Counted,
     Peek, Peeked, GetStats, QueueStatsList, Lease, Leased, Expire, Recall, Processed, SettleOwn,
     ParkConsumers, MessagesReady, Seal, Compact, ReportShortage, MarkUnreadable, ListLostBodies,
-    LostBodies, GiveUpBodies,
+    LostBodies, GiveUpBodies, Started,
 )  # fmt: skip

@@ -55,6 +55,7 @@ from .messages import (
     Recall,
     ReportShortage,
     Settle,
+    Started,
     UpdateCredit,
     WatchCondition,
 )
@@ -152,6 +153,10 @@ class QueuePlugin(ValidatingPlugin):
 
     def on_request(self, request: Request) -> None:
         group = request.group
+        if len(request.operations) == 1 and type(start := request.operations[0]) is Started:
+            if (dispatcher := self._dispatchers.get(group)) is not None:
+                dispatcher.starts.add(self._table(group), request.client, start, self.port.now())
+            return
         if group in self._dispatchers and (rows := self._unattended_rows(request)):
             lingering = self._lingering.setdefault(group, _Lingering(self.port.now() + LINGER_S))
             lingering.rows += rows
@@ -444,6 +449,7 @@ class QueuePlugin(ValidatingPlugin):
             wanted = min(wanted, max(dispatcher.parked.deadline(), self._retry_at(group)))
         if group not in self._batches:
             own = next(iter(dispatcher.registry.recalls.values()), FOREVER)
+            own = min(own, dispatcher.starts.due_at)
             deadline_us = (
                 table.next_deadline_us(self.port.moment(group).outage_us) if table.queues else None
             )
@@ -473,8 +479,8 @@ class QueuePlugin(ValidatingPlugin):
             if group not in self._batches and now >= self._retry_at(group):
                 self._propose(self._due(group, dispatcher, now), group)
 
-    def _due(self, group: GroupId, dispatcher: Dispatcher, now: float) -> list[Internal]:
-        """Return the expiries and recalls to propose now."""
+    def _due(self, group: GroupId, dispatcher: Dispatcher, now: float) -> list[Any]:
+        """Return the starts, expiries and recalls to propose now."""
         due: list[Internal] = []
         table = self._table(group)
         outage_us = self.port.moment(group).outage_us
@@ -493,6 +499,8 @@ class QueuePlugin(ValidatingPlugin):
             leases = queue.store.holders.get((client, number)) if queue is not None else None
             if dispatcher.registry.find(key) is None and leases:
                 due.append(Recall(name, client, number, max(leases)))
+        if due or now >= dispatcher.starts.due_at:  # first, or a running message would be requeued
+            return [*dispatcher.starts.to_propose(table, now), *due]
         return due
 
     # --- inspection -----------------------------------------------------------------------------

@@ -54,6 +54,7 @@ from .messages import (
     Settle,
     Settled,
     SettleOwn,
+    Started,
     UpdateCredit,
     WatchCondition,
 )
@@ -113,7 +114,7 @@ class QueueTable:
     def query(self, moment: Moment, query: Any) -> Result:
         if type(query) is GetStats:
             return QueueStatsList(tuple(self.stats(query, moment.real_time_us)))
-        if isinstance(query, UpdateCredit | ListLostBodies):
+        if isinstance(query, UpdateCredit | ListLostBodies | Started):
             return _NOT_READ
         queue = self.queues.get(query.queue)
         if queue is None:

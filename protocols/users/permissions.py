@@ -109,6 +109,7 @@ PERMISSIONS: dict[type[Any], Permission] = {
     queue.Put: WRITE_QUEUE,
     queue.Settle: WRITE_QUEUE,
     queue.SettleOwn: WRITE_QUEUE,
+    queue.Started: WRITE_QUEUE,
     queue.Purge: WRITE_QUEUE,
     queue.DeleteQueue: WRITE_QUEUE,
     queue.Redrive: WRITE_QUEUE,

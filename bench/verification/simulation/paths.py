@@ -46,6 +46,7 @@ PATHS = {
     "parked_consumer": "a leader had parked a waiting consumer",
     "consumer_woken": "a parked consumer was told of a message",
     "prefetched_job": "a long job began from a prefetch buffer",
+    "start_proposed": "a leader logged the start of a job in its worker's place",
     "mixed_cache_modes": "one home held durable and volatile values",
     "external_store": "the external store accepted a cache write",
     "eviction": "a home evicted a value",

@@ -170,8 +170,7 @@ class FlowControl:
         queue = stream.queue
         if is_denied(queue.declare_error) or (queue.declaring and queue.settings is None):
             return False  # one forbidden queue would get the whole keepalive denied
-        holds = stream.buffer or stream.begun_ahead
-        if holds and not stream.receivers and now - stream.held_since > HOLD_S:
+        if stream.buffer and not stream.receivers and now - stream.held_since > HOLD_S:
             stream.prefetch = stream.taken = 0
             self._receivers.release_buffer(stream)
             self._streams.mark_changed(stream)
@@ -260,7 +259,8 @@ class FlowControl:
             stream.resend = True  # an earlier delivery was lost
             self._streams.mark_changed(stream)
             return
-        if not stream.buffer and not stream.begun_ahead:
+        stream.accepts_started = notification.accepts_started
+        if not stream.buffer:
             stream.held_since = now
         size = 0
         count = 0

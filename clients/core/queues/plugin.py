@@ -42,12 +42,15 @@ from .records import (
     QueueState,
     Receiver,
     SettleRequest,
+    StartRequest,
     Stream,
+    Subscription,
     Unsubscribe,
     is_denied,
 )
 from .registry import QueueRegistry
 from .settlements import Settlements
+from .starts import Start, prepare_start
 from .streams import Streams
 from .waits import QueueWaits
 
@@ -79,6 +82,10 @@ class QueueClientPlugin:
         if type(request) is Unsubscribe:
             self._unsubscribe(request)
             return
+        if type(request) is StartRequest:
+            if request.lease.queue.client == self._registry.core.client:
+                self._receivers.on_started(request.stream, request.lease, now)
+            return
         request.queue = self._registry.queue(request.key)
         try:
             self._dispatch(request, request.queue, now)
@@ -101,6 +108,10 @@ class QueueClientPlugin:
             # The extension schedule must learn of an extend.
             return None if request.row.verb == EXTEND else Settle(queue.name, (request.row,))
         return None
+
+    def prepare_start(self, subscription: Subscription, now: float) -> Start | None:
+        """See `starts.py`. For any thread."""
+        return prepare_start(self._registry.core, subscription, now)
 
     def submit_alone(self, request: Call, now: float) -> None:
         """Submit a request's `direct_operation` at once, for `Core.adopt`."""

@@ -14,14 +14,6 @@ receivers take at once. A slow consumer therefore prefetches nothing."""
 
 SAMPLE_S = 0.1
 
-AHEAD_MAX = 32
-AHEAD_DIVISOR = 8
-"""A worker thread gets this part of its buffer at once, which saves a thread switch and a frame for
-each message. That is about 6 ms of work, so slower jobs are begun one at a time."""
-
-AHEAD_S = 0.02
-"""After this long, such messages pass the core's checks again."""
-
 
 def resize_prefetch(stream: Stream, now: float) -> None:
     """Size a stream's prefetch buffer from its recent consumption rate."""
@@ -39,11 +31,6 @@ def resize_prefetch(stream: Stream, now: float) -> None:
     # Grow at once but shrink by halves, so a short pause does not empty the buffer.
     stream.prefetch = max(prefetch, stream.prefetch // 2)
     stream.taken, stream.taken_since, stream.peak_wanted = 0, now, 0
-
-
-def ahead_count(stream: Stream) -> int:
-    """Return how many messages may be begun ahead."""
-    return min(AHEAD_MAX, stream.prefetch // AHEAD_DIVISOR)
 
 
 def demand(stream: Stream) -> int:

@@ -7,6 +7,7 @@ counting an attempt, so it does not sit here while another consumer is idle.
 
 from __future__ import annotations
 
+import contextlib
 from typing import Any
 
 from ....protocols.errors import Code
@@ -16,7 +17,7 @@ from ...errors import Busy, CoterieError
 from ..records import Call
 from .automatic import AutomaticSettlements
 from .leases import LeaseExtender
-from .prefetch import AHEAD_S, ahead_count, resize_prefetch
+from .prefetch import resize_prefetch
 from .records import Lease, QueueState, Receiver, Stream
 from .registry import QueueRegistry
 from .streams import Streams
@@ -121,15 +122,15 @@ class Receivers:
     def dispatch(self, stream: Stream, now: float) -> None:
         buffer, receivers = stream.buffer, stream.receivers
         stream.peak_wanted = max(stream.peak_wanted, stream.wanted)
-        if stream.begun_ahead and (receivers or not stream.open):
-            stream.take_back()
-        served = None
         while buffer and receivers:
             receiver = receivers[0]
             given: list[Lease] = []
-            while buffer and len(given) < receiver.max_messages:
-                lease = buffer.popleft()
-                if lease.expires_at > now and lease.ttl_at > now:
+            while len(given) < receiver.max_messages:
+                try:
+                    lease = buffer.popleft()
+                except IndexError:
+                    break
+                if lease.is_valid(now):
                     given.append(lease)
                     self._begin(stream, lease, now)
                 else:
@@ -138,39 +139,32 @@ class Receivers:
                 self._resolve(receiver, given)
                 stream.taken += len(given)
                 stream.held_since = now
-                served = receiver.subscription
-        if served is not None and served.begins_ahead:
-            self._begin_ahead(stream, now)
         # Released now, the surplus would be overtaken by a delivery that is still in transit.
         in_transit = stream.allowance or stream.lingers
         if buffer and not (stream.open and (stream.prefetch or in_transit)):
             self.release_buffer(stream)
         resize_prefetch(stream, now)
 
-    def _begin_ahead(self, stream: Stream, now: float) -> None:
-        """A poison message is counted only if its start is sent before its handler runs."""
-        buffer = stream.buffer
-        until = stream.begun_until = now + AHEAD_S
-        for _ in range(min(len(buffer), ahead_count(stream))):
-            lease = buffer[0]
-            if not lease.can_spare_a_delivery or min(lease.expires_at, lease.ttl_at) <= until:
-                return
-            self._begin(stream, lease, now)
-            stream.begun_ahead.append(buffer.popleft())
-            stream.taken += 1
+    def on_started(self, stream: Stream, lease: Lease, now: float) -> None:
+        """Catch up with a thread that has taken a message from the buffer itself."""
+        self._begin(stream, lease, now)
+        stream.taken += 1
+        stream.held_since = now
+        stream.peak_wanted = max(stream.peak_wanted, 1)
+        self._streams.mark_changed(stream)
 
     def discard_prefetched(self, queue: QueueState) -> None:
         """Hand over nothing more that was prefetched: the queue may have been deleted."""
         for stream in queue.streams.values():
-            if stream.buffer or stream.begun_ahead or stream.prefetch:
+            if stream.buffer or stream.prefetch:
                 self.release_buffer(stream)
                 stream.prefetch = stream.taken = 0
                 self._streams.mark_changed(stream)
 
     def release_buffer(self, stream: Stream) -> None:
-        stream.take_back()
-        while stream.buffer:
-            self._automatic.release(stream.buffer.pop().receipt)
+        with contextlib.suppress(IndexError):  # a thread took the last one
+            while stream.buffer:
+                self._automatic.release(stream.buffer.pop().receipt)
 
     def on_caught_up(self, stream: Stream, sent_at: float) -> None:
         """End the receivers that found the queue empty before `sent_at`: nothing is in transit."""
@@ -200,9 +194,6 @@ class Receivers:
         return leased
 
     def _begin(self, stream: Stream, lease: Lease, now: float) -> None:
-        if lease.reported:
-            return
-        lease.reported = True
         if not lease.delivery.begun:
             self._automatic.add(lease.receipt, BEGIN)
         self._leases.on_handover(lease, stream.auto_extend, now)

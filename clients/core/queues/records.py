@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections import deque
 from typing import Any
 
@@ -149,18 +148,20 @@ NO_RECEIPT = Receipt(UNKNOWN, 0, 0)
 
 class Lease(msgspec.Struct, eq=False):
     """A message leased to this client. On the local clock, the lease as delivered ends at
-    `expires_at` and the message's ttl at `ttl_at`. `reported`: its start has been sent."""
+    `expires_at` and the message's ttl at `ttl_at`."""
 
     queue: QueueState
     delivery: Delivery
     expires_at: float
     ttl_at: float = NEVER
     receipt: Receipt = msgspec.field(default_factory=lambda: NO_RECEIPT)
-    reported: bool = False
 
     def __post_init__(self) -> None:
         if self.receipt is NO_RECEIPT:
             self.receipt = Receipt(self.queue, self.delivery.id, self.delivery.token)
+
+    def is_valid(self, now: float) -> bool:
+        return self.expires_at > now and self.ttl_at > now
 
     @property
     def can_spare_a_delivery(self) -> bool:
@@ -182,24 +183,19 @@ class Subscription(msgspec.Struct, eq=False):
     ended: bool = False
     client: int = 0
     """The id of the core that `stream` belongs to."""
-    begins_ahead: bool = False
-    """Its receivers try `take_begun` first."""
-
-    def take_begun(self, now: float) -> Lease | None:
-        """Return the next message that was begun ahead, if any. Thread-safe."""
-        stream = self.stream
-        if stream is None or self.ended or now >= stream.begun_until:
-            return None
-        try:
-            return stream.begun_ahead.popleft()
-        except IndexError:
-            return None
 
 
 class Unsubscribe(QueueRequest, eq=False, kw_only=True):
     """Ends a subscription and releases its prefetched messages."""
 
     subscription: Subscription
+
+
+class StartRequest(QueueRequest, eq=False, kw_only=True):
+    """Tells the core that a thread has taken a message from a stream's buffer (`starts.py`)."""
+
+    stream: Stream
+    lease: Lease
 
 
 class Receiver(QueueRequest, eq=False, kw_only=True):
@@ -225,9 +221,8 @@ class Stream(msgspec.Struct, eq=False):
     - `begun`: deliveries count as begun at once, and nothing is prefetched. Used for `get`.
     - `wanted`: how many messages the receivers want; `peak_wanted` is its recent maximum.
     - `leaving`: some receivers may have `empty_at` set.
-    - `buffer`: the prefetch buffer; `prefetch` is its target size.
-    - `begun_ahead`: messages that precede the buffer and are reported as begun. Until
-      `begun_until`, other threads may take them without a turn of the core.
+    - `buffer`: the prefetch buffer; `prefetch` is its target size. A worker thread may remove a
+      message at any time, if the cluster `accepts_started`.
     - `known_token`: every delivery up to this token has arrived.
     - `allowance`: the credit that the leader still has.
     - `granted_at`: when the last keepalive with credit was sent.
@@ -246,8 +241,7 @@ class Stream(msgspec.Struct, eq=False):
     wanted: int = 0
     leaving: bool = False
     buffer: deque[Lease] = msgspec.field(default_factory=deque)
-    begun_ahead: deque[Lease] = msgspec.field(default_factory=deque)
-    begun_until: float = LONG_AGO
+    accepts_started: bool = False
     known_token: int = 0
     allowance: int = 0
     granted_at: float = LONG_AGO
@@ -269,14 +263,7 @@ class Stream(msgspec.Struct, eq=False):
     @property
     def idle(self) -> bool:
         busy = self.receivers or self.buffer or self.prefetch or self.lingers or self.allowance
-        return not (busy or self.begun_ahead)
-
-    def take_back(self) -> None:
-        """Return to the buffer what was begun ahead and no thread has taken."""
-        with contextlib.suppress(IndexError):
-            while self.begun_ahead:
-                self.buffer.appendleft(self.begun_ahead.pop())
-                self.taken = max(0, self.taken - 1)
+        return not busy
 
     @property
     def evictable(self) -> bool:

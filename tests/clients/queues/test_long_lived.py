@@ -9,8 +9,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from coterie.clients.core.queues import automatic, leases, prefetch
-from coterie.clients.core.queues.records import Receiver, SettleRequest, Subscription, Unsubscribe
+from coterie.clients.core.queues import automatic, leases, starts
+from coterie.clients.core.queues.records import (
+    Receiver,
+    SettleRequest,
+    StartRequest,
+    Subscription,
+)
 from coterie.clients.errors import Busy, Indeterminate, Unavailable
 from coterie.clients.queues.inbox import Inbox
 from coterie.clients.queues.message import AsyncMessage, Message
@@ -421,55 +426,47 @@ def test_keepalives_do_not_visit_queues_that_are_no_longer_used(user):
     assert not user.queues._streams.active()
 
 
-def begun_ahead(user):
-    """Return a fast worker's subscription, just after it has taken a message."""
-    subscription = prefetching(user, auto_extend=True, begins_ahead=True)
-    subscription.stream.prefetch = 8 * prefetch.AHEAD_DIVISOR
-    for _ in range(2):
-        user.settle(user.take(subscription).result[0], ACK)
+def fast_worker(user):
+    """Return a subscription that may take messages directly."""
+    subscription = prefetching(user, auto_extend=True)
+    subscription.stream.prefetch = starts.PREFETCH_MIN
+    user.settle(user.take(subscription).result[0], ACK)
+    subscription.stream.accepts_started = True
     return subscription
 
 
-def test_messages_are_counted_before_a_thread_can_take_them(cluster, user):
+def test_a_direct_start_begins_one_message_and_extends_its_lease(cluster, user):
+    fill(cluster, 100, SHORT)
+    subscription = fast_worker(user)
+    start = user.queues.prepare_start(subscription, user.now)
+    assert start.claim()
+    user.queues.submit(StartRequest(key="jobs", stream=start.stream, lease=start.lease), user.now)
+    user.pass_time(5.0)
+    assert record_of(cluster, start.lease).deliveries == 1
+    assert cluster.counts("jobs") == (96, 0, 1, 0)
+
+
+def test_a_message_that_the_core_has_handed_over_cannot_be_claimed(cluster, user):
     fill(cluster, 100)
-    subscription = begun_ahead(user)
-    leases = list(iter(lambda: subscription.take_begun(user.now), None))
-    assert len(leases) == 8
-    assert all(record_of(cluster, lease).deliveries == 1 for lease in leases)
-    assert not record_of(cluster, subscription.stream.buffer[0]).begun
+    subscription = fast_worker(user)
+    start = user.queues.prepare_start(subscription, user.now)
+    assert user.take(subscription).result == [start.lease]
+    assert not start.claim()
 
 
-def test_after_a_slow_job_they_pass_the_core_again_and_keep_their_order(cluster, user):
+@pytest.mark.parametrize("obstacle", ["version", "slow", "stopped", "fork", "lease", "ttl"])
+def test_what_prevents_a_direct_start(cluster, user, obstacle):
     fill(cluster, 100)
-    subscription = begun_ahead(user)
-    first = subscription.stream.begun_ahead[0]
-    user.pass_time(2 * prefetch.AHEAD_S)
-    assert subscription.take_begun(user.now) is None
-    assert user.take(subscription).result == [first]
-
-
-@pytest.mark.parametrize("ends", [False, True])
-def test_a_stuck_or_stopped_worker_returns_them_uncounted(cluster, user, ends):
-    fill(cluster, 12)
-    subscription = begun_ahead(user)
-    assert subscription.stream.begun_ahead and not subscription.stream.buffer
-    if ends:
-        user.core._plugins.by_name["queue"].submit(
-            Unsubscribe(key="jobs", subscription=subscription), user.now
-        )
-        assert subscription.take_begun(user.now) is None
-    user.pass_time(0.1 if ends else 2.0)
-    assert cluster.counts("jobs") == (8, 0, 0, 0)
-    assert not any(
-        r.deliveries for r in cluster.table("jobs").queues["jobs"].store.waiting.values()
-    )
-
-
-@pytest.mark.parametrize(
-    ("settings", "row"),
-    [(QueueSettings(max_deliveries=1), {}), (LONG, {"ttl_us": 15_000})],
-)
-def test_a_last_delivery_or_an_ending_ttl_is_not_begun_ahead(cluster, user, settings, row):
-    fill(cluster, 100, settings, **row)
-    subscription = begun_ahead(user)
-    assert subscription.stream.buffer and not subscription.stream.begun_ahead
+    subscription = fast_worker(user)
+    stream = subscription.stream
+    assert user.queues.prepare_start(subscription, user.now) is not None
+    owner, field, value = {
+        "version": (stream, "accepts_started", False),
+        "slow": (stream, "prefetch", 1),
+        "stopped": (subscription, "ended", True),
+        "fork": (subscription, "client", 1),
+        "lease": (stream.buffer[0], "expires_at", user.now + 0.2),
+        "ttl": (stream.buffer[0], "ttl_at", user.now),
+    }[obstacle]
+    setattr(owner, field, value)
+    assert user.queues.prepare_start(subscription, user.now) is None

@@ -235,11 +235,11 @@ def test_no_handler_starts_after_the_client_began_to_close(cluster, watcher, nam
     def handle(message):
         if client._channel.closed:
             late.append(message)
-        elif begun_ahead(message) > 1:
+        elif int(message.body) > JOBS and buffered(message) > 1:
             client._channel.driver.close_dropped()  # as `close` begins on another thread
 
-    def begun_ahead(message):
-        return sum(len(stream.begun_ahead) for stream in message._lease.queue.streams.values())
+    def buffered(message):
+        return sum(len(stream.buffer) for stream in message._lease.queue.streams.values())
 
     late = []
     watcher.queue(name).put_many(numbered(10_000))

@@ -6,7 +6,7 @@ import pytest
 
 from coterie.protocols.errors import NOT_REMEMBERED, Code
 from coterie.protocols.plugin import CONTROL, Failure, Message
-from coterie.protocols.queue import consumers, dispatcher, plugin
+from coterie.protocols.queue import consumers, dispatcher, plugin, starts
 from coterie.protocols.queue import queue as queue_module
 from coterie.protocols.queue.messages import (
     ACK,
@@ -42,6 +42,7 @@ from coterie.protocols.queue.messages import (
     Settle,
     Settled,
     Settlement,
+    Started,
     UpdateCredit,
     WatchCondition,
 )
@@ -683,6 +684,62 @@ def test_a_begin_shares_an_entry_with_the_ack_that_follows(env: Harness) -> None
         env.turn()
     assert env.kinds() == ["Settle", "Settle"]
     assert [list(results) for _, results in env.port.responses] == [[Settled((DONE,))]] * 2
+
+
+def prefetch_two(env: Harness) -> list[Started]:
+    env.request(put(b"a", b"b"))
+    come(env, 1, credit=2, waiting=0, begun=False)
+    leased = env.table.queues["q"].store.leased
+    return [Started("q", held.id, held.token) for held in leased.values()]
+
+
+def wait(env: Harness, seconds: float) -> None:
+    env.pass_time(seconds)
+    env.rest()
+
+
+def test_a_recall_takes_only_the_messages_that_have_not_started(env: Harness) -> None:
+    running, other = prefetch_two(env)
+    env.send(running)
+    assert env.port.responses == []
+    wait(env, starts.BEGIN_AFTER_S)
+    store = env.table.queues["q"].store
+    assert store.leased[running.id].deliveries == 1
+    for _ in range(5):
+        wait(env, 1.0)
+    assert list(store.leased) == [running.id]
+    assert store.waiting[other.id].deliveries == 0
+
+
+def test_a_start_is_not_logged_if_the_workers_own_report_follows(env: Harness) -> None:
+    running, _ = prefetch_two(env)
+    env.send(running)
+    env.request(Settle("q", (Settlement(running.id, running.token, ACK),)))
+    entries = len(env.group.log)
+    wait(env, starts.BEGIN_AFTER_S)
+    assert len(env.group.log) == entries
+    assert env.plugin.deadline() > env.port.clock + starts.BEGIN_AFTER_S
+
+
+def test_an_expiry_does_not_overtake_a_start(env: Harness) -> None:
+    env.request(Configure("q", QueueSettings(visibility_us=20_000)))
+    running, other = prefetch_two(env)
+    env.request(update_credit(1, credit=0, waiting=0))
+    env.send(running)
+    wait(env, 0.04)
+    store = env.table.queues["q"].store
+    assert store.leased[running.id].deliveries == 1
+    assert other.id in store.waiting
+
+
+def test_a_start_counts_only_from_the_holder_and_in_a_frame_of_its_own(env: Harness) -> None:
+    running, other = prefetch_two(env)
+    env.send(running, client=8)
+    env.send(Started("q", running.id, other.token))
+    env.send(Started("none", running.id, running.token))
+    assert [code(result) for result in env.request(running, other)] == [Code.MALFORMED] * 2
+    wait(env, starts.BEGIN_AFTER_S)
+    assert env.table.queues["q"].delivered == 0
 
 
 def send_acks(env: Harness, argument: int) -> None:

@@ -18,6 +18,7 @@ from .....clients.core.queues.records import (
     QueueRequest,
     Receiver,
     SettleRequest,
+    StartRequest,
     Subscription,
     Unsubscribe,
 )
@@ -50,6 +51,8 @@ BACKLOG, FAST_S, FAST_BATCH = 80, 0.002, 4
 
 JOB_MAX_S, BREAK_MAX_S = 12.0, 4.0
 
+BLOCKED_MAX_S = 0.3
+
 LULL_S, CYCLE_S = 2.2, 3.5
 """In half of the runs, producers pause for this part of each cycle, and consumers wait that much
 longer. They are then parked, and woken."""
@@ -70,6 +73,7 @@ class QueueWorkload(Workload):
         self.checker.puts_in_flight[self.client] = 0
         self._tap: Subscription | None = None
         self._fast = source.random() < 0.35
+        self._starts_directly = client.scenario.stream(f"starts {client.name}").random() < 0.7
         self._had_backlog = False
         self._lull_s = client.scenario.stream("lulls").choice((0.0, LULL_S))
 
@@ -183,7 +187,6 @@ class QueueWorkload(Workload):
             self._tap = Subscription(
                 name, self.settings[name], auto_extend=self.random.random() < 0.3
             )
-            self._tap.begins_ahead = self._tap.auto_extend and self.random.random() < 0.5
         tap = self._tap
         if client.finishing or self.random.random() < (0.01 if self._fast else 0.1):
             self._tap = None
@@ -192,8 +195,7 @@ class QueueWorkload(Workload):
                 lambda call: client.later(self._iterate),
             )
             return
-        if (lease := tap.take_begun(client.now())) is not None:
-            self._has_got(tap.name, [lease], tap)
+        if self._starts_directly and self._start_directly(tap):
             return
         receiver = Receiver(
             key=tap.name, defaults=tap.defaults, subscription=tap,
@@ -201,6 +203,29 @@ class QueueWorkload(Workload):
             deadline=self._deadline(), waits=True,
         )  # fmt: skip
         self._submit(receiver, lambda call: self._has_got(tap.name, call.result, tap))
+
+    def _start_directly(self, tap: Subscription) -> bool:
+        """Take a message as a worker thread does. Its handler may keep the core from knowing."""
+        client = self.client
+        start = self.queues.prepare_start(tap, client.now())
+        if start is None:
+            return False
+        client.network.send(client.scheduler.now, client.name, start.endpoint, start.frame)
+        if not start.claim():
+            return False
+        request = StartRequest(key=tap.name, stream=start.stream, lease=start.lease)
+        blocked_s = self.random.random() * BLOCKED_MAX_S if self.random.random() < 0.2 else 0.0
+        client.after(blocked_s, self._catch_up, request, tap)
+        return True
+
+    def _catch_up(self, request: StartRequest, tap: Subscription) -> None:
+        delivery = request.lease.delivery
+        for queue in self.checker.current(tap.name)[:1]:
+            record = queue.store.leased.get(delivery.id)
+            if record and record.token == delivery.token and record.begun and not delivery.begun:
+                self.checkers.reached.add("start_proposed")
+        self._submit(request, None)
+        self._has_got(tap.name, [request.lease], tap)
 
     def _deadline(self) -> float:
         lull_s = 0.0 if self.client.finishing else self._lull_s

@@ -1,0 +1,120 @@
+"""A connection for small frames that must arrive even if the process then dies or is stopped.
+
+`zmq_send` does not give that: its I/O thread can be many frames behind. So ZeroMQ only connects,
+and the caller writes each frame to the kernel itself. An encrypted frame has to pass through the
+I/O thread, and the caller waits until that has taken it.
+
+On Linux the connection is corked, which saves waking the node for every frame. The kernel sends
+what it holds after 200 ms, and when the process ends (tcp(7)).
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import struct
+from collections.abc import Callable
+
+import zmq
+from zmq.backend import zmq_poll
+
+from .direct_sockets import connect_direct
+from .frame import PEER_FRAME_BYTES
+from .loop_socket import EVENTS, NOBLOCK, POLLIN, POLLOUT, raw_send
+from .monitor import close_events, open_events, read_event
+from .options import RawContext, RawSocket, new_socket
+
+CORKED_FRAMES = 32
+"""The most that the kernel holds, so that the node gets no long burst."""
+
+HANDOVER_MS = 50
+
+_ZMTP_HEADER = struct.Struct(">BQ")
+_ZMTP_LONG = 2
+"""The flags of a message's only part, with an 8-byte length (ZMTP 3.0)."""
+
+_EVENTS = zmq.EVENT_CONNECTED | zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
+_NO_SIGPIPE = getattr(socket, "MSG_NOSIGNAL", 0)
+
+
+class OneWaySocket:
+    """For one thread at a time. Nothing is read from it, and it does not reconnect."""
+
+    def __init__(
+        self, context: RawContext, endpoint: str, secure: Callable[[RawSocket, str], None]
+    ) -> None:
+        """Raises `zmq.ZMQError`."""
+        self._raw = new_socket(
+            context, zmq.DEALER, endpoint, max_bytes=PEER_FRAME_BYTES, send_queue=1
+        )
+        self._raw.set(zmq.RECONNECT_IVL, -1)
+        self._events = open_events(self._raw, _EVENTS)
+        self._descriptor = -1
+        self._stream: socket.socket | None = None
+        """A duplicate of ZeroMQ's descriptor, after the handshake."""
+        self._corks = endpoint.startswith("tcp://") and hasattr(socket, "TCP_CORK")
+        self._corked = 0
+        try:
+            connect_direct(self._raw, endpoint, secure)
+        except zmq.ZMQError:
+            self.close()
+            raise
+        self._encrypts = self._raw.get(zmq.MECHANISM) != zmq.NULL
+
+    def send(self, frame: bytes) -> bool:
+        """Return whether the frame is on its way. If not, it may still be sent later."""
+        try:
+            if self._has_event():
+                self._follow_events()
+                return False  # ZeroMQ may not have written the end of its handshake yet
+            if self._stream is None:
+                return False
+            sent = self._hand_over(frame) if self._encrypts else _write(self._stream, frame)
+            self._corked += 1
+            if self._corks and self._corked >= CORKED_FRAMES:
+                self._corked = 0
+                self._stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # flushes
+        except (OSError, zmq.ZMQError):
+            return False
+        return sent
+
+    def _hand_over(self, frame: bytes) -> bool:
+        """With a send queue of one, the socket is writable once the I/O thread has the frame."""
+        raw_send(self._raw, frame, NOBLOCK)
+        return bool(zmq_poll([(self._raw, POLLOUT)], HANDOVER_MS))
+
+    def _has_event(self) -> bool:
+        return bool(self._events.get(EVENTS) & POLLIN)  # type: ignore[operator]
+
+    def _follow_events(self) -> None:
+        """ZeroMQ reports a disconnect before it closes the descriptor. So a duplicate is of the
+        right connection if no event follows it."""
+        while self._has_event():
+            self._close_stream()
+            event, value, _ = read_event(self._events)
+            if event == zmq.EVENT_CONNECTED:
+                self._descriptor = value
+            elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED and not self._has_event():
+                self._stream = socket.socket(fileno=os.dup(self._descriptor))
+        if self._stream is not None:
+            self._stream.setblocking(False)
+            if self._corks:
+                self._stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
+
+    def _close_stream(self) -> None:
+        if self._stream is not None:
+            self._stream.close()
+            self._stream = None
+
+    def close(self) -> None:
+        self._close_stream()
+        close_events(self._raw, self._events)
+        self._raw.close(0)
+
+
+def _write(stream: socket.socket, frame: bytes) -> bool:
+    data = _ZMTP_HEADER.pack(_ZMTP_LONG, len(frame)) + frame
+    if stream.send(data, _NO_SIGPIPE) == len(data):
+        return True
+    stream.shutdown(socket.SHUT_RDWR)  # nothing can follow half a frame
+    return False

@@ -1,0 +1,85 @@
+"""Lets a fast worker thread take a prefetched message without two thread switches.
+
+The leader must hear of a start before the handler runs, which may kill the process or hold the GIL.
+So the thread sends `Started` on a socket of its own. The core learns of it a little later.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+
+import zmq
+
+from ...bus.one_way import OneWaySocket
+from ..core.queues.records import Lease, StartRequest, Subscription
+from ..core.queues.starts import Start
+from ..runtime import forks
+from ..runtime.channel import Channel
+from ..runtime.clock import now
+from ..runtime.driver import Driver
+from ..runtime.state import ClientState
+from ..runtime.threads import uses_gevent
+
+RECONNECT_S = 3.0
+"""A failed send replaces all sockets, and so drops those of former leaders, at most this often."""
+
+
+class DirectStarts(ClientState):
+    """One client's sockets for this. Only for worker threads, which no signal interrupts."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+        self._mutex = threading.Lock()
+        self._sockets: dict[str, OneWaySocket] = {}
+        self._reconnect_at = 0.0
+
+    def after_fork(self) -> None:
+        if self._sockets:
+            forks.inherited.append(self._sockets)
+        self._mutex = threading.Lock()
+        self._sockets = {}
+
+    def take(self, channel: Channel, subscription: Subscription) -> Lease | None:
+        """Return the next message, or None if the caller must ask the core for it."""
+        if uses_gevent():  # a greenlet that never waits would starve the others
+            return None
+        with self._mutex:
+            queues = self._driver.queue_plugin
+            if channel.closed or queues is None:
+                return None
+            start = queues.prepare_start(subscription, now())
+            if start is None or not self._send(start):
+                return None
+            if channel.closed or not start.claim():
+                return None
+            channel.submit_later(
+                StartRequest(key=subscription.name, stream=start.stream, lease=start.lease)
+            )
+            return start.lease
+
+    def _send(self, start: Start) -> bool:
+        socket = self._sockets.get(start.endpoint)
+        if socket is not None and socket.send(start.frame):
+            return True
+        if now() >= self._reconnect_at:
+            self._reconnect_at = now() + RECONNECT_S
+            self._close_sockets()
+            self._connect(start.endpoint)
+        elif socket is None:
+            self._connect(start.endpoint)
+        return False
+
+    def _connect(self, endpoint: str) -> None:
+        driver = self._driver
+        if (context := driver.context) is not None:
+            with contextlib.suppress(zmq.ZMQError):  # out of descriptors, or an unknown host
+                self._sockets[endpoint] = OneWaySocket(context, endpoint, driver.secure)
+
+    def _close_sockets(self) -> None:
+        while self._sockets:
+            self._sockets.popitem()[1].close()
+
+    def on_closed(self) -> None:
+        with self._mutex:
+            self._close_sockets()
