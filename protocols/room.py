@@ -9,6 +9,9 @@ from .body_files import UNLIMITED
 EXHAUSTED = "exhausted"
 """In the detail of a DISK_FULL failure: the group needs a replica whose room is `exhausted`."""
 
+PURGE_ROOM_BYTES = 2 << 20
+"""What a leader's snapshot leaves of a full node's reserve. A purge may be waiting for it."""
+
 
 class Room(NamedTuple):
     """Sizes are in bytes.
@@ -18,6 +21,8 @@ class Room(NamedTuple):
     - `capacity`: beyond it, they cannot be written.
     - `free`: the disk's free space, with the node's reserve.
     - `exhausted`: the log has only the room left that is kept for a purge.
+    - `log_spare`: what the log can take without any free space.
+    - `hidden`: the node can write more than `free`, as root can on ext4.
     """
 
     limit: int = UNLIMITED
@@ -25,3 +30,5 @@ class Room(NamedTuple):
     capacity: int = UNLIMITED
     free: int = UNLIMITED
     exhausted: bool = False
+    log_spare: int = 0
+    hidden: bool = False

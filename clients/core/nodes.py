@@ -137,11 +137,12 @@ class Nodes:
     def _update_disk_full(self, now: float) -> None:
         recent = {one.node: one for at, one in self.located.values() if at >= now - DISK_FULL_S}
         full = {node: one for node, one in recent.items() if one.disk_full}
+        silent = {m.node for one in full.values() for m in one.members if m.node not in recent}
         # One follower with a full disk blocks nothing while all other nodes respond.
-        blocks = len(full) > 1 or any(
-            one.led or not one.leader or len(recent) < len(one.members) for one in full.values()
-        )
+        blocks = len(full) > 1 or silent or any(one.led or not one.leader for one in full.values())
         text = f"disk full on {', '.join(sorted(full))}; free some space there"
+        if silent:
+            text += f", and check {', '.join(sorted(silent))}, which did not respond"
         self._disk_full = (now, text) if blocks else None
 
     def disk_full(self, now: float) -> str | None:

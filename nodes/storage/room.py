@@ -10,7 +10,7 @@ import errno
 import os
 from typing import NamedTuple
 
-from ...protocols.room import Room
+from ...protocols.room import PURGE_ROOM_BYTES, Room
 from .disk import MIB, Disk
 
 LOG_ROOM_BYTES = 8 * MIB
@@ -18,9 +18,6 @@ LOG_ROOM_BYTES = 8 * MIB
 
 LOG_ROOM_FACTOR = 4
 """A small file leaves this many times its size, so that a small snapshot can still free a log."""
-
-PURGE_ROOM_BYTES = 2 * MIB
-"""What a leader's snapshot leaves of a full node's reserve. A purge may be waiting for it."""
 
 
 class Budget(NamedTuple):
@@ -63,7 +60,14 @@ def divide(budget: Budget, usage: Usage) -> Room:
     free = usage.free + usage.reserve
     exhausted = free + usage.log_spare < budget.purge_bytes
     capacity = available - LOG_ROOM_BYTES
-    return Room(limit=limit, ceiling=ceiling, capacity=capacity, free=free, exhausted=exhausted)
+    return Room(
+        limit=limit,
+        ceiling=ceiling,
+        capacity=capacity,
+        free=free,
+        exhausted=exhausted,
+        log_spare=usage.log_spare,
+    )
 
 
 def require_room(disk: Disk, size: int, written: int = 0, use_reserve: bool = False) -> None:

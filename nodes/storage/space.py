@@ -77,11 +77,12 @@ class SpaceMonitor:
     def on_measured(self, budget: Budget, usage: Usage, bodies: int) -> Room:
         least = self._log.least_segment_bytes
         # `free` leaves out the blocks that only root may use.
-        short = usage.free < least and not self._reserve.has_room(least)
+        hidden = usage.free < least and self._reserve.has_room(least)
+        short = usage.free < least and not hidden
         if self.failure is None and (short or not usage.reserve):
             self.on_full(_no_room())
         self._log.short_of_room = self.failure is not None or usage.free < budget.log_bytes // 2
-        return divide(budget, usage._replace(bodies=bodies))
+        return divide(budget, usage._replace(bodies=bodies))._replace(hidden=hidden)
 
     def on_full(self, error: DiskFull) -> None:
         if error.snapshot_bytes:

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 
 from ..records import Entry, GroupId, Snapshot
-from .group import Group, Role
-from .log import size
+from .group import FOREVER, Group, Role
+from .log import size, total_size
 from .messages import AppendEntries, InstallSnapshot
 from .progress import NEVER, PROBE, QUERY, REPLICATE, STREAM, Progress, SnapshotTransfer
 from .retention import Retention
@@ -85,6 +85,12 @@ def _send_entries(
         if _is_snapshot_stale(group) and not group.turn.port.disk_full():
             _wait_for_snapshot(group, peer, request)
             return
+        if entries and not group.turn.snapshot_fits(group, peer.node, FOREVER):
+            # Either may fit later, so no transfer begins.
+            if _is_snapshot_stale(group):
+                request(group)
+            peer.pause(group.reads.round)
+            return
         entries = ()
     if not entries:
         _begin_snapshot(group, peer, request)
@@ -111,8 +117,12 @@ def _fit_full_peer(group: Group, peer: Progress, entries: Sequence[Entry]) -> bo
     snapshot leaves their bodies out. A full leader may be unable to take one."""
     turn = group.turn
     prefers_snapshot = bool(group.replica.body_files.live) and not turn.port.disk_full()
-    if prefers_snapshot and (_is_snapshot_stale(group) or turn.snapshot_fits(group, peer.node)):
+    if prefers_snapshot and _is_snapshot_stale(group):
         return False
+    if prefers_snapshot and entries:
+        missed = total_size(entries) / len(entries) * (group.commit - peer.next + 1)  # an estimate
+        if turn.snapshot_fits(group, peer.node, missed):
+            return False
     return turn.charge(group, peer.node, entries)
 
 

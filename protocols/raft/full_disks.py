@@ -22,7 +22,7 @@ from ..body_files import UNLIMITED
 from ..errors import Code
 from ..plugin import CONTROL, Failure
 from ..records import Entry, GroupId, NodeId
-from ..room import EXHAUSTED
+from ..room import EXHAUSTED, PURGE_ROOM_BYTES
 from ..versions import Versions, cluster_version
 from . import election
 from .bodies import Bodies
@@ -45,10 +45,14 @@ TINY_SNAPSHOT_BYTES = 64 << 10
 
 
 class _Share(NamedTuple):
-    """The bytes that a partition may still send, after the entries up to `last_index`."""
+    """The bytes that a partition may still send, after the entries up to `last_index`.
+
+    `refused_at` is the peer's next index when entries last exceeded them.
+    """
 
     left: int
     last_index: int = 0
+    refused_at: int = 0
 
 
 class _Received(NamedTuple):
@@ -138,6 +142,8 @@ class FullDisks:
             unwritten=bool(bodies.unwritten),
             groups=tuple(number for number in largest_first if sizes[number]),
             exhausted=bodies.room.exhausted,
+            log_spare=bodies.room.log_spare,
+            hidden=bodies.room.hidden or bodies.room.free == UNLIMITED,
         )
         self._told[node] = None
         self._turn.port.send(node, report)
@@ -179,7 +185,10 @@ class FullDisks:
         if not report.full:
             self.peers.pop(sender, None)
             return
-        shares = self.peers[sender].shares if sender in self.peers else {}
+        last = self.peers.get(sender)
+        shares = last.shares if last is not None else {}
+        if last is not None and _log_room(report) > _log_room(last.report):
+            shares = {number: share for number, share in shares.items() if not share.refused_at}
         self.peers[sender] = _Received(report, port.now() + REPORT_TTL_S, shares)
         self.deadline = min(self.deadline, port.now() + REPORT_S)
         for number in report.groups:
@@ -235,15 +244,30 @@ class FullDisks:
         if not self._needed(group):
             shares.pop(group.group, None)
             return True
-        if group.peers[node].sending is None or _may_send_any_snapshot(group, report):
+        peer = group.peers[node]
+        if peer.sending is not None:
+            # A transfer that has begun must end, or it would hold one of the peer's few slots.
+            return not peer.sending.received and not self.snapshot_fits(group, node)
+        share = shares.get(group.group)
+        if share is None or share.refused_at != peer.next or peer.next > group.log.base:
             return False
-        return not self.snapshot_fits(group, node)
+        usable = group.snapshot is not None and group.snapshot.index >= peer.next
+        return not (usable and self.snapshot_fits(group, node))
 
-    def snapshot_fits(self, group: Group, node: NodeId) -> bool:
+    def snapshot_fits(self, group: Group, node: NodeId, missed: float = FOREVER) -> bool:
+        """Whether to send the snapshot in place of about `missed` bytes of entries.
+
+        One that takes most of the room is sent only if the entries would take more.
+        """
         report = self.peers[node].report
-        favored = _may_send_any_snapshot(group, report)
-        room = report.free // 2 if favored else self._small_share(report)
-        return group.snapshot is not None and group.snapshot.size <= room
+        if group.snapshot is None:
+            return False
+        size = group.snapshot.size
+        if not _is_favored(group, report):
+            return size <= self._small_share(report.free) or _gains_room(group, node, report)
+        if report.hidden:
+            return size <= missed  # the peer refuses one that does not fit
+        return size <= report.free // 2 or size <= min(missed, report.free - PURGE_ROOM_BYTES)
 
     def charge(self, group: Group, node: NodeId, entries: Sequence[Entry]) -> bool:
         """Take missed entries from the group's share, or return False if they exceed it.
@@ -253,20 +277,26 @@ class FullDisks:
         report, _, shares = self.peers[node]
         if not entries or not report.groups or group.group == CONTROL:
             return True
-        is_largest = group.group == report.groups[0]
-        whole = report.free * 2 // 3 if is_largest else self._small_share(report)
+        room = _log_room(report)
+        whole = room * 3 // 4 if group.group == report.groups[0] else self._small_share(room)
         share = shares.get(group.group, _Share(whole))
         left = share.left - sum(entry_size(e) for e in entries if e.index > share.last_index)
         if left >= 0:
             shares[group.group] = _Share(left, max(share.last_index, entries[-1].index))
+        else:
+            shares[group.group] = share._replace(refused_at=group.peers[node].next)
         return left >= 0
 
-    def _small_share(self, report: DiskReport) -> int:
-        return report.free // (4 * len(self._groups))
+    def _small_share(self, room: int) -> int:
+        return room // (8 * len(self._groups))
 
 
-def _may_send_any_snapshot(group: Group, report: DiskReport) -> bool:
-    """A node refuses a snapshot that does not fit. A waiting proposal may be a backlog's purge."""
+def _log_room(report: DiskReport) -> int:
+    return report.free + report.log_spare
+
+
+def _is_favored(group: Group, report: DiskReport) -> bool:
+    """Whether its snapshot may take the peer's room. A waiting proposal may be a purge."""
     if not report.groups or group.group in (CONTROL, report.groups[0]):
         return True
     return group.group in report.groups and bool(group.proposed)

@@ -254,7 +254,7 @@ class DiskReport(Message, frozen=True, tag=22):
     """The sender's disk is full, or no longer is. Only for nodes that support cluster version 4.
 
     It has `free` bytes, and body files of `groups`, the largest first. With `unwritten`, some of
-    them found no room. `exhausted` is that of its `Room`.
+    them found no room. `exhausted`, `log_spare` and `hidden` are those of its `Room`.
     """
 
     full: bool
@@ -262,6 +262,8 @@ class DiskReport(Message, frozen=True, tag=22):
     unwritten: bool = False
     groups: tuple[int, ...] = ()
     exhausted: bool = False
+    log_spare: int = 0
+    hidden: bool = False
 
 
 class FilesInUse(Message, frozen=True, tag=23):

@@ -67,7 +67,7 @@ class Turn(Generic[G]):
         self.full_peers: Container[NodeId] = ()
         self.is_spared: Callable[[G, NodeId], bool] = lambda *_: False
         self.is_exhausted: Callable[[G], bool] = lambda _: False
-        self.snapshot_fits: Callable[[G, NodeId], bool] = lambda *_: True
+        self.snapshot_fits: Callable[[G, NodeId, float], bool] = lambda *_: True
         self.charge: Callable[[G, NodeId, Sequence[Entry]], bool] = lambda *_: True
         self.held: deque[tuple[WriteNumber, list[Response]]] = deque(maxlen=HELD_TURNS_MAX)
         self.written: WriteNumber = 0

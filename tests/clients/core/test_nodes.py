@@ -43,3 +43,14 @@ def test_a_node_that_a_stale_leader_omitted_is_found_again():
     respond(nodes, "a", "a", a="A")
     respond(nodes, "b", "a", a="A", b="B")  # was in flight
     assert nodes.endpoints == ["A", "B"]
+
+
+def test_one_full_follower_is_blamed_only_together_with_a_silent_node():
+    nodes = Nodes(["A", "B", "C"])
+    members = tuple(Member(name, 1, True, name.upper()) for name in "abc")
+    nodes.on_located("A", Located(7, "a", "b", 1, 0, members, disk_full=True), 0.0)
+    nodes.on_located("B", Located(7, "b", "b", 1, 0, members), 0.0)
+    text = "disk full on a; free some space there, and check c, which did not respond"
+    assert nodes.disk_full(0.0) == text
+    nodes.on_located("C", Located(7, "c", "b", 1, 0, members), 0.0)
+    assert nodes.disk_full(0.0) is None

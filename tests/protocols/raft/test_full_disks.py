@@ -1,6 +1,7 @@
 """Room for body files, and what nodes do for a peer whose disk is full."""
 
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -9,7 +10,8 @@ from coterie.protocols.errors import Code
 from coterie.protocols.raft import election
 from coterie.protocols.raft.full_disks import REPORT_TTL_S
 from coterie.protocols.raft.group import FOREVER
-from coterie.protocols.raft.messages import AppendEntries, DiskReport
+from coterie.protocols.raft.messages import AppendEntries, DiskReport, InstallSnapshot
+from coterie.protocols.records import Snapshot
 from coterie.protocols.room import EXHAUSTED, Room
 
 from support.body_cluster import FILE, GROUP, REVIEWS_S, SETTINGS, Cluster, is_repair
@@ -119,12 +121,13 @@ def test_a_spared_node_catches_up_with_a_tiny_snapshot_and_no_further(cluster):
     assert cluster.texts("n2", GROUP) == ["cleared"]
 
 
-def needed_after_missing(cluster, texts, free, has_larger_backlog):
+def needed_after_missing(cluster, texts, free, has_larger_backlog=False, **room):
     """n2 is full and misses `texts`, which leave the leader's memory. Then n3 dies."""
     cluster.create()
     if has_larger_backlog:
         sizes = cluster.nodes["n2"].bodies.sizes
         cluster.nodes["n2"].bodies.sizes = lambda n: sizes(n) if n == GROUP else {1: 2 * FILE}
+    cluster.nodes["n2"].bodies.room = Room(**room)
     fill(cluster, "n2", free=free)
     cluster.apply(*texts)
     log = cluster.group("n1", GROUP).log
@@ -135,13 +138,58 @@ def needed_after_missing(cluster, texts, free, has_larger_backlog):
 
 @pytest.mark.parametrize(
     ("has_larger_backlog", "missed", "catches_up"),
-    [(False, 30_000, True), (True, 30_000, False), (True, 5_000, True)],
+    [(False, 30_000, True), (True, 30_000, False), (True, 4_000, True)],
 )
 def test_a_partition_sends_a_full_node_only_its_share(
     cluster, has_larger_backlog, missed, catches_up
 ):
     needed_after_missing(cluster, ["x" * missed], 80_000, has_larger_backlog)
     assert bool(cluster.texts("n2", GROUP)) is catches_up
+
+
+@pytest.mark.parametrize("room", [{"log_spare": 80_000}, {"hidden": True}])
+def test_room_that_is_not_free_space_serves_a_catch_up(cluster, room):
+    needed_after_missing(cluster, ["x" * 30_000], free=0, **room)
+    assert cluster.texts("n2", GROUP)
+
+
+@pytest.mark.parametrize("room", [{"log_spare": 80_000}, {"free": 80_000}])
+def test_a_catch_up_that_cannot_fit_is_idle_until_there_is_room(cluster, room):
+    needed_after_missing(cluster, ["x" * 30_000], free=10_000)
+    sent = []
+    cluster.cut = lambda packet: sent.append(type(packet.message))
+    fetch = cluster.ports["n1"].fetch = Mock(wraps=cluster.ports["n1"].fetch)
+    cluster.advance(6)
+    assert InstallSnapshot not in sent and not fetch.called
+    assert not cluster.texts("n2", GROUP)
+    cluster.nodes["n2"].bodies.room = Room(free=10_000)._replace(**room)
+    cluster.advance(2)
+    assert cluster.texts("n2", GROUP)
+
+
+@pytest.mark.parametrize(
+    ("size_mib", "missed_mib", "fits"),
+    [(8, 1, True), (11, 1, False), (11, 30, True), (15, 30, False)],
+)
+def test_a_snapshot_takes_most_of_the_room_only_in_place_of_more_entries(
+    cluster, size_mib, missed_mib, fits
+):
+    cluster.create()
+    fill(cluster, "n2", free=16 << 20)
+    group = cluster.group("n1", GROUP)
+    group.snapshot = Snapshot(1, 1, size_mib << 20, b"")
+    assert cluster.nodes["n1"].full_disks.snapshot_fits(group, "n2", missed_mib << 20) is fits
+
+
+def test_a_tiny_snapshot_needs_no_share(cluster):
+    [number] = cluster.create()
+    cluster.nodes["n2"].bodies.sizes = lambda n: {} if n == GROUP else {1: FILE}
+    cluster.remove(number)
+    fill(cluster, "n2", free=80_000)
+    cluster.apply("x" * 30_000)
+    cluster.compact("n1", GROUP)
+    cluster.advance(2)
+    assert cluster.texts("n2", GROUP)
 
 
 def test_a_smaller_backlog_sends_its_snapshot_when_a_proposal_waits(cluster):
