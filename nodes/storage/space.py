@@ -107,6 +107,12 @@ class SpaceMonitor:
         self._execute(self._probe, self._on_probed)
 
     def _probe(self) -> DiskError | None:
+        error = self._allocate()
+        if isinstance(error, DiskFull):
+            self._reserve.release_reserve()  # the next disk job may be a snapshot that needs it
+        return error
+
+    def _allocate(self) -> DiskError | None:
         """Allocate for real, because free space says nothing of quotas and file size limits."""
         try:
             for record in self._log.snapshots():

@@ -1,0 +1,42 @@
+"""Measuring and probing a full disk."""
+
+from unittest.mock import Mock
+
+from coterie.nodes.storage.disk import MIB
+from coterie.nodes.storage.room import Budget, Usage
+from coterie.nodes.storage.space import SpaceMonitor
+
+
+def measured_as_full(has_room):
+    reserve = Mock(has_room=lambda size: has_room)
+    log = Mock(least_segment_bytes=4 * MIB, stalled=False, snapshots=list)
+    loop = Mock()
+    monitor = SpaceMonitor(
+        reserve,
+        log,
+        Mock(),
+        execute=loop.execute,
+        call_later=loop.call_later,
+        on_change=loop.on_change,
+        on_failed=loop.on_failed,
+    )
+    usage = Usage(total=100 * MIB, free=0, bodies=0, log=0, snapshots=0, log_spare=MIB)
+    room = monitor.on_measured(Budget(MIB, MIB, MIB), usage, 0)
+    return reserve, loop, room
+
+
+def test_the_room_includes_what_the_free_space_leaves_out():
+    for has_room in (False, True):
+        _, _, room = measured_as_full(has_room)
+        assert room.hidden is has_room
+        assert room.log_spare == MIB
+
+
+def test_a_failed_probe_releases_the_reserve_before_the_next_disk_job():
+    reserve, loop, _ = measured_as_full(has_room=False)
+    _, start_probe = loop.call_later.call_args.args
+    start_probe()
+    probe, _ = loop.execute.call_args.args
+    reserve.reset_mock()
+    assert probe() is not None
+    assert [call[0] for call in reserve.method_calls] == ["restore_reserve", "release_reserve"]
