@@ -87,12 +87,15 @@ def is_cheap(group: Group) -> bool:
     """Whether rewriting the entries after the snapshot is cheaper than a new snapshot.
 
     Earlier rewrites count, or groups could push each other out of a short log for ever. The rewrite
-    is one batch that blocks other writes, so its length is limited too.
+    is one batch that blocks other writes, and must fit in the reserve if the disk has just filled.
+    So its length and size are limited too.
     """
     last, log = group.snapshot, group.log
     if last is None or group.rewritten_bytes + log.bytes > last.size:
         return False
-    return log.last_index - last.index <= group.settings.copy_entries
+    settings = group.settings
+    is_short = log.last_index - last.index <= settings.copy_entries
+    return is_short and log.bytes <= settings.append_bytes
 
 
 def copy_forward(group: Group) -> bool:

@@ -453,7 +453,7 @@ class SimulatedNode:
     def _after_effects(self, effects: Effects) -> None:
         if self._sockets.outgoing:
             self._transmit()
-        if self._turns.may_exit and self.storage.idle:
+        if self._turns.may_exit and (self.storage.idle or self.storage.stalled):
             self._end("stop")
             self.storage.close()
             self.host.restart(self)

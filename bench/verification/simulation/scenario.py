@@ -140,6 +140,7 @@ class Scenario:
             self.settings,
             append_bytes=min(self.settings.append_bytes, BACKLOG_PUT_BYTES),
             window_bytes=min(self.settings.window_bytes, 2 * BACKLOG_PUT_BYTES),
+            uncommitted_bytes=min(self.settings.uncommitted_bytes, BACKLOG_PUT_BYTES),
         )
         storage = self.queue_storage
         self.queue_storage = replace(

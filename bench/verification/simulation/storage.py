@@ -222,6 +222,11 @@ class Storage:
         """Everything submitted is on disk."""
         return not self._writing
 
+    @property
+    def stalled(self) -> bool:
+        """A write waits for space. A graceful stop gives it up, as `LogWriter.close` does."""
+        return self.log is not None and self.log.stalled
+
     def submit(self, write_number: int, records: Sequence[Record]) -> None:
         self._writes.append((write_number, records))
         if not self._writing:

@@ -134,18 +134,25 @@ class Backlog:
             scheduler = self._cluster.scheduler
             scheduler.at(scheduler.awake_s + REFUSED_PACE_S, self._put_again)
             return
-        self.unfinished = f"{self._short} cannot be read"
         acknowledged = [body for body, stored in self._kept.items() if stored]
+        self.unfinished = f"{self._short} does not hold its {len(acknowledged)} messages"
+        self._peek(acknowledged)
+
+    def _peek(self, acknowledged: list[bytes]) -> None:
         self._require(Peek(self._short, 2 * KEPT_MAX), partial(self._on_peeked, acknowledged))
 
     def _on_peeked(self, acknowledged: list[bytes], result: Any) -> None:
         bodies = [message.body for message in result.messages]
         certain = [body for body in bodies if body in acknowledged or body not in self._kept]
         remaining = [body for body in acknowledged if body in certain]
-        missing = len(acknowledged) - len(remaining)
-        if sorted(certain) != sorted(remaining) or missing > self._listed_as_lost(self._short):
-            raise Violation(f"{self._short} does not hold its {len(acknowledged)} messages")
-        self.unfinished = ""
+        if sorted(certain) != sorted(remaining):
+            raise Violation(f"{self._short} has a message that was not put, or has one twice")
+        if len(acknowledged) - len(remaining) <= self._listed_as_lost(self._short):
+            self.unfinished = ""
+            return
+        # A peek leaves out the messages of a mislaid file, until that is back.
+        scheduler = self._cluster.scheduler
+        scheduler.at(scheduler.awake_s + REFUSED_PACE_S, self._peek, acknowledged)
 
 
 def _failure(result: Any) -> Failure | None:
