@@ -23,7 +23,6 @@ from .acks import UnconfirmedAcks
 from .inbox import Inbox
 from .message import AsyncMessage, Message, is_cancelled
 from .requests import make_receiver
-from .starts import DirectStarts
 
 CONCURRENCY_MAX = 10_000
 
@@ -214,6 +213,7 @@ class Consumer:
         _check(concurrency)
         self.handler = handler
         self._messages = messages
+        messages._subscription.starts_directly = True
         self._pid = os.getpid()
         # Not Thread.join: before Python 3.13, interrupting it marks a running thread as ended.
         self._ended = [threading.Event() for _ in range(concurrency)]
@@ -275,7 +275,7 @@ class Consumer:
 
     def _work(self) -> None:
         messages = Messages(self._messages)
-        while message := self._take_directly() or next(messages, None):
+        for message in messages:
             try:
                 with message:
                     self._handle(message)
@@ -284,12 +284,6 @@ class Consumer:
             except Exception as error:
                 report_in_thread(error)
         messages._wait_for_acks()
-
-    def _take_directly(self) -> Any:
-        inbox = self._messages._inbox
-        channel = inbox.channel
-        lease = channel.driver.state(DirectStarts).take(channel, self._messages._subscription)
-        return lease and inbox.add([lease])[0]
 
     def _handle(self, message: Message) -> None:
         """Treat SystemExit as a failure, or one message would end each worker in turn."""

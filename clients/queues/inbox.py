@@ -15,6 +15,7 @@ from ..errors import Empty, unexpected
 from ..runtime.channel import Channel
 from ..runtime.threads import current_caller
 from .message import AsyncMessage, BaseMessage
+from .starts import DirectStarts
 
 UNACKED_MAX = 10_000
 """Unsettled messages that `task_done` remembers per queue object."""
@@ -35,6 +36,11 @@ class Inbox:
 
     async def receive(self, receiver: Receiver) -> list[Any]:
         """Wait for messages. Raises `Empty`. If interrupted, it leaves nothing leased."""
+        sub = receiver.subscription
+        if sub is not None and sub.starts_directly:
+            lease = self.channel.driver.state(DirectStarts).take(self.channel, sub)
+            if lease is not None:
+                return self.add([lease])
         result = await self.channel.request(receiver, True)
         try:
             if type(result) is list:

@@ -183,6 +183,8 @@ class Subscription(msgspec.Struct, eq=False):
     ended: bool = False
     client: int = 0
     """The id of the core that `stream` belongs to."""
+    starts_directly: bool = False
+    """Its receivers are worker threads, which may take a message from the buffer themselves."""
 
 
 class Unsubscribe(QueueRequest, eq=False, kw_only=True):
