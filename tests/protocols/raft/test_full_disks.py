@@ -10,11 +10,16 @@ from coterie.protocols.errors import Code
 from coterie.protocols.raft import election
 from coterie.protocols.raft.full_disks import REPORT_TTL_S
 from coterie.protocols.raft.group import FOREVER
-from coterie.protocols.raft.messages import AppendEntries, DiskReport, InstallSnapshot
+from coterie.protocols.raft.messages import (
+    AppendEntries,
+    DiskReport,
+    InstallSnapshot,
+    RequestPreVote,
+)
 from coterie.protocols.records import Snapshot
 from coterie.protocols.room import EXHAUSTED, Room
 
-from support.body_cluster import FILE, GROUP, REVIEWS_S, SETTINGS, Cluster, is_repair
+from support.body_cluster import FILE, GROUP, REVIEWS_S, Cluster, is_repair
 
 
 @pytest.fixture
@@ -210,22 +215,27 @@ def test_missed_entries_are_charged_once_and_never_take_all_the_room(cluster):
     assert not charge([third])
 
 
-def test_restarted_voters_do_not_wait_for_a_longer_log_that_is_stalled(cluster):
-    cluster.cut = lambda packet: type(packet.message) is AppendEntries
-    cluster.propose("n1", "only on n1", token=object(), group=GROUP)
-    cluster.settle()
-    cluster.cut = lambda packet: False
-    for name in ("n1", "n2", "n3"):
-        cluster.crash(name)
-    for name in ("n1", "n2", "n3"):
-        group = cluster.restart(name).groups[GROUP]
-        group.guard = group.new_guard()
-    cluster.ports["n1"].full = True
+@pytest.mark.parametrize("full", [False, True])
+def test_a_candidate_falls_silent_while_a_full_disk_holds_up_its_vote(cluster, full):
+    """Restarted voters would wait for its longer log for as long as it shows it."""
+    cluster.crash("n1")
+    cluster.ports["n2"].full = full
     sync = cluster.sync
-    cluster.sync = lambda name, **options: name == "n1" or sync(name, **options)
-    cluster.set_deadline("n1", cluster.time, GROUP)
-    cluster.advance(2 * SETTINGS.longer_log_wait_s)
-    assert cluster.leaders(GROUP) in (["n2"], ["n3"])
+    cluster.sync = lambda name, **options: name == "n2" or sync(name, **options)
+    senders = []
+
+    def is_lost(packet):
+        if type(packet.message) is RequestPreVote and packet.message.group == GROUP:
+            senders.append(packet.sender)
+        return True
+
+    cluster.cut = is_lost
+    group = cluster.group("n2", GROUP)
+    group.touch()
+    election.campaign(group, transfer=False)
+    cluster.flush("n2")
+    cluster.advance(3)
+    assert ("n2" in senders) is not full
 
 
 def test_full_nodes_do_not_pass_leadership_around(cluster):

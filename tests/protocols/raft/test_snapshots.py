@@ -497,6 +497,17 @@ def test_many_small_entries_are_saved_rather_than_copied() -> None:
     assert group.snapshot is not None and group.snapshot.index == group.replica.applied
 
 
+def test_entries_that_might_not_fit_in_the_reserve_are_saved_rather_than_copied() -> None:
+    cluster = RaftCluster(1, settings=Settings(append_bytes=100))
+    cluster.fire("n1")
+    raft, group = cluster.nodes["n1"], cluster.group("n1")
+    compaction.record(group, Snapshot(group.replica.applied, group.term, 1 << 20, b"x" * 16))
+    fill(cluster, 8)
+    raft.compact([0])
+    cluster.flush("n1")
+    assert group.snapshot.index == group.replica.applied
+
+
 def test_entries_are_rewritten_only_until_that_has_cost_as_much_as_a_snapshot() -> None:
     cluster = RaftCluster(1)
     cluster.fire("n1")
