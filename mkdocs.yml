@@ -41,10 +41,14 @@ nav:
       - reference.md
       - commands.md
       - http.md
-      - protocol.md
       - compatibility.md
       - guarantees.md
       - benchmarks.md
+  - Internals:
+      - cache-internals.md
+      - queue-internals.md
+      - client-internals.md
+      - protocol.md
 validation:
   omitted_files: warn
   anchors: warn

@@ -158,6 +158,10 @@ def line_states() -> str:
     return holder + "\n\n" + state_machine("States at the home", home_states.TRANSITIONS)
 
 
+def message_life() -> str:
+    return state_machine("States and transitions", message_states.TRANSITIONS)
+
+
 def follower_states() -> str:
     appends = state_machine("Appends", progress.PROGRESS_TRANSITIONS)
     return appends + "\n\n" + state_machine("A snapshot transfer", progress.SENDING_TRANSITIONS)
@@ -166,8 +170,8 @@ def follower_states() -> str:
 PAGES = {
     "commands.md": command_reference,
     "configuration.md": settings_table,
-    "cache.md": line_states,
-    "queues.md": lambda: state_machine("States and transitions", message_states.TRANSITIONS),
+    "cache-internals.md": line_states,
+    "queue-internals.md": message_life,
     "../ARCHITECTURE.md": follower_states,
 }
 

@@ -21,7 +21,14 @@ def generator():
 
 
 @pytest.mark.parametrize(
-    "page", ["commands.md", "configuration.md", "cache.md", "queues.md", "../ARCHITECTURE.md"]
+    "page",
+    [
+        "commands.md",
+        "configuration.md",
+        "cache-internals.md",
+        "queue-internals.md",
+        "../ARCHITECTURE.md",
+    ],
 )
 def test_a_generated_page_is_current(generator, page):
     text = (DOCS / page).read_text(encoding="utf-8")

@@ -39,6 +39,19 @@ def test_links_resolve(page):
     assert [link for link in files if not (page.parent / link).exists()] == []
 
 
+def anchors(page):
+    prose = re.sub(r"```.*?```", "", page.read_text(), flags=re.DOTALL)
+    headings = re.findall(r"^#+ (.+)$", prose, re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
+
+
+@every_page
+def test_anchors_resolve(page):
+    links = re.findall(r"\]\(([\w./-]*)#([^)]+)\)", page.read_text())
+    for file, anchor in links:
+        assert anchor in anchors(page.parent / (file or page.name)), f"{file}#{anchor}"
+
+
 @every_page
 def test_named_commands_exist(page):
     assert set(re.findall(r"`(?:\S*/)?coterie (\w+)", page.read_text())) <= set(COMMANDS)
