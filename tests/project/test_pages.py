@@ -84,6 +84,12 @@ def test_the_examples_run(name, cluster, tmp_path):
     assert re.fullmatch(r"fencing token \d+\nb'photo-1.jpg'.*\nb'1.10'\n", run.stdout)
 
 
+def test_the_plugin_guide_quotes_the_example():
+    source = (ROOT / "examples/tallies/coterie_tallies.py").read_text().splitlines()
+    excerpt = (ROOT / "docs/plugins.md").read_text().split("```python\n")[1].split("```")[0]
+    assert [line for line in excerpt.splitlines() if line not in source] == []
+
+
 def test_named_tests_exist():
     sources = "".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
     named = {name for page in PAGES for name in re.findall(r"`(test_\w+)`", page.read_text())}
