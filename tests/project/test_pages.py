@@ -1,9 +1,6 @@
-"""The docs name files and commands that exist, and their first examples run."""
+"""The docs name files and commands that exist."""
 
-import os
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -66,22 +63,6 @@ def test_every_simulator_fault_is_listed():
     text = (ROOT / "docs" / "guarantees.md").read_text()
     table = text.split("| Target | Faults |")[1].split("\n\n")[0]
     assert set(re.findall(r"`(\w+)`", table)) == set(KINDS)
-
-
-@pytest.mark.parametrize("name", ["README.md", "docs/index.md"])
-def test_the_examples_run(name, cluster, tmp_path):
-    blocks = re.findall(r"```python\n(.*?)```", (ROOT / name).read_text(), re.DOTALL)
-    endpoints = ",".join(cluster.endpoints)
-    run = subprocess.run(
-        [sys.executable, "-c", "\n".join(blocks).replace("tcp://127.0.0.1:7001", endpoints)],
-        env={**os.environ, "COTERIE_ENDPOINTS": endpoints},
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-        timeout=120,
-    )
-    assert run.returncode == 0, run.stderr
-    assert re.fullmatch(r"fencing token \d+\nb'photo-1.jpg'.*\nb'1.10'\n", run.stdout)
 
 
 def test_the_plugin_guide_quotes_the_example():

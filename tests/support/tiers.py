@@ -35,7 +35,7 @@ SLOW = {
     "adapters": ("clients/contrib/", "examples/"),
     "bench": ("bench/",),
     "chaos": ("chaos/",),
-    "clients": ("clients/",),
+    "clients": ("clients/", "project/test_examples.py"),
     "compat": ("compat/",),
     "compose": ("docker/test_compose.py",),
     "deployment": ("docker/",),

@@ -1,0 +1,109 @@
+"""The manual's Python examples run as written, and do what their pages say."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from support.clusters import new_cluster
+from support.processes import clean_environment, ended, until, user_program
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    """A reader's cluster. The examples use fixed names, so other tests must not share it."""
+    with new_cluster(3) as cluster:
+        yield cluster
+
+
+def examples(page):
+    return re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
+
+
+def run(blocks, cluster, directory):
+    """Runs the blocks in order, as one program."""
+    endpoints = ",".join(cluster.endpoints)
+    program = "\n".join(blocks).replace("tcp://127.0.0.1:7001", endpoints)
+    result = subprocess.run(
+        [sys.executable, "-P", "-c", program],
+        env=clean_environment(COTERIE_ENDPOINTS=endpoints),
+        cwd=directory,
+        capture_output=True,
+        text=True,
+        timeout=120,
+    )
+    assert result.returncode == 0, result.stderr
+    return result
+
+
+def test_the_tutorial_holds_after_the_readme(cluster, tmp_path):
+    readme = run(examples("README.md"), cluster, tmp_path)
+    tutorial = run(examples("docs/index.md"), cluster, tmp_path)
+
+    assert readme.stderr == tutorial.stderr == ""
+    first = re.fullmatch(r"fencing token (\d+)\nb'photo-1.jpg'\nb'1.10'\n", readme.stdout)
+    second = re.fullmatch(r"fencing token (\d+)\nb'photo-1.jpg' 1\nb'1.10'\n", tutorial.stdout)
+    assert int(first[1]) < int(second[1])
+    promised = re.search(r"message (\d+) seconds later", (ROOT / "docs/index.md").read_text())
+    with cluster.client() as client:
+        photos = client.queue("photos").stats()
+        assert photos["settings"]["visibility"] == int(promised[1])
+        assert photos["acked"] == 2
+        assert photos["ready"] == photos["leased"] == 0
+        assert not client.lock("orders/42").locked()
+
+
+@pytest.mark.slow
+def test_the_lock_guide_fences_a_late_write(cluster, tmp_path):
+    result = run(examples("docs/locks.md"), cluster, tmp_path)
+
+    assert result.stdout.split() == ["True", "True", "False"]
+    assert result.stderr == ""
+
+
+@pytest.mark.slow
+def test_the_queue_guides_worker_retries_and_leaves_dead_letters(cluster, tmp_path):
+    result = run(examples("docs/queues.md"), cluster, tmp_path)
+
+    received, rejected, exhausted = result.stdout.splitlines()
+    assert received == "b'resize photo-7.jpg' 1"
+    assert rejected == "{'to': 'bob'} no address"
+    assert exhausted.startswith("{'to': 'eve@mail.invalid'} delivered 3 times")
+    assert result.stderr.count("ConnectionError: no mail server") == 3
+    with cluster.client() as client:
+        emails = client.queue("emails").stats()
+        assert emails["acked"] == 1
+        assert emails["ready"] == 2  # redriven
+
+
+@pytest.mark.slow
+def test_the_cache_guide_computes_a_result_once(cluster, tmp_path):
+    result = run(examples("docs/cache.md"), cluster, tmp_path)
+
+    assert result.stdout.splitlines() == ["b'Ada'", "3600.0", "computing", "1", "['user:42:name']"]
+    assert result.stderr == ""
+    with cluster.client() as client:
+        assert client.cache("carts", codec="json")["42"] == {"apples": 4}
+        assert client.cache("progress")["job-7"] == b"9999"
+        assert client.cache("reports").size() == 0  # invalidated
+
+
+@pytest.mark.slow
+def test_the_client_guides_worker_stops_on_sigterm(cluster):
+    source = "\n".join(examples("docs/clients.md"))
+    source = source.replace("worker.join()", "print('joining', file=sys.stderr); worker.join()")
+    with cluster.client() as client:
+        orders = client.queue("orders")
+        program = user_program(cluster.endpoints, source)
+        try:
+            assert program.stderr.readline() == "joining\n"
+            until(lambda: orders.stats()["acked"] == 1, "the worker to ack the order")
+            program.terminate()
+        finally:
+            code, _, errors = ended(program)
+
+    assert code == 0, errors
