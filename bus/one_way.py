@@ -2,7 +2,7 @@
 
 `zmq_send` does not give that: its I/O thread can be many frames behind. So ZeroMQ only connects,
 and the caller writes each frame to the kernel itself. An encrypted frame has to pass through the
-I/O thread, and the caller waits until that has taken it.
+I/O thread, and the caller waits until that has written it.
 
 On Linux the connection is corked, which saves waking the node for every frame. The kernel sends
 what it holds after 200 ms, and when the process ends (tcp(7)).
@@ -13,6 +13,7 @@ from __future__ import annotations
 import os
 import socket
 import struct
+import time
 from collections.abc import Callable
 
 import zmq
@@ -32,6 +33,9 @@ HANDOVER_MS = 50
 _ZMTP_HEADER = struct.Struct(">BQ")
 _ZMTP_LONG = 2
 """The flags of a message's only part, with an 8-byte length (ZMTP 3.0)."""
+
+_TCP_INFO = struct.Struct("=144xI52xQQ")
+"""`tcpi_notsent_bytes`, `tcpi_bytes_sent` and `tcpi_bytes_retrans`, since Linux 4.19."""
 
 _EVENTS = zmq.EVENT_CONNECTED | zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
 _NO_SIGPIPE = getattr(socket, "MSG_NOSIGNAL", 0)
@@ -67,39 +71,65 @@ class OneWaySocket:
             if self._has_event():
                 self._follow_events()
                 return False  # ZeroMQ may not have written the end of its handshake yet
-            if self._stream is None:
+            if (stream := self._stream) is None:
                 return False
-            sent = self._hand_over(frame) if self._encrypts else _write(self._stream, frame)
+            sent = self._hand_over(stream, frame) if self._encrypts else _write(stream, frame)
             self._corked += 1
             if self._corks and self._corked >= CORKED_FRAMES:
                 self._corked = 0
-                self._stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # flushes
+                stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # flushes
         except (OSError, zmq.ZMQError):
             return False
         return sent
 
-    def _hand_over(self, frame: bytes) -> bool:
-        """With a send queue of one, the socket is writable once the I/O thread has the frame."""
+    def _hand_over(self, stream: socket.socket, frame: bytes) -> bool:
+        """With a send queue of one, the socket is writable once the I/O thread has the frame.
+        Waking the caller can preempt that thread before it writes, so ask the kernel too."""
+        before = self._written_bytes(stream)
+        deadline = time.monotonic() + HANDOVER_MS / 1_000
         raw_send(self._raw, frame, NOBLOCK)
-        return bool(zmq_poll([(self._raw, POLLOUT)], HANDOVER_MS))
+        in_time = bool(zmq_poll([(self._raw, POLLOUT)], HANDOVER_MS))
+        while in_time and before and self._written_bytes(stream) == before:
+            os.sched_yield()
+            in_time = time.monotonic() < deadline
+        if not in_time:
+            self._close_stream()  # a late write would pass for the next frame's
+        return in_time
+
+    def _written_bytes(self, stream: socket.socket) -> int:
+        """Return 0 if the kernel does not tell. Otherwise it includes the handshake."""
+        if not self._corks:
+            return 0
+        info = stream.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        if len(info) < _TCP_INFO.size:
+            return 0
+        unsent, sent, resent = _TCP_INFO.unpack(info)
+        return int(unsent + sent - resent) if sent else 0
 
     def _has_event(self) -> bool:
         return bool(self._events.get(EVENTS) & POLLIN)  # type: ignore[operator]
 
     def _follow_events(self) -> None:
-        """ZeroMQ reports a disconnect before it closes the descriptor. So a duplicate is of the
-        right connection if no event follows it."""
         while self._has_event():
             self._close_stream()
             event, value, _ = read_event(self._events)
             if event == zmq.EVENT_CONNECTED:
                 self._descriptor = value
             elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED and not self._has_event():
-                self._stream = socket.socket(fileno=os.dup(self._descriptor))
+                self._open_stream()
         if self._stream is not None:
             self._stream.setblocking(False)
             if self._corks:
                 self._stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
+
+    def _open_stream(self) -> None:
+        """ZeroMQ reports a disconnect before it closes the descriptor. So a duplicate is of the
+        right connection if no event follows it. Otherwise it may be of any file."""
+        duplicate = os.dup(self._descriptor)
+        if self._has_event():
+            os.close(duplicate)
+        else:
+            self._stream = socket.socket(fileno=duplicate)
 
     def _close_stream(self) -> None:
         if self._stream is not None:
