@@ -28,10 +28,11 @@ def test_the_factory_refuses_other_timing(variable):
 def test_a_hung_test_fails_with_the_logs_of_its_closed_cluster(root, tmp_path):
     test = tmp_path / "test_hangs.py"
     test.write_text(HANGS)
+    path = os.pathsep.join(filter(None, ["tests", os.environ.get("PYTHONPATH")]))
     run = subprocess.run(
         [sys.executable, "-m", "pytest", "-c", "setup.cfg", "-p", "conftest", "--noconftest", test],
         cwd=root,
-        env={**os.environ, "PYTHONPATH": "tests"},
+        env={**os.environ, "PYTHONPATH": path},
         capture_output=True,
         text=True,
     )
