@@ -73,6 +73,7 @@ class FlowControl:
         if now + EARLY_S >= self.refresh_at:
             self.refresh(now)
         for stream in self._streams.take_changed():
+            _note_silence(stream, now)
             self._receivers.dispatch(stream, now)
             self._update_credit(stream, now)
             stream.park_at = now + PARK_AFTER_S
@@ -126,6 +127,7 @@ class FlowControl:
                 stream.lingers = 1
             if wanted:
                 stream.granted_at = now
+            stream.reported_at = now
             stream.allowance = wanted
             stream.resend = False
             if len(rows) == ROWS_MAX:
@@ -170,6 +172,7 @@ class FlowControl:
         queue = stream.queue
         if is_denied(queue.declare_error) or (queue.declaring and queue.settings is None):
             return False  # one forbidden queue would get the whole keepalive denied
+        _note_silence(stream, now)
         if stream.buffer and not stream.receivers and now - stream.held_since > HOLD_S:
             stream.prefetch = stream.taken = 0
             self._receivers.release_buffer(stream)
@@ -186,6 +189,10 @@ class FlowControl:
         """Compare the last token that the leader sent on each stream with the last received."""
         streams = self._keepalives.pop((group, sent_at), [])
         for stream, last_sent in zip(streams, result.last_sent, strict=False):
+            if sent_at >= stream.resumed_at:  # what arrives from now on was not recalled
+                self._receivers.release_buffer(stream)
+                stream.resumed_at = NEVER
+                self._streams.mark_changed(stream)
             if last_sent < 0:
                 self._receivers.discard_prefetched(stream.queue)
                 stream.queue.declared = False
@@ -278,6 +285,12 @@ class FlowControl:
             average = stream.average_bytes or size / count
             stream.average_bytes = average + (size / count - average) / 8
             self._streams.mark_changed(stream)
+
+
+def _note_silence(stream: Stream, now: float) -> None:
+    if stream.is_silent(now):
+        stream.resumed_at = now  # first, because a worker thread reads both
+        stream.prefetch = stream.taken = 0
 
 
 def _only_waits(stream: Stream) -> bool:

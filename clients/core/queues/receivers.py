@@ -122,6 +122,8 @@ class Receivers:
     def dispatch(self, stream: Stream, now: float) -> None:
         buffer, receivers = stream.buffer, stream.receivers
         stream.peak_wanted = max(stream.peak_wanted, stream.wanted)
+        if buffer and stream.may_be_recalled(now):
+            self.release_buffer(stream)
         while buffer and receivers:
             receiver = receivers[0]
             given: list[Lease] = []

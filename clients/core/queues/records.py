@@ -15,6 +15,9 @@ from ..records import Call
 
 PLUGIN = "queue"
 
+SILENT_S = 2.0
+"""A leader recalls a stream's prefetched messages after 3 s without a keepalive."""
+
 
 class QueueState(msgspec.Struct, eq=False):
     """The client's state for one queue.
@@ -228,6 +231,8 @@ class Stream(msgspec.Struct, eq=False):
     - `known_token`: every delivery up to this token has arrived.
     - `allowance`: the credit that the leader still has.
     - `granted_at`: when the last keepalive with credit was sent.
+    - `reported_at`: when the last keepalive was sent. `resumed_at`: when the first one after a
+      silence was, until the leader has responded.
     - `lingers`: keepalives to send with no receiver waiting, to learn of late deliveries.
     - `missing_token`: sent by the leader but not received by `missing_since`.
     - `resend`: ask the leader to repeat the deliveries after `known_token`.
@@ -247,6 +252,8 @@ class Stream(msgspec.Struct, eq=False):
     known_token: int = 0
     allowance: int = 0
     granted_at: float = LONG_AGO
+    reported_at: float = LONG_AGO
+    resumed_at: float = NEVER
     prefetch: int = 0
     peak_wanted: int = 0
     lingers: int = 0
@@ -266,6 +273,14 @@ class Stream(msgspec.Struct, eq=False):
     def idle(self) -> bool:
         busy = self.receivers or self.buffer or self.prefetch or self.lingers or self.allowance
         return not busy
+
+    def is_silent(self, now: float) -> bool:
+        return self.prefetch > 0 and now - self.reported_at > SILENT_S
+
+    def may_be_recalled(self, now: float) -> bool:
+        """Whether other workers may have the messages that are buffered or in transit, because
+        this process was frozen. The leader does not report a recall."""
+        return self.is_silent(now) or self.resumed_at != NEVER
 
     @property
     def evictable(self) -> bool:

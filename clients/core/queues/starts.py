@@ -44,6 +44,8 @@ def prepare_start(core: Core, subscription: Subscription, now: float) -> Start |
         return None
     if not stream.accepts_started or stream.prefetch < PREFETCH_MIN:
         return None
+    if stream.may_be_recalled(now):
+        return None
     try:
         lease = stream.buffer[0]
     except IndexError:

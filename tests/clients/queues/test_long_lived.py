@@ -454,6 +454,37 @@ def test_a_message_that_the_core_has_handed_over_cannot_be_claimed(cluster, user
     assert not start.claim()
 
 
+def test_nothing_that_was_prefetched_before_a_freeze_is_handed_over(cluster, user):
+    fill(cluster, 100)
+    subscription = fast_worker(user)
+    last_token = subscription.stream.known_token
+    user.now += 4.0
+    assert user.queues.prepare_start(subscription, user.now) is None
+    receiver = user.take(subscription)
+    user.pass_time(0.5)
+    assert receiver.result[0].delivery.token > last_token
+
+
+def test_nor_is_a_delivery_that_was_in_transit_during_a_freeze(cluster, user):
+    fill(cluster, 100)
+    subscription = fast_worker(user)
+    stream = subscription.stream
+    late = stream.buffer.pop().delivery
+    user.now += 4.0
+    user.lose_response = lambda *_: True
+    receiver = user.submit(user.receiver("jobs", subscription=subscription))
+    delivered = Delivered("jobs", stream.number, 0, (late,), accepts_started=True)
+    stream.known_token = late.token - 1
+    user.queues.on_notification(delivered, user.now)
+    assert stream.buffer
+    assert user.queues.prepare_start(subscription, user.now) is None
+    user.exchange()
+    assert not receiver.completed
+    user.lose_response = lambda *_: False
+    user.pass_time(1.5)
+    assert receiver.result[0].delivery.token > late.token
+
+
 @pytest.mark.parametrize("obstacle", ["version", "slow", "stopped", "fork", "lease", "ttl"])
 def test_what_prevents_a_direct_start(cluster, user, obstacle):
     fill(cluster, 100)

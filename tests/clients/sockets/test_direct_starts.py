@@ -98,6 +98,25 @@ def test_a_poison_is_counted_when_it_is_taken_directly(cluster, watcher, name):
 
 
 @pytest.mark.slow
+def test_a_worker_that_resumes_runs_none_of_the_recalled_messages(cluster, watcher, name):
+    queue = watcher.queue(name, visibility=600)
+    queue.put_many(numbered())
+    source = WORKER.format(name=name, failure=FAILURES["stopped"], keys=None)
+    source = source.replace("    if direct", "    failed and print(message.body)\n    if direct")
+    worker = user_program(cluster.endpoints, source)
+    try:
+        left = JOBS - int(line(worker)) - 1
+        while left > 0:
+            messages = queue.get_many(1_000, timeout=30)
+            queue.ack_many(messages)
+            left -= len(messages)
+    finally:
+        worker.send_signal(signal.SIGCONT)
+        outcome = ended(worker)
+    assert outcome == (0, "", "")
+
+
+@pytest.mark.slow
 def test_a_worker_takes_messages_directly_again_after_a_restart(name, monkeypatch):
     def take(*arguments, take=starts.DirectStarts.take):
         lease = take(*arguments)
