@@ -19,42 +19,70 @@ import click
 EX_USAGE = 64
 
 # command: (module, attribute, summary). Summaries are here so that `--help` imports nothing.
-COMMANDS: dict[str, tuple[str, str, str]] = {
-    "up": (".nodes.cli.commands", "up", "Run a cluster of node processes on this machine."),
-    "down": (".nodes.cli.commands", "down", "Stop a cluster started with `up`."),
-    "kill": (".nodes.cli.commands", "kill", "Kill a node of a local cluster (SIGKILL)."),
-    "pause": (".nodes.cli.commands", "pause", "Suspend a node's process (SIGSTOP)."),
-    "resume": (".nodes.cli.commands", "resume", "Resume a paused node (SIGCONT)."),
-    "restart": (".nodes.cli.commands", "restart", "Restart a node of a local cluster."),
-    "init": (".nodes.cli.keys", "init", "Create the keys and settings of a secure cluster."),
-    "keys": (".nodes.cli.keys", "keys", "Rotate the cluster key or the admin key."),
-    "node": (".nodes.cli.commands", "node", "Run one node in this process."),
-    "config": (".nodes.cli.config", "config", "Check a node's settings."),
-    "status": (".nodes.cli.status", "status", "Show the nodes, partitions and queues."),
-    "member": (".nodes.cli.member_check", "member", "List, add and remove nodes."),
-    "user": (".nodes.cli.users", "user", "Add, list and remove users."),
-    "leader": (".nodes.cli.members", "leader", "Transfer leadership."),
-    "top": (".nodes.cli.top", "top", "Show live per-second rates of each node."),
-    "lock": (".clients.cli.locks", "lock", "Run a command while holding a lock."),
-    "locks": (".clients.cli.locks", "locks", "Inspect locks, or release one by force."),
-    "queue": (".clients.cli.queue", "queue", "Put, get and inspect messages."),
-    "cache": (".clients.cli.cache", "cache", "Get, set and trace values of a cache."),
-    "wal": (".nodes.cli.verify", "wal", "Verify a node's write-ahead log."),
-    "snapshot": (".nodes.cli.snapshot", "snapshot", "Save, verify and restore backups."),
-    "recover": (".nodes.cli.recover", "recover", "Rebuild a cluster from surviving directories."),
-    "demo": (".nodes.demo.command", "demo", "Demonstrate failover on a temporary cluster."),
-    "bench": (".bench.commands", "bench", "Run benchmarks."),
-    "chaos": (
-        ".bench.verification.chaos.command",
-        "chaos",
-        "Inject faults into real nodes and check the results.",
-    ),
-    "simulate": (
-        ".bench.verification.simulation.command",
-        "command",
-        "Run seeded simulations with crashes and partitions.",
-    ),
+SECTIONS: dict[str, dict[str, tuple[str, str, str]]] = {
+    "Run a cluster on this machine": {
+        "up": (".nodes.cli.commands", "up", "Run a cluster of node processes on this machine."),
+        "down": (".nodes.cli.commands", "down", "Stop a cluster started with `up`."),
+        "kill": (".nodes.cli.commands", "kill", "Kill a node of a local cluster (SIGKILL)."),
+        "pause": (".nodes.cli.commands", "pause", "Suspend a node's process (SIGSTOP)."),
+        "resume": (".nodes.cli.commands", "resume", "Resume a paused node (SIGCONT)."),
+        "restart": (".nodes.cli.commands", "restart", "Restart a node of a local cluster."),
+        "demo": (".nodes.demo.command", "demo", "Demonstrate failover on a temporary cluster."),
+    },
+    "Use locks, queues and caches": {
+        "lock": (".clients.cli.locks", "lock", "Run a command while holding a lock."),
+        "locks": (".clients.cli.locks", "locks", "List and watch locks, or release one by force."),
+        "queue": (".clients.cli.queue", "queue", "Put, get and inspect messages."),
+        "cache": (".clients.cli.cache", "cache", "List caches; get, set and delete their keys."),
+    },
+    "Watch a cluster": {
+        "status": (".nodes.cli.status", "status", "Show the nodes, partitions and queues."),
+        "top": (".nodes.cli.top", "top", "Show live per-second rates of each node."),
+    },
+    "Deploy and administer": {
+        "init": (".nodes.cli.keys", "init", "Create the keys and settings of a secure cluster."),
+        "config": (".nodes.cli.config", "config", "Check a node's settings."),
+        "node": (".nodes.cli.commands", "node", "Run one node in this process."),
+        "member": (".nodes.cli.member_check", "member", "List, add and remove nodes."),
+        "leader": (".nodes.cli.members", "leader", "Transfer leadership."),
+        "user": (".nodes.cli.users", "user", "Add, list and remove users."),
+        "keys": (".nodes.cli.keys", "keys", "Rotate the cluster key or the admin key."),
+    },
+    "Back up and repair": {
+        "snapshot": (".nodes.cli.snapshot", "snapshot", "Save, verify and restore backups."),
+        "wal": (".nodes.cli.verify", "wal", "Verify a node's write-ahead log."),
+        "recover": (
+            ".nodes.cli.recover",
+            "recover",
+            "Rebuild a cluster from surviving directories.",
+        ),
+    },
+    "Measure and test": {
+        "bench": (".bench.commands", "bench", "Run benchmarks."),
+        "chaos": (
+            ".bench.verification.chaos.command",
+            "chaos",
+            "Inject faults into real nodes and check the results.",
+        ),
+        "simulate": (
+            ".bench.verification.simulation.command",
+            "command",
+            "Run seeded simulations with crashes and partitions.",
+        ),
+    },
 }
+COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
+
+
+SYNONYMS = {"help": "--help", "version": "--version", "start": "up", "stop": "down"}
+
+
+def _suggestion(typed: str) -> str:
+    from difflib import get_close_matches
+
+    typed = typed.lower()
+    matches = [SYNONYMS[typed]] if typed in SYNONYMS else get_close_matches(typed, COMMANDS, n=1)
+    return f" Did you mean {matches[0]!r}?" if matches else ""
 
 
 class LazyGroup(click.Group):
@@ -75,6 +103,16 @@ class LazyGroup(click.Group):
         add_keys_option(command)
         return command
 
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        name = args[0]
+        is_unknown = not name.startswith("-") and self.get_command(ctx, name) is None
+        # Click suggests only among the commands that are loaded.
+        if is_unknown and not ctx.resilient_parsing:
+            ctx.fail(f"No such command {name!r}.{_suggestion(name)}")
+        return super().resolve_command(ctx, args)
+
     def invoke(self, ctx: click.Context) -> object:
         from .clients.cli.common import Denied
         from .clients.errors import PermissionDenied
@@ -85,8 +123,11 @@ class LazyGroup(click.Group):
             raise Denied(str(error)) from None
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, text) for name, (_, _, text) in COMMANDS.items()])
+        width = max(map(len, COMMANDS))
+        for title, section in SECTIONS.items():
+            rows = [(name.ljust(width), text) for name, (_, _, text) in section.items()]
+            with formatter.section(title):
+                formatter.write_dl(rows)
 
 
 @click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
@@ -94,8 +135,8 @@ class LazyGroup(click.Group):
 def cli() -> None:
     """Locks, queues and a cache, replicated by Raft over a few ZeroMQ nodes.
 
-    A client finds its cluster in COTERIE_ENDPOINTS (default tcp://127.0.0.1:7001), and its key
-    file in COTERIE_KEYS.
+    A client finds its cluster in COTERIE_ENDPOINTS, and its key file in COTERIE_KEYS. The default
+    is tcp://127.0.0.1:7001, with the other nodes of the `coterie up` that runs there.
     """
 
 

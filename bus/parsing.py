@@ -157,3 +157,9 @@ def endpoints(given: str | Iterable[str]) -> tuple[str, ...]:
     if not found:
         raise ValueError("name at least one endpoint, such as tcp://127.0.0.1:7001")
     return tuple(dict.fromkeys(found))
+
+
+def describe_bytes(count: int) -> str:
+    """A size as people read it, in a form that `size` accepts."""
+    power = min(max(count.bit_length() - 1, 0) // 10, 4)
+    return f"{count / 1024**power:.1f} {'KMGT'[power - 1]}iB" if power else f"{count} B"

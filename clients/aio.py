@@ -30,7 +30,7 @@ from .locks.lock import AsyncLock
 from .locks.rlock import AsyncRLock
 from .locks.semaphore import AsyncSemaphore
 from .locks.transaction import AsyncTransaction, run
-from .queues.queue import AsyncQueue
+from .queues.queue import AsyncQueue, checks_given_settings
 from .queues.requests import OnFull, settings_of
 from .queues.views import all_queues, replicas
 from .runtime import forks
@@ -155,6 +155,7 @@ class AsyncClient:
         """Return a fencing-token check stored in the cluster. `Fence` is the in-process one."""
         return AsyncClusterFence(self._channel, name)
 
+    @checks_given_settings
     def queue(
         self,
         name: str,

@@ -11,8 +11,8 @@ import msgspec
 from ..bus import parsing
 from ..bus.keys import KeyFile, KeyPath, find
 from .arguments import Duration, to_seconds
+from .default_endpoints import default_endpoints
 
-DEFAULT_ENDPOINT = "tcp://127.0.0.1:7001"
 TTL_MIN_S, TTL_MAX_S = 1.0, 3_600.0
 NAME_BYTES_MAX = 255
 
@@ -52,5 +52,5 @@ def settings(
 
 def _endpoints(given: str | Sequence[str] | None) -> tuple[str, ...]:
     if given is None:
-        given = os.environ.get("COTERIE_ENDPOINTS") or DEFAULT_ENDPOINT
+        given = os.environ.get("COTERIE_ENDPOINTS") or default_endpoints()
     return parsing.endpoints(given)

@@ -24,7 +24,7 @@ from .locks.lock import AsyncLock, Lock
 from .locks.rlock import RLock
 from .locks.semaphore import Semaphore
 from .locks.transaction import AsyncTransaction, Transaction, run_blocking
-from .queues.queue import Queue
+from .queues.queue import Queue, checks_given_settings
 from .queues.requests import OnFull, settings_of
 from .runtime.handle import Handle
 from .runtime.sync_api import BlockingIterator, blocking
@@ -47,7 +47,8 @@ class Client:
 
     Args:
         endpoints: Node addresses, as a sequence or a comma-separated string. Defaults to
-            `COTERIE_ENDPOINTS`, then `tcp://127.0.0.1:7001`. One reachable node is enough.
+            `COTERIE_ENDPOINTS`, then `tcp://127.0.0.1:7001` and the other nodes of a `coterie up`
+            there. One reachable node is enough.
         name: Display name in lock listings. Defaults to the host name and process id.
         session_ttl: Seconds without contact after which the cluster frees this client's locks.
         timeout: Seconds without a response after which a call raises `Unavailable` or
@@ -199,6 +200,7 @@ class Client:
         )
         return Cache(self._channel, impl)
 
+    @checks_given_settings
     def queue(
         self,
         name: str,
@@ -213,7 +215,8 @@ class Client:
     ) -> Queue:
         """Return a durable queue.
 
-        The first use of the name stores the settings; `Queue.configure` changes them.
+        The first use of the name stores the settings; `Queue.configure` changes them. If one that
+        is given here differs from the stored one, the first put or get logs a warning.
 
         Args:
             name: The queue's name.

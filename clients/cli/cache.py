@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ...bus.parsing import describe_bytes
 from .common import (
     Failed,
     bytes_field,
@@ -15,7 +16,9 @@ from .common import (
     echo_bytes,
     echo_json,
     endpoints_option,
+    escaped,
     json_option,
+    note,
     read_argument,
     table,
 )
@@ -27,6 +30,19 @@ if TYPE_CHECKING:
 TRACE_S = 0.05
 """Polling interval of `trace`."""
 
+STATS_COLUMNS = (
+    "NODE",
+    "READS",
+    "HIT RATE",
+    "FETCHES",
+    "M",
+    "E",
+    "S",
+    "HOMES",
+    "WRITES",
+    "WAIT P99",
+)
+
 
 class Missing(Failed):
     exit_code = 1
@@ -34,7 +50,69 @@ class Missing(Failed):
 
 @click.group()
 def cache() -> None:
-    """Read, write and trace cache entries."""
+    """List caches, and read, write and trace their entries."""
+
+
+@cache.command()
+@endpoints_option
+@json_option("Print a JSON list.")
+def ls(as_json: bool) -> None:
+    """List caches with their mode and size. Caches in a Redis store are not listed."""
+    with connected() as client:
+        caches = client.caches()
+        while caches and (page := client.caches(after=caches[-1].name)):
+            caches += page
+    if as_json:
+        echo_json([info._asdict() for info in caches])
+        return
+    rows = [
+        (
+            info.name,
+            "durable" if info.durable else "volatile",
+            str(info.keys),
+            describe_bytes(info.memory_bytes),
+            describe_bytes(info.max_bytes) if info.max_bytes else "-",
+            str(info.evictions),
+        )
+        for info in caches
+    ]
+    table(("CACHE", "MODE", "KEYS", "MEMORY", "MAX BYTES", "EVICTIONS"), rows)
+
+
+@cache.command()
+@endpoints_option
+@click.argument("name")
+@click.argument("prefix", default="")
+@json_option("Print one JSON string per line.")
+def keys(name: str, prefix: str, as_json: bool) -> None:
+    """Print the keys of the cache NAME that start with PREFIX, one per line and in no order."""
+    with connected() as client:
+        is_empty = True
+        for key in client.cache(name).keys(prefix):
+            is_empty = False
+            if as_json:
+                echo_json(key)
+            else:
+                click.echo(escaped(key))
+    if is_empty and not prefix:
+        _note_empty(name)
+
+
+@cache.command()
+@endpoints_option
+@click.argument("name")
+def clear(name: str) -> None:
+    """Delete all keys of the cache NAME and print their count. Its settings stay."""
+    with connected() as client:
+        count = client.cache(name).clear()
+    click.echo(count)
+    if not count:
+        _note_empty(name)
+
+
+def _note_empty(name: str) -> None:
+    """Point out a likely typo. It is no error, because a cache need not be created."""
+    note(f"the cache {name!r} has no keys; 'coterie cache ls' lists the caches")
 
 
 @cache.command()
@@ -101,26 +179,37 @@ def delete(name: str, cache_keys: tuple[str, ...]) -> None:
 @click.argument("name")
 @json_option("Print the full statistics as JSON.")
 def stats(name: str, as_json: bool) -> None:
-    """Show the size of the cache NAME and each node's hit rate over all caches."""
+    """Show the size of the cache NAME and each node's reads of all caches.
+
+    HIT RATE is the share of the reads that found a value. FETCHES are the reads that the node
+    could not serve from its own memory.
+    """
     with connected() as client:
-        found = client.cache(name).stats()
+        shown = client.cache(name).stats()
+    if not shown["keys"]:
+        _note_empty(name)
     if as_json:
-        click.echo(json.dumps(found, indent=2))
+        click.echo(json.dumps(shown, indent=2))
         return
-    click.echo(f"{found['keys']} keys, {found['bytes']} bytes\n")
+    click.echo(
+        f"{shown['keys']} key{'s' * (shown['keys'] != 1)}, {describe_bytes(shown['bytes'])}\n"
+    )
     rows = [
-        _row(node, status["cacher"], status["homes"]) for node, status in found["nodes"].items()
+        _row(node, status["cacher"], status["homes"]) for node, status in shown["nodes"].items()
     ]
-    columns = ("NODE", "HITS", "MISSES", "RATE", "M", "E", "S", "HOMES", "WRITES", "WAIT P99")
-    table(columns, rows)
+    table(STATS_COLUMNS, rows)
 
 
 def _row(node: str, cacher: dict[str, Any], homes: dict[str, Any]) -> tuple[str, ...]:
-    misses = sum(cacher["misses"].values())
+    fetches = sum(cacher["misses"].values())
+    reads = cacher["hits"] + fetches
+    with_value = cacher.get("reads_with_value")  # older nodes do not count them
     lines = cacher["lines"]
     return (
         node,
-        *map(str, (cacher["hits"], misses, f"{cacher['hit_rate']:.1%}")),
+        str(reads),
+        f"{with_value / reads:.1%}" if reads and with_value is not None else "-",
+        str(fetches),
         *(str(lines[letter]) for letter in "MES"),
         *map(str, (len(homes["groups"]), homes["writes"])),
         f"{homes['write_wait_ms_p99']:.1f} ms",

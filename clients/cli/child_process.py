@@ -17,6 +17,7 @@ from types import FrameType
 import click
 
 from . import supervisor
+from .common import note
 
 PASSED_ON = (
     signal.SIGINT,
@@ -59,11 +60,11 @@ class Guard:
             for number, handler in before.items():
                 signal.signal(number, handler)
 
-    def run(self, token: int, on_lost: Callable[[Callable[[], object]], None]) -> int:
+    def run(self, name: str, token: int, on_lost: Callable[[Callable[[], object]], None]) -> int:
         """Run the command, or hold the lock until a signal. Return the exit code."""
         if not self._command:
             on_lost(self._lost.set)
-            return self._hold(token)
+            return self._hold(name, token)
         job = supervisor.Descendants()
         reader, self._requests = os.pipe()
         on_lost(self._on_lost)
@@ -83,10 +84,11 @@ class Guard:
             return LOST
         return code if code >= 0 else 128 - code
 
-    def _hold(self, token: int) -> int:
+    def _hold(self, name: str, token: int) -> int:
         click.echo(str(token))
         sys.stdout.flush()
         try:
+            note(f"holding the lock {name!r} until Ctrl-C")
             self._lost.wait()
         except Signalled:
             return 0

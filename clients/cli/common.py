@@ -9,12 +9,13 @@ import re
 import sys
 from base64 import b64encode
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
 import click
 
 from ...bus import parsing
+from ..default_endpoints import DEFAULT_ENDPOINT, default_endpoints
 from ..errors import CoterieError, LockLost, PermissionDenied, Unavailable
 from .values import Seconds
 
@@ -133,11 +134,12 @@ def endpoints_option(command: F, expose_value: bool = False) -> F:
     return click.option(
         "--endpoints",
         envvar="COTERIE_ENDPOINTS",
-        default="tcp://127.0.0.1:7001",
-        show_default=True,
+        default=default_endpoints,
         callback=_parse_endpoints,
         expose_value=expose_value,
-        help="Nodes to contact: HOST:PORT,… One is enough. Also COTERIE_ENDPOINTS.",
+        help="Nodes to contact, as HOST:PORT,… "
+        f"[default: {DEFAULT_ENDPOINT}, and the other nodes of a `coterie up` there]. "
+        "One is enough. Also COTERIE_ENDPOINTS.",
     )(command)
 
 
@@ -186,6 +188,12 @@ timeout_option = click.option(
 def escaped(text: str, keep: str = "") -> str:
     """Replace control characters, except those in `keep`, with backslash escapes."""
     return _CONTROLS.sub(lambda c: c[0] if c[0] in keep else ascii(c[0])[1:-1], text)
+
+
+def note(text: str) -> None:
+    """Tell a person something, apart from the output that scripts read."""
+    with suppress(OSError):
+        click.echo(text, err=True)
 
 
 def echo_json(value: object) -> None:

@@ -18,6 +18,7 @@ from .common import (
     endpoints_option,
     escaped,
     json_option,
+    note,
     table,
     timeout_option,
 )
@@ -54,11 +55,15 @@ def lock(name: str, shared: bool, timeout: float | None, command: tuple[str, ...
     try:
         with guard.signals(), connected(client_timeout) as client:
             wanted = client.lock(name, shared=shared)
-            wanted.locked()  # fails if there is no leader; acquire would wait
+            is_held = wanted.locked()  # fails if there is no leader; acquire would wait
+            if not command and name in locks.commands:
+                note(f"{name!r} is a lock's name here; did you mean 'coterie locks {name}'?")
+            if is_held and not shared and timeout != 0 and sys.stderr.isatty():
+                note(f"waiting for the lock {name!r}; 'coterie locks ls' shows its holder")
             if not wanted.acquire(timeout=-1 if timeout is None else timeout):
                 _timed_out(client, name, timeout or 0.0)
             try:
-                code = guard.run(wanted.token, wanted.on_lost)
+                code = guard.run(name, wanted.token, wanted.on_lost)
             finally:
                 _release(wanted)
     except Signalled as signalled:
@@ -84,13 +89,13 @@ def _timed_out(client: Client, name: str, timeout: float) -> NoReturn:
             f"no leader; {responding} of {len(status['nodes'])} nodes answer; try 'coterie status'"
         )
         raise NoQuorum(client._driver.disk_full or text)
-    text = f"the lock {name!r} was not acquired within {timeout:g} s; see 'coterie locks ls'"
-    raise NotInTime(client._driver.disk_full or text)
+    cause = client._driver.outage or "see 'coterie locks ls'"
+    raise NotInTime(f"the lock {name!r} was not acquired within {timeout:g} s; {cause}")
 
 
 @click.group()
 def locks() -> None:
-    """Inspect locks, or release one by force."""
+    """List and watch locks, or release one by force."""
 
 
 @locks.command()

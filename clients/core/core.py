@@ -330,6 +330,10 @@ class Core:
 
     # Timers
 
+    def outage(self, now: float) -> str | None:
+        """See `ControlChannel.outage`."""
+        return self._control.outage(now)
+
     def deadline(self) -> float | None:
         """Return when `on_deadline` is next due."""
         if self._outbox.rejected:

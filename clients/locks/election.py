@@ -86,7 +86,8 @@ class AsyncElection(Named):
         try:
             result = result_of(await self._driver.request(call))
         except Timeout:
-            raise Timeout(f"not elected in {limit:g} s; leader() shows the leader") from None
+            why = self._driver.outage or "leader() shows the leader"
+            raise Timeout(f"not elected in {limit:g} s; {why}") from None
         if type(result) is not Elected or call.session is None:
             raise unexpected(result)
         self._grant = grant = Grant(

@@ -138,11 +138,9 @@ def forced_error(names: str) -> LockLost:
     )
 
 
-def timeout_error(name: str, timeout: float, leader: str | None, disk_full: str | None) -> Timeout:
-    why = "'coterie locks ls' shows its holder"
-    if leader is None:
-        why = "no leader was found; try 'coterie status'"
-    return Timeout(f"the lock {name!r} was not acquired within {timeout:g} s; {disk_full or why}")
+def timeout_error(name: str, timeout: float, outage: str | None) -> Timeout:
+    why = outage or "'coterie locks ls' shows its holder"
+    return Timeout(f"the lock {name!r} was not acquired within {timeout:g} s; {why}")
 
 
 def converted_error(grant: Grant, result: object, timeout: float) -> BaseException:

@@ -180,9 +180,7 @@ class AsyncLock:
     async def __aenter__(self) -> Grant:
         grant = await self._acquire(True, self._timeout, held_locks_of(self._channel))
         if grant is None:
-            raise timeout_error(
-                self.name, self._timeout, self._driver.leader, self._driver.disk_full
-            )
+            raise timeout_error(self.name, self._timeout, self._driver.outage)
         return grant
 
     async def __aexit__(

@@ -225,7 +225,7 @@ class AsyncTransaction:
                     result = await self._driver.request(call)
                     if type(result) is not Begun:
                         if isinstance(result, Timeout):
-                            raise Timeout(self._driver.disk_full or BEGIN_TIMEOUT)
+                            raise Timeout(self._driver.outage or BEGIN_TIMEOUT)
                         raise unexpected(result)
                     self._number, self._session = result.transaction, call.session
                     if self._session is not None:  # a retried victim reuses its id
@@ -241,7 +241,7 @@ class AsyncTransaction:
             async with asyncio.timeout(None if until is None else until - now()):
                 await self._beginning.acquire()
         except TimeoutError:
-            raise Timeout(self._driver.disk_full or BEGIN_TIMEOUT) from None
+            raise Timeout(self._driver.outage or BEGIN_TIMEOUT) from None
         try:
             yield
         finally:
@@ -305,7 +305,7 @@ class AsyncTransaction:
                     return LockLost("the transaction is lost with all its locks: its session ended")
                 result = self._failure
         if isinstance(error := unexpected(result), Timeout):
-            return timeout_error(name, max(limit, 0.0), self._driver.leader, self._driver.disk_full)
+            return timeout_error(name, max(limit, 0.0), self._driver.outage)
         return error
 
     def _undo_begin(self) -> None:

@@ -7,8 +7,8 @@ interrupted receive gives back whatever it leased.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from functools import partial
-from typing import Any, Unpack
+from functools import partial, wraps
+from typing import Any, ParamSpec, TypeVar, Unpack
 
 from msgspec.structs import replace
 
@@ -37,12 +37,14 @@ from ..codecs import Codec, encoder_of
 from ..core.core import Call
 from ..core.queues.records import (
     PLUGIN,
+    FullSettings,
     JoinRequest,
     PutRequest,
     SettleRequest,
     Subscription,
     declaration,
     is_missing,
+    settings_dict,
 )
 from ..errors import Full, TooLarge, expect, result_of, unexpected
 from ..runtime.channel import Channel, on_loop
@@ -53,11 +55,29 @@ from .consumer import AsyncConsumer, AsyncMessages, Consumer, Messages
 from .inbox import Inbox
 from .message import AsyncMessage, BaseMessage, Message, ack_all
 from .requests import PutOptions, make_receiver, make_row, make_rows, settings_of
-from .views import PeekedMessage, peeked, settings_dict, stats_dict
+from .views import PeekedMessage, peeked, stats_dict
 
 PEEK_MAX = 1_000
 REDRIVE_MAX = 1_000
 NOTHING = Counted(0)
+SETTING_NAMES = frozenset(settings_dict(QueueSettings()))
+
+P = ParamSpec("P")
+Q = TypeVar("Q", "Queue", "AsyncQueue")
+
+
+def checks_given_settings(open_queue: Callable[P, Q]) -> Callable[P, Q]:
+    """Tell the queue which settings its caller passed. Their values cannot: `visibility=30` must
+    be compared with the stored setting, and the same value as a default must not."""
+
+    @wraps(open_queue)
+    def opened(*args: P.args, **kwargs: P.kwargs) -> Q:
+        queue = open_queue(*args, **kwargs)
+        if given := tuple(name for name in kwargs if name in SETTING_NAMES):
+            queue._check_settings(given)
+        return queue
+
+    return opened
 
 
 def _parse_id(text: str) -> int:
@@ -274,7 +294,13 @@ class AsyncQueue(Named):
             wanted = declaration(self.name, merged).settings
             change = Configure(self.name, wanted, before=before, dead_retention_us=retention_us)
             stored = await self._request(change, Declared)
+        self._check_settings(())  # the program has now chosen them
         await self._remember_settings(stored.settings)
+
+    def _check_settings(self, given: tuple[str, ...]) -> None:
+        """Choose the settings that are compared with the stored ones at the next put or get."""
+        if isinstance(self._defaults, FullSettings):
+            self._defaults = replace(self._defaults, given=given)
 
     async def _has_retention(self) -> bool:
         status = await self._get_stats()
@@ -456,6 +482,9 @@ class Queue:
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}>"
+
+    def _check_settings(self, given: tuple[str, ...]) -> None:
+        self._impl._check_settings(given)
 
     put = blocking(AsyncQueue.put)
     put_nowait = blocking(AsyncQueue.put_nowait)

@@ -8,24 +8,19 @@ from typing import Any, NamedTuple
 
 from ...protocols.placement.messages import DescribeRing, Ring
 from ...protocols.queue.messages import (
-    BLOCK,
-    DROP_OLDEST,
     GetStats,
     PeekedRow,
-    QueueSettings,
     QueueStats,
     QueueStatsList,
 )
 from ..codecs import Loads
 from ..core.core import Call
-from ..core.queues.records import PLUGIN
+from ..core.queues.records import PLUGIN, settings_dict
 from ..errors import expect
 from ..runtime.driver import Driver
 
 LISTED_MAX = 1_000
 """Queues per response."""
-
-ON_FULL = {BLOCK: "block", DROP_OLDEST: "drop_oldest"}
 
 
 class PeekedMessage(NamedTuple):
@@ -56,18 +51,6 @@ def peeked(seen: PeekedRow, loads: Loads | None) -> PeekedMessage:
         seen.group or None,
         seen.reason,
     )
-
-
-def settings_dict(settings: QueueSettings, dead_retention_us: int = 0) -> dict[str, Any]:
-    """Convert settings to the keyword arguments of `Client.queue`."""
-    return {
-        "visibility": settings.visibility_us / 1e6,
-        "max_deliveries": settings.max_deliveries,
-        "max_length": settings.max_length or None,
-        "max_bytes": settings.max_bytes or None,
-        "on_full": ON_FULL.get(settings.on_full, "reject"),
-        "dead_retention": dead_retention_us / 1e6 or None,
-    }
 
 
 def stats_dict(status: QueueStats) -> dict[str, Any]:

@@ -167,6 +167,11 @@ class Driver:
         """The error text if full disks block writes. Thread-safe."""
         return self.core.nodes.disk_full(now()) if self.core is not None else None
 
+    @property
+    def outage(self) -> str | None:
+        """The error text if the cluster is why a wait has just timed out. Thread-safe."""
+        return self.core.outage(now()) if self.core is not None else None
+
     def attach(self) -> asyncio.AbstractEventLoop:
         """Bind to the running loop. Raises `CoterieError`."""
         forks.check()
@@ -255,7 +260,9 @@ class Driver:
         """Return the client-side queue plugin, adding it on first use."""
         if self.queue_plugin is None:
             assert self.core is not None
-            self.queue_plugin = QueueClientPlugin(self.core)
+            self.queue_plugin = QueueClientPlugin(
+                self.core, logging.getLogger("coterie.client").warning
+            )
             self.core.add_plugin(self.queue_plugin)
         return self.queue_plugin
 

@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from ...bus.keys import KeyPath
+from ...bus.parsing import describe_bytes
 from ...protocols.body_files import UNLIMITED
 from ...protocols.session.messages import Describe
 from ...protocols.versions import CLUSTER
-from ..monitoring.reasons import OUTAGES, Cause, describe_bytes, version_mismatch
+from ..monitoring.reasons import OUTAGES, Cause, version_mismatch
 from .diagnosis import Diagnosis, Node, diagnose
 from .probe import NodeProbe, await_leader, reads, reports
 
@@ -238,15 +239,14 @@ def fitted_table(
 ) -> Table:
     """A table that drops its `optional` columns, in order, until it fits into `width`. The cells
     are `Text`, not markup, because they come from remote nodes."""
-    from rich import box
     from rich.table import Table
 
     widths = [2 + max(map(len, column)) for column in zip(columns, *rows, strict=True)]
     places = list(range(len(columns)))
     for name in optional:
-        if sum(widths[place] for place in places) > width:
+        if sum(widths[place] for place in places) - 2 > width:  # the last has no padding
             places.remove(columns.index(name))
-    table = Table(box=box.SIMPLE_HEAD, pad_edge=False, padding=(0, 1, 0, 0))
+    table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0))
     for name in [columns[place] for place in places]:
         table.add_column(name, justify="left" if name in left else "right", no_wrap=name != wrapped)
     for row in rows:
@@ -290,7 +290,10 @@ def lag(report: Mapping[str, Any], commits: Mapping[str, int]) -> int:
 def summary(status: Status) -> str:
     """The leader, the fault tolerance, and each problem with its next step."""
     response = f"{status.responding} of {len(status.nodes)} nodes answer"
-    lines = [f"{status.leader} leads; {response}" if status.quorum else f"no quorum: {response}"]
+    if status.quorum:
+        lines = [f"{status.leader} leads; {response}"]
+    else:  # without any response, the cluster may well be serving at other endpoints
+        lines = [f"{'no quorum' if status.responding else 'no contact'}: {response}"]
     diagnosis = status.diagnosis
     if status.ok:
         lines.append(tolerance(diagnosis))
@@ -383,13 +386,14 @@ def _row(node: Node, commits: Mapping[str, int], slow: frozenset[str]) -> list[s
         return [name, endpoint, role, *["-"] * (len(COLUMNS) - 3)]
     groups, process = _groups(report), report["process"]
     control = groups["0"]
-    led = sum(group["role"] == "leader" for group in groups.values())
+    partitions = [group for number, group in groups.items() if number != "0"]
+    led = sum(group["role"] == "leader" for group in partitions)
     return [
         name,
         endpoint,
         control["role"],
         str(control["term"]),
-        f"{led}/{len(groups)}",
+        f"{led}/{len(partitions)}",
         str(sum(group["last_index"] for group in groups.values())),
         str(sum(group["applied"] for group in groups.values())),
         str(lag(report, commits)),

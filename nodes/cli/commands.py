@@ -17,6 +17,7 @@ from typing import Any, NoReturn
 import click
 
 from ...clients.cli.common import WrongUsage
+from ...clients.default_endpoints import announcing
 from ...protocols.raft.settings import PARTITIONS
 from ..config.configuration import SETTINGS, NodeConfiguration
 from ..config.sources import Sources
@@ -77,6 +78,8 @@ def configure(
 @click.option("--store", help=SETTINGS["store"].help)
 @click.option("--durability", help=SETTINGS["durability"].help)
 @click.option("--partitions", help=f"Partitions of a new cluster [{PARTITIONS}, or as saved].")
+@click.option("--election-timeout", help=SETTINGS["election_timeout"].help)
+@click.option("--heartbeat", help=SETTINGS["heartbeat"].help)
 @click.option("--detach", is_flag=True, help="Run in the background; stop with `down`.")
 def up(
     nodes: int | None,
@@ -84,16 +87,19 @@ def up(
     port: int | None,
     http_port: int | None,
     store: str | None,
-    durability: str | None,
-    partitions: str | None,
     detach: bool,
+    **settings: str | None,
 ) -> NoReturn:
     """Run a cluster of node processes on this machine, until Ctrl-C.
 
     The data stays in --data and is reused by the next run.
     """
-    options = [] if durability is None else ["--durability", durability]
-    options += [] if partitions is None else ["--partitions", partitions]
+    options = [
+        word
+        for key, value in settings.items()
+        if value is not None
+        for word in (SETTINGS[key].flag, value)
+    ]
     # Not a flag: command lines are visible to all users, and the URL may hold a password.
     env = {} if store is None else {"COTERIE_STORE": store}
     lock: layout.DirectoryLock | None = None
@@ -101,14 +107,7 @@ def up(
         plans = _plans(data, nodes, port, http_port)
         with checking():  # once here, before every node fails on an invalid setting
             flags = layout.node_flags(plans, 0, data)
-            NodeConfiguration.from_options(
-                os.environ,
-                **flags,
-                durability=durability,
-                partitions=partitions,
-                store=store,
-                keys="",
-            )
+            NodeConfiguration.from_options(os.environ, **flags, **settings, store=store, keys="")
         data.mkdir(parents=True, exist_ok=True)
         lock = layout.DirectoryLock(data)
         layout.check_ports(plans)
@@ -116,7 +115,8 @@ def up(
             lock.release()
             options += [] if http_port is None else ["--http-port", str(http_port)]
             sys.exit(_detach(data, plans, options, env))
-        sys.exit(_serve(data, plans, options, env))
+        with announcing([plan.endpoint for plan in plans]):
+            sys.exit(_serve(data, plans, options, env))
     except PlanDiffers as error:
         raise WrongUsage(str(error)) from None
     except layout.DirectoryInUse as error:

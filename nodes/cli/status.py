@@ -119,7 +119,7 @@ def status(endpoints: str, as_json: bool) -> NoReturn:
 
             console = Console(highlight=False)
             console.print(to_table(found, console.width))
-            click.echo(summary(found))
+            click.echo(f"\n{summary(found)}")
         else:
             click.echo(to_text(found))
         if ring:

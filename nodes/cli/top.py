@@ -15,10 +15,11 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple, NoReturn
 
 import click
-from rich.console import Console, Group
+from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.text import Text
 
+from ...bus.parsing import describe_bytes
 from ..admin.status import Observer, Status, fitted_table, queue_space, summary, to_table
 from ..monitoring.counters import quantile_s
 from .common import checking, endpoints_option, listed
@@ -28,11 +29,23 @@ PIPE_WIDTH = 160
 """Width when the output is not a terminal."""
 
 RATES = (
-    "NODE", "OPS/S", "TURNS/S", "OPS/TURN", "FRAMES IN/S", "FRAMES OUT/S", "KIB IN/S", "KIB OUT/S",
+    "NODE", "OPS/S", "TURNS/S", "OPS/TURN", "FRAMES IN/S", "FRAMES OUT/S", "IN/S", "OUT/S",
     "DROPPED/S", "CPU",
 )  # fmt: skip
-OPTIONAL_COLUMNS = ("KIB IN/S", "KIB OUT/S", "OPS/TURN", "TURNS/S", "FRAMES IN/S", "FRAMES OUT/S")
+OPTIONAL_COLUMNS = ("OPS/TURN", "TURNS/S", "FRAMES IN/S", "FRAMES OUT/S", "IN/S", "OUT/S")
 PROTOCOLS = ("PROTOCOL", "ANSWERS/S", "P50", "P99", "FAILURES/S", "NOW")
+
+NAMES = {"mesi": "cache", "_users": "user"}
+"""The words of the command line for plugins that have another name."""
+
+GAUGES = {
+    "lock": {"held": "held", "waits": "waiting"},
+    "queue": {"ready": "ready", "leased": "leased", "dead": "dead"},
+    "mesi": {"keys": "stored", "bytes": ""},
+    "session": {"sessions": "open"},
+}
+"""The protocols that always have a row, and the labels of what NOW shows. Others have a row while
+they respond to requests."""
 
 
 class Sample(NamedTuple):
@@ -59,7 +72,7 @@ def node_rates(before: Sample, after: Sample) -> list[list[str]]:
             f"{operations / turns:.1f}" if turns else "-",
             *(_rate(_traffic(new, way) - _traffic(old, way), seconds)
               for way in ("frames_in", "frames_out")),
-            *(_rate((_traffic(new, way) - _traffic(old, way)) / 1024, seconds)
+            *(describe_bytes(round((_traffic(new, way) - _traffic(old, way)) / seconds))
               for way in ("bytes_in", "bytes_out")),
             _rate(sum(new["dropped"].values()) - sum(old["dropped"].values()), seconds),
             f"{100 * (new['cpu_s'] - old['cpu_s']) / seconds:.0f} %",
@@ -88,16 +101,34 @@ def protocol_rates(before: Sample, after: Sample) -> list[list[str]]:
             done = counted["operations"] - (known["operations"] if known else 0)
             operations[plugin] = operations.get(plugin, 0) + done
     now = _now(after.status)
+    usual = [plugin for plugin in GAUGES if responses and plugin in now]
+    others = sorted(p for p in responses if p not in usual and (operations[p] or failures[p]))
     return [
         [
-            plugin,
-            _rate(operations[plugin], seconds),
-            *(_milliseconds(responses[plugin], q) for q in (0.50, 0.99)),
-            _rate(failures[plugin], seconds),
-            " ".join(f"{key} {value}" for key, value in now.get(plugin, {}).items()),
+            NAMES.get(plugin, plugin),
+            _rate(operations.get(plugin, 0), seconds),
+            *(_milliseconds(responses.get(plugin, []), q) for q in (0.50, 0.99)),
+            _rate(failures.get(plugin, 0), seconds),
+            _describe_gauges(plugin, now.get(plugin, {})),
         ]
-        for plugin in sorted(responses)
+        for plugin in (*usual, *others)
     ]
+
+
+def _describe_gauges(plugin: str, gauges: Mapping[str, int]) -> str:
+    labels = GAUGES.get(plugin) or {key: key.replace("_", " ") for key in gauges}
+    return ", ".join(
+        f"{describe_bytes(gauges[key]) if 'bytes' in key else _count(gauges[key])} {label}".strip()
+        for key, label in labels.items()
+        if key in gauges
+    )
+
+
+def _count(count: int) -> str:
+    for unit, size in (("G", 10**9), ("M", 10**6), ("k", 10**3)):
+        if count >= 10 * size:
+            return f"{count // size}{unit}"
+    return str(count)
 
 
 def _pairs(
@@ -119,16 +150,17 @@ def _restarted(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
 
 
 def _now(status: Status) -> Mapping[str, Mapping[str, int]]:
-    """Plugin gauges from the leader; queue gauges are summed over the partition leaders."""
-    found: dict[str, Counter[str]] = {}
+    """Plugin gauges from the leader. Those of queues and caches are summed over the partitions."""
+    totals: dict[str, Counter[str]] = {}
     for name, _, report in status.nodes:
         if report is None:
             continue
-        for plugin in report["process"]["answers"]:
-            if plugin in report and (name == status.leader or plugin == "queue"):
-                counts = {k: value for k, value in report[plugin].items() if type(value) is int}
-                found.setdefault(plugin, Counter()).update(counts)
-    return found
+        for plugin in dict.fromkeys([*GAUGES, *report["process"]["answers"]]):
+            if plugin in report and (name == status.leader or plugin in ("queue", "mesi")):
+                gauges = report[plugin]["homes"] if plugin == "mesi" else report[plugin]
+                counts = {key: value for key, value in gauges.items() if type(value) is int}
+                totals.setdefault(plugin, Counter()).update(counts)
+    return totals
 
 
 def _traffic(process: Mapping[str, Any], way: str) -> int:
@@ -151,18 +183,29 @@ def _milliseconds(buckets: list[int], q: float) -> str:
     return f"{quantile_s(buckets, q) * 1000:.1f} ms" if sum(buckets) else "-"
 
 
-def render(before: Sample, after: Sample, width: int) -> Group:
-    """One screen for a terminal of this width."""
+def render(before: Sample, after: Sample, console: Console, height: int | None = None) -> Group:
+    """One screen. If `height` lines are too few, the last tables are left out."""
     nodes = [list(map(Text, row)) for row in node_rates(before, after)]
     protocols = [list(map(Text, row)) for row in protocol_rates(before, after)]
-    return Group(
-        Text(summary(after.status), style="bold" if after.status.ok else "bold red"),
-        to_table(after.status, width),
-        fitted_table(RATES, nodes, left=["NODE"], optional=OPTIONAL_COLUMNS, width=width),
+    width = console.width
+    sections: dict[str, RenderableType] = {
         # Only NOW has no fixed width, so only it wraps.
-        fitted_table(PROTOCOLS, protocols, left=["PROTOCOL", "NOW"], wrapped="NOW"),
-        *([Text(space)] if (space := queue_space(after.status)) else []),
-    )
+        "protocols": fitted_table(PROTOCOLS, protocols, left=["PROTOCOL", "NOW"], wrapped="NOW"),
+        "rates": fitted_table(RATES, nodes, left=["NODE"], optional=OPTIONAL_COLUMNS, width=width),
+        "nodes": to_table(after.status, width),
+    }
+    if space := queue_space(after.status):
+        sections["queue space"] = Text(space)
+    head = Text(summary(after.status), style="bold" if after.status.ok else "bold red")
+    hidden: list[str] = []
+    while True:
+        parts = [head, *(part for section in sections.values() for part in ("", section))]
+        if hidden:
+            parts.append(Text(f"no room for: {', '.join(hidden)}", style="dim"))
+        screen = Group(*parts)
+        if height is None or len(sections) == 1 or len(console.render_lines(screen)) <= height:
+            return screen
+        hidden.insert(0, sections.popitem()[0])
 
 
 @contextlib.contextmanager
@@ -220,9 +263,9 @@ def _show(console: Console, endpoints: list[str], *, live: bool) -> int:
         _quit_within(None, PERIOD_S)
         after = _sample(observer)
         if not live:
-            console.print(render(before, after, console.width))
+            console.print(render(before, after, console))
             return 0 if after.status.ok else 1
-        first = render(before, after, console.width)
+        first = render(before, after, console, console.height)
         with (
             contextlib.suppress(KeyboardInterrupt),
             Live(first, console=console, screen=True, auto_refresh=False) as view,
@@ -230,5 +273,5 @@ def _show(console: Console, endpoints: list[str], *, live: bool) -> int:
             view.refresh()
             while not _quit_within(descriptor, after.at + PERIOD_S - time.monotonic()):
                 before, after = after, _sample(observer)
-                view.update(render(before, after, console.width), refresh=True)
+                view.update(render(before, after, console, console.height), refresh=True)
     return 0

@@ -102,7 +102,8 @@ class Sources:
         source = self._settings[key].flag
         if value is None and self._environ.get(variable, "").strip():
             source, value = variable, self._environ[variable]
-        elif value is None and self._values.get(key):
+        # An empty value selects the default, but a node must not take another's name that way.
+        elif value is None and key in self._values and (self._values[key] or key == "name"):
             source, value = f"{self.file}: {key}", self._values[key]
         try:
             _check_length(self._settings[key].form, value or "")

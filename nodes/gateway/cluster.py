@@ -96,8 +96,8 @@ class Cluster:
         return self._driver
 
     @property
-    def disk_full(self) -> str | None:
-        return self._driver.disk_full
+    def outage(self) -> str | None:
+        return self._driver.outage
 
     async def close(self) -> None:
         await self._driver.close(CLOSE_S)
@@ -356,7 +356,7 @@ class Acquisition:
                         drop_tracebacks(error)
                 raise Timeout(
                     f"the lock {shared.key.name!r} was not acquired within {timeout_s:g} s; "
-                    + (cluster.disk_full or "GET /lock shows who holds it")
+                    + (cluster.outage or "GET /lock shows who holds it")
                 )
             done, _ = await asyncio.wait([future], timeout=min(left_s, shared.renew_s))
             if not done:

@@ -29,6 +29,8 @@ def live_view(endpoints: Sequence[str]) -> Iterator[Callable[[], None] | None]:
 
         def show() -> None:
             status = observer.sample(wait_s=RESPONSE_WAIT_S, read=False)
-            live.update(Group(to_table(status, console.width), summary(status)), refresh=True)
+            live.update(
+                Group("", to_table(status, console.width), "", summary(status)), refresh=True
+            )
 
         yield show

@@ -19,6 +19,7 @@ BACKGROUND = (
     mesi.NearResponse,
     mesi.CacheList,
     mesi.Inspected,
+    mesi.Ttl,
 )
 """Responses to keepalives and to the dashboard itself, which are not throughput."""
 

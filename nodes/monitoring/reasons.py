@@ -7,6 +7,8 @@ from enum import StrEnum
 
 import msgspec
 
+from ...bus.parsing import describe_bytes
+
 
 class Cause(StrEnum):
     """Stable reason codes. docs/operations.md lists them."""
@@ -195,8 +197,3 @@ def no_room_for_bodies(node: str, missing: Mapping[int, int], lacking: int) -> R
         " --queue-disk-bytes to match; the copy then starts by itself",
         tuple(groups),
     )
-
-
-def describe_bytes(count: int) -> str:
-    power = min(max(count.bit_length() - 1, 0) // 10, 4)
-    return f"{count / 1024**power:.1f} {'KMGT'[power - 1]}iB" if power else f"{count} B"

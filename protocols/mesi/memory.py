@@ -16,6 +16,11 @@ STEP_BYTES = 2 << 20
 """Evicted at once. It exceeds the largest row, so eviction keeps up with writes."""
 
 
+def volatile_room(limit: int, durable: int) -> int:
+    """The bytes that volatile values may take on a node with this limit (0: none)."""
+    return max(0, limit - durable) if limit else VOLATILE_BYTES
+
+
 class Memory:
     """Durable values may take up to `limit` (0: no limit), and volatile ones get the rest."""
 
@@ -50,8 +55,7 @@ class Memory:
         return self.durable + self.proposed + more <= self.limit
 
     def excess(self) -> int:
-        room = max(0, self.limit - self.durable) if self.limit else VOLATILE_BYTES
-        return self.volatile - room
+        return self.volatile - volatile_room(self.limit, self.durable)
 
     def evict(self) -> None:
         """Shrink the largest volatile cache of the fullest home, least recently used first."""

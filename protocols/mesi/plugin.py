@@ -535,4 +535,5 @@ class MesiPlugin:
             {"reads": self._home_reads.count, **self.handovers.counts},
             self.memory,
             self._retired,
+            self._reads.with_value + self._home_reads.count - self._home_reads.absent,
         )

@@ -100,6 +100,8 @@ class CacherReads:
     """Registers with the cacher as (request, position) or (`PendingReadMany`, index)."""
 
     def __init__(self, cacher: Cacher, lru: LruCache, replies: Replies) -> None:
+        self.with_value = 0
+        """The keys read that had a value."""
         self._cacher = cacher
         self._lru = lru
         self._replies = replies
@@ -109,6 +111,7 @@ class CacherReads:
         name = (read.cache, read.key)
         line = self._lru.hit_bounded(name) if read.bounded else self._lru.hit(name)
         if line is not None:
+            self.with_value += line.version != 0
             return Entry(line.version, line.value or b"", line.state)
         failure = validate(read)
         if failure is not None:
@@ -139,6 +142,7 @@ class CacherReads:
                 if line is None:
                     missed.append(place)
                     continue
+                self.with_value += line.version != 0
                 entry = Entry(line.version, line.value or b"", line.state)
             size += len(entry.value)
             entries[place] = entry if size <= ENTRIES_BYTES else None
@@ -164,6 +168,7 @@ class CacherReads:
                     many.missing += 1
                     self._cacher.read(name, (many, place), now, bounded=read.bounded)
                 else:
+                    self.with_value += line.version != 0
                     many.put(place, Entry(line.version, line.value or b"", line.state))
         return None
 
@@ -173,6 +178,7 @@ class CacherReads:
         while cacher.completed:
             completed, cacher.completed = cacher.completed, []
             for (request, place), result in completed:
+                self.with_value += type(result) is Entry and result.version != 0
                 if type(request) is PendingReadMany:
                     self._respond_one(request, place, result, now)
                 else:
@@ -197,6 +203,8 @@ class HomeReads:
 
     def __init__(self, port: Port, homes: Mapping[GroupId, Home], fallback: CacherReads) -> None:
         self.count = 0
+        self.absent = 0
+        """How many of those keys had no value."""
         self.frame_bytes = 0
         self._port = port
         self._homes = homes
@@ -217,8 +225,10 @@ class HomeReads:
         if self._clock >= self._renew_at:
             self._renew()
         entry = home.read_now(get.cache, get.key, self._clock)
-        if entry is None or not (entry.version or _is_valid(get.cache, get.key)):
-            return self._fallback.read(request, position, get, self._port.now())
+        if entry is None or not entry.version:
+            if entry is None or not _is_valid(get.cache, get.key):
+                return self._fallback.read(request, position, get, self._port.now())
+            self.absent += 1
         self.count += 1
         self.frame_bytes += len(entry.value)
         return entry
@@ -237,10 +247,12 @@ class HomeReads:
             if group not in homes:
                 return _NOT_HOME
             entry = homes[group].read_now(cache, key, clock)
-            if entry is not None and (entry.version or _is_valid(cache, key)):
+            if entry is not None and entry.version:
                 size += len(entry.value)
                 if size > ENTRIES_BYTES:
                     break
+            elif entry is not None and _is_valid(cache, key):
+                self.absent += 1
             else:
                 entry = None
                 unread += 1

@@ -31,10 +31,12 @@ def summary(
     counts: dict[str, int],
     memory: Memory,
     retired: dict[str, int],
+    reads_with_value: int,
 ) -> dict[str, Any]:
     """Report this node's cacher and the totals of its homes, which include `counts`."""
     held = cacher.status()
     held["hits"] += counts["reads"]  # also served from memory, with no fetch
+    held["reads_with_value"] = reads_with_value
     reads = held["hits"] + sum(held["misses"].values())
     waits = sorted(wait for home in homes for wait in home.writes.latencies)
     statuses = [home.status() for home in homes]

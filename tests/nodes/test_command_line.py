@@ -10,7 +10,7 @@ import click
 import pytest
 
 import coterie
-from coterie.__main__ import COMMANDS, EX_USAGE, cli, main
+from coterie.__main__ import COMMANDS, EX_USAGE, SECTIONS, cli, main
 
 
 def exit_code(*arguments: str) -> int | str | None:
@@ -98,3 +98,24 @@ def test_a_reader_that_left_ends_the_command_quietly() -> None:
     )
     assert run.stderr == ""
     assert int(run.stdout) in (0, 1)
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [("stauts", "status"), ("Queues", "queue"), ("stop", "down"), ("help", "--help")],
+)
+def test_a_typo_gets_a_suggestion(
+    typed: str, meant: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert exit_code(typed) == EX_USAGE
+    assert f"No such command {typed!r}. Did you mean {meant!r}" in capsys.readouterr().err
+
+
+def test_help_lists_each_command_once_under_its_heading(capsys: pytest.CaptureFixture[str]) -> None:
+    assert exit_code("--help") == 0
+    text = capsys.readouterr().out
+    listed = []
+    for title in SECTIONS:
+        lines = text.partition(f"{title}:\n")[2].partition("\n\n")[0].splitlines()
+        listed += [line.split()[0] for line in lines]
+    assert listed == list(COMMANDS)

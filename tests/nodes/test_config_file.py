@@ -82,6 +82,7 @@ WRONG = {
     "forward slashes": b'data = "a\\temp"',
     "not a directory": b'data = "coterie.toml/x"',
     "string or a number": b"name = ['a']",
+    "coterie.toml: name: '': a name is": b'name = ""',
     "combined": b"join = 'localhost:1'\npeers = 'a=localhost:2'",
     "no settings": b"",
     "truncated": gzip.compress(TEXT.encode())[:-9],
@@ -120,3 +121,7 @@ def test_the_limits_admit_the_largest_cluster_and_ignore_strings_and_comments(ch
 def test_the_length_limit_also_holds_for_variables(check):
     done = check(TEXT.encode(), COTERIE_BIND="1" * 5000)
     assert done.exit_code == 64 and "COTERIE_BIND: is longer than" in done.stderr
+
+
+def test_a_flag_fills_in_an_empty_name(check):
+    assert check(b'name = ""', "--name", "a").exit_code == 0

@@ -47,9 +47,9 @@ def responses(fast: int, slow: int = 0, failures: int = 0) -> dict[str, Any]:
 def test_a_row_shows_lag_latency_memory_and_settings() -> None:
     status = Status([node("a", role="leader", applied=12), node("b", applied=9)], "a", True)
     first, second = (dict(zip(COLUMNS, row, strict=True)) for row in rows(status))
-    assert (first["ROLE"], first["TERM"], first["LED"]) == ("leader", "3", "1/2")
+    assert (first["ROLE"], first["TERM"], first["LED"]) == ("leader", "3", "0/1")
     assert (first["LOG"], first["APPLIED"], first["LAG"]) == ("17", "17", "0")
-    assert (second["LED"], second["APPLIED"], second["LAG"]) == ("0/2", "14", "3")
+    assert (second["LED"], second["APPLIED"], second["LAG"]) == ("0/1", "14", "3")
     assert (first["FSYNC P99"], first["MEMORY"]) == ("1.2 ms", "3.0 MiB")
     assert (first["DURABILITY"], first["INSECURE"]) == ("fsync", "no")
     assert first["VERSION"] == "0.2.0"
@@ -89,6 +89,10 @@ def shown(thing: Any, width: int = 200) -> str:
     return file.getvalue()
 
 
+def screen(before: Sample, after: Sample, width: int = 200, height: int | None = None) -> str:
+    return shown(render(before, after, Console(width=width), height), width)
+
+
 def test_node_names_are_not_parsed_as_markup() -> None:
     name, endpoint, report = node("[red]a[/red]", insecure=True)
     text = shown(to_table(Status([(name, endpoint, report)], "", False), 200))
@@ -100,7 +104,7 @@ def test_node_names_are_not_parsed_as_markup() -> None:
 def test_a_narrow_terminal_has_fewer_columns_and_all_of_each(width: int) -> None:
     nodes = [node(f"node{number}", role="leader") for number in range(3)]
     sample = Sample(1.0, Status(nodes, "node1", True))
-    text = shown(render(sample, sample._replace(at=2.0), width), width)
+    text = screen(sample, sample._replace(at=2.0), width)
     assert "\u2026" not in text and "tcp://node2:7001" in text and "INSECURE" in text
     assert ("DURABILITY" in text) == (width > 80), "what is left out is no more than must be"
 
@@ -114,12 +118,12 @@ def test_rates_are_differences_over_time() -> None:
     )  # fmt: skip
     after = Sample(12.0, Status([later], "a", True))
     assert node_rates(before, after) == [
-        ["a", "100", "10", "10.0", "20", "10", "2", "1", "3", "50 %"]
+        ["a", "100", "10", "10.0", "20", "10", "2.0 KiB", "1.0 KiB", "3", "50 %"]
     ]
     ((plugin, rate, p50, p99, failures, now),) = protocol_rates(before, after)
-    assert (plugin, rate, failures, now) == ("lock", "100", "2", "held 4 waits 1")
+    assert (plugin, rate, failures, now) == ("lock", "100", "2", "4 held, 1 waiting")
     assert (p50, p99) == ("0.1 ms", "0.1 ms")
-    assert "a leads" in shown(render(before, after, 200))
+    assert "a leads" in screen(before, after)
 
 
 @pytest.mark.parametrize("then", [("a", "tcp://a:7001", None), node("a", pid=6)])
@@ -138,10 +142,32 @@ def test_a_node_without_turns_or_responses_shows_none() -> None:
     assert (rate, p50) == ("0", "-")
 
 
-def test_a_protocol_that_counts_much_keeps_its_name() -> None:
-    name, endpoint, report = node("a", role="leader", answers=responses(5))
-    assert report is not None
-    report["lock"] = {f"counted_{number}": number for number in range(40)}
-    sample = Sample(1.0, Status([(name, endpoint, report)], "a", True))
-    text = shown(render(sample, sample._replace(at=2.0), 200))
-    assert "PROTOCOL" in text and "counted_39 39" in text
+def test_a_plugin_that_counts_much_keeps_its_name() -> None:
+    def sample(at: float, count: int) -> Sample:
+        one = node("a", role="leader", answers={"tallies": responses(count)["lock"]})
+        assert one[2] is not None
+        one[2]["tallies"] = {f"counted_{number}": number for number in range(40)}
+        return Sample(at, Status([one], "a", True))
+
+    text = " ".join(screen(sample(1.0, 5), sample(2.0, 6)).split())
+    assert "PROTOCOL" in text and "tallies" in text and "39 counted 39" in text
+
+
+@pytest.mark.parametrize("count", [1, 3, 5, 15])
+def test_top_fits_80_by_24_in_plain_words(count: int) -> None:
+    idle = responses(5)["lock"]
+    answers = dict.fromkeys(("_users", "lock", "mesi", "placement", "queue", "session"), idle)
+    nodes = [node(f"node{number}", role="leader", answers=answers) for number in range(count)]
+    for _, _, report in nodes:
+        assert report is not None
+        report["session"] = {"sessions": 2}
+        report["mesi"] = {"homes": {"keys": 12_345_678 // count, "bytes": (3 << 30) // count}}
+        report["queue"] = {"count": 1, "ready": 1, "leased": 0, "dead": 0}
+        report["queue"] |= {"disk_bytes": 0, "disk_bytes_max": 236_597_587_968}
+    sample = Sample(1.0, Status(nodes, "node0", True))
+    text = screen(sample, sample._replace(at=2.0), 80, 24)
+    assert len(text.splitlines()) <= 24
+    assert f"{count} ready, 0 leased, 0 dead" in text and "12M stored, 3.0 GiB" in text
+    assert not any(word in text for word in ("_users", "mesi", "236597587968", "\u2026"))
+    assert ("OPS/S" in text) == ("ENDPOINT" in text) == (count < 15)
+    assert ("no room for: rates, nodes" in text) == (count == 15)

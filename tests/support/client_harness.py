@@ -248,6 +248,7 @@ class FakeDriver:
         self.leader: str | None = None
         self.mutex = threading.RLock()
         self.disk_full = None
+        self.outage = None
         self.driver = self
         self._loop = None
         self._states: dict[object, Any] = {}

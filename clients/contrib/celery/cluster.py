@@ -54,11 +54,13 @@ class Cluster:
         self.stopwatch = Stopwatch(self.cache("topology"))
 
     def queue(self, name: str) -> Queue:
-        return self.client.queue(
+        queue = self.client.queue(
             stored_name(name, self.prefix),
             visibility=self.lease,
             max_deliveries=self._max_deliveries or MAX_DELIVERIES,
         )
+        queue._check_settings(())  # `configure` applies the URL, and an operator may override it
+        return queue
 
     def configure(self, queue: Queue) -> None:
         """Apply the URL to a queue that may exist. An operator's limit outranks the default."""

@@ -28,6 +28,7 @@ from ..operations import (
     withdrawal,
 )
 from ..outbox import Outbox
+from ..policy import LONG_AGO
 from ..records import CANCELLING, DONE, IS_QUERY, SENT, UNSENT, WAITING, Call, Session
 from .cancellations import PendingCancellations
 
@@ -65,6 +66,8 @@ class ControlCalls:
         """For the driver: calls whose `queued` future is due."""
         self.losses: list[Session] = []
         """For the driver: sessions that were lost, or that lost a grant."""
+        self.unanswered_at = LONG_AGO
+        """When a wait last timed out without a word from the leader."""
         self._outbox = outbox
         self._completions = completions
         self._abandoned = abandoned
@@ -278,6 +281,7 @@ class ControlCalls:
         if owned and call.state == UNSENT and self._cancellations.blocks(call):
             deadlines.set(call, now + CANCEL_GRACE_S)
         elif call.state == UNSENT or (call.state == CANCELLING and not owned):
+            self.unanswered_at = now
             self.cancel(call, now)
             self._completions.complete(call, Timeout("not granted in time"))
         elif call.state != SENT or not deadlines.allow_grace(call, now):

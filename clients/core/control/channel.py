@@ -39,6 +39,9 @@ OnLeaders: TypeAlias = Callable[[str, Sequence[tuple[int, int, int]], int, float
 
 ABANDONED_MAX = 1_024
 
+SILENT_S = 1.0
+"""A client that searches for the leader hears from a live node several times within this time."""
+
 
 class ControlChannel:
     """Owns the keepalive timer and judges whether the leader is responsive.
@@ -98,6 +101,17 @@ class ControlChannel:
                 self._sessions.open(now)
         if self._tick_at == NEVER and calls.needs_leader():
             self._tick_at = now + KEEPALIVE_S
+
+    def outage(self, now: float) -> str | None:
+        """The error text if the leader did not respond to a wait that timed out. Thread-safe."""
+        if disk_full := self._nodes.disk_full(now):
+            return disk_full
+        is_silent = self._suspected or self._last_contact_at < self._calls.unanswered_at
+        if self._nodes.leader is not None and not is_silent:
+            return None
+        responded_at = max(list(self._nodes.responded_at.values()), default=LONG_AGO)
+        who = "node" if responded_at < now - SILENT_S else "leader"
+        return f"no {who} responds; try 'coterie status'"
 
     # Responses and notifications
 

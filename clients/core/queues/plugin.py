@@ -6,7 +6,7 @@ what to do; `flush` does it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from ....protocols.plugin import GroupId, Notification, Query, Result
 from ....protocols.queue.messages import (
@@ -49,6 +49,7 @@ from .records import (
     is_denied,
 )
 from .registry import QueueRegistry
+from .settings_check import SettingsCheck, is_unchecked
 from .settlements import Settlements
 from .starts import Start, prepare_start
 from .streams import Streams
@@ -60,8 +61,9 @@ class QueueClientPlugin:
 
     plugin = PLUGIN
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Core, warn: Callable[[str], None] = lambda text: None) -> None:
         self._registry = registry = QueueRegistry(core)
+        self._settings_check = SettingsCheck(registry, warn)
         self._waits = QueueWaits(registry)
         self._puts = Puts(registry, self._waits)
         self._automatic = automatic = AutomaticSettlements(registry)
@@ -87,6 +89,7 @@ class QueueClientPlugin:
                 self._receivers.on_started(request.stream, request.lease, now)
             return
         request.queue = self._registry.queue(request.key)
+        self._settings_check.on_request(request, now)
         try:
             self._dispatch(request, request.queue, now)
         except Busy:
@@ -103,6 +106,8 @@ class QueueClientPlugin:
         if queue.unsent_puts or queue.blocked or queue.settlements or queue.automatic:
             return None
         if type(request) is PutRequest and request.rows:
+            if is_unchecked(queue, request.defaults):
+                return None
             return Put(queue.name, request.rows, request.atomic)
         if type(request) is SettleRequest and request.lease and request.lease.queue is queue:
             # The extension schedule must learn of an extend.

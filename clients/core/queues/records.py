@@ -9,11 +9,20 @@ import msgspec
 
 from ....protocols.errors import Code
 from ....protocols.plugin import Failure, GroupId, Message
-from ....protocols.queue.messages import Declare, Delivery, QueueSettings, Row, Settlement
+from ....protocols.queue.messages import (
+    BLOCK,
+    DROP_OLDEST,
+    Declare,
+    Delivery,
+    QueueSettings,
+    Row,
+    Settlement,
+)
 from ..policy import LONG_AGO, NEVER
 from ..records import Call
 
 PLUGIN = "queue"
+ON_FULL = {BLOCK: "block", DROP_OLDEST: "drop_oldest"}
 
 SILENT_S = 2.0
 """A leader recalls a stream's prefetched messages after 3 s without a keepalive."""
@@ -24,6 +33,7 @@ class QueueState(msgspec.Struct, eq=False):
 
     - `group`: its partition; 0 while unknown.
     - `settings`: as last reported. `settings_stale`: they may have changed since `refreshed_at`.
+    - `checked_settings`: those that programs gave. `unchecked_settings`: some await `Declared`.
     - `declared`: a `Declare` succeeded or is in flight (`declaring`), ahead of other requests.
     - `unsent_puts`, `settlements`: callers' requests to send at the end of the turn.
     - `automatic`: unsent settlements that no caller waits for, by (token, verb).
@@ -38,6 +48,8 @@ class QueueState(msgspec.Struct, eq=False):
     name: str
     group: GroupId = 0
     settings: QueueSettings | None = None
+    checked_settings: list[FullSettings] = []
+    unchecked_settings: list[FullSettings] = []
     declared: bool = False
     declaring: bool = False
     declare_error: Any = None
@@ -70,15 +82,32 @@ DEFAULT_SETTINGS = QueueSettings()
 
 
 class FullSettings(QueueSettings, frozen=True):
-    """Adds the setting that requests carry beside their `QueueSettings`. Never sent as it is."""
+    """Adds the setting that requests carry beside their `QueueSettings`. Never sent as it is.
+
+    `given` names the arguments of `Client.queue` that the program passed.
+    """
 
     dead_retention_us: int = 0
+    given: tuple[str, ...] = ()
+
+
+def settings_dict(settings: QueueSettings, dead_retention_us: int = 0) -> dict[str, Any]:
+    """Convert settings to the keyword arguments of `Client.queue`."""
+    return {
+        "visibility": settings.visibility_us / 1e6,
+        "max_deliveries": settings.max_deliveries,
+        "max_length": settings.max_length or None,
+        "max_bytes": settings.max_bytes or None,
+        "on_full": ON_FULL.get(settings.on_full, "reject"),
+        "dead_retention": dead_retention_us / 1e6 or None,
+    }
 
 
 def declaration(name: str, settings: QueueSettings) -> Declare:
     """Convert either kind of settings to their wire form."""
     fields = msgspec.structs.asdict(settings)
     retention_us = fields.pop("dead_retention_us", 0)
+    fields.pop("given", None)
     return Declare(name, QueueSettings(**fields), retention_us)
 
 

@@ -25,6 +25,7 @@ class QueueRegistry:
     def __init__(self, core: Core) -> None:
         self.core = core
         self.queues: dict[str, QueueState] = {}
+        self.on_declared: Callable[[QueueState, Declared], None] = lambda queue, declared: None
         self._declared: list[QueueState] = []
         self.deadlines = Deadlines(prune_above=DEADLINES_MIN)
 
@@ -84,6 +85,7 @@ class QueueRegistry:
         queue.declaring = False
         if type(result) is Declared:
             queue.settings, queue.declare_error = result.settings, None
+            self.on_declared(queue, result)
         elif type(result) is Indeterminate:
             # Declaring is idempotent, and waiting callers outlast an outage: try again.
             queue.declared, queue.declare_error = False, None

@@ -1,7 +1,8 @@
-"""Lists caches, and shows who holds a key. Neither reads a value, so no line changes state."""
+"""Lists caches, and shows who holds a key. Watching a key changes no line's state."""
 
 from __future__ import annotations
 
+import asyncio
 from itertools import zip_longest
 from typing import Literal
 
@@ -11,13 +12,17 @@ from ....clients.cache.requests import partitions
 from ....clients.cache.settings import CacheInfo, list_caches
 from ....clients.cache.stats import query_nodes
 from ....clients.core.core import Call
-from ....clients.errors import expect
-from ....protocols.mesi.messages import READS_MAX, Inspect, Inspected
+from ....clients.errors import CoterieError, expect
+from ....protocols.mesi.messages import READS_MAX, GetTtl, Inspect, Inspected, Ttl
 from ....protocols.users.rules import CACHE, Rights
 from ..cluster import Cluster
 from .listing import Listing, Shared, select
 from .locks import LocalReplica
+from .previews import PREVIEW_BYTES, preview
 from .queries import Named, view
+
+TTL_WAIT_S = 1.0
+"""A key's holders must show even while its store is down."""
 
 
 class CacheListing(Listing):
@@ -26,6 +31,7 @@ class CacheListing(Listing):
 
 class KeyQuery(Named):
     key: str
+    value: bool = False
 
 
 class CacheRow(msgspec.Struct):
@@ -54,12 +60,28 @@ class LineHolder(msgspec.Struct):
     version: int | None = None
 
 
+class ValuePreview(msgspec.Struct):
+    """The start of a value. `text` is base64 if it is `binary`."""
+
+    text: str
+    binary: bool
+    size: int
+    truncated: bool
+
+
 class LineStates(msgspec.Struct):
-    """`writing`: a write waits for holders to drop their copies."""
+    """`writing`: a write waits for holders to drop their copies.
+
+    `exists` is None if it is unknown, as while a write-back cache owns the key. `ttl` is in
+    seconds, and None for a key that does not expire.
+    """
 
     home: str
     writing: bool
     holders: list[LineHolder]
+    exists: bool | None = None
+    ttl: float | None = None
+    value: ValuePreview | None = None
 
 
 async def read_caches(cluster: Cluster) -> tuple[dict[str, CacheInfo], int]:
@@ -89,7 +111,7 @@ class CacheViews:
 
     @view("GET /api/cache/line")
     async def line(self, query: KeyQuery, rights: Rights) -> LineStates:
-        """A key's MESI state at each holder."""
+        """A key's existence and TTL, and its MESI state at each holder. `value` also reads it."""
         driver, inspect = self._cluster.driver, Inspect(query.name, query.key)
         call = Call("mesi", inspect, key=f"{query.name}/{query.key}")
         home = expect(await driver.request(call), Inspected)
@@ -103,4 +125,22 @@ class CacheViews:
             if holder.isdigit():  # a client id
                 name = sessions.name_of(sessions.by_client.get(int(holder), 0))
                 holders.append(LineHolder(name or f"client {int(holder):x}", "client", state))
-        return LineStates(home.node, home.writing, holders)
+        line = LineStates(home.node, home.writing, holders)
+        # Reading an owned line would take it from its owner.
+        if query.key and "M" not in home.states and (stored := await self._read_ttl(query)):
+            line.exists = stored.version != 0
+            line.ttl = stored.ttl_us / 1e6 if line.exists and stored.ttl_us >= 0 else None
+        if query.value:
+            value = await self._cluster.cache(query.name).get(query.key)
+            if value is not None:
+                size = len(value)
+                line.value = ValuePreview(*preview(value), size, truncated=size > PREVIEW_BYTES)
+        return line
+
+    async def _read_ttl(self, query: KeyQuery) -> Ttl | None:
+        call = Call("mesi", GetTtl(query.name, query.key), key=f"{query.name}/{query.key}")
+        try:
+            request = self._cluster.driver.request(call, True)
+            return expect(await asyncio.wait_for(request, TTL_WAIT_S), Ttl)
+        except (CoterieError, TimeoutError):  # also below cluster version 3
+            return None

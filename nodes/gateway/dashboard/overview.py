@@ -13,6 +13,7 @@ import msgspec
 
 from ....bus.keys import KeyPath
 from ....clients.errors import PermissionDenied
+from ....protocols.mesi.memory import volatile_room
 from ....protocols.users.rules import Rights
 from ...admin.diagnosis import Report
 from ...admin.status import PATIENCE_S, SETTLE_S, Observer, Status, commit_indexes, lag
@@ -31,7 +32,12 @@ IDLE_S = 15.0
 
 
 class NodeCache(msgspec.Struct):
-    """All caches at one node, since it started. `limit_bytes` is 0 without a limit."""
+    """All caches at one node, since it started.
+
+    `hits` and `misses` are the reads without and with a fetch. `reads_with_value` found their key;
+    older nodes do not count them. `limit_bytes` bounds all values. If it is 0, only the volatile
+    ones are bounded, by `volatile_limit_bytes`.
+    """
 
     hits: int
     misses: int
@@ -39,6 +45,9 @@ class NodeCache(msgspec.Struct):
     limit_bytes: int
     evictions: int
     store: StoreHealth | None
+    reads_with_value: int | None = None
+    volatile_bytes: int = 0
+    volatile_limit_bytes: int = 0
 
 
 class NodeQueues(msgspec.Struct):
@@ -52,7 +61,8 @@ class NodeQueues(msgspec.Struct):
 
 
 class NodeRow(msgspec.Struct):
-    """`role` is that in group 0, or "unreachable". `lag` is in log entries."""
+    """`role` is that in group 0, or "unreachable". Such a node is `slow` if it accepts
+    connections. `lag` is in log entries."""
 
     name: str
     endpoint: str
@@ -64,6 +74,7 @@ class NodeRow(msgspec.Struct):
     version: str | None = None
     cache: NodeCache | None = None
     queues: NodeQueues | None = None
+    slow: bool = False
 
 
 class PartitionRow(msgspec.Struct):
@@ -190,7 +201,7 @@ class Overview:
             "unavailable" if not status.available else "degraded" if degraded else "healthy",
             status.diagnosis.tolerates,
             problems,
-            [_node(*node, commits) for node in status.nodes],
+            [_node(*node, commits, status.slow) for node in status.nodes],
             [_partition(number, reports) for number in range(1, count + 1)],
             _totals(list(reports.values()), count),
             self._history(reports),
@@ -245,18 +256,23 @@ def _totals(reports: list[Report], partitions: int) -> dict[str, int]:
     return totals
 
 
-def _node(name: str, endpoint: str, report: Report | None, commits: dict[str, int]) -> NodeRow:
+def _node(
+    name: str, endpoint: str, report: Report | None, commits: dict[str, int], slow: frozenset[str]
+) -> NodeRow:
     if report is None:
-        return NodeRow(name, endpoint)
+        return NodeRow(name, endpoint, slow=endpoint in slow)
     process, cacher, cache = report["process"], report["mesi"]["cacher"], None
     if memory := report["mesi"].get("memory"):  # the first release does not report it
         cache = NodeCache(
-            cacher["hits"],
-            sum(cacher["misses"].values()),
-            memory["durable_bytes"] + memory["volatile_bytes"],
-            memory["limit_bytes"],
-            memory["evictions"],
-            msgspec.convert(process.get("store"), StoreHealth | None),
+            hits=cacher["hits"],
+            misses=sum(cacher["misses"].values()),
+            memory_bytes=memory["durable_bytes"] + memory["volatile_bytes"],
+            limit_bytes=memory["limit_bytes"],
+            evictions=memory["evictions"],
+            store=msgspec.convert(process.get("store"), StoreHealth | None),
+            reads_with_value=cacher.get("reads_with_value"),
+            volatile_bytes=memory["volatile_bytes"],
+            volatile_limit_bytes=volatile_room(memory["limit_bytes"], memory["durable_bytes"]),
         )
     return NodeRow(
         name,

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import base64
-import codecs
 from collections.abc import Callable
 from time import monotonic
 from typing import Annotated, Literal, NamedTuple
@@ -23,12 +21,12 @@ from ..errors import HttpError
 from ..locks import operation_number
 from ..queues import QueueStats as QueueStatsBody
 from .listing import Listing, Shared, select
+from .previews import preview
 from .queries import Affected, Limit, Named, view
 
 PARTITION_S = 2.0
 RATE_WINDOW_MAX_S = 60.0
 PEEK_MAX = 1_000
-PREVIEW_BYTES = 2_048
 RATES = {"put_rate": "put", "ack_rate": "acked"}
 
 
@@ -225,11 +223,8 @@ class QueueViews:
 
 
 def _message(message: PeekedMessage) -> MessageRow:
-    start, size = message.body[:PREVIEW_BYTES], len(message.body)
-    try:  # the preview may end inside a character
-        body, binary = codecs.utf_8_decode(start, "strict", size == len(start))[0], False
-    except UnicodeDecodeError:
-        body, binary = base64.b64encode(start).decode(), True
+    body, binary = preview(message.body)
+    size = len(message.body)
     return MessageRow(
         message.id, body, binary, size, message.headers, message.deliveries, message.enqueued_at,
         message.reason,

@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+from click.testing import CliRunner
+
 import coterie as package
+from coterie.__main__ import cli
+from coterie.clients.cache.requests import request_all
+from coterie.clients.core.reads import ReadRequest
+from coterie.protocols.mesi.messages import Read, ReadMany
 
 from support.processes import clean_environment, coterie, until
 
@@ -80,3 +88,55 @@ def test_a_trace_shows_what_happens_to_a_line(
             until(held_near, "the near line, and all nodes")
         finally:
             process.kill()
+
+
+def test_caches_and_keys_are_listed_and_cleared(cluster, client, name):
+    def cache(*arguments):
+        result = CliRunner().invoke(cli, ["cache", *arguments, "--endpoints", cluster.endpoints[0]])
+        assert result.exit_code == 0, result.output
+        return result
+
+    keys = ["a/1", "a/2", "b\u202e"]
+    client.cache(name, durable=False, max_bytes=1 << 20).set_many(dict.fromkeys(keys, b"x"))
+    (row,) = [line for line in cache("ls").stdout.splitlines() if line.startswith(name)]
+    assert row.split()[-7:-5] == ["volatile", "3"] and "1.0 MiB" in row
+    (info,) = [one for one in json.loads(cache("ls", "--json").stdout) if one["name"] == name]
+    assert (info["keys"], info["durable"]) == (3, False)
+    assert sorted(cache("keys", name).stdout.splitlines()) == ["a/1", "a/2", r"b\u202e"]
+    assert sorted(cache("keys", name, "a/").stdout.split()) == ["a/1", "a/2"]
+    assert sorted(map(json.loads, cache("keys", name, "--json").stdout.splitlines())) == keys
+    assert cache("clear", name).output == "3\n"
+    for command in ("keys", "clear", "stats"):
+        assert "has no keys; 'coterie cache ls'" in cache(command, name).stderr
+
+
+@pytest.mark.parametrize("through_node_cache", [False, True])
+def test_reads_with_a_value_are_counted(cluster, client, name, through_node_cache):
+    cache = client.cache(name)
+    cache.set("present", b"")
+
+    def counts():
+        nodes = until(lambda: len(nodes := cache.stats()["nodes"]) == 3 and nodes, "all respond")
+        cachers = [node["cacher"] for node in nodes.values()]
+        reads = sum(one["hits"] + sum(one["misses"].values()) for one in cachers)
+        return reads, sum(one["reads_with_value"] for one in cachers)
+
+    async def read_through_node_cache():
+        async with package.AsyncClient(cluster.endpoints) as reader:
+            await reader.cache(name).size()  # finds the nodes
+            for read in (
+                Read(name, "present"),
+                Read(name, "no"),
+                ReadMany(name, ("present", "no")),
+            ):
+                await request_all(reader._driver, [ReadRequest(operation=read)])
+
+    reads_before, with_value_before = counts()
+    for _ in range(3):
+        if through_node_cache:
+            asyncio.run(read_through_node_cache())
+        else:
+            assert (cache.get("present"), cache.get("no")) == (b"", None)
+            assert cache.get_many(["present", "no"]) == {"present": b""}
+    reads, with_value = counts()
+    assert (reads - reads_before, with_value - with_value_before) == (12, 6)

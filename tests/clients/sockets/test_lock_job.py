@@ -21,7 +21,7 @@ del os.waitid  # as on macOS
 print(f"wrapper={os.getpid()};", flush=True)
 guard = Guard(["sh", "job.sh"])
 with guard.signals():
-    sys.exit(guard.run(1, lambda lose: signal.signal(signal.SIGALRM, lambda *_: lose())))
+    sys.exit(guard.run("job", 1, lambda lose: signal.signal(signal.SIGALRM, lambda *_: lose())))
 """
 
 WITHOUT_PROC = """

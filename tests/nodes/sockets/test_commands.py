@@ -19,7 +19,7 @@ from coterie.protocols.session.messages import Locate, Located
 
 from support.healing import recorded
 from support.ports import free_base
-from support.processes import coterie, processes_of, running, until
+from support.processes import clean_environment, command_line, coterie, processes_of, running, until
 
 pytestmark = pytest.mark.slow
 
@@ -348,7 +348,7 @@ def test_a_wrong_variable_is_64_and_names_it(tmp_path: Path) -> None:
 def test_status_exits_1_when_no_node_responds(tmp_path: Path) -> None:
     done = coterie("status", "--endpoints", f"tcp://127.0.0.1:{free_base()}", cwd=tmp_path)
     assert done.returncode == 1
-    assert "no quorum: 0 of 1 nodes answer" in done.stdout
+    assert "no contact: 0 of 1 nodes answer" in done.stdout
 
 
 def test_single_node_runs_until_sigterm(tmp_path: Path) -> None:
@@ -358,3 +358,33 @@ def test_single_node_runs_until_sigterm(tmp_path: Path) -> None:
         process.send_signal(signal.SIGTERM)
         assert process.wait(20) == 0
     assert (tmp_path / "coterie-data" / "node1" / "node.json").exists()
+
+
+def test_commands_without_endpoints_outlive_node1(tmp_path: Path) -> None:
+    port = free_base()
+    default = "import coterie.clients.default_endpoints as d\n"
+    default += f"d.DEFAULT_ENDPOINT = 'tcp://127.0.0.1:{port}'"
+    up = command_line("up", "--port", port, "--election-timeout", "200-400", changes=default)
+
+    def run(*arguments: object) -> subprocess.CompletedProcess[str]:
+        return coterie(*arguments, cwd=tmp_path, changes=default, TMPDIR=str(tmp_path))
+
+    environment = clean_environment(TMPDIR=str(tmp_path))
+    with (
+        open(tmp_path / "output", "w", encoding="utf-8") as log,
+        subprocess.Popen(up, cwd=tmp_path, env=environment, stdout=log, stderr=log) as process,
+    ):
+        try:
+            serves(tmp_path, process)
+            assert run("kill", "node1").returncode == 0
+            until(lambda: "leads; 2 of 3 nodes answer" in run("status").stdout, "status")
+            assert run("cache", "set", "prices", "apple", "1").returncode == 0
+        finally:
+            process.terminate()
+    assert not list(tmp_path.glob("coterie-up-*"))
+
+
+def test_a_lock_without_a_command_says_that_it_holds(tmp_path: Path, cluster: Any) -> None:
+    with running("lock", "ls", cwd=tmp_path, COTERIE_ENDPOINTS=cluster.endpoints[0]):
+        until(lambda: "holding the lock 'ls' until Ctrl-C" in output(tmp_path), "the note")
+    assert "did you mean 'coterie locks ls'?" in output(tmp_path)

@@ -1,5 +1,6 @@
 """The dashboard in Chromium, and its routes, on a real cluster with users."""
 
+import re
 from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlencode
 
@@ -184,6 +185,48 @@ def test_the_state_of_a_key_is_live(page, visit, client, cluster):
         page.wait(lambda: all(c["apple"] for c in copies) and page.text().count("Shared") == 2, "S")
 
 
+def test_a_key_shows_its_existence_ttl_and_value(page, visit, client):
+    cache = client.cache("sessions")
+    visit("cache", name="sessions", key="ada")
+    page.shows("Exists\nno")
+    cache.set("ada", MARKUP.encode(), ttl=3_590)
+    page.shows("Exists\nyes\nExpires\nin 59 min")
+    assert "Invalid" not in page.text()
+    page.control("Read value").click()
+    page.shows(MARKUP, "pre")
+    cache.touch("ada", None)
+    page.shows("Expires\nnever")
+
+
+def test_the_hit_rate_falls_when_a_cache_is_emptied(page, visit, client):
+    cache = client.cache("pages", durable=False)
+    keys = [str(number) for number in range(200)]
+    cache.set_many(dict.fromkeys(keys, b"x"))
+
+    def rate_while_reading():
+        cache.get_many(keys)
+        shown = re.search(r"Hit rate now\n([\d.]+) %", page.text())
+        return float(shown[1]) if shown else 50
+
+    visit("caches")
+    page.shows("256 MiB for volatile")
+    page.wait(lambda: rate_while_reading() == 100, "full hit rate")
+    cache.clear()
+    page.wait(lambda: rate_while_reading() == 0, "hit rate of 0")
+
+
+def test_no_figure_is_cut_off_on_a_phone(page, visit, client):
+    client.queue("a queue with a rather long name").put(b"x")
+    cut_off = """return [...document.querySelectorAll("td")]
+        .filter(cell => cell.getBoundingClientRect().right > 390).length"""
+    page.resize(390, 800)
+    for view, text in (("queues", "rather long"), ("caches", "for volatile"), ("", "leader")):
+        visit(view)
+        page.shows(text, "td")
+        assert page.execute_script(cut_off) == 0
+    page.resize(1280, 1000)
+
+
 def test_a_client_is_listed_with_its_user_and_rate_while_connected(page, visit, cluster, http):
     def listed(user="ops"):
         return http("GET", "/api/clients", user=user, search="onerror").json["items"]
@@ -245,7 +288,7 @@ def test_a_killed_leader_shows_then_lost_quorum_then_old_figures(
     page.shows("Tolerates 1 more node failure")
     until(lambda: any(s["queues"] for s in http("GET", "/api/cluster").json["history"]), "history")
     cluster.kill(leader)
-    for text in ("Degraded", "Tolerates 0", f"node{leader + 1} does not answer", "unreachable"):
+    for text in ("Degraded", "Tolerates 0", f"node{leader + 1} does not answer", "silent"):
         page.shows(text)
     cluster.kill(third)
     page.shows("Unavailable")

@@ -129,9 +129,9 @@ def test_top_into_a_pipe_is_one_picture(cluster: LocalCluster, tmp_path: Path) -
         done = until(full_picture, "top shows three nodes")
     assert "\x1b" not in done.stdout
     headers = [line.split() for line in done.stdout.splitlines() if "NODE" in line]
-    assert [header[1] for header in headers] == ["ENDPOINT", "OPS/S", "QUEUE"]
+    assert [header[1] for header in headers] == ["OPS/S", "ENDPOINT", "QUEUE"]
     (protocol,) = [line for line in done.stdout.splitlines() if line.strip().startswith("lock")]
-    assert re.search(r"held [1-9]", protocol), protocol  # others may hold some here, too
+    assert re.search(r"[1-9]\d* held", protocol), protocol  # others may hold some here, too
 
 
 @pytest.mark.parametrize("key", [b"q", CTRL_C])

@@ -8,7 +8,10 @@ import { url } from "./route.js";
 import { badge, card, field, figure, note, table, text, tiles, warning } from "./widgets.js";
 
 const TONES = { healthy: "good", degraded: "warn", unavailable: "bad" };
-const ROLES = { leader: "good", follower: "", unreachable: "bad" };
+const ROLES = { leader: "good", follower: "", silent: "bad" };
+
+/** In the words of `coterie status`. */
+const role = (node) => (node.role !== "unreachable" ? node.role : node.slow ? "slow" : "silent");
 
 export async function overview() {
   const cluster = await call("api/cluster");
@@ -58,8 +61,8 @@ function nodeTable({ nodes, partitions }) {
   ];
   return table([
     text("Node", name),
-    text("Role", (node) => badge(node.role, ROLES[node.role] ?? "warn")),
-    figure("Leads", (node) => `${led(node)} of ${held(node)}`),
+    text("Role", (node) => badge(role(node), ROLES[role(node)] ?? "warn")),
+    figure("Partitions led", (node) => `${led(node)} of ${held(node)}`),
     field("Lag", "lag"),
     field("Fsync p99, ms", "fsync_ms_p99"),
     field("Memory", "memory_bytes", bytes),

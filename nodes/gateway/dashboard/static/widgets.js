@@ -28,7 +28,8 @@ export const field = (label, key, format = number) => figure(label, (row) => for
 /** With a `query`, the headers sort. */
 export function table(columns, rows, empty, query) {
   if (!rows.length) return h("p.empty", empty);
-  const cells = (row) => columns.map(({ cell, style }) => h(`td.${style}`, cell(row)));
+  const cells = (row) =>
+    columns.map(({ label, cell, style }) => h(`td.${style}`, { "data-label": label }, cell(row)));
   return h("div.scroll", h("table",
     h("thead", h("tr", columns.map((column) => header(column, query)))),
     h("tbody", rows.map((row) => h("tr", cells(row))))));
