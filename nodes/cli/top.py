@@ -101,7 +101,7 @@ def protocol_rates(before: Sample, after: Sample) -> list[list[str]]:
             done = counted["operations"] - (known["operations"] if known else 0)
             operations[plugin] = operations.get(plugin, 0) + done
     now = _now(after.status)
-    usual = [plugin for plugin in GAUGES if responses and plugin in now]
+    usual = [plugin for plugin in GAUGES if responses and (plugin in now or plugin in responses)]
     others = sorted(p for p in responses if p not in usual and (operations[p] or failures[p]))
     return [
         [
@@ -109,7 +109,8 @@ def protocol_rates(before: Sample, after: Sample) -> list[list[str]]:
             _rate(operations.get(plugin, 0), seconds),
             *(_milliseconds(responses.get(plugin, []), q) for q in (0.50, 0.99)),
             _rate(failures.get(plugin, 0), seconds),
-            _describe_gauges(plugin, now.get(plugin, {})),
+            # In an outage, the sums lack the partitions that have no leader.
+            _describe_gauges(plugin, now.get(plugin, {})) if after.status.available else "-",
         ]
         for plugin in (*usual, *others)
     ]

@@ -171,3 +171,8 @@ def test_top_fits_80_by_24_in_plain_words(count: int) -> None:
     assert not any(word in text for word in ("_users", "mesi", "236597587968", "\u2026"))
     assert ("OPS/S" in text) == ("ENDPOINT" in text) == (count < 15)
     assert ("no room for: rates, nodes" in text) == (count == 15)
+
+
+def test_top_shows_no_partial_totals_in_an_outage() -> None:
+    sample = Sample(1.0, Status([node("a", answers=responses(5))], "a", False))
+    assert [row[-1] for row in protocol_rates(sample, sample._replace(at=2.0))] == ["-"]
