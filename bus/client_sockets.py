@@ -21,6 +21,7 @@ from .loop_socket import LoopSocket, SocketSet, has_port
 from .options import RawContext, RawSocket, new_socket
 from .reconnect import Connector, out_of_descriptors
 from .routes import named_route
+from .timers import call_later
 from .watchdog import Watchdog
 
 OUTBOX_MESSAGES = 16
@@ -120,7 +121,7 @@ class ClientSockets(SocketSet):
                 self._on_connected(endpoint)
             if self.credentials.refusals:
                 undecided = len(self._attempts) < len(self._links)
-                self.loop.call_later(REFUSAL_WAIT_S if undecided else 0, self._report_refusal)
+                call_later(self.loop, REFUSAL_WAIT_S if undecided else 0, self._report_refusal)
 
     def _report_refusal(self) -> None:
         causes = [text for e, text in self.credentials.refusals.items() if e in self._links]

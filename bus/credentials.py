@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import contextlib
 from dataclasses import dataclass
-from time import monotonic
 
 import zmq
 
 from .keys import KeyFile, KeyFileError
 from .monitor import HandshakeFailure
 from .options import HANDSHAKE_S, RawContext, RawSocket, new_socket
+from .timers import monotonic
 
 DENIALS = 3
 """Denials in a row that make a refusal. A follower may not yet know a user who was just added."""

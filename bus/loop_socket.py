@@ -12,7 +12,6 @@ import errno
 import ipaddress
 from collections import Counter, deque
 from collections.abc import Callable, Container, Sequence
-from time import monotonic
 from typing import Any
 
 import zmq
@@ -21,6 +20,7 @@ from zmq.backend import Socket
 from .credentials import Credentials
 from .monitor import Monitor
 from .options import RawContext, RawSocket
+from .timers import monotonic
 
 NOBLOCK, SNDMORE, EVENTS, RCVMORE = int(zmq.NOBLOCK), int(zmq.SNDMORE), zmq.EVENTS, zmq.RCVMORE
 POLLIN, POLLOUT = int(zmq.POLLIN), int(zmq.POLLOUT)

@@ -14,7 +14,6 @@ import itertools
 import os
 import socket
 import struct
-import time
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
@@ -23,6 +22,7 @@ import zmq
 from .descriptors import borrowed
 from .options import RawSocket
 from .pollers import Pollers
+from .timers import monotonic
 
 STUCK_S = 0.1
 """A reset connection that libzmq has not closed after this long is stuck."""
@@ -127,7 +127,7 @@ class Monitor:
             self._on_stuck()
         if self._stuck:
             return False
-        self.check_at = time.monotonic() + CHECK_S
+        self.check_at = monotonic() + CHECK_S
         return True
 
     def connections(self) -> Mapping[int, int]:
@@ -163,8 +163,8 @@ class Monitor:
     def _find_stuck(self) -> bool:
         self._read_events()
         reset = {descriptor for descriptor, _ in self._pollers.hung_up()} - {self._descriptor}
-        deadline = time.monotonic() + STUCK_S
-        while reset and time.monotonic() < deadline:
+        deadline = monotonic() + STUCK_S
+        while reset and monotonic() < deadline:
             self._pair.poll(1)
             reset -= self._read_events()
         return bool(reset)

@@ -13,7 +13,6 @@ import asyncio
 import errno
 import random
 from collections.abc import Callable
-from time import monotonic
 
 import zmq
 
@@ -21,6 +20,7 @@ from . import resolver
 from .loop_socket import BindFailed, LoopSocket, SocketSet, bind
 from .monitor import HandshakeFailure, Monitor
 from .options import RawSocket, connect
+from .timers import Timer, call_later, monotonic
 
 RETRY_MIN_S, RETRY_MAX_S = 0.05, 1.0
 
@@ -46,7 +46,7 @@ class _Backoff:
     def __init__(self, loop: asyncio.AbstractEventLoop, max_s: float = RETRY_MAX_S) -> None:
         self.delay_s = RETRY_MIN_S
         self._loop, self._max_s = loop, max_s
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: Timer | None = None
 
     def schedule(self, retry: Callable[[], None]) -> None:
         self.after(self.delay_s * _jitter.uniform(0.75, 1), retry)
@@ -54,7 +54,7 @@ class _Backoff:
 
     def after(self, delay_s: float, retry: Callable[[], None]) -> None:
         self.cancel()
-        self._timer = self._loop.call_later(delay_s, retry)
+        self._timer = call_later(self._loop, delay_s, retry)
 
     def cancel(self) -> None:
         if self._timer is not None:

@@ -16,6 +16,7 @@ import time
 from collections.abc import Collection
 
 from .parsing import is_ip
+from .timers import monotonic
 from .unpatched import unpatched
 
 FRESH_S = 0.5
@@ -42,7 +43,7 @@ class _Name:
             self._stale_at = float("inf")
 
     def refresh(self) -> None:
-        if time.monotonic() >= self._stale_at and self.lookup.acquire(blocking=False):
+        if monotonic() >= self._stale_at and self.lookup.acquire(blocking=False):
             try:
                 unpatched("_thread", "start_new_thread")(self._look_up, ())
             except RuntimeError:  # out of threads, or the interpreter is exiting
@@ -65,7 +66,7 @@ class _Name:
                 )
             self.failing = True
         finally:
-            self._stale_at = time.monotonic() + FRESH_S
+            self._stale_at = monotonic() + FRESH_S
             self.lookup.release()
 
     def _update(self, hosts: list[str]) -> None:
@@ -107,7 +108,7 @@ def wait_for_any(endpoints: Collection[str], deadline: float) -> None:
     while not any([addresses(endpoint) for endpoint in endpoints]):  # noqa: C419  (starts them all)
         if not any(n and n.lookup.locked() and not n.failing for n in map(_name, endpoints)):
             return
-        if time.monotonic() >= deadline:
+        if monotonic() >= deadline:
             return
         time.sleep(POLL_S)
 

@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 from .loop_socket import LoopSocket
 from .message_limit import bytes_read
+from .timers import Timer, call_later, monotonic
 
 CHECK_S = 0.5
 PROBE_S = 2.0
@@ -38,7 +39,7 @@ class Watchdog:
         probe: Callable[[], None] = lambda: None,
     ) -> None:
         self._loop, self._socket, self._on_silent, self._probe = loop, socket, on_silent, probe
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: Timer | None = None
         self._waiting = False
         """Whether something was sent after the last frame was received."""
         self._extension_s = self._in_transit_until = 0.0
@@ -56,7 +57,7 @@ class Watchdog:
         if not self._waiting:
             self._waiting, self._monitor = True, self._socket.monitor
             if self._timer is None:
-                self._timer = self._loop.call_later(CHECK_S, self._check)
+                self._timer = call_later(self._loop, CHECK_S, self._check)
 
     def on_received(self) -> None:
         self._waiting, self._checks = False, 0
@@ -66,7 +67,7 @@ class Watchdog:
             self._timer.cancel()
 
     def _extend(self, seconds: float) -> None:
-        now = self._loop.time()
+        now = monotonic()
         self._extension_s = max(self._extension_s, seconds)
         until = max(now, self._in_transit_until) + seconds
         self._in_transit_until = min(until, now + TRANSIT_MAX_S)
@@ -77,14 +78,14 @@ class Watchdog:
             self.on_received()
         if not self._waiting:
             return
-        if not self._checks and self._loop.time() >= self._in_transit_until:
+        if not self._checks and monotonic() >= self._in_transit_until:
             self._extension_s = 0.0
         self._checks = 0 if self._has_input() else self._checks + 1
         if self._checks * CHECK_S >= SILENCE_S + self._extension_s:
             self.on_received()
             self._on_silent()
             return
-        self._timer = self._loop.call_later(CHECK_S, self._check)
+        self._timer = call_later(self._loop, CHECK_S, self._check)
         if self._checks == round(PROBE_S / CHECK_S):
             self._probe()
 

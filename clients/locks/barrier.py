@@ -7,9 +7,11 @@ timeout.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable
 from types import TracebackType
 
+from ...bus import timers
 from ...protocols.coordination.messages import (
     BarrierPassed,
     BarrierState,
@@ -81,10 +83,12 @@ class AsyncBarrier(Named):
             assert self._driver.core is not None
             lengthen = self._driver.core.nodes.allow_for_latency
             wanted_s = None if limit == -1 else max(limit, lengthen(RESPONSE_GRACE_S))
-            await asyncio.wait([call.future], timeout=wanted_s)
+            with contextlib.suppress(TimeoutError):
+                async with timers.timeout(wanted_s):
+                    await asyncio.wait([call.future])
             late = not call.completed
             # Two requests in a row: the arrival, then the break.
-            async with asyncio.timeout(2 * lengthen(BREAK_S / 2) if late else None):
+            async with timers.timeout(2 * lengthen(BREAK_S / 2) if late else None):
                 if late:
                     await self._break_on_timeout(call)
                 result = await call.future

@@ -6,7 +6,6 @@ notification.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from types import TracebackType
 from typing import TypeVar
@@ -98,10 +97,10 @@ class AsyncCondition(Named):
 
     async def wait_for(self, predicate: Callable[[], T], timeout: Duration | None = None) -> T:
         """Wait up to `timeout` seconds for `predicate()` to be true. Return its last value."""
-        until = None if timeout is None else time.monotonic() + to_seconds(timeout)
+        until = None if timeout is None else now() + to_seconds(timeout)
         result = predicate()
         while not result:
-            left = None if until is None else until - time.monotonic()
+            left = None if until is None else until - now()
             if left is not None and left <= 0:
                 break
             await self.wait(left)

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from ...bus import timers
 from ...protocols.errors import Code
 from ...protocols.lock.messages import (
     CLAIMS_PER_OWNER_MAX,
@@ -238,7 +239,7 @@ class AsyncTransaction:
     async def _begin_lock(self, until: float | None) -> AsyncIterator[None]:
         """Let only one task begin the transaction."""
         try:
-            async with asyncio.timeout(None if until is None else until - now()):
+            async with timers.timeout(None if until is None else until - now()):
                 await self._beginning.acquire()
         except TimeoutError:
             raise Timeout(self._driver.outage or BEGIN_TIMEOUT) from None
@@ -373,7 +374,7 @@ async def run(
             if pause is None:
                 raise
         first = first or transaction.id
-        await asyncio.sleep(pause)
+        await timers.sleep(pause)
 
 
 def run_blocking(

@@ -11,9 +11,11 @@ import time
 from collections.abc import Callable
 from functools import partial
 
+from ...bus.timers import monotonic
+
 if sys.platform == "linux" and hasattr(time, "CLOCK_BOOTTIME"):
     now: Callable[[], float] = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
 elif sys.platform == "darwin":
     now = partial(time.clock_gettime, time.CLOCK_MONOTONIC)  # includes suspension on macOS
 else:
-    now = time.monotonic
+    now = monotonic

@@ -14,17 +14,17 @@ import os
 import random
 import socket
 import threading
-import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
 import zmq
 
-from ...bus import resolver
+from ...bus import resolver, timers
 from ...bus.bundle import unbundle
 from ...bus.client_sockets import ClientSockets
 from ...bus.frame import PEER_FRAME_BYTES
 from ...bus.options import connect, new_socket
+from ...bus.timers import Timer, call_later, monotonic
 from ...protocols.plugin import Plugin, Query
 from ...protocols.session.messages import Locate
 from ..core.cache import CacheClientPlugin, WriteRequest
@@ -110,7 +110,7 @@ class Driver:
         self._batch_limit = BATCH_MIN
         self._in_flight = 0
         """Approximate number of awaited calls; some cancelled ones stay counted."""
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: Timer | None = None
         self._timer_at = float("inf")
         self._turn_ended = asyncio.Event()
         """Set at the end of each turn, for `until`."""
@@ -324,7 +324,7 @@ class Driver:
         `PermissionDenied`."""
         earlier = self._refusal
         try:
-            async with asyncio.timeout(seconds):
+            async with timers.timeout(seconds):
                 while not condition():
                     self._turn_ended.clear()
                     await self._turn_ended.wait()
@@ -378,7 +378,7 @@ class Driver:
 
     def _close_when_idle(self) -> None:
         if self._loop is not None and self._holds_anything():
-            self._loop.call_later(DROPPED_S, self._close_when_idle)
+            call_later(self._loop, DROPPED_S, self._close_when_idle)
         else:
             self.close_dropped()
 
@@ -416,8 +416,8 @@ class Driver:
         core.close(now(), grace_s)
         sockets: dict[str, zmq.Socket[Any]] = {}
         try:
-            end = time.monotonic() + grace_s
-            while not core.closed and time.monotonic() < end:
+            end = monotonic() + grace_s
+            while not core.closed and monotonic() < end:
                 self._exchange(context, core, sockets)
             core.on_deadline(now())
             self._report_closed()
@@ -661,7 +661,7 @@ class Driver:
             self._timer.cancel()
         assert self._loop is not None
         self._timer_at = deadline
-        self._timer = self._loop.call_later(max(0.0, deadline - now()), self._on_timer)
+        self._timer = call_later(self._loop, max(0.0, deadline - now()), self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None

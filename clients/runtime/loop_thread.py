@@ -15,6 +15,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextvars import ContextVar, copy_context
 from typing import Any, Generic, TypeVar
 
+from ...bus.timers import RealTimeLoop
 from ..core.core import Call
 from ..core.operations import ACQUIRING
 from ..core.reads import ReadRequest
@@ -289,7 +290,7 @@ class LoopThread:
             if self._loop is None:
                 refuse_eventlet()
                 selector = Selector()
-                loop = asyncio.SelectorEventLoop(selector)
+                loop = RealTimeLoop(selector)
                 running = loop.create_future()
                 running.add_done_callback(lambda _: loop.stop())
                 thread = OsThread("coterie-client", lambda: self._run(loop))

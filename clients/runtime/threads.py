@@ -20,6 +20,7 @@ from importlib import import_module
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from ...bus.timers import monotonic
 from ...bus.unpatched import unpatched
 from ..arguments import refuse_awaitable
 from . import forks
@@ -157,10 +158,10 @@ class OsThread:
             self._running = False
 
     def join(self, seconds: float) -> None:
-        end = time.monotonic() + seconds
+        end = monotonic() + seconds
         if self._thread is not None and not uses_gevent():
             self._thread.join(seconds)
-        while self._running and time.monotonic() < end:
+        while self._running and monotonic() < end:
             time.sleep(0.001)
 
 

@@ -21,6 +21,7 @@ from ...bus.keys import KeyPath, find
 from ...bus.monitor import HANDSHAKE_FAILED, HandshakeFailure, close_events, open_events, read_event
 from ...bus.options import HANDSHAKE_S, connect, new_socket
 from ...bus.reconnect import RETRY_MIN_S
+from ...bus.timers import monotonic
 from ...clients.errors import PermissionDenied
 from ...protocols.placement import messages as placement
 from ...protocols.plugin import CONTROL, Failure, GroupId, Operation, Query, Result
@@ -119,10 +120,10 @@ class NodeProbe:
         targets, refusals = list(waiting), self._credentials.refusals
         responses: dict[str, Result] = {}
         if self._sequence == 1:
-            resolver.wait_for_any(targets, time.monotonic() + RESOLVE_S)
-        deadline = time.monotonic() + timeout_s
+            resolver.wait_for_any(targets, monotonic() + RESOLVE_S)
+        deadline = monotonic() + timeout_s
         sent_at: dict[str, float] = {}
-        while waiting and time.monotonic() <= (last := self._extend(deadline, waiting)):
+        while waiting and monotonic() <= (last := self._extend(deadline, waiting)):
             for endpoint, socket in self._poll(waiting, last):
                 if socket is self._failures[endpoint]:
                     failed = self._on_event(endpoint)
@@ -130,7 +131,7 @@ class NodeProbe:
                         del waiting[endpoint]
                 elif waiting[endpoint] == zmq.POLLOUT:
                     self._send(socket, frame)
-                    waiting[endpoint], sent_at[endpoint] = zmq.POLLIN, time.monotonic()
+                    waiting[endpoint], sent_at[endpoint] = zmq.POLLIN, monotonic()
                     if endpoint not in self._round_trip_s:  # the handshake shows that it runs
                         self._first_response_by[endpoint] = sent_at[endpoint] + CONNECT_S
                 else:
@@ -138,7 +139,7 @@ class NodeProbe:
                     if socket.get(zmq.RCVMORE):  # no node sends this, and reading on can abort
                         self._drop(endpoint)
                     if endpoint in responses:
-                        self._on_response(endpoint, time.monotonic() - sent_at[endpoint])
+                        self._on_response(endpoint, monotonic() - sent_at[endpoint])
                     if endpoint in responses or endpoint not in self._sockets:
                         del waiting[endpoint]
                     if enough is not None and enough(responses):
@@ -187,17 +188,17 @@ class NodeProbe:
         """Wait for each endpoint's event or failed handshake. Return the sockets that are ready."""
         poller, endpoints = zmq.Poller(), {}
         for endpoint, event in waiting.items():
-            if (retry_at := self._retry_at.get(endpoint, 0.0)) > time.monotonic():
+            if (retry_at := self._retry_at.get(endpoint, 0.0)) > monotonic():
                 deadline = min(deadline, retry_at)
                 continue
             if endpoint not in self._sockets and not resolver.addresses(endpoint):
-                deadline = min(deadline, time.monotonic() + resolver.POLL_S)
+                deadline = min(deadline, monotonic() + resolver.POLL_S)
                 continue
             socket = self._socket(endpoint) if event == zmq.POLLOUT else self._sockets[endpoint]
             poller.register(socket, event)
             poller.register(self._failures[endpoint], zmq.POLLIN)
             endpoints[socket] = endpoints[self._failures[endpoint]] = endpoint
-        left_s = max(0.0, deadline - time.monotonic())
+        left_s = max(0.0, deadline - monotonic())
         if not endpoints:
             time.sleep(left_s)
         ready = poller.poll(math.ceil(left_s * 1000))
@@ -205,7 +206,7 @@ class NodeProbe:
 
     def _on_event(self, endpoint: str) -> bool:
         """Handle an opened or closed connection, or a failed handshake. True for the latter."""
-        event, now = read_event(self._failures[endpoint]), time.monotonic()
+        event, now = read_event(self._failures[endpoint]), monotonic()
         if event[0] == zmq.EVENT_DISCONNECTED:
             self._connected.discard(endpoint)
             return False
@@ -270,12 +271,12 @@ class NodeProbe:
                                  f"{error}") from None  # fmt: skip
             self._sockets[endpoint] = socket
             self._failures[endpoint] = failures
-            self._created[endpoint] = time.monotonic()
+            self._created[endpoint] = monotonic()
         return socket
 
     def _overdue(self, endpoint: str) -> bool:
         """A socket without a connection must be recreated: libzmq stops after a protocol error."""
-        return time.monotonic() - self._created[endpoint] > HANDSHAKE_S
+        return monotonic() - self._created[endpoint] > HANDSHAKE_S
 
     def _drop(self, endpoint: str) -> None:
         self._created.pop(endpoint, None)
@@ -401,10 +402,10 @@ def rounds(deadline: float, pause_s: float = PAUSE_MS / 1000) -> Iterator[float]
 
     Short ones come first so that a dead node causes no delay; longer ones give a busy node time.
     """
-    began = time.monotonic()
+    began = monotonic()
     timeout_s = ROUND_S / 8
-    while time.monotonic() < deadline:
+    while monotonic() < deadline:
         yield timeout_s
         # On a slow link a round can take seconds, so there may be only two or three.
-        timeout_s = min(max(1.25 * timeout_s, (time.monotonic() - began) / 3), 2 * ROUND_S)
+        timeout_s = min(max(1.25 * timeout_s, (monotonic() - began) / 3), 2 * ROUND_S)
         time.sleep(pause_s)

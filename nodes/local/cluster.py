@@ -8,13 +8,13 @@ from __future__ import annotations
 import contextlib
 import os
 import tempfile
-import time
 from collections.abc import Mapping
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 from ...bus import parsing
+from ...bus.timers import monotonic
 from ...clients.errors import CoterieError, Unavailable
 from ...protocols.plugin import CONTROL, GroupId
 from ...protocols.raft.settings import PARTITIONS_MAX
@@ -132,7 +132,7 @@ class LocalCluster:
         """Start all nodes and wait until a leader serves. No effect on a running cluster."""
         if self._launch is not None:
             return
-        deadline = time.monotonic() + START_WAIT_S
+        deadline = monotonic() + START_WAIT_S
         for attempt in range(1, START_ATTEMPTS + 1):
             launch = self._new_launch()
             try:
@@ -200,7 +200,7 @@ class LocalCluster:
         launch = self._running
         names = [plan.name for plan in launch.plans]
         with Administration(self.endpoints, keys=self.keys) as cluster:
-            for _ in rounds(time.monotonic() + START_WAIT_S, POLL_S):
+            for _ in rounds(monotonic() + START_WAIT_S, POLL_S):
                 found = cluster.leader(group)
                 if found in names:
                     return names.index(found)
@@ -279,7 +279,7 @@ class LocalCluster:
         others = [plan.endpoint for plan in launch.plans if not plan.removed and plan.name != name]
         with Administration(others, START_WAIT_S, keys=self.keys) as cluster:
             cluster.remove(name)
-            waiting = rounds(time.monotonic() + LEAVE_WAIT_S, POLL_S)
+            waiting = rounds(monotonic() + LEAVE_WAIT_S, POLL_S)
             if not any(cluster.member(name) is None for _ in waiting):
                 text = f"{name} still holds partitions after {LEAVE_WAIT_S:g} s"
                 raise Unavailable(f"{text}; the removal continues, see 'coterie member ls'")
@@ -346,7 +346,7 @@ class LocalCluster:
     @staticmethod
     def _await_member(launch: Launcher, cluster: Administration, index: int) -> None:
         name = launch.plans[index].name
-        for _ in rounds(time.monotonic() + JOIN_WAIT_S, POLL_S):
+        for _ in rounds(monotonic() + JOIN_WAIT_S, POLL_S):
             if not launch.running(index):
                 break
             row = cluster.member(name)

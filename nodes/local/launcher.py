@@ -11,12 +11,12 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from ...bus import keys as key_files
+from ...bus.timers import monotonic
 from ...clients.errors import CoterieError
 from ...protocols.session.messages import Locate, Located
 from ..admin.probe import NodeProbe, await_leader, located
@@ -144,9 +144,9 @@ class Launcher:
 
     def await_response(self, index: int, wait_s: float) -> bool:
         """Whether the node responds before it exits or the time is up."""
-        deadline = time.monotonic() + wait_s
+        deadline = monotonic() + wait_s
         with NodeProbe(self.keys) as probe:
-            while self.running(index) and time.monotonic() < deadline:
+            while self.running(index) and monotonic() < deadline:
                 if located(probe.request([self.plans[index].endpoint], Locate())):
                     return True
         return False

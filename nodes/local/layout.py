@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from ...bus.input_files import read_text
+from ...bus.timers import monotonic
 from ..config.addresses import HTTP_OFFSET, PEER_OFFSET, PORT, PUBLISH_OFFSET
 from ..files import replace_file, version_mismatch
 from ..ports import Holder, command_of, held_by, is_free
@@ -185,9 +186,9 @@ class DirectoryLock:
         """Raises `DirectoryInUse`."""
         self._pid = os.getpid()
         self._file = open(directory / LOCK_FILE, "a+", encoding="ascii")  # noqa: SIM115
-        deadline = time.monotonic() + LOCK_WAIT_S
+        deadline = monotonic() + LOCK_WAIT_S
         while not _try(self._file, fcntl.LOCK_EX):
-            if time.monotonic() > deadline:
+            if monotonic() > deadline:
                 holder = self._holder()
                 self._file.close()
                 raise DirectoryInUse(directory, holder)

@@ -19,6 +19,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from ...bus.timers import monotonic
 from ...protocols.session.messages import Located
 from .launcher import Launcher, NodeNotRunning, describe_exit
 from .layout import NodePlan, is_held, load_layout, save_layout
@@ -101,7 +102,7 @@ class Supervisor:
             running = sum(map(self.launch.running, self.launch.indexes))
             return not self.leaving and running >= majority
 
-        leader = self.launch.await_ready(time.monotonic() + START_WAIT_S, keep_waiting)
+        leader = self.launch.await_ready(monotonic() + START_WAIT_S, keep_waiting)
         self._ready = leader is not None
         self._save_state()
         return leader
@@ -249,8 +250,8 @@ def request(directory: Path, verb: str, node: str = "-") -> str:
         os.write(control, line)
     finally:
         os.close(control)
-    deadline = time.monotonic() + RESPONSE_WAIT_S
-    while time.monotonic() < deadline:
+    deadline = monotonic() + RESPONSE_WAIT_S
+    while monotonic() < deadline:
         with contextlib.suppress(NoCluster):
             response = read_state(directory)["answers"].get(name)
             if response is not None and verb != "down":

@@ -1,0 +1,136 @@
+"""Clients keep real time while an application's test freezes it with freezegun or time-machine."""
+
+import asyncio
+import uuid
+
+import pytest
+from freezegun import freeze_time
+
+from coterie.bus import timers
+
+from support.clusters import new_cluster
+from support.processes import ended, script
+
+FREEZERS = {
+    "freezegun": "freezegun.freeze_time('2024-03-01')",
+    "freezegun-tick": "freezegun.freeze_time('2024-03-01', tick=True)",
+    "freezegun-ignore": "freezegun.freeze_time('2024-03-01', ignore=['coterie'])",
+    "freezegun-real-asyncio": "freezegun.freeze_time('2024-03-01', real_asyncio=True)",
+    "time-machine": "time_machine.travel('2024-03-01', tick=False)",
+    "time-machine-tick": "time_machine.travel('2024-03-01', tick=True)",
+}
+
+PROGRAM = """
+import asyncio, faulthandler, inspect, sys, time, warnings
+import freezegun, time_machine
+
+faulthandler.dump_traceback_later(25, exit=True, file=sys.stdout)
+warnings.filterwarnings("ignore", ".*size changed")  # from C extensions imported in a freeze
+sys.stderr = sys.stdout
+
+async def result(value):
+    return await value if inspect.isawaitable(value) else value
+
+async def times_out(wait, error, seconds):
+    began = time.clock_gettime(time.CLOCK_MONOTONIC)
+    try:
+        await result(wait(timeout=seconds))
+    except error:
+        return time.clock_gettime(time.CLOCK_MONOTONIC) - began >= seconds
+
+async def use(coterie, client, held, idle_s):
+    cache, queue = client.cache(NAME, near=10), client.queue(NAME)
+    for number in range(6):
+        body = b"%d" % number
+        await result(cache.set("key", body, ttl=60))
+        assert await result(cache.get("key")) == body
+        lock = client.lock(NAME)
+        assert await result(lock.acquire(timeout=30))
+        await result(lock.release())
+        await result(queue.put(body))
+        message = await result(queue.get(timeout=30))
+        assert message.body == body
+        await result(message.ack())
+    assert await times_out(queue.get, coterie.Empty, idle_s)
+    barrier = client.barrier(f"{NAME}{time.clock_gettime(time.CLOCK_MONOTONIC)}", 2)
+    assert await times_out(barrier.wait, coterie.BrokenBarrier, 0.05)
+    assert not held.lost and await result(held.locked())
+
+async def main():
+    freezer = eval(FREEZER)
+    if FREEZE_FIRST:
+        freezer.start()
+    import coterie
+
+    client = getattr(coterie, CLIENT)(ENDPOINTS, session_ttl=SESSION_S)
+    held = client.lock(NAME + "-held")
+    await result(held.acquire())
+    if not FREEZE_FIRST:
+        await use(coterie, client, held, 0.05)
+        freezer.start()
+    await use(coterie, client, held, IDLE_S)
+    freezer.stop()
+    await use(coterie, client, held, IDLE_S)
+    await result(client.close())
+    print("done")
+
+asyncio.run(main())
+"""
+
+
+def run(tmp_path, **constants):
+    lines = "".join(f"{name.upper()} = {value!r}\n" for name, value in constants.items())
+    with script(f"NAME = {uuid.uuid4().hex!r}\n{lines}{PROGRAM}", tmp_path) as program:
+        code, output, _ = ended(program)
+    assert (code, output.strip()) == (0, "done"), output
+
+
+@pytest.mark.parametrize("client", ["Client", "AsyncClient"])
+def test_calls_and_timeouts_work_around_a_freeze(cluster, tmp_path, client):
+    run(
+        tmp_path,
+        endpoints=list(cluster.endpoints),
+        client=client,
+        freezer=FREEZERS["freezegun"],
+        freeze_first=False,
+        session_s=30,
+        idle_s=0.1,
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("client", ["Client", "AsyncClient"])
+@pytest.mark.parametrize("freeze_first", [False, True], ids=["client-first", "freeze-first"])
+@pytest.mark.parametrize("freezer", FREEZERS)
+def test_keepalives_hold_a_lock_through_a_freeze(cluster, tmp_path, client, freeze_first, freezer):
+    run(
+        tmp_path,
+        endpoints=list(cluster.endpoints),
+        client=client,
+        freezer=FREEZERS[freezer],
+        freeze_first=freeze_first,
+        session_s=2,
+        idle_s=2.5,
+    )
+
+
+@pytest.mark.slow
+def test_a_local_cluster_fails_over_in_frozen_time():
+    with freeze_time("2024-03-01"), new_cluster(3) as cluster, cluster.client(timeout=30) as client:
+        first = cluster.leader()
+        cluster.pause(first)
+        assert client.cache("c").incr("n") == 1
+        assert cluster.leader() != first
+        cluster.resume(first)
+
+
+def test_a_freeze_does_not_end_a_timeout_early():
+    async def main():
+        began = timers.monotonic()
+        sleeping = asyncio.create_task(timers.sleep(1))
+        await asyncio.sleep(0)
+        with freeze_time("2024-03-01"):
+            await sleeping
+        return timers.monotonic() - began
+
+    assert asyncio.run(main()) >= 1
