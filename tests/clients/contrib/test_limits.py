@@ -1,22 +1,27 @@
 """The storage for `limits`."""
 
+import asyncio
+import threading
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from limits import parse
+from limits import aio, parse
 from limits.errors import ConfigurationError
 from limits.storage import storage_from_string
 from limits.strategies import STRATEGIES
 
+from coterie.clients.contrib import windows
 from coterie.clients.contrib.limits import CoterieStorage
 from coterie.clients.core.cache import partition_key
 from coterie.protocols.placement.ring import partition_of
 
 from support.clusters import new_cluster
 from support.processes import ended_after, line, until, user_program
+from support.time_travel import age_cache
 
+every_window = pytest.mark.parametrize("strategy", ["moving-window", "sliding-window-counter"])
 every_strategy = pytest.mark.parametrize("strategy", sorted(STRATEGIES))
 
 
@@ -36,7 +41,8 @@ def test_hits_are_counted_per_key_until_cleared(storage, strategy):
     assert limiter.hit(limit, user, cost=3) and limiter.hit(limit, "other")
     reset_at, remaining = limiter.get_window_stats(limit, user)
     assert remaining == 2 and 3_500 < reset_at - time.time() <= 3_600
-    assert all(storage._cache.ttl(key) <= 7_200 for key in storage._cache.keys("limit/"))
+    cache = storage._counters.cache
+    assert all(cache.ttl(key) <= 7_200 for key in cache.keys("limit/"))
     assert limiter.test(limit, user, cost=2) and not limiter.test(limit, user, cost=3)
     assert [limiter.hit(limit, user) for _ in range(3)] == [True, True, False]
     limiter.clear(limit, user)
@@ -62,59 +68,152 @@ def test_a_window_passes_by_the_clock_of_the_cluster(storage, strategy, monkeypa
     until(lambda: limiter.hit(short), "the next window")
 
 
-def test_a_moving_window_frees_a_bucket_one_window_after_its_last_hit(storage, monkeypatch):
-    limiter, limit = STRATEGIES["moving-window"](storage), parse("3/hour")
-    cache = storage._cache
-    monkeypatch.setattr(storage, "_now", lambda: 0)
-    assert limiter.hit(limit)
-    (first,) = cache.keys("limit/")
-    cache.touch(first, 1_000)
-    assert limiter.hit(limit) and cache.ttl(first) > 3_500
-    cache.touch(first, 1_000)
-    monkeypatch.setattr(storage, "_now", lambda: 2_600)
-    assert [limiter.hit(limit), limiter.hit(limit)] == [True, False]
-    assert 900 < limiter.get_window_stats(limit).reset_time - time.time() <= 1_000
-    cache.delete(first)
-    assert [limiter.hit(limit) for _ in range(3)] == [True, True, False]
+@every_window
+def test_concurrent_refused_hits_use_nothing_up(storage, strategy):
+    limiter = STRATEGIES[strategy](storage)
+    limit = parse("100/day")
+    together = threading.Barrier(8)
+
+    def upload(user):
+        together.wait()
+        return limiter.hit(limit, user, cost=60)
+
+    with ThreadPoolExecutor(8) as pool:
+        for user in "abc":
+            assert sum(pool.map(upload, [user] * 8)) == 1
+            assert limiter.get_window_stats(limit, user).remaining == 40
 
 
-@pytest.mark.parametrize("strategy", ["moving-window", "sliding-window-counter"])
+@every_window
+def test_a_hit_waits_for_a_refused_cost_to_be_taken_back(storage, monkeypatch, strategy):
+    limiter = STRATEGIES[strategy](storage)
+    limit = parse("100/day")
+    counters = storage._counters
+    assert limiter.hit(limit, cost=60)
+    (counter,) = (key for key, value in counters.cache.items() if value == b"60")
+    counters.cache.incr(counter, 60)
+
+    def pause():
+        counters.take_back(counter, 60)
+        return 0
+
+    monkeypatch.setattr(windows.random, "random", pause)
+    assert limiter.hit(limit, cost=40)
+
+
+def test_hits_that_are_not_recorded_expire_with_their_bucket(storage, monkeypatch):
+    limiter = STRATEGIES["moving-window"](storage)
+    limit = parse("3/day")
+    monkeypatch.setattr(windows, "HITS_MAX", 1)
+    for _ in range(3):
+        assert limiter.hit(limit)
+        age_cache(storage._counters.cache, 1_000)
+    remaining = []
+    age_cache(storage._counters.cache, 86_400 - 3_500)
+    for _ in range(4):
+        remaining.append(limiter.get_window_stats(limit).remaining)
+        age_cache(storage._counters.cache, 1_000)
+    assert remaining == [0, 1, 1, 3]
+
+
+@pytest.mark.parametrize(
+    ("strategy", "part", "ttl"),
+    [
+        ("fixed-window", "count", 86_400),
+        ("moving-window", "bucket2", 86_400),
+        ("sliding-window-counter", "0", 2 * 86_400),
+    ],
+)
+@pytest.mark.parametrize(("stored", "remaining"), [(60, 40), (480, 0)])
+def test_the_counters_of_earlier_releases_count(storage, strategy, part, ttl, stored, remaining):
+    limiter = STRATEGIES[strategy](storage)
+    limit = parse("100/day")
+    cache = storage._counters.cache
+    storage._counters.now()
+    age_cache(cache, 10_000)
+    cache.incr(f"limit/{part}/{limit.key_for()}", stored, ttl=ttl)
+    assert limiter.get_window_stats(limit).remaining == remaining
+    assert limiter.hit(limit) == bool(remaining)
+    assert limiter.get_window_stats(limit).remaining == max(0, remaining - 1)
+    age_cache(cache, ttl + 10)
+    assert limiter.hit(limit, cost=100)
+
+
+@every_window
 @pytest.mark.parametrize("times", [(3_599.9, 3_600), (3_600, 3_599.9)])
 def test_hits_that_race_on_two_counters_do_not_both_pass(storage, monkeypatch, strategy, times):
     limiter, limit, passed = STRATEGIES[strategy](storage), parse("1/hour"), []
-    incr = storage._cache.incr
+    counters = storage._counters
+    counters.cache.set(counters.name("start", limit.key_for()), b"0")
+    incr = counters.incr
 
     def incr_after_another_hit(*args, **options):
         monkeypatch.undo()
-        monkeypatch.setattr(storage, "_now", lambda: times[1])
+        monkeypatch.setattr(counters, "now", lambda: times[1])
         passed.append(limiter.hit(limit))
+        monkeypatch.setattr(counters, "now", lambda: 3_600)
         return incr(*args, **options)
 
-    monkeypatch.setattr(storage, "_now", lambda: times[0])
-    monkeypatch.setattr(storage._cache, "incr", incr_after_another_hit)
+    monkeypatch.setattr(counters, "now", lambda: times[0])
+    monkeypatch.setattr(counters, "incr", incr_after_another_hit)
     assert not limiter.hit(limit) and passed == [True]
     assert limiter.get_window_stats(limit).remaining == 0
 
 
-def test_a_sliding_window_weighs_the_previous_one(storage, monkeypatch):
+def test_a_sliding_window_starts_with_its_first_hit_and_weighs_the_previous_one(
+    storage, monkeypatch
+):
     limiter, limit = STRATEGIES["sliding-window-counter"](storage), parse("8/minute")
-    for seconds, room in ((59, 8), (75, 2), (105, 4)):
-        monkeypatch.setattr(storage, "_now", lambda seconds=seconds: seconds)
+    for seconds, room in ((50, 8), (109, 0), (125, 2), (155, 4)):
+        monkeypatch.setattr(storage._counters, "now", lambda seconds=seconds: seconds)
         assert sum(limiter.hit(limit) for _ in range(9)) == room
+
+
+@every_strategy
+def test_a_key_prefix_separates_limits_and_resets(cluster, strategy):
+    url = url_of(cluster)
+    limit = parse("1/hour")
+    default, named, other = (
+        STRATEGIES[strategy](CoterieStorage(url, timeout=30, **options))
+        for options in ({}, {"key_prefix": "LIMITS"}, {"key_prefix": "other"})
+    )
+    assert [default.hit(limit), named.hit(limit), other.hit(limit)] == [True, False, True]
+    assert other.storage.reset() == 1
+    assert [default.hit(limit), other.hit(limit)] == [False, True]
+
+
+@every_strategy
+def test_the_async_storage_shares_counts_with_the_sync_one(cluster, strategy):
+    url = url_of(cluster)
+    limit = parse("5/hour")
+    storage = storage_from_string(f"async+{url}", timeout=30)
+    limiter = aio.strategies.STRATEGIES[strategy](storage)
+
+    async def hits():
+        return await asyncio.gather(*(limiter.hit(limit) for _ in range(8)))
+
+    assert STRATEGIES[strategy](CoterieStorage(url, timeout=30)).hit(limit)
+    assert sum(asyncio.run(hits())) == 4
+    assert asyncio.run(storage.check()) and asyncio.run(storage.reset()) == 1
 
 
 @pytest.mark.parametrize(
     ("url", "options", "text"),
-    [("coterie://?db=1", {}, "'db'"), ("coterie://", {"durable": False}, "'durable'")],
+    [
+        ("coterie://?db=1", {}, "'db'"),
+        ("coterie://", {"durable": False}, "'durable'"),
+        ("coterie://", {"connection_pool": None}, "'connection_pool'"),
+        ("async+coterie://", {"implementation": "redispy"}, "'implementation'"),
+    ],
 )
 def test_bad_settings_are_named(url, options, text):
     with pytest.raises(ConfigurationError, match=text):
-        CoterieStorage(url, **options)
+        storage_from_string(url, **options)
 
 
 FLEET = """
 import multiprocessing
-from limits import parse, storage, strategies
+from limits import aio, parse, storage, strategies
 import coterie.clients.contrib.limits
 
 def work(number):
@@ -150,8 +249,9 @@ def test_50_processes_keep_a_limit_through_a_leader_kill(strategy):
         url = url_of(cluster)
         storage = CoterieStorage(url, timeout=30)
         STRATEGIES[strategy](storage).hit(parse("200/hour"))
-        (key,) = storage._cache.keys("limit/")
-        group = partition_of(partition_key((storage._cache.name, key)), 12)
+        cache = storage._counters.cache
+        (key,) = (key for key, value in cache.items() if value == b"1")
+        group = partition_of(partition_key((cache.name, key)), 12)
         source = f"STRATEGY, URL = {strategy!r}, {url!r}\n{FLEET}"
         fleet = user_program(cluster.endpoints, source)
         try:
