@@ -66,6 +66,9 @@ class Indeterminate(CoterieError):
     ```
     """
 
+    _home_changed = False
+    """It was a volatile write whose home is gone. If it was applied, its effect is lost."""
+
 
 class SessionExpired(CoterieError):
     """The session ended while one of its operations was in flight.

@@ -468,6 +468,10 @@ class AsyncCache(Named):
             return await self._write(mesi.Delete(self.name, operation.key), kind)
         if type(result) is Failure and result == mesi.NO_KEY:
             raise KeyError(operation.key)
+        if type(result) is Failure and mesi.HOME_CHANGED in result.detail:
+            error = Indeterminate(result.text)
+            error._home_changed = True
+            raise error
         return expect(result, kind)
 
     async def _write_all(self, operations: list[Any]) -> list[Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import logging
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -44,8 +45,8 @@ def _none_in_outage(method: F) -> F:
     return cast(F, call)
 
 
-def _setting(name: str) -> bool:
-    return settings.configured and bool(getattr(settings, name, False))
+def _setting(name: str) -> Any:
+    return getattr(settings, name, None) if settings.configured else None
 
 
 class CoterieCache(base.BaseCache):  # type: ignore[misc]
@@ -55,7 +56,7 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
     CACHES = {
         "default": {
             "BACKEND": "coterie.clients.contrib.django.CoterieCache",
-            "LOCATION": "coterie://127.0.0.1:7001",
+            "LOCATION": ["coterie://127.0.0.1:7001"],
         },
     }
     ```
@@ -66,7 +67,7 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
         options = {name.lower(): value for name, value in params.get("OPTIONS", {}).items()}
         for name in IGNORED_OPTIONS:
             options.pop(name, None)
-        default = _setting("DJANGO_REDIS_IGNORE_EXCEPTIONS")
+        default = bool(_setting("DJANGO_REDIS_IGNORE_EXCEPTIONS"))
         self._ignore_exceptions = options.pop("ignore_exceptions", default)
         try:
             if self._ignore_exceptions not in (True, False):
@@ -75,12 +76,15 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
         except (TypeError, ValueError) as error:
             raise ImproperlyConfigured(f"CoterieCache: {error}") from error
         self.client = self._cache.connection.client
+        reverse_key = params.get("REVERSE_KEY_FUNCTION")
+        self._reverse_key = reverse_key and base.get_key_func(reverse_key)
 
     def _ignore(self, error: Exception) -> None:
         if not self._ignore_exceptions:
             raise error
         if _setting("DJANGO_REDIS_LOG_IGNORED_EXCEPTIONS"):
-            self._cache.log.error("Ignored an error of cache %r: %s", self._cache.name, error)
+            log = logging.getLogger(_setting("DJANGO_REDIS_LOGGER") or self._cache.log.name)
+            log.error("Ignored an error of cache %r: %s", self._cache.name, error)
 
     def _key(self, key: Any, version: int | None) -> str:
         return cast(str, self.make_and_validate_key(key, version))
@@ -121,7 +125,10 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
         if nx and xx:
             raise ValueError("nx and xx exclude each other; pass one of them")
         write = self._cache.add if nx else self._cache.replace if xx else self._cache.set
-        return write(self._key(key, version), value, self.get_backend_timeout(timeout))
+        ttl = self.get_backend_timeout(timeout)
+        if ttl == 0 and not nx:
+            return self._cache.delete(self._key(key, version))
+        return write(self._key(key, version), value, ttl)
 
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT, version: int | None = None
@@ -160,8 +167,11 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
             raise ValueError(f"Key '{key}' not found") from None
 
     @_none_in_outage
-    def delete(self, key: Any, version: int | None = None) -> bool:
-        return self._cache.delete(self._key(key, version))
+    def delete(self, key: Any, version: int | None = None, prefix: str | None = None) -> bool:
+        if prefix is None:
+            return self._cache.delete(self._key(key, version))
+        version = self.version if version is None else version
+        return self._cache.delete(self.key_func(key, prefix, version))
 
     @_none_in_outage
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> int:
@@ -218,7 +228,7 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
 
     def persist(self, key: Any, version: int | None = None) -> bool:
         """Remove a key's expiry. Return False if it had none."""
-        return bool(self.pttl(key, version)) and self.touch(key, None, version)
+        return bool(self.touch(key, None, version))
 
     @_none_in_outage
     def keys(self, search: str, version: int | None = None) -> list[str]:
@@ -237,7 +247,10 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
     def _keys(self, search: str, version: int | None) -> Iterator[str]:
         before, _, after = self.make_key(_MARKER, version).partition(_MARKER)
         for key in self._cache.keys(self._pattern(search, version, None)):
-            yield key.removeprefix(before).removesuffix(after)
+            if self._reverse_key:
+                yield self._reverse_key(key)
+            else:
+                yield key.removeprefix(before).removesuffix(after)
 
     @_none_in_outage
     def delete_pattern(

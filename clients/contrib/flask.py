@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import warnings
 from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from typing import Any, TypeAlias
@@ -42,7 +44,15 @@ class CoterieCache(BaseCache):
     def factory(
         cls, app: Any, config: dict[str, Any], args: list[Any], kwargs: dict[str, Any]
     ) -> CoterieCache:
-        url, prefix = config.get("CACHE_COTERIE_URL"), config.get("CACHE_KEY_PREFIX")
+        for name, value in config.items():
+            if value and (name.startswith("CACHE_REDIS_") or name == "CACHE_ARGS"):
+                warnings.warn(
+                    f"CoterieCache does not use {name}; remove it. CACHE_COTERIE_URL names the "
+                    "cluster, and its path separates sites as a Redis database does",
+                    stacklevel=2,
+                )
+        url = config.get("CACHE_COTERIE_URL")
+        prefix = config.get("CACHE_KEY_PREFIX")
         return cls(url or "", **{"key_prefix": prefix or "", **kwargs})
 
     def _prefix(self) -> str:
@@ -54,7 +64,9 @@ class CoterieCache(BaseCache):
     def _ttl(self, timeout: Timeout) -> float | None:
         given: float | timedelta = self.default_timeout if timeout is None else timeout
         seconds = given.total_seconds() if isinstance(given, timedelta) else float(given)
-        return clamp_ttl(None if seconds in (0, -1) else seconds)  # -1 is the Redis backend's
+        if seconds in (0, -1):  # -1 is the Redis backend's
+            return None
+        return clamp_ttl(seconds) if math.isinf(seconds) else clamp_ttl(math.ceil(seconds))
 
     def get(self, key: str) -> Any:
         return self._cache.get(self._key(key))
@@ -91,10 +103,13 @@ class CoterieCache(BaseCache):
         self._cache.delete_many([self._key(key) for key in keys])
         return list(keys)
 
+    def unlink(self, *keys: str) -> int | None:
+        """Like `delete_many`, but return how many keys existed."""
+        return self._cache.delete_many(map(self._key, keys)) if keys else None
+
     def clear(self) -> bool:
-        """Delete the keys with this backend's prefix."""
+        """Delete the keys with this backend's prefix. Return False if no key had it."""
         if self.key_prefix:
-            self._cache.delete_matching(escape(self._prefix()) + "*")
-        else:
-            self._cache.clear()
+            return bool(self._cache.delete_matching(escape(self._prefix()) + "*"))
+        self._cache.clear()
         return True

@@ -10,17 +10,19 @@ from __future__ import annotations
 import logging
 import pickle
 import struct
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from itertools import islice
 from typing import Any
 
-from ..cache.requests import TTL_MAX_S
-from ..errors import CoterieError, Full, TooLarge, Unsupported
+from ..cache.requests import AT_ONCE, BYTES_AT_ONCE, TTL_MAX_S
+from ..errors import CoterieError, Full, Indeterminate, TooLarge, Unsupported
 from .connection import open_cache
 from .names import key_start, name_prefix, valid_name
 from .patterns import Pattern
 
-PAGE = 1_000
+REPEATS = 3
+"""Failovers that one volatile write may meet."""
 
 _KEY_LENGTH = struct.Struct(">Ix")
 """Ends a value that includes its key. Neither a pickle nor a number ends with a zero byte."""
@@ -57,6 +59,21 @@ def _key_in(data: bytes) -> str | None:
     return data[end - length : end].decode(errors="surrogatepass")
 
 
+def _batches(names: Iterable[str], size: Callable[[str], int] = len) -> Iterator[list[str]]:
+    """Split names as the client would. In an outage it would wait for each batch in turn."""
+    batch: list[str] = []
+    total = 0
+    for name in names:
+        batch.append(name)
+        total += size(name)
+        if len(batch) == AT_ONCE or total >= BYTES_AT_ONCE:
+            yield batch
+            batch = []
+            total = 0
+    if batch:
+        yield batch
+
+
 class ObjectCache:
     """Volatile, with a near cache, unless `options` say otherwise. Cheap to create."""
 
@@ -76,8 +93,11 @@ class ObjectCache:
 
     def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         names = {valid_name(key): key for key in keys}
-        found = self._call(self._cache.get_many, names)
-        return {names[name]: _decode(data) for name, data in found.items()}
+        return {
+            names[name]: _decode(data)
+            for batch in _batches(names)
+            for name, data in self._call(self._cache.get_many, batch).items()
+        }
 
     def has(self, key: str) -> bool:
         return self._call(self._cache.get, valid_name(key)) is not None
@@ -108,11 +128,21 @@ class ObjectCache:
     def _store(self, write: Any, key: str, value: Any, ttl: float | None) -> Any:
         name = valid_name(key)
         try:
-            return self._call(write, name, _encode(key, name, value), ttl=ttl)
+            return self._write(write, name, _encode(key, name, value), ttl=ttl)
         except self._no_room as error:
             # Without the key, which may be a session id.
             self.log.warning("A value was not stored in cache %r: %s", self.name, error)
             return None
+
+    def _write(self, write: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Repeat a volatile write after a failover, which has lost whatever it did."""
+        for _ in range(REPEATS):
+            try:
+                return self._call(write, *args, **kwargs)
+            except Indeterminate as error:
+                if not error._home_changed:
+                    raise
+        return self._call(write, *args, **kwargs)
 
     def set_many(self, values: Mapping[str, Any], ttl: float | None) -> list[str]:
         """Return the keys for which there was no room."""
@@ -122,13 +152,20 @@ class ObjectCache:
         names = {valid_name(key): key for key in values}
         encoded = {name: _encode(key, name, values[key]) for name, key in names.items()}
         try:
-            self._call(self._cache.set_many, encoded, ttl=ttl)
+            for batch in _batches(encoded, lambda name: len(encoded[name])):
+                self._call(self._cache.set_many, {name: encoded[name] for name in batch}, ttl=ttl)
         except self._no_room:
             return [key for key, value in values.items() if not self.set(key, value, ttl)]
         return []
 
     def touch(self, key: str, ttl: float | None) -> bool:
-        return self.delete(key) if ttl == 0 else self._call(self._cache.touch, valid_name(key), ttl)
+        """Return False if the key is absent or, as Redis does, if it had no expiry to remove."""
+        if ttl == 0:
+            return self.delete(key)
+        with suppress(KeyError, Unsupported):
+            if ttl is None and self.ttl(key) is None:
+                return False
+        return bool(self._write(self._cache.touch, valid_name(key), ttl))
 
     def incr(self, key: str, delta: Any, *, create: bool, fallback_ttl: float | None = None) -> Any:
         """Add to a number. An absent key raises KeyError, unless `create` is set.
@@ -137,7 +174,7 @@ class ObjectCache:
         """
         if _is_int64(delta):
             try:
-                return self._call(self._cache.incr, valid_name(key), delta, create=create)
+                return self._write(self._cache.incr, valid_name(key), delta, create=create)
             except CoterieError as error:
                 if type(error) is not CoterieError:  # the base class: not a 64-bit integer
                     raise
@@ -168,7 +205,8 @@ class ObjectCache:
         return self._call(self._cache.delete, valid_name(key))
 
     def delete_many(self, keys: Iterable[str]) -> int:
-        return self._call(self._cache.delete_many, [valid_name(key) for key in keys])
+        batches = _batches(map(valid_name, keys))
+        return sum(self._call(self._cache.delete_many, batch) for batch in batches)
 
     def clear(self) -> None:
         self._call(self._cache.clear)
@@ -184,7 +222,7 @@ class ObjectCache:
     def _matches(self, pattern: Pattern) -> Iterator[dict[str, str | None]]:
         """Yield pages of the matching keys by name. A key is None if only its start is known."""
         names = self._cache.keys(name_prefix(pattern.prefix))
-        while page := self._call(list, islice(names, PAGE)):
+        while page := self._call(list, islice(names, AT_ONCE)):
             found: dict[str, str | None] = {}
             for name in page:
                 start = key_start(name)

@@ -5,9 +5,9 @@ Its errors are both coterie's and redis-py's, so that either kind of `except` ca
 
 from __future__ import annotations
 
+import math
 import operator
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from types import SimpleNamespace
@@ -17,7 +17,11 @@ from redis import exceptions as redis
 
 from ..errors import CoterieError, LockLost, Timeout
 from ..locks.lock import Lock
+from ..runtime.clock import now
 from ..sync import Client
+
+TURN = 0.25
+"""The share of the client's timeout for which `acquire` waits before it checks for an outage."""
 
 
 class NotAcquired(Timeout, redis.LockError):
@@ -50,13 +54,13 @@ class _Hold:
         self.token = lock.token
         self.changed = threading.Condition()
         self.ended = False
-        self.deadline = time.monotonic() + (timeout or 0)
+        self.deadline = now() + (timeout or 0)
         if timeout:
             threading.Thread(target=self._expire, name="coterie-lock-expiry", daemon=True).start()
 
     def _expire(self) -> None:
         with self.changed, suppress(CoterieError):
-            while not self.ended and (left := self.deadline - time.monotonic()) > 0:
+            while not self.ended and (left := self.deadline - now()) > 0:
                 self.changed.wait(min(left, threading.TIMEOUT_MAX))
             self.release()
 
@@ -134,10 +138,21 @@ class RedisStyleLock:
         blocking = self.blocking if blocking is None else blocking
         wait = self.blocking_timeout if blocking_timeout is None else blocking_timeout
         lock = self._client.lock(self.name)
-        timeout = max(0, wait) if blocking and wait is not None else -1
-        if not self._guard(lock.acquire, blocking, timeout):
+        if not self._take(lock, (math.inf if wait is None else wait) if blocking else 0):
             return False
         self._local.hold = _Hold(lock, self.timeout)
+        return True
+
+    def _take(self, lock: Lock, wait_s: float) -> bool:
+        """Wait in turns with attempts that do not wait, because only those raise in an outage."""
+        deadline = now() + wait_s
+        turn_s = TURN * self._client._channel.driver.settings.timeout
+        while not self._guard(lock.acquire, False):
+            left_s = deadline - now()
+            if left_s <= 0:
+                return False
+            if self._guard(lock.acquire, True, min(left_s, turn_s)):
+                break
         return True
 
     def release(self) -> None:
@@ -158,7 +173,7 @@ class RedisStyleLock:
         hold = self._hold()
         with hold.changed:
             hold.ensure_held()
-            hold.deadline = (time.monotonic() if replace_ttl else hold.deadline) + additional_time
+            hold.deadline = (now() if replace_ttl else hold.deadline) + additional_time
             hold.changed.notify()
         return True
 

@@ -16,6 +16,7 @@ ADAPTERS = [
     (".clients.contrib.celery.transport", "Transport"),
     (".clients.contrib.django", "CoterieCache"),
     (".clients.contrib.flask", "CoterieCache"),
+    (".clients.contrib.limits", "AsyncCoterieStorage"),
     (".clients.contrib.limits", "CoterieStorage"),
     (".clients.contrib.redis_lock", "RedisStyleLock"),
 ]

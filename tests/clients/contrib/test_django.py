@@ -2,6 +2,7 @@
 
 import asyncio
 import pickle
+import re
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -16,7 +17,7 @@ from coterie.clients.contrib.django import CoterieCache
 from coterie.clients.contrib.names import valid_name
 
 from support.clusters import new_cluster
-from support.processes import until
+from support.processes import ended, until, user_program
 
 
 @pytest.fixture(scope="module")
@@ -204,6 +205,47 @@ def test_patterns_pass_through_the_key_function(backend):
     assert cache.keys("user:*") == ["USER:1"] and cache.delete_pattern("User:*") == 1
 
 
+def test_keys_pass_through_the_reverse_key_function(backend):
+    cache = backend({"REVERSE_KEY_FUNCTION": lambda key: key.split(":", 1)[1]})
+    cache.set("a", 1)
+    assert cache.keys("*") == ["1:a"]
+
+
+SENTRY = """
+import sentry_sdk
+from django.conf import settings
+from sentry_sdk.integrations.django import DjangoIntegration
+
+class Recorder(sentry_sdk.transport.Transport):
+    def capture_envelope(self, envelope):
+        print(envelope.serialize())
+
+settings.configure(CACHES=CACHES)
+sentry_sdk.init(
+    dsn="http://key@127.0.0.1:1/1",
+    transport=Recorder,
+    traces_sample_rate=1,
+    default_integrations=False,
+    integrations=[DjangoIntegration(cache_spans=True)],
+)
+from django.core.cache import cache
+
+with getattr(sentry_sdk, "start_transaction", sentry_sdk.start_span)(name="request"):
+    cache.set("k", 1)
+    assert cache.get("k") == 1
+sentry_sdk.flush()
+"""
+
+
+def test_sentry_traces_a_cache_with_the_settings_of_the_guide(cluster, root):
+    source, *_ = re.findall(r"```python\n(.*?)```", (root / "docs/django.md").read_text(), re.S)
+    for port, endpoint in enumerate(cluster.endpoints, 7001):
+        source = source.replace(f"127.0.0.1:{port}", endpoint.removeprefix("tcp://"))
+    code, output, errors = ended(user_program(cluster.endpoints, source + SENTRY))
+    assert code == 0, errors
+    assert "cache.put" in output and "cache.get" in output
+
+
 def test_another_version_keeps_the_expiry(cache):
     cache.set("a", 1, None)
     cache.set("b", 2, 10_000)
@@ -238,6 +280,8 @@ def test_a_url_gives_endpoints_namespace_and_keys(secure, backend, location):
     ("location", "options", "text"),
     [
         ("", {"NAER": 1}, "NAER"),
+        ("", {"serializer": "json"}, "SERIALIZER"),
+        ("", {"CLIENT_CLASS": "django_redis.client.HerdClient"}, "CLIENT_CLASS"),
         ("", {"NEAR": -1}, "near"),
         ("", {"IGNORE_EXCEPTIONS": "no"}, "True or False"),
         ("redis://127.0.0.1:1/0", {}, "redis"),

@@ -61,6 +61,15 @@ def test_a_memoized_result_is_kept_until_it_is_deleted(make):
     assert square(2) == 4 and calls == [2, 3, 2]
 
 
+@pytest.mark.parametrize(
+    "setting",
+    [{"CACHE_REDIS_DB": 2}, {"CACHE_REDIS_URL": "redis://127.0.0.1:1"}, {"CACHE_ARGS": [1]}],
+)
+def test_an_unused_setting_is_named_in_a_warning(make, setting):
+    with pytest.warns(UserWarning, match=min(setting)):
+        assert make(**setting).set("k", 1)
+
+
 def test_a_bad_option_is_named(make):
     with pytest.raises(ValueError, match="NAER"):
         make(CACHE_OPTIONS={"naer": 1})
@@ -71,7 +80,7 @@ def test_a_bad_option_is_named(make):
     [("flask.md", "flask", [200, 200, 200]), ("rate-limits.md", "limits", [200, 200, 429])],
 )
 def test_the_examples_run(cluster, root, page, cache, statuses):
-    (source,) = re.findall(r"```python\n(.*?)```", (root / "docs" / page).read_text(), re.DOTALL)
+    source, *_ = re.findall(r"```python\n(.*?)```", (root / "docs" / page).read_text(), re.DOTALL)
     namespace, scope = uuid.uuid4().hex, {"__name__": __name__}
     address = f"{cluster.endpoints[0].removeprefix('tcp://')}/{namespace}"
     exec(source.replace("127.0.0.1:7001", address), scope)  # noqa: S102

@@ -1,18 +1,24 @@
 """The web adapters fail at once while the cluster is down, and wait during a failover."""
 
+import contextlib
+import itertools
+import threading
+import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from limits import parse
 from limits.errors import StorageError
-from limits.strategies import FixedWindowRateLimiter
+from limits.strategies import STRATEGIES, FixedWindowRateLimiter
 
 import coterie
 from coterie.clients.contrib import breaker, connection
 from coterie.clients.contrib.django import CoterieCache
 from coterie.clients.contrib.flask import CoterieCache as FlaskCache
 from coterie.clients.contrib.limits import CoterieStorage
+from coterie.protocols.mesi import messages as mesi
+from coterie.protocols.mesi.home.volatile import LATE, OTHER_TERM
 
 from support.clusters import new_cluster
 from support.processes import ended, until, user_program
@@ -110,6 +116,126 @@ def test_a_failover_makes_calls_wait(whole):
     whole.kill(whole.leader())
     with ThreadPoolExecutor(8) as pool:
         assert list(pool.map(cache.incr, range(24))) == [1] * 24
+
+
+def fail_next_write(monkeypatch, cache, failure):
+    channel = cache.client._channel
+    request = channel.request
+
+    async def fail_once(call, cancel=False):
+        if type(call.operation) not in (mesi.Add, mesi.Cas, mesi.Increment, mesi.Touch):
+            return await request(call, cancel)
+        monkeypatch.undo()
+        return failure
+
+    monkeypatch.setattr(channel, "request", fail_once)
+
+
+def test_a_volatile_write_is_repeated_only_if_its_effect_is_lost(cluster, monkeypatch):
+    cache = django_cache(cluster, TIMEOUT=30)
+    for write, result in (
+        (lambda: cache.add("n", 1), True),
+        (lambda: cache.set("n", 5, xx=True), True),
+        (lambda: cache.incr("n"), 6),
+        (lambda: cache.touch("n", 60), True),
+    ):
+        fail_next_write(monkeypatch, cache, LATE)
+        with pytest.raises(coterie.Indeterminate):
+            write()
+        fail_next_write(monkeypatch, cache, OTHER_TERM)
+        assert write() == result
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+def test_no_call_fails_when_one_node_is_lost(whole, fault):
+    cache = django_cache(whole, TIMEOUT=5, NEAR=100)
+    flask = FlaskCache(whole.endpoints, name=uuid.uuid4().hex, timeout=5)
+    storage = CoterieStorage(",".join(whole.endpoints), name=uuid.uuid4().hex, timeout=5)
+
+    def count(key):
+        with contextlib.suppress(ValueError):  # the counter was lost
+            cache.add(key, 1) or cache.incr(key)
+
+    def locked(key):
+        with cache.lock(key):
+            pass
+
+    def hit(strategy):
+        return lambda key: STRATEGIES[strategy](storage).hit(parse("1000/hour"), key)
+
+    calls = [
+        *[count, flask.inc, lambda key: flask.add(key, 1), cache.touch] * 2,
+        lambda key: cache.set(key, 1, xx=True),
+        lambda key: cache.set_many(dict.fromkeys([key, "other"], 1)),
+        lambda key: cache.get_or_set(key, 1),
+        lambda key: cache.delete_pattern(f"{key}?"),
+        cache.delete,
+        cache.ttl,
+        locked,
+        *map(hit, STRATEGIES),
+    ]
+    rounds = [0] * len(calls)
+    done = threading.Event()
+
+    def serve(index):
+        try:
+            for key in itertools.cycle(map(str, range(20))):
+                calls[index](key)
+                rounds[index] += 1
+                if done.is_set():
+                    return
+        finally:
+            done.set()
+
+    def serve_every_key():
+        goal = [number + 21 for number in rounds]
+        until(lambda: done.is_set() or all(map(int.__ge__, rounds, goal)), "calls on every key")
+
+    with ThreadPoolExecutor(len(calls)) as pool:
+        results = pool.map(serve, range(len(calls)))
+        try:
+            serve_every_key()
+            getattr(whole, fault)(whole.leader(1))
+            serve_every_key()
+        finally:
+            done.set()
+        assert list(results) == [None] * len(calls)
+
+
+LONG_CALLS = {
+    "a wait for a lock": lambda cache: cache.lock("held").acquire(),
+    "a timed wait for a lock": lambda cache: cache.lock("held").acquire(blocking_timeout=60),
+    "set_many": lambda cache: cache.set_many(dict.fromkeys(range(8_000), 1)),
+    "get_many": lambda cache: cache.get_many(range(8_000)),
+    "delete_many": lambda cache: cache.delete_many(range(8_000)),
+    "get_or_set": lambda cache: cache.get_or_set("absent", 1),
+    "clear": lambda cache: cache.clear(),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("call", LONG_CALLS)
+def test_a_call_fails_within_about_one_timeout(single, call):
+    cache = django_cache(single, NEAR=10)
+    until(lambda: works(lambda: cache.set("k", 1)), "the first write")
+    single.kill(0)
+    began = time.monotonic()
+    with pytest.raises((coterie.Unavailable, coterie.Indeterminate)):
+        LONG_CALLS[call](cache)
+    assert time.monotonic() - began < 2.5
+
+
+def test_an_outage_ends_a_wait_for_a_lock(single):
+    cache = django_cache(single)
+    until(lambda: works(cache.lock("l").locked), "the first call")
+    holder = cache.lock("l")
+    holder.acquire()
+    with ThreadPoolExecutor(1) as pool, single.client() as watcher:
+        waiting = pool.submit(cache.lock("l").acquire, blocking_timeout=20)
+        until(lambda: any(lock.waiters for lock in watcher.locks()), "the waiter")
+        single.kill(0)
+        assert isinstance(waiting.exception(), coterie.Unavailable)
 
 
 def raising(error):
