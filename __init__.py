@@ -66,6 +66,11 @@ if TYPE_CHECKING:
     from .clients.queues.queue import AsyncQueue as AsyncQueue
     from .clients.queues.queue import Queue as Queue
     from .clients.sync import Client as Client
+    from .clients.topics import AsyncSubscription as AsyncSubscription
+    from .clients.topics import AsyncTopic as AsyncTopic
+    from .clients.topics import Subscription as Subscription
+    from .clients.topics import Topic as Topic
+    from .clients.topics import TopicMessage as TopicMessage
     from .nodes.local.cluster import LocalCluster as LocalCluster
 
 _ERRORS = (
@@ -89,6 +94,8 @@ _MODULES = {
     "AsyncQueue": ".clients.queues.queue",
     "AsyncRLock": ".clients.locks.rlock",
     "AsyncSemaphore": ".clients.locks.semaphore",
+    "AsyncSubscription": ".clients.topics",
+    "AsyncTopic": ".clients.topics",
     "AsyncTransaction": ".clients.locks.transaction",
     "Barrier": ".clients.locks.barrier",
     "Cache": ".clients.cache.cache",
@@ -111,6 +118,9 @@ _MODULES = {
     "Queue": ".clients.queues.queue",
     "RLock": ".clients.locks.rlock",
     "Semaphore": ".clients.locks.semaphore",
+    "Subscription": ".clients.topics",
+    "Topic": ".clients.topics",
+    "TopicMessage": ".clients.topics",
     "Transaction": ".clients.locks.transaction",
     "Wait": ".clients.locks.inspection",
     "key": ".clients.codecs",

@@ -29,10 +29,11 @@ SECTIONS: dict[str, dict[str, tuple[str, str, str]]] = {
         "restart": (".nodes.cli.commands", "restart", "Restart a node of a local cluster."),
         "demo": (".nodes.demo.command", "demo", "Demonstrate failover on a temporary cluster."),
     },
-    "Use locks, queues and caches": {
+    "Use locks, queues, topics and caches": {
         "lock": (".clients.cli.locks", "lock", "Run a command while holding a lock."),
         "locks": (".clients.cli.locks", "locks", "List and watch locks, or release one by force."),
         "queue": (".clients.cli.queue", "queue", "Put, get and inspect messages."),
+        "topic": (".clients.cli.topic", "topic", "Publish messages, and subscribe to them."),
         "cache": (".clients.cli.cache", "cache", "List caches; get, set and delete their keys."),
     },
     "Watch a cluster": {

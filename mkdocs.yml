@@ -12,12 +12,14 @@ nav:
   - Guides:
       - locks.md
       - queues.md
+      - topics.md
       - cache.md
       - clients.md
       - plugins.md
   - Integrations:
       - celery.md
       - django.md
+      - channels.md
       - flask.md
       - rate-limits.md
       - pytest.md

@@ -38,6 +38,7 @@ from .runtime.channel import on_loop
 from .runtime.clock import now
 from .runtime.handle import Handle
 from .settings import settings
+from .topics import AsyncTopic
 
 if TYPE_CHECKING:
     from ..protocols.plugin import Plugin
@@ -182,6 +183,10 @@ class AsyncClient:
     @on_loop()
     async def _replicas(self) -> dict[int, list[str]]:
         return await replicas(self._driver)
+
+    def topic(self, name: str, *, codec: Codec = None) -> AsyncTopic:
+        """Return a publish/subscribe topic. See `Client.topic` for the arguments."""
+        return AsyncTopic(self._channel, name, codec)
 
     def cache(
         self,

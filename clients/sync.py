@@ -29,6 +29,7 @@ from .queues.requests import OnFull, settings_of
 from .runtime.handle import Handle
 from .runtime.sync_api import BlockingIterator, blocking
 from .settings import settings
+from .topics import Topic
 
 T = TypeVar("T")
 
@@ -232,6 +233,15 @@ class Client:
             visibility, max_deliveries, max_length, max_bytes, on_full, dead_retention
         )
         return Queue(self._channel, name, defaults, codec=codec)
+
+    def topic(self, name: str, *, codec: Codec = None) -> Topic:
+        """Return a publish/subscribe topic. It needs cluster version 4.
+
+        Args:
+            name: The topic's name.
+            codec: Encodes bodies, as for `cache`. It belongs to this object.
+        """
+        return Topic(self._channel, name, codec)
 
     queues = blocking(AsyncClient.queues)
     _replicas = blocking(AsyncClient._replicas)

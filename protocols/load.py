@@ -11,6 +11,7 @@ from typing import Any
 from .mesi import messages as mesi
 from .queue import messages as queue
 from .session import messages as session
+from .topic import messages as topic
 
 BYTES_PER_COST = 2048
 ITEMS_PER_COST = 4
@@ -22,6 +23,8 @@ _ITEMS: dict[type[Any], Callable[[Any], int]] = {
     mesi.NearRequest: lambda request: len(request.line_requests.fetches),
     queue.Put: lambda put: len(put.rows),
     queue.Settle: lambda settle: len(settle.rows),
+    topic.Publish: lambda publish: len(publish.rows),
+    topic.UpdateFeed: lambda update: len(update.add),
 }
 _BATCHES = frozenset(_ITEMS)
 
@@ -37,6 +40,7 @@ _VALUE_BYTES: dict[type[Any], Callable[[Any], int]] = {
     mesi.NearResponse: _fill_bytes,
     mesi.NearNotification: _fill_bytes,
     mesi.NodeResponse: _fill_bytes,
+    topic.Relayed: lambda relayed: topic.size_of(relayed.rows),
 }
 _WITH_VALUES = frozenset(_VALUE_BYTES)
 
@@ -65,7 +69,7 @@ def cost_of(operations: Sequence[Any], size: int) -> int:
 
 
 def value_bytes(messages: Sequence[Any]) -> int:
-    """The size of the cached values in a node's outgoing messages."""
+    """The size of the cached values and topics' messages in a node's outgoing messages."""
     if _WITH_VALUES.isdisjoint(map(type, messages)):
         return 0
     return sum([_VALUE_BYTES[type(one)](one) for one in messages if type(one) in _WITH_VALUES])
@@ -78,4 +82,6 @@ def is_urgent(operation: Any) -> bool:
         return not operation.line_requests.fetches
     if kind is mesi.WriteBack:
         return bool(operation.term)
+    if kind is topic.UpdateFeed:
+        return not operation.add
     return kind in _URGENT

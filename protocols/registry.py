@@ -33,6 +33,7 @@ from .plugin import (
 )
 from .queue.plugin import MEMORY_BYTES, QueuePlugin
 from .session.plugin import SessionPlugin
+from .topic.plugin import TopicPlugin
 from .users.plugin import UsersPlugin
 
 ENTRY_POINT_GROUP = "coterie.protocols"
@@ -174,6 +175,7 @@ def builtin(
         QueuePlugin(queue_memory_bytes),
         MesiPlugin(cache_lines, external, cache_eviction, cache_memory_bytes),
         UsersPlugin(),
+        TopicPlugin(),
     ]
 
 

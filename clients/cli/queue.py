@@ -101,9 +101,9 @@ def put(
     """
     if options["dedup_id"] and (lines or len(body) > 1):
         raise click.UsageError("--dedup-id names one message: put each by itself")
-    _check_bodies(body, lines)
+    check_bodies("queue put", body, lines)
     options["headers"] = dict(_header(text) for text in headers) or None
-    bodies = _bodies(body, lines)
+    bodies = read_bodies(body, lines)
     with opened(name) as found:
         for batch in _batches(bodies):
             ids = (
@@ -251,17 +251,17 @@ def placed(client: Client) -> list[dict[str, Any]]:
     return [{**one, "replicas": holders.get(one["partition"], [])} for one in found]
 
 
-def _check_bodies(given: Sequence[str], lines: bool) -> None:
+def check_bodies(command: str, given: Sequence[str], lines: bool) -> None:
     if given.count("-") > 1:
         raise WrongUsage("'-' is given twice, but standard input can be read only once")
     if lines and ("-" not in given or any(body != "-" and os.path.isfile(body) for body in given)):
         raise WrongUsage(
             "--lines splits standard input, and a BODY is never a file name; "
-            "use: coterie queue put NAME - --lines < FILE"
+            f"use: coterie {command} NAME - --lines < FILE"
         )
 
 
-def _bodies(given: Sequence[str], lines: bool) -> Iterator[bytes | None]:
+def read_bodies(given: Sequence[str], lines: bool) -> Iterator[bytes | None]:
     """Yield message bodies, and None before a read that may block."""
     for body in given:
         if body == "-" and lines:

@@ -36,6 +36,8 @@ from ..core.queues.plugin import QueueClientPlugin
 from ..core.queues.records import JoinRequest, QueueRequest, Receiver
 from ..core.reads import ReadRequest
 from ..core.records import Session
+from ..core.topics.plugin import TopicClientPlugin
+from ..core.topics.records import TopicRequest
 from ..errors import CLOSED, CoterieError, Indeterminate, PermissionDenied, Unavailable
 from ..settings import Settings
 from . import forks, lifecycle
@@ -98,6 +100,7 @@ class Driver:
         self.core: Core | None = None
         self.cache_plugin: CacheClientPlugin | None = None
         self.queue_plugin: QueueClientPlugin | None = None
+        self.topic_plugin: TopicClientPlugin | None = None
         self._dropped = False
         self._refusal: PermissionDenied | None = None
         self._thread_id = 0
@@ -237,11 +240,15 @@ class Driver:
             self._handler_for(call).cancel(call, now())
             self.flush_soon()
 
-    def _handler_for(self, call: Call) -> Core | CacheClientPlugin | QueueClientPlugin:
+    def _handler_for(
+        self, call: Call
+    ) -> Core | CacheClientPlugin | QueueClientPlugin | TopicClientPlugin:
         if isinstance(call, QueueRequest):
             return self.queues()
         if isinstance(call, (ReadRequest, WriteRequest, FlushRequest)):
             return self.caches()
+        if isinstance(call, TopicRequest):
+            return self.topics()
         assert self.core is not None
         return self.core
 
@@ -265,6 +272,14 @@ class Driver:
             )
             self.core.add_plugin(self.queue_plugin)
         return self.queue_plugin
+
+    def topics(self) -> TopicClientPlugin:
+        """Return the client-side topic plugin, adding it on first use."""
+        if self.topic_plugin is None:
+            assert self.core is not None
+            self.topic_plugin = TopicClientPlugin(self.core)
+            self.core.add_plugin(self.topic_plugin)
+        return self.topic_plugin
 
     async def request(self, call: Call, cancel: bool = False) -> Any:
         """See `Channel.request`."""
@@ -517,6 +532,7 @@ class Driver:
         old.close(now(), 0.0)
         old.on_deadline(now())
         self.core, self.cache_plugin, self.queue_plugin = self._new_core(), None, None
+        self.topic_plugin = None
         if not old.replacement.certain:
             self.core.nodes.cluster = old.nodes.cluster
             self.core.nodes.endpoints = old.nodes.distinct()

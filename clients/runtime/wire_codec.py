@@ -16,6 +16,7 @@ from ...protocols.placement.messages import MESSAGES as PLACEMENT
 from ...protocols.plugin import Plugin
 from ...protocols.queue.messages import MESSAGES as QUEUE
 from ...protocols.session.messages import MESSAGES as SESSION
+from ...protocols.topic import messages as topic
 
 
 def codec_for(plugins: list[Plugin]) -> Codec:
@@ -39,6 +40,7 @@ def _build(plugins: list[Plugin]) -> Codec:
         "queue": QUEUE,
         "mesi": MESI,
         "placement": PLACEMENT,
+        topic.PLUGIN: topic.MESSAGES,
     }
     messages = {**ours, **{plugin.name: plugin.messages for plugin in plugins}}
     return Codec({name: MessageTypes(**message_types(types)) for name, types in messages.items()})

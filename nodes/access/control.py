@@ -30,6 +30,7 @@ from ...protocols.queue.plugin import QueuePlugin
 from ...protocols.raft.plugin import Raft
 from ...protocols.session.messages import KeepAliveRequest, LeaderNotification, Locate, SessionList
 from ...protocols.session.plugin import SessionPlugin
+from ...protocols.topic.messages import Relayed
 from ...protocols.users.messages import PLUGIN, User
 from ...protocols.users.permissions import (
     ADMIN,
@@ -212,7 +213,11 @@ class AccessControl:
         """What a client may see of a notification."""
         if type(notification) is LeaderNotification:
             return notification  # like `Located`, which a removed user gets too
-        rights = self.rights_of(scopes.user_of(client))
+        user = scopes.user_of(client)
+        current = self._engine.now < self._freshness.until
+        if type(notification) is Relayed and user >= scopes.FIRST_USER and not current:
+            return None  # A feed lasts longer than a removal may take.
+        rights = self.rights_of(user)
         return None if rights is None else self._redact(rights, notification)
 
     def finish(self, effects: Effects) -> None:

@@ -12,8 +12,9 @@ from ...protocols.errors import Code
 from ...protocols.lock.messages import AbortNotification, GraphEdges, LockEvents
 from ...protocols.plugin import Cancelled, Failure
 from ...protocols.session.messages import ClientList, Described, KeepAliveResponse
+from ...protocols.topic.messages import PLUGIN as TOPICS
 from ...protocols.users.permissions import BUILT_IN
-from ...protocols.users.rules import LOCK, QUEUE, READ, Rights
+from ...protocols.users.rules import LOCK, QUEUE, READ, TOPIC, Rights
 
 HIDDEN = "<hidden>"
 """Stands for a lock in a deadlock cycle, whose edges the client needs to find the victim."""
@@ -35,6 +36,10 @@ def redact_status(rights: Rights, status: dict[str, Any]) -> dict[str, Any]:
     ]
     shown[QUEUE] = {**status[QUEUE], "queues": queues}
     shown[LOCK] = {**status[LOCK], "victims": victims}
+    if TOPICS in status:  # An older node has none.
+        listed = status[TOPICS]["topics"].items()
+        topics = {name: counts for name, counts in listed if rights.allows(TOPIC, READ, name)}
+        shown[TOPICS] = {**status[TOPICS], "topics": topics}
     if overload := status.get("process", {}).get("overload"):
         shown["process"] = {**status["process"], "overload": {**overload, "clients": {}}}
     return shown

@@ -25,6 +25,7 @@ from ...protocols.records import CONFIGURATION, GroupId, GroupState, Identity, M
 from ...protocols.registry import Registry
 from ...protocols.replica import DIGEST_OPERATIONS, Replica, Replicas
 from ...protocols.session.plugin import SessionPlugin
+from ...protocols.topic.plugin import TopicPlugin
 from ...protocols.users.permissions import third_party
 from ...protocols.users.plugin import UsersPlugin
 from ...protocols.versions import CLUSTER, CLUSTER_VERSION, Versions
@@ -45,8 +46,10 @@ def replicas_of(plugins: Sequence[Plugin], digest_operations: int = DIGEST_OPERA
 
 def versions_of(plugins: Sequence[Plugin]) -> Versions:
     """The versions that a node with these plugins supports."""
-    # Users came with cluster version 2, and have no version of their own.
-    versioned = [(p.name, p.version) for p in plugins if not isinstance(p, UsersPlugin)]
+    # Users and topics came with cluster versions 2 and 4, and have no version of their own.
+    versioned = [
+        (p.name, p.version) for p in plugins if not isinstance(p, UsersPlugin | TopicPlugin)
+    ]
     return tuple(sorted([(CLUSTER, CLUSTER_VERSION), *versioned]))
 
 

@@ -32,6 +32,7 @@ PERMISSIONS = {
     "/queue/{name}/{message}/nack": RULES,
     "/queue/{name}/{message}/extend": RULES,
     "/queue/{name}/{message}/reject": RULES,
+    "/topic/{name}": RULES,
     "/cache/{name}/{key}": RULES,
     "/api/cluster": ANY_USER,
     "/api/locks": FILTERED,

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from codecs import BOM_UTF8
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
@@ -30,12 +30,14 @@ KEY = re.compile(r"[\x21-\x7e]{1,255}")
 
 class Response(NamedTuple):
     """`content` is encoded as JSON unless it is bytes. `confirm` is called with whether the
-    response was written, so a handler can undo what the caller never received."""
+    response was written, so a handler can undo what the caller never received. `rest` makes it a
+    stream, of which `content` is the first part. The server closes it."""
 
     content: object
     status: int = 200
     headers: Mapping[str, str] = {}
     confirm: Callable[[bool], None] | None = None
+    rest: AsyncGenerator[bytes, None] | None = None
 
 
 class Request(NamedTuple):

@@ -11,7 +11,7 @@ import logging
 import socket
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, aclosing
 from typing import Any
 
 import msgspec
@@ -51,6 +51,7 @@ from .permissions import ADMIN, FILTERED, PERMISSIONS, PUBLIC
 from .queues import QueueRoutes
 from .routing import Request, Response, Route, routes_of
 from .sessions import SessionRoutes
+from .topics import STREAMS_MAX, TopicRoutes
 from .transactions import TransactionRoutes
 from .uploads import Uploads
 from .users import UserClients
@@ -135,6 +136,8 @@ class Gateway:
         self._queues = Shared(QueueReader(self._cluster).read)
         self._caches = Shared(lambda: read_caches(self._cluster))
         self._idempotency = IdempotencyCache()  # outlives the users' clients
+        self._pacer = Pacer()
+        self._streams = asyncio.Semaphore(STREAMS_MAX)
         proxied = self._routes_through(self._cluster, options.token)
         self._proxied = {route.path for route in proxied}
         about = About(status, self._cluster.responding)
@@ -149,7 +152,6 @@ class Gateway:
         about.document = lambda: document(routes, VERSION, bool(options.token or access))
         self._encode = msgspec.json.Encoder().encode
         self._in_flight = 0
-        self._pacer = Pacer()
         self._uploads = Uploads()
         self._passed_on = BulkWindow(BULK_IN_FLIGHT_BYTES)
         self._responses: Counter[int] = Counter()
@@ -169,6 +171,7 @@ class Gateway:
             LockRoutes(cluster, sessions),
             TransactionRoutes(cluster, sessions, self._idempotency),
             QueueRoutes(cluster, self._idempotency),
+            TopicRoutes(cluster, self._idempotency, self._streams, self._pacer),
             CacheRoutes(cluster),
             LockViews(cluster, self._replica),
             QueueViews(cluster, self._queues),
@@ -208,6 +211,9 @@ class Gateway:
         result = None
         try:
             result = await self._dispatch(request)
+            if result.rest is not None:
+                self._responses[result.status] += 1
+                return await _stream(request, result)
             response = self._response(result.content, result.status, result.headers)
         except HttpError as error:
             response = self._response(error.body, error.status, error.headers)
@@ -350,6 +356,23 @@ async def _body(
 
 def _too_large(route: Route) -> HttpError:
     return HttpError(413, "TooLarge", f"the body exceeds the limit of {route.body_bytes} bytes")
+
+
+async def _stream(request: web.BaseRequest, result: Response) -> web.StreamResponse:
+    """Write the parts of a response as they come. While the client does not read, none is taken."""
+    assert result.rest is not None and isinstance(result.content, bytes)
+    # nginx would otherwise hold the parts back.
+    response = web.StreamResponse(headers={**HEADERS, **result.headers, "X-Accel-Buffering": "no"})
+    try:
+        async with aclosing(result.rest) as rest:
+            await response.prepare(request)
+            if request.method != "HEAD":
+                await response.write(result.content)
+                async for part in rest:
+                    await response.write(part)
+    except ConnectionError:
+        logger.debug("client disconnected from a stream")
+    return response
 
 
 async def _deliver(

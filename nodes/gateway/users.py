@@ -6,8 +6,9 @@ Users therefore share no sessions, leases or cached responses.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import AsyncGenerator, Callable, Sequence
+from dataclasses import dataclass, field
+from weakref import WeakSet
 
 from ...bus import descriptors
 from ...protocols.users.messages import User
@@ -28,6 +29,15 @@ class _Client:
     cluster: Cluster
     handlers: dict[tuple[str, str], Handler]
     in_flight: int = 0
+    streams: WeakSet[AsyncGenerator[bytes, None]] = field(default_factory=WeakSet)
+    """Responses that go on after their handler has returned."""
+
+    @property
+    def is_idle(self) -> bool:
+        # A generator that has ended has no frame.
+        return not self.in_flight and not any(
+            getattr(one, "ag_frame", None) for one in self.streams
+        )
 
 
 class UserClients:
@@ -45,13 +55,16 @@ class UserClients:
         self._clients[user.id] = client
         client.in_flight += 1
         try:
-            return await client.handlers[route.method, route.path](request)
+            response = await client.handlers[route.method, route.path](request)
+            if response.rest is not None:
+                client.streams.add(response.rest)
+            return response
         finally:
             client.in_flight -= 1
 
     def _open(self, user: User) -> _Client:
         most = max(1, min(CLIENTS_MAX, descriptors.limit() // DESCRIPTORS_PER_CLIENT))
-        for idle in [number for number, client in self._clients.items() if not client.in_flight]:
+        for idle in [number for number, client in self._clients.items() if client.is_idle]:
             if len(self._clients) >= most or self._access.rights_of(idle) is None:
                 self._close(idle)
         if descriptors.lowest_free() >= descriptors.ceiling(descriptors.FOR_HTTP):

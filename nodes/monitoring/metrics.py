@@ -19,6 +19,7 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
+from ...protocols.topic.messages import PLUGIN as TOPICS
 from .counters import BOUNDS_S
 
 PLUGINLESS = ("node", "cluster", "raft", "process", "proposals", "reads")
@@ -253,7 +254,10 @@ def _of_plugins(status: Mapping[str, Any]) -> Iterator[Metric]:
     times = {plugin: responses["answer"] for plugin, responses in process["answers"].items()}
     yield _histogram("answer_seconds", "Time from request to response.", times, "protocol")
     for plugin in (key for key in status if key not in PLUGINLESS):
-        yield from _of_plugin(plugin, status[plugin])
+        if plugin == TOPICS:
+            yield from _of_topics(status[plugin])
+        else:
+            yield from _of_plugin(plugin, status[plugin])
 
 
 QUEUE_COUNTERS = (
@@ -305,6 +309,22 @@ def _of_queues(queues: Mapping[str, Mapping[str, Any]]) -> Iterator[Metric]:
         unit = {"bytes": "size_bytes", "oldest_s": "oldest_seconds"}.get(key, key)
         text = f"The {key!r} statistic of a queue, reported by its leader."
         yield make(f"queues_{unit}", text, {n: queue[key] for n, queue in queues.items()}, "queue")
+
+
+def _of_topics(report: Mapping[str, Any]) -> Iterator[Metric]:
+    """The node's totals, and the topics that it lists by name."""
+    topics = report["topics"]
+    text = "Subscriptions at this node, one per client and topic."
+    yield _gauge("topic_subscriptions", text, report["subscriptions"])
+    subscribers = {name: topic["subscribers"] for name, topic in topics.items()}
+    yield _gauge("topics_subscribers", "Clients that subscribe to a topic.", subscribers, "topic")
+    for key, text in (
+        ("published", "Messages published."),
+        ("delivered", "Messages relayed, once per subscribing client."),
+        ("dropped", "Messages not relayed to a client that was too far behind."),
+    ):
+        yield _counter(f"topic_{key}", text, report[key])
+        yield _counter(f"topics_{key}", text, {n: one[key] for n, one in topics.items()}, "topic")
 
 
 def _samples(values: Any, labels: tuple[str, ...]) -> Iterator[tuple[list[str], Any]]:

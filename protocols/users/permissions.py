@@ -12,12 +12,16 @@ from ..placement import messages as placement
 from ..plugin import Cancel, Operation, Plugin, Query
 from ..queue import messages as queue
 from ..session import messages as session
+from ..topic import messages as topic
 from . import messages as users
-from .rules import CACHE, KINDS, LOCK, QUEUE, READ, WRITE
+from .rules import CACHE, LOCK, QUEUE, READ, TOPIC, WRITE
 
-BUILT_IN = ("raft", "session", "placement", "lock", "coordination", "queue", "mesi", users.PLUGIN)
+BUILT_IN = (
+    "raft", "session", "placement", "lock", "coordination", "queue", "mesi", users.PLUGIN,
+    topic.PLUGIN,
+)  # fmt: skip
 
-_RULE_KINDS = {"mesi": CACHE, "coordination": LOCK}
+_RULE_KINDS = {"mesi": CACHE, "coordination": LOCK, topic.PLUGIN: TOPIC}
 
 
 class Permission(NamedTuple):
@@ -145,6 +149,8 @@ PERMISSIONS: dict[type[Any], Permission] = {
     ),
     mesi.RenewLeases: CURRENT_USER,
     mesi.GetCacheStats: ANY_USER,
+    topic.Publish: Permission(TOPIC, WRITE, lambda request: [row[1] for row in request.rows]),
+    topic.UpdateFeed: Permission(TOPIC, READ, lambda request: request.add),
 }
 
 
@@ -155,7 +161,7 @@ def rule_kind(plugin: str) -> str:
 
 def third_party(plugins: Iterable[Plugin]) -> list[Plugin]:
     """The plugins that rules name by their own name."""
-    return [plugin for plugin in plugins if plugin.name not in (*BUILT_IN, *KINDS)]
+    return [plugin for plugin in plugins if plugin.name not in (*BUILT_IN, CACHE)]
 
 
 def permissions_of(plugin: Plugin) -> dict[type[Any], Permission]:

@@ -12,7 +12,7 @@ from .. import scopes
 from ..checking import is_valid_name
 from .messages import User
 
-LOCK, QUEUE, CACHE = KINDS = ("lock", "queue", "cache")
+LOCK, QUEUE, CACHE, TOPIC = KINDS = ("lock", "queue", "cache", "topic")
 READ, WRITE = "read", "write"
 
 

@@ -6,6 +6,7 @@ import shutil
 import signal
 import subprocess
 from collections import defaultdict
+from functools import partial
 
 import pytest
 
@@ -188,6 +189,25 @@ def test_an_old_node_refuses_to_delete_dead_letters(old, tmp_path):
                 with pytest.raises(coterie.Unsupported, match="cluster version 4"):
                     call()
             assert jobs.qsize() == 1
+
+
+def test_topics_come_with_the_last_upgraded_node(old, new, tmp_path):
+    with contextlib.closing(Nodes(tmp_path, 3)) as nodes:
+        for n in (2, 1, 0):
+            nodes.start(n, old)
+        with coterie.Client(nodes.endpoints, timeout=60) as client:
+            topics = [client.topic(f"t{n}") for n in range(6)]  # at old and at new leaders
+            for n in range(3):
+                until(nodes.replicated, f"the nodes before node{n}'s upgrade", 60)
+                for call in (topics[0].subscribe, *(partial(t.publish, b"") for t in topics)):
+                    with pytest.raises(coterie.Unsupported, match="cluster version 4"):
+                        call()
+                nodes.start(n, new)
+            until(lambda: nodes.cluster_versions() == {CLUSTER_VERSION}, "the new version")
+            for topic in topics:
+                with topic.subscribe() as messages:
+                    until(partial(topic.publish, b"hello"), "a subscriber")
+                    assert messages.get(timeout=30).body == b"hello"
 
 
 def test_a_released_backlog_opens_whole_and_moves_to_disk(old, new, tmp_path):

@@ -65,6 +65,8 @@ PAIRS = [
     (coterie.Queue, coterie.AsyncQueue),
     (coterie.Message, coterie.AsyncMessage),
     (coterie.Consumer, coterie.AsyncConsumer),
+    (coterie.Topic, coterie.AsyncTopic),
+    (coterie.Subscription, coterie.AsyncSubscription),
     (barrier.Barrier, barrier.AsyncBarrier),
     (condition.Condition, condition.AsyncCondition),
     (election.Election, election.AsyncElection),
@@ -141,6 +143,12 @@ def test_queues_are_as_the_page_says(kind: type) -> None:
             assert found == page_signature(method, section="Queues"), method
     for name in ("body", "id", "headers", "deliveries", "enqueued_at", "token"):
         assert kind is not coterie.Message or hasattr(kind, name)
+
+
+@pytest.mark.parametrize("kind", [coterie.Topic, coterie.Subscription])
+def test_topics_are_as_the_page_says(kind: type) -> None:
+    for method, function in public_methods(kind).items():
+        assert listed(inspect.signature(function)) == page_signature(method, section="Topics")
 
 
 def test_queue_methods_have_the_signatures_of_the_stdlib_queue() -> None:

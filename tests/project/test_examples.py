@@ -81,6 +81,14 @@ def test_the_queue_guides_worker_retries_and_leaves_dead_letters(cluster, tmp_pa
 
 
 @pytest.mark.slow
+def test_the_topic_guide_reports_a_gap(cluster, tmp_path):
+    result = run(examples("docs/topics.md"), cluster, tmp_path)
+
+    assert result.stdout.splitlines() == ["1", "b'hello'", "{'apple': 3}", "b'b' True"]
+    assert result.stderr == ""
+
+
+@pytest.mark.slow
 def test_the_cache_guide_computes_a_result_once(cluster, tmp_path):
     result = run(examples("docs/cache.md"), cluster, tmp_path)
 

@@ -28,6 +28,7 @@ from coterie.protocols.plugin import (
 from coterie.protocols.queue.messages import MESSAGES as QUEUE
 from coterie.protocols.raft.messages import MESSAGES as RAFT
 from coterie.protocols.session.messages import MESSAGES as SESSION
+from coterie.protocols.topic.messages import MESSAGES as TOPIC
 from coterie.protocols.users.messages import MESSAGES as USERS
 
 assert coterie.__file__ is not None
@@ -63,6 +64,7 @@ def built(messages: tuple[type[Message], ...]) -> list[tuple[int, str, str, str]
         ("coordination", COORDINATION),
         ("queue", QUEUE),
         ("_users", USERS),
+        ("_topic", TOPIC),
         ("Codes of every plugin", (Failure, Cancel, Cancelled)),
     ],
 )

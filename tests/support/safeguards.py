@@ -35,10 +35,16 @@ from coterie.protocols.raft.log import Log
 from coterie.protocols.raft.messages import AppendAccepted, RequestVote, VoteResponse
 from coterie.protocols.records import Entry, Snapshot
 
-from support import safeguards_cache, safeguards_disk, safeguards_queue, safeguards_raft
+from support import (
+    safeguards_cache,
+    safeguards_disk,
+    safeguards_queue,
+    safeguards_raft,
+    safeguards_topic,
+)
 from support.safeguard_registry import SAFEGUARDS, Patch, safeguard
 
-PARTS = (safeguards_cache, safeguards_disk, safeguards_queue, safeguards_raft)
+PARTS = (safeguards_cache, safeguards_disk, safeguards_queue, safeguards_raft, safeguards_topic)
 """Importing them registers their safeguards."""
 
 

@@ -18,6 +18,7 @@ from ....protocols.queue.plugin import MEMORY_BYTES
 from ....protocols.queue.spilling import SpillSettings
 from ....protocols.raft.settings import PEER_GRACE_S, Settings
 from ....protocols.records import CLUSTER_VERSION
+from ....protocols.topic.messages import WINDOW_BYTES
 from .volume import RESERVE_BYTES
 
 QUEUES = ("jobs", "mail", "logs")
@@ -177,6 +178,19 @@ def draw_listed_cache(source: random.Random, caches: CacheSetup) -> CacheMode | 
     if not caches.enabled or caches.memory_bytes or source.random() >= 0.3:
         return None
     return CacheMode("listed", durable=source.random() < 0.7)
+
+
+class TopicSetup(msgspec.Struct, frozen=True):
+    names: tuple[str, ...] = ()
+    window_bytes: int = WINDOW_BYTES
+
+
+def draw_topics(source: random.Random, groups: int) -> TopicSetup:
+    """In some runs, a feed's window holds only a few messages."""
+    if groups == 1 or source.random() >= 0.3:
+        return TopicSetup()
+    names = ("news", "chat", "scores")[: source.randint(1, 3)]
+    return TopicSetup(names, source.choice((600, WINDOW_BYTES, WINDOW_BYTES)))
 
 
 class QueueStorage(msgspec.Struct, frozen=True):

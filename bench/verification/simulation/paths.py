@@ -47,6 +47,8 @@ PATHS = {
     "consumer_woken": "a parked consumer was told of a message",
     "prefetched_job": "a long job began from a prefetch buffer",
     "start_proposed": "a leader logged the start of a job in its worker's place",
+    "topic_message": "a subscription brought a message that followed its last one",
+    "topic_gap": "a subscription reported that it may have missed messages",
     "mixed_cache_modes": "one home held durable and volatile values",
     "external_store": "the external store accepted a cache write",
     "eviction": "a home evicted a value",

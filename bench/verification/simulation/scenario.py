@@ -20,6 +20,7 @@ from ....protocols.queue.messages import QueueSettings
 from ....protocols.queue.plugin import QueuePlugin
 from ....protocols.raft.settings import Settings
 from ....protocols.registry import builtin
+from ....protocols.topic.plugin import TopicPlugin
 from .counter import Counter, Tally
 from .mix import (
     BACKLOG_PUT_BYTES,
@@ -32,6 +33,7 @@ from .mix import (
     draw_queue_storage,
     draw_queues,
     draw_small_disks,
+    draw_topics,
 )
 from .network import Conditions, draw_conditions
 
@@ -115,6 +117,7 @@ class Scenario:
         self.caches = CacheSetup(self.stream("caches"), self.drawn.groups)
         self.listed_cache = draw_listed_cache(self.stream("listed cache"), self.caches)
         self.queues = draw_queues(self.stream("queues"), self.drawn.groups)
+        self.topics = draw_topics(self.stream("topics"), self.drawn.groups)
         self.queue_storage = draw_queue_storage(self.stream("queue storage"))
         if self.queues and not self.deployment.production:
             self.settings = draw_reclaiming(self.stream("reclaiming"), self.settings)
@@ -180,6 +183,8 @@ class Scenario:
                 plugin.quotas.resident_bytes = self.queue_storage.resident_bytes
                 plugin.cache_bytes = self.queue_storage.cache_bytes
                 plugin.spill_settings = self.queue_storage.spill
+            elif isinstance(plugin, TopicPlugin):
+                plugin.feeds.window_bytes = self.topics.window_bytes
         return [*plugins, Counter(), Tally(), *self._extra_plugins()]
 
     def describe(self) -> str:
@@ -198,6 +203,7 @@ class Scenario:
                 f"caches    {self.caches.describe()}",
                 f"listed    {self.listed_cache}",
                 f"queues    {self.queues}",
+                f"topics    {self.topics}",
                 f"bodies    {self.queue_storage}",
                 f"disks     {self.small_disks}",
                 f"network   {self.conditions}",

@@ -20,7 +20,7 @@ from .violation import Violation
 
 REMOVAL_S = 2.0
 
-_KINDS = ("lock", "queue", "cache", "counter", "tally")
+_KINDS = ("lock", "queue", "cache", "topic", "counter", "tally")
 APP = User("app", tuple(f"{kind}:*:write" for kind in _KINDS), key="client")
 GUEST = User("guest", ("cache:open:read",), key="guest")
 

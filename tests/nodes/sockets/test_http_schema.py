@@ -38,6 +38,7 @@ def document(cluster: coterie.LocalCluster) -> Any:
     receive["required"] = ["timeout"]
     receive["properties"]["timeout"]["maximum"] = 0.1
     document["paths"]["/queue/{name}/receive"]["post"]["requestBody"]["required"] = True
+    del document["paths"]["/topic/{name}"]["get"]  # Its response never ends.
     loaded = schemathesis.openapi.from_dict(document)
     loaded.config.update(base_url=cluster.http[1])
     return loaded

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPException, HTTPSConnection
 from itertools import count, islice
 from pathlib import Path
+from urllib.request import Request, urlopen
 
 import pytest
 from click.testing import CliRunner
@@ -98,6 +99,30 @@ def test_everyday_calls_need_only_the_obvious_rule(cluster):
         assert run(cluster, "user", "grant", user.name, "--allow", "queue:no:write").exit_code == 0
         admin.queue("no").put(b"b")
         assert client.queue("no").get(timeout=30).body == b"b"
+
+
+def test_topics_need_their_rules_and_end_with_their_user(cluster):
+    user = User(cluster, "topic:news:read", "topic:chat:write")
+    stream = Request(f"{cluster.http[0]}/topic/news", headers=user.headers)
+    with user.client() as client, cluster.client() as admin, urlopen(stream, timeout=30) as events:
+        news = client.topic("news").subscribe()
+        for call in (lambda: client.topic("news").publish(b""), client.topic("no").subscribe):
+            with pytest.raises(PermissionDenied, match="needs the rule 'topic:"):
+                call()
+        assert user.http("GET", "/topic/no").status == 403
+        assert user.http("POST", "/topic/news", b"").status == 403
+        assert user.http("POST", "/topic/chat", b"").json == {"subscribers": 0}
+        with admin.topic("hidden").subscribe():
+            metrics = b"".join(user.http("GET", "/metrics", node=n).body for n in range(3))
+            assert b"news" in metrics and b"hidden" not in metrics
+        assert admin.topic("news").publish(b"public") == 2
+        assert news.get(timeout=5).body == b"public"
+        assert run(cluster, "user", "remove", user.name).exit_code == 0
+        admin.topic("news").publish(b"secret")
+        with pytest.raises(PermissionDenied):
+            news.get(timeout=30)
+        sent = events.read()
+        assert b"public" in sent and b"secret" not in sent and b"event: error" in sent
 
 
 def test_every_listing_shows_exactly_the_readable_names(cluster):

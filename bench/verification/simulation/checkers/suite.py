@@ -19,6 +19,7 @@ from .locks import LockChecker
 from .queues import QueueChecker
 from .shadow import Committed
 from .strict import StrictChecker
+from .topics import TopicChecker
 
 
 class Checkers:
@@ -50,6 +51,7 @@ class Checkers:
         """The first settings that a client saw, by cache and group (0: any)."""
         self.node_caches = NodeCacheChecker(nodes)
         self.queues = QueueChecker(nodes, scheduler, committed, scenario.queues, count)
+        self.topics = TopicChecker()
 
     def begin_strict(self) -> None:
         self.strict.enabled = True
@@ -68,4 +70,4 @@ class Checkers:
 
     def __iter__(self) -> Iterator[Checker]:
         yield from (self.locks, self.counter, *self.caches.values(), self.node_caches)
-        yield from (*self.partitions.values(), self.queues)
+        yield from (*self.partitions.values(), self.queues, self.topics)

@@ -17,6 +17,7 @@ from .idle_reader import IdleReaderWorkload
 from .locks import LockWorkload
 from .partitions import PartitionWorkload, RawCounterClient
 from .queues import QueueWorkload
+from .topics import TopicWorkload
 from .transactions import TransactionWorkload
 
 WORKLOADS: tuple[type[Workload], ...] = (
@@ -27,6 +28,7 @@ WORKLOADS: tuple[type[Workload], ...] = (
     QueueWorkload,
     CacheWorkload,
     CacheSettingsWorkload,
+    TopicWorkload,
 )
 """The order affects the random draws, so changing it changes what every seed does."""
 

@@ -1,0 +1,104 @@
+"""The /topic routes: publishing, and subscribing with server-sent events."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+from collections.abc import AsyncGenerator
+
+import msgspec
+
+from ...clients.errors import CoterieError, Empty
+from ...clients.topics import AsyncTopic, TopicMessage
+from .cluster import Cluster
+from .errors import HttpError, to_http_error
+from .idempotency import IdempotencyCache
+from .openapi import name_parameter
+from .pacing import Pacer
+from .routing import Request, Response, route
+
+EVENT_STREAM = "text/event-stream"
+
+HEARTBEAT_S = 15.0
+"""An idle stream gets a comment this often, so that proxies keep it open."""
+
+STREAMS_MAX = 512
+"""Leaves a node's other requests a third of their limit."""
+
+BUFFER_LENGTH = 1_000
+BUFFER_BYTES = 1 << 20
+"""A stream's buffer is in the node's memory."""
+
+NAME = name_parameter("name", "the name of the topic")
+
+
+class Published(msgspec.Struct):
+    """How many clients subscribed. A node's event streams count as one client per user."""
+
+    subscribers: int
+
+
+class Event(msgspec.Struct, omit_defaults=True):
+    missed: bool
+    body: str | None = None
+    body_base64: str | None = None
+
+
+class TopicRoutes:
+    """All users' routes share `streams`, which bounds the open event streams."""
+
+    def __init__(
+        self, cluster: Cluster, replayed: IdempotencyCache, streams: asyncio.Semaphore, pacer: Pacer
+    ) -> None:
+        self._cluster = cluster
+        self._idempotency = replayed
+        self._streams = streams
+        self._pacer = pacer
+
+    @route("POST /topic/{name}", Published, NAME, body="The message")
+    async def publish(self, request: Request) -> Response:
+        """Publish the body as one message."""
+        topic = AsyncTopic(self._cluster.driver, request.name)
+
+        async def publish() -> Response:
+            return Response(Published(await topic.publish(request.body)))
+
+        return await self._idempotency.once_shielded(request, "publish", publish)
+
+    @route("GET /topic/{name}", EVENT_STREAM, NAME)
+    async def subscribe(self, request: Request) -> Response:
+        """Subscribe. Each event's data is JSON, with `missed` and either `body` or, if that is not
+        UTF-8, `body_base64`."""
+        events = self._events(AsyncTopic(self._cluster.driver, request.name))
+        first = await anext(events)  # An error up to here still gets its status.
+        return Response(first, headers={"Content-Type": EVENT_STREAM}, rest=events)
+
+    async def _events(self, topic: AsyncTopic) -> AsyncGenerator[bytes, None]:
+        if self._streams.locked():
+            text = f"{STREAMS_MAX} event streams are open at this node; use another node"
+            raise HttpError(429, "Busy", text)
+        subscription = topic.subscribe(max_length=BUFFER_LENGTH, max_bytes=BUFFER_BYTES)
+        async with self._streams, subscription as messages:
+            yield b": subscribed\n\n"
+            while True:
+                try:
+                    message = await messages.get(timeout=HEARTBEAT_S)
+                except Empty:
+                    yield b":\n\n"
+                except CoterieError as error:
+                    yield b"event: error\n" + _data(to_http_error(error).body)
+                    return
+                else:
+                    await self._pacer.wait(EVENT_STREAM)  # One message may wake every stream.
+                    yield _event(message)
+
+
+def _event(message: TopicMessage) -> bytes:
+    try:
+        return _data(Event(message.missed, body=message.body.decode()))
+    except UnicodeDecodeError:
+        return _data(Event(message.missed, body_base64=base64.b64encode(message.body).decode()))
+
+
+def _data(content: object) -> bytes:
+    return b"data: " + msgspec.json.encode(content) + b"\n\n"

@@ -1,0 +1,1 @@
+"""Publish/subscribe. A partition's leader relays messages, and nothing is stored."""

@@ -1,0 +1,128 @@
+"""The topic plugin: the leader of a topic's partition relays messages to its subscribers.
+
+It confirms its leadership before it relays or subscribes. A deposed leader could otherwise accept
+a message that the subscribers at its successor never miss. A feed ends with its leader's term, and
+its client then knows that it may have missed messages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from hashlib import blake2b
+from typing import Any, Literal
+
+from ..checking import BAD_NAME, is_valid_name
+from ..errors import Code
+from ..plugin import Failure, GroupId, Message, NodeId, Replicated, Request, Result
+from .feeds import Feeds
+from .messages import (
+    BATCH_BYTES_MAX,
+    BODY_BYTES_MAX,
+    ITEMS_MAX,
+    MESSAGES,
+    PLUGIN,
+    Publish,
+    Published,
+    UpdateFeed,
+    size_of,
+)
+
+RETURN_S = 0.2
+"""A new leader relays nothing for this long, so that subscribers return before publishers."""
+
+EXPIRIES_PER_TURN = 1_000
+
+_NOT_YET = Failure(Code.BUSY, "the partition's new leader waits for its subscribers; retry")
+_TOO_LARGE = Failure(
+    Code.TOO_LARGE,
+    f"a message has at most {BODY_BYTES_MAX} bytes, and a request {ITEMS_MAX} items and "
+    f"{BATCH_BYTES_MAX} bytes",
+)
+
+
+class TopicPlugin(Replicated):
+    name = PLUGIN
+    messages: Sequence[type[Message]] = MESSAGES
+    placement: Literal["control", "partitioned"] = "partitioned"
+
+    def __init__(self) -> None:
+        self.feeds = Feeds()
+        self._led: dict[GroupId, tuple[int, float]] = {}
+        """The term of each group that this node leads, and when that began."""
+
+    def machine(self, group: GroupId) -> None:
+        return None
+
+    def on_request(self, request: Request) -> None:
+        operations = request.operations
+        failure = self.misplaced(request) or next(filter(None, map(_check, operations)), None)
+        if failure is not None:
+            self.on_failed(request.group, request, failure)
+        elif self._leads(request.group) and all(map(_only_renews, operations)):
+            self.on_read(request.group, request)  # An idle group goes on hibernating.
+        else:
+            self.port.read(request.group, request)
+
+    def _leads(self, group: GroupId) -> bool:
+        return group in self._led and self.port.leader(group)[0] == self.port.node
+
+    def on_read(self, group: GroupId, token: Any) -> None:
+        self.port.reply(token, [self._run(token, query) for query in token.operations])
+
+    def _run(self, request: Request, query: Publish | UpdateFeed) -> Result:
+        group = request.group
+        now = self.port.now()
+        term, since = self._led[group]
+        if isinstance(query, UpdateFeed):
+            return self.feeds.update(group, term, request.client, query, now)
+        if now < since + RETURN_S:
+            return _NOT_YET
+        publisher = blake2b(b"%d" % request.client, digest_size=8).digest()
+        for client, notification in self.feeds.relay(group, publisher, query.rows):
+            self.port.notify(client, notification)
+        return Published(tuple([self.feeds.subscribers(group, row[1]) for row in query.rows]))
+
+    def on_leader(self, group: GroupId, leader: NodeId | None, term: int) -> None:
+        if self._led.pop(group, None) is not None:
+            self.feeds.end_group(group)
+        if leader == self.port.node:
+            self._led[group] = (term, self.port.now())
+
+    def deadline(self) -> float | None:
+        return self.feeds.next_expiry()
+
+    def on_deadline(self) -> None:
+        work = 0
+        while work < EXPIRIES_PER_TURN:
+            expires_at = self.feeds.next_expiry()
+            if expires_at is None or expires_at > self.port.now():
+                return
+            work += 1 + self.feeds.expire_first()
+
+    def is_idle(self) -> bool:
+        return True
+
+    def check(self) -> None:
+        self.feeds.check()
+
+    def status(self) -> dict[str, Any]:
+        return self.feeds.status()
+
+
+def _only_renews(query: object) -> bool:
+    return isinstance(query, UpdateFeed) and not query.add
+
+
+def _check(query: object) -> Failure | None:
+    if isinstance(query, Publish):
+        names: Sequence[str] = [topic for _, topic, _ in query.rows]
+        largest = max([len(body) for _, _, body in query.rows], default=0)
+        if largest > BODY_BYTES_MAX or size_of(query.rows) > BATCH_BYTES_MAX:
+            return _TOO_LARGE
+    elif isinstance(query, UpdateFeed):
+        names = query.add + query.remove
+    else:
+        return Failure(Code.MALFORMED, "requests to topics cannot be cancelled")
+    if len(names) > ITEMS_MAX:
+        return _TOO_LARGE
+    return None if all(map(is_valid_name, names)) else BAD_NAME
