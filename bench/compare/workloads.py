@@ -283,6 +283,7 @@ WORKLOADS = {
     "queue": Workload("put + get + ack", ("redis", "nats", "rabbitmq")),
     "consume": Workload("one worker, no-op jobs", ("rabbitmq",)),
     "celery": Workload("Celery, no-op tasks", ("redis",), needs="celery"),
+    "group_send": Workload("Channels, group_send to 1,000", ("redis",), needs="channels_redis"),
     "get_tasks": Workload(f"get, {TASKS} tasks", STORES, on_cache(reads, tasks=TASKS)),
     "get_many_tasks": Workload(
         f"get_many of {BATCH}, {TASKS} tasks", STORES, on_cache(batch_reads, tasks=TASKS)

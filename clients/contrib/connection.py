@@ -81,6 +81,12 @@ class Connection:
 _connection = functools.lru_cache(16)(Connection)
 
 
+def open_connection(endpoints: str | None, options: Mapping[str, Any]) -> Connection:
+    """Return the process's connection for these endpoints and client options."""
+    with _opening:
+        return _connection(endpoints, **{n: options[n] for n in CLIENT_OPTIONS if n in options})
+
+
 def open_cache(location: str | Iterable[str], options: Mapping[str, Any]) -> GuardedCache:
     """Return the process's cache for these settings. Raises ValueError or TypeError.
 
@@ -101,9 +107,7 @@ def open_cache(location: str | Iterable[str], options: Mapping[str, Any]) -> Gua
             endpoints.append(part)
     if prefix:
         options["name"] = prefix + options["name"]
-    with _opening:
-        connection = _connection(
-            ",".join(filter(None, endpoints)) or os.environ.get("COTERIE_ENDPOINTS") or None,
-            **{name: options[name] for name in CLIENT_OPTIONS if name in options},
-        )
+    connection = open_connection(
+        ",".join(filter(None, endpoints)) or os.environ.get("COTERIE_ENDPOINTS") or None, options
+    )
     return connection.cache({name: options[name] for name in CACHE_OPTIONS if name in options})

@@ -29,6 +29,11 @@ class Coterie(System):
 
         return consume_rate(";".join(self.cluster.endpoints).replace("tcp", "coterie"), seconds)
 
+    async def group_send(self, seconds: float) -> float:
+        from ..channels import group_send_rate
+
+        return await group_send_rate(self.urls(), seconds)
+
     @contextmanager
     def cache(self, volatile: bool) -> Iterator[Any]:
         with self.cluster.client() as client:

@@ -48,6 +48,12 @@ class Redis(System):
 
         return consume_rate(f"redis://{HOST}:{self.port}", seconds)
 
+    async def group_send(self, seconds: float) -> float:
+        from ..channels import group_send_rate
+
+        with self._without_log():
+            return await group_send_rate(self.urls(), seconds)
+
     @contextmanager
     def _without_log(self) -> Iterator[None]:
         with self._client() as client:

@@ -1,0 +1,88 @@
+# mypy: disable-error-code="import-untyped"
+"""The Channels row: one process sends to a group whose channels are spread over four others."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+import time
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from ..harness.processes import Worker, expect_all
+from ..harness.worker import Parent
+from .workloads import VALUE, WAIT_S
+
+PROCESSES = 4
+CHANNELS = 1_000
+
+BURST = 10
+"""Messages until the sender waits for every channel to have them. No channel gets full."""
+
+
+class GroupLoad(msgspec.Struct):
+    """`urls` are coterie's endpoints, or the URL of a Redis server."""
+
+    urls: Sequence[str]
+    group: str
+
+
+def _layer(urls: Sequence[str]) -> Any:
+    if urls[0].startswith("redis:"):
+        from channels_redis.core import RedisChannelLayer
+
+        return RedisChannelLayer(hosts=urls)
+    from ...clients.contrib.channels import ChannelLayer
+
+    return ChannelLayer(hosts=urls, keys="")
+
+
+async def group_send_rate(urls: Sequence[str], seconds: float) -> float:
+    """Return the messages per second that reach every channel."""
+    load = GroupLoad(urls, secrets.token_hex(8))
+    layer = _layer(urls)
+
+    async def burst() -> None:
+        for number in range(BURST):
+            await layer.group_send(load.group, {"type": "note", "number": number, "value": VALUE})
+        list(expect_all(workers, "received"))
+
+    with contextlib.ExitStack() as stack:
+        workers = [stack.enter_context(Worker(receive, load)) for _ in range(PROCESSES)]
+        list(expect_all(workers, "ready"))
+        for worker in workers:
+            worker.signal()
+        await burst()  # a warm-up
+        count = 0
+        started = time.perf_counter()
+        while (elapsed := time.perf_counter() - started) < seconds:
+            await burst()
+            count += BURST
+    await layer.close_pools()
+    return count / elapsed
+
+
+async def receive(load: GroupLoad, parent: Parent) -> None:
+    layer = _layer(load.urls)
+    channels = [await layer.new_channel() for _ in range(CHANNELS // PROCESSES)]
+    for channel in channels:
+        await layer.group_add(load.group, channel)
+    await asyncio.to_thread(parent.ready)
+    received: Counter[int] = Counter()
+
+    async def consume(channel: str) -> None:
+        while True:
+            number = (await layer.receive(channel))["number"]
+            received[number] += 1
+            if number == BURST - 1 and received[number] == len(channels):
+                assert received.total() == BURST * len(channels), "messages were lost"
+                received.clear()
+                limit.reschedule(asyncio.get_running_loop().time() + WAIT_S)
+                print("received", flush=True)
+
+    async with asyncio.timeout(WAIT_S) as limit:
+        await asyncio.gather(*map(consume, channels))

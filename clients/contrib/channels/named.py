@@ -1,0 +1,115 @@
+"""Named channels, which workers share. Each is a queue, and a cache has their group memberships.
+
+Everything here runs on the client's loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable
+from functools import cached_property
+from typing import TypeAlias
+
+from ...aio import AsyncClient
+from ...cache.cache import AsyncCache
+from ...core.records import remember
+from ...errors import TRANSIENT_ERRORS, Full, StaleLease
+from ...queues.message import AsyncMessage
+from ...queues.queue import AsyncQueue
+
+Deliver: TypeAlias = Callable[[str, bytes], object]
+
+RETRY_S = 0.2
+QUEUES_MAX = 1_024
+"""Queues whose capacity this process remembers having set."""
+
+
+class NamedChannels:
+    def __init__(
+        self,
+        client: AsyncClient,
+        prefix: str,
+        expiry_s: float,
+        group_expiry_s: float,
+        capacity_of: Callable[[str], int],
+    ) -> None:
+        self._client = client
+        self._prefix = f"{prefix}.channel."
+        self._expiry_s = expiry_s
+        self._group_expiry_s = group_expiry_s
+        self._capacity_of = capacity_of
+        self._queues: dict[str, AsyncQueue] = {}
+        self._cache_name = f"{prefix}.groups"
+
+    @cached_property
+    def _groups(self) -> AsyncCache:
+        """By group, the Unix time at which each membership ends."""
+        return self._client.cache(self._cache_name, codec="json")
+
+    async def _queue(self, channel: str) -> AsyncQueue:
+        queue = self._queues.get(channel)
+        if queue is None:
+            capacity = self._capacity_of(channel)
+            queue = self._client.queue(self._prefix + channel, max_length=capacity)
+            await queue.configure(max_length=capacity)  # The setting may have changed.
+            remember(self._queues, channel, queue, QUEUES_MAX)
+        return queue
+
+    async def send(self, channel: str, data: bytes) -> bool:
+        """Return False if the channel is full."""
+        try:
+            await (await self._queue(channel)).put(data, ttl=self._expiry_s)
+        except Full:
+            return False
+        return True
+
+    async def fetch(self, channel: str, deliver: Deliver) -> None:
+        """Wait for a message, through any outage, and pass it to `deliver` at most once."""
+        while True:
+            try:
+                message = await (await self._queue(channel)).get()
+            except TRANSIENT_ERRORS:
+                await asyncio.sleep(RETRY_S)
+                continue
+            await asyncio.shield(_hand_over(channel, message, deliver))
+            return
+
+    async def group_send(self, group: str, data: bytes) -> None:
+        ends: dict[str, float] = await self._groups.get(_key(group), {})
+        members = [channel for channel, end in ends.items() if end > time.time()]
+        await asyncio.gather(*(self.send(channel, data) for channel in members))
+
+    async def set_member(self, group: str, channel: str, is_member: bool) -> None:
+        while True:
+            try:
+                ends, version, _ = await self._groups.get_with_meta(_key(group))
+            except KeyError:
+                ends = {}
+                version = 0
+            if not is_member and channel not in ends:
+                return
+            ends[channel] = time.time() + self._group_expiry_s if is_member else 0.0
+            ends = {name: end for name, end in ends.items() if end > time.time()}
+            if await self._groups.cas(_key(group), ends, version) is not None:
+                # `cas` takes no ttl. Every writer sets the same one, so their order is free.
+                await self._groups.touch(_key(group), ttl=self._group_expiry_s)
+                return
+
+    async def flush(self) -> None:
+        await self._groups.clear()
+        for stats in await self._client.queues():
+            if stats["name"].startswith(self._prefix):
+                await self._client.queue(stats["name"]).purge()
+
+
+def _key(group: str) -> str:
+    return f"group.{group}"  # "." is a valid group, but not a valid key
+
+
+async def _hand_over(channel: str, message: AsyncMessage, deliver: Deliver) -> None:
+    """Without a confirmed ack, another worker may get the message."""
+    with contextlib.suppress(StaleLease, *TRANSIENT_ERRORS):
+        await message.ack()
+        deliver(channel, message.body)

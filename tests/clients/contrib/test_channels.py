@@ -1,0 +1,264 @@
+"""The channel layer on real nodes. Two layers with one prefix stand for two processes."""
+
+import asyncio
+import itertools
+import multiprocessing
+import re
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from asgiref.sync import async_to_sync
+from channels.exceptions import ChannelFull, MessageTooLarge
+
+import coterie
+from coterie.clients.contrib.channels import ChannelLayer, process
+
+from support.processes import eventually, line, until, user_program
+
+HELLO = {"type": "hello", "bytes": b"\xff", "list": [1, None, 2.5]}
+
+
+@pytest.fixture
+def layer(current_cluster, name):
+    return lambda **options: ChannelLayer(current_cluster.endpoints, name, **options)
+
+
+def run(test):
+    asyncio.run(asyncio.wait_for(test(), 60))
+
+
+async def drain(layer, channel):
+    """The messages that are there now."""
+    messages = []
+    while True:
+        try:
+            messages.append(await asyncio.wait_for(layer.receive(channel), 0.2))
+        except TimeoutError:
+            return messages
+
+
+@pytest.mark.parametrize("kind", ["local", "remote", "named"])
+def test_a_channel_keeps_order_and_has_a_capacity(layer, kind):
+    @run
+    async def _():
+        options = {"capacity": 1, "channel_capacity": {re.compile("work"): 3}}
+        owner = layer(**options)
+        sender = owner if kind == "local" else layer(**options)
+        channel = "work" if kind == "named" else await owner.new_channel("work")
+        for number in range(3):
+            await sender.send(channel, HELLO | {"n": number})
+        with pytest.raises(ChannelFull):
+            await sender.send(channel, HELLO)
+        for number in range(3):
+            assert await owner.receive(channel) == HELLO | {"n": number}
+        await sender.send(channel, HELLO)
+
+
+def test_a_group_has_channels_of_any_process_and_named_ones(layer):
+    @run
+    async def _():
+        web, task = layer(), layer()
+        channels = [await web.new_channel(), await web.new_channel("other"), "work"]
+        for channel in channels * 2:
+            await task.group_add("g", channel)
+        await layer().group_send("g", HELLO)
+        received = [await web.receive(channel) for channel in channels]
+        assert received == [HELLO] * 3 and received[0] is not received[1]
+        for channel in channels[1:]:
+            await task.group_discard("g", channel)
+        await web.group_send("g", {"type": "second"})
+        left = await asyncio.gather(*(drain(web, channel) for channel in channels))
+        assert left == [[{"type": "second"}], [], []]
+
+
+def test_a_full_channel_does_not_stop_its_group(layer):
+    @run
+    async def _():
+        web = layer(capacity=1)
+        slow, fast = await web.new_channel(), await web.new_channel()
+        for channel in (slow, fast, "work"):
+            await web.group_add("g", channel)
+        for number in range(3):
+            await web.group_send("g", {"n": number})
+            assert await web.receive(fast) == {"n": number}
+        assert await drain(web, slow) == [{"n": 0}]
+
+
+def test_workers_share_a_named_channel_and_cancelling_loses_nothing(layer):
+    @run
+    async def _():
+        received = []
+
+        patience = itertools.cycle((0.001, 0.003, 0.01, 0.1))
+
+        async def work(worker):
+            while len(received) < 30:
+                receiving = asyncio.ensure_future(worker.receive("work"))
+                await asyncio.wait([receiving], timeout=next(patience))
+                if not receiving.cancel():
+                    received.append(receiving.result()["n"])
+
+        async def send():
+            for number in range(30):
+                await layer().send("work", {"n": number})
+
+        await asyncio.gather(work(layer()), work(layer()), send())
+        assert sorted(received) == list(range(30))
+
+
+def test_messages_and_memberships_expire_and_leave_nothing(layer, client, name, monkeypatch):
+    monkeypatch.setattr(process, "SWEEP_S", 0.05)
+
+    @run
+    async def _():
+        web = layer(expiry=0.3, group_expiry=0.3)
+        channels = [await web.new_channel(), "work"]
+        for channel in channels:
+            await web.group_add("g", channel)
+            await web.send(channel, HELLO)
+        await eventually(lambda: client.queue(f"{name}.channel.work").empty(), "the queue's expiry")
+        await eventually(lambda: not web._mailboxes and not web._process._groups, "the sweep")
+        await eventually(lambda: not client.topic(f"{name}.group.g").publish(b""), "unsubscribing")
+        await web.group_send("g", HELLO)
+        assert await asyncio.gather(*(drain(web, channel) for channel in channels)) == [[], []]
+        assert not web._mailboxes._receivers
+
+
+def test_flush_reaches_every_process(layer):
+    @run
+    async def _():
+        web, other = layer(), layer()
+        channels = [await web.new_channel(), "work"]
+        for channel in channels:
+            await web.group_add("g", channel)
+            await web.send(channel, HELLO)
+        await other.flush()
+        await eventually(lambda: not web._mailboxes, "the flush")
+        await other.group_send("g", HELLO)
+        assert await asyncio.gather(*(drain(web, channel) for channel in channels)) == [[], []]
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_threads_and_forked_children_use_one_connection_each(layer):
+    shared = layer(capacity=1_000)
+    channel = async_to_sync(shared.new_channel)()
+    async_to_sync(shared.group_add)("g", channel)
+
+    def send(sender):
+        for number in range(10):
+            async_to_sync(shared.group_send)("g", {"sender": sender, "n": number})
+        core = shared._channel.driver.core
+        async_to_sync(shared.send)(channel, {"sender": sender, "client": core.client})
+
+    child = multiprocessing.get_context("fork").Process(target=send, args=("child",))
+    child.start()
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(send, range(8)))
+    child.join(30)
+    assert child.exitcode == 0
+    received = async_to_sync(drain)(shared, channel)
+    for sender in ("child", *range(8)):
+        assert [m.get("n") for m in received if m["sender"] == sender] == [*range(10), None]
+    assert len({m["client"] for m in received if "client" in m}) == 2
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"hosts": ["redis://localhost"]},
+        {"hosts": [{"sentinels": []}]},
+        {"symmetric_encryption_keys": ["secret"]},
+        {"serializer_format": "pickle"},
+        {"capacity": 0},
+        {"expiry": 0},
+        {"prefix": "x" * 200},
+    ],
+)
+def test_an_option_that_cannot_be_honoured_is_refused_by_name(options):
+    with pytest.raises(ValueError, match=next(iter(options))):
+        ChannelLayer(**options)
+
+
+def test_hosts_formats_and_wrong_calls(cluster, name):
+    @run
+    async def _():
+        address, port = cluster.endpoints[0].removeprefix("tcp://").split(":")
+        options = {"serializer_format": "json", "random_prefix_length": 12}
+        web = ChannelLayer([f"coterie://{address}:{port}/{name}"], **options)
+        same = ChannelLayer([{"address": (address, port)}], f"{name}.asgi", **options)
+        channel = await web.new_channel()
+        await web.group_add("g", channel)
+        await ChannelLayer([(address, port)], name, **options).group_send("g", {"type": "other"})
+        await same.group_send("g", {"type": "same"})
+        assert await drain(web, channel) == [{"type": "same"}]
+        for error, call in (
+            (TypeError, web.send("no spaces", {})),
+            (TypeError, web.group_send("a!b", {})),
+            (TypeError, web.send(channel, HELLO)),
+            (MessageTooLarge, web.send(channel, {"text": "x" * (1 << 20)})),
+            (AssertionError, same.receive(channel)),
+        ):
+            with pytest.raises(error):
+                await call
+
+
+MEMBER = """
+from coterie.clients.contrib.channels import ChannelLayer
+async def main():
+    layer = ChannelLayer(prefix={name!r})
+    channel = await layer.new_channel()
+    await layer.group_add("g", channel)
+    print(channel, flush=True)
+    await layer.receive(channel)
+asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+def test_a_killed_process_leaves_no_membership(cluster, layer, client, name):
+    with user_program(cluster.endpoints, MEMBER.format(name=name)) as member:
+        try:
+            channel = line(member)
+            assert client.topic(f"{name}.group.g").publish(b"") == 1
+        finally:
+            member.kill()
+    async_to_sync(layer().send)(channel, HELLO)
+    until(lambda: client.topic(f"{name}.group.g").publish(b"") == 0, "the membership's end")
+
+
+@pytest.mark.slow
+def test_losing_a_node_raises_nothing_and_an_outage_takes_one_timeout(whole, layer):
+    @run
+    async def _():
+        web, task = layer(), layer()
+        channel = await web.new_channel()
+        groups = [f"g{number}" for number in range(12)]
+        for group in groups:
+            await web.group_add(group, channel)
+
+        def calls(sender):
+            yield from (sender.group_send(group, HELLO) for group in groups)
+            yield from (sender.send(channel, HELLO), sender.send("work", HELLO))
+            yield from (sender.group_add("h", channel), sender.group_add("h", "work"))
+
+        await asyncio.gather(*calls(task))
+        whole.kill(0)
+        await asyncio.gather(*calls(task))
+        await drain(web, channel)
+        await asyncio.gather(*(task.group_send(group, HELLO) for group in groups))
+        assert await drain(web, channel) == [HELLO] * 12
+
+        hasty = layer(timeout=2)
+        await asyncio.gather(*calls(hasty))
+        waiting = asyncio.ensure_future(hasty.receive("idle"))
+        for node in (1, 2):
+            whole.kill(node)
+        started = time.monotonic()
+        for error in await asyncio.gather(*calls(hasty), return_exceptions=True):
+            assert isinstance(error, coterie.Unavailable | coterie.Indeterminate)
+        assert time.monotonic() - started < 3.5
+        for node in range(3):
+            whole.restart(node)
+        await layer(timeout=30).send("idle", HELLO)
+        assert await waiting == HELLO
