@@ -45,6 +45,7 @@ LABELS = {
         Configure GetSettings Settings Reserve Reserved ListCaches CacheList RecordFailover
         PrepareSettings DecideSettings - - - GetTtl Ttl RenewLeases LeasesRenewed - - - -
     """,
+    "_topic": "Publish Published UpdateFeed FeedState -",
     "_users": """
         AddUser GrantRules RemoveUser Revision ListUsers UserList AppliedRevision
     """,

@@ -33,6 +33,7 @@ from coterie.protocols.records import Identity, Member
 from coterie.protocols.registry import builtin
 from coterie.protocols.restoring import restore
 from coterie.protocols.session import messages as session
+from coterie.protocols.topic import messages as topic
 from coterie.protocols.users import messages as users
 from coterie.protocols.users.permissions import ADMIN, ANY_USER, BUILT_IN, CURRENT_USER, PERMISSIONS
 from coterie.protocols.users.rules import INITIAL_ADMIN, NODE, Rights, parse_rule
@@ -137,6 +138,8 @@ def about(kind, name):
         queue.ParkConsumers: queue.ParkConsumers(receive("open", name).rows),
         queue.GetStats: queue.GetStats(name, exact=True),
         mesi.NearRequest: fetch("open", name),
+        topic.Publish: topic.Publish(((1, "open", b""), (2, name, b""))),
+        topic.UpdateFeed: topic.UpdateFeed(0, 1, add=("open", name)),
     }
     fields = kind.__struct_fields__
     return special.get(kind) or kind(*(name if f == fields[0] else "open" for f in fields))
@@ -155,7 +158,7 @@ def test_every_route_has_a_permission():
 
 def test_every_request_is_denied_without_its_rule(node):
     node.add("reader", "lock:*:read", "queue:*:read", "cache:*:read")
-    node.add("writer", "lock:*:write", "queue:*:write", "cache:*:write")
+    node.add("writer", "lock:*:write", "queue:*:write", "cache:*:write", "topic:*:write")
     for kind in REQUESTS:
         needed, request = PERMISSIONS[kind], about(kind, "secret")
         assert denied(node.call("stranger", request)) == (kind is not session.Locate)
@@ -177,6 +180,14 @@ def test_a_node_that_may_have_missed_a_removal_renews_no_cache_lease(node):
     frame = Request("mesi", 7, 0, 0, 0, 0, [0], [mesi.RenewLeases(1, (1,))], "ann")
     node.access._freshness.until = 0.0
     assert node.access.admit(frame) is None
+
+
+def test_a_node_that_may_have_missed_a_removal_relays_nothing_to_users(node):
+    relayed = topic.Relayed(1, 1, 0, b"", ((1, "open", b""),))
+    client = scopes.scoped(node.id("ann"), 7)
+    assert node.access.notification(client, relayed) is relayed
+    node.access._freshness.until = 0.0
+    assert node.access.notification(client, relayed) is None
 
 
 def test_an_unlisted_request_needs_the_admin_role(monkeypatch):
@@ -393,6 +404,7 @@ def test_a_full_gateway_replaces_only_idle_clients(node, monkeypatch):
         if request.rights.user.name == "ann":
             with pytest.raises(HttpError, match="in progress"):
                 await call("bob")
+        return routing.Response(b"")
 
     async def main():
         await call("ann")
@@ -403,6 +415,32 @@ def test_a_full_gateway_replaces_only_idle_clients(node, monkeypatch):
     clients = http_users.UserClients(node.access, lambda user: (cluster, [route]))
     asyncio.run(main())
     assert cluster.close.await_count == 2
+
+
+def test_a_full_gateway_keeps_a_client_until_its_stream_ends(node, monkeypatch):
+    monkeypatch.setattr(http_users, "CLIENTS_MAX", 1)
+
+    def call(name):
+        rights = node.access.users.by_key[name]
+        return clients.handle(route, routing.Request("GET", None, {}, b"", rights=rights))
+
+    async def parts():
+        yield b""
+
+    async def handler(request):
+        return routing.Response(b"", rest=parts())
+
+    async def main():
+        response = await call("ann")
+        with pytest.raises(HttpError, match="in progress"):
+            await call("bob")
+        await response.rest.aclose()
+        await call("bob")
+        await clients.close()
+
+    route = routing.Route("GET", "/", handler, "", {})
+    clients = http_users.UserClients(node.access, lambda user: (AsyncMock(), [route]))
+    asyncio.run(main())
 
 
 def test_the_audit_log_is_rate_limited_per_user(node):

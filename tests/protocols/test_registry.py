@@ -57,9 +57,19 @@ def plugin(**attributes: Any) -> Any:
 
 def test_builtin_and_third_party_plugins_are_registered_together() -> None:
     found = Registry([*builtin(), Example()])
-    names = ["_users", "coordination", "example", "lock", "mesi", "placement", "queue", "session"]
+    names = [
+        "_topic",
+        "_users",
+        "coordination",
+        "example",
+        "lock",
+        "mesi",
+        "placement",
+        "queue",
+        "session",
+    ]
     assert [one.name for one in found] == names, "in order of name"
-    assert len(found) == 8 and "lock" in found and "raft" not in found
+    assert len(found) == 9 and "lock" in found and "raft" not in found
     assert found["lock"].name == "lock"
     assert list(found.machines(0)) == ["_users", "coordination", "lock", "placement", "session"]
     assert list(found.machines(1)) == ["mesi", "queue"]
