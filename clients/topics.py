@@ -87,6 +87,8 @@ class AsyncSubscription:
     async def get(self, block: bool = True, timeout: Duration | None = None) -> TopicMessage:
         """Return the next message. An outage does not end the wait.
 
+        If the codec cannot decode a message, its error is raised and the message counts as missed.
+
         Raises:
             Empty: None arrived within `timeout` seconds, or none is buffered and not `block`.
             PermissionDenied: The user was removed.
@@ -100,7 +102,11 @@ class AsyncSubscription:
             wait = WaitRequest(subscriber=self._subscriber, waits=True, deadline=deadline)
             result_of(await self._channel.request(wait, True))
         body, missed = taken
-        return TopicMessage(body if self._loads is None else self._loads(body), missed)
+        try:
+            return TopicMessage(body if self._loads is None else self._loads(body), missed)
+        except BaseException:
+            self._subscriber.lose_taken()
+            raise
 
     async def get_nowait(self) -> TopicMessage:
         """Return the next buffered message, or raise `Empty`."""

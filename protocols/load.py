@@ -40,7 +40,7 @@ _VALUE_BYTES: dict[type[Any], Callable[[Any], int]] = {
     mesi.NearResponse: _fill_bytes,
     mesi.NearNotification: _fill_bytes,
     mesi.NodeResponse: _fill_bytes,
-    topic.Relayed: lambda relayed: topic.size_of(relayed.rows),
+    topic.Relayed: lambda relayed: relayed.size,
 }
 _WITH_VALUES = frozenset(_VALUE_BYTES)
 

@@ -144,25 +144,39 @@ class Feeds:
     ) -> Iterator[tuple[ClientId, Relayed]]:
         """Yield a notification for each feed that subscribes to any of the rows, and has room."""
         self._totals.published += len(rows)
-        by_feed: dict[Feed, list[Row]] = {}
+        by_topic: dict[str, list[Row]] = {}
         for row in rows:
-            topic = self._topics.get((group, row[1]))
-            if topic is None:
-                continue
-            dropped = 0
-            for feed in topic.feeds:
-                if feed.position - feed.acknowledged < self.window_bytes:
-                    by_feed.setdefault(feed, []).append(row)
-                else:
-                    feed.position += 1  # The client sees a gap.
-                    dropped += 1
-            topic.counts.published += 1
-            for counts in (topic.counts, self._totals):
-                counts.delivered += len(topic.feeds) - dropped
-                counts.dropped += dropped
-        for feed, wanted in by_feed.items():
-            yield feed.client, Relayed(group, feed.epoch, feed.position, publisher, tuple(wanted))
-            feed.position += size_of(wanted)
+            by_topic.setdefault(row[1], []).append(row)
+        by_feed: dict[Feed, list[str]] = {}
+        for name, own in by_topic.items():
+            for feed in self._admit(group, name, len(own)):
+                by_feed.setdefault(feed, []).append(name)
+        batches: dict[tuple[str, ...], tuple[tuple[Row, ...], int]] = {}
+        for feed, names in by_feed.items():
+            key = tuple(names)
+            if key not in batches:  # Feeds with the same topics share the work.
+                merged = tuple(sorted([row for name in names for row in by_topic[name]]))
+                batches[key] = (merged, size_of(merged))
+            wanted, size = batches[key]
+            yield feed.client, Relayed(group, feed.epoch, feed.position, size, publisher, wanted)
+            feed.position += size
+
+    def _admit(self, group: GroupId, name: str, count: int) -> list[Feed]:
+        """Return the topic's feeds that have room, and count `count` messages for it."""
+        topic = self._topics.get((group, name))
+        if topic is None:
+            return []
+        admitted = []
+        for feed in topic.feeds:
+            if feed.position - feed.acknowledged < self.window_bytes:
+                admitted.append(feed)
+            else:
+                feed.position += 1  # The client sees a gap.
+        topic.counts.published += count
+        for counts in (topic.counts, self._totals):
+            counts.delivered += count * len(admitted)
+            counts.dropped += count * (len(topic.feeds) - len(admitted))
+        return admitted
 
     def check(self) -> None:
         by_feed = sum([len(feed.topics) for feed in self._feeds.values()])

@@ -74,12 +74,13 @@ class FeedState(Result, frozen=True, tag=3):
 
 
 class Relayed(Notification, frozen=True, tag=4):
-    """One publisher's messages. A feed's next notification has `position + size_of(rows)`, unless
+    """One publisher's messages. A feed's next notification has `position + size`, unless
     something was lost or dropped. `publisher` is a hash, because client ids are secrets."""
 
     group: int
     epoch: int
     position: int
+    size: int
     publisher: bytes
     rows: tuple[Row, ...]
 

@@ -183,7 +183,7 @@ def test_a_node_that_may_have_missed_a_removal_renews_no_cache_lease(node):
 
 
 def test_a_node_that_may_have_missed_a_removal_relays_nothing_to_users(node):
-    relayed = topic.Relayed(1, 1, 0, b"", ((1, "open", b""),))
+    relayed = topic.Relayed(1, 1, 0, 1, b"", ((1, "open", b""),))
     client = scopes.scoped(node.id("ann"), 7)
     assert node.access.notification(client, relayed) is relayed
     node.access._freshness.until = 0.0

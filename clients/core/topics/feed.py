@@ -20,7 +20,6 @@ from ....protocols.topic.messages import (
     FeedState,
     Relayed,
     UpdateFeed,
-    size_of,
 )
 from ...errors import CLOSED, Busy, CoterieError, Unavailable
 from ..core import Core
@@ -219,7 +218,7 @@ class Feed:
             return
         if relayed.position > self._position:
             self._gaps += 1
-        self._position = relayed.position + size_of(relayed.rows)
+        self._position = relayed.position + relayed.size
         self._note_drained(self._position)
         last = self._last_numbers.pop(relayed.publisher, 0)
         for number, topic, body in relayed.rows:

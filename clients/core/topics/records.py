@@ -60,6 +60,10 @@ class Subscriber:
         self._taken = number
         return body, missed
 
+    def lose_taken(self) -> None:
+        """The last message did not reach the application, so the next one must say so."""
+        self._taken = -1
+
 
 class TopicRequest(Call, kw_only=True, eq=False):
     """A call that the topic plugin handles. Its `operation` only says whether it has effects."""

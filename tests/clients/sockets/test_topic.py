@@ -51,6 +51,15 @@ def test_asyncio_codecs_and_cancellation(cluster, name):
     asyncio.run(main())
 
 
+def test_an_undecodable_message_counts_as_missed(client, name):
+    with client.topic(name, codec="json").subscribe() as messages:
+        for body in (b"{", b"1"):
+            client.topic(name).publish(body)
+        with pytest.raises(json.JSONDecodeError):
+            messages.get(timeout=5)
+        assert messages.get(timeout=5) == TopicMessage(1, missed=True)
+
+
 def test_threads_keep_their_order(client, other, name):
     def publish(thread):
         for number in range(100):

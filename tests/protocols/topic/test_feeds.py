@@ -165,6 +165,19 @@ def test_each_subscription_gets_its_topic_in_order(reader, writer):
     assert read(first) == read(second) == [(b"a", False), (b"b", False)] and not read(other)
 
 
+def test_a_batch_of_several_topics_keeps_its_order_and_is_built_once(leader, reader, writer):
+    first, second = reader.subscribe("a"), reader.subscribe("b")
+    leader.ask(7, UpdateFeed(0, 1, add=("b", "a")))
+    for number, topic in enumerate("abcab"):
+        writer.request(PublishRequest(topic=topic, body=b"%d" % number))
+    writer.run()
+    [(_, one), (_, other)] = leader.notifications
+    assert one.rows is other.rows
+    reader.receive()
+    assert read(first) == [(b"0", False), (b"3", False)]
+    assert read(second) == [(b"1", False), (b"4", False)]
+
+
 def test_a_lost_notification_flags_the_next_message(leader, reader, writer):
     subscriber = reader.subscribe()
     writer.publish(b"lost")
@@ -337,7 +350,7 @@ def test_invalid_requests_are_refused(leader, query, code):
 def test_a_wide_fan_out_is_spread_over_turns_in_order():
     output = BulkOutput(OutputLimits(turn_bytes=50_000))
     relayed = [
-        Relayed(1, 1, n, b"", ((n, "t", bytes(size)),)) for n, size in enumerate((40_000, 1))
+        Relayed(1, 1, n, size, b"", ((n, "t", bytes(size)),)) for n, size in enumerate((40_000, 1))
     ]
     effects = Effects(notifications={(route, PLUGIN): list(relayed) for route in range(5)})
     sent = {route: [] for route in range(5)}
