@@ -16,9 +16,6 @@ import msgspec
 
 from .records import GroupId, NodeId
 
-VERSION = 3
-"""The cluster version that introduced body files."""
-
 UNLIMITED = 1 << 62
 """The bytes of a disk whose size is unknown."""
 

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias
 
 import msgspec
 
+from . import features
 from .errors import OVERLOADED, Code
 from .records import (
     CLUSTER_VERSION,
@@ -35,6 +36,9 @@ from .records import (
 
 ClientId: TypeAlias = int
 SessionId: TypeAlias = int
+
+FOREVER = float("inf")
+"""The time of a deadline that is not set."""
 
 CONTROL: GroupId = 0
 """The Raft group for membership, sessions and locks. Every node replicates it."""
@@ -163,9 +167,13 @@ class Moment(msgspec.Struct, gc=False):
         """Log time plus outages: the clock for TTLs and delays. It is not a Unix time."""
         return self.time_us + self.outage_us
 
+    def supports(self, feature: int) -> bool:
+        """Whether a feature of `protocols/features.py` is in force at this entry."""
+        return self.cluster_version >= feature
+
     def is_overdue(self, deadline_us: int) -> bool:
         """Whether an item with this real-time deadline is gone, even before an entry removes it."""
-        return deadline_us <= self.time_us + self.outage_us and self.cluster_version >= 2
+        return deadline_us <= self.time_us + self.outage_us and self.supports(features.REAL_TIME)
 
     def notify(self, client: ClientId, notification: Notification) -> None:
         """Have the leader send a notification to a client after this entry."""

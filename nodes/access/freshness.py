@@ -5,8 +5,9 @@ A node that is cut off from group 0 may still lead partitions. It would never le
 
 from __future__ import annotations
 
+from ...protocols import features
 from ...protocols.raft.group import Group
-from ...protocols.raft.replication import IDLE_APPENDS_VERSION, VERIFY_EVERY_BEATS, hears_quorum
+from ...protocols.raft.replication import VERIFY_EVERY_BEATS, hears_quorum
 
 STALE_S = 1.0
 """With a near cache's lease of a second, this bounds a removal at two seconds."""
@@ -30,19 +31,29 @@ class Freshness:
         if leads:
             in_contact = hears_quorum(group)  # silent followers may already have another leader
         else:
-            in_contact = now - group.last_contact_at <= group.settings.election_timeout_max_s
+            in_contact = (
+                now - group.following.last_contact_at <= group.settings.election_timeout_max_s
+            )
         if group.leader is None or not in_contact:
             self._lost_at = now
             return
-        if not leads and not group.leader_hears_quorum:
+        if not leads and not group.following.leader_hears_quorum:
             return
-        if not leads and group.hibernating and group.last_append_at < group.last_contact_at:
-            self._unheard_at = group.last_contact_at
+        if (
+            not leads
+            and group.hibernating
+            and group.following.last_append_at < group.following.last_contact_at
+        ):
+            self._unheard_at = group.following.last_contact_at
         # A heartbeat's commit index is capped at what we have, so it hides what we missed.
-        informed = leads or group.last_append_at > self._lost_at or now > self._lost_at + REJOIN_S
+        informed = (
+            leads
+            or group.following.last_append_at > self._lost_at
+            or now > self._lost_at + REJOIN_S
+        )
         if self._goal is None and informed and group.log.term_at(group.commit) == group.term:
             as_of = now if leads else _heard_as_of(group, self._unheard_at)
-            self._goal = max(group.commit, group.leader_commit), as_of
+            self._goal = max(group.commit, group.following.leader_commit), as_of
             self._check_goal(group)
 
     def _check_goal(self, group: Group) -> None:
@@ -54,8 +65,8 @@ class Freshness:
 def _heard_as_of(group: Group, unheard_at: float) -> float:
     """A leader that does not hear a follower sends it heartbeats, but no entries. Only appends show
     that it does. In a group that is awake but idle they are rare, and one may be lost."""
-    if group.replica.moment.cluster_version < IDLE_APPENDS_VERSION:
-        return group.last_contact_at
-    exact = group.hibernating or group.last_append_at < unheard_at
+    if not group.replica.moment.supports(features.IDLE_APPENDS):
+        return group.following.last_contact_at
+    exact = group.hibernating or group.following.last_append_at < unheard_at
     gap_s = 0.0 if exact else 2 * VERIFY_EVERY_BEATS * group.settings.heartbeat_s
-    return min(group.last_contact_at, group.last_append_at + gap_s)
+    return min(group.following.last_contact_at, group.following.last_append_at + gap_s)

@@ -29,6 +29,7 @@ from ...protocols.log_plugin import LogPlugin
 from ...protocols.placement.machine import PlacementTable
 from ...protocols.plugin import (
     CONTROL,
+    FOREVER,
     ClientId,
     Command,
     Failure,
@@ -48,7 +49,7 @@ from ...protocols.records import Identity, Member, Record, Retained, Snapshot
 from ...protocols.replica import SESSIONS, Replica
 from ...protocols.users.messages import PLUGIN as USERS
 from .full_disk import is_postponed, refused
-from .scheduler import FOREVER, Scheduler
+from .scheduler import Scheduler
 from .version_gate import VersionGate, select
 
 ROUTES_MAX = 100_000

@@ -11,12 +11,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from ...protocols.plugin import Plugin
+from ...protocols.plugin import FOREVER, Plugin
 
 POLL_S = 0.05
 """The interval at which plugins that are not idle run anyway."""
-
-FOREVER = float("inf")
 
 
 class Scheduler:

@@ -10,12 +10,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from ...protocols import features
 from ...protocols.log_plugin import LogPlugin
 from ...protocols.placement.machine import Placed, PlacementTable
-from ...protocols.plugin import CONTROL, GroupId
-from ...protocols.raft.group import FOREVER, Group, Role
+from ...protocols.plugin import CONTROL, FOREVER, GroupId
+from ...protocols.raft.group import Group, Role
 from ...protocols.raft.plugin import Raft
-from ...protocols.raft.replication import IDLE_APPENDS_VERSION, VERIFY_EVERY_BEATS
+from ...protocols.raft.replication import VERIFY_EVERY_BEATS
 from ...protocols.records import VOTERS_MAX, Member
 from .reasons import (
     Cause,
@@ -71,7 +72,7 @@ class _Progress:
             self._leaderless_at, self._led_since = now, FOREVER
         else:
             led = group.role is Role.LEADER or group.leader_has_grace()
-            self._led_at = now if led else max(self._led_at, group.last_contact_at)
+            self._led_at = now if led else max(self._led_at, group.following.last_contact_at)
             self._led_since = min(self._led_since, now)
         if now - self._led_at > self._election_s:
             self._goal, self._current_as_of = None, -FOREVER
@@ -81,7 +82,7 @@ class _Progress:
             self._goal = _last_known(group), now
             self._check_goal()
         since = now - self._appends_s
-        silent = idle_appends and max(group.last_append_at, self._excused_at) < since
+        silent = idle_appends and max(group.following.last_append_at, self._excused_at) < since
         self.isolated = silent and self._led_since < since
         if silent:
             return Cause.BEHIND
@@ -113,7 +114,7 @@ class _Progress:
         # that sends none for long has nothing for us.
         return (
             group.role is Role.LEADER
-            or group.last_append_at > self._leaderless_at
+            or group.following.last_append_at > self._leaderless_at
             or now - self._led_since > self._election_s
         )
 
@@ -166,7 +167,7 @@ class HealthMonitor:
         known = {progress.group: progress for progress in self._progress.values()}
         groups = self._raft.groups
         self._progress = {n: known.get(group) or _Progress(group) for n, group in groups.items()}
-        idle_appends = groups[CONTROL].replica.moment.cluster_version >= IDLE_APPENDS_VERSION
+        idle_appends = groups[CONTROL].replica.moment.supports(features.IDLE_APPENDS)
         return {n: progress.check(now, idle_appends) for n, progress in self._progress.items()}
 
     def _missing_bodies(self) -> dict[GroupId, int]:
@@ -237,11 +238,11 @@ class HealthMonitor:
 
 
 def _last_known(group: Group) -> int:
-    return max(group.log.last_index, group.leader_commit)
+    return max(group.log.last_index, group.following.leader_commit)
 
 
 def _stored(group: Group) -> int:
-    return min(group.replica.applied, group.durable_index)
+    return min(group.replica.applied, group.disk.index)
 
 
 def _membership(group: Group) -> Member | None:

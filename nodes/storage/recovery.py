@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from ...protocols import features
 from ...protocols.plugin import CONTROL
 from ...protocols.queue.files import compact_block
 from ...protocols.queue.messages import Compact
@@ -29,9 +30,6 @@ from .restore import BodiesOf, create_cluster, partition_count, place_partitions
 from .saved_bodies import NewBodies, read_blocks, replay
 from .survivors import Copy, Survivor, node_directories
 from .verify import LOG, blocks, read_lock
-
-ANY_COUNT_VERSION = 3
-"""A cluster that was created at a lower cluster version has the default number of partitions."""
 
 
 class CannotRecover(Exception):
@@ -137,7 +135,9 @@ def _choose_sources(survivors: Sequence[Survivor]) -> dict[GroupId, Source]:
 def _unrecorded_count(sources: Mapping[GroupId, Source], given: int | None) -> int:
     """With a wrong count, clients would look for queues and keys in the wrong partitions."""
     highest = max(sources)
-    any_count = cluster_version(sources[CONTROL].configuration.plugins) >= ANY_COUNT_VERSION
+    any_count = (
+        cluster_version(sources[CONTROL].configuration.plugins) >= features.ANY_PARTITION_COUNT
+    )
     if given is None and any_count and highest != CONTROL:
         raise CannotRecover(
             "no usable copy of group 0 records the number of partitions; give it as --partitions"

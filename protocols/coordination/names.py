@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from itertools import islice
 
+from .. import features
 from ..errors import Code
 from ..plugin import Failure, Moment, Result, SessionId
 from .store import EVENT, SEMAPHORE, Key, Primitive, PrimitiveStore
@@ -40,7 +41,8 @@ class Names:
 
     def join(self, moment: Moment, key: Key, new: Primitive) -> Primitive | Failure:
         """Return the primitive, creating it from `new` if needed, and register the session."""
-        session, forgets = moment.session, moment.cluster_version >= 3
+        session = moment.session
+        forgets = moment.supports(features.FORGOTTEN_PRIMITIVES)
         if session == 0:
             return _NO_SESSION
         primitive = self._store.primitives.get(key)

@@ -15,9 +15,8 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator
 from typing import Literal, TypeAlias
 
+from ..plugin import FOREVER
 from .messages import INVALID, MODIFIED, Name
-
-FOREVER = float("inf")
 
 SAMPLE_EVERY = 100
 """One hit in this many is verified against the home."""

@@ -12,6 +12,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from .. import features
 from ..errors import Code
 from ..placement.ring import partition_of
 from ..plugin import (
@@ -161,7 +162,7 @@ class MesiPlugin:
         return partition_of(f"{name[0]}/{name[1]}", partitions) if partitions else 0
 
     def _node_of(self, group: GroupId) -> NodeId | None:
-        if self.port.moment(CONTROL).cluster_version < 3:
+        if not self.port.moment(CONTROL).supports(features.RENEWALS_PER_NODE):
             return None
         return self.port.node if group in self.homes else self._routes.known(group)
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, islice
 
+from .. import features
 from ..errors import Code
 from ..plugin import Failure, GroupId, Message, NodeId, Port, Request, Result
 from .home.backend import Write
@@ -31,8 +32,6 @@ from .replies import Replies
 from .settings import DURABLE, NO_SETTINGS, requested
 
 COORDINATOR: GroupId = 1
-SINCE = 3
-"""The cluster version of this protocol."""
 
 RESEND_S = 0.25
 PHASE_S = 2.0
@@ -93,7 +92,7 @@ class SettingsCoordinator:
         return home.group == COORDINATOR and self._is_in_force(home)
 
     def _is_in_force(self, home: Home) -> bool:
-        return self._port.moment(home.group).cluster_version >= SINCE
+        return self._port.moment(home.group).supports(features.COORDINATED_CACHE_SETTINGS)
 
     def configure(self, home: Home, request: Request, position: int) -> None:
         """Accept a client's `Configure`."""

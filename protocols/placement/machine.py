@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from .. import features
 from ..errors import Code
 from ..plugin import CONTROL, Failure, Moment, Result, SessionId
 from ..records import Configuration, GroupId, Member, NodeId
@@ -34,8 +35,6 @@ from .ring import Placement, place
 
 ENDPOINT_BYTES_MAX = 255
 
-EVEN_VERSION = 3
-"""The cluster version from which the ring's placement is evened out."""
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 _CHANGED = Changed()
@@ -133,7 +132,7 @@ class PlacementTable:
 
     def place(self, nodes: Sequence[NodeId], partitions: int, replication: int) -> Placement:
         """The placement on these nodes, by the rule of the cluster version in force."""
-        rule = place_evenly if self._moment.cluster_version >= EVEN_VERSION else place
+        rule = place_evenly if self._moment.supports(features.EVEN_PLACEMENT) else place
         return rule(tuple(nodes), partitions, replication)
 
     def target(self) -> Placement:

@@ -16,6 +16,7 @@ from operator import itemgetter
 
 import msgspec
 
+from .. import features
 from ..plugin import GroupId, Port
 from ..replica import leader_command
 from .consumers import Consumer, Key
@@ -216,7 +217,7 @@ class DeliverySender:
                 consumer.number,
                 consumer.sent,
                 tuple(deliveries),
-                accepts_started=moment.cluster_version >= 4,
+                accepts_started=moment.supports(features.UNLOGGED_STARTS),
             )
             consumer.mark_sent([delivery.token for delivery in deliveries])
             self._port.notify(consumer.client, frame)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ..body_files import BodySource, RepairSource
-from ..plugin import GroupId, Port
+from ..plugin import FOREVER, GroupId, Port
 from .losses import Losses
 from .peeks import Peeks
 from .reader import BodyReader
-from .spilling import FOREVER, Spiller, SpillSettings
+from .spilling import Spiller, SpillSettings
 from .unreadable import UnreadableMarker
 
 CACHE_IDLE_S = 2.0

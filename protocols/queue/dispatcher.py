@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
 
+from .. import features
 from ..errors import Code
 from ..plugin import Failure, GroupId, Internal, Port, Result
 from ..replica import leader_command
@@ -218,9 +219,9 @@ class Dispatcher:
                 found = self.registry.share(name, supply, now, STEP)
             if queue.store.suspects and not found and supply <= 0:
                 found = self._share_suspects(queue, now)
-            # Before version 4, a fresh message of a better rank is leased in place of a record.
-            no_fresh = (
-                self._only_redelivers(queue) and self._port.moment(self.group).cluster_version >= 4
+            # Without that feature, a fresh message of a better rank is leased in place of a record.
+            no_fresh = self._only_redelivers(queue) and self._port.moment(self.group).supports(
+                features.REDELIVERY_ONLY_LEASES
             )
             for share in found:
                 consumer, count = share.consumer, share.count

@@ -19,6 +19,7 @@ from ..checking import RETRY_S, Checks, ValidatingPlugin
 from ..errors import Code
 from ..plugin import (
     CONTROL,
+    FOREVER,
     Command,
     Failure,
     GroupId,
@@ -85,8 +86,6 @@ LINGERING_ROWS = 64
 
 SCAN_S = 0.04
 """How often partitions that this node only follows are checked for garbage."""
-
-FOREVER = float("inf")
 
 
 class _Admitted(msgspec.Struct):

@@ -31,6 +31,7 @@ from itertools import chain
 import msgspec
 from msgspec.structs import replace
 
+from .. import features
 from ..errors import Code
 from ..plugin import Failure, Moment, Result
 from ..scopes import user_of
@@ -178,7 +179,9 @@ class Queue:
                 return refused
             if self.settings.on_full != DROP_OLDEST:
                 return refused
-            if moment.cluster_version >= 3 and not self._fits_after_dropping(count, total):
+            if moment.supports(features.CHECKED_DROP_OLDEST) and not self._fits_after_dropping(
+                count, total
+            ):
                 return refused
             if not self._drops_left:
                 return _DROPPING
@@ -520,7 +523,12 @@ class Queue:
         """After a failed delivery, requeue the message or dead-letter it."""
         over = record.deliveries - self.settings.max_deliveries
         # Over a limit that was lowered, a message that never ran apart gets one more delivery.
-        spared = expired and over > 0 and record.reason != SUSPECT and moment.cluster_version >= 3
+        spared = (
+            expired
+            and over > 0
+            and record.reason != SUSPECT
+            and moment.supports(features.POISON_ISOLATION)
+        )
         if record.begun and over >= 0 and not spared:
             reason = f"delivered {record.deliveries} times; {why}"
             self._dead_letter(record, moment, reason, token=record.token if expired else 0)
@@ -534,7 +542,11 @@ class Queue:
 
     def _is_suspect(self, expired: Record, moment: Moment) -> bool:
         least = min(2, self.settings.max_deliveries - 1)
-        return expired.begun and expired.deliveries >= least and moment.cluster_version >= 3
+        return (
+            expired.begun
+            and expired.deliveries >= least
+            and moment.supports(features.POISON_ISOLATION)
+        )
 
     def _backoff_us(self, expired: Record) -> int:
         if expired.deliveries < 2:
@@ -554,14 +566,14 @@ class Queue:
     def _delay(self, record: Record, moment: Moment, delay_us: int) -> None:
         """A delay ends with the ttl at the latest, so that an expired message blocks nothing."""
         due_us = moment.real_time_us + delay_us
-        if record.row.ttl_us and moment.cluster_version >= 3:
+        if record.row.ttl_us and moment.supports(features.TTL_ENDS_DELAY):
             due_us = min(due_us, record.expires_us)
         self.store.put_delayed(replace(record, due_us=due_us))
 
     def _dead_letter(self, record: Record, moment: Moment, reason: str, *, token: int = 0) -> None:
         store = self.store
         reason = reason[:REASON_MAX]
-        died_us = moment.real_time_us if moment.cluster_version >= 4 else 0
+        died_us = moment.real_time_us if moment.supports(features.DEAD_LETTER_TIMES) else 0
         store.put_dead(replace(record, token=token, begun=False, due_us=died_us, reason=reason))
         if len(store.dead) > DEAD_MAX:
             oldest = store.dead[store.dead_order.first]

@@ -15,7 +15,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ..body_files import UNLIMITED, VERSION
+from .. import features
+from ..body_files import UNLIMITED
 from ..errors import NOT_REMEMBERED, Code
 from ..plugin import Failure, GroupId, NodeId, Port
 from ..room import Room
@@ -120,7 +121,7 @@ class Quotas:
         self.resident_max = self.resident_bytes // partitions
 
     def _spills(self, group: GroupId) -> bool:
-        return self.spills and self.port.moment(group).cluster_version >= VERSION
+        return self.spills and self.port.moment(group).supports(features.BODY_FILES)
 
     def _excess(self, group: GroupId, table: QueueTable) -> int:
         """The memory that is about to be freed by sealing."""

@@ -12,9 +12,10 @@ from heapq import nlargest
 from itertools import islice
 from typing import NamedTuple
 
-from ..body_files import VERSION, Blocks, BodySource
+from .. import features
+from ..body_files import Blocks, BodySource
 from ..checking import RETRY_S
-from ..plugin import GroupId, Port
+from ..plugin import FOREVER, GroupId, Port
 from ..replica import leader_command
 from .files import OBJECT_WORK, SPARSE_DIVISOR, WORK_MAX, FileUse, compact_block
 from .messages import Compact, Seal, SealPart
@@ -22,8 +23,6 @@ from .table import QueueTable
 
 QUEUES_MAX = 256
 """Queues in one `Seal`."""
-
-FOREVER = float("inf")
 
 
 class SpillSettings(NamedTuple):
@@ -96,7 +95,7 @@ class Spiller:
         return (
             table.shared.resident > resident_max
             and not table.has_garbage  # it counts as resident, but cannot be sealed
-            and self._port.moment(self._group).cluster_version >= VERSION
+            and self._port.moment(self._group).supports(features.BODY_FILES)
         )
 
     def _seal(self, table: QueueTable) -> None:

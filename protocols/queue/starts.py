@@ -8,15 +8,13 @@ from __future__ import annotations
 
 from itertools import islice
 
-from ..plugin import ClientId
+from ..plugin import FOREVER, ClientId
 from .messages import BEGIN, Settle, Settlement, Started
 from .records import STEP
 from .table import QueueTable
 
 BEGIN_AFTER_S = 0.05
 """The longest wait for a worker's own BEGIN."""
-
-FOREVER = float("inf")
 
 
 class UnloggedStarts:

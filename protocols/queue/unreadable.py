@@ -9,12 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 
+from .. import features
 from ..body_files import Blocks, BodySource, RepairSource, lacking_blocks
-from ..plugin import GroupId, Port
+from ..plugin import FOREVER, GroupId, Port
 from ..replica import leader_command
 from .messages import MarkUnreadable
 from .records import Record, SealedRow
-from .spilling import FOREVER, Proposal
+from .spilling import Proposal
 from .store import Shared
 from .table import QueueTable
 
@@ -45,7 +46,7 @@ class UnreadableMarker:
         self._review_at = 0.0
 
     def on_read_failed(self, records: Iterable[Record]) -> None:
-        if self._port.moment(self._group).cluster_version < 4:
+        if not self._port.moment(self._group).supports(features.UNREADABLE_BLOCKS):
             return
         uses = self._shared().files.uses
         for number in dict.fromkeys(r.row.file for r in records if type(r.row) is SealedRow):

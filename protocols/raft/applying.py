@@ -11,8 +11,9 @@ from ..plugin import CONTROL, Command, Failure
 from ..records import COMMANDS, Entry
 from . import compaction, replication
 from .digests import Digests
-from .group import Group, Role, Token
+from .group import Group, Role
 from .log import ENTRY_BYTES
+from .proposals import Token
 from .snapshots import Snapshots
 
 _NOTHING: tuple[list[Command] | None, list[Token]] = (None, [])
@@ -37,7 +38,7 @@ def apply_committed(group: Group, left: int, snapshots: Snapshots, digests: Dige
             left -= _apply(group, entry, digests, changed)
             if replica.body_files.created:
                 snapshots.bodies.take_created(replica)
-            group.grown_bytes += ENTRY_BYTES + len(entry.payload)
+            group.growth.on_applied(ENTRY_BYTES + len(entry.payload))
             if compaction.is_due(group):
                 snapshots.take(group)
             if left <= 0:
@@ -57,7 +58,7 @@ def apply_committed(group: Group, left: int, snapshots: Snapshots, digests: Dige
 
 def _apply(group: Group, entry: Entry, digests: Digests, changed: dict[str | None, None]) -> int:
     """Apply one entry, add its plugins to `changed`, and return its operations plus one."""
-    commands, tokens = group.proposed.pop(entry.index, _NOTHING)
+    commands, tokens = group.proposals.take_applied(entry.index) or _NOTHING
     replica, port, operations = group.replica, group.turn.port, 1
     if entry.kind == COMMANDS:
         commands = commands or replica.codec.decode(entry.payload)
@@ -82,7 +83,10 @@ def _apply(group: Group, entry: Entry, digests: Digests, changed: dict[str | Non
 
 def release_reads(group: Group) -> None:
     """Release the reads whose round is confirmed and whose index is applied."""
-    if group.real_time_lag_us() > group.stall_us or group.replica.applied < group.deferred_mark:
+    if (
+        group.real_time_lag_us() > group.time.stall_us
+        or group.replica.applied < group.time.deferred_mark
+    ):
         return  # they could see what expired during an outage
     confirmed = replication.confirmed_round(group)
     for plugin, token in group.reads.release(confirmed, group.replica.applied):
@@ -91,23 +95,18 @@ def release_reads(group: Group) -> None:
 
 def _must_wait(group: Group) -> bool:
     """Whether an outage is still unrecorded, and would be deducted from the proposals' TTLs."""
-    if group.skipped_us:
+    if group.time.skipped_us:
         return True
     # Log time was read when the turn began, so it does not show a pause within the turn.
-    paused = group.turn.port.clock() * 1e6 - group.clock_us > group.time_step_us
-    group.postponed = paused and not group.postponed
-    return group.postponed
+    paused = group.turn.port.clock() * 1e6 - group.time.clock_us > group.time.step_us
+    return group.proposals.postpone(paused)
 
 
 def append_proposals(group: Group) -> None:
-    """Append the turn's commands as one entry, or several if it would be too large.
-
-    The commands are kept until they are applied, so that the leader need not decode them.
-    """
+    """Append the turn's commands as one entry, or several if it would be too large."""
     if group.group != CONTROL and _must_wait(group):
         return
-    pieces = [(group.commands, group.tokens)]
-    group.commands, group.tokens = [], []
+    pieces = [group.proposals.take_waiting()]
     settings = group.settings
     while pieces:
         commands, tokens = pieces.pop()
@@ -116,8 +115,8 @@ def append_proposals(group: Group) -> None:
             half = len(commands) // 2
             pieces.append((commands[half:], tokens[half:]))
             pieces.append((commands[:half], tokens[:half]))
-        elif group.uncommitted_bytes > settings.uncommitted_bytes:
+        elif group.leading.uncommitted_bytes > settings.uncommitted_bytes:
             for plugin, token in tokens:
                 group.turn.port.failed(plugin, group.group, token, busy(settings.uncommitted_bytes))
         else:
-            group.proposed[group.lead(COMMANDS, payload)] = (commands, tokens)
+            group.proposals.on_appended(group.lead(COMMANDS, payload), (commands, tokens))

@@ -29,10 +29,11 @@ from ..body_files import (
     RemoveFiles,
     WriteFile,
 )
+from ..plugin import FOREVER
 from ..records import GroupId, WriteNumber
 from ..replica import Replica
 from ..room import Room
-from .group import FOREVER, Group
+from .group import Group
 from .turn import Turn
 
 REMOVALS_MAX = 8
@@ -109,7 +110,7 @@ class Bodies:
             self.remove_unused(group)
         number = replica.group
         held = self._groups[number]
-        relied_on = held.voting and replica.applied not in held.missed
+        relied_on = held.voting and replica.applied not in held.following.missed
         for file, data in replica.body_files.take_created():
             stored = self.stored.get(number, {}).get(file.number) == file.size
             if stored or file.number not in replica.body_files.live:
@@ -124,9 +125,9 @@ class Bodies:
     def remove_unused(self, group: Group) -> None:
         """Remove the files that the applied state has dropped, once our own log shows that."""
         replica = group.replica
-        if replica.body_files.shrunk and group.durable_index >= replica.applied:
+        if replica.body_files.shrunk and group.disk.index >= replica.applied:
             replica.body_files.shrunk = False
-            group.dirty = True  # stores the commit index
+            group.disk.on_state_changed()  # stores the commit index
             group.touch()
             self._commit_write = self._turn.written + 1
             self.prune(group.group, replica.number, replica.body_files.live)

@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from ..body_files import BodyFile
+from ..plugin import FOREVER
 from ..records import GroupId
 from .bodies import Bodies, Wanted
-from .group import FOREVER
 
 PAUSE_S = 1.0
 """Between two passes over the files."""

@@ -18,10 +18,11 @@ from functools import partial
 import msgspec
 
 from ..body_files import Blocks, BodyFile, Survey, lacking_blocks
+from ..plugin import FOREVER
 from ..records import GroupId, NodeId
 from .bodies import Bodies, Wanted
 from .body_probes import BodyProbes
-from .group import FOREVER, Group
+from .group import Group
 from .messages import BlocksFetched, FetchBlocks
 from .turn import Turn
 

@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterable, Sequence
 import msgspec
 
 from ..errors import Code
-from ..plugin import Failure
+from ..plugin import FOREVER, Failure
 from ..records import VOTERS_MAX, Configuration, Identity, Member, NodeId
 from ..versions import Versions, check_support, common_versions, without_cluster_version
-from .group import FOREVER, Group, Role
+from .group import Group, Role
 from .membership import encode
 from .messages import Introduce, Introduced
 from .turn import Turn

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 
+from ..plugin import FOREVER
 from ..records import Entry, GroupId, Snapshot
-from .group import FOREVER, Group, Role
+from .group import Group, Role
 from .log import size, total_size
 from .messages import AppendEntries, InstallSnapshot
 from .progress import NEVER, PROBE, QUERY, REPLICATE, STREAM, Progress, SnapshotTransfer
@@ -241,7 +242,7 @@ class Fetches:
         term, group = self.turn.disk_reads.pop(key), self.groups.get(key[0])
         if group is None or group.role is not Role.LEADER:
             return None
-        group.send_pending = True
+        group.leading.request_send()
         group.touch()
         return group if group.term == term else None
 

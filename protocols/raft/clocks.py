@@ -15,9 +15,10 @@ from typing import NamedTuple
 
 import msgspec
 
+from .. import features
 from ..plugin import CONTROL
 from ..records import NOOP, ClockMark, GroupId, NodeId
-from .group import FOREVER, Group, Role
+from .group import Group, Role
 from .messages import ClockReading, ReadClock
 
 POLL_US = 1_000_000
@@ -51,13 +52,15 @@ class LeaderClock:
         self._began_us: int | None = None  # of the measurement in progress
         self._began_skipped_us = 0
         mark = _last_mark(group)
-        group.outage_us = mark.outage_us if mark else 0
+        group.time.continue_from_mark(mark.outage_us if mark else 0)
         if mark is not None:
             self._epochs = dict(mark.epochs)
 
     def _enabled(self) -> bool:
         replica = self.group.replica
-        return bool(self._epochs or (replica.versions and replica.moment.cluster_version >= 2))
+        return bool(
+            self._epochs or (replica.versions and replica.moment.supports(features.REAL_TIME))
+        )
 
     def on_heartbeat(self) -> None:
         group = self.group
@@ -65,8 +68,8 @@ class LeaderClock:
         if not self._enabled():
             return
         if not self._epochs:
-            group.skipped_us = group.skipped_us or 1  # the first mark needs a majority too
-        due = not self._requested_us or group.clock_us >= self._requested_us + POLL_US
+            group.time.require_mark()  # the first mark needs a majority too
+        due = not self._requested_us or group.time.clock_us >= self._requested_us + POLL_US
         if due or self._began_us is not None:
             self._read_clocks()
 
@@ -75,12 +78,12 @@ class LeaderClock:
         group = self.group
         responsive = [peer.incarnation for peer in group.voting_peers if not peer.link.silent]
         recorded = all(voter in self._epochs for voter in (group.incarnation, *responsive))
-        return recorded and 0 < self._requested_us < group.clock_us
+        return recorded and 0 < self._requested_us < group.time.clock_us
 
     def offsets_us(self) -> dict[int, int]:
         """By voter, how far its wall clock should be ahead of our monotonic clock."""
         group, epochs = self.group, self._epochs
-        behind_us = group.clock_us - group.time_us - group.outage_us
+        behind_us = group.time.clock_us - group.time.time_us - group.time.outage_us
         return {voter: epochs[voter] - behind_us for voter in self._voters() if voter in epochs}
 
     def poll_soon(self) -> None:
@@ -88,26 +91,29 @@ class LeaderClock:
         self._requested_us = 0
 
     def catch_up(self) -> None:
-        """Continue measuring the outage. `group.skipped_us` is 0 once it is in the log."""
+        """Continue measuring the outage. `skipped_us` is 0 once it is in the log."""
         group = self.group
         if not self._enabled():
-            group.skipped_us = 0
+            group.time.settle_outage(0)
             return
-        if group.transferee is not None and not group.commands:
-            group.deferred_mark = FOREVER
+        if group.transfer.target is not None and not group.proposals.commands:
+            group.time.defer_mark()
             return  # No entry may follow TimeoutNow. The next leader records the outage.
         # Starting over after every short stall would starve an overloaded leader.
-        if self._began_us is None or group.skipped_us > self._began_skipped_us + group.stall_us:
-            self._began_us, self._began_skipped_us = group.clock_us, group.skipped_us
+        if (
+            self._began_us is None
+            or group.time.skipped_us > self._began_skipped_us + group.time.stall_us
+        ):
+            self._began_us, self._began_skipped_us = group.time.clock_us, group.time.skipped_us
             self._readings.clear()
             self._read_clocks()
-        missed_us = self._agreed_us(waited_us=group.clock_us - self._began_us)
+        missed_us = self._agreed_us(waited_us=group.time.clock_us - self._began_us)
         if missed_us is not None:
-            group.outage_us += missed_us
-            group.skipped_us, self._began_us = 0, None
+            group.time.settle_outage(missed_us)
+            self._began_us = None
             # Silent voters lose their epochs: time not counted now must never be counted.
             self._record({voter: self._bounds(one)[1] for voter, one in self._readings.items()})
-            group.deferred_mark = min(group.deferred_mark, group.log.last_index)
+            group.time.on_mark_appended(group.log.last_index)
 
     def _agreed_us(self, waited_us: int) -> int | None:
         """The missed time that a majority confirms, or None if more readings are needed."""
@@ -128,15 +134,15 @@ class LeaderClock:
         # A voter without an epoch, as after a restore, is assumed to agree with the majority.
         median_us = sorted(self._epochs.values())[len(self._epochs) // 2]
         missed_us = self._bounds(self._readings[voter])[0] - self._epochs.get(voter, median_us)
-        return max(0, min(missed_us, self.group.skipped_us))
+        return max(0, min(missed_us, self.group.time.skipped_us))
 
     def _bounds(self, reading: _Reading) -> tuple[int, int]:
         """The least and the most by which that clock is now ahead of real time."""
         group = self.group
-        ahead_us = reading.wall_us - group.outage_us
+        ahead_us = reading.wall_us - group.time.outage_us
         return (
             ahead_us - reading.received_us,
-            ahead_us + group.clock_us - reading.requested_us - group.time_us,
+            ahead_us + group.time.clock_us - reading.requested_us - group.time.time_us,
         )
 
     def _voters(self) -> list[int]:
@@ -145,7 +151,7 @@ class LeaderClock:
 
     def _read_clocks(self) -> None:
         group, port = self.group, self._port
-        self._requested_us = max(group.clock_us, int(port.clock() * 1e6))
+        self._requested_us = max(group.time.clock_us, int(port.clock() * 1e6))
         for peer in group.voting_peers:
             port.send(peer.node, ReadClock(group.group, self.term, self._requested_us))
         self.on_reading(group.incarnation, self._requested_us, port.wall_us())
@@ -154,13 +160,15 @@ class LeaderClock:
         group = self.group
         if voter not in self._voters():
             return
-        received_us = group.clock() + int(self._port.clock() * 1e6) - group.clock_us
+        received_us = group.clock() + int(self._port.clock() * 1e6) - group.time.clock_us
         reading = _Reading(wall_us, requested_us, received_us)
         if self._began_us is not None:
             if requested_us >= max(self._began_us, self._readings.get(voter, reading).requested_us):
                 self._readings[voter] = reading
         elif (
-            not group.skipped_us and requested_us == self._requested_us and group.transferee is None
+            not group.time.skipped_us
+            and requested_us == self._requested_us
+            and group.transfer.target is None
         ):
             least_us, most_us = self._bounds(reading)
             epoch_us = self._epochs.get(voter)
@@ -170,7 +178,7 @@ class LeaderClock:
 
     def _record(self, epochs: dict[int, int]) -> None:
         self._epochs = epochs
-        mark = ClockMark(self.group.outage_us, tuple(epochs.items()))
+        mark = ClockMark(self.group.time.outage_us, tuple(epochs.items()))
         self.group.lead(NOOP, msgspec.msgpack.encode(mark))
 
 

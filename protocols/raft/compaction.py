@@ -1,29 +1,23 @@
-"""Log compaction and snapshot installation for one group.
-
-Only entries that are applied and durable leave memory. A received snapshot replaces the log only if
-it is past the commit index. Later entries are kept only if the log contains the snapshot's last
-entry (paper §7).
-"""
+"""Log compaction for one group. Only entries that are applied and durable leave memory."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from ..records import DropRecord, EntryRecord, Snapshot, SnapshotRecord
-from ..replica import Replica
-from .group import LEADER_LOST, Group
+from ..records import EntryRecord, Snapshot
+from .group import Group
 from .log import total_size
 
 
 def trim(group: Group) -> None:
     """Evict applied, durable entries from memory. Lagging peers get them from disk."""
-    _trim(group, group.settings.tail_bytes, group.durable_index)
+    _trim(group, group.settings.tail_bytes, group.disk.index)
 
 
 def trim_replicated(group: Group) -> None:
     """Evict what all peers have, or the logs would grow for hours and hold each value twice."""
     turn = group.turn
-    limit = group.durable_index
+    limit = group.disk.index
     for node, peer in group.peers.items():
         if not (node in turn.full_peers and turn.is_spared(group, node)):
             limit = min(limit, peer.match)
@@ -56,25 +50,11 @@ def is_due(group: Group) -> bool:
     All replicas count alike, so they usually snapshot at the same index. A new leader can then
     resume a transfer.
     """
-    grown, settings, last = group.grown_bytes, group.settings, group.snapshot
+    grown, settings, last = group.growth.bytes, group.settings, group.snapshot
     if last is not None and grown <= last.size:
         return False
-    operations = group.replica.moment.number - group.saved_number
+    operations = group.replica.moment.number - group.growth.saved_number
     return grown > settings.snapshot_bytes or operations > settings.snapshot_operations
-
-
-def mark(group: Group) -> None:
-    """Restart the counters that `is_due` reads."""
-    group.grown_bytes, group.saved_number = 0, group.replica.number
-
-
-def record(group: Group, snapshot: Snapshot) -> None:
-    """Record a durable snapshot in the WAL."""
-    group.snapshot = snapshot
-    group.rewritten_bytes = 0
-    group.turn.records.append(SnapshotRecord(group.group, snapshot))
-    group.recorded_write = group.turn.written + 1  # the write at the end of this turn
-    group.touch()
 
 
 def is_newer(group: Group, snapshot: Snapshot) -> bool:
@@ -91,7 +71,7 @@ def is_cheap(group: Group) -> bool:
     So its length and size are limited too.
     """
     last, log = group.snapshot, group.log
-    if last is None or group.rewritten_bytes + log.bytes > last.size:
+    if last is None or group.growth.rewritten_bytes + log.bytes > last.size:
         return False
     settings = group.settings
     is_short = log.last_index - last.index <= settings.copy_entries
@@ -109,38 +89,8 @@ def copy_forward(group: Group) -> bool:
     if log.base >= first:
         return False
     entries = log.between(first, log.last_index)
-    group.turn.records += [EntryRecord(group.group, entry) for entry in entries]
-    group.rewritten_bytes += total_size(entries)
-    group.unwritten = True
+    group.turn.records.extend(EntryRecord(group.group, entry) for entry in entries)
+    group.growth.on_rewritten(total_size(entries))
+    group.disk.on_entries_recorded()
     group.touch()
     return True
-
-
-def install(group: Group, snapshot: Snapshot, replica: Replica) -> None:
-    """Switch to a received snapshot, already durable, and the replica restored from it."""
-    assert snapshot.index > group.commit and replica.header is not None
-    log = group.log
-    if log.term_at(snapshot.index) == snapshot.term:
-        log.trim(snapshot.index)
-    else:
-        log.reset(snapshot.index, snapshot.term)
-        group.turn.records.append(DropRecord(group.group))
-        group.durable_index = 0
-        for write in group.writes:
-            write[1] = 0
-    record(group, snapshot)
-    group.unwritten = True
-    group.replica = replica
-    group.turn.port.changed(group.group)
-    group.commit = group.checked = snapshot.index
-    group.time_us = max(group.time_us, replica.time_us)
-    mark(group)
-    later = [found for found in group.configurations if snapshot.index < found[0]]
-    group.configurations = []
-    group.remember_configuration(replica.header)
-    group.configurations += later if log.entries else []
-    group.reconfigured()
-    proposed, group.proposed = group.proposed, {}
-    for _, tokens in proposed.values():
-        for plugin, token in tokens:
-            group.turn.port.failed(plugin, group.group, token, LEADER_LOST)

@@ -7,8 +7,8 @@ ignores vote requests, except during a transfer. So does one whose leader has gr
 
 from __future__ import annotations
 
-from ..plugin import NodeId
-from .group import FOREVER, Group, Role
+from ..plugin import FOREVER, NodeId
+from .group import Group, Role
 from .messages import PreVoteResponse, RequestPreVote, RequestVote, TimeoutNow, VoteResponse
 from .vote_guard import VoteGuard
 
@@ -22,7 +22,7 @@ def on_election_timeout(group: Group) -> None:
         group.reset_election_timer()
         return
     if not group.voting:
-        group.deadline = FOREVER
+        group.set_deadline(FOREVER)
         group.forget_leader()
         return
     group.become_pre_candidate()
@@ -34,7 +34,7 @@ def on_election_timeout(group: Group) -> None:
 def _transfer_has_grace(group: Group) -> bool:
     """Whether we voted for the target of a transfer, and its election may be only slow. A handover
     is valid for that one term, so another election would lose the volatile values."""
-    term, voted_at = group.transfer_vote
+    term, voted_at = group.transfer.vote
     if term != group.term or group.leader is not None:
         return False
     waited_s = group.turn.port.now() - voted_at
@@ -97,7 +97,7 @@ def campaign(group: Group, transfer: bool) -> None:
     group.become_candidate()
     term, log, turn = group.term, group.log, group.turn
     if transfer:
-        group.transfer_vote = (term, turn.port.now())
+        group.transfer.on_vote(term, turn.port.now())
     for node in other_voters(group):
         turn.send_when_durable(
             node, RequestVote(group.group, term, log.last_index, log.last_term, transfer)
@@ -111,7 +111,7 @@ def _end_grace(group: Group) -> None:
     leaves us only the random part of ours."""
     group.forget_leader()
     random_s = group.timeout_s - group.settings.election_timeout_min_s
-    group.deadline = min(group.deadline, group.turn.port.now() + random_s)
+    group.set_deadline(min(group.deadline, group.turn.port.now() + random_s))
 
 
 def on_request_pre_vote(group: Group, sender: NodeId, message: RequestPreVote) -> None:
@@ -133,7 +133,7 @@ def on_request_pre_vote(group: Group, sender: NodeId, message: RequestPreVote) -
     behind = message.last_term == group.log.last_term and message.last_index < group.log.last_index
     if behind and group.leader is not None and group.settings.hedge_s:
         # A standby noticed the leader's silence first, but cannot win. Campaign in its place.
-        group.deadline = group.turn.port.now()
+        group.set_deadline(group.turn.port.now())
     backed_off = group.timeout_s > group.settings.election_timeout_max_s
     if not up_to_date and group.voting and backed_off and not _cannot_store_vote(group):
         # Our next request may come after the sender's restart grace, so show it our log now.
@@ -150,9 +150,8 @@ def on_pre_vote_response(group: Group, sender: NodeId, message: PreVoteResponse)
 
 
 def _count_pre_vote(group: Group, node: NodeId) -> None:
-    group.votes[node] = True
     log = group.log
-    if len(group.votes) > group.voters // 2 and guard_permits(group, log.last_term, log.last_index):
+    if group.count_vote(node) and guard_permits(group, log.last_term, log.last_index):
         campaign(group, transfer=False)
 
 
@@ -171,9 +170,9 @@ def on_request_vote(group: Group, sender: NodeId, message: RequestVote) -> None:
     )
     if granted:
         if group.vote != sender:
-            group.vote, group.dirty = sender, True
+            group.vote_for(sender)
             if message.transfer:
-                group.transfer_vote = (group.term, group.turn.port.now())
+                group.transfer.on_vote(group.term, group.turn.port.now())
         group.reset_election_timer()
     group.turn.send_when_durable(
         sender, VoteResponse(group.group, group.term, granted, group.incarnation)
@@ -185,10 +184,9 @@ def on_vote_response(group: Group, sender: NodeId, message: VoteResponse) -> Non
         group.become_follower(message.term, None)
         return
     campaigning = group.role is Role.CANDIDATE and message.term == group.term
-    if campaigning and message.granted and group.counts(sender, message.incarnation):
-        group.votes[sender] = True
-        if len(group.votes) > group.voters // 2:
-            group.become_leader()
+    is_valid = campaigning and message.granted and group.counts(sender, message.incarnation)
+    if is_valid and group.count_vote(sender):
+        group.become_leader()
 
 
 def on_timeout_now(group: Group, sender: NodeId, message: TimeoutNow) -> None:
@@ -206,8 +204,8 @@ def start_transfer(group: Group, target: NodeId) -> bool:
 
     A handover may come first. It takes up to a few seconds, during which the group works as usual.
     """
-    if group.transferee is not None:
-        return group.transferee == target  # Starting again would refuse proposals for longer.
+    if group.transfer.target is not None:
+        return group.transfer.target == target  # Starting again would refuse proposals for longer.
     handovers = group.turn.handovers
     if handovers is None or not _may_transfer(group, target):
         return transfer_now(group, target)
@@ -228,11 +226,8 @@ def transfer_now(group: Group, target: NodeId) -> bool:
     """
     if not _may_transfer(group, target):
         return False
-    group.transferee = group.last_transferee = target
-    group.send_pending = True  # it may be a standby
-    group.transfer_began_beat = group.turn.beat
-    group.transfer_round = group.reads.round
-    group.transfer_ignored_beats = 0
+    group.transfer.begin(target, group.turn.beat, group.reads.round)
+    group.leading.request_send()  # it may be a standby
     send_timeout_now(group)
     return True
 
@@ -246,11 +241,10 @@ def continue_transfer(group: Group, target: NodeId) -> bool:
     peer = group.peers.get(target)
     if peer is None:
         return False
-    if peer.match == group.log.last_index and peer.round > group.transfer_round:
-        group.transfer_ignored_beats += 1
-    group.transfer_round = group.reads.round
-    declined = group.transfer_ignored_beats > group.settings.silence_beats
-    if declined or not group.turn.is_alive(target, group.transfer_began_beat):
+    has_whole_log = peer.match == group.log.last_index
+    group.transfer.on_heartbeat(has_whole_log, peer.round, group.reads.round)
+    declined = group.transfer.ignored_beats > group.settings.silence_beats
+    if declined or not group.turn.is_alive(target, group.transfer.began_beat):
         return False
     send_timeout_now(group)
     return True
@@ -258,7 +252,9 @@ def continue_transfer(group: Group, target: NodeId) -> bool:
 
 def was_turned_down(group: Group) -> bool:
     """Whether the last transfer of this term failed although its target responds."""
-    peer = None if group.last_transferee is None else group.peers.get(group.last_transferee)
+    peer = (
+        None if group.transfer.last_target is None else group.peers.get(group.transfer.last_target)
+    )
     return peer is not None and group.turn.is_recent(peer.last_contact_beat)
 
 
@@ -302,7 +298,7 @@ def send_timeout_now(group: Group) -> None:
     No entry may follow, or the voters would refuse the target's shorter log. So this also waits for
     proposals that were accepted before the transfer and are not appended yet.
     """
-    target = group.transferee
+    target = group.transfer.target
     peer = None if target is None else group.peers.get(target)
-    if peer is not None and peer.match == group.log.last_index and not group.commands:
+    if peer is not None and peer.match == group.log.last_index and not group.proposals.commands:
         group.turn.port.send(peer.node, TimeoutNow(group.group, group.term))

@@ -18,21 +18,19 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
+from .. import features
 from ..body_files import UNLIMITED
 from ..errors import Code
-from ..plugin import CONTROL, Failure
+from ..plugin import CONTROL, FOREVER, Failure
 from ..records import Entry, GroupId, NodeId
 from ..room import EXHAUSTED, PURGE_ROOM_BYTES
 from ..versions import Versions, cluster_version
 from . import election
 from .bodies import Bodies
-from .group import FOREVER, Group, Role
+from .group import Group, Role
 from .log import size as entry_size
 from .messages import DiskReport, FilesInUse
 from .turn import Turn
-
-VERSION = 4
-"""Older nodes cannot decode these messages. It need not be in force: full disks may prevent it."""
 
 REPORT_S = 0.5
 REPORT_TTL_S = 3.0
@@ -107,7 +105,8 @@ class FullDisks:
                 self._turn.port.send(self._told.popitem()[0], DiskReport(full=False))
             return
         control = self._groups[CONTROL]
-        contact = self._report if control.replica.moment.cluster_version >= VERSION else self._poll
+        in_force = control.replica.moment.supports(features.DISK_REPORTS)
+        contact = self._report if in_force else self._poll
         for node in control.members:
             if node != control.node:
                 contact(node)
@@ -129,7 +128,7 @@ class FullDisks:
                 return
 
     def on_versions(self, node: NodeId, supported: Versions) -> None:
-        if self._full and cluster_version(supported) >= VERSION:
+        if self._full and cluster_version(supported) >= features.DISK_REPORTS:
             self._report(node)
 
     def _report(self, node: NodeId) -> None:
@@ -299,7 +298,7 @@ def _is_favored(group: Group, report: DiskReport) -> bool:
     """Whether its snapshot may take the peer's room. A waiting proposal may be a purge."""
     if not report.groups or group.group in (CONTROL, report.groups[0]):
         return True
-    return group.group in report.groups and bool(group.proposed)
+    return group.group in report.groups and bool(group.proposals.appended)
 
 
 def _gains_room(group: Group, node: NodeId, report: DiskReport) -> bool:

@@ -7,41 +7,42 @@ its log. The message handlers are in `election.py`, `replication.py` and `member
 from __future__ import annotations
 
 import enum
-from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
 from ..errors import Code
-from ..plugin import CONTROL, Command, Failure, GroupId, Message
+from ..plugin import CONTROL, FOREVER, Failure, GroupId, Message
 from ..records import (
     CONFIGURATION,
     NOOP,
     Configuration,
+    DropRecord,
     Entry,
     EntryRecord,
     GroupState,
     Member,
     NodeId,
+    Snapshot,
+    SnapshotRecord,
     StateRecord,
 )
 from ..replica import Replica
 from ..snapshot import Header
+from .durability import Durability
+from .follower_state import FollowerState
+from .growth import Growth
+from .leader_state import LeaderState
 from .links import LeaderLink
-from .log import Log, size
+from .log import Log, size, total_size
+from .log_clock import LogClock
 from .progress import NEVER, Progress
+from .proposals import Proposals, Token
 from .reads import Reads
+from .transfer import Transfer
 from .turn import Turn
 from .vote_guard import VoteGuard
-
-Token = tuple[str, Any]
-"""(plugin, token) of a proposal."""
-
-FOREVER = float("inf")
-
-OUTAGE_MAX_US = 1 << 52
-"""What a new leader may have skipped: more than a century."""
 
 LEADER_LOST = Failure(
     Code.LEADER_LOST, "leadership was lost before commit; retry with the same sequence number"
@@ -69,7 +70,7 @@ class ConfigurationEntry(NamedTuple):
 
 
 class Group:
-    """The state of one group. Public attributes are for the modules of this package."""
+    """The state of one group. Other modules read it, and change it only through methods."""
 
     def __init__(
         self, group: GroupId, replica: Replica, state: GroupState, turn: Turn[Group]
@@ -87,83 +88,41 @@ class Group:
         self.term = max(state.term, self.log.last_term)
         self.vote: NodeId = state.vote if self.term == state.term else ""
         self.floor = state.floor
-        self.touched = False
-        self.dirty = False  # term or vote changed and not written yet
-        self.state_write = 0
-        self.durable_index = self.log.last_index
-        self.writes: deque[list[int]] = deque()  # [write number, last index it made durable]
-        self.unwritten = False
+        self.disk = Durability(self.log.last_index)
         # Volatile.
         self.role = Role.FOLLOWER
         self.leader: NodeId | None = None
         self.commit = max(base, min(state.commit, self.log.last_index))
-        # Of the election timer. On a leader, of the standbys' release or the end of hibernation.
+        self.acknowledged = False
+        """A match index or our own durable index has risen in this turn."""
+        self.touched = False
+        self.hibernating = False
+        """See `hibernation.py`."""
+        time_us = state.entries[-1].time_us if state.entries else replica.time_us
+        self.time = LogClock(time_us, self.settings, counts_outages=group != CONTROL)
+        self.growth = Growth(replica.number)
+        self.following = FollowerState()
+        # Elections.
         self.deadline = FOREVER
-        self.scheduled_at = FOREVER  # belongs to `Timers`
-        self.deferred_commit = 0  # known to be committed in our log; see `adopt_commit`
-        self.deferred_bytes = 0  # received since it was last adopted
+        """Of the election timer. On a leader, of the standbys' release or of hibernation."""
         self.timeout_s = 0.0
-        self.elections = 0  # terms started since a leader was last known
-        self.contact_at = self.append_at = -FOREVER  # of the leader's last message and append
-        self.paused_s = 0.0  # how late our election timers have fired since that message
-        self.leader_hears_quorum = True  # as of its last heartbeat
-        self.following_since = FOREVER  # the current leader, without an election timeout
-        self.leader_commit = 0  # the highest commit index heard, even beyond our log
-        self.missed = range(0)  # the latest entries that were committed before we received them
-        self.guard = self.new_guard() if turn.restarted and self.settings.restart_grace else None
-        self.overrun_heartbeats = 0  # consecutive heartbeats that commit beyond our log
         self.votes: dict[NodeId, bool] = {}
-        self.time_us = state.entries[-1].time_us if state.entries else replica.time_us
-        self.time_term = 0  # term of the leader that time_us came from
-        self.clock_us = 0
-        self.time_step_us = self.settings.time_step_us
-        self.hibernating = False  # see `hibernation.py`
-        self.leader_link: LeaderLink | None = None  # while hibernating as a follower
-        self.time_offset_us = 0  # then, our log time minus the leader's clock
-        # Real time on a partition's leader; see `clocks.py`.
-        self.skipped_us = 0  # the most that log time has missed since the last mark
-        self.outage_us = 0  # of the last mark, applied or not
-        self.stall_us = int(self.settings.election_timeout_max_s * 1e6)  # longer ones hold reads
-        # Reads wait for a mark that a transfer deferred: its index, or FOREVER until it has one.
-        self.deferred_mark: float = 0
-        self.postponed = False  # the proposals have waited because their turn was long
-        # The last compacted configuration and all later ones. The latest is in effect (thesis
-        # §4.1).
+        self.guard = self.new_guard() if turn.restarted and self.settings.restart_grace else None
+        self.transfer = Transfer()
+        self._elections = 0
+        """The terms started since a leader was last known."""
+        # Members.
         self.configurations: list[ConfigurationEntry] = []
+        """The last compacted one and all later ones. The latest is in effect (thesis §4.1)."""
         self.members: dict[NodeId, Member] = {}
         self.voting = False
         self.voters = 0
-        # Leader state.
+        # On a leader.
         self.peers: dict[NodeId, Progress] = {}
         self.voting_peers: list[Progress] = []
-        self.standbys: list[Progress] = []
-        self.observers: dict[NodeId, None] = {}  # get entries only with heartbeats
-        self.standby_since = 0, 0  # the log's last index and size when they were chosen
-        self.first_of_term = 0  # index of the no-op that opened our term
-        self.acknowledged = False  # a match index rose: recompute the commit index
-        self.heartbeat_due = False
-        self.heartbeat_sent = False  # to all peers, since the group last hibernated
-        self.send_pending = False
-        self.appended_at = 0.0
-        self.uncommitted_bytes = 0
+        self.leading = LeaderState()
+        self.proposals = Proposals()
         self.reads = Reads()
-        self.commands: list[Command] = []
-        self.tokens: list[Token] = []
-        self.proposed: dict[int, tuple[list[Command], list[Token]]] = {}
-        self.transferee: NodeId | None = None
-        self.last_transferee: NodeId | None = None  # in this term
-        self.transfer_began_beat = 0
-        self.transfer_round = 0  # the last round before the latest heartbeat of a transfer
-        self.transfer_ignored_beats = 0
-        """Heartbeats that the target acknowledged with a complete log, and did not campaign."""
-        self.transfer_vote = (-1, 0.0)
-        """The term and time of our last vote for the target of a transfer."""
-        self.checked = 0
-        # Growth since the last snapshot, and the write that recorded that snapshot.
-        self.grown_bytes, self.saved_number = 0, replica.number
-        self.recorded_write = 0
-        self.rewritten_bytes = 0
-        """What `copy_forward` has written since that snapshot."""
         if replica.header is not None:
             self.remember_configuration(replica.header)
         for entry in self.log.entries:
@@ -193,90 +152,69 @@ class Group:
             self.touched = True
             self.turn.touched.append(self)
 
+    def on_flushed(self) -> None:
+        self.touched = False
+
+    def hibernate_as_leader(self) -> None:
+        self.hibernating = True
+        self.leading.hibernate()
+        ticks = self.replica.deadlines_pending()
+        self.deadline = self.leading.appended_at + self.settings.tick_s if ticks else FOREVER
+
+    def hibernate_as_follower(self, link: LeaderLink, time_us: int) -> None:
+        self.hibernating = True
+        self.deadline = FOREVER
+        self.following.hibernate(link)
+        self.time.hibernate(time_us, link.clock_us)
+
     def _wake(self) -> None:
         """Leave the links, and keep what they have learned meanwhile."""
-        link = self.leader_link
+        link = self.following.link
         if link is not None:
             self.clock()
-            self.contact_at, self.append_at = self.last_contact_at, self.last_append_at
-            self.deadline = self.contact_at + self.timeout_s
-            self.leader_link = None
+            self.following.wake()
+            self.deadline = self.following.last_contact_at + self.timeout_s
             link.groups.remove(self.group)
         else:
             for peer in self.peers.values():
-                peer.responded_beat, peer.hibernating = peer.last_contact_beat, False
+                peer.responded_beat = peer.last_contact_beat
+                peer.hibernating = False
                 peer.link.groups.remove(self.group)
             self.deadline = FOREVER
             self.turn.own_link.groups.remove(self.group)
             self.turn.awake[self.group] = self
         self.hibernating = False
 
-    @property
-    def last_contact_at(self) -> float:
-        """When the leader last showed that it leads this group."""
-        link = self.leader_link
-        return self.contact_at if link is None else link.contact_at
-
-    @property
-    def last_append_at(self) -> float:
-        """When the leader last sent an append, or showed that there is nothing to append."""
-        link = self.leader_link
-        return self.append_at if link is None else max(self.append_at, link.current_at)
-
     # --- time -----------------------------------------------------------------------------------
 
     def clock(self) -> int:
-        """The log time. On a leader it moves with the clock, by at most `time_step_us` after the
-        node's last heartbeat or the last call."""
+        """The log time, brought up to date."""
+        time = self.time
         if self.role is Role.LEADER:
             now_us = int(self.turn.port.now() * 1e6)
-            step_us = now_us - self.clock_us
-            if step_us > 0:
+            if now_us > time.clock_us:
                 if self._transfer_is_overdue():
-                    self._skip(step_us)
-                    step_us = 0
-                elif step_us > self.time_step_us:
-                    stalled_us = now_us - max(self.clock_us, self.turn.beat_us)
-                    skipped_us = max(0, stalled_us - self.time_step_us)
-                    self._skip(skipped_us)
-                    step_us -= skipped_us
-                self.clock_us = now_us
-                self.time_us += step_us
-        elif self.leader_link is not None:
-            self.observe_time(self.term, self.leader_link.clock_us + self.time_offset_us)
-        return self.time_us
+                    time.stand_still(now_us)
+                else:
+                    time.advance(now_us, self.turn.beat_us)
+        elif (link := self.following.link) is not None:
+            time.observe(self.term, link.clock_us + time.offset_us)
+        return time.time_us
 
     def _transfer_is_overdue(self) -> bool:
         """The wait for a slow target is an outage: nobody can renew, and nothing can expire."""
-        return self.transferee is not None and not self.turn.is_recent(self.transfer_began_beat)
-
-    def _skip(self, time_us: int) -> None:
-        if self.group != CONTROL:
-            self.skipped_us += time_us
+        transfer = self.transfer
+        return transfer.target is not None and not self.turn.is_recent(transfer.began_beat)
 
     def real_time_lag_us(self) -> int:
         """On a leader, the most outage time that is not applied yet."""
         self.clock()
-        return self.skipped_us + self.outage_us - self.replica.moment.outage_us
+        return self.time.skipped_us + self.time.outage_us - self.replica.moment.outage_us
 
-    def observe_time(self, term: int, time_us: int) -> None:
-        """Adopt the log time sent by the leader of `term`."""
-        if term > self.time_term:
-            self.time_term, self.time_us = term, time_us
-        elif time_us > self.time_us:
-            self.time_us = time_us
+    # --- elections ------------------------------------------------------------------------------
 
-    def _take_over_time(self) -> None:
-        """Choose the log time from which a new leader continues.
-
-        A heartbeat's time is used only if its sender also wrote our last entry. Another leader may
-        have counted further ahead, and using its time would expire our entries' deadlines early.
-        """
-        log = self.log
-        last_us = log.entries[-1].time_us if log.entries else self.replica.time_us
-        if self.time_term != log.last_term or last_us > self.time_us:
-            self.time_us = last_us
-        self.time_term = self.term
+    def set_deadline(self, at: float) -> None:
+        self.deadline = at
 
     def reset_election_timer(self) -> None:
         """Start a new randomized election timeout (paper §5.2).
@@ -286,7 +224,7 @@ class Group:
         (§5.6).
         """
         settings, port = self.settings, self.turn.port
-        doubled = min(max(self.elections - 1, 0), settings.election_doublings)
+        doubled = min(max(self._elections - 1, 0), settings.election_doublings)
         self.timeout_s = 2**doubled * port.random.uniform(
             settings.election_timeout_min_s, settings.election_timeout_max_s
         )
@@ -297,22 +235,43 @@ class Group:
         """Whether to ignore vote requests because a leader is alive (thesis §4.2.3)."""
         if self.role is Role.LEADER:
             return True
-        return self.turn.port.now() < self.last_contact_at + self.settings.election_timeout_min_s
+        contact_at = self.following.last_contact_at
+        return self.turn.port.now() < contact_at + self.settings.election_timeout_min_s
 
     def leader_has_grace(self) -> bool:
         """On a follower, whether the leader may be only slow (`detector.py`)."""
         if self.leader is None:
             return False
         now = self.turn.port.now()
-        due_at = self.last_contact_at + self.timeout_s if self.hibernating else self.deadline
-        paused_s = self.paused_s + max(0.0, now - due_at)
-        silent_s = now - self.last_contact_at
-        return self.turn.detector.leader_has_grace(self.leader, silent_s, paused_s)
+        contact_at = self.following.last_contact_at
+        due_at = contact_at + self.timeout_s if self.hibernating else self.deadline
+        paused_s = self.following.paused_s + max(0.0, now - due_at)
+        return self.turn.detector.leader_has_grace(self.leader, now - contact_at, paused_s)
 
     def wait_for_leader(self) -> None:
         """Restart an election timer that has expired within the leader's grace."""
-        self.paused_s += max(0.0, self.turn.port.now() - self.deadline)
+        self.following.on_late_timer(max(0.0, self.turn.port.now() - self.deadline))
         self.reset_election_timer()
+
+    def on_leader_contact(self, now: float) -> None:
+        self.following.on_contact(now)
+        self.deadline = now + self.timeout_s
+
+    def vote_for(self, node: NodeId) -> None:
+        self.vote = node
+        self.disk.on_state_changed()
+
+    def count_vote(self, node: NodeId) -> bool:
+        """Count a vote or a pre-vote, and return whether we have a majority."""
+        self.votes[node] = True
+        return len(self.votes) > self.voters // 2
+
+    def raise_guard(self) -> VoteGuard:
+        self.guard = self.guard or self.new_guard()
+        return self.guard
+
+    def lift_guard(self) -> None:
+        self.guard = None
 
     # --- configuration --------------------------------------------------------------------------
 
@@ -378,13 +337,14 @@ class Group:
                 )
                 # Ignore responses from an earlier replica on that node.
                 peer.since_round = self.reads.round
-                self.heartbeat_due = self.send_pending = True
+                self.leading.request_heartbeat()
             peer.voter = member.voter
             peers[node] = peer
         for node, peer in self.peers.items():
             if peers.get(node) is not peer:
                 peer.forget()
-        self.peers, self.standbys, self.observers = peers, [], {}
+        self.peers = peers
+        self.leading.on_peers_changed()
         self.voting_peers = [peer for peer in peers.values() if peer.voter]
 
     def quorum_value(self, own: int, of: Callable[[Progress], int]) -> int:
@@ -406,9 +366,10 @@ class Group:
         was_leader = self.role is Role.LEADER
         risen = term > self.term
         if risen:
-            self.term, self.vote, self.dirty = term, "", True
+            self.term = term
+            self.vote_for("")
         self.role = Role.FOLLOWER
-        self.elections = 0 if leader is not None else self.elections + risen
+        self._elections = 0 if leader is not None else self._elections + risen
         self.reset_election_timer()
         lost: list[tuple[Token, Failure]] = []
         if was_leader:
@@ -439,10 +400,9 @@ class Group:
     def become_candidate(self) -> None:
         """Start a new term and vote for ourselves (paper §5.2)."""
         self.term += 1
-        self.vote = self.node
-        self.dirty = True
+        self.vote_for(self.node)
         self.role = Role.CANDIDATE
-        self.elections += 1
+        self._elections += 1
         self.votes = {}
         self.reset_election_timer()
         self.forget_leader()
@@ -450,40 +410,37 @@ class Group:
     def become_leader(self) -> None:
         """Take the lead and append a no-op, which commits earlier entries (paper §8)."""
         log = self.log
-        self._take_over_time()
-        self._skip(OUTAGE_MAX_US)
+        last_us = log.entries[-1].time_us if log.entries else self.replica.time_us
+        self.time.take_over(self.term, log.last_term, last_us, int(self.turn.port.now() * 1e6))
         self.guard = None
-        self.role, self.leader = Role.LEADER, self.node
-        self.elections = 0
+        self.role = Role.LEADER
+        self.leader = self.node
+        self._elections = 0
         self.deadline = FOREVER
-        self.clock_us = int(self.turn.port.now() * 1e6)
         self.peers = {}
         self.track_peers()
-        self.transferee = self.last_transferee = None
-        self.uncommitted_bytes = sum(
-            size(log.get(index)) for index in range(self.commit + 1, log.last_index + 1)
-        )
+        self.transfer.on_new_term()
         self.turn.start_heartbeats()
         self.turn.awake[self.group] = self
-        self.first_of_term = self.lead(NOOP, b"")
-        self.acknowledged = self.heartbeat_due = self.send_pending = True
+        first = self.lead(NOOP, b"")
+        self.leading.begin_term(first, total_size(log.between(self.commit + 1, first)))
+        self.acknowledged = True
         self.turn.port.led(self.group, self.node, self.term)
 
     def _abandon(self) -> list[tuple[Token, Failure]]:
         """Clear the leader state and return the requests to fail. Committed ones still complete."""
         for peer in self.peers.values():
             peer.forget()
-        self.peers, self.voting_peers, self.standbys = {}, [], []
-        self.transferee = None
-        self.skipped_us = self.deferred_mark = 0
-        self.heartbeat_due = self.acknowledged = self.send_pending = False
-        lost: list[tuple[Token, Failure]] = []
-        for index in [index for index in self.proposed if index > self.commit]:
-            lost += [(token, LEADER_LOST) for token in self.proposed.pop(index)[1]]
+        self.peers = {}
+        self.voting_peers = []
+        self.acknowledged = False
+        self.leading.end_term()
+        self.transfer.end()
+        self.time.step_down()
+        lost = [(token, LEADER_LOST) for token in self.proposals.take_after(self.commit)]
+        _, waiting = self.proposals.take_waiting()
         refused = self.not_leader()
-        lost += [(token, refused) for token in self.tokens + self.reads.abandon()]
-        self.commands, self.tokens = [], []
-        return lost
+        return lost + [(token, refused) for token in waiting + self.reads.abandon()]
 
     def not_leader(self) -> Failure:
         leader = self.leader if self.leader != self.node else None
@@ -498,11 +455,15 @@ class Group:
         log = self.log
         entry = Entry(log.last_index + 1, self.term, self.clock(), kind, payload)
         log.append(entry)
-        self.uncommitted_bytes += size(entry)
-        self.appended_at = self.turn.port.now()
-        self.send_pending = True
+        self.leading.on_appended(size(entry), self.turn.port.now())
         self._record((entry,))
         return entry.index
+
+    def begin_log(self, first: Entry) -> None:
+        """Append the entry that is the same on all initial members."""
+        self.term = max(self.term, 1)
+        self.disk.on_state_changed()
+        self.follow((first,))
 
     def follow(self, entries: Sequence[Entry]) -> None:
         """Append the leader's entries, truncating a conflicting tail (paper §5.3)."""
@@ -511,62 +472,91 @@ class Group:
         if first <= log.last_index:
             self.truncate(first)
         log.extend(entries)
-        self.observe_time(self.term, entries[-1].time_us)
+        self.time.observe(self.term, entries[-1].time_us)
         self._record(entries)
 
     def adopt_commit(self) -> None:
         """Let a follower apply what appends have committed. No client waits for that, so it is
         done in batches and after the acknowledgement, for which one does wait."""
-        self.commit = max(self.commit, self.deferred_commit)
-        self.deferred_commit = self.deferred_bytes = 0
+        self.commit = max(self.commit, self.following.take_deferred_commit())
+
+    def raise_commit(self, index: int) -> None:
+        if index > self.commit:
+            self.commit = index
+
+    def set_acknowledged(self, acknowledged: bool) -> None:
+        self.acknowledged = acknowledged
 
     def truncate(self, index: int) -> None:
         """Drop the entries from `index` on, and configurations among them."""
         self.adopt_commit()
         assert index > self.commit, f"group {self.group}: {index} is committed"
         self.log.truncate(index)
-        self.checked = min(self.checked, index - 1)
-        self.durable_index = min(self.durable_index, index - 1)
-        for write in self.writes:
-            # A pending write must not mark the replacement entries as durable.
-            write[1] = min(write[1], index - 1)
+        self.disk.truncate(index - 1)
         if self.configurations and self.configurations[-1][0] >= index:
             while self.configurations and self.configurations[-1][0] >= index:
                 self.configurations.pop()
             self.reconfigured()
 
     def _record(self, entries: Sequence[Entry]) -> None:
-        records, group = self.turn.records, self.group
-        self.unwritten = True
+        records = self.turn.records
+        self.disk.on_entries_recorded()
         for entry in entries:
-            records.append(EntryRecord(group, entry))
+            records.append(EntryRecord(self.group, entry))
             if entry.kind == CONFIGURATION:
                 self._remember(entry.index, entry.payload)
                 self.reconfigured()
 
+    # --- snapshots ------------------------------------------------------------------------------
+
+    def record_snapshot(self, snapshot: Snapshot) -> None:
+        """Record a durable snapshot in the WAL, with the write at the end of this turn."""
+        self.snapshot = snapshot
+        self.turn.records.append(SnapshotRecord(self.group, snapshot))
+        self.growth.on_snapshot_recorded(self.turn.written + 1)
+        self.touch()
+
+    def install_snapshot(self, snapshot: Snapshot, replica: Replica) -> None:
+        """Switch to a received snapshot, already durable, and the replica restored from it.
+
+        Later entries are kept only if the log contains the snapshot's last entry (paper §7).
+        """
+        assert snapshot.index > self.commit and replica.header is not None
+        log = self.log
+        if log.term_at(snapshot.index) == snapshot.term:
+            log.trim(snapshot.index)
+        else:
+            log.reset(snapshot.index, snapshot.term)
+            self.turn.records.append(DropRecord(self.group))
+            self.disk.truncate(0)
+        self.record_snapshot(snapshot)
+        self.disk.on_entries_recorded()
+        self.replica = replica
+        self.turn.port.changed(self.group)
+        self.commit = snapshot.index
+        self.time.on_snapshot(replica.time_us)
+        self.growth.on_snapshot_taken(replica.number)
+        later = [entry for entry in self.configurations if snapshot.index < entry.at]
+        self.configurations = []
+        self.remember_configuration(replica.header)
+        self.configurations += later if log.entries else []
+        self.reconfigured()
+        for plugin, token in self.proposals.take_after(0):
+            self.turn.port.failed(plugin, self.group, token, LEADER_LOST)
+
+    # --- the disk -------------------------------------------------------------------------------
+
     def state_record(self) -> StateRecord:
-        commit = min(self.commit, self.durable_index)
+        commit = min(self.commit, self.disk.index)
         return StateRecord(self.group, self.term, self.vote, commit, self.floor)
 
-    def written(self, write_number: int) -> None:
-        """Note that this turn's records were submitted as `write_number`."""
-        if self.dirty:
-            self.dirty = False
-            self.state_write = write_number
-        if self.unwritten:
-            self.unwritten = False
-            self.writes.append([write_number, self.log.last_index])
-
-    def durable(self, write_number: int) -> None:
-        """Advance `durable_index`: all writes up to `write_number` are on disk."""
-        writes = self.writes
-        while writes and writes[0][0] <= write_number:
-            self.durable_index = max(self.durable_index, writes.popleft()[1])
+    def on_durable(self, write_number: int) -> None:
+        if self.disk.on_durable(write_number):
             self.acknowledged = True
 
     def respond(self, to: NodeId, message: Message) -> None:
         """Send a response now, or later if our term is not durable yet."""
-        if self.dirty or self.state_write > self.turn.durable:
+        if self.disk.has_new_state or self.disk.state_write > self.turn.durable:
             self.turn.send_when_durable(to, message)
         else:
             self.turn.port.send(to, message)

@@ -20,20 +20,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from ..plugin import CONTROL
+from .. import features
+from ..plugin import CONTROL, FOREVER
 from ..records import GroupId, NodeId
 from ..versions import Versions
 from . import replication
 from .clocks import DRIFT_US, POLL_US, Clocks
-from .group import FOREVER, Group
+from .group import Group
 from .links import FollowerLink, LeaderLink, token_of
 from .messages import ClockReading, Heartbeat, NodeHeartbeat, NodeHeartbeatResponse, ReadClock
 from .progress import PAUSED, REPLICATE, Progress
 from .timers import Timers
 from .turn import Turn
-
-VERSION = 3
-"""The cluster version from which groups hibernate."""
 
 _MATCHED, _MISMATCHED = NodeHeartbeatResponse(matched=True), NodeHeartbeatResponse(matched=False)
 
@@ -85,21 +83,21 @@ class LeaderHibernation:
         idle = []
         for group in self._turn.awake.values():
             if self._is_idle(group):
-                group.send_pending = False
+                group.leading.cancel_send()
                 idle.append(group)
             else:
-                group.heartbeat_due = group.send_pending = True
+                group.leading.request_heartbeat()
         return idle
 
     def _is_idle(self, group: Group) -> bool:
         replica = group.replica
         return (
-            replica.applied == group.log.last_index == group.durable_index
-            and not (group.commands or group.reads.count or group.skipped_us)
-            and group.transferee is None
+            replica.applied == group.log.last_index == group.disk.index
+            and not (group.proposals.commands or group.reads.count or group.time.skipped_us)
+            and group.transfer.target is None
             and all(self._is_settled(group, peer) for peer in group.peers.values())
             and replica.versions == self._versions != ()
-            and replica.moment.cluster_version >= VERSION
+            and replica.moment.supports(features.HIBERNATION)
             and self._clocks.is_settled(group)
         )
 
@@ -110,7 +108,9 @@ class LeaderHibernation:
         if peer.link.silent:
             # It may still hear us. It could not report a digest that differs, and would take a
             # late probe as proof that we hear it.
-            return group.heartbeat_sent and (peer.state is PAUSED or peer.sending is not None)
+            return group.leading.heartbeat_sent and (
+                peer.state is PAUSED or peer.sending is not None
+            )
         return (
             peer.round == group.reads.round
             and peer.match == group.log.last_index
@@ -127,7 +127,7 @@ class LeaderHibernation:
         last_heartbeats: dict[NodeId, list[Heartbeat]] = {}
         for group in idle:
             if group.touched:  # by a plugin, since it was selected
-                group.send_pending = True
+                group.leading.request_send()
             else:
                 self._hibernate(group, last_heartbeats)
         # Most responses can wait for the follower's own heartbeat.
@@ -167,10 +167,7 @@ class LeaderHibernation:
             if incarnation in offsets_us:
                 link.expect_offset(offsets_us[incarnation])
         del turn.awake[number]
-        group.hibernating, group.standbys = True, []
-        group.heartbeat_due = group.heartbeat_sent = False
-        ticks = group.replica.deadlines_pending()
-        group.deadline = group.appended_at + group.settings.tick_s if ticks else FOREVER
+        group.hibernate_as_leader()
         self._timers.schedule(group)
 
     def on_response(self, sender: NodeId, message: NodeHeartbeatResponse) -> None:
@@ -183,7 +180,7 @@ class LeaderHibernation:
             return
         # The follower's election timers are running, so do not wait for the next heartbeat.
         for group in self._wake(link):
-            group.heartbeat_due = group.send_pending = True
+            group.leading.request_heartbeat()
 
     # --- wall clocks ---
 
@@ -293,5 +290,4 @@ def _is_current(group: Group, heartbeat: Heartbeat) -> bool:
 
 def _hibernate(group: Group, link: LeaderLink, heartbeat: Heartbeat) -> None:
     link.groups.add(group.group, token_of(group.group, heartbeat.term, heartbeat.round))
-    group.hibernating, group.leader_link, group.deadline = True, link, FOREVER
-    group.time_offset_us = heartbeat.time_us - link.clock_us
+    group.hibernate_as_follower(link, heartbeat.time_us)

@@ -87,10 +87,9 @@ class HostedGroups:
         self.begin(group)
         made, settings = self._groups[group], self._turn.settings
         payload = membership.encode(configuration)
-        made.term, made.dirty = 1, True
-        made.follow((membership.first_entry(payload),))
+        made.begin_log(membership.first_entry(payload))
         if at_once and made.voting:
-            made.deadline = self._turn.port.now() + 2 * settings.heartbeat_s
+            made.set_deadline(self._turn.port.now() + 2 * settings.heartbeat_s)
 
     def drop(self, group: GroupId, floor: int) -> None:
         """Drop the replica. The committed configuration at index `floor` excludes this node."""
@@ -199,4 +198,4 @@ class HostedGroups:
         return election.transfer_now(self._groups[group], node)
 
     def is_transferring(self, group: GroupId) -> bool:
-        return self._groups[group].transferee is not None
+        return self._groups[group].transfer.target is not None

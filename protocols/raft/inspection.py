@@ -40,7 +40,7 @@ def status(group: Group, incoming: IncomingSnapshot | None, bodies: Bodies) -> d
         "body_bytes": group.replica.body_files.bytes,
         "missing_bodies": sum(file.size for file in bodies.missing(group.group)),
         "lacking_room": bodies.lacking_room(group.group),
-        "time_us": group.clock() if group.hibernating else group.time_us,
+        "time_us": group.clock() if group.hibernating else group.time.time_us,
         "hibernating": group.hibernating,
         "members": [
             {"node": member.node, "incarnation": member.incarnation, "voter": member.voter}
@@ -60,7 +60,7 @@ def check(group: Group) -> None:
     log, where = group.log, f"group {group.group} of {group.node}"
     assert group.replica.applied <= group.commit <= log.last_index, where
     assert log.base <= group.replica.applied, where
-    assert group.durable_index <= log.last_index, where
+    assert group.disk.index <= log.last_index, where
     assert log.last_term <= group.term, where
     assert log.last_index == log.base + len(log.entries), where
     assert (group.group in group.turn.awake) is (
@@ -69,22 +69,22 @@ def check(group: Group) -> None:
     _check_entries(group, where)
     if group.role is Role.LEADER:
         assert group.leader == group.node, where
-        assert group.first_of_term <= log.last_index, where
-        assert group.uncommitted_bytes >= 0, where
+        assert group.leading.first_of_term <= log.last_index, where
+        assert group.leading.uncommitted_bytes >= 0, where
         for peer in group.peers.values():
             assert peer.match < peer.next <= log.last_index + 1, (where, peer.node)
             assert peer.window.bytes >= 0, (where, peer.node)
             assert len(peer.inflight) <= group.settings.window_messages, (where, peer.node)
     else:
-        assert not group.peers and not group.commands and not group.reads.count, where
-        assert all(index <= group.commit for index in group.proposed), where
+        assert not group.peers and not group.proposals.commands and not group.reads.count, where
+        assert all(index <= group.commit for index in group.proposals.appended), where
     if group.role is Role.CANDIDATE:
         assert group.vote == group.node, where
 
 
 def _check_entries(group: Group, where: str) -> None:
     log = group.log
-    start = max(group.checked, log.base)
+    start = max(log.checked, log.base)
     term, time_us = log.term_at(start), 0
     assert term is not None, where
     if start > log.base:
@@ -95,4 +95,4 @@ def _check_entries(group: Group, where: str) -> None:
         assert entry.term >= term, (where, index)
         assert entry.time_us >= time_us, (where, index)
         term, time_us = entry.term, entry.time_us
-    group.checked = log.last_index
+    log.on_checked()

@@ -38,6 +38,8 @@ class Log:
         """Discard all entries; the next one follows `base`."""
         self.entries: list[Entry] = []
         self.bytes = 0
+        self.checked = 0
+        """The last entry that `inspection.py` has checked."""
         self.base = self.last_index = base
         self.base_term = self.last_term = base_term
 
@@ -79,7 +81,11 @@ class Log:
         self.bytes -= total_size(self.entries[position:])
         del self.entries[position:]
         self.last_index = index - 1
+        self.checked = min(self.checked, self.last_index)
         self.last_term = self.entries[-1].term if self.entries else self.base_term
+
+    def on_checked(self) -> None:
+        self.checked = self.last_index
 
     def get(self, index: int) -> Entry:
         """The entry at `index`, which must be there."""

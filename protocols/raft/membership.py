@@ -40,9 +40,9 @@ def encode(configuration: Configuration) -> bytes:
 def reconfigure(group: Group, members: Sequence[Member]) -> Failure | None:
     """Propose `members` as the new configuration. Returns None if it was appended."""
     present = group.configuration
-    if group.role is not Role.LEADER or group.transferee is not None or present is None:
+    if group.role is not Role.LEADER or group.transfer.target is not None or present is None:
         return group.not_leader()
-    if group.commit < group.first_of_term or group.configurations[-1][0] > group.commit:
+    if group.commit < group.leading.first_of_term or group.configurations[-1][0] > group.commit:
         return Failure(Code.BUSY, "a membership change is in progress; retry when it is done")
     ordered = tuple(sorted(members, key=lambda member: member.node))
     if not 0 < _differences(present.members, ordered) <= 1:
@@ -92,8 +92,8 @@ def should_route_to(control: Group, message: Introduce, removed: bool) -> bool:
 
 def stable_configuration(group: Group) -> tuple[int, Configuration] | None:
     """Index and configuration of a group we lead, or None while no change may be proposed."""
-    ready = group.role is Role.LEADER and group.commit >= group.first_of_term
-    if not ready or group.transferee is not None or group.configurations[-1][0] > group.commit:
+    ready = group.role is Role.LEADER and group.commit >= group.leading.first_of_term
+    if not ready or group.transfer.target is not None or group.configurations[-1][0] > group.commit:
         return None
     latest = group.configurations[-1]
     return latest.at, latest.configuration

@@ -12,7 +12,7 @@ from typing import Any, Literal
 from ..body_files import FileName
 from ..errors import Code
 from ..log_plugin import LogPort
-from ..plugin import CONTROL, Command, Failure, Message, Request, Result, StateMachine
+from ..plugin import CONTROL, FOREVER, Command, Failure, Message, Request, Result, StateMachine
 from ..records import (
     CONFIGURATION,
     Configuration,
@@ -37,7 +37,7 @@ from .clocks import Clocks, on_read_clock
 from .digests import Digests
 from .foreign import ForeignPeers
 from .full_disks import FullDisks
-from .group import FOREVER, Group, Role
+from .group import Group, Role
 from .hibernation import FollowerHibernation, LeaderHibernation
 from .hosted_groups import HostedGroups
 from .messages import (
@@ -214,8 +214,7 @@ class Raft:
             return
         self.joining = cluster
         control = self.groups[CONTROL]
-        control.term, control.dirty = max(control.term, 1), True
-        control.follow((membership.first_entry(payload),))
+        control.begin_log(membership.first_entry(payload))
         control.touch()
 
     def _joined(self, cluster: int) -> None:
@@ -307,7 +306,7 @@ class Raft:
             self.full_disks.on_files_in_use(group, sender, message)
         elif type(message) is InstallSnapshot:
             group.touch()
-            group.leader_commit = max(group.leader_commit, message.snapshot.index)
+            group.following.on_commit_heard(message.snapshot.index)
             self.snapshots.on_install(group, sender, message)
         elif type(message) is Digested:
             self.digests.on_peer_digest(group, sender, message)
@@ -360,8 +359,8 @@ class Raft:
         writing, self.turn.writing = self.turn.writing, []
         for group in writing:
             group.touch()
-            group.durable(write_number)
-            if group.writes:
+            group.on_durable(write_number)
+            if group.disk.writes:
                 self.turn.writing.append(group)
         if self.joining_write is not None and write_number >= self.joining_write:
             cluster, self.joining, self.joining_write = self.joining, 0, None
@@ -394,17 +393,16 @@ class Raft:
         found = self._leading(plugin, group, token)
         if found is None:
             return
-        if found.transferee is not None:
+        if found.transfer.target is not None:
             failure = Failure(Code.NOT_LEADER, "leadership is being transferred; retry")
             self.port.failed(plugin, group, token, failure)
-        elif found.uncommitted_bytes > self.settings.uncommitted_bytes:
+        elif found.leading.uncommitted_bytes > self.settings.uncommitted_bytes:
             self.port.failed(plugin, group, token, applying.busy(self.settings.uncommitted_bytes))
-        elif found.skipped_us and len(found.commands) >= HELD_MAX:
+        elif found.time.skipped_us and len(found.proposals.commands) >= HELD_MAX:
             self.port.failed(plugin, group, token, applying.busy(HELD_MAX, "waiting proposals"))
         else:
             found.touch()
-            found.commands.append(command)
-            found.tokens.append((plugin, token))
+            found.proposals.add(command, (plugin, token))
 
     def read(self, plugin: str, group: GroupId, token: Any) -> None:
         found = self._leading(plugin, group, token)
@@ -439,8 +437,8 @@ class Raft:
         held = self.groups.get(group)
         if held is None or held.role is not Role.LEADER:
             return 0, 0
-        uncommitted = sum([led.uncommitted_bytes for led in self.turn.awake.values()])
-        if held.skipped_us and held.commands:
+        uncommitted = sum([led.leading.uncommitted_bytes for led in self.turn.awake.values()])
+        if held.time.skipped_us and held.proposals.commands:
             # Proposals that wait out a stall have no size yet, and one turn will encode them all.
             uncommitted += self.settings.uncommitted_bytes
         unwritten = [name.size for name in self.bodies.unwritten if name.group in self.turn.awake]
@@ -486,7 +484,7 @@ class Raft:
 
     def is_handing_over(self) -> bool:
         for group in self.groups.values():
-            if group.role is Role.CANDIDATE or group.transferee is not None:
+            if group.role is Role.CANDIDATE or group.transfer.target is not None:
                 return True
         handovers = self.turn.handovers
         return handovers is not None and any(map(handovers.running, self.groups))
@@ -571,11 +569,11 @@ class Raft:
         if self.bodies.deadline < FOREVER:
             self.bodies.advance()
         for group in turn.touched:
-            if group.commands:
+            if group.proposals.commands:
                 group.clock()
-            if group.skipped_us:
+            if group.time.skipped_us:
                 self.clocks.catch_up(group)
-            if group.commands:
+            if group.proposals.commands:
                 applying.append_proposals(group)
         self.snapshots.advance()
         if turn.touched or turn.records or turn.responses:
@@ -583,18 +581,17 @@ class Raft:
         idle = self.as_leader.select() if self.beating else ()
         touched, turn.touched = turn.touched, []
         for group in touched:
-            group.touched = False
-            if group.send_pending or group.reads.arrived:
+            group.on_flushed()
+            if group.leading.send_pending or group.reads.arrived:
                 replication.send(group)
                 if group.voters == 1:
                     applying.release_reads(group)
             elif group.acknowledged and group.role is Role.FOLLOWER:
                 replication.after_acknowledging(group)
-            proposing = group.commands and not group.skipped_us
+            proposing = group.proposals.commands and not group.time.skipped_us
             if proposing or group.reads.arrived or group.replica.applied < group.commit:
                 group.touch()
-            if group.deadline < group.scheduled_at:
-                self.timers.schedule(group)
+            self.timers.schedule(group)
         if self.fetches.retention.followers:
             self.fetches.retention.review()
         if self.beating:
@@ -609,15 +606,15 @@ class Raft:
     def _write(self) -> None:
         """Submit the turn's records as one write and hold the responses that depend on it."""
         turn = self.turn
-        states = [group.state_record() for group in turn.touched if group.dirty]
+        states = [group.state_record() for group in turn.touched if group.disk.has_new_state]
         if states:
             turn.records[:0] = states
         if turn.records:
             responses = turn.write()
             for group in turn.touched:
-                if group.dirty or group.unwritten:
-                    group.written(turn.written)
-                    if group.writes and group not in turn.writing:
+                if group.disk.has_new_state or group.disk.has_new_entries:
+                    group.disk.on_submitted(turn.written, group.log.last_index)
+                    if group.disk.writes and group not in turn.writing:
                         turn.writing.append(group)
             if self.joining and self.joining_write is None:
                 self.joining_write = turn.written

@@ -12,10 +12,11 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from ..body_files import BodyFile
+from ..plugin import FOREVER
 from ..records import GroupId, Snapshot, WriteNumber
 from ..replica import Replica
 from .bodies import Bodies
-from .group import FOREVER, Group
+from .group import Group
 from .turn import Turn
 
 
@@ -75,7 +76,7 @@ class Reclaimer:
         assert group.snapshot is not None
         before = previous.size if previous is not None else 0
         self.recorded.append(
-            Recorded(group.recorded_write, group.group, group.snapshot, capture, before)
+            Recorded(group.growth.recorded_write, group.group, group.snapshot, capture, before)
         )
         if group.group not in self.changed:
             self.on_applied(group.group)

@@ -28,8 +28,6 @@ from .progress import PROBE, REPLICATE, Progress
 VERIFY_EVERY_BEATS = 20
 """How often a leader checks that an idle follower still has what it acknowledged."""
 
-IDLE_APPENDS_VERSION = 2
-"""Below this cluster version, a leader may send an idle follower nothing but heartbeats."""
 
 _match = attrgetter("match")
 _round = attrgetter("round")
@@ -51,18 +49,15 @@ def accept_leader(group: Group, leader: NodeId, term: int) -> bool:
     if term > group.term or group.role is not Role.FOLLOWER or group.leader != leader:
         assert term > group.term or group.role is not Role.LEADER, f"two leaders in term {term}"
         group.become_follower(term, leader)
-        group.following_since = now
-    group.contact_at = now
-    group.paused_s = 0.0
-    group.deadline = now + group.timeout_s
+        group.following.on_new_leader(now)
+    group.on_leader_contact(now)
     return True
 
 
 def on_append_entries(group: Group, sender: NodeId, message: AppendEntries) -> None:
     if not accept_leader(group, sender, message.term):
         return
-    group.append_at = group.contact_at
-    group.leader_commit = max(group.leader_commit, message.commit)
+    group.following.on_append(message.commit)
     if group.guard is not None:
         group.guard.on_leader()
     log, previous, entries = group.log, message.previous_index, message.entries
@@ -81,21 +76,14 @@ def on_append_entries(group: Group, sender: NodeId, message: AppendEntries) -> N
         entries = entries[log.known(entries) :]
     if entries:
         if message.commit >= entries[0].index:
-            _note_missed(group, entries[0].index, min(message.commit, matched))
+            group.following.on_missed(entries[0].index, min(message.commit, matched))
         group.follow(entries)
-        group.deferred_bytes += total_size(entries)
-    group.deferred_commit = max(group.deferred_commit, min(message.commit, matched))
+    group.following.defer_commit(min(message.commit, matched), total_size(entries))
     if not (entries and group.settings.follower_apply_bytes):
         group.adopt_commit()
     group.turn.send_when_durable(
         sender, AppendAccepted(group.group, group.term, matched, message.round, group.incarnation)
     )
-
-
-def _note_missed(group: Group, first: int, last: int) -> None:
-    """A majority has stored these entries without us, and so has their body files."""
-    missed = group.missed
-    group.missed = range(missed.start if missed.stop == first else first, last + 1)
 
 
 def _reject(group: Group, leader: NodeId, message: AppendEntries, term: int | None) -> None:
@@ -119,11 +107,11 @@ def _check_own_log(group: Group, commit: int) -> None:
     """Detect a rollback from a heartbeat's commit index, or lift the guard once caught up."""
     # A heartbeat commits only what we acknowledged. (A learner's may be for an earlier replica.)
     overrun = commit > group.log.last_index and group.voting
-    group.overrun_heartbeats = group.overrun_heartbeats + 1 if overrun else 0
+    group.following.count_overrun(overrun)
     if overrun:
-        group.guard = group.guard or group.new_guard()
-        if not group.guard.rolled_back:
-            group.guard.rolled_back = True
+        guard = group.raise_guard()
+        if not guard.rolled_back:
+            guard.rolled_back = True
             group.turn.port.warn(
                 "rollback",
                 f"this node acknowledged entry {commit} of group {group.group}, but its log ends at"
@@ -132,17 +120,21 @@ def _check_own_log(group: Group, commit: int) -> None:
     if group.guard is not None:
         group.guard.on_leader()
         log = group.log
-        caught_up = group.commit >= group.leader_commit and log.term_at(group.commit) == group.term
+        caught_up = (
+            group.commit >= group.following.leader_commit
+            and log.term_at(group.commit) == group.term
+        )
         # A few heartbeats may have been delayed since before a rollback; a lasting stream is not.
         alive = (
-            group.last_contact_at - group.following_since >= group.settings.election_timeout_max_s
+            group.following.last_contact_at - group.following.since
+            >= group.settings.election_timeout_max_s
         )
         longer = group.guard.holders_beyond((log.last_term, log.last_index))
         if caught_up and alive and not longer:
-            group.guard = None
-    if group.overrun_heartbeats > 2 * VERIFY_EVERY_BEATS:
+            group.lift_guard()
+    if group.following.overrun_heartbeats > 2 * VERIFY_EVERY_BEATS:
         # Leaders of the first release never lower a voter's match index. A new term resets it.
-        group.overrun_heartbeats = 0
+        group.following.count_overrun(False)
         group.become_follower(group.term + 1, None)
 
 
@@ -155,19 +147,17 @@ def follow_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> bool:
     """Adopt the leader's commit index and time. Returns False if its term is stale."""
     if not accept_leader(group, sender, message.term):
         return False
-    group.leader_commit = max(group.leader_commit, message.commit)
-    if group.deferred_commit:
+    group.following.on_commit_heard(message.commit)
+    if group.following.deferred_commit:
         group.adopt_commit()
     log = group.log
     # Our log is a prefix of the leader's only if it ends in the leader's term. The leader's match
     # index may stem from an earlier replica on this node.
     if log.last_term == group.term:
-        commit = min(message.commit, log.last_index)
-        if commit > group.commit:
-            group.commit = commit
-    group.leader_hears_quorum = message.time_us != NO_QUORUM
-    if group.leader_hears_quorum:
-        group.observe_time(message.term, message.time_us)
+        group.raise_commit(min(message.commit, log.last_index))
+    group.following.on_quorum_report(message.time_us != NO_QUORUM)
+    if group.following.leader_hears_quorum:
+        group.time.observe(message.term, message.time_us)
     _check_own_log(group, message.commit)
     return True
 
@@ -179,9 +169,9 @@ def respond_to_heartbeat(group: Group, sender: NodeId, round_number: int) -> Non
 
 def after_acknowledging(group: Group) -> None:
     """Have a follower's next turn apply a full batch, or one that no append may follow."""
-    group.acknowledged = False
-    full = group.deferred_bytes >= group.settings.follower_apply_bytes
-    if full or group.deferred_commit == group.log.last_index:
+    group.set_acknowledged(False)
+    full = group.following.deferred_bytes >= group.settings.follower_apply_bytes
+    if full or group.following.deferred_commit == group.log.last_index:
         group.adopt_commit()
 
 
@@ -210,7 +200,7 @@ def _responding_peer(
         or peer.match < group.log.last_index
         or type(message) is not HeartbeatResponse
     ):
-        group.send_pending = True
+        group.leading.request_send()
     if message.round > peer.round:
         peer.round = message.round
     return peer
@@ -220,8 +210,8 @@ def on_append_accepted(group: Group, sender: NodeId, message: AppendAccepted) ->
     peer = _responding_peer(group, sender, message)
     if peer is not None and peer.appended(message.index):
         peer.match_round = group.reads.round
-        group.acknowledged = True
-        if sender == group.transferee:
+        group.set_acknowledged(True)
+        if sender == group.transfer.target:
             election.send_timeout_now(group)
 
 
@@ -256,7 +246,7 @@ def _on_rollback(group: Group, peer: Progress, message: AppendRejected) -> None:
     )
     peer.match, peer.since_round, peer.rolled_back = 0, group.reads.round, True
     peer.probe(min(message.conflict_index, message.previous_index))
-    group.heartbeat_due = True  # starts a round in which its responses count again
+    group.leading.request_heartbeat()  # starts a round in which its responses count again
     membership.consider_demotion(group, peer)
 
 
@@ -284,12 +274,12 @@ def on_heartbeat_response(group: Group, sender: NodeId, message: HeartbeatRespon
 
 def advance_commit(group: Group) -> None:
     """Commit what a majority has, if it is of our term (paper §5.4.2)."""
-    group.acknowledged = False
-    log, index = group.log, group.quorum_value(group.durable_index, _match)
+    group.set_acknowledged(False)
+    log, index = group.log, group.quorum_value(group.disk.index, _match)
     if index > group.commit and log.term_at(index) == group.term:
-        group.uncommitted_bytes -= total_size(log.between(group.commit + 1, index))
+        group.leading.on_committed(total_size(log.between(group.commit + 1, index)))
         standby.on_commit(group, index)
-        group.commit = index
+        group.raise_commit(index)
         membership.on_committed(group)
 
 
@@ -312,19 +302,17 @@ def hears_quorum(group: Group) -> bool:
 
 def send(group: Group) -> None:
     """Send the leader's appends and heartbeats for this turn, starting a round if needed."""
-    reads, beat = group.reads, group.heartbeat_due
+    reads, beat = group.reads, group.leading.heartbeat_due
     has_reads = bool(reads.arrived)
-    if group.standbys:
+    if group.leading.standbys:
         standby.review(group, urgent=beat or has_reads)
-    group.send_pending = False
+    group.leading.on_sending()
     if beat or has_reads:
-        reads.start_round(max(group.commit, group.first_of_term))
-        group.heartbeat_due = False
-        group.heartbeat_sent |= beat
+        reads.start_round(max(group.commit, group.leading.first_of_term))
     time_us = _heartbeat_time_us(group) if beat or has_reads else 0
     last_index = group.log.last_index
     for peer in group.peers.values():
-        if peer in group.standbys or (peer.node in group.observers and not beat):
+        if peer in group.leading.standbys or (peer.node in group.leading.observers and not beat):
             continue
         if beat or (has_reads and peer.voter and not _sendable(group, peer)):
             commit = min(group.commit, peer.match)
@@ -376,18 +364,20 @@ def beat(group: Group) -> None:
     if not has_quorum(group):
         group.become_follower(group.term, None)
         return
-    group.heartbeat_due = group.send_pending = True
+    group.leading.request_heartbeat()
     now, settings = group.turn.port.now(), group.settings
-    if group.transferee is not None and not election.continue_transfer(group, group.transferee):
-        group.transferee = None
+    if group.transfer.target is not None and not election.continue_transfer(
+        group, group.transfer.target
+    ):
+        group.transfer.end()
     # A silent follower gets no probe, which it would take as proof that we hear it.
     for peer in group.peers.values():
         if peer.state is REPLICATE and not group.turn.is_alive(peer.node, peer.last_contact_beat):
             peer.suspend(group.reads.round)
         elif group.turn.beat % VERIFY_EVERY_BEATS == 0 and peer.match == group.log.last_index:
             peer.needs_empty_append = group.turn.is_recent(peer.last_contact_beat)
-    if group.transferee is not None:
+    if group.transfer.target is not None:
         return  # with another entry, the voters would refuse the target's shorter log
-    due = now - group.appended_at >= settings.tick_s and group.replica.deadlines_pending()
+    due = now - group.leading.appended_at >= settings.tick_s and group.replica.deadlines_pending()
     if due and not group.turn.is_exhausted(group):
         membership.tick(group)

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 
 from ..errors import Code
-from ..plugin import Failure, NodeId
+from ..plugin import FOREVER, Failure, NodeId
 from ..records import GroupId, Snapshot, WriteNumber
 from ..replica import Replica, Replicas
 from ..restoring import Restoring
@@ -19,7 +19,7 @@ from ..snapshot import DamagedSnapshot
 from . import compaction, replication
 from .bodies import Bodies
 from .digests import Digests
-from .group import FOREVER, Group, Role
+from .group import Group, Role
 from .messages import AppendAccepted, InstallSnapshot, SnapshotReceived
 from .reclaim import Capture, Reclaimer
 from .turn import Turn
@@ -104,7 +104,7 @@ class Snapshots:
 
     def take(self, group: Group) -> None:
         """Snapshot the group at the entry just applied if possible, otherwise queue it."""
-        compaction.mark(group)
+        group.growth.on_snapshot_taken(group.replica.number)
         if self._may_save() and self._is_recorded(group):
             self._save(group)
         else:
@@ -166,7 +166,9 @@ class Snapshots:
         return self.saving == number or number in self._unrecorded
 
     def _is_recorded(self, group: Group) -> bool:
-        return group.recorded_write <= self.turn.durable and group.group not in self._unrecorded
+        return (
+            group.growth.recorded_write <= self.turn.durable and group.group not in self._unrecorded
+        )
 
     def _may_save(self) -> bool:
         return self.saving is None and self.turn.port.now() >= self._paused_until
@@ -219,7 +221,7 @@ class Snapshots:
                 self.released.append(incoming.made.release())
         elif compaction.is_newer(group, snapshot):
             self.taken += 1
-            compaction.record(group, snapshot)
+            group.record_snapshot(snapshot)
 
     def on_save_failed(self, number: GroupId) -> None:
         """Handle a full disk: retry our own snapshot after a pause, and discard a received one."""
@@ -322,10 +324,10 @@ class Snapshots:
             self.installed += 1
             self.released.append(group.replica.release())
             self.replicas[group.group] = incoming.replica
-            compaction.install(group, snapshot, incoming.replica)
+            group.install_snapshot(snapshot, incoming.replica)
             self.bodies.find_missing(group)
         elif compaction.is_newer(group, snapshot):
-            compaction.record(group, snapshot)
+            group.record_snapshot(snapshot)
         if group.leader not in (None, group.node) and incoming.term == group.term:
             # Echo the round only to its own leader: a later one would confirm reads with it.
             self.turn.send_when_durable(

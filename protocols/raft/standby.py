@@ -15,7 +15,8 @@ from __future__ import annotations
 
 from operator import attrgetter
 
-from .group import FOREVER, Group
+from ..plugin import FOREVER
+from .group import Group
 from .progress import REPLICATE
 
 _match = attrgetter("match")
@@ -23,55 +24,56 @@ _match = attrgetter("match")
 
 def on_commit(group: Group, index: int) -> None:
     """Choose the standbys, just before the commit index rises to `index`."""
-    if group.standbys:
-        group.send_pending = True  # moves the hedge deadline
+    if group.leading.standbys:
+        group.leading.request_send()  # moves the hedge deadline
     elif (
         group.voting
-        and group.durable_index >= index
-        and group.commit >= group.first_of_term
+        and group.disk.index >= index
+        and group.commit >= group.leading.first_of_term
         and _waited_s(group) < group.settings.hedge_s
     ):
         slower = sorted(group.voting_peers, key=_match, reverse=True)[group.voters // 2 :]
         # A follower that is catching up is not held back.
         last = group.log.last_index
-        group.standbys = [peer for peer in slower if peer.next > last and peer.state is REPLICATE]
-        group.standby_since = last, group.log.bytes
+        peers = [peer for peer in slower if peer.next > last and peer.state is REPLICATE]
+        group.leading.set_standbys(peers, last, group.log.bytes)
 
 
 def review(group: Group, urgent: bool) -> None:
     """Before sending: release the standbys, or else set the time at which to do so."""
     log, settings = group.log, group.settings
-    index, size = group.standby_since
+    index, size = group.leading.standby_since
     if (
         urgent
-        or group.transferee is not None
+        or group.transfer.target is not None
         or index < log.base
         or log.last_index - index >= settings.standby_entries
         or not 0 <= log.bytes - size < settings.standby_bytes
     ):
         release(group)
     elif group.commit < log.last_index:
-        group.deadline = group.turn.port.now() + settings.hedge_s - _waited_s(group)
+        group.set_deadline(group.turn.port.now() + settings.hedge_s - _waited_s(group))
     else:
-        group.deadline = FOREVER
+        group.set_deadline(FOREVER)
 
 
 def choose_observers(group: Group) -> None:
     """After a heartbeat of group 0. A learner that is catching up is not held back."""
     last, promotable = group.log.last_index, group.turn.promotable
-    group.observers = {
-        node: None
+    group.leading.set_observers(
+        node
         for node, peer in group.peers.items()
         if not peer.voter
         and peer.next > last
         and peer.state is REPLICATE
         and not promotable(group.group, node)
-    }
+    )
 
 
 def release(group: Group) -> None:
     """Send the standbys their entries at the end of this turn."""
-    group.standbys, group.deadline, group.send_pending = [], FOREVER, True
+    group.leading.release_standbys()
+    group.set_deadline(FOREVER)
 
 
 def _waited_s(group: Group) -> float:

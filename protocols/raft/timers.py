@@ -5,8 +5,9 @@ from __future__ import annotations
 import heapq
 from collections.abc import Mapping
 
+from ..plugin import FOREVER
 from ..records import GroupId
-from .group import FOREVER, Group
+from .group import Group
 
 
 class Timers:
@@ -16,11 +17,13 @@ class Timers:
     def __init__(self, groups: Mapping[GroupId, Group]) -> None:
         self._groups = groups
         self._heap: list[tuple[float, GroupId]] = []
+        self._scheduled_at: dict[GroupId, float] = {}
+        """Each group's time in the heap. Its other entries there are void."""
 
     def schedule(self, group: Group) -> None:
         """Note that the group's deadline may have become earlier."""
-        if group.deadline < group.scheduled_at:
-            group.scheduled_at = group.deadline
+        if group.deadline < self._scheduled_at.get(group.group, FOREVER):
+            self._scheduled_at[group.group] = group.deadline
             heapq.heappush(self._heap, (group.deadline, group.group))
 
     def earliest(self) -> float:
@@ -28,12 +31,13 @@ class Timers:
         while heap:
             at, number = heap[0]
             group = self._groups.get(number)
-            if group is None or group.scheduled_at != at:
-                heapq.heappop(heap)  # dropped, or scheduled earlier since
-            elif group.deadline > at:
+            if self._scheduled_at.get(number) != at:
+                heapq.heappop(heap)  # scheduled earlier since
+            elif group is None or group.deadline > at:
                 heapq.heappop(heap)
-                group.scheduled_at = FOREVER
-                self.schedule(group)
+                del self._scheduled_at[number]
+                if group is not None:
+                    self.schedule(group)
             else:
                 return at
         return FOREVER
@@ -42,7 +46,7 @@ class Timers:
         """Remove and return the groups whose deadline has come."""
         due = []
         while self.earliest() <= now:
-            group = self._groups[heapq.heappop(self._heap)[1]]
-            group.scheduled_at = FOREVER
-            due.append(group)
+            _, number = heapq.heappop(self._heap)
+            del self._scheduled_at[number]
+            due.append(self._groups[number])
         return due

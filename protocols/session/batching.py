@@ -5,23 +5,21 @@ The time counts from the previous batch, so a lone client never waits.
 
 from __future__ import annotations
 
-from ..plugin import Request
+from ..plugin import FOREVER, Request
 
 LINGER_MIN_S, LINGER_MAX_S = 0.01, 0.25
 """The limits of the time between batches. A client chooses within them."""
 
 HELD_MAX = 256
 
-NEVER = float("inf")
-
 
 class KeepaliveBatch:
     """The keepalives that the leader has not yet proposed or read."""
 
     def __init__(self) -> None:
-        self.due_s = NEVER
+        self.due_s = FOREVER
         self._held: list[Request] = []
-        self._taken_s = -NEVER
+        self._taken_s = -FOREVER
 
     def add(self, request: Request, linger_us: int, now: float) -> None:
         self._held.append(request)
@@ -32,7 +30,7 @@ class KeepaliveBatch:
             self.due_s = min(self.due_s, self._taken_s + linger_s)
 
     def take(self, now: float) -> list[Request]:
-        held, self._held, self.due_s = self._held, [], NEVER
+        held, self._held, self.due_s = self._held, [], FOREVER
         if held:
             self._taken_s = now
         return held

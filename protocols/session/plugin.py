@@ -16,6 +16,7 @@ from ..errors import Code
 from ..placement.machine import PlacementTable
 from ..plugin import (
     CONTROL,
+    FOREVER,
     ClientId,
     Failure,
     GroupId,
@@ -28,7 +29,7 @@ from ..plugin import (
 from ..replica import NO_DEDUP
 from ..term_stamp import stamped
 from ..versions import Versions
-from .batching import NEVER, KeepaliveBatch
+from .batching import KeepaliveBatch
 from .machine import SessionTable
 from .messages import (
     FAILED,
@@ -173,7 +174,7 @@ class SessionPlugin(ValidatingPlugin):
 
     def deadline(self) -> float | None:
         times = (self._keepalives.due_s, self._watchers.deadline(), self._expiry_deadline())
-        return min((at for at in times if at is not None and at < NEVER), default=None)
+        return min((at for at in times if at is not None and at < FOREVER), default=None)
 
     def _expiry_deadline(self) -> float | None:
         if not self._may_propose():

@@ -162,6 +162,19 @@ def test_every_module_says_what_it_is_for(modules: list[Module]) -> None:
     assert [module.name for module in modules if not ast.get_docstring(module.tree)] == []
 
 
+def test_only_a_group_assigns_its_own_state(modules: list[Module]) -> None:
+    assigned = [
+        f"{module.name}:{node.lineno}"
+        for module in modules
+        if module.name.startswith("protocols.raft.")
+        for node in ast.walk(module.tree)
+        if isinstance(node, ast.Attribute)
+        and isinstance(node.ctx, ast.Store)
+        and ast.unparse(node).startswith(("group.", "control."))
+    ]
+    assert not assigned, "call a method of the group, or of the part that owns the attribute"
+
+
 def test_no_exception_is_raised_twice() -> None:
     """Raising one instance again grows its traceback, which keeps all its frames alive."""
     constant = re.compile(r"^\s*raise _?[A-Z][A-Z_]+(?: from .*)?$", re.MULTILINE)

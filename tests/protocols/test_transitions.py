@@ -13,14 +13,14 @@ from coterie.protocols.mesi.cacher import Cacher
 from coterie.protocols.mesi.cacher import states as holder_states
 from coterie.protocols.mesi.cacher.dirty import DirtyLines, OwnedLine
 from coterie.protocols.mesi.cacher.invalidation import Invalidator
-from coterie.protocols.mesi.eviction import CAPACITY, FOREVER, Lease, Line
+from coterie.protocols.mesi.eviction import CAPACITY, Lease, Line
 from coterie.protocols.mesi.home import states as home_states
 from coterie.protocols.mesi.home.directory import Directory
 from coterie.protocols.mesi.home.home import Home
 from coterie.protocols.mesi.home.invalidation import InvalidationTracker
 from coterie.protocols.mesi.home.writes import WriteScheduler
 from coterie.protocols.mesi.messages import INVALID, MODIFIED, LineRequests, Set
-from coterie.protocols.plugin import Failure
+from coterie.protocols.plugin import FOREVER, Failure
 from coterie.protocols.queue import queue
 from coterie.protocols.queue import states as message_states
 from coterie.protocols.queue.messages import (

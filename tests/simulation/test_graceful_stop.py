@@ -52,9 +52,9 @@ def test_a_leader_that_stalls_during_the_transfer_appends_no_clock_mark(monkeypa
     sim, old = with_values(monkeypatch, 3)
     group = old.engine.log.groups[1]
     old.leave()
-    sim.wait_for(lambda: group.transferee)
+    sim.wait_for(lambda: group.transfer.target)
     last = group.log.last_index
-    target = sim.nodes[group.transferee]
+    target = sim.nodes[group.transfer.target]
     target.pause(sim.scheduler.now + stall_s + 0.08)
     old.pause(sim.scheduler.now + stall_s)
     sim.wait(stall_s + 0.07)
@@ -107,7 +107,7 @@ def test_a_target_that_stalls_loses_no_values(monkeypatch, stall_s):
     """It takes over in time, or else leaves the leader alone."""
     sim, old = with_values(monkeypatch, 3)
     target = begin_transfer(sim, old)
-    sim.wait_for(lambda: old.engine.log.groups[1].transferee)
+    sim.wait_for(lambda: old.engine.log.groups[1].transfer.target)
     target.pause(sim.scheduler.now + stall_s)
     sim.wait(stall_s + 0.25)
     home = home_of(sim.leader())
@@ -130,7 +130,7 @@ def test_a_target_that_resumes_in_time_obeys_the_first_message(monkeypatch):
     sim, old = with_values(monkeypatch, 3)
     sim.network.node_delay_s = 0.03
     target = begin_transfer(sim, old)
-    sim.wait_for(lambda: old.engine.log.groups[1].transferee)
+    sim.wait_for(lambda: old.engine.log.groups[1].transfer.target)
     target.pause(sim.scheduler.now + 0.24)
     sim.wait(0.8)
     assert home_of(target).backend.volatile.machine.size() == 3
@@ -162,7 +162,7 @@ def test_a_leader_that_stalled_stays_until_its_report_has_left(monkeypatch):
     sim, old = with_values(monkeypatch, 3)
     life = old.life
     old.leave()
-    sim.wait_for(lambda: old.engine.log.groups[1].transferee)
+    sim.wait_for(lambda: old.engine.log.groups[1].transfer.target)
     old.pause(sim.scheduler.now + REDIRECT_S + 0.02)
     sim.wait_for(lambda: not home_of(old))
     sim.wait(REDIRECT_S / 2)
@@ -194,8 +194,8 @@ def test_a_stop_waits_for_the_slow_target_of_a_group_without_a_handover(monkeypa
         sim.wait(0.5)
     life, group = old.life, old.engine.log.groups[0]
     old.leave()
-    sim.wait_for(lambda: group.transferee)
-    sim.nodes[group.transferee].pause(sim.scheduler.now + 0.99)
+    sim.wait_for(lambda: group.transfer.target)
+    sim.nodes[group.transfer.target].pause(sim.scheduler.now + 0.99)
     sim.wait_for(lambda: old.life > life)
     assert group.role is Role.FOLLOWER
 

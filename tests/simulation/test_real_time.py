@@ -55,7 +55,7 @@ def begin_transfer_to_a_dead_node(sim):
     target = next(node for node in sim.nodes.values() if node is not leader and not node.leads())
     target.crash()
     assert leader.engine.log.transfer_leadership(1, target.name)
-    sim.wait_for(lambda: leader.engine.log.groups[1].transferee)
+    sim.wait_for(lambda: leader.engine.log.groups[1].transfer.target)
     return leader
 
 
@@ -159,7 +159,7 @@ def test_a_reading_from_before_the_outage_is_ignored(sim):
     before_s, leader = sim.lag_s(), sim.leader()
     raft, wall_us = leader.engine.log, int(leader.engine.wall_clock() * 1e6)
     group = raft.groups[1]
-    requested_us = group.clock_us
+    requested_us = group.time.clock_us
     sim.outage("pause", 60)
     leader.engine.begin(leader.clock.at(sim.scheduler.now))
     group.clock()

@@ -10,8 +10,8 @@ from coterie.bench.verification.simulation.network import Conditions
 from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Failed, Simulation
 from coterie.bench.verification.simulation.workloads.backlog import Backlog
+from coterie.protocols import features
 from coterie.protocols.queue.quotas import Quotas
-from coterie.protocols.raft import full_disks
 from coterie.protocols.raft.bodies import Bodies
 from coterie.protocols.raft.body_repair import BodyRepair
 
@@ -115,7 +115,7 @@ def with_an_old_node():
 
 def test_an_old_node_gets_no_disk_reports(monkeypatch):
     assert "disk_report" in with_an_old_node().run().paths
-    monkeypatch.setattr(full_disks, "VERSION", 3)
+    monkeypatch.setattr(features, "DISK_REPORTS", 3)
     with pytest.raises(Failed, match="node1 is too old"):
         with_an_old_node().run()
 

@@ -53,8 +53,8 @@ class OnePartition(Simulation):
     def lag_s(self):
         """Rises with time that is not counted, and falls with time that has not passed."""
         group = self.leader().engine.log.groups[1]
-        at_s = self.leader().clock.when(group.clock_us / 1e6)
-        return at_s - (group.time_us + group.replica.moment.outage_us) / 1e6
+        at_s = self.leader().clock.when(group.time.clock_us / 1e6)
+        return at_s - (group.time.time_us + group.replica.moment.outage_us) / 1e6
 
     def request(self, plugin, operation, group=1):
         """The response to a request that is the first event of the leader's next turn."""

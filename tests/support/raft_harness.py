@@ -507,8 +507,12 @@ class RaftCluster:
     @staticmethod
     def _unsettled(raft: Raft) -> bool:
         return any(
-            (group.role is Role.LEADER and (group.acknowledged or group.heartbeat_due))
-            or (group.role is Role.FOLLOWER and group.acknowledged and group.deferred_commit)
+            (group.role is Role.LEADER and (group.acknowledged or group.leading.heartbeat_due))
+            or (
+                group.role is Role.FOLLOWER
+                and group.acknowledged
+                and group.following.deferred_commit
+            )
             or group.replica.applied < group.commit
             for group in raft.groups.values()
         )
@@ -708,7 +712,7 @@ class RaftCluster:
         """Make a node leader by its own election timeout; its term."""
         if self.group(name, group).role is Role.LEADER:
             return self.group(name, group).term
-        received = max(self.group(other, group).last_contact_at for other in self.nodes)
+        received = max(self.group(other, group).following.last_contact_at for other in self.nodes)
         self.time = max(self.time, received + self.settings.election_timeout_min_s)
         self.fire(name, group)
         self.settle()

@@ -143,10 +143,10 @@ def commit_only_in_the_leaders_term(patch: Patch) -> None:
 
     def advance(found: Any) -> None:
         found.acknowledged = False
-        index = found.quorum_value(found.durable_index, replication._match)
+        index = found.quorum_value(found.disk.index, replication._match)
         if index > found.commit:
             found.commit = index
-            found.uncommitted_bytes = 0
+            found.leading.uncommitted_bytes = 0
             membership.on_committed(found)
 
     patch.setattr(replication, "advance_commit", advance)
@@ -197,9 +197,9 @@ def reads_wait_for_the_first_commit_of_the_term(patch: Patch) -> None:
     send = replication.send
 
     def early(found: Any) -> None:
-        first, found.first_of_term = found.first_of_term, 0
+        first, found.leading.first_of_term = found.leading.first_of_term, 0
         send(found)
-        found.first_of_term = first
+        found.leading.first_of_term = first
 
     patch.setattr(replication, "send", early)
 
@@ -451,8 +451,8 @@ def what_follows_a_snapshot_stays_only_if_it_fits(patch: Patch) -> None:
             log.entries[index - log.base - 1] = fits
         original(found, snapshot, made)
 
-    original = compaction.install
-    patch.setattr(compaction, "install", install)
+    original = group.Group.install_snapshot
+    patch.setattr(group.Group, "install_snapshot", install)
 
 
 @safeguard(

@@ -7,6 +7,7 @@ from typing import Any
 from coterie.protocols import replica
 from coterie.protocols.lock import granting
 from coterie.protocols.raft import catch_up, election, group, progress, replication, vote_guard
+from coterie.protocols.raft.log_clock import LogClock
 from coterie.protocols.session import machine as sessions
 
 from support.safeguard_registry import Patch, safeguard
@@ -47,7 +48,9 @@ def a_term_opens_with_a_noop(patch: Patch) -> None:
     lead = group.Group.lead
 
     def without(self: Any, kind: int, payload: bytes) -> int:
-        opens = kind == group.NOOP and self.role is group.Role.LEADER and not self.proposed
+        opens = (
+            kind == group.NOOP and self.role is group.Role.LEADER and not self.proposals.appended
+        )
         if opens and self.log.last_term != self.term:
             return int(self.log.last_index)
         return lead(self, kind, payload)
@@ -105,12 +108,12 @@ def windows_bound_what_is_under_way(patch: Patch) -> None:
 def log_time_is_no_machines_clock(patch: Patch) -> None:
     """A new leader goes on from what its own clock shows, if that is later."""
 
-    def take_over(self: Any) -> None:
-        original(self)
-        self.time_us = max(self.time_us, int(self.turn.port.now() * 1e6))
+    def take_over(self: Any, term: int, last_term: int, last_us: int, now_us: int) -> None:
+        original(self, term, last_term, last_us, now_us)
+        self.time_us = max(self.time_us, now_us)
 
-    original = group.Group._take_over_time
-    patch.setattr(group.Group, "_take_over_time", take_over)
+    original = LogClock.take_over
+    patch.setattr(LogClock, "take_over", take_over)
 
 
 @safeguard(
@@ -120,14 +123,15 @@ def log_time_is_no_machines_clock(patch: Patch) -> None:
 def log_time_goes_on_from_the_log(patch: Patch) -> None:
     """A new leader resumes log time from the heartbeat of any earlier leader."""
 
-    def take_over(self: Any) -> None:
-        self.time_term = self.term
+    def take_over(self: Any, term: int, last_term: int, last_us: int, now_us: int) -> None:
+        original(self, term, self.term, self.time_us, now_us)
 
     def receive(self: Any, term: int, time_us: int) -> None:
         self.time_us = max(self.time_us, time_us)
 
-    patch.setattr(group.Group, "_take_over_time", take_over)
-    patch.setattr(group.Group, "observe_time", receive)
+    original = LogClock.take_over
+    patch.setattr(LogClock, "take_over", take_over)
+    patch.setattr(LogClock, "observe", receive)
 
 
 @safeguard(
@@ -197,8 +201,7 @@ def an_upgrade_begins_an_era(patch: Patch) -> None:
 )
 def reads_wait_for_a_deferred_mark(patch: Patch) -> None:
     """Until a transfer ends, reads return what expired in a stall during it."""
-    never = property(lambda _: 0, lambda *_: None)
-    patch.setattr(group.Group, "deferred_mark", never, raising=False)
+    patch.setattr(LogClock, "defer_mark", lambda _: None)
 
 
 @safeguard(test="protocols/raft/test_detector.py::test_log_time_stops_while_a_transfer_is_overdue")

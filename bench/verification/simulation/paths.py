@@ -110,7 +110,7 @@ class NodePaths:
         if meter.refused:
             yield "overload_refusal"
         raft: Any = engine.log
-        if any(group.leader_link is not None for group in raft.groups.values()):
+        if any(group.following.link is not None for group in raft.groups.values()):
             yield "hibernation"
         if any(link.silent and link.groups.tokens for link in raft.turn.links.values()):
             yield "hibernation_without_peer"

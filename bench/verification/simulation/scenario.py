@@ -13,7 +13,7 @@ import msgspec
 
 from ....bus.codec import Codec
 from ....nodes.engine.assembly import bus_codec
-from ....protocols import body_files
+from ....protocols import features
 from ....protocols.placement.plugin import PlacementPlugin
 from ....protocols.plugin import Plugin
 from ....protocols.queue.messages import QueueSettings
@@ -137,7 +137,7 @@ class Scenario:
         self.small_disks = draw_small_disks(source, self.drawn.segment_bytes, options.fill_disks)
         # Memory and batches are small beside a real disk too. Bodies must go to files.
         replace = msgspec.structs.replace
-        version = max(self.deployment.first_version, body_files.VERSION)
+        version = max(self.deployment.first_version, features.BODY_FILES)
         self.deployment = replace(self.deployment, first_version=version)
         self.settings = replace(
             self.settings,

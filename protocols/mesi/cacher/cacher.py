@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from ...errors import Code
-from ...plugin import Failure, Result
-from ..eviction import CAUSES, FOREVER, LEASE, Eviction, Lease, Line, LruCache
+from ...plugin import FOREVER, Failure, Result
+from ..eviction import CAUSES, LEASE, Eviction, Lease, Line, LruCache
 from ..messages import (
     BOUNDED,
     EXCLUSIVE,

@@ -12,7 +12,8 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Any
 
-from ..eviction import COHERENCE, FOREVER, UNCACHED, Line
+from ...plugin import FOREVER
+from ..eviction import COHERENCE, UNCACHED, Line
 from ..messages import EXCLUSIVE, MODIFIED, Name
 from ..timing import LEASE_S
 from .lines import LineTable

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Any
 
-from ...plugin import Failure
-from ..eviction import FOREVER, Line
+from ...plugin import FOREVER, Failure
+from ..eviction import Line
 from ..messages import LINEARIZABLE, SAMPLE, Name
 
 FLIGHTS_MAX = 10_000

@@ -17,7 +17,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeAlias
 
-from ..eviction import FOREVER, Lease
+from ...plugin import FOREVER
+from ..eviction import Lease
 from ..timing import LEASE_S
 from .dirty import DirtyLines
 from .lines import LineTable

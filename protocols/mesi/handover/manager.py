@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import partial
 
+from ... import features
 from ...log_plugin import Transfers
 from ...plugin import GroupId, NodeId, Port
 from ..home.home import Home
@@ -43,7 +44,7 @@ class HandoverManager:
 
     def begin(self, group: GroupId, target: NodeId) -> bool:
         home = self._homes.get(group)
-        if home is None or self.port.moment(group).cluster_version < 3:
+        if home is None or not self.port.moment(group).supports(features.CACHE_HANDOVER):
             return False
         self._attempts += 1
         self.outgoing[group] = OutgoingHandover(home, target, self._attempts)

@@ -10,7 +10,7 @@ import pytest
 
 from coterie.protocols.errors import Code
 from coterie.protocols.mesi.cacher import Cacher
-from coterie.protocols.mesi.eviction import FOREVER, Lease, Line
+from coterie.protocols.mesi.eviction import Lease, Line
 from coterie.protocols.mesi.messages import (
     LINEARIZABLE,
     SAMPLE,
@@ -33,6 +33,7 @@ from coterie.protocols.mesi.replies import Replies
 from coterie.protocols.mesi.timing import HOME_LEASE_S, ROUND_S
 from coterie.protocols.plugin import (
     CONTROL,
+    FOREVER,
     RESPONSES_BYTES,
     Failure,
     Moment,

@@ -7,7 +7,8 @@ import pytest
 
 from coterie.protocols.mesi.cacher.dirty import DirtyLines, OwnedLine
 from coterie.protocols.mesi.cacher.lines import LineTable
-from coterie.protocols.mesi.eviction import COHERENCE, FOREVER, POLICIES, Lease, Line
+from coterie.protocols.mesi.eviction import COHERENCE, POLICIES, Lease, Line
+from coterie.protocols.plugin import FOREVER
 
 from support.switches import interrupt
 

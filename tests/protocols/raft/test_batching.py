@@ -28,7 +28,7 @@ def write(cluster, text):
 
 
 def lag(cluster, node):
-    return cluster.group("n1").log.last_index - cluster.group(node).durable_index
+    return cluster.group("n1").log.last_index - cluster.group(node).disk.index
 
 
 @pytest.mark.parametrize(

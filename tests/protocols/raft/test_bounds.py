@@ -47,7 +47,7 @@ def test_the_uncommitted_tail_is_bounded() -> None:
     cluster.propose("n1", "again")
     cluster.settle()
     assert "again" in cluster.ports["n1"].applied_results
-    assert cluster.group("n1").uncommitted_bytes == 0
+    assert cluster.group("n1").leading.uncommitted_bytes == 0
 
 
 def test_one_turn_cannot_pass_the_bound_by_much() -> None:
@@ -246,9 +246,9 @@ def test_a_truncated_write_no_longer_counts_as_durable() -> None:
     cluster.hand("n3", "n2", AppendEntries(0, 3, 1, 1, 0, 0, (new,)))
     raft, group = cluster.nodes["n2"], cluster.group("n2")
     raft.on_durable(1)
-    assert group.durable_index == 1
+    assert group.disk.index == 1
     raft.on_durable(2)
-    assert group.durable_index == 2
+    assert group.disk.index == 2
     assert [type(packet.message) for packet in cluster.wire] == [AppendAccepted, AppendAccepted]
     assert cluster.disks["n2"].records[-1][-1] == EntryRecord(0, new)
 

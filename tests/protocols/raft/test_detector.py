@@ -246,7 +246,7 @@ def test_an_unheard_follower_gets_no_empty_appends():
     cut_at = cluster.time
     cluster.cut = lambda packet: packet.sender == "n2"
     cluster.advance(4.0)
-    assert cluster.group("n2").last_append_at <= cut_at + TIMEOUT_S
+    assert cluster.group("n2").following.last_append_at <= cut_at + TIMEOUT_S
 
 
 def begin_transfer(cluster):
@@ -274,9 +274,9 @@ def test_a_transfer_that_cannot_succeed_is_given_up(cluster, fault, limit_s):
     fault(cluster)
     begin_transfer(cluster)
     cluster.advance(limit_s - 2 * BEAT_S)
-    assert cluster.group("n1").transferee == "n2"
+    assert cluster.group("n1").transfer.target == "n2"
     cluster.advance(4 * BEAT_S)
-    assert cluster.group("n1").transferee is None and cluster.leaders() == ["n1"]
+    assert cluster.group("n1").transfer.target is None and cluster.leaders() == ["n1"]
 
 
 def test_a_refusal_is_noticed_while_read_rounds_are_in_flight(cluster):
@@ -286,7 +286,7 @@ def test_a_refusal_is_noticed_while_read_rounds_are_in_flight(cluster):
         cluster.read("n1", number)
         cluster.beat("n1")
         cluster.settle()
-    assert cluster.group("n1").transferee is None
+    assert cluster.group("n1").transfer.target is None
 
 
 def test_another_request_neither_prolongs_nor_redirects_a_transfer(cluster):
@@ -296,7 +296,7 @@ def test_another_request_neither_prolongs_nor_redirects_a_transfer(cluster):
     begin_transfer(cluster)
     assert not cluster.nodes["n1"].transfer_leadership(0, "n3")
     cluster.advance(PEER_GRACE_S / 2 + 2 * BEAT_S)
-    assert cluster.group("n1").transferee is None and cluster.leaders() == ["n1"]
+    assert cluster.group("n1").transfer.target is None and cluster.leaders() == ["n1"]
 
 
 @pytest.mark.parametrize(("pause_s", "leader"), [(1.0, "n2"), (1.3, "n1")])

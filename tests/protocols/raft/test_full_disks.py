@@ -7,9 +7,9 @@ import pytest
 from msgspec.structs import replace
 
 from coterie.protocols.errors import Code
+from coterie.protocols.plugin import FOREVER
 from coterie.protocols.raft import election
 from coterie.protocols.raft.full_disks import REPORT_TTL_S
-from coterie.protocols.raft.group import FOREVER
 from coterie.protocols.raft.messages import (
     AppendEntries,
     DiskReport,

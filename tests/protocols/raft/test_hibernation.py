@@ -125,7 +125,7 @@ def test_a_standby_gets_its_entries_before_the_group_hibernates():
         for text in "ab":
             cluster.propose("n1", text, token=object(), group=1)
             cluster.settle()
-        assert cluster.group("n1", 1).standbys
+        assert cluster.group("n1", 1).leading.standbys
         cluster.advance(0.2)
     assert [cluster.texts(name, 1) for name in cluster.names] == [["a", "b"] * 2] * 3
 
@@ -222,7 +222,7 @@ def test_a_follower_that_is_not_heard_follows_and_knows_that_it_may_be_behind():
     cluster.advance(3.0)
     unheard, heard = cluster.group("n3", 1), cluster.group("n2", 1)
     assert unheard.leader == "n1" and awake(cluster) == []
-    assert unheard.last_append_at < cluster.time - 2.0 < heard.last_append_at
+    assert unheard.following.last_append_at < cluster.time - 2.0 < heard.following.last_append_at
     cluster.cut = lambda packet: False
     cluster.advance(0.3)
     assert cluster.texts("n3", 1) == ["a", "b", "c"]

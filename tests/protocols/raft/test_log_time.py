@@ -78,7 +78,7 @@ def test_a_periodic_entry_waits_for_a_transfer(monkeypatch, entry, transfers) ->
     assert not transfers or cluster.nodes["n1"].transfer_leadership(0, "n3")
     if entry == "tick":
         monkeypatch.setattr(type(group.replica), "deadlines_pending", lambda _: True)
-        group.appended_at -= group.settings.tick_s + 1
+        group.leading.appended_at -= group.settings.tick_s + 1
         cluster.beat("n1")
     else:
         LeaderClock(group).on_reading(group.incarnation, 0, 10**15)

@@ -212,7 +212,7 @@ def test_a_reachable_holder_is_awaited_however_long_it_cannot_win(seed):
 def test_a_holder_that_has_backed_off_shows_its_log_when_asked():
     cluster = forgotten_write()
     holder = cluster.group("n2")
-    holder.elections = 5
+    holder._elections = 5
     holder.reset_election_timer()
     assert holder.timeout_s > 2 * cluster.settings.restart_grace_s
     isolate(cluster)

@@ -9,7 +9,7 @@ import pytest
 
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Message
-from coterie.protocols.raft import catch_up, compaction, election
+from coterie.protocols.raft import catch_up, election
 from coterie.protocols.raft.group import Role
 from coterie.protocols.raft.messages import (
     AppendAccepted,
@@ -484,7 +484,7 @@ def test_many_small_entries_are_saved_rather_than_copied() -> None:
     cluster = RaftCluster(1, settings=Settings(copy_entries=8))
     cluster.fire("n1")
     raft, group = cluster.nodes["n1"], cluster.group("n1")
-    compaction.record(group, Snapshot(group.replica.applied, group.term, 1 << 20, b"x" * 16))
+    group.record_snapshot(Snapshot(group.replica.applied, group.term, 1 << 20, b"x" * 16))
     fill(cluster, 8)
     before, writes = group.snapshot, len(cluster.disks["n1"].records)
     raft.compact([0])
@@ -501,7 +501,7 @@ def test_entries_that_might_not_fit_in_the_reserve_are_saved_rather_than_copied(
     cluster = RaftCluster(1, settings=Settings(append_bytes=100))
     cluster.fire("n1")
     raft, group = cluster.nodes["n1"], cluster.group("n1")
-    compaction.record(group, Snapshot(group.replica.applied, group.term, 1 << 20, b"x" * 16))
+    group.record_snapshot(Snapshot(group.replica.applied, group.term, 1 << 20, b"x" * 16))
     fill(cluster, 8)
     raft.compact([0])
     cluster.flush("n1")
@@ -513,7 +513,7 @@ def test_entries_are_rewritten_only_until_that_has_cost_as_much_as_a_snapshot() 
     cluster.fire("n1")
     raft, group = cluster.nodes["n1"], cluster.group("n1")
     first = Snapshot(group.replica.applied, group.term, 10_000, b"x" * 16)
-    compaction.record(group, first)
+    group.record_snapshot(first)
     fill(cluster, 8)
     rewrites = 0
     while group.snapshot == first:
@@ -522,7 +522,7 @@ def test_entries_are_rewritten_only_until_that_has_cost_as_much_as_a_snapshot() 
         raft.compact([0])
         cluster.flush("n1")
     assert rewrites > 2
-    assert group.rewritten_bytes == 0
+    assert group.growth.rewritten_bytes == 0
 
 
 def test_a_heartbeat_never_waits_for_a_snapshot(cluster: RaftCluster) -> None:
@@ -695,14 +695,17 @@ def test_proposals_of_a_deposed_leader_are_given_up_when_a_snapshot_takes_their_
         cluster.sync(name)
     group.commit = group.log.last_index  # as a heartbeat of the next leader tells it
     group.become_follower(group.term + 1, "n2")
-    assert group.proposed
+    assert group.proposals.appended
     cluster.autosync = True
     snapshot = Snapshot(group.commit + 1, group.term, 1, bytes(16))
     replica = cluster.nodes["n1"].replicas.make(0)
     replica.header = Header(1, 0, snapshot.index, snapshot.term, 0, 9, 99, 0, b"")
     replica.applied = snapshot.index
-    compaction.install(group, snapshot, replica)
-    assert cluster.ports["n1"].failures[token].code is Code.LEADER_LOST and not group.proposed
+    group.install_snapshot(snapshot, replica)
+    assert (
+        cluster.ports["n1"].failures[token].code is Code.LEADER_LOST
+        and not group.proposals.appended
+    )
 
 
 def test_old_copies_of_appends_below_the_base_are_acknowledged(cluster: RaftCluster) -> None:

@@ -29,7 +29,7 @@ class RollbackScreen:
             number: max(_last(group), (group.term, 0)) for number, group in _groups(node).items()
         }
         self._durable = {
-            (name, number): (group.log.term_at(group.durable_index) or 0, group.durable_index)
+            (name, number): (group.log.term_at(group.disk.index) or 0, group.disk.index)
             for name, other in node.host.nodes.items()
             for number, group in _groups(other).items()
         }
@@ -80,7 +80,7 @@ def has_stored_its_members(node: SimulatedNode) -> bool:
 
     The others can commit a configuration before this node's own sync has finished.
     """
-    return all(g.configurations[-1].at <= g.durable_index for g in _groups(node).values())
+    return all(g.configurations[-1].at <= g.disk.index for g in _groups(node).values())
 
 
 def waits_for_lost_log(nodes: Mapping[str, SimulatedNode]) -> bool:

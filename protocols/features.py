@@ -1,0 +1,52 @@
+"""The cluster version that introduced each feature. Test one with `Moment.supports`.
+
+A feature is here if it changes what an entry does, or what a node may send without being asked.
+A new request or field declares its version with `versions.since`.
+"""
+
+# Cluster version 2
+
+REAL_TIME = 2
+"""TTLs and delays count outages, and an overdue item is gone before an entry removes it."""
+IDLE_APPENDS = 2
+"""A leader sends an idle follower empty appends, and not only heartbeats."""
+
+# Cluster version 3
+
+BODY_FILES = 3
+"""A backlog's bodies go to disk."""
+HIBERNATION = 3
+"""Idle groups share one heartbeat per pair of nodes."""
+EVEN_PLACEMENT = 3
+"""The ring's placement is evened out."""
+ANY_PARTITION_COUNT = 3
+"""A cluster that was created earlier has the default number of partitions."""
+POISON_ISOLATION = 3
+"""A message that is suspected of killing workers is delivered apart from others."""
+CHECKED_DROP_OLDEST = 3
+"""A put drops the oldest messages only if it then fits."""
+TTL_ENDS_DELAY = 3
+"""A message's TTL also ends its delay."""
+FORGOTTEN_PRIMITIVES = 3
+"""At a limit of primitives, the idle ones are forgotten."""
+CACHE_HANDOVER = 3
+"""A planned transfer keeps volatile values and shortens the wait for leases."""
+RENEWALS_PER_NODE = 3
+"""A node's cache renews its leases with one message per node."""
+COORDINATED_CACHE_SETTINGS = 3
+"""All partitions agree on a cache's settings."""
+RECORDED_STORE_FAILOVER = 3
+"""A failover of Redis is recorded in the log."""
+
+# Cluster version 4
+
+DISK_REPORTS = 4
+"""A full node reports to its peers. They need only support it: full disks may stop an upgrade."""
+UNREADABLE_BLOCKS = 4
+"""Leases pass over the messages whose bodies cannot be read."""
+DEAD_LETTER_TIMES = 4
+"""A dead letter records when it died, for its queue's retention."""
+REDELIVERY_ONLY_LEASES = 4
+"""A lease can leave out the messages that were never delivered."""
+UNLOGGED_STARTS = 4
+"""A worker may report the start of a handler without a log entry."""
