@@ -13,7 +13,6 @@ from __future__ import annotations
 import os
 import socket
 import struct
-import time
 from collections.abc import Callable
 
 import zmq
@@ -24,6 +23,7 @@ from .frame import PEER_FRAME_BYTES
 from .loop_socket import EVENTS, NOBLOCK, POLLIN, POLLOUT, raw_send
 from .monitor import close_events, open_events, read_event
 from .options import RawContext, RawSocket, new_socket
+from .timers import monotonic
 
 CORKED_FRAMES = 32
 """The most that the kernel holds, so that the node gets no long burst."""
@@ -86,12 +86,12 @@ class OneWaySocket:
         """With a send queue of one, the socket is writable once the I/O thread has the frame.
         Waking the caller can preempt that thread before it writes, so ask the kernel too."""
         before = self._written_bytes(stream)
-        deadline = time.monotonic() + HANDOVER_MS / 1_000
+        deadline = monotonic() + HANDOVER_MS / 1_000
         raw_send(self._raw, frame, NOBLOCK)
         in_time = bool(zmq_poll([(self._raw, POLLOUT)], HANDOVER_MS))
         while in_time and before and self._written_bytes(stream) == before:
             os.sched_yield()
-            in_time = time.monotonic() < deadline
+            in_time = monotonic() < deadline
         if not in_time:
             self._close_stream()  # a late write would pass for the next frame's
         return in_time
