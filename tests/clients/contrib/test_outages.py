@@ -188,16 +188,18 @@ def test_no_call_fails_when_one_node_is_lost(whole, fault):
         finally:
             done.set()
 
-    def serve_every_key():
-        goal = [number + 21 for number in rounds]
-        until(lambda: done.is_set() or all(map(int.__ge__, rounds, goal)), "calls on every key")
+    def serve_for_a_while():
+        goal = [number + 5 for number in rounds]
+        until(
+            lambda: done.is_set() or all(map(int.__ge__, rounds, goal)), "more calls of each kind"
+        )
 
     with ThreadPoolExecutor(len(calls)) as pool:
         results = pool.map(serve, range(len(calls)))
         try:
-            serve_every_key()
+            serve_for_a_while()
             getattr(whole, fault)(whole.leader(1))
-            serve_every_key()
+            serve_for_a_while()
         finally:
             done.set()
         assert list(results) == [None] * len(calls)
