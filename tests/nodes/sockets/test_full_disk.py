@@ -42,9 +42,6 @@ def test_callers_get_disk_full_and_the_nodes_resume():
                 pass
             reply = http_request(cluster.http[0], "POST", "/lock/a", {"timeout": 1})
             assert "disk full on node" in reply.json["message"]
-            with late.topic("news").subscribe() as messages:
-                client.topic("news").publish(b"needs no disk")
-                assert messages.get(timeout=5).body == b"needs no disk"
             limit_files(cluster, resource.RLIM_INFINITY)
             await_health(cluster, "healthy")
         jobs.put(b"after")

@@ -129,6 +129,17 @@ def test_a_purge_alone_heals_disks_that_another_program_filled(disks, count):
         assert_whole(cluster)
 
 
+def test_topics_work_while_every_disk_is_full(disks):
+    with new_cluster(data_dir=disks(300, 300, 300)) as cluster:
+        make_full(cluster, 3)
+        with cluster.client(timeout=10) as client, client.topic("news").subscribe() as messages:
+            for body in (b"before a failover", b"after it"):
+                until(lambda body=body: client.topic("news").publish(body), "the subscriber")
+                assert messages.get(timeout=10).body == body
+                assert full_nodes(cluster) >= 2
+                cluster.kill(cluster.leader(client._driver.core.group_of("news")))
+
+
 def test_full_disks_reclaim_a_part_of_each_file(disks):
     env = {"COTERIE_QUEUE_MEMORY_BYTES": "21MiB"}  # what a partition has by default
     with new_cluster(data_dir=disks(400, 420, 440), env=env, partitions=1) as cluster:
