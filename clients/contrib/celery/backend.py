@@ -3,10 +3,14 @@
 
 from __future__ import annotations
 
+import math
+import time
+from collections.abc import Iterable
 from contextvars import ContextVar
+from datetime import timedelta
 from typing import Any
 
-from celery import current_task, states
+from celery import current_task, exceptions, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.result import result_from_tuple
 from kombu.exceptions import EncodeError
@@ -15,6 +19,7 @@ from kombu.utils.encoding import bytes_to_str, ensure_bytes
 from ...errors import TRANSIENT_ERRORS, TooLarge
 from .chords import Chord
 from .cluster import cluster_at
+from .options import require_encryption
 from .retries import Retries, WorkerStopping
 from .store import CHUNK_BYTES, Store
 
@@ -28,19 +33,25 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     """Stores results, groups and chord progress until `result_expires`.
 
     ```python
-    import coterie.clients.contrib.celery
-
     app = celery.Celery("tasks", backend="coterie://127.0.0.1:7001")
     ```
     """
 
     key_t = staticmethod(bytes_to_str)
-    supports_autoexpire = supports_native_join = True
+    supports_autoexpire = True
+    supports_native_join = True
+    supports_failure_expires = True
+    supports_result_compression = True
 
     def __init__(self, app: Any, url: str | None = None, **options: Any) -> None:
         super().__init__(app, url=url or "coterie://", **options)
         cluster = cluster_at(self.url)
+        require_encryption("redis_backend_use_ssl", app.conf.get("redis_backend_use_ssl"), cluster)
         cache = cluster.cache("results")
+        failure_expires = app.conf.get("result_failure_expires")  # since Celery 5.7
+        self.failure_expires = (
+            self.expires if failure_expires is None else self.prepare_expires(failure_expires)
+        )
         self._lease_s = cluster.lease
         self._retries = Retries.for_backend(app.conf)
         self._store = Store(cache, self._retries)
@@ -58,31 +69,79 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def exception_safe_to_retry(self, exc: Exception) -> bool:
         return isinstance(exc, TRANSIENT_ERRORS)
 
-    def get(self, key: str) -> Any:
-        return self._reader.get_large(key)
+    def get(self, key: str | bytes) -> Any:
+        return self._reader.get_large(bytes_to_str(key))
 
-    def mget(self, keys: list[str]) -> Any:
-        values = zip(keys, self._reader.get_many_large(keys), strict=True)
-        return {key: value for key, value in values if value is not None}
+    def mget(self, keys: Iterable[str | bytes]) -> list[bytes | None]:
+        return self._reader.get_many_large([bytes_to_str(key) for key in keys])
 
     def read(self, key: str) -> Any:
         """Like `get`, but a worker waits out an outage."""
         return self._retries.call(self.get, key)
 
-    def set(self, key: str, value: str | bytes) -> None:
+    def set(self, key: str | bytes, value: str | bytes, expires: float | None = None) -> None:
+        ttl = self.expires if expires is None else expires
         try:
-            self._store.set(key, ensure_bytes(value), self.expires)
+            self._store.set(bytes_to_str(key), ensure_bytes(value), ttl)
         except TooLarge as error:
             raise EncodeError(str(error)) from error  # Celery records this one as a failure
 
-    def delete(self, key: str) -> None:
-        self._store.delete_large(key)
+    def _set_with_state(self, key: str, value: str | bytes, state: str) -> None:
+        self.set(key, value)  # a subclass's `set` may not take `expires`
+        if (ttl := self._expires_for(state)) != self.expires:
+            self._store.touch_large(key, ttl)
 
-    def expire(self, key: str, value: float | None) -> None:
-        self._store.touch_large(key, value)
+    def _expires_for(self, state: str) -> Any:
+        return self.failure_expires if state == states.FAILURE else self.expires
 
-    def wait_for(self, *args: Any, interval: float = POLL_S, **options: Any) -> Any:
-        return super().wait_for(*args, interval=min(interval, POLL_S), **options)
+    def delete(self, key: str | bytes) -> None:
+        self._store.delete_large(bytes_to_str(key))
+
+    def incr(self, key: str | bytes) -> int:
+        return self._store.incr(bytes_to_str(key), 1, None)
+
+    def expire(self, key: str | bytes, value: float | timedelta | None) -> bool:
+        """Return whether the key exists. As on Redis, a time that is not positive deletes it."""
+        seconds = value.total_seconds() if isinstance(value, timedelta) else value
+        if seconds is None or seconds > 0:
+            return self._store.touch_large(bytes_to_str(key), seconds)
+        existed = self._store.get(bytes_to_str(key)) is not None
+        self.delete(key)
+        return existed
+
+    def wait_for_pending(
+        self, result: Any, callback: Any = None, propagate: bool = True, **options: Any
+    ) -> Any:
+        result._maybe_set_cache(self.wait_for(result.id, **options))
+        return result.maybe_throw(propagate=propagate, callback=callback)
+
+    def wait_for(
+        self,
+        task_id: str,
+        timeout: float | None = None,
+        interval: float | None = POLL_S,
+        no_ack: bool = True,
+        on_interval: Any = None,
+        on_message: Any = None,
+    ) -> Any:
+        """Poll until the task is ready, and pass each new state to `on_message`."""
+        self._ensure_not_eager()
+        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+        reported = repr({"status": states.PENDING, "result": None})
+        while True:
+            meta = self.get_task_meta(task_id)
+            if on_message and repr(meta) != reported:  # exceptions are never equal
+                reported = repr(meta)
+                on_message(meta)
+            # Also after a failure: `get` raises a failed parent's exception from here, which must
+            # come before the `ChordError` that it caused.
+            if on_interval and meta["status"] != states.SUCCESS:
+                on_interval()
+            if meta["status"] in states.READY_STATES:
+                return meta
+            if (left := deadline - time.monotonic()) <= 0:
+                raise exceptions.TimeoutError("The operation timed out.")
+            time.sleep(min(interval or POLL_S, POLL_S, left))
 
     def _get_task_meta_for(self, task_id: str) -> Any:
         # If this read fails before a redelivered task starts, Celery fails the task unrun.
@@ -124,11 +183,12 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         if large and (size := len(ensure_bytes(self.encode(result)))) > RESULT_BYTES_MAX:
             # Celery records this error as the task's failure.
             raise EncodeError(f"the result has {size} bytes, over 1 MiB; store it elsewhere")
-        if large or not self._store.add(key, value, self.expires):
+        ttl = self._expires_for(state)
+        if large or not self._store.add(key, value, ttl):
             old = self.decode(self._store.get_large(key))
             if old is None or old["status"] != states.SUCCESS:
                 write = self._store.set_large if large else self._store.set
-                write(key, value, self.expires)
+                write(key, value, ttl)
         return result
 
     def mark_as_failure(self, task_id: str, exc: Any, *args: Any, **options: Any) -> Any:

@@ -40,6 +40,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     def __init__(self, app: Any, *args: Any, **options: Any) -> None:
         url = app.conf.get("beat_coterie_url") or app.conf.broker_write_url or ""
         cluster = cluster_at(url if isinstance(url, str) else ";".join(url))
+        self._unprefixed_runs = cluster.cache("beat", codec="json")
+        keyprefix = app.conf.broker_transport_options.get("global_keyprefix")
+        cluster = cluster.with_keyprefix(keyprefix)
         self._election = cluster.client.election(stored_name("celery.beat", cluster.prefix))
         self._runs = cluster.cache("beat", codec="json")
         self._grant: Grant | None = None
@@ -110,7 +113,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             configured = entry.last_run_at  # given to `add`
         if (record := self._runs.get(key)) is None:
             first = configured or entry.last_run_at
-            self._runs.add(key, (first.isoformat(), entry.total_run_count))
+            # Earlier releases ignored `global_keyprefix`.
+            earlier = self._unprefixed_runs.get(key)
+            self._runs.add(key, earlier or (first.isoformat(), entry.total_run_count))
             record = self._runs[key]
         recorded, count = _utc(datetime.fromisoformat(record[0])), record[1]
         if configured and recorded == _utc(configured):  # a start date, not a clock's reading

@@ -87,6 +87,7 @@ class Chord:
         self._store = store
         self._group_id = group_id
         self._claim_s = claim_s
+        self._options = backend.app.conf.result_backend_transport_options
         self._expires = getattr(backend, "chord_expires", backend.expires)  # since Celery 5.7
         self._log = ChordLog(store, backend.get_key_for_chord(group_id), self._expires)
 
@@ -99,8 +100,7 @@ class Chord:
         self._backend.store_group(self._group_id, group, self._group_ttl())
         size = len(list(_leaves(group)))
         nested = any(isinstance(result, GroupResult) for result in results)
-        options = self._backend.app.conf.result_backend_transport_options
-        if not nested and size <= options.get("compatible_chord_size", COMPATIBLE_SIZE):
+        if not nested and size <= self._options.get("compatible_chord_size", COMPATIBLE_SIZE):
             self._store.delete(self._log.key)
             self._log.start(Header(nested=False, compatible=True))
         else:
@@ -244,7 +244,9 @@ class Chord:
 
     def _join(self, tally: Tally, group: Any) -> list[Any]:
         """Return the body's argument. Raises `ChordError` for the first part that failed."""
-        order = sorted(tally.parts, key=lambda part: math.inf if part[1] is None else part[1])
+        order = list(tally.parts)
+        if self._options.get("result_chord_ordered", True):
+            order.sort(key=lambda part: math.inf if part[1] is None else part[1])
         values = [self._value(part[0], *tally.parts[part]) for part in order]
         if group is None:
             return values

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from ...cache.cache import Cache
 from ...errors import CoterieError, Unsupported
+from .outage import Outage
 
 LIFETIME_S = 9 * 365 * 86_400
 TOLERANCE_S = 1.0
@@ -42,8 +43,9 @@ class Origin(NamedTuple):
 class Stopwatch:
     """One key per namespace. A process reads its age once a minute, and when its clock steps."""
 
-    def __init__(self, cache: Cache) -> None:
+    def __init__(self, cache: Cache, outage: Outage) -> None:
         self._cache = cache
+        self._outage = outage
         self._origin: Origin | None = None
         self._read_at = -math.inf
         self._clock_offset = 0.0
@@ -60,11 +62,12 @@ class Stopwatch:
 
     def _read(self) -> Origin | None:
         try:
-            if (name := self._cache.get("stopwatch")) is None:
-                self._cache.add("stopwatch", uuid.uuid4().hex[:8].encode(), ttl=LIFETIME_S)
-                name = self._cache.get("stopwatch", b"")
-            before = time.time()
-            elapsed = age(self._cache, "stopwatch")
+            with self._outage.watch():
+                if (name := self._cache.get("stopwatch")) is None:
+                    self._cache.add("stopwatch", uuid.uuid4().hex[:8].encode(), ttl=LIFETIME_S)
+                    name = self._cache.get("stopwatch", b"")
+                before = time.time()
+                elapsed = age(self._cache, "stopwatch")
         except CoterieError:
             return None
         # A slow response, as in a failover, does not show when the age was taken.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 from collections.abc import Callable
 from typing import Any
@@ -50,8 +51,19 @@ class Cluster:
         self.lease = _whole_number(options, "lease", "seconds", 3600) or 10
         self._max_deliveries = _whole_number(options, "max_deliveries", "deliveries", 1_000_000)
         self.client = Client(endpoints or None, keys=options.get("keys"), session_ttl=self.lease)
-        self.outage = Outage()
-        self.stopwatch = Stopwatch(self.cache("topology"))
+        self.encrypted = self.client._channel.driver.settings.keys is not None
+        topology = self.cache("topology")
+        self.outage = Outage(self.client._channel, topology.name)
+        self.stopwatch = Stopwatch(topology, self.outage)
+        self.unprefixed = self
+
+    def with_keyprefix(self, keyprefix: str) -> Cluster:
+        """Return a view whose names have kombu's `global_keyprefix` after the namespace."""
+        if not keyprefix:
+            return self
+        site = copy.copy(self)
+        site.prefix += keyprefix
+        return site
 
     def queue(self, name: str) -> Queue:
         queue = self.client.queue(

@@ -12,11 +12,12 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from typing import Any
 
 from ....protocols.plugin import Failure
 from ....protocols.queue.messages import RELEASE
 from ...core.queues.records import SettleRequest
-from ...errors import CoterieError, Empty
+from ...errors import TRANSIENT_ERRORS, CoterieError, Empty
 from ...queues.message import Message
 from ...queues.queue import Queue
 from ...runtime.channel import Channel
@@ -160,6 +161,8 @@ class Window:
         self.changed = threading.Condition()
         self.limit = 0
         self.used = 0
+        self.ranked: list[Subscription] = []
+        """The subscriptions that get room in the order of their ranks, and not in turns."""
 
     def resize(self, limit: int) -> None:
         with self.changed:
@@ -173,7 +176,10 @@ class Window:
 
 
 class Subscription:
-    """Buffers batches from one queue while the window has room."""
+    """Buffers batches from one queue while the window has room.
+
+    With a `rank`, it gets room only while the queues of lower ranks are empty.
+    """
 
     def __init__(
         self,
@@ -183,7 +189,9 @@ class Subscription:
         settlements: Settlements,
         deliver: Callable[[Message], None],
         no_ack: bool,
+        rank: Any = None,
     ) -> None:
+        self._queue = queue
         self._messages = queue.messages(auto_extend=True)
         self._window = window
         self._wakeup = wakeup
@@ -193,13 +201,23 @@ class Subscription:
         self._buffer: deque[Message] = deque()
         self._error: CoterieError | None = None
         self._closed = False
+        self._rank = rank
+        self._drained = False
+        self._started = rank is None
+        """A ranked one waits for the first poll, by when its consumer has added all its queues."""
+        if rank is not None:
+            window.ranked = [*window.ranked, self]
+            wakeup.set()
         self._thread = threading.Thread(target=self._receive, daemon=True)
         self._thread.start()
 
     def deliver_one(self) -> bool:
         if self._error is not None:
             raise self._error
-        if not self._buffer:
+        if not self._started:
+            self._started = True
+            self._window.add(0)
+        if not self._buffer or any(other._buffer for other in self._ahead()):
             return False
         message = self._buffer.popleft()
         if not self._buffer and self._room():
@@ -214,6 +232,7 @@ class Subscription:
 
     def close(self) -> None:
         self._closed = True
+        self._window.ranked = [other for other in self._window.ranked if other is not self]
         self._window.add(0)
         self._messages.close()
         self._thread.join(HOLD_S)
@@ -221,7 +240,12 @@ class Subscription:
         self._window.add(-len(unused))
         self._settlements.release(unused)
 
+    def _ahead(self) -> list[Subscription]:
+        return [other for other in self._window.ranked if other._rank < self._rank]
+
     def _room(self) -> int:
+        if not self._started or not all(other._drained for other in self._ahead()):
+            return 0
         window, room = self._window, BUFFER_MAX - len(self._buffer)
         return max(0, min(room, window.limit - window.used)) if window.limit else room
 
@@ -239,10 +263,22 @@ class Subscription:
                 window.changed.wait_for(lambda: self._closed or self._room() >= wanted, BATCH_S)
         return self._wait_for_room(None)
 
+    def _next_batch(self, room: int) -> list[Message]:
+        if self._rank is None:
+            return self._messages.get_many(room)
+        with contextlib.suppress(Empty, *TRANSIENT_ERRORS):
+            # A non-blocking receive finds what is prefetched, but may give up on a slow commit.
+            return self._messages.get_many(room, timeout=HOLD_S if self._queue.qsize() else 0)
+        self._drained = True
+        self._window.add(0)
+        batch = self._messages.get_many(room)
+        self._drained = False
+        return batch
+
     def _receive(self) -> None:
         try:
             while room := self._wait_for_batch():
-                batch = self._messages.get_many(room)
+                batch = self._next_batch(room)
                 with self._window.changed:  # another queue may have taken the room meanwhile
                     while batch and (room := self._wait_for_room(HOLD_S)):
                         self._window.used += min(room, len(batch))

@@ -2,19 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import time
 from collections.abc import Iterator
 
-from ...errors import NO_RESPONSE_ERRORS
+from ...cache.cache import AsyncCache
+from ...errors import NO_RESPONSE_ERRORS, Unavailable
+from ...runtime.channel import Channel, on_loop
+from ...runtime.sync_api import blocking
 
 REMEMBER_S = 5.0
+PROBE_S = 0.2
+JUST_FAILED = "the cluster has just failed to answer; try 'coterie status'"
 
 
 class Outage:
-    """Lets cleanup, and other work that may be left undone, skip its wait for the cluster."""
+    """Lets retries, cleanup and other work that follows a timeout skip a second wait."""
 
-    def __init__(self) -> None:
+    def __init__(self, channel: Channel, probed_cache: str) -> None:
+        self._impl = self  # for `blocking`
+        self._channel = channel
+        self._cache = AsyncCache(
+            channel.driver, probed_cache, near=0, consistency="linearizable", codec=None
+        )
         self._until = 0.0
 
     @property
@@ -25,11 +36,27 @@ class Outage:
         """Record that a call has used up its timeout."""
         self._until = time.monotonic() + REMEMBER_S
 
+    def check(self) -> None:
+        """After a recent timeout, raise `Unavailable` unless the cluster responds at once."""
+        if self.ongoing and not self._responds():
+            raise Unavailable(JUST_FAILED)
+
     @contextlib.contextmanager
     def watch(self) -> Iterator[None]:
         """Note a timeout in the block, and raise it."""
         try:
             yield
-        except NO_RESPONSE_ERRORS:
-            self.note()
+        except NO_RESPONSE_ERRORS as error:
+            if str(error) != JUST_FAILED:
+                self.note()
             raise
+
+    @on_loop()
+    async def _probe(self) -> bool:
+        try:
+            await asyncio.wait_for(self._cache.get("exchanges"), PROBE_S)
+        except (TimeoutError, *NO_RESPONSE_ERRORS):
+            return False
+        return True
+
+    _responds = blocking(_probe)

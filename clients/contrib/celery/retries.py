@@ -68,7 +68,7 @@ class Retries:
             try:
                 return function(*args, **kwargs)
             except (*TRANSIENT_ERRORS, OperationalError) as error:
-                enabled = _stopping is not None if self._always is None else self._always
+                enabled = in_worker() if self._always is None else self._always
                 if not (enabled and is_outage(error)):
                     raise
                 self._pause(next(attempts), error)
@@ -90,6 +90,10 @@ class Retries:
                 return
             time.sleep(min(left, POLL_S))
         raise WorkerStopping(f"the worker stopped during an outage: {error}", True) from error
+
+
+def in_worker() -> bool:
+    return _stopping is not None
 
 
 def is_outage(error: BaseException) -> bool:

@@ -72,8 +72,8 @@ class Store:
         with contextlib.suppress(*TRANSIENT_ERRORS):
             self._cache.incr(stored_name(key), ttl=_ttl(ttl))
 
-    def touch(self, key: str, ttl: float | None) -> None:
-        self._call(self._cache.touch, stored_name(key), _ttl(ttl))
+    def touch(self, key: str, ttl: float | None) -> bool:
+        return self._call(self._cache.touch, stored_name(key), _ttl(ttl))
 
     def delete(self, key: str) -> None:
         self._call(self._cache.delete, stored_name(key))
@@ -111,9 +111,10 @@ class Store:
             for key, head in zip(keys, self.get_many(keys), strict=True)
         ]
 
-    def touch_large(self, key: str, ttl: float | None) -> None:
-        for each in (*_chunk_keys(key, self.get(key)), key):
-            self.touch(each, ttl)
+    def touch_large(self, key: str, ttl: float | None) -> bool:
+        for chunk_key in _chunk_keys(key, self.get(key)):
+            self.touch(chunk_key, ttl)
+        return self.touch(key, ttl)
 
     def delete_large(self, key: str) -> None:
         self.delete_many([*_chunk_keys(key, self.get(key)), key])

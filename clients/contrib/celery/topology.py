@@ -7,7 +7,7 @@ Publishers route from a near cache, so routing costs no request. Each value is a
     queues             queue -> {"ttl": of its messages, "expires": of a temporary queue}
     owners/QUEUE       connection id -> true; expires unless an owner renews it
 
-The cache also holds the key `stopwatch` of clock.py.
+The cache also holds `stopwatch` (clock.py) and `adopted/QUEUE` (unprefixed.py).
 """
 
 from __future__ import annotations
@@ -53,6 +53,10 @@ class Topology:
         self._lock = threading.RLock()
         self._closed = threading.Event()
         self._thread: threading.Thread | None = None
+
+    def ping(self) -> None:
+        """Raise if the cluster is unreachable, which the near cache may not know yet."""
+        self._owners.get("exchanges")
 
     def exchanges(self) -> Mapping[str, str]:
         return _parse(self._cache.get("exchanges"))

@@ -4,6 +4,8 @@
 from __future__ import annotations
 
 import contextlib
+import functools
+import itertools
 import logging
 import os
 import time
@@ -21,7 +23,12 @@ from ...queues.message import Message
 from .clock import Origin, convert_deadlines
 from .cluster import Cluster, cluster_at
 from .delivery import Settlements, Subscription, Wakeup, Window
+from .options import PRIORITY_MAX, TransportOptions, require_encryption
+from .outage import JUST_FAILED
+from .retries import in_worker
+from .retry_guard import RetryGuard
 from .topology import Topology
+from .unprefixed import MARK, Adoption
 
 logger = logging.getLogger("coterie.celery")
 
@@ -53,22 +60,33 @@ def _is_expendable(message: Any) -> bool:
 class Channel(virtual.Channel):
     """Keeps kombu's message format and routing, and replaces its emulated acks with leases."""
 
-    max_priority = 127
+    max_priority = PRIORITY_MAX
 
     def __init__(self, connection: Transport, **options: Any) -> None:
         super().__init__(connection, **options)
         self._cluster: Cluster = connection.cluster
         self._topology: Topology = connection.topology
+        self._options: TransportOptions = connection.options
+        self._guard = connection.guard.calling
         self._pid = os.getpid()
         self._window = Window()
         self._settlements = Settlements(self._cluster.outage)
         self._subscriptions: dict[str, tuple[str, Subscription]] = {}
+        self._positions = itertools.count()
         self._unacked: dict[int, Message] = {}
         self._auto_delete: set[str] = set()
+        self._transient_exchanges: set[str] = set()
+        self._adoptions: dict[str, Adoption] = {}
         self._warn_at = 0.0
 
     def exchange_declare(
-        self, exchange: str = "", type: str = "direct", *_: Any, passive: bool = False, **__: Any
+        self,
+        exchange: str = "",
+        type: str = "direct",
+        durable: bool = False,
+        *_: Any,
+        passive: bool = False,
+        **__: Any,
     ) -> None:
         kind = type or "direct"
         if passive:
@@ -77,10 +95,15 @@ class Channel(virtual.Channel):
         elif kind not in self.exchange_types:
             raise ValueError(f"the exchange type must be direct, topic or fanout, not {kind!r}")
         else:
-            self._topology.declare_exchange(exchange or f"amq.{kind}", kind)
+            if not durable:
+                self._transient_exchanges.add(exchange)
+            with self._guard(transient=not durable):
+                self._topology.declare_exchange(exchange or f"amq.{kind}", kind)
 
     def exchange_delete(self, exchange: str, *_: Any, **__: Any) -> None:
-        self._topology.delete_exchange(exchange)
+        self._transient_exchanges.discard(exchange)
+        with self._guard():
+            self._topology.delete_exchange(exchange)
 
     def typeof(self, exchange: str, default: str = "direct") -> Any:
         return self.exchange_types[self._topology.exchanges().get(exchange, default)]
@@ -92,12 +115,14 @@ class Channel(virtual.Channel):
     def queue_bind(
         self, queue: str, exchange: str = "", routing_key: str = "", *_: Any, **__: Any
     ) -> None:
-        self._topology.bind(queue, exchange or "amq.direct", routing_key or "")
+        with self._guard(transient=exchange in self._transient_exchanges):
+            self._topology.bind(queue, exchange or "amq.direct", routing_key or "")
 
     def queue_unbind(
         self, queue: str, exchange: str = "", routing_key: str = "", *_: Any, **__: Any
     ) -> None:
-        self._topology.unbind(queue, exchange or "amq.direct", routing_key or "")
+        with self._guard():
+            self._topology.unbind(queue, exchange or "amq.direct", routing_key or "")
 
     def prepare_queue_arguments(self, arguments: Any, **options: Any) -> Any:
         return base.to_rabbitmq_queue_arguments(arguments, **options)
@@ -115,23 +140,27 @@ class Channel(virtual.Channel):
 
     def queue_declare(self, queue: str = "", passive: bool = False, **options: Any) -> Any:
         options = {} if passive else {"arguments": None, **options}
-        return super().queue_declare(queue, passive, **options)
+        with self._guard(transient=not options.get("durable", True)):
+            return super().queue_declare(queue, passive, **options)
 
     def queue_delete(
         self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any
     ) -> None:
         if not (if_empty and self._size(queue)):
             self._settlements.wait()
-            self._topology.delete_queue(queue)
+            with self._guard():
+                self._topology.delete_queue(queue)
 
     def _has_queue(self, queue: str, **_: Any) -> bool:
         return queue in self._topology.queues() or self._size(queue) > 0
 
     def _size(self, queue: str) -> int:
-        return self._cluster.queue(queue).qsize()
+        with self._guard():
+            return self._cluster.queue(queue).qsize()
 
     def _purge(self, queue: str) -> int:
-        return self._cluster.queue(queue).purge()
+        with self._guard():
+            return self._cluster.queue(queue).purge()
 
     def basic_publish(self, message: Any, exchange: str, routing_key: str, **_: Any) -> None:
         try:
@@ -148,15 +177,19 @@ class Channel(virtual.Channel):
                 raise
 
     def _publish(self, message: Any, exchange: str, routing_key: str) -> None:
-        outage, headers = self._cluster.outage, message["headers"]
+        headers = message["headers"]
+        transient = _is_transient(message)
         # A worker sends events for each task, from the thread that also handles its shutdown.
-        if outage.ongoing and _is_transient(message):
-            raise Unavailable("the cluster has just failed to answer; try 'coterie status'")
+        if transient and self._cluster.outage.ongoing and in_worker():
+            raise Unavailable(JUST_FAILED)
         self._inplace_augment_message(message, exchange, routing_key)
+        message[MARK] = True
         if "task" in headers and (headers.get("eta") or headers.get("expires")):
             message["properties"]["clock_origin"] = self._cluster.stopwatch.origin()
         refusal: Full | None = None
-        with outage.watch():
+        if "task" not in headers and exchange in self._transient_exchanges:
+            transient = True
+        with self._guard(transient=transient):
             for queue in self._lookup(exchange, routing_key):
                 if queue is not None:  # no exchange and no routing key
                     try:
@@ -179,7 +212,7 @@ class Channel(virtual.Channel):
             json.dumps(message).encode(),
             delay=delay,
             ttl=max(0.001, min(limits)) if limits else None,
-            priority=self._get_message_priority(message),
+            priority=self._options.stored_priority(self._get_message_priority(message)),
         )
 
     def basic_qos(
@@ -195,12 +228,31 @@ class Channel(virtual.Channel):
                 callback(message)
 
         source, window = self._cluster.queue(queue), Window() if no_ack else self._window
-        self._cluster.configure(source)
+        with self._guard():
+            self._cluster.configure(source)
+            if adoption := self._adoption(queue):
+                adoption.start()
+                self._adoptions[consumer_tag] = adoption
         subscription = Subscription(
-            source, window, self.connection.wakeup, self._settlements, deliver, no_ack
+            queue=source,
+            window=window,
+            wakeup=self.connection.wakeup,
+            settlements=self._settlements,
+            deliver=deliver,
+            no_ack=no_ack,
+            rank=None if no_ack else self._options.rank(queue, next(self._positions)),
         )
         self._subscriptions[consumer_tag] = queue, subscription
         self.connection.subscriptions.append(subscription)
+
+    def _adoption(self, queue: str) -> Adoption | None:
+        adopt = self._options.adopt_unprefixed
+        if not self._options.keyprefix or adopt is False:
+            return None
+        if self._topology.queues().get(queue, {}).get("expires"):  # a temporary queue
+            return None
+        put = functools.partial(self._put, queue)
+        return Adoption(self._cluster, queue, put, later_too=bool(adopt))
 
     def basic_cancel(self, consumer_tag: str) -> None:
         if consumer_tag not in self._subscriptions:
@@ -208,6 +260,8 @@ class Channel(virtual.Channel):
         queue, subscription = self._subscriptions.pop(consumer_tag)
         self.connection.subscriptions.remove(subscription)
         subscription.close()
+        if adoption := self._adoptions.pop(consumer_tag, None):
+            adoption.close()
         self._settlements.wait()
         if queue in self._auto_delete and queue not in dict(self._subscriptions.values()):
             self._auto_delete.remove(queue)
@@ -215,7 +269,9 @@ class Channel(virtual.Channel):
 
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
         source = self._cluster.queue(queue)
-        with contextlib.closing(source.messages(auto_extend=True)) as messages:
+        with self._guard(), contextlib.closing(source.messages(auto_extend=True)) as messages:
+            if adoption := self._adoption(queue):
+                adoption.move_batch()
             while source.qsize():  # a non-blocking receive may give up on a slow commit
                 with contextlib.suppress(Empty):
                     [leased] = messages.get_many(1, timeout=1)
@@ -302,9 +358,14 @@ class Transport(virtual.Transport):
         return uri
 
     def establish_connection(self) -> Any:
-        self.cluster = cluster_at(";".join(self.client.alt) or self.client.hostname)
+        self.options = TransportOptions(self.client.transport_options)
+        cluster = cluster_at(";".join(self.client.alt) or self.client.hostname)
+        require_encryption("broker_use_ssl", self.client.ssl, cluster)
+        self.cluster = cluster.with_keyprefix(self.options.keyprefix)
         self.topology = Topology(self.cluster)
-        self.topology.exchanges()  # fails if the cluster is unreachable
+        self.guard = RetryGuard(self.client, cluster.outage)
+        with self.guard.connecting():
+            self.topology.ping()
         self.subscriptions: deque[Subscription] = deque()
         self.wakeup = Wakeup()
         self._loop: Any = None

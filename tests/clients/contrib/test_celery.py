@@ -1,5 +1,6 @@
 """Celery with real worker and beat processes. CELERY_TEST_TASKS=10000 enlarges the fault test."""
 
+import configparser
 import contextlib
 import os
 import signal
@@ -44,8 +45,8 @@ class Site:
         self.cwd = root / "tests"
         self.log.touch()
 
-    def start(self, command):
-        arguments = [sys.executable, "-m", "celery", "-A", "support.celery_app", *command.split()]
+    def start(self, command, app="support.celery_app"):
+        arguments = [sys.executable, "-m", "celery", "-A", app, *command.split()]
         process = subprocess.Popen(arguments, cwd=self.cwd, env=self.env, start_new_session=True)
         self.stack.callback(kill, process)
         return process
@@ -185,6 +186,39 @@ def test_a_worker_starts_and_works_while_its_control_messages_are_refused(site):
     worker = site.start("worker -P solo -E")
     until(lambda: result.ready() or worker.poll() is not None, "the task runs", WAIT)
     assert worker.poll() is None and result.get(WAIT) == 3
+
+
+NO_IMPORT = """
+import os, celery
+app = celery.Celery(broker=os.environ["TEST_URL"], backend=os.environ["TEST_URL"])
+app.conf.broker_transport = "coterie.clients.contrib.celery.transport:Transport"
+
+@app.task(name="work")
+def work():
+    import coterie
+    from coterie.clients.contrib.celery import retries
+    app.client = coterie.Client(os.environ["ENDPOINTS"], session_ttl=600)
+    app.grant = app.client.lock(os.environ["NAME"]).__enter__()
+    return retries.in_worker()
+"""
+
+
+@pytest.mark.slow
+def test_a_worker_needs_no_import_and_its_recycled_processes_free_their_locks(
+    site, cluster, tmp_path, root
+):
+    (tmp_path / "tasks.py").write_text(NO_IMPORT)
+    # An editable install keeps the entry points that it was made with.
+    setup = configparser.ConfigParser()
+    setup.read(root / "setup.cfg")
+    entry = setup["options.entry_points"]["celery.result_backends"]
+    (metadata := tmp_path / "checkout-0.dist-info").mkdir()
+    (metadata / "METADATA").write_text("Name: checkout\nVersion: 0\n")
+    (metadata / "entry_points.txt").write_text(f"[celery.result_backends]{entry}\n")
+    site.cwd = tmp_path
+    site.env |= {"ENDPOINTS": ",".join(cluster.endpoints), "NAME": site.name}
+    site.start("worker -c 1 --max-tasks-per-child=1", app="tasks")
+    assert [site.task("work").delay().get(WAIT) for _ in range(2)] == [True, True]
 
 
 @pytest.mark.parametrize("neighbours", [0, 1])

@@ -1,9 +1,9 @@
 """A busy Celery worker refills its prefetch window, and acknowledges, in batches."""
 
 import uuid
+from types import SimpleNamespace
 
 from coterie.clients.contrib.celery import delivery
-from coterie.clients.contrib.celery.outage import Outage
 from coterie.protocols.queue.messages import ACK
 
 from support.processes import until
@@ -13,7 +13,7 @@ def test_a_full_window_holds_acks_until_its_spare_share_is_free(cluster, monkeyp
     monkeypatch.setattr(delivery, "BATCH_S", 600)
     window, wakeup, held = delivery.Window(), delivery.Wakeup(), []
     window.limit, window.spare = 4, 0.5
-    settlements = delivery.Settlements(Outage())
+    settlements = delivery.Settlements(SimpleNamespace(ongoing=False))
 
     def ack():
         settlements.add(held.pop(), ACK)

@@ -1,0 +1,58 @@
+"""Checks the settings that a site brings from Redis. docs/celery.md lists them all."""
+
+from __future__ import annotations
+
+from bisect import bisect
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from .cluster import Cluster
+
+PRIORITY_MAX = 127
+REDIS_PRIORITY_MAX = 9
+
+QUEUE_RANKS: dict[str, Callable[[str, int], Any]] = {
+    "round_robin": lambda queue, position: None,
+    "priority": lambda queue, position: position,
+    "sorted": lambda queue, position: queue,
+}
+"""For each `queue_order_strategy`, what a consumer's queues are ordered by."""
+
+
+def require_encryption(setting: str, value: object, cluster: Cluster) -> None:
+    """A site that asked for TLS must not get plain text."""
+    if value and not cluster.encrypted:
+        raise ValueError(
+            f"{setting} is set, but coterie encrypts with a key file and not with TLS. "
+            f"Add ?keys=FILE to the URL, or remove {setting}"
+        )
+
+
+class TransportOptions:
+    """The `broker_transport_options` that have a meaning here. Raises ValueError."""
+
+    def __init__(self, options: Mapping[str, Any]) -> None:
+        self.keyprefix = options.get("global_keyprefix") or ""
+        if not isinstance(self.keyprefix, str):
+            raise ValueError(f"global_keyprefix must be text, not {self.keyprefix!r}")
+        self.adopt_unprefixed = options.get("adopt_unprefixed")
+        if self.adopt_unprefixed not in (None, True, False):
+            raise ValueError(
+                f"adopt_unprefixed must be True or False, not {self.adopt_unprefixed!r}"
+            )
+        strategy = options.get("queue_order_strategy") or "round_robin"
+        if strategy not in QUEUE_RANKS:
+            raise ValueError(
+                f"queue_order_strategy must be one of {', '.join(QUEUE_RANKS)}, not {strategy!r}"
+            )
+        self.rank = QUEUE_RANKS[strategy]
+        steps = options.get("priority_steps") or ()
+        if not isinstance(steps, list | tuple | range) or any(type(n) is not int for n in steps):
+            raise ValueError(f"priority_steps must be a list of whole numbers, not {steps!r}")
+        self._steps = sorted(steps)
+
+    def stored_priority(self, priority: int) -> int:
+        """With `priority_steps`, lower is first and a step's priorities are equal, as on Redis."""
+        if not self._steps:
+            return priority
+        return max(0, PRIORITY_MAX - bisect(self._steps, min(priority, REDIS_PRIORITY_MAX)))

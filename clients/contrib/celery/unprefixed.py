@@ -1,0 +1,140 @@
+# mypy: allow-untyped-calls
+"""Moves the tasks that an earlier release queued, which ignored `global_keyprefix`.
+
+Those tasks do not say whose they are, and the unprefixed queue may be in use by another site. So a
+message is moved only if all of these hold:
+
+- An earlier release sent it. Later ones add the field `MARK`.
+- It was queued before the site first consumed the prefixed queue.
+- No consumer is waiting on the unprefixed queue, or holds one of its messages.
+
+The transport option `adopt_unprefixed` lifts the second condition if true, and moves nothing if
+false. A message is acknowledged after its copy is stored, so a crash can repeat it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import threading
+from collections.abc import Callable
+from typing import Any
+
+from kombu.utils import json
+
+from ....protocols.queue.messages import ACK
+from ...errors import CoterieError, Empty
+from ...queues.message import Message
+from ...queues.views import PeekedMessage
+from .cluster import Cluster, stored_name
+from .delivery import Settlements
+
+logger = logging.getLogger("coterie.celery")
+
+MARK = "honours_keyprefix"
+BATCH = 100
+WAITING = ("ready", "delayed", "leased")
+
+
+def _is_from_earlier_release(message: Message | PeekedMessage) -> bool:
+    try:
+        payload = json.loads(message.body)
+    except ValueError:
+        return False
+    return (
+        isinstance(payload, dict)
+        and {"properties", "headers"} <= set(payload)
+        and MARK not in payload
+    )
+
+
+class Adoption:
+    """Moves messages from one unprefixed queue to the same queue of a prefixed site."""
+
+    def __init__(
+        self, site: Cluster, queue: str, put: Callable[[Any], None], *, later_too: bool
+    ) -> None:
+        self._source = site.unprefixed.queue(queue)
+        self._put = put
+        self._site = site
+        self._last_id = math.inf if later_too else self._read_last_id(queue)
+        self._closed = threading.Event()
+        self._warned = False
+        self._waiting = False
+
+    def start(self) -> None:
+        """Keep moving in the background, since a task with an ETA can be taken only when due."""
+        if self._source.stats()["put"] or self._last_id == math.inf:
+            threading.Thread(target=self._run, daemon=True).start()
+
+    def close(self) -> None:
+        self._closed.set()
+
+    def move_batch(self) -> bool:
+        """Return whether any message was moved."""
+        stats = self._source.stats()
+        self._waiting = any(stats[state] for state in WAITING)
+        if not stats["ready"] or stats["consumers"] or stats["leased"]:
+            return False
+        if not any(map(self._may_move, self._source.peek())):
+            return False
+        settlements = Settlements(self._site.outage)
+        with contextlib.closing(self._source.messages(auto_extend=True)) as messages:
+            try:
+                batch = messages.get_many(BATCH, timeout=1)
+            except Empty:
+                return False
+            movable = list(filter(self._may_move, batch))
+            try:
+                for message in movable:
+                    self._put(json.loads(message.body))
+                    settlements.add(message, ACK)
+                    batch.remove(message)
+            finally:
+                settlements.release(batch)
+                settlements.wait()
+        return bool(movable)
+
+    def _may_move(self, message: Message | PeekedMessage) -> bool:
+        if not _is_from_earlier_release(message):
+            return False
+        if int(message.id) > self._last_id:
+            self._warn_of_later_messages()
+            return False
+        return True
+
+    def _read_last_id(self, queue: str) -> int:
+        """Return an id above those of all messages that were queued before the first call."""
+        cache = self._site.cache("topology")
+        key = stored_name(f"adopted/{queue}")
+        if key not in cache:
+            stats = self._source.stats()
+            last_id = "0"
+            if any(stats[state] for state in (*WAITING, "dead")):
+                last_id = self._next_id()
+            cache.add(key, last_id.encode())
+        return int(cache[key])
+
+    def _next_id(self) -> str:
+        """Ids rise, so they order messages without a clock. This one expires before it is due."""
+        return self._source.put(b"", delay=3600, ttl=0.001)
+
+    def _warn_of_later_messages(self) -> None:
+        if not self._warned:
+            self._warned = True
+            logger.warning(
+                "An earlier release, which ignores global_keyprefix, is still sending to %r, and "
+                "no worker consumes that queue. If those tasks belong to this site, set the "
+                "transport option adopt_unprefixed to True.",
+                self._source.name,
+            )
+
+    def _run(self) -> None:
+        while not self._closed.is_set():
+            try:
+                if self.move_batch():
+                    continue
+            except CoterieError as error:
+                logger.warning("Could not move tasks from %r: %s", self._source.name, error)
+            self._closed.wait(self._site.lease / (10 if self._waiting else 1))
