@@ -25,7 +25,7 @@ class Started(Protocol):
 
 _started: set[Started] = set()
 _finalized = 0
-"""PID of the multiprocessing child that has the exit hook installed."""
+"""PID of the multiprocessing or billiard child that has the exit hook installed."""
 
 
 def register(client: Started) -> None:
@@ -34,14 +34,45 @@ def register(client: Started) -> None:
     for other in list(_started):
         other.close_if_dropped()
     _started.add(client)
+    if _finalized != os.getpid() and _hook_child_exit():
+        _finalized = os.getpid()
+
+
+def _hook_child_exit() -> bool:
+    """Children of multiprocessing and billiard run no `atexit` handlers. Return False in others."""
     process: Any = sys.modules.get("multiprocessing.process")
-    if process is None or process.parent_process() is None or _finalized == os.getpid():
-        return
-    # multiprocessing children do not run `atexit` handlers.
+    if process is None:
+        return False
+    current = process.current_process()
+    billiard: Any = sys.modules.get("billiard.process")
+    if billiard is not None and isinstance(current, billiard.BaseProcess):
+        _hook_pool_worker(getattr(current, "_target", None))
+        hook = _at_exit  # billiard does not wait for threads
+    elif process.parent_process() is not None:
+        hook = _at_child_exit
+    else:
+        return False
     from multiprocessing.util import Finalize
 
-    _finalized = os.getpid()
-    Finalize(None, _at_child_exit, exitpriority=LAST)
+    Finalize(None, hook, exitpriority=LAST)
+    return True
+
+
+def _hook_pool_worker(worker: Any) -> None:
+    """A billiard pool's process, as in Celery, runs no finalizers: only `on_exit`."""
+    pool: Any = sys.modules.get("billiard.pool")
+    if pool is None or not isinstance(worker, pool.Worker):
+        return
+    on_exit = worker.on_exit
+
+    def close_last(pid: int, code: int) -> None:
+        try:
+            if on_exit is not None:
+                on_exit(pid, code)
+        finally:
+            _at_exit()
+
+    worker.on_exit = close_last
 
 
 def unregister(client: Started) -> None:
