@@ -267,10 +267,10 @@ class Broker:
         return bodies
 
 
-def broker_calls(rng, steps, priorities):
+def broker_calls(rng, steps, priorities, kinds):
     for step in range(steps):
         queue = rng.choice(["a", "b", "lost"])
-        kind = rng.choice(["direct", "topic"])
+        kind = rng.choice(kinds)
         options = {
             "priority": rng.choice(priorities),
             "headers": rng.choice([{}, {"h": [1, None]}]),
@@ -309,8 +309,17 @@ TRANSPORT_OPTIONS = [
 def test_the_transport_gives_the_results_of_redis(urls, seed, steps):
     options = TRANSPORT_OPTIONS[seed % len(TRANSPORT_OPTIONS)]
     priorities = range(12) if "priority_steps" in options else [0]
+    # Redis drops all that a topic exchange routes to this queue. Our releases deliver it.
+    kinds = ["direct"] if "deadletter_queue" in options else ["direct", "topic"]
     with brokers(urls, options) as sides:
-        compare(sides, broker_calls(random.Random(seed), steps, priorities))
+        compare(sides, broker_calls(random.Random(seed), steps, priorities, kinds))
+
+
+@pytest.mark.filterwarnings("ignore::kombu.transport.virtual.base.UndeliverableWarning")
+def test_a_topic_exchange_uses_the_deadletter_queue(url):
+    with brokers([url], {"deadletter_queue": "lost"}) as [broker]:
+        broker.publish("body", "topic", "unbound", {})
+        assert broker.purge("lost") == 1
 
 
 @pytest.mark.parametrize(("strategy", "order"), [("priority", "bca"), ("sorted", "abc")])

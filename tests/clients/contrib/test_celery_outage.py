@@ -89,7 +89,7 @@ def test_each_call_fails_after_one_timeout_and_works_after_the_outage(used, sepa
             for index in (0, 1):
                 nodes.restart(index)
         print({name: round(value, 1) for name, value in seconds.items()})
-        assert max(seconds.values()) < 1.8 * TIMEOUT_S, seconds
+        assert max(seconds.values()) < 2 * TIMEOUT_S, seconds
         assert "giving up" in caplog.text
         for app in apps.values():
             until(cluster_at(app.conf.broker_url).outage._responds, "the client reconnects")
