@@ -159,9 +159,9 @@ def no_client_outlives_its_module() -> Iterator[None]:
     threads would connect and allocate in the middle of later tests that watch the whole process."""
     yield
     lifecycle = sys.modules.get("coterie.clients.runtime.lifecycle")
-    for driver in list(lifecycle._started) if lifecycle else ():
-        if driver.at_exit != driver.close_without_loop:  # it has a thread
-            driver.at_exit()
+    for closer in list(lifecycle._started) if lifecycle else ():
+        if closer.at_exit != closer.close_without_loop:  # it has a thread
+            closer.at_exit()
     for module, caches in {
         "celery.cluster": ["cluster_at"],
         "connection": ["_connection"],

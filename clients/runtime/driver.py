@@ -19,14 +19,9 @@ from typing import Any, TypeVar
 
 import zmq
 
-from ...bus import resolver, timers
-from ...bus.bundle import unbundle
-from ...bus.client_sockets import ClientSockets
-from ...bus.frame import PEER_FRAME_BYTES
-from ...bus.options import connect, new_socket
-from ...bus.timers import Timer, call_later, monotonic
+from ...bus import timers
+from ...bus.options import RawSocket
 from ...protocols.plugin import Plugin, Query
-from ...protocols.session.messages import Locate
 from ..core.cache import CacheClientPlugin, WriteRequest
 from ..core.core import CONTROL_PLUGINS, Call, Core
 from ..core.direct import Attempt
@@ -42,30 +37,20 @@ from ..errors import CLOSED, CoterieError, Indeterminate, PermissionDenied, Unav
 from ..settings import Settings
 from . import forks, lifecycle
 from .clock import now
+from .closing import CLOSE_S, Closer
+from .connections import Connections
 from .context import shared
-from .state import ClientState
-from .threads import OsThread, os_thread_id, run_callback
+from .deadline_timer import DeadlineTimer
+from .state import ClientState, ClientStates
+from .threads import os_thread_id, run_callback
 from .wire_codec import codec_for
 
 T = TypeVar("T")
 S = TypeVar("S", bound=ClientState)
-MESSAGES_PER_TURN = 256
 BATCH_MIN, BATCH_MAX = 64, 512
 """A turn flushes early once it has batched half of the calls in flight, within these bounds.
 Without that, client and cluster would alternate instead of working in parallel (the early flush
 adds 20 % throughput at 256 tasks)."""
-
-EARLY_S = 1.0
-"""A timer stays set if it is at most this early. Most deadlines move again before it fires."""
-
-CLOSE_S = 2.0
-"""How long `close` waits for the cluster to confirm that the session ended."""
-
-EXIT_S = 0.7
-"""The same limit at interpreter exit."""
-
-DROPPED_S = 1.0
-"""How often a dropped client checks whether it still holds anything."""
 
 
 class Driver:
@@ -74,8 +59,9 @@ class Driver:
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
         self.run_callbacks: Callable[[list[Callable[[], object]]], None] = self._call_soon
-        self.at_exit: Callable[[], None] = self.close_without_loop
-        self.close_dropped: Callable[[], None] = self._close_in_background
+        self.closer = Closer(self)
+        self.secure: Callable[[RawSocket, str], None]
+        """Sets a socket's keys. It exists once the client has connected."""
         self.user = 0
         """The id of the user that a gateway acts as."""
         self.read_at: tuple[str, ...] = ()
@@ -84,7 +70,7 @@ class Driver:
         self.is_sync = False
         self.eager = False
         """Flush without another loop iteration. For callers that are threads and not tasks."""
-        self._states: dict[object, Any] = {}
+        self.states = ClientStates()
         self._plugins: list[Plugin] = []
         self._reset()
         forks.register(self)
@@ -101,26 +87,23 @@ class Driver:
         self.cache_plugin: CacheClientPlugin | None = None
         self.queue_plugin: QueueClientPlugin | None = None
         self.topic_plugin: TopicClientPlugin | None = None
-        self._dropped = False
         self._refusal: PermissionDenied | None = None
         self._thread_id = 0
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self.loop: asyncio.AbstractEventLoop | None = None
         self.context: zmq.Context[Any] | None = None
-        self._sockets: ClientSockets | None = None
-        self._connected: set[str] = set()
+        self._connections: Connections | None = None
         self._flush_scheduled = False
         self._batched = 0
         self._batch_limit = BATCH_MIN
         self._in_flight = 0
         """Approximate number of awaited calls; some cancelled ones stay counted."""
-        self._timer: Timer | None = None
-        self._timer_at = float("inf")
+        self._timer = DeadlineTimer(self._on_timer)
         self._turn_ended = asyncio.Event()
         """Set at the end of each turn, for `until`."""
 
     def future(self) -> asyncio.Future[Any]:
         """Create a future, connecting on first use. Raises `CoterieError`."""
-        loop = self._loop if forks.checked[0] else None
+        loop = self.loop if forks.checked[0] else None
         # Cheaper than get_running_loop(), which makes a system call.
         if loop is None or not loop.is_running() or os_thread_id() != self._thread_id:
             loop = self.attach()
@@ -128,18 +111,16 @@ class Driver:
 
     def caller(self) -> object:
         forks.check()
-        if self._loop is not None and (task := asyncio.current_task(self._loop)) is not None:
+        if self.loop is not None and (task := asyncio.current_task(self.loop)) is not None:
             return task
         loop = asyncio._get_running_loop()  # not yet attached to it
         return loop and asyncio.current_task(loop)
 
     def state(self, kind: Callable[[Driver], S]) -> S:
         """Return this client's state of a kind, creating it on first use. Thread-safe."""
-        found: S = self._states.get(kind) or self._states.setdefault(kind, kind(self))
-        return found
-
-    def _all_states(self) -> list[ClientState]:
-        return list(self._states.values())  # other threads may add one
+        states = self.states.by_kind
+        state: S = states.get(kind) or states.setdefault(kind, kind(self))
+        return state
 
     def can_wait(self) -> bool:
         return True
@@ -179,7 +160,7 @@ class Driver:
         """Bind to the running loop. Raises `CoterieError`."""
         forks.check()
         loop = asyncio.get_running_loop()
-        if loop is not self._loop:
+        if loop is not self.loop:
             with self.mutex:
                 self._start(loop)
         self._thread_id = os_thread_id()
@@ -188,11 +169,10 @@ class Driver:
     def submit(self, call: Call) -> None:
         """Start a call; its `future` completes later. Raises `CoterieError`."""
         core = self.core
-        if core is None or self._loop is None:
+        if core is None or self.loop is None:
             raise CoterieError(CLOSED)
         if call.plugin == "coordination":
-            for state in self._all_states():
-                state.on_coordination(call.operation)
+            self.states.on_coordination(call.operation)
         handler = core if type(call) is Call else self._handler_for(call)
         handler.submit(call, now())
         self._batched += 1
@@ -202,7 +182,7 @@ class Driver:
             self._send()
         elif not self._flush_scheduled:
             self._flush_scheduled = True
-            self._loop.call_soon(self._flush)
+            self.loop.call_soon(self._flush)
 
     submit_later = submit
 
@@ -234,7 +214,7 @@ class Driver:
         """Withdraw a call and give back anything it acquired."""
         if isinstance(call, QueueRequest) and self.core and call.queue.client != self.core.client:
             return  # submitted to an earlier core
-        if self.core is not None and self._loop is not None and not self._loop.is_closed():
+        if self.core is not None and self.loop is not None and not self.loop.is_closed():
             if type(call) is ReadRequest and not call.completed:
                 self._in_flight -= 1  # A cancelled read never completes, so stop counting it.
             self._handler_for(call).cancel(call, now())
@@ -300,7 +280,7 @@ class Driver:
 
     def undo(self, call: Call) -> None:
         """Undo a completed call without waiting."""
-        if self.core is not None and self._loop is not None and not self._loop.is_closed():
+        if self.core is not None and self.loop is not None and not self.loop.is_closed():
             self.core.undo(call, now())
             self.flush_soon()
 
@@ -315,18 +295,9 @@ class Driver:
         self._post(self.flush_soon)
 
     def _post(self, step: Callable[..., None], *args: object) -> None:
-        if (loop := self._loop) is not None:
+        if (loop := self.loop) is not None:
             with contextlib.suppress(RuntimeError):  # the loop has closed
                 loop.call_soon_threadsafe(step, *args)
-
-    def grace(self, grace_s: float) -> float:
-        """Extend the time for closing if writes are unsent, so that it covers a change of home."""
-        unsent = any(state.has_unsent_writes() for state in self._all_states())
-        return max(grace_s, self.settings.timeout) if unsent else grace_s
-
-    def _report_closed(self) -> None:
-        for state in self._all_states():
-            state.on_closed()
 
     def locate(self) -> None:
         """Ask every node for the leader. Responses arrive in `core.nodes.located`."""
@@ -357,15 +328,15 @@ class Driver:
         self.closed = True
         if self.core is None or self.context is None:
             return
-        grace_s = self.grace(grace_s)
+        grace_s = self.closer.grace(grace_s)
         self.core.close(now(), grace_s)
         self.flush_soon()
         await self.until(lambda: self.context is None, grace_s + 1.0)
-        self._report_closed()
+        self.states.on_closed()
 
     def after_fork(self) -> None:
         """Start over in a forked child. What the parent holds counts as lost here."""
-        lifecycle.unregister(self)
+        lifecycle.unregister(self.closer)
         core, caches = self.core, self.cache_plugin  # a finalizer may run this method meanwhile
         if core is not None:
             forks.inherited.append(vars(self).copy())
@@ -374,77 +345,24 @@ class Driver:
         if caches is not None:
             caches.forget()
         self._reset()
-        for state in self._all_states():
-            state.after_fork()
+        self.closer.after_fork()
+        self.states.after_fork()
 
-    def drop(self) -> None:
-        """Close as soon as nothing is held, because the program has let go. Thread-safe."""
-        self._dropped = True
-        if self._loop is not None:
-            try:
-                self._loop.call_soon_threadsafe(self._close_when_idle)
-            except RuntimeError:
-                self.close_if_dropped()
-
-    def close_if_dropped(self) -> None:
-        """Finish a `drop` whose loop has closed. Thread-safe."""
-        if self._dropped and self._loop and self._loop.is_closed() and not self._holds_anything():
-            self.close_dropped()
-
-    def _close_when_idle(self) -> None:
-        if self._loop is not None and self._holds_anything():
-            call_later(self._loop, DROPPED_S, self._close_when_idle)
-        else:
-            self.close_dropped()
-
-    def _holds_anything(self) -> bool:
-        session = self.core.session if self.core is not None else None
-        if session is None or session.is_lost(now()):
-            return False
-        return session.has_grants() or any(one.needs_session(session) for one in self._all_states())
-
-    def _close_in_background(self) -> None:
-        """Close on a thread: a client is often dropped just before its loop ends."""
+    def abandon_loop(self) -> bool:
+        """Leave the loop, to be closed by another thread. Return False if already closed."""
         with self.mutex:
             if self.closed:
-                return
+                return False
             self.closed = True
         self._leave_loop()
-        self._loop = None
-
-        def close() -> None:
-            try:
-                self.close_without_loop()
-            finally:
-                self._teardown()
-
-        with contextlib.suppress(RuntimeError):  # no new threads during shutdown
-            thread = OsThread("coterie-close", close)
-            self.at_exit = lambda: thread.join(self.grace(CLOSE_S))
-
-    def close_without_loop(self) -> None:
-        """End the session when no event loop is left, as at interpreter exit."""
-        core, context = self.core, self.context
-        if core is None or context is None:
-            return
-        grace_s = self.grace(EXIT_S)
-        core.close(now(), grace_s)
-        sockets: dict[str, zmq.Socket[Any]] = {}
-        try:
-            end = monotonic() + grace_s
-            while not core.closed and monotonic() < end:
-                self._exchange(context, core, sockets)
-            core.on_deadline(now())
-            self._report_closed()
-        finally:
-            for raw in sockets.values():
-                raw.close(0)
+        self.loop = None
+        return True
 
     def _start(self, loop: asyncio.AbstractEventLoop) -> None:
         """Connect, or move here from a loop that has stopped. The session carries over."""
         if self.closed and self.context is None:
             raise CoterieError(CLOSED)
-        if self._loop is not None and self._loop.is_running():
+        if self.loop is not None and self.loop.is_running():
             raise CoterieError(
                 "this client is in use on another running event loop; create one per loop"
             )
@@ -454,37 +372,28 @@ class Driver:
             except zmq.ZMQError as error:
                 raise Unavailable(f"this process has no file descriptor left: {error}") from error
             self.core = self._new_core()
-            lifecycle.register(self)
-        self._loop, self._turn_ended = loop, asyncio.Event()
+            lifecycle.register(self.closer)
+        self.loop, self._turn_ended = loop, asyncio.Event()
         self._reopen_sockets()
 
     def _reopen_sockets(self) -> None:
-        assert self.context is not None and self._loop is not None
+        assert self.context is not None and self.loop is not None
         self._leave_loop()
-        self._sockets = ClientSockets(
-            self.context,
-            self._loop,
-            self._on_readable,
-            self.settings.keys,
-            self._on_refused,
-            self._on_disconnected,
-            self._probe,
-            self._on_connected,
+        self._connections = Connections(
+            self, self.context, self.loop, self._on_readable, self._on_refused
         )
-        self._sockets.name = self.name
-        self.secure = self._sockets.secure
+        self.secure = self._connections.sockets.secure
         if self.core is not None:
             self.core.watch.on_connections_closed(now())
         self.flush_soon()
 
     def _leave_loop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer_at, self._flush_scheduled = float("inf"), False
-        sockets, self._sockets = self._sockets, None
-        if sockets is not None:
-            sockets.close()
-        self._connected.clear()
+        self._timer.cancel()
+        self._flush_scheduled = False
+        connections = self._connections
+        self._connections = None
+        if connections is not None:
+            connections.sockets.close()
 
     def _new_core(self) -> Core:
         settings = self.settings
@@ -504,21 +413,6 @@ class Driver:
         text = old.replacement.describe()
         logging.getLogger("coterie.client").warning("client %r: %s", self.name, text)
         self._fail_all(old, Unavailable, text)
-
-    def _on_connected(self, endpoint: str) -> None:
-        if self.core is not None:
-            self.core.on_connected(endpoint, now())
-            self.flush_soon()
-
-    def _on_disconnected(self, endpoint: str) -> None:
-        if self.core is not None:
-            self.core.on_disconnected(endpoint)
-            self.flush_soon()
-
-    def _probe(self, endpoint: str) -> None:
-        if self.core is not None:
-            self.core.query_node(endpoint, "session", [self.core.new_sequence()], [Locate()])
-            self.flush_soon()
 
     def _on_refused(self, cause: str) -> None:
         """Fail every call, because the nodes refuse the keys. The next call connects anew."""
@@ -547,15 +441,10 @@ class Driver:
             self.notify_lost(session)
 
     def _on_readable(self) -> None:
-        sockets, core = self._sockets, self.core
-        if sockets is None or core is None:
+        core = self.core
+        if self._connections is None or core is None:
             return
-        at = now()
-        for endpoint, frame in sockets.receive(MESSAGES_PER_TURN):
-            core.receive(endpoint, frame, at)
-        if core.subscriptions.topics:
-            for topic, frame in sockets.receive_published(MESSAGES_PER_TURN):
-                core.receive_published(topic, frame, at)
+        self._connections.receive(core)
         self._complete(core)
         if core.replacement.endpoints and not core.closing:
             self._replace_core(core)
@@ -581,9 +470,9 @@ class Driver:
 
     def flush_soon(self) -> None:
         """Flush at the end of this turn."""
-        if not self._flush_scheduled and self._loop is not None:
+        if not self._flush_scheduled and self.loop is not None:
             self._flush_scheduled = True
-            self._loop.call_soon(self._flush)
+            self.loop.call_soon(self._flush)
 
     def _flush(self) -> None:
         self._flush_scheduled = False
@@ -592,47 +481,20 @@ class Driver:
 
     def _send(self) -> None:
         self._batched = 0
-        core, sockets = self.core, self._sockets
-        if core is None or sockets is None:
+        core = self.core
+        connections = self._connections
+        if core is None or connections is None:
             return
-        sockets.in_turn = True
-        try:
-            outgoing: dict[str, list[bytes]] = {}
-            for endpoint, frame in core.flush(now()):
-                outgoing.setdefault(endpoint, []).append(frame)
-            for endpoint, frames in outgoing.items():
-                if endpoint not in self._connected:
-                    self._connect(sockets, endpoint)
-                sockets.send(endpoint, *frames)
-            if core.nodes.pruned:
-                self._disconnect_forgotten(core, sockets)
-            sockets.listen(core.nodes.publishers, core.subscriptions.topics)
-        finally:
-            sockets.in_turn = False
+        connections.send(core)
         self._complete(core)
         if core.closed:
-            self._teardown()
+            self.teardown()
             return
         deadline = core.deadline()
-        if deadline is not None and not self._timer_at <= deadline <= self._timer_at + EARLY_S:
-            self._arm(deadline)
-        sockets.poll()
-
-    def _disconnect_forgotten(self, core: Core, sockets: ClientSockets) -> None:
-        core.nodes.pruned = False
-        for endpoint in self._connected.difference(core.nodes.endpoints):
-            self._connected.remove(endpoint)
-            sockets.disconnect(endpoint)
-            core.on_disconnected(endpoint)
-
-    def _connect(self, sockets: ClientSockets, endpoint: str) -> None:
-        try:
-            sockets.connect(endpoint)
-        except ValueError:
-            pass  # treated like an unreachable endpoint
-        except zmq.ZMQError:
-            return  # out of descriptors: retry with the next frame
-        self._connected.add(endpoint)
+        if deadline is not None:
+            assert self.loop is not None
+            self._timer.set(self.loop, deadline)
+        connections.sockets.poll()
 
     def _resolve(self, calls: list[Call]) -> None:
         for call in calls:
@@ -668,49 +530,20 @@ class Driver:
             self.run_callbacks(callbacks)
 
     def _call_soon(self, callbacks: list[Callable[[], object]]) -> None:
-        if self._loop is not None:
+        if self.loop is not None:
             for callback in callbacks:
-                self._loop.call_soon(run_callback, callback)
-
-    def _arm(self, deadline: float) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        assert self._loop is not None
-        self._timer_at = deadline
-        self._timer = call_later(self._loop, max(0.0, deadline - now()), self._on_timer)
+                self.loop.call_soon(run_callback, callback)
 
     def _on_timer(self) -> None:
-        self._timer = None
-        self._timer_at = float("inf")
         if self.core is not None:
             self.core.on_deadline(now())
             self._complete(self.core)
             self._flush()
 
-    def _teardown(self) -> None:
+    def teardown(self) -> None:
         self._leave_loop()
         context, self.context = self.context, None
         if context is not None:
             self._release_context()
-        lifecycle.unregister(self)
+        lifecycle.unregister(self.closer)
         self._turn_ended.set()
-
-    def _exchange(
-        self, context: zmq.Context[Any], core: Core, sockets: dict[str, zmq.Socket[Any]]
-    ) -> None:
-        """Send pending frames and poll briefly for responses, without an event loop."""
-        core.on_deadline(now())
-        for endpoint, frame in core.flush(now()):
-            if endpoint not in sockets:
-                if not (found := resolver.addresses(endpoint)):
-                    continue
-                raw = new_socket(context, zmq.DEALER, endpoint, max_bytes=PEER_FRAME_BYTES)
-                self.secure(raw, endpoint)
-                connect(raw, found[0])
-                sockets[endpoint] = raw
-            with contextlib.suppress(zmq.Again):
-                sockets[endpoint].send(frame, zmq.NOBLOCK)
-        endpoints = {raw: endpoint for endpoint, raw in sockets.items()}
-        for raw in zmq.select(list(endpoints), [], [], 0.05)[0]:
-            for frame in unbundle(raw.recv()):
-                core.receive(endpoints[raw], frame, now())

@@ -50,7 +50,7 @@ class Handle:
         driver = getattr(self, "driver", None)  # missing if __init__ was interrupted
         if driver is None or driver.core is None or self.closed:
             return
-        driver.drop()
+        driver.closer.drop()
         text = f"client {driver.name!r} was not closed; it stays connected while it holds anything"
         warnings.warn(text, ResourceWarning, stacklevel=2)
 

@@ -21,8 +21,9 @@ from ..core.operations import ACQUIRING
 from ..core.reads import ReadRequest
 from ..errors import CLOSED, CoterieError
 from . import forks
+from .closing import CLOSE_S, EXIT_S
 from .direct import DirectPath, Selector
-from .driver import CLOSE_S, EXIT_S, Driver
+from .driver import Driver
 from .threads import OsThread, Waiter, current_caller, os_thread_id, refuse_eventlet, run_callbacks
 
 T = TypeVar("T")
@@ -97,8 +98,8 @@ class LoopThread:
         self._grace_s = CLOSE_S
         driver.is_sync = True
         driver.run_callbacks = run_callbacks
-        driver.at_exit = lambda: self.close(EXIT_S)
-        driver.close_dropped = self._stop
+        driver.closer.at_exit = lambda: self.close(EXIT_S)
+        driver.closer.close_dropped = self._stop
         self._reset()
         forks.register(self)
 
@@ -254,7 +255,7 @@ class LoopThread:
             for step in list(self.driver.before_close):
                 step()
         finally:
-            self._grace_s = grace_s = self.driver.grace(grace_s)
+            self._grace_s = grace_s = self.driver.closer.grace(grace_s)
             self._stop()
             if self._thread is not None:
                 self._thread.join(grace_s + 2.0)

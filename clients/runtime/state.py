@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from ...protocols.plugin import Message
 from ..core.records import Session
 
@@ -25,3 +27,31 @@ class ClientState:
 
     def on_closed(self) -> None:
         """Report what could not be completed."""
+
+
+class ClientStates:
+    """One client's states. Each method calls all of them, and is thread-safe."""
+
+    def __init__(self) -> None:
+        self.by_kind: dict[object, Any] = {}
+
+    def _all(self) -> list[ClientState]:
+        return list(self.by_kind.values())  # other threads may add one
+
+    def after_fork(self) -> None:
+        for state in self._all():
+            state.after_fork()
+
+    def on_coordination(self, operation: Message) -> None:
+        for state in self._all():
+            state.on_coordination(operation)
+
+    def need_session(self, session: Session) -> bool:
+        return any(state.needs_session(session) for state in self._all())
+
+    def have_writes(self) -> bool:
+        return any(state.has_unsent_writes() for state in self._all())
+
+    def on_closed(self) -> None:
+        for state in self._all():
+            state.on_closed()

@@ -16,6 +16,7 @@ from coterie.bus.codec import Codec, MessageTypes, RequestFrame
 from coterie.bus.frame import Kind
 from coterie.clients.core.core import Call, Core
 from coterie.clients.runtime.driver import Driver
+from coterie.clients.runtime.state import ClientStates
 from coterie.clients.runtime.wire_codec import codec_for
 from coterie.protocols.commands import CommandCodec
 from coterie.protocols.coordination import messages as coordination
@@ -251,7 +252,7 @@ class FakeDriver:
         self.outage = None
         self.driver = self
         self._loop = None
-        self._states: dict[object, Any] = {}
+        self.states = ClientStates()
         self.lost: list[Callable[[], object]] = []
         self.run_callbacks = self.lost.extend
 

@@ -6,7 +6,7 @@ from typing import Any
 
 
 def sockets_of(driver: Any) -> list[Any]:
-    found = [socket.raw for socket in driver._sockets._sockets]
+    found = [socket.raw for socket in driver._connections.sockets._sockets]
     assert found
     return found
 

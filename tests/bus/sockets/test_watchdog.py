@@ -238,6 +238,6 @@ async def test_a_sync_client_recovers_its_direct_and_its_main_connection(rig):
                     count = cache.incr("n")
                 proxy.stick()
                 assert cache.incr("n") == count + 1 and not grant.lost
-            assert driver._sockets.counters["silent_connection"]
+            assert driver._connections.sockets.counters["silent_connection"]
 
     await asyncio.to_thread(use)

@@ -236,7 +236,7 @@ def test_no_handler_starts_after_the_client_began_to_close(cluster, watcher, nam
         if client._channel.closed:
             late.append(message)
         elif int(message.body) > JOBS and buffered(message) > 1:
-            client._channel.driver.close_dropped()  # as `close` begins on another thread
+            client._channel.driver.closer.close_dropped()  # as `close` begins on another thread
 
     def buffered(message):
         return sum(len(stream.buffer) for stream in message._lease.queue.streams.values())

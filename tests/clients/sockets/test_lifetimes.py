@@ -130,11 +130,11 @@ def test_a_dropped_client_keeps_what_it_holds(cluster, name, kind, method):
     getattr(getattr(dropped, kind)(name), method)()
     with pytest.warns(ResourceWarning):
         del dropped
-        until(lambda: gc.collect() < 0 or thread.driver._dropped, "it is collected")
+        until(lambda: gc.collect() < 0 or thread.driver.closer.dropped, "it is collected")
     thread.attach().call_soon_threadsafe(checked.set)
     assert checked.wait(DEADLINE_S) and not thread.closed
     thread.driver.core.session.lost = True
-    thread.driver.drop()
+    thread.driver.closer.drop()
     until(lambda: thread.closed, "it closes once it holds nothing")
 
 
@@ -193,12 +193,12 @@ def test_a_quiet_client_reconnects_to_all_nodes_on_a_new_loop(cluster, name):
     async def hold():
         await lock.acquire()
         assert await driver.until(subscribed, DEADLINE_S)
-        return driver._sockets.endpoints
+        return driver._connections.sockets.endpoints
 
     async def move():
         async with moving:
             await lock.locked()
-            return driver._sockets.endpoints
+            return driver._connections.sockets.endpoints
 
     assert asyncio.run(hold()) == asyncio.run(move())
 

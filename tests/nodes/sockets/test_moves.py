@@ -57,7 +57,7 @@ def test_tools_and_clients_let_go_of_a_removed_node():
         async with AsyncClient(cluster.endpoints[:1]) as client:
             await client.lock("held").acquire()
             await client.status()
-            sockets = client._driver._sockets
+            sockets = client._driver._connections.sockets
             assert removed in sockets.endpoints and observer.sample().responding
             await asyncio.to_thread(cluster.remove_node, 2)
             await asyncio.to_thread(until, lambda: removed not in sockets.endpoints, "a disconnect")

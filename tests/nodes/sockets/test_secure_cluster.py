@@ -121,7 +121,7 @@ def test_every_socket_of_a_client_is_encrypted(secure, monkeypatch):
 
     client, _grant = asyncio.run(leave_open())
     contexts.append(client._driver.context)
-    client._driver.close_without_loop()
+    client._driver.closer.close_without_loop()
     asyncio.run(client.close())
     assert {mechanism for context, mechanism, _ in connected if context in contexts} == {zmq.CURVE}
 

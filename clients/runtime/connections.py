@@ -1,0 +1,109 @@
+"""Carries a core's frames over one event loop's sockets, and tells it of their connections."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Protocol
+
+import zmq
+
+from ...bus.client_sockets import ClientSockets
+from ...protocols.session.messages import Locate
+from ..core.core import Core
+from ..settings import Settings
+from .clock import now
+
+MESSAGES_PER_TURN = 256
+
+
+class Owner(Protocol):
+    """Its core may be replaced while the sockets stay open."""
+
+    name: str
+    settings: Settings
+    core: Core | None
+
+    def flush_soon(self) -> None: ...
+
+
+class Connections:
+    def __init__(
+        self,
+        owner: Owner,
+        context: zmq.Context[Any],
+        loop: asyncio.AbstractEventLoop,
+        on_readable: Callable[[], None],
+        on_refused: Callable[[str], None],
+    ) -> None:
+        self._owner = owner
+        self._connected: set[str] = set()
+        self.sockets = ClientSockets(
+            context,
+            loop,
+            on_readable,
+            owner.settings.keys,
+            on_refused,
+            self._on_disconnected,
+            self._probe,
+            self._on_connected,
+        )
+        self.sockets.name = owner.name
+
+    def receive(self, core: Core) -> None:
+        sockets = self.sockets
+        at = now()
+        for endpoint, frame in sockets.receive(MESSAGES_PER_TURN):
+            core.receive(endpoint, frame, at)
+        if core.subscriptions.topics:
+            for topic, frame in sockets.receive_published(MESSAGES_PER_TURN):
+                core.receive_published(topic, frame, at)
+
+    def send(self, core: Core) -> None:
+        """Flush the core, and send its frames in one batch per node."""
+        sockets = self.sockets
+        sockets.in_turn = True
+        try:
+            outgoing: dict[str, list[bytes]] = {}
+            for endpoint, frame in core.flush(now()):
+                outgoing.setdefault(endpoint, []).append(frame)
+            for endpoint, frames in outgoing.items():
+                if endpoint not in self._connected:
+                    self._connect(endpoint)
+                sockets.send(endpoint, *frames)
+            if core.nodes.pruned:
+                self._disconnect_forgotten(core)
+            sockets.listen(core.nodes.publishers, core.subscriptions.topics)
+        finally:
+            sockets.in_turn = False
+
+    def _connect(self, endpoint: str) -> None:
+        try:
+            self.sockets.connect(endpoint)
+        except ValueError:
+            pass  # treated like an unreachable endpoint
+        except zmq.ZMQError:
+            return  # out of descriptors: retry with the next frame
+        self._connected.add(endpoint)
+
+    def _disconnect_forgotten(self, core: Core) -> None:
+        core.nodes.pruned = False
+        for endpoint in self._connected.difference(core.nodes.endpoints):
+            self._connected.remove(endpoint)
+            self.sockets.disconnect(endpoint)
+            core.on_disconnected(endpoint)
+
+    def _on_connected(self, endpoint: str) -> None:
+        if (core := self._owner.core) is not None:
+            core.on_connected(endpoint, now())
+            self._owner.flush_soon()
+
+    def _on_disconnected(self, endpoint: str) -> None:
+        if (core := self._owner.core) is not None:
+            core.on_disconnected(endpoint)
+            self._owner.flush_soon()
+
+    def _probe(self, endpoint: str) -> None:
+        if (core := self._owner.core) is not None:
+            core.query_node(endpoint, "session", [core.new_sequence()], [Locate()])
+            self._owner.flush_soon()

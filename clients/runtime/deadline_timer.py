@@ -1,0 +1,37 @@
+"""One timer for a deadline that changes with most turns."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from ...bus.timers import Timer, call_later
+from ..core.policy import NEVER
+from .clock import now
+
+EARLY_S = 1.0
+"""The timer stays set if it is at most this early. Most deadlines move again before it fires."""
+
+
+class DeadlineTimer:
+    def __init__(self, on_due: Callable[[], None]) -> None:
+        self._on_due = on_due
+        self._timer: Timer | None = None
+        self._at = NEVER
+
+    def set(self, loop: asyncio.AbstractEventLoop, deadline: float) -> None:
+        if self._at <= deadline <= self._at + EARLY_S:
+            return
+        self.cancel()
+        self._at = deadline
+        self._timer = call_later(loop, max(0.0, deadline - now()), self._fire)
+
+    def cancel(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._at = NEVER
+
+    def _fire(self) -> None:
+        self._timer = None
+        self._at = NEVER
+        self._on_due()
