@@ -62,6 +62,8 @@ def ls(as_json: bool) -> None:
         caches = client.caches()
         while caches and (page := client.caches(after=caches[-1].name)):
             caches += page
+    if not caches:
+        note("no caches to list; those in a Redis store are never listed")
     if as_json:
         echo_json([info._asdict() for info in caches])
         return
