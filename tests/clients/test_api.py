@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import os
 import queue
 import threading
 from collections.abc import Callable
@@ -156,6 +157,7 @@ def test_endpoints_come_from_argument_environment_or_default(
     assert endpoints("tcp://a:1") == ("tcp://a:1",)
     assert endpoints(["tcp://a:1", "tcp://b:2"]) == ("tcp://a:1", "tcp://b:2")
     monkeypatch.delenv("COTERIE_ENDPOINTS")
+    monkeypatch.setenv("TMPDIR", os.devnull)  # a running `coterie up` would add its nodes
     assert endpoints() == ("tcp://127.0.0.1:7001",)
     for bad in ("", "127.0.0.1", "http://h:1", ["tcp://h"], "tcp://h:99999"):
         with pytest.raises(ValueError):
