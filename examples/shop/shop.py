@@ -15,7 +15,7 @@ from django.views.decorators.http import require_http_methods
 import coterie.clients.contrib.celery  # noqa: F401  (registers coterie://)
 
 ENDPOINTS = os.environ.get("COTERIE_ENDPOINTS", "tcp://127.0.0.1:7001")
-CACHE = {"BACKEND": "coterie.clients.contrib.django.CoterieCache", "LOCATION": ENDPOINTS}
+CACHE = {"BACKEND": "coterie.clients.contrib.django.CoterieCache", "LOCATION": ENDPOINTS.split(",")}
 URL = "coterie://" + ENDPOINTS.replace("tcp://", "")
 
 settings.configure(

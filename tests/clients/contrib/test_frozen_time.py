@@ -127,10 +127,10 @@ def test_a_local_cluster_fails_over_in_frozen_time():
 def test_a_freeze_does_not_end_a_timeout_early():
     async def main():
         began = timers.monotonic()
-        sleeping = asyncio.create_task(timers.sleep(1))
-        await asyncio.sleep(0)
-        with freeze_time("2024-03-01"):
-            await sleeping
+        with pytest.raises(TimeoutError):
+            async with timers.timeout(0.5):
+                with freeze_time("2024-03-01"):
+                    await asyncio.Event().wait()
         return timers.monotonic() - began
 
-    assert asyncio.run(main()) >= 1
+    assert asyncio.run(main()) >= 0.5
