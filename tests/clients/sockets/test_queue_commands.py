@@ -128,7 +128,7 @@ def test_lost_gives_up_bodies_only_on_confirmation(queue: Command) -> None:
         assert json.loads(queue(*lost, "--json").stdout) == []
         jobs = client.queue("jobs", max_deliveries=1)
         for _ in range(7):
-            jobs.put_many([bytes(10_000)] * 100)
+            jobs.put_many([bytes(100_000)] * 10)  # few, because each ack is a commit
 
         def copies() -> list[Path]:
             return list(cluster.data_dir.glob("node*/bodies/*.bodies"))
@@ -138,7 +138,7 @@ def test_lost_gives_up_bodies_only_on_confirmation(queue: Command) -> None:
         for copy in copies():
             copy.unlink()
         jobs.get(timeout=DEADLINE_S).ack()
-        count = 699 - jobs.qsize()
+        count = 69 - jobs.qsize()
         listing = [{"file": name, "queues": {"jobs": count}}]
         assert queue(*lost, "--give-up", sent=b"y\n").returncode == 64
         assert queue(*lost, "--give-up", "--yes", "typo").returncode == 1
@@ -146,7 +146,7 @@ def test_lost_gives_up_bodies_only_on_confirmation(queue: Command) -> None:
         assert queue(*lost, "--give-up", "--yes", name).returncode == 0
         with jobs.consume(lambda message: None):
             until(lambda: jobs.stats()["dead"] == count, "the dead letters")
-            until(lambda: jobs.stats()["acked"] == 700 - count, "the other messages")
+            until(lambda: jobs.stats()["acked"] == 70 - count, "the other messages")
         assert json.loads(queue(*lost, "--json").stdout) == []
         assert int(queue("purge", *lost[1:], "jobs", "--dead").stdout) == count
 
