@@ -73,7 +73,8 @@ def test_sites_share_no_result_or_chord(sites):
 def test_results_stay_where_the_releases_stored_them(sites):
     app = sites.open("live:")
     app.backend.mark_as_done("a", 1)
-    assert list(cluster_at(app.backend.url).cache("results")) == ["live:celery-task-meta-a"]
+    [key] = cluster_at(app.backend.url).cache("results")
+    assert key in ("live:celery-task-meta-a", "live:_celery-task-meta-a")  # by Celery's version
 
 
 def test_each_site_elects_a_beat_that_continues_the_unprefixed_schedule(sites):

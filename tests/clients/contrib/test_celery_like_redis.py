@@ -9,7 +9,7 @@ import shutil
 import uuid
 
 import pytest
-from celery import VERSION, Celery, states
+from celery import VERSION, Celery, _state, states
 from celery.app import defaults
 from celery.app.task import Context
 from celery.backends import redis as redis_backend
@@ -44,6 +44,11 @@ def url(cluster):
 def urls(server, url):
     server.flush()
     return server.url, url
+
+
+@pytest.fixture(autouse=True)
+def keep_the_current_app(monkeypatch):
+    monkeypatch.setattr(_state._tls, "current_app", _state._tls.current_app)
 
 
 def described(value):
@@ -128,6 +133,7 @@ class Results:
 
     def chord(self, name, order, failing):
         """Run the parts in `order`. Return what the body got, and what its `get` gives."""
+        self.app.set_current()  # Celery 5.4's Redis backend restores groups through it
         ids = [f"{name}.{index}" for index in range(len(order))]
         body = self.app.signature("body", task_id=name)
         self.backend.apply_chord((name, self.group(name, ids).results), body)
