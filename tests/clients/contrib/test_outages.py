@@ -237,7 +237,7 @@ def test_an_outage_ends_a_wait_for_a_lock(single):
         waiting = pool.submit(cache.lock("l").acquire, blocking_timeout=20)
         until(lambda: any(lock.waiters for lock in watcher.locks()), "the waiter")
         single.kill(0)
-        assert isinstance(waiting.exception(), coterie.Unavailable)
+        assert isinstance(waiting.exception(timeout=10), coterie.Unavailable)
 
 
 def raising(error):
