@@ -11,7 +11,7 @@ from typing import Annotated
 
 import msgspec
 
-from .loop_socket import MESSAGE_FRAMES_MAX
+from .connections.loop_socket import MESSAGE_FRAMES_MAX
 
 MAGIC = b"cB"
 

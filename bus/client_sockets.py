@@ -12,17 +12,17 @@ from functools import partial
 
 import zmq
 
-from . import descriptors
 from .bundle import unbundle
-from .credentials import Credentials
+from .connections.loop_socket import LoopSocket, SocketSet, has_port
+from .connections.reconnect import Connector, out_of_descriptors
 from .frame import PEER_FRAME_BYTES
-from .keys import KeyFile
-from .loop_socket import LoopSocket, SocketSet, has_port
-from .options import RawContext, RawSocket, new_socket
-from .reconnect import Connector, out_of_descriptors
+from .liveness.watchdog import Watchdog
 from .routes import named_route
+from .security.credentials import Credentials
+from .security.keys import KeySource
 from .timers import call_later
-from .watchdog import Watchdog
+from .zeromq import descriptors
+from .zeromq.options import RawContext, RawSocket, new_socket
 
 OUTBOX_MESSAGES = 16
 """Messages that wait for a connection, for each endpoint."""
@@ -49,7 +49,7 @@ class ClientSockets(SocketSet):
         context: RawContext,
         loop: asyncio.AbstractEventLoop,
         on_readable: Callable[[], None],
-        keys: KeyFile | None = None,
+        keys: KeySource | None = None,
         on_refused: Callable[[str], None] = lambda _: None,
         on_disconnected: Callable[[str], None] = lambda _: None,
         probe: Callable[[str], None] = lambda _: None,

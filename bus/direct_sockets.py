@@ -12,10 +12,10 @@ from collections.abc import Callable
 import zmq
 from zmq.backend import zmq_poll
 
-from . import resolver
+from .connections.loop_socket import raw_send
 from .frame import DIRECT_ROUTE, PEER_FRAME_BYTES
-from .loop_socket import raw_send
-from .options import RawContext, RawSocket, connect, new_socket
+from .zeromq import resolver
+from .zeromq.options import RawContext, RawSocket, connect, new_socket
 
 _NOBLOCK, _POLLIN = int(zmq.NOBLOCK), int(zmq.POLLIN)
 

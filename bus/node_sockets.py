@@ -22,15 +22,8 @@ from functools import partial
 
 import zmq
 
-from .authenticator import CLIENTS, NODES, Authenticator
 from .bundle import bundle
-from .connection_limit import ConnectionLimit
-from .credentials import Credentials
-from .descriptors import FOR_CLIENTS, FOR_PEERS
-from .frame import CLIENT_FRAME_BYTES, PEER_FRAME_BYTES
-from .incoming_peers import RECIPIENT, IncomingPeers, new_route, route_to
-from .keys import KEY_LENGTH, KeyFile, Keys
-from .loop_socket import (
+from .connections.loop_socket import (
     LoopSocket,
     NotLoopback,
     SendOnly,
@@ -38,14 +31,21 @@ from .loop_socket import (
     is_loopback,
     messages,
 )
-from .message_limit import LimitChecks, MessageLimit
-from .options import RawContext, RawSocket, new_socket
-from .peer_link import Acknowledger, PeerLink
-from .publish_limit import PublishLimit
-from .reconnect import Connector, Listener, out_of_descriptors
+from .connections.reconnect import Connector, Listener, out_of_descriptors
+from .frame import CLIENT_FRAME_BYTES, PEER_FRAME_BYTES
+from .limits.connection_limit import ConnectionLimit
+from .limits.message_limit import LimitChecks, MessageLimit
+from .limits.publish_limit import PublishLimit
+from .limits.send_limit import SMALL_BYTES, SendLimit
+from .liveness.incoming_peers import RECIPIENT, IncomingPeers, new_route, route_to
+from .liveness.peer_link import Acknowledger, PeerLink
 from .routes import name_of
-from .send_limit import SMALL_BYTES, SendLimit
+from .security.authenticator import CLIENTS, NODES, Authenticator
+from .security.credentials import Credentials
+from .security.keys import KEY_LENGTH, Keys, KeySource
 from .traffic import Traffic
+from .zeromq.descriptors import FOR_CLIENTS, FOR_PEERS
+from .zeromq.options import RawContext, RawSocket, new_socket
 
 IO_THREADS = 2
 """Peer frames get their own ZeroMQ thread. Otherwise heartbeats would wait behind a publication to
@@ -75,7 +75,7 @@ class NodeSockets(SocketSet):
         publish: str,
         name: str = "",
         insecure: bool = False,
-        keys: KeyFile | None = None,
+        keys: KeySource | None = None,
     ) -> None:
         """Bind the three endpoints (`tcp://host:port`, port `*` for any free one).
 

@@ -18,12 +18,12 @@ from collections.abc import Callable
 import zmq
 from zmq.backend import zmq_poll
 
+from .connections.loop_socket import EVENTS, NOBLOCK, POLLIN, POLLOUT, raw_send
 from .direct_sockets import connect_direct
 from .frame import PEER_FRAME_BYTES
-from .loop_socket import EVENTS, NOBLOCK, POLLIN, POLLOUT, raw_send
-from .monitor import close_events, open_events, read_event
-from .options import RawContext, RawSocket, new_socket
 from .timers import monotonic
+from .zeromq.monitor import close_events, open_events, read_event
+from .zeromq.options import RawContext, RawSocket, new_socket
 
 CORKED_FRAMES = 32
 """The most that the kernel holds, so that the node gets no long burst."""

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ..bus.keys import KeyPath
 from ..protocols.plugin import Message, Operation, Query
 from .arguments import Duration, check_key
 from .cache.cache import AsyncCache
@@ -17,6 +16,7 @@ from .cache.requests import Consistency
 from .cache.settings import CacheInfo, list_caches
 from .cache.write_backs import WriteBacks
 from .codecs import Codec
+from .config.key_files import KeyPath
 from .core.core import CONTROL_PLUGINS, Call
 from .errors import CLOSED, CoterieError, TooLarge, result_of
 from .locks.barrier import AsyncBarrier

@@ -7,8 +7,8 @@ import threading
 from datetime import timedelta
 from typing import TypeAlias
 
-from ..bus import parsing
 from ..protocols.lock.plugin import is_valid_name
+from .config import parsing
 from .errors import BadName
 
 Duration: TypeAlias = float | timedelta | str

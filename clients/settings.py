@@ -8,9 +8,9 @@ from collections.abc import Sequence
 
 import msgspec
 
-from ..bus import parsing
-from ..bus.keys import KeyFile, KeyPath, find
 from .arguments import Duration, to_seconds
+from .config import parsing
+from .config.key_files import KeyFile, KeyPath, find
 from .default_endpoints import default_endpoints
 
 TTL_MIN_S, TTL_MAX_S = 1.0, 3_600.0

@@ -7,13 +7,13 @@ from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
 from typing import TypeVar
 
-from ..bus.keys import KeyPath
 from .aio import AsyncClient
 from .arguments import Duration
 from .cache.cache import Cache
 from .cache.requests import Consistency
 from .cache.write_backs import WriteBacks
 from .codecs import Codec
+from .config.key_files import KeyPath
 from .locks.barrier import Barrier
 from .locks.condition import Condition
 from .locks.election import Election

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import ParamSpec, TypeVar
 
-from ..bus.exhaustion import is_exhaustion
+from ..bus.zeromq.exhaustion import is_exhaustion
 
 P = ParamSpec("P")
 T = TypeVar("T")

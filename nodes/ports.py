@@ -13,7 +13,7 @@ import socket
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from ..bus.loop_socket import AddressInUse, BindFailed
+from ..bus.connections.loop_socket import AddressInUse, BindFailed
 from .system import tool_output
 
 if TYPE_CHECKING:

@@ -2,7 +2,7 @@
 
 A state machine creates a file while it applies an entry, so all replicas create the same bytes. A
 file is its blocks, one after another. Their lengths and checksums are in the replicated state, so
-a block from any source can be verified. See `raft/bodies.py` for their life on a node.
+a block from any source can be verified. See `raft/disks/bodies.py` for their life on a node.
 """
 
 from __future__ import annotations

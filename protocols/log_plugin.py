@@ -25,7 +25,7 @@ class LogPort(Port, Protocol):
     """The additional effects available to Raft."""
 
     def wall_us(self) -> int:
-        """This machine's wall clock, which may be wrong. Only for `raft/clocks.py`."""
+        """This machine's wall clock, which may be wrong. Only for `raft/timing/clocks.py`."""
         ...
 
     def persist(self, records: Sequence[Record]) -> WriteNumber:

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import click
 import msgspec
 
-from ...bus import keys
 from ...clients.cli.common import NoQuorum, WrongUsage, exported
+from ...clients.config import key_files as keys
 from ...clients.errors import Unavailable
 from ...nodes.admin.administration import Administration
 from ...nodes.admin.probe import NodeProbe

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...bus.parsing import describe_bytes
+from ..config.parsing import describe_bytes
 from .common import (
     Failed,
     bytes_field,

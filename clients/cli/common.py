@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
 import click
 
-from ...bus import parsing
+from ..config import parsing
 from ..default_endpoints import DEFAULT_ENDPOINT, default_endpoints
 from ..errors import CoterieError, LockLost, PermissionDenied, Unavailable
 from .values import Seconds
@@ -90,7 +90,7 @@ def _use_keys(context: click.Context, _: click.Parameter, path: str | None) -> N
     """Make the file the default of every connection that the command or its children open."""
     if path is None:
         return
-    from ...bus import keys
+    from ..config import key_files as keys
 
     try:
         found = keys.find(path)

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 import click
 
-from ...bus.input_files import HEAD_BYTES, packing, wide_encoding
+from ..config.input_files import HEAD_BYTES, packing, wide_encoding
 from .common import INPUT_BYTES_MAX, WrongUsage, check_input_size, standard_input
 
 READ_BYTES = 1 << 16

@@ -1,4 +1,4 @@
-"""Click parameter types for the parsers in `bus.parsing`."""
+"""Click parameter types for the parsers in `clients/config/parsing.py`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from ...bus import parsing
+from ..config import parsing
 
 
 class Seconds(click.FloatRange):

@@ -9,11 +9,11 @@ from typing import Any, Protocol
 
 import zmq
 
-from ...bus import resolver
 from ...bus.bundle import unbundle
 from ...bus.frame import PEER_FRAME_BYTES
-from ...bus.options import RawSocket, connect, new_socket
 from ...bus.timers import call_later, monotonic
+from ...bus.zeromq import resolver
+from ...bus.zeromq.options import RawSocket, connect, new_socket
 from ..core.core import Core
 from ..settings import Settings
 from .clock import now

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import contextlib
 
-from ...bus.descriptors import new_context
-from ...bus.options import RawContext
 from ...bus.unpatched import unpatched
+from ...bus.zeromq.descriptors import new_context
+from ...bus.zeromq.options import RawContext
 from . import forks
 from .threads import OsThread
 

@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 import zmq
 
 from ...bus import timers
-from ...bus.options import RawSocket
+from ...bus.zeromq.options import RawSocket
 from ...protocols.plugin import Plugin, Query
 from ..core.cache import CacheClientPlugin, WriteRequest
 from ..core.core import CONTROL_PLUGINS, Call, Core

@@ -14,8 +14,8 @@ import sys
 from typing import Any, Protocol
 from weakref import WeakSet
 
-from ...bus import resolver
 from ...bus.unpatched import unpatched
+from ...bus.zeromq import resolver
 
 _MADV_WIPEONFORK = 18  # since Linux 4.14; the mmap module lacks the constant
 

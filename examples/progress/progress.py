@@ -28,7 +28,7 @@ settings.configure(
     CACHES={
         "default": {
             "BACKEND": "coterie.clients.contrib.django.CoterieCache",
-            "LOCATION": URL,
+            "LOCATION": ENDPOINTS.split(","),
             "OPTIONS": {"DURABLE": True, "NEAR": 0},
         },
     },

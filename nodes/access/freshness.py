@@ -6,8 +6,8 @@ A node that is cut off from group 0 may still lead partitions. It would never le
 from __future__ import annotations
 
 from ...protocols import features
-from ...protocols.raft.group import Group
-from ...protocols.raft.replication import VERIFY_EVERY_BEATS, hears_quorum
+from ...protocols.raft.consensus.replication import VERIFY_EVERY_BEATS, hears_quorum
+from ...protocols.raft.state.group import Group
 
 STALE_S = 1.0
 """With a near cache's lease of a second, this bounds a removal at two seconds."""

@@ -12,7 +12,7 @@ from itertools import count
 from random import SystemRandom
 from typing import TypeVar
 
-from ...bus.keys import KeyPath
+from ...clients.config.key_files import KeyPath
 from ...clients.errors import PermissionDenied, Unavailable, error_of
 from ...protocols.errors import Code
 from ...protocols.placement.messages import (

@@ -11,17 +11,23 @@ from typing import Any
 
 import zmq
 
-from ...bus import resolver
 from ...bus.bundle import unbundle
 from ...bus.codec import Codec, MessageTypes, ResponseFrame
-from ...bus.credentials import Credentials
-from ...bus.descriptors import new_context
+from ...bus.connections.reconnect import RETRY_MIN_S
 from ...bus.frame import PEER_FRAME_BYTES, Kind, Malformed, VersionMismatch
-from ...bus.keys import KeyPath, find
-from ...bus.monitor import HANDSHAKE_FAILED, HandshakeFailure, close_events, open_events, read_event
-from ...bus.options import HANDSHAKE_S, connect, new_socket
-from ...bus.reconnect import RETRY_MIN_S
+from ...bus.security.credentials import Credentials
 from ...bus.timers import monotonic
+from ...bus.zeromq import resolver
+from ...bus.zeromq.descriptors import new_context
+from ...bus.zeromq.monitor import (
+    HANDSHAKE_FAILED,
+    HandshakeFailure,
+    close_events,
+    open_events,
+    read_event,
+)
+from ...bus.zeromq.options import HANDSHAKE_S, connect, new_socket
+from ...clients.config.key_files import KeyPath, find
 from ...clients.errors import PermissionDenied
 from ...protocols.placement import messages as placement
 from ...protocols.plugin import CONTROL, Failure, GroupId, Operation, Query, Result

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from ...bus.keys import Keys, new_secret, public_key
+from ...bus.security.keys import Keys, new_secret, public_key
 
 _COPY = "Copy the changed files to where they are used, one node at a time"
 NEXT_ACTION = {

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
-from ...bus.keys import KeyPath
-from ...bus.parsing import describe_bytes
+from ...clients.config.key_files import KeyPath
+from ...clients.config.parsing import describe_bytes
 from ...protocols.body_files import UNLIMITED
 from ...protocols.session.messages import Describe
 from ...protocols.versions import CLUSTER

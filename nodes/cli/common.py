@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import click
 
-from ...bus import parsing
 from ...clients.cli import common
 from ...clients.cli.values import ShellPath
+from ...clients.config import parsing
 
 DATA = "coterie-data"
 

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import click
 
-from ...bus import keys as key_files
-from ...bus import parsing
+from ...bus.security.keys import KeyFileError
 from ...clients.cli.common import Failed
+from ...clients.config import key_files, parsing
 from ..admin import rotation
 from ..config.addresses import Peer, parse_peers, peer_address
 from ..files import replace_file, sync_directory
@@ -45,7 +45,7 @@ def init(peers: str, out: Path) -> None:
         sync_directory(out)
     except OSError as error:
         raise Failed(f"--out: cannot write to {out}: {error.strerror}") from None
-    except key_files.KeyFileError as error:
+    except KeyFileError as error:
         raise Failed(str(error)) from None
     click.echo("Copy each node's folder to its host, and start it there:")
     for node in nodes:

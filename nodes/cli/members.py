@@ -15,11 +15,10 @@ from typing import Any, NamedTuple
 
 import click
 
-from ...bus import keys as key_files
-from ...bus import parsing
-from ...bus.loop_socket import is_loopback
+from ...bus.connections.loop_socket import is_loopback
 from ...clients.cli.common import Denied, Failed, NoQuorum, NotInTime, WrongUsage
 from ...clients.cli.values import Seconds
+from ...clients.config import key_files, parsing
 from ...clients.errors import Busy, CorruptLog, CoterieError, PermissionDenied, Unavailable
 from ...protocols.placement.messages import MemberRow, Ring
 from ...protocols.plugin import CONTROL

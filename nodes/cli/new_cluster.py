@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from ...bus.loop_socket import is_loopback
+from ...bus.connections.loop_socket import is_loopback
 from ...clients.cli.common import WrongUsage
 from ..config.addresses import parse_peers
 from ..local.layout import numbered, peers_option, save_layout

@@ -19,7 +19,7 @@ from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.text import Text
 
-from ...bus.parsing import describe_bytes
+from ...clients.config.parsing import describe_bytes
 from ..admin.status import Observer, Status, fitted_table, queue_space, summary, to_table
 from ..monitoring.counters import quantile_s
 from .common import checking, endpoints_option, listed

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import click
 
-from ...bus import keys, parsing
 from ...clients.cli.common import Failed, WrongUsage
+from ...clients.config import key_files as keys
+from ...clients.config import parsing
 from ...clients.errors import CoterieError, Indeterminate, Unavailable
 from ...protocols.users.messages import AddUser, GrantRules, RemoveUser, User
 from ...protocols.users.rules import INITIAL_ADMIN, hash_token, parse_rule

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import click
 
-from ...bus.input_files import UnreadableFile, packing, unpacked
 from ...clients.cli.common import standard_input
 from ...clients.cli.values import ShellPath
+from ...clients.config.input_files import UnreadableFile, packing, unpacked
 from ...protocols.records import GroupState
 from ...protocols.registry import BadPlugin, BrokenDistribution
 from ...protocols.snapshot import DamagedSnapshot, UnknownFormat

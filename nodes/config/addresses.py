@@ -7,7 +7,8 @@ import socket
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from ...bus import parsing
+from ...bus.zeromq.resolver import is_ip
+from ...clients.config import parsing
 
 PORT = 7001
 PEER_OFFSET, PUBLISH_OFFSET = 100, 200
@@ -125,7 +126,7 @@ def own_address(bind: str | None, advertise: str | None) -> str:
 def _listen_host(host: str) -> str:
     """A node's own host name may not resolve yet, or to another address than its peers see, so it
     stands for all addresses."""
-    if host == "localhost" or parsing.is_ip(host):
+    if host == "localhost" or is_ip(host):
         return host
     return "[::]" if socket.has_dualstack_ipv6() else "0.0.0.0"
 

@@ -12,9 +12,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from ...bus import parsing
-from ...bus.keys import KeyFile
-from ...bus.loop_socket import is_loopback
+from ...bus.connections.loop_socket import is_loopback
+from ...clients.config import parsing
+from ...clients.config.key_files import KeyFile
 from ...protocols.mesi.eviction import Eviction
 from ...protocols.queue.plugin import MEMORY_BYTES
 from ...protocols.raft.settings import PARTITIONS

@@ -8,7 +8,8 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import Any, Literal, TypeAlias, cast, get_args
 
-from ...bus import keys, parsing
+from ...clients.config import key_files as keys
+from ...clients.config import parsing
 from ...protocols.raft.settings import PARTITIONS_MAX
 from .addresses import parse_name
 
@@ -80,7 +81,7 @@ def milliseconds(text: str, least_ms: int = 1, most_ms: int = 60_000) -> float:
 
 
 def grace_ms(text: str) -> float:
-    """A longer grace would have no effect: `bus/watchdog.py` closes the silent connection."""
+    """A longer grace would have no effect, because the watchdog closes a silent connection."""
     return milliseconds(text, least_ms=0, most_ms=5_000)
 
 

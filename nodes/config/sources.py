@@ -8,8 +8,8 @@ from dataclasses import field, fields
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypeVar, cast
 
-from ...bus import parsing, toml_text
-from ...bus.input_files import read_text
+from ...clients.config import parsing, toml_text
+from ...clients.config.input_files import read_text
 from .parsers import InvalidSecret
 
 T = TypeVar("T")

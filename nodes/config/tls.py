@@ -6,8 +6,8 @@ import ssl
 import stat
 from pathlib import Path
 
-from ...bus import parsing
-from ...bus.input_files import TEXT_BYTES_MAX
+from ...clients.config import parsing
+from ...clients.config.input_files import TEXT_BYTES_MAX
 
 
 def pem_file(text: str) -> Path | None:

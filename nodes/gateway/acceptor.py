@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import socket
 
-from ...bus import descriptors
+from ...bus.zeromq import descriptors
 from .certificate import Certificate
 from .connections import Listener
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import msgspec
 
-from ...bus import parsing
 from ...clients.cache.cache import AsyncCache
 from ...clients.cache.requests import ttl_us
+from ...clients.config import parsing
 from ...clients.errors import Busy, Unsupported
 from ...protocols.mesi.messages import Cas, Set, Written
 from ...protocols.plugin import Operation

@@ -12,8 +12,8 @@ import asyncio
 from collections.abc import Sequence
 from typing import NamedTuple, TypeVar
 
-from ...bus.keys import KeyPath
 from ...clients.cache.cache import AsyncCache
+from ...clients.config.key_files import KeyPath
 from ...clients.core.calls import RESPONSE_GRACE_S
 from ...clients.core.core import Call
 from ...clients.core.records import DONE, SENT, UNSENT

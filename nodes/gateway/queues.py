@@ -16,8 +16,8 @@ from typing import Annotated
 
 import msgspec
 
-from ...bus import parsing
 from ...clients.arguments import LEASE_MAX_S, LEASE_MIN_S
+from ...clients.config import parsing
 from ...clients.errors import Empty, StaleLease
 from ...clients.queues.message import AsyncMessage
 from ...clients.queues.requests import GET_MAX, make_row

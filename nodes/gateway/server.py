@@ -17,8 +17,8 @@ from typing import Any
 import msgspec
 from aiohttp import HttpVersion11, web
 
-from ...bus import descriptors
-from ...bus.keys import KeyPath, KeysInUse
+from ...bus.zeromq import descriptors
+from ...clients.config.key_files import KeyPath, KeysInUse
 from ...clients.errors import CoterieError
 from ...clients.runtime.wire_codec import codec_for
 from ...protocols.users.messages import User

@@ -10,7 +10,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass, field
 from weakref import WeakSet
 
-from ...bus import descriptors
+from ...bus.zeromq import descriptors
 from ...protocols.users.messages import User
 from ..access.control import AccessControl
 from .cluster import Cluster

@@ -13,8 +13,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
-from ...bus import parsing
 from ...bus.timers import monotonic
+from ...clients.config import parsing
 from ...clients.errors import CoterieError, Unavailable
 from ...protocols.plugin import CONTROL, GroupId
 from ...protocols.raft.settings import PARTITIONS_MAX

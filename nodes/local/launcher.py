@@ -15,8 +15,8 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from ...bus import keys as key_files
 from ...bus.timers import monotonic
+from ...clients.config import key_files
 from ...clients.errors import CoterieError
 from ...protocols.session.messages import Locate, Located
 from ..admin.probe import NodeProbe, await_leader, located

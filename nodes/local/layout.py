@@ -16,8 +16,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import IO, NamedTuple
 
-from ...bus.input_files import read_text
 from ...bus.timers import monotonic
+from ...clients.config.input_files import read_text
 from ..config.addresses import HTTP_OFFSET, PEER_OFFSET, PORT, PUBLISH_OFFSET
 from ..files import replace_file, version_mismatch
 from ..ports import Holder, command_of, held_by, is_free

@@ -14,9 +14,9 @@ from ...protocols import features
 from ...protocols.log_plugin import LogPlugin
 from ...protocols.placement.machine import Placed, PlacementTable
 from ...protocols.plugin import CONTROL, FOREVER, GroupId
-from ...protocols.raft.group import Group, Role
+from ...protocols.raft.consensus.replication import VERIFY_EVERY_BEATS
 from ...protocols.raft.plugin import Raft
-from ...protocols.raft.replication import VERIFY_EVERY_BEATS
+from ...protocols.raft.state.group import Group, Role
 from ...protocols.records import VOTERS_MAX, Member
 from .reasons import (
     Cause,

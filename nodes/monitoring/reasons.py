@@ -7,7 +7,7 @@ from enum import StrEnum
 
 import msgspec
 
-from ...bus.parsing import describe_bytes
+from ...clients.config.parsing import describe_bytes
 
 
 class Cause(StrEnum):

@@ -7,7 +7,7 @@ import contextlib
 import shutil
 
 from ...protocols.queue.quotas import ALLOWANCE_BYTES, ALLOWANCE_DIVISOR, RESIDENT_DIVISOR, Quotas
-from ...protocols.raft.bodies import Bodies
+from ...protocols.raft.disks.bodies import Bodies
 from ...protocols.room import Room
 from ..config.configuration import NodeConfiguration
 from ..storage.log import SEGMENTS_MAX

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ...bus.keys import KeyFileError
 from ...bus.node_sockets import NodeSockets
+from ...bus.security.keys import KeyFileError
 from ..monitoring import logs
 
 POLL_S = 0.5

@@ -6,7 +6,7 @@ import asyncio
 
 import uvloop
 
-from ...bus.loop_socket import BindFailed
+from ...bus.connections.loop_socket import BindFailed
 from ...protocols.migrations import UnsupportedVersion
 from ...protocols.registry import BadPlugin, BrokenDistribution
 from ..config.configuration import NodeConfiguration

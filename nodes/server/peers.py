@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from ...bus.parsing import is_ip
+from ...bus.zeromq.resolver import is_ip
 from ...protocols.records import Configuration, Member, NodeId
 
 RETRY_S = 3.0

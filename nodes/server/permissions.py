@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from ...bus.keys import KeyFile
 from ...bus.node_sockets import NodeSockets
+from ...clients.config.key_files import KeyFile
 from ...protocols.plugin import Plugin
 from ...protocols.users.rules import INITIAL_ADMIN, NODE, Rights
 from ..access.control import AccessControl

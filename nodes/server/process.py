@@ -23,8 +23,8 @@ from typing import Any, cast
 import msgspec
 import zmq
 
-from ...bus import descriptors
 from ...bus.node_sockets import IO_THREADS, NodeSockets
+from ...bus.zeromq import descriptors
 from ...protocols.migrations import UnsupportedVersion
 from ...protocols.plugin import Failure, Plugin
 from ...protocols.queue.plugin import QueuePlugin

@@ -15,7 +15,7 @@ import os
 from pathlib import Path
 from typing import Protocol
 
-from ...bus.exhaustion import is_exhaustion
+from ...bus.zeromq.exhaustion import is_exhaustion
 from ...protocols.errors import Code
 from ..descriptors import with_descriptors
 from ..files import sync_data, sync_directory, sync_file

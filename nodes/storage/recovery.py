@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 from ...protocols import features
 from ...protocols.plugin import CONTROL
-from ...protocols.queue.files import compact_block
 from ...protocols.queue.messages import Compact
-from ...protocols.queue.table import QueueTable
+from ...protocols.queue.state.files import compact_block
+from ...protocols.queue.state.table import QueueTable
 from ...protocols.raft.settings import PARTITIONS
 from ...protocols.records import COMMANDS, Configuration, Entry, GroupId
 from ...protocols.replica import Replica, Replicas, leader_command

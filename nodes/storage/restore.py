@@ -23,7 +23,7 @@ from ...protocols.placement.machine import PlacementTable
 from ...protocols.placement.messages import CreatePartitions
 from ...protocols.placement.plugin import REPLICATION
 from ...protocols.plugin import CONTROL, GroupId, Moment
-from ...protocols.raft.membership import encode
+from ...protocols.raft.consensus.membership import encode
 from ...protocols.records import (
     VOTERS_MAX,
     Configuration,

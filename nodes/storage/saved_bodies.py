@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from ...protocols.body_files import BackupPiece, Blocks, BodyFile, FileName
-from ...protocols.queue.table import QueueTable
+from ...protocols.queue.state.table import QueueTable
 from ...protocols.records import Entry, GroupId
 from ...protocols.replica import Replica
 from .backup import DamagedBackup

@@ -31,7 +31,7 @@ from .messages import (
     WatchCondition,
 )
 from .quotas import Weight
-from .records import MESSAGE_BYTES, RECORD_BYTES, STEP, header_overhead
+from .state.records import MESSAGE_BYTES, RECORD_BYTES, STEP, header_overhead
 
 ROWS_MAX = 10_000
 BODY_BYTES_MAX = 1 << 20

@@ -33,9 +33,12 @@ from ..plugin import (
     run_queries,
 )
 from . import admission
-from .consumers import CONSUMER_TTL_S
-from .disk import BodyDisk
-from .dispatcher import Dispatcher, LeaseProposal
+from .backlog.disk import BodyDisk
+from .backlog.peeks import PendingResponse
+from .backlog.reader import BodyReader
+from .backlog.spilling import Proposal, SpillSettings
+from .delivery.consumers import CONSUMER_TTL_S
+from .delivery.dispatcher import Dispatcher, LeaseProposal
 from .messages import (
     ACK,
     BEGIN,
@@ -60,14 +63,11 @@ from .messages import (
     UpdateCredit,
     WatchCondition,
 )
-from .peeks import PendingResponse
-from .queue import Queue
 from .quotas import CACHE_DIVISOR, DISK_IS_BEHIND, Quotas, Weight
-from .reader import BodyReader
-from .records import Record
-from .spilling import Proposal, SpillSettings
+from .state.queue import Queue
+from .state.records import Record
+from .state.table import NO_QUEUE, QueueTable, is_satisfied
 from .stats import summarize
-from .table import NO_QUEUE, QueueTable, is_satisfied
 
 MEMORY_BYTES = 256 * 1024 * 1024
 """Default of `queue_memory_bytes`."""

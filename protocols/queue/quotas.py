@@ -21,10 +21,10 @@ from ..errors import NOT_REMEMBERED, Code
 from ..plugin import Failure, GroupId, NodeId, Port
 from ..room import Room
 from .messages import Put, ReportShortage, Shortage
-from .queue import Queue
-from .records import MESSAGE_BYTES, RECORD_BYTES, ROW_BYTES, size
-from .table import QueueTable
-from .usage import Usage
+from .state.queue import Queue
+from .state.records import MESSAGE_BYTES, RECORD_BYTES, ROW_BYTES, size
+from .state.table import QueueTable
+from .state.usage import Usage
 
 MEMORY = "queue_memory_bytes"
 DISK = "queue_disk_bytes"

@@ -9,7 +9,7 @@ from operator import attrgetter
 from typing import Any
 
 from .messages import QueueStats
-from .table import QueueTable
+from .state.table import QueueTable
 
 LISTED_MAX = 200
 """Queues listed by name."""

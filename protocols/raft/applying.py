@@ -9,12 +9,13 @@ from __future__ import annotations
 from ..errors import Code
 from ..plugin import CONTROL, Command, Failure
 from ..records import COMMANDS, Entry
-from . import compaction, replication
-from .digests import Digests
-from .group import Group, Role
-from .log import ENTRY_BYTES
-from .proposals import Token
-from .snapshots import Snapshots
+from .consensus import replication
+from .snapshotting import compaction
+from .snapshotting.digests import Digests
+from .snapshotting.snapshots import Snapshots
+from .state.group import Group, Role
+from .state.log import ENTRY_BYTES
+from .state.proposals import Token
 
 _NOTHING: tuple[list[Command] | None, list[Token]] = (None, [])
 

@@ -20,12 +20,13 @@ from ..records import (
     StateRecord,
 )
 from ..replica import Replicas
-from . import compaction, election, membership
-from .digests import Digests
-from .group import Group, Role
-from .progress import NEVER
-from .snapshots import Snapshots
-from .turn import Turn
+from .consensus import election, membership
+from .snapshotting import compaction
+from .snapshotting.digests import Digests
+from .snapshotting.snapshots import Snapshots
+from .state.group import Group, Role
+from .state.progress import NEVER
+from .state.turn import Turn
 
 
 class HostedGroups:

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from .bodies import Bodies
-from .group import Group, Role
-from .snapshots import IncomingSnapshot
+from .disks.bodies import Bodies
+from .snapshotting.snapshots import IncomingSnapshot
+from .state.group import Group, Role
 
 
 def status(group: Group, incoming: IncomingSnapshot | None, bodies: Bodies) -> dict[str, Any]:

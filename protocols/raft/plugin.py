@@ -27,19 +27,17 @@ from ..records import (
 )
 from ..replica import Replicas
 from ..versions import Versions, check_support, cluster_version
-from . import applying, election, inspection, membership, replication, standby
-from .admission import Admission
-from .bodies import Bodies
-from .body_repair import BodyRepair
-from .bootstrap import Bootstrap
-from .catch_up import Fetches
-from .clocks import Clocks, on_read_clock
-from .digests import Digests
-from .foreign import ForeignPeers
-from .full_disks import FullDisks
-from .group import Group, Role
-from .hibernation import FollowerHibernation, LeaderHibernation
+from . import applying, inspection
+from .consensus import election, membership, replication, standby
+from .consensus.catch_up import Fetches
+from .disks.bodies import Bodies
+from .disks.body_repair import BodyRepair
+from .disks.full_disks import FullDisks
 from .hosted_groups import HostedGroups
+from .joining.admission import Admission
+from .joining.bootstrap import Bootstrap
+from .joining.foreign import ForeignPeers
+from .joining.upgrades import Upgrades
 from .messages import (
     MESSAGES,
     AppendAccepted,
@@ -68,10 +66,13 @@ from .messages import (
     VoteResponse,
 )
 from .settings import Settings
-from .snapshots import Snapshots
-from .timers import Timers
-from .turn import ALIGNED_MAX, Turn
-from .upgrades import Upgrades
+from .snapshotting.digests import Digests
+from .snapshotting.snapshots import Snapshots
+from .state.group import Group, Role
+from .state.turn import ALIGNED_MAX, Turn
+from .timing.clocks import Clocks, on_read_clock
+from .timing.hibernation import FollowerHibernation, LeaderHibernation
+from .timing.timers import Timers
 
 HELD_MAX = 4_096
 """Proposals that may wait while a group measures an outage."""

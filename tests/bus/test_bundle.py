@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.bus.bundle import bundle, unbundle
+from coterie.bus.connections.loop_socket import MESSAGE_FRAMES_MAX
 from coterie.bus.frame import MAGIC, Malformed, unpack
-from coterie.bus.loop_socket import MESSAGE_FRAMES_MAX
 
 GOLDEN = b"cB\x92\xc4\x05cTone\xc4\x05cTtwo"
 

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 import coterie
-from coterie.bus import keys
+from coterie.bus.security.keys import KeyFileError
+from coterie.clients.config import key_files as keys
 from coterie.nodes.admin.rotation import rotate
 from coterie.nodes.config.configuration import ConfigurationError, NodeConfiguration
 
@@ -26,7 +27,7 @@ def path(tmp_path):
 
 
 def test_a_saved_file_is_private_and_never_overwritten(path):
-    with pytest.raises(keys.KeyFileError, match="File exists"):
+    with pytest.raises(KeyFileError, match="File exists"):
         keys.save(path, ADMIN)
     assert keys.load(path) == NODE
     assert path.stat().st_mode & 0o777 == 0o600
@@ -36,7 +37,7 @@ def test_a_saved_file_is_private_and_never_overwritten(path):
 @pytest.mark.parametrize("mode", [0o644, 0o660, 0o602])
 def test_a_file_open_to_others_is_refused(path, mode):
     path.chmod(mode)
-    with pytest.raises(keys.KeyFileError, match="chmod 600"):
+    with pytest.raises(KeyFileError, match="chmod 600"):
         keys.load(path)
     path.chmod(0o440)
     assert keys.load(path) == NODE
@@ -68,7 +69,7 @@ def test_a_file_from_windows_or_compressed_is_read(path):
 )
 def test_a_damaged_file_is_named_but_not_quoted(path, old, new, message):
     path.write_text(path.read_text().replace(old, new))
-    with pytest.raises(keys.KeyFileError, match=message) as caught:
+    with pytest.raises(KeyFileError, match=message) as caught:
         keys.load(path)
     assert NODE.secret not in str(caught.value)
 
@@ -129,7 +130,7 @@ def test_keys_allow_any_address_but_leave_http_on_loopback(path):
 def test_a_node_keeps_its_keys_when_the_file_goes_wrong(path, change):
     file = keys.KeyFile(path)
     change(path)
-    with pytest.raises(keys.KeyFileError):
+    with pytest.raises(KeyFileError):
         file.reload()
     file.reload()
     assert file.current == NODE
@@ -142,7 +143,7 @@ def test_a_change_that_was_missed_for_lack_of_descriptors_is_read_later(path, mo
     file = keys.KeyFile(path)
     before = file.current
     path.write_text(path.read_text() + "\n")
-    with monkeypatch.context() as patch, pytest.raises(keys.KeyFileError, match="open files"):
+    with monkeypatch.context() as patch, pytest.raises(KeyFileError, match="open files"):
         patch.setattr("builtins.open", exhausted)
         file.reload()
     file.reload()
@@ -186,7 +187,7 @@ def test_only_a_serving_node_must_see_each_step_of_a_rotation(tmp_path):
     gateway = keys.find(keys.KeysInUse(node))
     tool = keys.find(file)
     keys.save(file, keys.new_cluster()[0], replace=True)
-    with pytest.raises(keys.KeyFileError, match="in order"):
+    with pytest.raises(KeyFileError, match="in order"):
         node.reload()
     for client in (gateway, tool):
         client.reload(serving=False)

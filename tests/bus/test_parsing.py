@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from coterie.bus import parsing
 from coterie.clients.arguments import to_seconds
+from coterie.clients.config import parsing
 from coterie.nodes.config.parsers import log_level, range_ms
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from coterie.bus import send_limit
+from coterie.bus.limits import send_limit
 
 MIB = 2**20
 

@@ -10,7 +10,7 @@ import zmq
 from coterie.bench.verification.chaos.namespaces import inside, missing
 from coterie.bench.verification.chaos.network import Host, Network
 from coterie.bench.verification.chaos.switch import Link
-from coterie.bus.options import RawSocket, new_socket
+from coterie.bus.zeromq.options import RawSocket, new_socket
 
 from support.processes import DEADLINE_S, clean_environment, until
 

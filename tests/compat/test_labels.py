@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from coterie.nodes.access.audit import Audit
 from coterie.nodes.monitoring.counters import Counters
 from coterie.protocols.plugin import Command, Internal, Operation, Request, Result
-from coterie.protocols.raft import digests
+from coterie.protocols.raft.snapshotting import digests
 from coterie.protocols.records import COMMANDS, Entry
 from coterie.protocols.registry import builtin
 

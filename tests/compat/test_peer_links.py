@@ -18,10 +18,13 @@ options = dict.fromkeys(["clients", "peers", "publish"], "tcp://127.0.0.1:*")
 if "name" in inspect.signature(NodeSockets).parameters:
     options["name"] = name
 if key_file:
-    from coterie.bus.keys import KeyFile
+    if name == "new":
+        from coterie.clients.config.key_files import KeyFile
+    else:
+        from coterie.bus.keys import KeyFile
     options["keys"] = KeyFile(key_file)
 if name == "new":
-    from coterie.bus import peer_link, watchdog
+    from coterie.bus.liveness import peer_link, watchdog
     watchdog.CHECK_S, watchdog.SILENCE_S, peer_link.ACK_S = 0.01, 0.1, 0.01
 
 async def main():

@@ -17,7 +17,7 @@ from coterie.protocols.commands import CommandCodec, Window
 from coterie.protocols.errors import Code
 from coterie.protocols.migrations import Migrations, UnsupportedVersion
 from coterie.protocols.plugin import Command, Migration, Operation, Replicated, Request, Result
-from coterie.protocols.raft.membership import encode
+from coterie.protocols.raft.consensus.membership import encode
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import Configuration, Identity, Member
 from coterie.protocols.registry import BadPlugin, Registry, builtin

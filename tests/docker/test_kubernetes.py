@@ -9,7 +9,7 @@ import sys
 import pytest
 import yaml
 
-from coterie.bus.parsing import size
+from coterie.clients.config.parsing import size
 
 from support.http_client import http_request
 from support.kubernetes import Kubernetes

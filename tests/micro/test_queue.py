@@ -24,8 +24,8 @@ from coterie.protocols.queue.messages import (
     Settled,
     Settlement,
 )
-from coterie.protocols.queue.records import MESSAGE_BYTES
-from coterie.protocols.queue.table import QueueTable
+from coterie.protocols.queue.state.records import MESSAGE_BYTES
+from coterie.protocols.queue.state.table import QueueTable
 from coterie.protocols.records import COMMANDS, Entry
 from coterie.protocols.replica import NO_DEDUP, Replica
 

@@ -26,8 +26,8 @@ from coterie.protocols.mesi import messages as mesi
 from coterie.protocols.placement import messages as placement
 from coterie.protocols.plugin import Cancel, Operation, Query, Request
 from coterie.protocols.queue import messages as queue
-from coterie.protocols.queue import table as queue_table
-from coterie.protocols.raft.membership import encode
+from coterie.protocols.queue.state import table as queue_table
+from coterie.protocols.raft.consensus.membership import encode
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import Identity, Member
 from coterie.protocols.registry import builtin

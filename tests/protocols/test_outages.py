@@ -7,7 +7,7 @@ from coterie.protocols.commands import CommandCodec
 from coterie.protocols.mesi import messages as mesi
 from coterie.protocols.mesi.machine import CacheMachine
 from coterie.protocols.queue.messages import Expire, Peek
-from coterie.protocols.queue.records import STEP
+from coterie.protocols.queue.state.records import STEP
 from coterie.protocols.records import NOOP, ClockMark, Entry
 from coterie.protocols.replica import Replica
 from coterie.protocols.restoring import restore

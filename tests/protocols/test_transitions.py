@@ -21,8 +21,6 @@ from coterie.protocols.mesi.home.invalidation import InvalidationTracker
 from coterie.protocols.mesi.home.writes import WriteScheduler
 from coterie.protocols.mesi.messages import INVALID, MODIFIED, LineRequests, Set
 from coterie.protocols.plugin import FOREVER, Failure
-from coterie.protocols.queue import queue
-from coterie.protocols.queue import states as message_states
 from coterie.protocols.queue.messages import (
     DROP_OLDEST,
     Configure,
@@ -32,7 +30,9 @@ from coterie.protocols.queue.messages import (
     Recall,
     Redrive,
 )
-from coterie.protocols.raft import progress
+from coterie.protocols.queue.state import queue
+from coterie.protocols.queue.state import states as message_states
+from coterie.protocols.raft.state import progress
 from coterie.protocols.records import Snapshot
 
 from support.cache_harness import CACHE, CacheHarness, Reader

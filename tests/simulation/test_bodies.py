@@ -7,7 +7,7 @@ import pytest
 from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Failed, Simulation
 from coterie.protocols.body_files import BodyFile
-from coterie.protocols.raft.bodies import Bodies
+from coterie.protocols.raft.disks.bodies import Bodies
 
 pytestmark = pytest.mark.slow
 

@@ -17,8 +17,8 @@ from coterie.clients.core.queues.plugin import QueueClientPlugin
 from coterie.clients.core.queues.records import PutRequest, Receiver, Subscription
 from coterie.protocols.errors import Code
 from coterie.protocols.lock.messages import Acquire, ForceRelease, Granted, Release, Upgrade
+from coterie.protocols.queue.delivery.parking import WAKE_S
 from coterie.protocols.queue.messages import PARKED_TTL_S, QueueSettings, Row
-from coterie.protocols.queue.parking import WAKE_S
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.session.batching import LINGER_MAX_S
 from coterie.protocols.users.messages import PLUGIN, AddUser, RemoveUser

@@ -12,8 +12,8 @@ from coterie.bench.verification.simulation.simulator import Failed, Simulation
 from coterie.bench.verification.simulation.workloads.backlog import Backlog
 from coterie.protocols import features
 from coterie.protocols.queue.quotas import Quotas
-from coterie.protocols.raft.bodies import Bodies
-from coterie.protocols.raft.body_repair import BodyRepair
+from coterie.protocols.raft.disks.bodies import Bodies
+from coterie.protocols.raft.disks.body_repair import BodyRepair
 
 pytestmark = pytest.mark.slow
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from coterie.protocols.body_files import Blocks, BodyFile, OnBlocks, Survey
 from coterie.protocols.plugin import Failure, Message
+from coterie.protocols.queue.backlog.spilling import SpillSettings
 from coterie.protocols.queue.messages import (
     ACK,
     Declare,
@@ -14,7 +15,6 @@ from coterie.protocols.queue.messages import (
     Settle,
     Settlement,
 )
-from coterie.protocols.queue.spilling import SpillSettings
 
 from support.queue_leader import Harness, put
 

@@ -27,7 +27,7 @@ from coterie.protocols.commands import CommandCodec
 from coterie.protocols.placement.ring import partition_of
 from coterie.protocols.plugin import Command, Query, Replicated
 from coterie.protocols.queue import messages as queue
-from coterie.protocols.queue.table import QueueTable
+from coterie.protocols.queue.state.table import QueueTable
 from coterie.protocols.records import COMMANDS, Entry
 from coterie.protocols.registry import Registry, builtin
 from coterie.protocols.replica import NO_DEDUP, Replica

@@ -14,7 +14,7 @@ from coterie.protocols.queue.messages import (
     UpdateCredit,
 )
 from coterie.protocols.queue.plugin import QueuePlugin
-from coterie.protocols.queue.table import QueueTable
+from coterie.protocols.queue.state.table import QueueTable
 from coterie.protocols.records import COMMANDS
 
 from support.control_group import ControlGroup, DirectPort

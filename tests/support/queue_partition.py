@@ -8,7 +8,6 @@ from typing import Any
 
 from coterie.protocols.commands import CommandCodec
 from coterie.protocols.plugin import Command, Internal, Moment, Operation, Query
-from coterie.protocols.queue.files import compact_block, decode_block
 from coterie.protocols.queue.messages import (
     ACK,
     BEGIN,
@@ -31,9 +30,10 @@ from coterie.protocols.queue.messages import (
     Settle,
     Settlement,
 )
-from coterie.protocols.queue.queue import Queue
-from coterie.protocols.queue.records import Record, SealedRow
-from coterie.protocols.queue.table import QueueTable, peek, peeked
+from coterie.protocols.queue.state.files import compact_block, decode_block
+from coterie.protocols.queue.state.queue import Queue
+from coterie.protocols.queue.state.records import Record, SealedRow
+from coterie.protocols.queue.state.table import QueueTable, peek, peeked
 from coterie.protocols.replica import NO_DEDUP
 
 SECOND = 1_000_000

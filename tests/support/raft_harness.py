@@ -27,11 +27,11 @@ from coterie.protocols.plugin import (
     Result,
     StateMachine,
 )
-from coterie.protocols.raft.group import Group, Role
-from coterie.protocols.raft.membership import encode
+from coterie.protocols.raft.consensus.membership import encode
 from coterie.protocols.raft.messages import Introduce, Introduced
 from coterie.protocols.raft.plugin import Raft
 from coterie.protocols.raft.settings import Settings
+from coterie.protocols.raft.state.group import Group, Role
 from coterie.protocols.records import (
     COMMANDS,
     CONFIGURATION,

@@ -9,11 +9,12 @@ from coterie.clients.core.queues.registry import QueueRegistry
 from coterie.protocols.body_files import BodyFile
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Command, Failure, Moment, Request
-from coterie.protocols.queue import plugin, snapshot
+from coterie.protocols.queue import plugin
 from coterie.protocols.queue.messages import DONE
-from coterie.protocols.queue.queue import Queue
-from coterie.protocols.queue.table import QueueTable
-from coterie.protocols.raft.bodies import Bodies
+from coterie.protocols.queue.state import snapshot
+from coterie.protocols.queue.state.queue import Queue
+from coterie.protocols.queue.state.table import QueueTable
+from coterie.protocols.raft.disks.bodies import Bodies
 from coterie.protocols.replica import NO_DEDUP
 
 from support.safeguard_registry import Patch, safeguard

@@ -6,8 +6,9 @@ from typing import Any
 
 from coterie.protocols import replica
 from coterie.protocols.lock import granting
-from coterie.protocols.raft import catch_up, election, group, progress, replication, vote_guard
-from coterie.protocols.raft.log_clock import LogClock
+from coterie.protocols.raft.consensus import catch_up, election, replication
+from coterie.protocols.raft.state import group, progress, vote_guard
+from coterie.protocols.raft.state.log_clock import LogClock
 from coterie.protocols.session import machine as sessions
 
 from support.safeguard_registry import Patch, safeguard

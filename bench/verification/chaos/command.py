@@ -19,8 +19,8 @@ from typing import NoReturn
 import click
 from click.core import ParameterSource
 
-from ....bus import parsing
 from ....clients.cli.values import Seconds, ShellPath
+from ....clients.config import parsing
 from ....protocols.versions import CLUSTER_VERSION
 from . import release, workloads
 from .faults import KINDS

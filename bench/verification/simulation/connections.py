@@ -18,7 +18,7 @@ import random
 from .scheduler import Scheduler
 
 HALF_OPEN_S = 3.0
-"""When TCP gives up; see `bus/options.py`."""
+"""When TCP gives up; see `bus/zeromq/options.py`."""
 
 
 class Connections:

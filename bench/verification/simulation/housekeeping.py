@@ -9,7 +9,7 @@ from ....nodes.server.housekeeping import PERIOD_S
 from ....nodes.storage.room import Budget, Usage
 from ....nodes.storage.space import SpaceMonitor
 from ....protocols.queue.quotas import Quotas
-from ....protocols.raft.bodies import Bodies
+from ....protocols.raft.disks.bodies import Bodies
 from .storage import Storage
 from .volume import SPEEDUP
 

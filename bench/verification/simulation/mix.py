@@ -13,9 +13,9 @@ from ....nodes.server.fair_queue import Limits
 from ....nodes.storage.log import SEGMENTS_MAX
 from ....nodes.storage.room import Budget
 from ....protocols.mesi.eviction import Eviction
+from ....protocols.queue.backlog.spilling import SpillSettings
 from ....protocols.queue.messages import QueueSettings
 from ....protocols.queue.plugin import MEMORY_BYTES
-from ....protocols.queue.spilling import SpillSettings
 from ....protocols.raft.settings import PEER_GRACE_S, Settings
 from ....protocols.records import CLUSTER_VERSION
 from ....protocols.topic.messages import WINDOW_BYTES

@@ -14,10 +14,10 @@ from typing import Any, TypeVar, cast
 from channels.exceptions import ChannelFull, MessageTooLarge  # type: ignore[import-untyped]
 from channels.layers import BaseChannelLayer  # type: ignore[import-untyped]
 
-from ....bus.keys import KeyPath
 from ....protocols.topic.messages import BODY_BYTES_MAX
 from ...aio import AsyncClient
 from ...arguments import check_name, check_seconds
+from ...config.key_files import KeyPath
 from ...errors import CLOSED, CoterieError
 from ...runtime import forks
 from ...runtime.handle import Handle

@@ -17,6 +17,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from ....bus.timers import Timer, call_later
 from ...aio import AsyncClient
 from ...errors import CoterieError
 from ...runtime.clock import now
@@ -72,7 +73,7 @@ class Process:
         self._numbers = itertools.count(1)
         self._replies: dict[int, asyncio.Future[str]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._sweep: asyncio.TimerHandle | None = None
+        self._sweep: Timer | None = None
 
     async def listen(self) -> None:
         """Become reachable by other processes."""
@@ -149,7 +150,7 @@ class Process:
     def _sweep_later(self) -> None:
         if self._sweep is None:
             loop = asyncio.get_running_loop()
-            self._sweep = loop.call_later(SWEEP_S, self._on_sweep, context=contextvars.Context())
+            self._sweep = contextvars.Context().run(call_later, loop, SWEEP_S, self._on_sweep)
 
     def _on_sweep(self) -> None:
         """Free what belonged to consumers that have gone."""

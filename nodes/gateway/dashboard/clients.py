@@ -8,7 +8,7 @@ from typing import Literal
 
 import msgspec
 
-from ....bus.keys import KeyPath
+from ....clients.config.key_files import KeyPath
 from ....protocols.session.messages import ClientList, ListClients
 from ....protocols.users.rules import Rights
 from ...admin.probe import NodeProbe, find_members

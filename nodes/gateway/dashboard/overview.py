@@ -11,7 +11,7 @@ from typing import Literal
 
 import msgspec
 
-from ....bus.keys import KeyPath
+from ....clients.config.key_files import KeyPath
 from ....clients.errors import PermissionDenied
 from ....protocols.mesi.memory import volatile_room
 from ....protocols.users.rules import Rights

@@ -2,7 +2,7 @@
 
 What is tested: nothing hangs, nobody disturbs another, and whatever comes in is dropped and
 counted at worst. Sockets are closed and contexts ended even when a test dies. Where libzmq aborts
-the process (see `bus/options.py`), `pytest -s` shows its assertion.
+the process (see `bus/zeromq/options.py`), `pytest -s` shows its assertion.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from typing import Any
 import pytest
 import zmq
 
-from coterie.bus import client_sockets, message_limit, publish_limit, reconnect
+from coterie.bus import client_sockets
 from coterie.bus.client_sockets import OUTBOX_MESSAGES, ClientSockets
-from coterie.bus.frame import CLIENT_FRAME_BYTES
-from coterie.bus.loop_socket import (
+from coterie.bus.connections import reconnect
+from coterie.bus.connections.loop_socket import (
     MESSAGE_BYTES_MAX,
     MESSAGE_FRAMES_MAX,
     AddressInUse,
@@ -33,6 +33,8 @@ from coterie.bus.loop_socket import (
     is_loopback,
     messages,
 )
+from coterie.bus.frame import CLIENT_FRAME_BYTES
+from coterie.bus.limits import message_limit, publish_limit
 from coterie.bus.node_sockets import IO_THREADS, NodeSockets
 from coterie.protocols.raft.settings import Settings
 

@@ -12,10 +12,11 @@ import time
 import pytest
 import zmq
 
-from coterie.bus import keys, send_limit
 from coterie.bus.client_sockets import ClientSockets
-from coterie.bus.monitor import HANDSHAKE_FAILED, close_events, open_events, read_event
+from coterie.bus.limits import send_limit
 from coterie.bus.node_sockets import NodeSockets
+from coterie.bus.zeromq.monitor import HANDSHAKE_FAILED, close_events, open_events, read_event
+from coterie.clients.config import key_files as keys
 
 from support.processes import eventually
 
@@ -207,7 +208,7 @@ async def test_a_refusal_is_found_behind_a_name_with_a_dead_address(rig):
         [rig.node.clients_endpoint, f"tcp://127.0.0.1:{unused.getsockname()[1]}"]
     )
     patch = rig.stack.enter_context(pytest.MonkeyPatch.context())
-    patch.setattr("coterie.bus.resolver.addresses", lambda _: [next(both)])
+    patch.setattr("coterie.bus.zeromq.resolver.addresses", lambda _: [next(both)])
     _, causes = rig.client(None, "tcp://node.invalid:1")
     await eventually(causes.copy, "the refusal")
     assert "requires a key" in causes[0]

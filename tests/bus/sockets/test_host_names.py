@@ -7,9 +7,10 @@ import threading
 import pytest
 import zmq
 
-from coterie.bus import reconnect, resolver
 from coterie.bus.client_sockets import ClientSockets
+from coterie.bus.connections import reconnect
 from coterie.bus.node_sockets import NodeSockets
+from coterie.bus.zeromq import resolver
 from coterie.nodes.admin.probe import NodeProbe
 from coterie.protocols.session.messages import Locate
 

@@ -12,9 +12,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import zmq
 
-from coterie.bus import descriptors, node_sockets, reconnect
+from coterie.bus import node_sockets
 from coterie.bus.client_sockets import ClientSockets
+from coterie.bus.connections import reconnect
 from coterie.bus.node_sockets import NodeSockets
+from coterie.bus.zeromq import descriptors
 from coterie.nodes.admin import probe as probes
 from coterie.protocols.session.messages import Locate
 
@@ -189,7 +191,7 @@ def test_publisher_survives_a_reset_with_a_heartbeat_behind_many_messages():
 
 
 def test_ordinary_resets_leave_other_connections_open(monkeypatch):
-    monkeypatch.setattr("coterie.bus.monitor.STUCK_S", DEADLINE_S)
+    monkeypatch.setattr("coterie.bus.zeromq.monitor.STUCK_S", DEADLINE_S)
 
     async def test(rig):
         bystander = await rig.connection()

@@ -8,8 +8,8 @@ import pytest
 import zmq
 
 import coterie
-from coterie.bus import incoming_peers, peer_link, watchdog
 from coterie.bus.client_sockets import ClientSockets
+from coterie.bus.liveness import incoming_peers, peer_link, watchdog
 from coterie.bus.node_sockets import NodeSockets
 
 from support.clusters import new_cluster

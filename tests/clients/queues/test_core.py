@@ -836,6 +836,6 @@ def test_queues_without_requests_are_forgotten(
 def test_a_put_reports_why_its_queue_could_not_be_created(
     cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coterie.protocols.queue.table.QUEUES_MAX", 0)
+    monkeypatch.setattr("coterie.protocols.queue.state.table.QUEUES_MAX", 0)
     put = QueueClient(cluster).put("jobs", b"a")
     assert code(put) is Code.NO_ROOM

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from coterie import AsyncClient
-from coterie.bus import keys
+from coterie.clients.config import key_files as keys
 from coterie.nodes.admin.administration import Administration
 from coterie.nodes.admin.status import Observer, collect
 

@@ -17,7 +17,7 @@ from coterie.nodes.storage.disk import FileDisk
 from coterie.nodes.storage.log import Log
 from coterie.nodes.storage.restore import RISE
 from coterie.nodes.storage.verify import verify_log, verify_snapshot
-from coterie.protocols.raft.membership import encode
+from coterie.protocols.raft.consensus.membership import encode
 from coterie.protocols.records import (
     CONFIGURATION,
     NOOP,

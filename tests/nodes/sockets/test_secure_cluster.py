@@ -13,7 +13,8 @@ from click.testing import CliRunner
 
 import coterie
 from coterie.__main__ import cli
-from coterie.bus import keys
+from coterie.bus.security.keys import Keys
+from coterie.clients.config import key_files as keys
 from coterie.clients.runtime import driver
 from coterie.clients.runtime.context import SharedContext
 
@@ -187,7 +188,7 @@ def test_a_node_joins_and_keys_rotate_while_a_client_works(start):
     working.result()
     new = keys.load("cluster/node1/node.key")
     for old in old_node, old_admin:
-        keys.save(old.name, keys.Keys("old", old.secret, new.cluster, endpoints=old.endpoints))
+        keys.save(old.name, Keys("old", old.secret, new.cluster, endpoints=old.endpoints))
         assert "does not accept" in run("status", "--keys", old.name, code=77)
     assert "connection denied" in log.read_text()
     shown = log.read_text() + run("status", "--json", "--keys", ADMIN)

@@ -17,7 +17,7 @@ from click.testing import CliRunner
 
 from coterie import PermissionDenied
 from coterie.__main__ import cli
-from coterie.bus import keys
+from coterie.clients.config import key_files as keys
 from coterie.nodes.config.configuration import ConfigurationError, NodeConfiguration
 from coterie.nodes.gateway import permissions
 from coterie.nodes.gateway.certificate import Certificate

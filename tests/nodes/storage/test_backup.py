@@ -23,7 +23,7 @@ from coterie.protocols.lock.messages import Acquire, Granted
 from coterie.protocols.placement.messages import CreatePartitions
 from coterie.protocols.placement.ring import place
 from coterie.protocols.plugin import CONTROL
-from coterie.protocols.raft.membership import encode
+from coterie.protocols.raft.consensus.membership import encode
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import Configuration, Member
 from coterie.protocols.snapshot import DamagedSnapshot

@@ -28,7 +28,7 @@ from coterie.protocols.body_files import BackupPiece
 from coterie.protocols.placement.messages import CreatePartitions
 from coterie.protocols.placement.ring import place
 from coterie.protocols.queue.messages import Declare, Purge, Put, QueueSettings, Row, Seal, SealPart
-from coterie.protocols.raft.membership import encode
+from coterie.protocols.raft.consensus.membership import encode
 from coterie.protocols.records import Configuration, EntryRecord, Member, StateRecord
 
 from support.control_group import ControlGroup

@@ -8,8 +8,8 @@ import pytest
 
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Failure
-from coterie.protocols.queue import dispatcher
-from coterie.protocols.queue.deliveries import RETRY_S
+from coterie.protocols.queue.delivery import dispatcher
+from coterie.protocols.queue.delivery.deliveries import RETRY_S
 from coterie.protocols.queue.messages import (
     NACK,
     ROOM,

@@ -16,7 +16,7 @@ from coterie.protocols.queue.messages import (
     Redrive,
     Settlement,
 )
-from coterie.protocols.queue.records import STEP
+from coterie.protocols.queue.state.records import STEP
 
 from support.queue_leader import Harness
 from support.queue_partition import SECOND, Partition

@@ -5,9 +5,9 @@ import random
 
 import pytest
 
-from coterie.protocols.queue import queue
 from coterie.protocols.queue.messages import DROP_OLDEST, Put, Row
-from coterie.protocols.queue.sealed import SealedBatch
+from coterie.protocols.queue.state import queue
+from coterie.protocols.queue.state.sealed import SealedBatch
 
 from support.queue_partition import Partition
 

@@ -8,7 +8,7 @@ import pytest
 
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Message
-from coterie.protocols.queue.deliveries import GRACE_S, LOST, RETRY_S
+from coterie.protocols.queue.delivery.deliveries import GRACE_S, LOST, RETRY_S
 from coterie.protocols.queue.messages import (
     DROP_OLDEST,
     Configure,
@@ -21,7 +21,7 @@ from coterie.protocols.queue.messages import (
     Purge,
     QueueSettings,
 )
-from coterie.protocols.queue.records import STEP
+from coterie.protocols.queue.state.records import STEP
 
 from support.backlog_leader import BODIES, Leader
 from support.queue_leader import come
@@ -171,7 +171,7 @@ def test_a_check_of_an_earlier_term_gives_up_nothing() -> None:
 
 
 def test_a_listing_has_pages_and_names_silent_members(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.protocols.queue.losses.PAGE_FILES", 1)
+    monkeypatch.setattr("coterie.protocols.queue.backlog.losses.PAGE_FILES", 1)
     env = damaged()
     env.put(*BODIES, name="short")
     first = ask(env, ListLostBodies())

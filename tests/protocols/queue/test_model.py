@@ -19,8 +19,6 @@ from hypothesis.stateful import (
 )
 
 from coterie.protocols.plugin import Failure
-from coterie.protocols.queue import dedup, snapshot
-from coterie.protocols.queue import queue as queue_module
 from coterie.protocols.queue.messages import (
     DONE,
     DROP_OLDEST,
@@ -43,6 +41,8 @@ from coterie.protocols.queue.messages import (
     Settle,
     Settlement,
 )
+from coterie.protocols.queue.state import dedup, snapshot
+from coterie.protocols.queue.state import queue as queue_module
 
 from support.queue_partition import SECOND, VERBS, Partition
 

@@ -6,8 +6,8 @@ import pytest
 
 from coterie.protocols.errors import NOT_REMEMBERED, Code
 from coterie.protocols.plugin import CONTROL, Failure, Message
-from coterie.protocols.queue import consumers, dispatcher, plugin, starts
-from coterie.protocols.queue import queue as queue_module
+from coterie.protocols.queue import plugin
+from coterie.protocols.queue.delivery import consumers, dispatcher, starts
 from coterie.protocols.queue.messages import (
     ACK,
     BEGIN,
@@ -46,6 +46,7 @@ from coterie.protocols.queue.messages import (
     UpdateCredit,
     WatchCondition,
 )
+from coterie.protocols.queue.state import queue as queue_module
 
 from support.control_group import code
 from support.queue_leader import Harness, come, put, update_credit

@@ -10,8 +10,6 @@ from typing import Any
 
 import pytest
 
-from coterie.protocols.queue import files, garbage, snapshot
-from coterie.protocols.queue import queue as queue_module
 from coterie.protocols.queue.messages import (
     DROP_OLDEST,
     REJECT,
@@ -33,6 +31,8 @@ from coterie.protocols.queue.messages import (
     Settle,
     Settlement,
 )
+from coterie.protocols.queue.state import files, garbage, snapshot
+from coterie.protocols.queue.state import queue as queue_module
 
 from support.queue_partition import SECOND, VERBS, Partition
 

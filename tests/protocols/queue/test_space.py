@@ -4,7 +4,8 @@ import pytest
 
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Failure
-from coterie.protocols.queue.deliveries import RETRY_S
+from coterie.protocols.queue.backlog.spilling import SpillSettings
+from coterie.protocols.queue.delivery.deliveries import RETRY_S
 from coterie.protocols.queue.messages import (
     ACK,
     REJECTED,
@@ -19,7 +20,6 @@ from coterie.protocols.queue.messages import (
     WatchCondition,
 )
 from coterie.protocols.queue.quotas import DISK, MEMORY, SURVEY_S, allowance_of
-from coterie.protocols.queue.spilling import SpillSettings
 from coterie.protocols.records import Member
 
 from support.backlog_leader import BODIES, KIB, Leader

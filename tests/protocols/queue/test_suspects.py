@@ -110,7 +110,7 @@ def test_a_suspect_goes_behind_the_others_from_version_3(version: int, order: li
 
 
 def test_only_an_excess_of_suspects_goes_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.protocols.queue.store.SUSPECTS_MAX", 1)
+    monkeypatch.setattr("coterie.protocols.queue.state.store.SUSPECTS_MAX", 1)
     partition = Partition()
     partition.declare(max_deliveries=2)
     partition.put(b"a", b"b")

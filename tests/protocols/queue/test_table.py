@@ -7,9 +7,6 @@ from typing import Any
 import pytest
 
 from coterie.protocols.errors import Code
-from coterie.protocols.queue import dedup, records
-from coterie.protocols.queue import queue as queue_module
-from coterie.protocols.queue.fresh import TAKEN_BYTES_MAX
 from coterie.protocols.queue.messages import (
     ACK,
     DONE,
@@ -39,6 +36,9 @@ from coterie.protocols.queue.messages import (
     Stored,
     WatchCondition,
 )
+from coterie.protocols.queue.state import dedup, records
+from coterie.protocols.queue.state import queue as queue_module
+from coterie.protocols.queue.state.fresh import TAKEN_BYTES_MAX
 from coterie.protocols.replica import Replica
 
 from support.control_group import code
@@ -96,7 +96,7 @@ def test_requests_for_an_unknown_queue_fail(partition: Partition) -> None:
 def test_a_partition_has_so_many_queues(
     partition: Partition, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coterie.protocols.queue.table.QUEUES_MAX", 2)
+    monkeypatch.setattr("coterie.protocols.queue.state.table.QUEUES_MAX", 2)
     assert partition.declare("a").created
     assert code(partition.declare("b")) is Code.NO_ROOM
     partition.apply(DeleteQueue("a"))
@@ -512,7 +512,7 @@ def test_redrive_takes_the_given_ids_or_the_oldest(partition: Partition) -> None
 
 
 def test_redriving_goes_on_in_steps(partition: Partition, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.protocols.queue.queue.STEP", 2)
+    monkeypatch.setattr("coterie.protocols.queue.state.queue.STEP", 2)
     partition.put(*[b"%d" % n for n in range(5)])
     seen: list[bytes] = []
     step = Counted(0, more=True)

@@ -9,7 +9,7 @@ import pytest
 from coterie.protocols.body_files import BodyFile, FileName, Ledger, WriteFile
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import FOREVER
-from coterie.protocols.raft.bodies import REMOVALS_MAX
+from coterie.protocols.raft.disks.bodies import REMOVALS_MAX
 from coterie.protocols.raft.messages import AppendEntries, BlocksFetched, FetchBlocks
 from coterie.protocols.records import Member
 from coterie.protocols.room import Room

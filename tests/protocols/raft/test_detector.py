@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from coterie.nodes.access.freshness import STALE_S, Freshness
-from coterie.protocols.raft.detector import FailureDetector
-from coterie.protocols.raft.group import Role
 from coterie.protocols.raft.messages import AppendEntries, RequestPreVote, RequestVote, VoteResponse
 from coterie.protocols.raft.settings import PEER_GRACE_S, Settings
+from coterie.protocols.raft.state.detector import FailureDetector
+from coterie.protocols.raft.state.group import Role
 
 from support.raft_harness import RaftCluster
 

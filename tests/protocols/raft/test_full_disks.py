@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import FOREVER
-from coterie.protocols.raft import election
-from coterie.protocols.raft.full_disks import REPORT_TTL_S
+from coterie.protocols.raft.consensus import election
+from coterie.protocols.raft.disks.full_disks import REPORT_TTL_S
 from coterie.protocols.raft.messages import (
     AppendEntries,
     DiskReport,
@@ -47,7 +47,7 @@ def test_a_full_node_deletes_purged_files_without_their_entry(cluster):
 def test_it_deletes_few_compacted_files_and_only_if_a_majority_has_the_rest(
     cluster, monkeypatch, peers, kept
 ):
-    monkeypatch.setattr("coterie.protocols.raft.full_disks.REPLACED_BYTES_MAX", 2 * FILE)
+    monkeypatch.setattr("coterie.protocols.raft.disks.full_disks.REPLACED_BYTES_MAX", 2 * FILE)
     numbers = cluster.create(5)
     cluster.cut = lambda packet: packet.to == "n2" and type(packet.message) is AppendEntries
     cluster.apply(*(f"replace {number}" for number in numbers))

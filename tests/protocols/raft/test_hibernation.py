@@ -7,10 +7,10 @@ import copy
 import msgspec
 import pytest
 
-from coterie.protocols.raft import replication
-from coterie.protocols.raft.group import Role
+from coterie.protocols.raft.consensus import replication
 from coterie.protocols.raft.messages import Heartbeat, NodeHeartbeat, RequestPreVote
 from coterie.protocols.raft.settings import Settings
+from coterie.protocols.raft.state.group import Role
 from coterie.protocols.records import Member
 
 from support.raft_harness import RaftCluster

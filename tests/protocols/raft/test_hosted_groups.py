@@ -8,8 +8,7 @@ from __future__ import annotations
 import pytest
 
 from coterie.protocols.errors import Code
-from coterie.protocols.raft.group import Role
-from coterie.protocols.raft.membership import consider_promotion
+from coterie.protocols.raft.consensus.membership import consider_promotion
 from coterie.protocols.raft.messages import (
     AppendAccepted,
     AppendEntries,
@@ -22,6 +21,7 @@ from coterie.protocols.raft.messages import (
     RequestVote,
     VoteResponse,
 )
+from coterie.protocols.raft.state.group import Role
 from coterie.protocols.records import Configuration, DropRecord, Member
 
 from support.raft_harness import CLUSTER, RaftCluster

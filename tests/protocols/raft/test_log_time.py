@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from coterie.protocols.raft.clocks import LeaderClock
 from coterie.protocols.raft.settings import Settings
+from coterie.protocols.raft.timing.clocks import LeaderClock
 
 from support.raft_harness import RaftCluster
 

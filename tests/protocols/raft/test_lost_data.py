@@ -4,8 +4,7 @@ from copy import deepcopy
 
 import pytest
 
-from coterie.protocols.raft import replication
-from coterie.protocols.raft.group import Role
+from coterie.protocols.raft.consensus import replication
 from coterie.protocols.raft.messages import (
     AppendAccepted,
     AppendRejected,
@@ -16,7 +15,8 @@ from coterie.protocols.raft.messages import (
     VoteResponse,
 )
 from coterie.protocols.raft.settings import Settings
-from coterie.protocols.raft.vote_guard import VoteGuard
+from coterie.protocols.raft.state.group import Role
+from coterie.protocols.raft.state.vote_guard import VoteGuard
 
 from support.raft_harness import RaftCluster
 

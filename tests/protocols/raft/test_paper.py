@@ -8,7 +8,6 @@ from __future__ import annotations
 import pytest
 
 from coterie.protocols.errors import Code
-from coterie.protocols.raft.group import Role
 from coterie.protocols.raft.messages import (
     AppendAccepted,
     AppendEntries,
@@ -20,8 +19,9 @@ from coterie.protocols.raft.messages import (
     RequestVote,
     VoteResponse,
 )
-from coterie.protocols.raft.progress import REPLICATE
 from coterie.protocols.raft.settings import Settings
+from coterie.protocols.raft.state.group import Role
+from coterie.protocols.raft.state.progress import REPLICATE
 from coterie.protocols.records import COMMANDS, NOOP, Entry, EntryRecord, StateRecord
 
 from support.raft_harness import RaftCluster

@@ -9,8 +9,7 @@ import pytest
 
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Message
-from coterie.protocols.raft import catch_up, election
-from coterie.protocols.raft.group import Role
+from coterie.protocols.raft.consensus import catch_up, election
 from coterie.protocols.raft.messages import (
     AppendAccepted,
     AppendEntries,
@@ -22,7 +21,8 @@ from coterie.protocols.raft.messages import (
     VoteResponse,
 )
 from coterie.protocols.raft.settings import Settings
-from coterie.protocols.raft.snapshots import IncomingSnapshot
+from coterie.protocols.raft.snapshotting.snapshots import IncomingSnapshot
+from coterie.protocols.raft.state.group import Role
 from coterie.protocols.records import (
     CONFIGURATION,
     NOOP,

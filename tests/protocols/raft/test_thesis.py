@@ -10,9 +10,8 @@ import pytest
 
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Command
-from coterie.protocols.raft.election import successor
-from coterie.protocols.raft.group import Role
-from coterie.protocols.raft.membership import encode
+from coterie.protocols.raft.consensus.election import successor
+from coterie.protocols.raft.consensus.membership import encode
 from coterie.protocols.raft.messages import (
     AppendAccepted,
     AppendEntries,
@@ -25,7 +24,8 @@ from coterie.protocols.raft.messages import (
     TimeoutNow,
     VoteResponse,
 )
-from coterie.protocols.raft.progress import REPLICATE
+from coterie.protocols.raft.state.group import Role
+from coterie.protocols.raft.state.progress import REPLICATE
 from coterie.protocols.records import CONFIGURATION, Configuration, Entry, Member
 
 from support.raft_harness import Note, RaftCluster

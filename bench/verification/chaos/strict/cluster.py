@@ -6,7 +6,7 @@ import secrets
 import tempfile
 from pathlib import Path
 
-from .....bus import keys as key_files
+from .....clients.config import key_files
 from .....nodes.admin import rotation
 from .....nodes.admin.administration import Administration
 from .....nodes.local.launcher import Launcher

@@ -7,8 +7,8 @@ from typing import Any
 
 from .....nodes.storage.bodies import file_name
 from .....protocols.body_files import Blocks, BodyFile, FileName
-from .....protocols.queue.files import decode_block
-from .....protocols.queue.records import Record, SealedRow
+from .....protocols.queue.state.files import decode_block
+from .....protocols.queue.state.records import Record, SealedRow
 from ..node import SimulatedNode
 from ..violation import Violation
 

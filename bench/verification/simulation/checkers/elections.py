@@ -11,7 +11,7 @@ from typing import Any
 
 from .....protocols.plugin import Message
 from .....protocols.raft.messages import PreVoteResponse, TimeoutNow, VoteResponse
-from .....protocols.raft.turn import ALIGNED_MAX
+from .....protocols.raft.state.turn import ALIGNED_MAX
 from .....protocols.records import GroupId, GroupState, StateRecord
 from ..node import SimulatedNode
 from ..violation import Violation

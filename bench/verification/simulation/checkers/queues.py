@@ -8,9 +8,9 @@ from typing import Any
 from .....nodes.engine.engine import Engine
 from .....protocols.placement.ring import partition_of
 from .....protocols.queue.messages import LostFile, QueueSettings
-from .....protocols.queue.queue import Queue
-from .....protocols.queue.records import Record as Message
-from .....protocols.queue.records import SealedRow
+from .....protocols.queue.state.queue import Queue
+from .....protocols.queue.state.records import Record as Message
+from .....protocols.queue.state.records import SealedRow
 from .....protocols.scopes import scoped
 from ...histories.history import Outcome, Record, Value
 from ...histories.queues import check_queue

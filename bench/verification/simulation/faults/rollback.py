@@ -12,9 +12,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from .....protocols.plugin import Message
-from .....protocols.raft.group import Group
 from .....protocols.raft.messages import PreVoteResponse, RequestPreVote, RequestVote
-from .....protocols.raft.vote_guard import Position
+from .....protocols.raft.state.group import Group
+from .....protocols.raft.state.vote_guard import Position
 from .....protocols.records import GroupId
 from ..node import SimulatedNode
 

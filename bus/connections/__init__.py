@@ -1,0 +1,1 @@
+"""Sockets on an asyncio loop, and keeping them connected."""

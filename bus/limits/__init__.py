@@ -1,0 +1,1 @@
+"""Bounds on what other processes can make a node hold."""

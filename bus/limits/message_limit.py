@@ -1,0 +1,160 @@
+"""Closes connections that send a message without end.
+
+libzmq limits the size of a part and the number of messages, but not the parts of a message, and
+delivers nothing before the last one. So we compare the kernel's count of a connection's bytes with
+the messages delivered from it. Only Linux has that count; elsewhere nothing is closed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import socket
+import struct
+import sys
+import termios
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import islice
+
+from ..connections.loop_socket import LoopSocket, SocketSet
+from ..zeromq.descriptors import borrowed
+
+WATCH_BYTES = 1024 * 1024
+"""A connection is watched each time it has sent this much. Until then, messages cost nothing."""
+
+CHECK_S, RECHECK_S, CHECK_PER_CONNECTION_S = 0.035, 0.005, 0.000_5
+"""Time between checks, and the same while a check is `urgent`. It grows with the connections that
+were checked, as the cost does."""
+
+TURN_WAIT_S = 0.025
+"""How long a check that is due waits for a turn. With `CHECK_S`, it spans a heartbeat interval."""
+
+READING_CPU_S = 0.002
+
+CONNECTIONS_PER_CHECK = 100
+"""Besides the watched ones. A thousand at once would block the loop for a heartbeat interval."""
+
+CHECKS_PER_SCAN = 500
+"""One in so many checks includes the connections that seem idle."""
+
+_BYTES_RECEIVED = struct.Struct("=128xQ")  # tcpi_bytes_received in struct tcp_info
+
+
+@dataclass
+class _Watch:
+    connection: int
+    exceeded_at: int | None = None
+    """The socket's message count when the connection was first seen above the limit."""
+
+
+class MessageLimit:
+    """Guards one bound socket. An XPUB reports no messages, which makes `limit` a bound on all
+    that a connection sends; libzmq keeps every subscription."""
+
+    def __init__(self, owner: SocketSet, guarded: LoopSocket, limit: int) -> None:
+        self._owner, self._socket, self._limit = owner, guarded, limit + WATCH_BYTES
+        self._marks: dict[int, int] = {}
+        """By connection, the bytes it had sent when it was last put under watch."""
+        self._watched: dict[int, _Watch] = {}
+        """By descriptor, the connections that have completed no message since their mark."""
+        self._messages = self._checks = 0
+        self._due: dict[int, None] = {}
+        """The descriptors that wait for a check, oldest first."""
+        self.urgent = False
+        """Whether the last check left some due, or found that a watched one had sent more."""
+
+    def check(self) -> int:
+        """Close the connections above the limit. Return how many were checked."""
+        active = self._socket.monitor.take_active()
+        self._checks += 1
+        if not (active or self._due or self._watched) and self._checks % CHECKS_PER_SCAN:
+            self.urgent = False
+            return 0
+        connections = self._socket.monitor.connections()
+        self._watched = {
+            d: watch for d, watch in self._watched.items() if connections.get(d) == watch.connection
+        }
+        self._due.update(dict.fromkeys(active))
+        if self._checks % CHECKS_PER_SCAN == 0:
+            self._marks = {n: self._marks[n] for n in connections.values() if n in self._marks}
+            self._due.update(dict.fromkeys(connections))
+        descriptors = {*islice(self._due, CONNECTIONS_PER_CHECK), *self._watched}
+        for descriptor in descriptors:
+            self._due.pop(descriptor, None)
+            if (connection := connections.get(descriptor)) is None:
+                continue
+            sent = bytes_read(descriptor) - self._marks.get(connection, 0)
+            watch = self._watched.get(descriptor)
+            if watch is None:
+                if sent > WATCH_BYTES:
+                    self._marks[connection] = self._marks.get(connection, 0) + sent
+                    self._watched[descriptor] = _Watch(connection)
+            elif sent > self._limit and self._has_no_message(watch, len(connections)):
+                self._socket.monitor.disconnect(descriptor, connection)
+                self._owner.counters["message_too_long"] += 1
+        self._socket.on_message = self._on_message if self._watched else None
+        self.urgent = bool(self._due) or not self._watched.keys().isdisjoint(active)
+        return len(descriptors)
+
+    def _has_no_message(self, watch: _Watch, connections: int) -> bool:
+        """Rule out a backlog of complete messages. libzmq reads its connections in turn."""
+        if watch.exceeded_at is None:
+            watch.exceeded_at = self._messages
+        self._owner.touch()
+        return not self._socket.poll() or self._messages > watch.exceeded_at + 2 * connections
+
+    def _on_message(self, descriptor: int) -> None:
+        self._messages += 1
+        self._watched.pop(descriptor, None)
+        if not self._watched:
+            self._socket.on_message = None
+
+
+class LimitChecks:
+    """Checks the limits of a node's sockets, at little cost while libzmq has little to do.
+
+    A check rides on a turn of the node if one comes in time, which saves waking the loop. It is
+    skipped until the process's other threads have used enough CPU time to read a few MiB.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, limits: Sequence[MessageLimit]) -> None:
+        self._loop = loop
+        self._limits = limits
+        self._due_at = 0.0
+        self._checked_cpu_s = 0.0
+        self._timer = loop.call_later(CHECK_S, self._check)
+
+    def on_turn(self) -> None:
+        if time.monotonic() >= self._due_at:
+            self._check()
+
+    def _check(self) -> None:
+        delay_s = CHECK_S
+        cpu_s = time.process_time() - time.thread_time()
+        urgent = any(limit.urgent for limit in self._limits)
+        if urgent or cpu_s >= self._checked_cpu_s + READING_CPU_S:
+            self._checked_cpu_s = cpu_s
+            checked = max([limit.check() for limit in self._limits])
+            urgent = any(limit.urgent for limit in self._limits)
+            delay_s = (RECHECK_S if urgent else CHECK_S) + checked * CHECK_PER_CONNECTION_S
+        self._due_at = time.monotonic() + delay_s
+        self._timer.cancel()
+        self._timer = self._loop.call_later(delay_s + (0 if urgent else TURN_WAIT_S), self._check)
+
+    def close(self) -> None:
+        self._timer.cancel()
+
+
+def bytes_read(descriptor: int) -> int:
+    """How much libzmq has read from a TCP connection, or 0 if that is unknown."""
+    if sys.platform != "linux":
+        return 0
+    try:
+        with borrowed(descriptor) as tcp:
+            info = tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_RECEIVED.size)
+        unread = fcntl.ioctl(descriptor, termios.FIONREAD, bytes(4))
+        return int(_BYTES_RECEIVED.unpack(info)[0]) - int.from_bytes(unread, sys.byteorder)
+    except (OSError, struct.error):
+        return 0

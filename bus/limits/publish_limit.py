@@ -1,0 +1,55 @@
+"""Disconnects subscribers that do not read, such as a suspended client.
+
+libzmq limits their queues by messages, and one publication may have megabytes. It queues only what
+the kernel does not take, so a connection that is writable has no backlog. A subscriber reconnects
+by itself, and must cope with lost publications anyway.
+"""
+
+from __future__ import annotations
+
+import select
+
+from ..connections.loop_socket import LoopSocket, SocketSet
+
+CHECK_BYTES = 4 * 1024 * 1024
+"""The connections are checked each time this much has been published."""
+
+BACKLOG_BYTES = 64 * 1024 * 1024
+"""A connection is closed if it stays full while this much is published. Subscribers share one copy
+of a publication, so this bounds all of them together."""
+
+
+class PublishLimit:
+    """Guards one XPUB. Positions are counts of the bytes published so far."""
+
+    def __init__(self, owner: SocketSet, guarded: LoopSocket) -> None:
+        self._owner = owner
+        self._socket = guarded
+        self._position = 0
+        self._checked_position = 0
+        self._full_since: dict[int, int] = {}
+        """By full connection, the position of the last check that did not find it full."""
+
+    def on_published(self, size: int) -> None:
+        self._position += size
+        if self._position < self._checked_position + CHECK_BYTES:
+            return
+        earlier = self._full_since
+        self._full_since = {}
+        for descriptor, connection in self._full_connections().items():
+            since = earlier.get(connection, self._checked_position)
+            if self._position - since < BACKLOG_BYTES:
+                self._full_since[connection] = since
+            else:
+                self._socket.monitor.disconnect(descriptor, connection)
+                self._owner.counters["send_full"] += 1
+        self._checked_position = self._position
+
+    def _full_connections(self) -> dict[int, int]:
+        connections = dict(self._socket.monitor.connections())
+        poller = select.poll()
+        for descriptor in connections:
+            poller.register(descriptor, select.POLLOUT)
+        for descriptor, _ in poller.poll(0):
+            del connections[descriptor]
+        return connections

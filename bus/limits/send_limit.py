@@ -1,0 +1,99 @@
+"""Bounds the bytes that wait in libzmq for clients that do not read.
+
+libzmq limits only the number of messages, which suffices for small ones. For large ones, we compare
+what was sent with what the other end has acknowledged. Only Linux has that count.
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+import sys
+from collections import OrderedDict
+from dataclasses import dataclass
+
+from ..zeromq.descriptors import borrowed
+
+SMALL_BYTES = 4 * 1024
+"""Messages up to this size are not counted."""
+
+RESERVED_BYTES = 1024 * 1024
+"""A connection is behind if more than this is unacknowledged. Until then it is never refused."""
+
+BACKLOG_BYTES = 128 * 1024 * 1024
+"""The limit for all connections that are behind, together."""
+
+_BYTES_ACKED = struct.Struct("=120xQ")  # tcpi_bytes_acked in struct tcp_info
+
+
+@dataclass(slots=True)
+class _Connection:
+    """`backlog` was unacknowledged when the kernel's count was `acked`. Acknowledgements of small
+    messages lower it too, so it errs on the low side."""
+
+    descriptor: int
+    backlog: int = 0
+    acked: int = 0
+
+
+class SendLimit:
+    """Guards one ROUTER. It keeps one entry per descriptor."""
+
+    def __init__(self) -> None:
+        self._connections: dict[bytes, _Connection] = {}
+        self._routes: dict[int, bytes] = {}
+        self._behind: OrderedDict[bytes, int] = OrderedDict()
+        """Backlogs by route, the least recently updated first."""
+        self._behind_bytes = 0
+
+    def on_route(self, route: bytes, descriptor: int) -> None:
+        for replaced in (self._routes.get(descriptor, b""), route):
+            self._connections.pop(replaced, None)
+            self._behind_bytes -= self._behind.pop(replaced, 0)
+        self._routes[descriptor] = route
+        self._connections[route] = _Connection(descriptor)
+
+    def has_room(self, route: bytes) -> bool:
+        """Whether a large message may be sent."""
+        if route not in self._behind or self._has_caught_up(route):
+            return True
+        # A connection gets at most as much as is still free, so that it leaves room for others.
+        while self._behind.get(route, 0) > max(0, BACKLOG_BYTES - self._behind_bytes):
+            # Others may have read or left since their last message.
+            if not self._has_caught_up(next(iter(self._behind))):
+                return False
+        return True
+
+    def on_sent(self, route: bytes, size: int) -> None:
+        """Count a large message that libzmq took. One that it refused is never acknowledged."""
+        if (connection := self._connections.get(route)) is not None:
+            self._set_backlog(route, connection.backlog + size)
+
+    def _has_caught_up(self, route: bytes) -> bool:
+        """Update a backlog from the kernel's count."""
+        connection = self._connections[route]
+        acked = _bytes_acked(connection.descriptor)
+        if acked is None or acked < connection.acked:  # closed, or reused by another socket
+            self._set_backlog(route, 0)
+        else:
+            self._set_backlog(route, max(0, connection.backlog - (acked - connection.acked)))
+            connection.acked = acked
+        return route not in self._behind
+
+    def _set_backlog(self, route: bytes, backlog: int) -> None:
+        self._connections[route].backlog = backlog
+        self._behind_bytes -= self._behind.pop(route, 0)
+        if backlog > RESERVED_BYTES:
+            self._behind[route] = backlog
+            self._behind_bytes += backlog
+
+
+def _bytes_acked(descriptor: int) -> int | None:
+    if sys.platform != "linux":
+        return None
+    try:
+        with borrowed(descriptor) as tcp:
+            info = tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_ACKED.size)
+        return int(_BYTES_ACKED.unpack(info)[0])
+    except (OSError, struct.error):
+        return None

@@ -1,0 +1,1 @@
+"""Tells whether a connection still works."""

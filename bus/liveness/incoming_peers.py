@@ -1,0 +1,68 @@
+"""The connections that peers have opened to this node.
+
+A node that changes its key closes every connection to it, but not those that it opened. These show
+its peers that it is still running.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+from time import monotonic
+from typing import NamedTuple
+
+from ..connections.loop_socket import LoopSocket
+from .peer_link import WANTS_ACKS
+
+RECIPIENT = b"to "
+_RANDOM_BYTES = 16
+_SENDER_BYTES = 8
+
+
+def route_to(node: str) -> bytes:
+    """The start of the routing ids of all connections to `node`."""
+    return RECIPIENT + node.encode()[:200] + b" "
+
+
+def new_route(sender: str, node: str) -> bytes:
+    return route_to(node) + secrets.token_bytes(_RANDOM_BYTES) + _route_from(sender)
+
+
+def _route_from(sender: str) -> bytes:
+    """A hash, because two names may not fit into a routing id."""
+    return hashlib.blake2b(sender.encode(), digest_size=_SENDER_BYTES).digest() + WANTS_ACKS
+
+
+class _Connection(NamedTuple):
+    descriptor: int
+    number: int | None
+    first_frame_at: float
+
+
+class IncomingPeers:
+    def __init__(self, router: LoopSocket) -> None:
+        self._router = router
+        self._connections: dict[bytes, _Connection] = {}
+        router.known_routes = self._connections
+        router.on_new_route = self._on_new_route
+
+    def _on_new_route(self, route: bytes, descriptor: int) -> None:
+        monitor = self._router.monitor
+        monitor.update()
+        for closed in [old for old, one in self._connections.items() if not self._is_open(one)]:
+            del self._connections[closed]
+        number = monitor.connection(descriptor)
+        self._connections[route] = _Connection(descriptor, number, monotonic())
+
+    def _is_open(self, connection: _Connection) -> bool:
+        number = self._router.monitor.connection(connection.descriptor)
+        return number is not None and number == connection.number
+
+    def ages_s(self, sender: str) -> list[float]:
+        """How long each of a peer's connections has been open. Older releases name no sender."""
+        end = _route_from(sender)
+        return [
+            monotonic() - connection.first_frame_at
+            for route, connection in self._connections.items()
+            if route.endswith(end) and self._is_open(connection)
+        ]

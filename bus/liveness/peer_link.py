@@ -1,0 +1,89 @@
+"""A node's connections to one peer, and the acknowledgements that show them to work.
+
+Peer frames travel one way, so their sender would not notice a stuck connection. The receiver
+therefore acknowledges them on that connection, at most once per `ACK_S`. Older releases neither ask
+for acknowledgements nor send them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+from ..connections.loop_socket import SendOnly, SocketSet
+from ..connections.reconnect import Connector
+from .watchdog import Watchdog
+
+WANTS_ACKS = b" ack"
+"""The end of the routing id of a sender that understands `ACK`."""
+
+ACK = b"cA"
+ACK_S = 1.0
+
+
+class PeerLink:
+    """Owns the DEALER and the SUB for one peer, and reconnects both if the DEALER is stuck."""
+
+    def __init__(self, owner: SocketSet, dealer: Connector, subscriber: Connector) -> None:
+        assert isinstance(dealer.socket, SendOnly)
+        self.subscriber = subscriber.socket
+        self.age_s = dealer.age_s
+        self._owner, self._dealer, self._connectors = owner, dealer.socket, (dealer, subscriber)
+        self._watchdog = Watchdog(owner.loop, dealer.socket, self._on_silent)
+        self._acknowledges = False
+        """Whether the peer is known to be of a release that acknowledges."""
+        self._confirmed = False
+        """Whether it has done so since the last silence. If not, it may have been downgraded."""
+        dealer.socket.expects = self._on_frame
+
+    def send(self, frames: Sequence[bytes]) -> bool:
+        """Returns False if the frames were dropped."""
+        if self._acknowledges and self._dealer.connected:  # otherwise the frames are dropped
+            self._watchdog.on_sent(max(map(len, frames), default=0))
+        return self._dealer.send(*frames)
+
+    def _on_frame(self, frame: bytes) -> bool:
+        if frame != ACK:
+            return False
+        self._acknowledges = self._confirmed = True
+        self._watchdog.on_received()
+        return True
+
+    def _on_silent(self) -> None:
+        self._owner.counters["silent_connection"] += 1
+        self._acknowledges, self._confirmed = self._confirmed, False
+        for connector in self._connectors:
+            connector.drop()
+
+    def close(self) -> None:
+        self._watchdog.close()
+        for connector in self._connectors:
+            connector.socket.close()
+
+
+class Acknowledger:
+    """The receiving side. `send` takes a route and a frame."""
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, send: Callable[[bytes, bytes], object]
+    ) -> None:
+        self._loop, self._send = loop, send
+        self._routes: dict[bytes, None] = {}
+        self._timer: asyncio.TimerHandle | None = None
+
+    def on_received(self, frames: Sequence[tuple[bytes, bytes]]) -> None:
+        for route, _ in frames:
+            self._routes[route] = None
+        if self._timer is None:
+            self._acknowledge()
+
+    def _acknowledge(self) -> None:
+        routes, self._routes = self._routes, {}
+        self._timer = self._loop.call_later(ACK_S, self._acknowledge) if routes else None
+        for route in routes:
+            if route.endswith(WANTS_ACKS):
+                self._send(route, ACK)
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()

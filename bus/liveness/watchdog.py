@@ -1,0 +1,96 @@
+"""Detects a connection whose bytes are accepted but never arrive, as behind a stuck proxy.
+
+TCP keepalive cannot, because the proxy answers it. So a connection that has sent something must
+also receive something. One that sends nothing is not watched, and costs no timer and no traffic.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from ..connections.loop_socket import LoopSocket
+from ..limits.message_limit import bytes_read
+from ..timers import Timer, call_later, monotonic
+
+CHECK_S = 0.5
+PROBE_S = 2.0
+SILENCE_S = 5.0
+
+SLOWEST_BYTES_PER_S = 100_000
+"""A large frame extends the limit by the time that it takes to send at this rate."""
+
+SMALL_BYTES = 16_384
+"""Frames up to this size get no extension."""
+
+TRANSIT_MAX_S = 60.0
+"""How long a large frame may count as still in transit behind other large frames."""
+
+
+class Watchdog:
+    """Calls `on_silent` if nothing is received for `SILENCE_S` after a send. Before that it calls
+    `probe`, which should send a request that is sure to get a response."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        socket: LoopSocket,
+        on_silent: Callable[[], None],
+        probe: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._loop, self._socket, self._on_silent, self._probe = loop, socket, on_silent, probe
+        self._timer: Timer | None = None
+        self._waiting = False
+        """Whether something was sent after the last frame was received."""
+        self._extension_s = self._in_transit_until = 0.0
+        """For the largest frame that may be in transit. A response does not end the extension,
+        because it may belong to an earlier request."""
+        self._checks = 0
+        """Silent checks in a row. Unlike a clock, this ignores a stall of our own process."""
+        self._bytes_read = 0
+        self._monitor = socket.monitor
+        """Identifies the connection that was sent on."""
+
+    def on_sent(self, size: int) -> None:
+        if size > SMALL_BYTES:
+            self._extend(size / SLOWEST_BYTES_PER_S)
+        if not self._waiting:
+            self._waiting, self._monitor = True, self._socket.monitor
+            if self._timer is None:
+                self._timer = call_later(self._loop, CHECK_S, self._check)
+
+    def on_received(self) -> None:
+        self._waiting, self._checks = False, 0
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _extend(self, seconds: float) -> None:
+        now = monotonic()
+        self._extension_s = max(self._extension_s, seconds)
+        until = max(now, self._in_transit_until) + seconds
+        self._in_transit_until = min(until, now + TRANSIT_MAX_S)
+
+    def _check(self) -> None:
+        self._timer = None
+        if not self._socket.connected or self._socket.monitor is not self._monitor:
+            self.on_received()
+        if not self._waiting:
+            return
+        if not self._checks and monotonic() >= self._in_transit_until:
+            self._extension_s = 0.0
+        self._checks = 0 if self._has_input() else self._checks + 1
+        if self._checks * CHECK_S >= SILENCE_S + self._extension_s:
+            self.on_received()
+            self._on_silent()
+            return
+        self._timer = call_later(self._loop, CHECK_S, self._check)
+        if self._checks == round(PROBE_S / CHECK_S):
+            self._probe()
+
+    def _has_input(self) -> bool:
+        """Whether a message waits to be read, or a part of one has arrived."""
+        before = self._bytes_read
+        self._bytes_read = sum(map(bytes_read, self._socket.monitor.connections()))
+        return self._socket.poll_outside_turn() or self._bytes_read != before

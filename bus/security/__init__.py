@@ -1,0 +1,1 @@
+"""CURVE: keys, and both sides of the handshake."""

@@ -1,0 +1,85 @@
+"""The listening side of CURVE: a ZAP handler (ZeroMQ RFC 27) that decides which keys may connect.
+
+Without a handler libzmq accepts every key, so this one is bound before the listening sockets and
+closed after them. It runs on the node's loop: if that hangs, handshakes time out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+import zmq
+from zmq.utils import z85
+
+from ..zeromq.options import RawContext, RawSocket
+from .keys import KeySource
+
+CLIENTS, NODES = b"clients", b"nodes"
+"""The ZAP domains: who may use a socket."""
+
+REQUESTS_PER_TURN = 64
+
+
+class Authenticator:
+    """Admits nodes everywhere, and admins and users in the domain `CLIENTS`. Does nothing without
+    keys. A context can have only one."""
+
+    def __init__(
+        self, context: RawContext, loop: asyncio.AbstractEventLoop, keys: KeySource | None
+    ) -> None:
+        self.is_user: Callable[[str], bool | None] = lambda _: False
+        """Whether a public key is a user's; None if the node cannot tell yet."""
+        self.on_denied: Callable[[str, str, str], None] = lambda *_: None
+        """Called with the domain, the IP address and the public key."""
+        self._loop, self._keys = loop, keys
+        self._raw: RawSocket | None = None
+        if keys is not None:
+            self._raw = raw = context.socket(zmq.REP)
+            raw.bind("inproc://zeromq.zap.01")
+            loop.add_reader(raw.fileno(), self._serve)
+            self._serve()  # the descriptor signals only after a read has found nothing
+
+    def secure(self, raw: RawSocket, domain: bytes) -> None:
+        """Require keys on a socket that is not yet bound."""
+        if self._keys is not None:
+            raw.set(zmq.CURVE_SECRETKEY, self._keys.current.secret.encode())
+            raw.set(zmq.CURVE_SERVER, 1)
+            raw.set(zmq.ZAP_DOMAIN, domain)
+
+    def _serve(self) -> None:
+        if self._raw is None:
+            return
+        for _ in range(REQUESTS_PER_TURN):
+            try:
+                version, number, *request = self._raw.recv_multipart(zmq.NOBLOCK)
+            except zmq.Again:
+                return
+            status, public = b"500", b""
+            try:
+                domain, address, _identity, _mechanism, key = request
+                public = z85.encode(key)
+                status = self._decide(domain, address.decode(), public.decode())
+            except Exception as error:  # refuse this connection, and keep serving
+                self._loop.call_exception_handler({"message": "ZAP failed", "exception": error})
+            self._raw.send_multipart([version, number, status, b"", public, b""])
+        self._loop.call_soon(self._serve)
+
+    def _decide(self, domain: bytes, address: str, public: str) -> bytes:
+        assert self._keys is not None
+        keys = self._keys.current
+        known = keys.is_node(public) or (
+            domain == CLIENTS and (public in keys.admins or self.is_user(public))
+        )
+        if known is None:
+            return b"500"  # libzmq answers 300 with silence, and the client would wait for 3 s
+        if known:
+            return b"200"
+        self.on_denied(domain.decode(), address, public)
+        return b"400"
+
+    def close(self) -> None:
+        raw, self._raw = self._raw, None
+        if raw is not None:
+            self._loop.remove_reader(raw.fileno())
+            raw.close(0)

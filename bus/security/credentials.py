@@ -1,0 +1,134 @@
+"""The connecting side of CURVE: sets a socket's keys, and works out why its handshakes fail.
+
+A node says so when it does not know a client's key. When the client has no key, or one for another
+cluster, the node just closes the connection, as does a proxy in front of a stopped node. The
+node's ZMTP greeting, fetched on a separate connection, tells these cases apart.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import dataclass
+
+import zmq
+
+from ..timers import monotonic
+from ..zeromq.monitor import HandshakeFailure
+from ..zeromq.options import HANDSHAKE_S, RawContext, RawSocket, new_socket
+from .keys import KeyFileError, KeySource
+
+DENIALS = 3
+"""Denials in a row that make a refusal. A follower may not yet know a user who was just added."""
+
+_GREETING_START = b"\xff" + bytes(8) + b"\x7f\x03"
+"""Signature and major version (ZeroMQ RFC 23). A node answers with its whole greeting."""
+
+
+@dataclass
+class _Failures:
+    """One endpoint's failed handshakes since its last successful one."""
+
+    denied: int = 0
+    closed: int = 0
+    greeting: RawSocket | None = None
+
+
+class Credentials:
+    """The keys, if any, of a set of outgoing connections. Close it before the context."""
+
+    def __init__(self, context: RawContext, keys: KeySource | None, *, reload: bool = True) -> None:
+        """With `reload`, every connection attempt first checks the file for changes."""
+        self.keys = keys
+        self.refusals: dict[str, str] = {}
+        """The endpoints that refuse these keys, with the cause and the next step."""
+        self._context = context
+        self._reload = reload
+        self._server_keys: dict[str, str] = {}
+        self._began: dict[str, float] = {}
+        self._failures: dict[str, _Failures] = {}
+
+    def secure(self, raw: RawSocket, endpoint: str) -> None:
+        """Set the keys of a socket that will connect to `endpoint`. Thread-safe."""
+        if self.keys is not None:
+            keys, server = self.keys.current, self._server_keys.get(endpoint, "")
+            raw.set(zmq.CURVE_SECRETKEY, keys.secret.encode())
+            raw.set(zmq.CURVE_PUBLICKEY, keys.public.encode())
+            raw.set_string(zmq.CURVE_SERVERKEY, server if keys.is_node(server) else keys.cluster[0])
+
+    def begin(self, raw: RawSocket, endpoint: str) -> None:
+        """As `secure`, for an attempt whose outcome goes to `reset` or `on_failure`."""
+        if self.keys is not None and self._reload:
+            with contextlib.suppress(KeyFileError):
+                self.keys.reload(serving=False)
+        self._began[endpoint] = monotonic()
+        self.secure(raw, endpoint)
+
+    def reset(self, endpoint: str) -> None:
+        """Forget an endpoint's failures."""
+        self.refusals.pop(endpoint, None)
+        failures = self._failures.pop(endpoint, None)
+        if failures is not None and failures.greeting is not None:
+            failures.greeting.close(0)
+
+    def on_failure(self, endpoint: str, failure: HandshakeFailure) -> None:
+        failures = self._failures.setdefault(endpoint, _Failures())
+        if failure.zap_status == 400:
+            failures.denied += 1
+            if failures.denied >= DENIALS:
+                self.refusals[endpoint] = (
+                    f"{endpoint} does not accept the key in {self.keys}; "
+                    "an admin creates one with 'coterie user add'"
+                )
+        elif failure.zap_status or monotonic() - self._began[endpoint] > 0.9 * HANDSHAKE_S:
+            self.reset(endpoint)  # the node cannot decide yet, or hangs
+        elif cause := self._on_closed(endpoint, failures, failure.address):
+            self.refusals[endpoint] = f"{endpoint} {cause}"
+
+    def _on_closed(self, endpoint: str, failures: _Failures, address: str) -> str | None:
+        """Move on to the next cluster key. Return the cause once it is certain."""
+        mechanism = _read_mechanism(failures.greeting) if failures.greeting is not None else b""
+        failures.greeting = self._request_greeting(address)
+        failures.closed = failures.closed + 1 if mechanism == b"CURVE" else 0
+        if self.keys is None:
+            text = "requires a key; name its file in COTERIE_KEYS, --keys or keys="
+            return text if failures.closed else None
+        cluster = self.keys.current.cluster
+        tried = self._server_keys.get(endpoint, "")
+        index = cluster.index(tried) if tried in cluster else 0
+        self._server_keys[endpoint] = cluster[(index + 1) % len(cluster)]
+        if mechanism == b"NULL":
+            return (
+                f"runs without keys, but {self.keys} was given; "
+                "start the node with --keys, or leave out COTERIE_KEYS, --keys and keys="
+            )
+        if failures.closed > len(cluster):
+            return (
+                f"has another cluster key than {self.keys} names; "
+                "use a key file of this cluster, from after its last key rotation"
+            )
+        return None
+
+    def _request_greeting(self, address: str) -> RawSocket | None:
+        with contextlib.suppress(zmq.ZMQError), contextlib.ExitStack() as undo:
+            raw = new_socket(self._context, zmq.STREAM, address, max_bytes=-1, receive_queue=64)
+            undo.callback(raw.close, 0)
+            raw.set(zmq.RECONNECT_IVL, 1 << 30)
+            raw.set(zmq.CONNECT_ROUTING_ID, b"node")
+            raw.connect(address)
+            raw.send_multipart([b"node", _GREETING_START], zmq.NOBLOCK)
+            undo.pop_all()
+            return raw
+        return None
+
+    def close(self) -> None:
+        for endpoint in list(self._failures):
+            self.reset(endpoint)
+
+
+def _read_mechanism(raw: RawSocket) -> bytes:
+    """Close `raw` and return the security mechanism in the greeting it has received, if any."""
+    greeting = b""
+    with raw, contextlib.suppress(zmq.ZMQError):
+        while len(greeting) < 32:
+            greeting += raw.recv_multipart(zmq.NOBLOCK)[1]
+    return greeting[12:32].rstrip(b"\0")

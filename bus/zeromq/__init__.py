@@ -1,0 +1,1 @@
+"""ZeroMQ's options, events and descriptors, and host names."""

@@ -1,0 +1,1 @@
+"""Reads what people write: values, TOML and key files. Nodes use it too."""

@@ -1,0 +1,1 @@
+"""What a leader does with bodies on disk: spilling, reading, and handling losses."""

@@ -1,0 +1,1 @@
+"""What a leader does to get messages to consumers. None of it is replicated."""

@@ -1,0 +1,250 @@
+"""Sends leased messages to their consumers, in token order.
+
+A sealed message waits until its row has been read, and the consumer's later messages wait behind
+it. Meanwhile its queue is *stalled*: nothing more is leased from it, so a repair keeps the order.
+If the repair fails, the block is marked (`unreadable.py`) and its leases are released, which ends
+the stall. A lease that runs out while it waits is released too, so waiting counts no delivery.
+"""
+
+from __future__ import annotations
+
+from bisect import insort
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from operator import itemgetter
+
+import msgspec
+
+from ... import features
+from ...plugin import GroupId, Port
+from ...replica import leader_command
+from ..backlog.reader import BodyReader, Rows
+from ..backlog.spilling import Proposal
+from ..messages import REJECTED, RELEASE, Delivered, Delivery, Row, Settle, Settlement
+from ..state.queue import Queue
+from ..state.records import LEASE_BYTES, STEP, Record, size
+from ..state.table import QueueTable
+from .consumers import Consumer, Key
+
+RETRY_S = 0.1
+"""The longest interval between reads of a block that awaits repair."""
+
+RETRY_MIN_S = 0.005
+"""The first interval, which then grows. Many files may have to be marked one after another."""
+
+GRACE_S = 1.0
+"""How long a failed read keeps its leases. A fault may be brief, and a consumer may yet confirm a
+delivery of an earlier leader. New leases get no grace in a partition that already has a mark."""
+
+LOST = "its body was damaged on every replica"
+
+
+class _Waiting(msgspec.Struct, gc=False):
+    """The next frame of a consumer."""
+
+    consumer: Consumer
+    records: Sequence[Record]
+    resent: bool
+    grace_ends_at: float
+    pause_s: float = RETRY_MIN_S
+    releases: int = 0
+    """Proposals in flight. Nothing is sent meanwhile, because its lease may be about to end."""
+
+
+class DeliverySender:
+    """Serves one partition for one term. `on_resumed` gets the name of a queue that was stalled,
+    and `on_read_failed` the records of a frame that cannot be read."""
+
+    def __init__(
+        self,
+        port: Port,
+        group: GroupId,
+        reader: BodyReader | None,
+        on_resumed: Callable[[str], None],
+        on_read_failed: Callable[[Sequence[Record]], None],
+    ) -> None:
+        self._port = port
+        self._group = group
+        self._reader = reader
+        self._on_resumed: Callable[[str], None] | None = on_resumed
+        self._on_read_failed = on_read_failed
+        self.waiting: dict[Key, _Waiting] = {}
+        self.stalled: dict[str, int] = {}
+        """By queue: the number of waiting consumers."""
+        self.retries: deque[tuple[float, _Waiting]] = deque()
+
+    def close(self) -> None:
+        """The term has ended: ignore the reads in flight."""
+        self._on_resumed = None
+
+    def resend(self, queue: Queue, consumer: Consumer) -> None:
+        """Resend every lease that the consumer has not confirmed."""
+        consumer.unconfirmed.clear()
+        consumer.sent = consumer.known
+        self.send(queue, consumer, _unsent(queue, consumer), resent=True)
+
+    def send(
+        self, queue: Queue, consumer: Consumer, records: Sequence[Record], *, resent: bool = False
+    ) -> None:
+        if self.waiting and consumer.key in self.waiting:
+            self.waiting[consumer.key].consumer = consumer
+            return
+        files = queue.store.shared.files
+        for frame in _frames(records):
+            if self._reader is None or not queue.store.usage.sealed:
+                self._send_frame(queue, consumer, frame, [record.row for record in frame])
+                continue
+            grace_s = GRACE_S if resent or not queue.store.shared.unreadable else 0.0
+            waiting = _Waiting(consumer, frame, resent, self._port.now() + grace_s)
+            rows = self._reader.rows(self._group, files, frame, partial(self._on_rows, waiting))
+            if rows is None:
+                self.waiting[consumer.key] = waiting
+                self.stalled[queue.name] = self.stalled.get(queue.name, 0) + 1
+                return
+            self._send_frame(queue, consumer, frame, rows)
+
+    def retry(self, now: float) -> None:
+        """Read again what could not be read, even if its lease has ended since."""
+        while self.retries and self.retries[0][0] <= now:
+            waiting = self.retries.popleft()[1]
+            if waiting.releases:
+                self._retry_later(waiting)
+            elif now < waiting.grace_ends_at or not self._release_marked(waiting):
+                self._read_again(waiting)
+
+    def release_unsent(self, expiries: Iterable[tuple[str, int, int]]) -> None:
+        """Release the leases among these `Expire` rows that still wait for their bodies."""
+        queues = self._table().queues
+        for name, message, _ in expiries if self.waiting else ():
+            record = queues[name].store.leased.get(message)
+            if record is not None:
+                waiting = self.waiting.get((name, record.client, record.consumer))
+                if waiting is not None and record.token > waiting.consumer.sent:
+                    self._release(waiting, [record])
+
+    def _release_marked(self, waiting: _Waiting) -> bool:
+        """Stop waiting for marked blocks. Return whether that takes a proposal first."""
+        table = self._table()
+        is_unreadable = table.shared.is_unreadable
+        queue = table.queues.get(waiting.consumer.queue)
+        unsent = _unsent(queue, waiting.consumer) if queue is not None else []
+        marked = [record for record in unsent if is_unreadable(record.row)]
+        if marked:
+            self._release(waiting, marked[:STEP])
+            self._retry_later(waiting)
+        else:
+            waiting.records = [one for one in waiting.records if not is_unreadable(one.row)]
+        return bool(marked)
+
+    def _release(self, waiting: _Waiting, records: Sequence[Record]) -> None:
+        def done(applied: bool) -> None:
+            waiting.releases -= 1
+
+        waiting.releases += 1
+        rows = tuple(Settlement(record.id, record.token, RELEASE) for record in records)
+        command = leader_command("queue", [Settle(waiting.consumer.queue, rows)])
+        self._port.propose(self._group, command, Proposal(done))
+
+    def _read_again(self, waiting: _Waiting) -> None:
+        assert self._reader is not None
+        done = partial(self._on_rows, waiting)
+        rows = self._reader.rows(self._group, self._table().shared.files, waiting.records, done)
+        if rows is not None:
+            done(rows)
+
+    def _retry_later(self, waiting: _Waiting) -> None:
+        insort(self.retries, (self._port.now() + waiting.pause_s, waiting), key=itemgetter(0))
+        waiting.pause_s = min(1.5 * waiting.pause_s, RETRY_S)
+
+    def _on_rows(self, waiting: _Waiting, rows: Rows | None) -> None:
+        if self._on_resumed is None:
+            return
+        if rows is None and self._port.now() >= waiting.grace_ends_at:
+            self._on_read_failed(waiting.records)
+        if rows is None or waiting.releases:
+            self._retry_later(waiting)
+            return
+        consumer = self.waiting.pop(waiting.consumer.key).consumer
+        if left := self.stalled.pop(consumer.queue) - 1:
+            self.stalled[consumer.queue] = left
+        self._on_resumed(consumer.queue)
+        queue = self._table().queues.get(consumer.queue)
+        if queue is None:
+            return
+        # Leases may have ended, begun or been requested again meanwhile.
+        unsent = _unsent(queue, consumer)
+        found = {record.id: row for record, row in zip(waiting.records, rows, strict=True)}
+        count = next((n for n, record in enumerate(unsent) if record.id not in found), len(unsent))
+        self._send_frame(
+            queue, consumer, unsent[:count], [found[record.id] for record in unsent[:count]]
+        )
+        self.send(queue, consumer, unsent[count:], resent=waiting.resent)
+
+    def _send_frame(
+        self,
+        queue: Queue,
+        consumer: Consumer,
+        records: Sequence[Record],
+        rows: Sequence[Row | None],
+    ) -> None:
+        now_us = self._port.log_time_us(self._group)
+        moment = self._port.moment(self._group)
+        real_us = now_us + moment.outage_us
+        deliveries = [
+            Delivery(
+                record.id,
+                record.token,
+                record.deliveries if record.begun else record.deliveries + 1,
+                row.body,
+                row.headers,
+                row.wall_us,
+                max(0, record.due_us - now_us),
+                record.begun,
+                max(0, record.expires_us - real_us) if row.ttl_us else None,
+                last=record.deliveries + (not record.begun) >= queue.settings.max_deliveries,
+            )
+            for record, row in zip(records, rows, strict=True)
+            if row is not None
+        ]
+        if len(deliveries) < len(records):
+            self._reject(
+                consumer.queue, [r for r, row in zip(records, rows, strict=True) if row is None]
+            )
+        if deliveries:
+            frame = Delivered(
+                consumer.queue,
+                consumer.number,
+                consumer.sent,
+                tuple(deliveries),
+                accepts_started=moment.supports(features.UNLOGGED_STARTS),
+            )
+            consumer.mark_sent([delivery.token for delivery in deliveries])
+            self._port.notify(consumer.client, frame)
+
+    def _reject(self, queue: str, lost: Sequence[Record]) -> None:
+        """If this proposal fails, the leases expire and the next delivery repeats it."""
+        rows = tuple(Settlement(record.id, record.token, REJECTED, reason=LOST) for record in lost)
+        self._port.propose(self._group, leader_command("queue", [Settle(queue, rows)]), None)
+
+    def _table(self) -> QueueTable:
+        table = self._port.machine(self._group)
+        assert isinstance(table, QueueTable)
+        return table
+
+
+def _unsent(queue: Queue, consumer: Consumer) -> list[Record]:
+    leases = queue.store.holders.get((consumer.client, consumer.number), {})
+    tokens = sorted(token for token in leases if token > consumer.sent)
+    return [queue.store.leased[leases[token]] for token in tokens]
+
+
+def _frames(records: Sequence[Record]) -> Iterator[Sequence[Record]]:
+    start = total = 0
+    for stop, record in enumerate(records, 1):
+        total += size(record.row)
+        if total >= LEASE_BYTES or stop - start >= STEP:
+            yield records[start:stop]
+            start, total = stop, 0
+    if start < len(records):
+        yield records[start:]

@@ -1,0 +1,310 @@
+"""Leases messages to a partition's consumers.
+
+All leases of a turn form one command, proposed after the turn's puts, so a put and its lease share
+a log entry. A delivery is sent only after its lease is applied. Lost notifications are resent from
+the table.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+
+import msgspec
+
+from ... import features
+from ...errors import Code
+from ...plugin import Failure, GroupId, Internal, Port, Result
+from ...replica import leader_command
+from ..backlog.reader import BodyReader
+from ..messages import ConsumerCredit, Lease, Leased, MessagesReady
+from ..state.queue import Queue
+from ..state.records import CONSUMERS_MAX, STEP, Record
+from ..state.table import QueueTable
+from .consumers import CONSUMER_TTL_S, Consumer, ConsumerRegistry, Key, Share
+from .deliveries import DeliverySender
+from .parking import ParkedConsumers
+from .starts import UnloggedStarts
+
+DISPATCH_MAX = 4_096
+"""Approximate limit on messages leased per entry. The rest wait for the next turn."""
+
+RETRYING_MAX = 10_000
+"""A failed delivery turns a few bytes of a backlog into a record in memory. On a node that is out
+of memory, a queue with this many messages awaiting redelivery leases no fresh ones."""
+
+RECONNECT_GRACE_S = 3.0
+"""Time for consumers to reach a new leader before their prefetched messages are recalled."""
+
+_MANY_CONSUMERS = Failure(
+    Code.BUSY, f"this partition has its limit of {CONSUMERS_MAX} consumers; retry later"
+)
+
+
+class LeaseProposal(msgspec.Struct):
+    """The leases proposed in one turn, and their net effect on each queue's supply."""
+
+    dispatcher: Dispatcher
+    shares: list[Share]
+    expected: dict[str, int]
+
+
+class Dispatcher:
+    """Serves one partition for one term of this node's leadership."""
+
+    def __init__(
+        self,
+        port: Port,
+        group: GroupId,
+        reader: BodyReader | None,
+        is_out_of_memory: Callable[[], bool],
+        on_read_failed: Callable[[Sequence[Record]], None],
+    ) -> None:
+        self._port = port
+        self._is_out_of_memory = is_out_of_memory
+        self.group = group
+        self.sender = DeliverySender(port, group, reader, self._mark_dirty, on_read_failed)
+        self.registry = ConsumerRegistry()
+        self.parked = ParkedConsumers()
+        self.starts = UnloggedStarts()
+        self.ready = False
+        """Entries of earlier terms are applied, so the table shows every lease."""
+        self.dirty: dict[str, None] = {}
+        """Queues to check at the end of the turn."""
+        self.incoming: dict[str, int] = {}
+        """By queue: messages proposed in this turn."""
+        self._expected: dict[str, int] = {}
+        """By queue: how the proposals in flight will change the number of available messages."""
+        self._proposed: dict[Key, int] = {}
+        """By consumer, even a departed one: messages in the proposals in flight."""
+
+    def _mark_dirty(self, name: str) -> None:
+        self.dirty[name] = None
+
+    def on_put(self, name: str, count: int) -> None:
+        """Note a put that is being proposed, so that this turn can already lease its messages."""
+        self.incoming[name] = self.incoming.get(name, 0) + count
+        self.dirty[name] = None
+
+    def consumers(self, name: str) -> int:
+        return len(self.registry.queues.get(name, ())) + self.parked.count(name)
+
+    def update_credit(
+        self, client: int, sequence: int, request: ConsumerCredit, *, park: bool = False
+    ) -> int | Failure:
+        """Update a consumer. Return the highest token sent to it, or -1 if there is no queue."""
+        queue = self._table().queues.get(request.queue)
+        key = (request.queue, client, request.consumer)
+        consumer = self.registry.find(key)
+        if queue is None:
+            if consumer is not None:
+                self.registry.unregister(consumer)
+            self.parked.remove(key)
+            return -1
+        newest_of_client = self.registry.note_sequence(client, sequence)
+        overtaken = not self.registry.note_sequence(key, sequence)
+        # An unknown consumer may have closed under an earlier leader.
+        registers = consumer is None and request.credit > 0 and not park
+        if overtaken or (registers and not newest_of_client):
+            # An overtaken request changes nothing. Its consumer may have used that credit or closed
+            # since, and would not notice a lost delivery.
+            if consumer is None:
+                return self._depart(queue, None, client, request)
+            return self._last_sent(queue, consumer)
+        if park and request.credit:
+            return self._park(queue, consumer, client, request)
+        if consumer is None:
+            self.parked.remove(key)
+            self.dirty[request.queue] = None  # a wake-up may have waited for it
+        if request.credit == 0:
+            self.registry.recalls.pop(key, None)
+            if consumer is not None:
+                self.registry.unregister(consumer)
+            return self._depart(queue, consumer, client, request)
+        new = consumer is None
+        if consumer is None:
+            consumer = self.registry.register(client, request)
+            if consumer is None:
+                return _MANY_CONSUMERS
+        consumer.update(request, self._port.now() + CONSUMER_TTL_S)
+        if new or request.resend:
+            self.sender.resend(queue, consumer)
+        self.dirty[request.queue] = None
+        return self._last_sent(queue, consumer)
+
+    def _last_sent(self, queue: Queue, consumer: Consumer) -> int:
+        """A delivery that waits for the disk counts as in transit."""
+        if consumer.key not in self.sender.waiting:
+            return consumer.sent
+        leases = queue.store.holders.get((consumer.client, consumer.number), {})
+        return max(consumer.sent, max(leases, default=0))
+
+    def _park(
+        self, queue: Queue, consumer: Consumer | None, client: int, request: ConsumerCredit
+    ) -> int | Failure:
+        key = (request.queue, client, request.consumer)
+        if len(self.parked) >= CONSUMERS_MAX and key not in self.parked:
+            return _MANY_CONSUMERS
+        if consumer is not None:
+            self.registry.expire(consumer, self._port.now())
+        self.parked.park(key, self._port.now())
+        self.dirty[request.queue] = None
+        return self._depart(queue, consumer, client, request)
+
+    def _depart(
+        self, queue: Queue, consumer: Consumer | None, client: int, request: ConsumerCredit
+    ) -> int:
+        """Report all leases to a departing consumer, even unreceived ones, so it can return
+        them."""
+        if request.resend:
+            self.sender.resend(
+                queue, Consumer(request.queue, client, request.consumer, known=request.known)
+            )
+        sent = consumer.sent if consumer is not None else 0
+        leases = queue.store.holders.get((client, request.consumer), {})
+        # A proposed lease has no token yet. A higher number keeps the consumer asking, even through
+        # an outage, after which another leader may commit that lease.
+        proposed = (request.queue, client, request.consumer) in self._proposed
+        return max(sent, request.known, max(leases, default=0)) + proposed
+
+    def start(self) -> None:
+        """Start dispatching. Schedule recalls for lease holders, in case they never reconnect."""
+        self.ready = True
+        due_s = self._port.now() + RECONNECT_GRACE_S
+        for name, queue in self._table().queues.items():
+            for client, number in queue.store.holders:
+                self.registry.recalls[name, client, number] = due_s
+
+    def has_supply(self, table: QueueTable) -> bool:
+        """Whether a changed queue has both consumers and messages to lease."""
+        for name in (*self.dirty, *table.dirty):
+            queue = table.queues.get(name)
+            if queue is None or not self.consumers(name):
+                continue
+            if self._supply(queue) > 0 or queue.store.suspects:
+                return True
+        return False
+
+    def _supply(self, queue: Queue) -> int:
+        expected = self._expected.get(queue.name, 0)
+        if self._only_redelivers(queue):
+            supply = len(queue.store.order) + min(0, expected)
+        else:
+            supply = queue.store.available + expected + self.incoming.get(queue.name, 0)
+        return min(supply, queue.leases_left, DISPATCH_MAX)
+
+    def _only_redelivers(self, queue: Queue) -> bool:
+        return queue.store.retrying >= RETRYING_MAX and self._is_out_of_memory()
+
+    def dispatch(self, table: QueueTable, names: Iterable[str], backoff: bool) -> None:
+        """Propose leases in one command. During `backoff`, only mark the queues for later."""
+        shares: list[Share] = []
+        leases: list[Internal] = []
+        expected: dict[str, int] = {}
+        total, now, parked = 0, self._port.now(), self.parked
+        for name in names:
+            queue = table.queues.get(name)
+            if queue is None or queue.paused or name in self.sender.stalled:
+                parked.wakeups.pop(name, None)
+                continue
+            wakes = name in parked.queues or name in parked.wakeups
+            if not wakes and name not in self.registry.queues:
+                continue
+            if total >= DISPATCH_MAX or backoff:
+                self.dirty[name] = None
+                continue
+            incoming, supply = self.incoming.get(name, 0), self._supply(queue)
+            if wakes:
+                found = self._share_or_wake(name, supply, now)
+            else:
+                found = self.registry.share(name, supply, now, STEP)
+            if queue.store.suspects and not found and supply <= 0:
+                found = self._share_suspects(queue, now)
+            # Without that feature, a fresh message of a better rank is leased in place of a record.
+            no_fresh = self._only_redelivers(queue) and self._port.moment(self.group).supports(
+                features.REDELIVERY_ONLY_LEASES
+            )
+            for share in found:
+                consumer, count = share.consumer, share.count
+                leases.append(
+                    Lease(name, consumer.client, consumer.number, count, share.begun, no_fresh)
+                )
+                consumer.proposed += count
+                self._proposed[consumer.key] = self._proposed.get(consumer.key, 0) + count
+                total += count
+            if found:
+                shares += found
+                change = incoming - sum(share.count for share in found)
+                expected[name] = change
+                if after := self._expected.pop(name, 0) + change:
+                    self._expected[name] = after
+        if leases:
+            command = leader_command("queue", leases)
+            self._port.propose(self.group, command, LeaseProposal(self, shares, expected))
+
+    def _share_or_wake(self, name: str, supply: int, now: float) -> list[Share]:
+        """Wake a parked consumer for each message, and share the messages once all respond."""
+        registry, wakeup = self.registry, self.parked.wakeups.get(name)
+        if wakeup is None or (wakeup.pending and now < wakeup.until_s):
+            waiting = registry.count_waiting(name, supply, now)
+            uncovered = supply - waiting - (len(wakeup.pending) if wakeup else 0)
+            self._wake(name, max(uncovered, min(supply, self.incoming.get(name, 0))), now)
+            # A lone message does not wait. The consumer that it woke is there for a later one.
+            held = name in self.parked.wakeups and not supply == waiting == 1
+            return [] if held else registry.share(name, supply, now, STEP)
+        del self.parked.wakeups[name]
+        shares = registry.share(name, supply, now, STEP)
+        if (left := supply - sum(share.count for share in shares)) > 0:
+            # Consumers tend to die together, and trying them in turn would take long.
+            self._wake(name, CONSUMERS_MAX if wakeup.pending else left, now)
+        return shares
+
+    def _share_suspects(self, queue: Queue, now: float) -> list[Share]:
+        """Give one suspect to each client that holds none. While there are other messages, their
+        leases take the suspects along."""
+        store, shares = queue.store, dict[int, Share]()
+        left = min(len(store.suspects), queue.leases_left, STEP)
+        consumers = self.registry.queues.get(queue.name, {}).values()
+        proposed = {consumer.client for consumer in consumers if consumer.proposed}
+        for consumer in consumers:
+            free = consumer.client not in store.suspects_held and consumer.client not in proposed
+            if len(shares) < left and free and consumer.capacity > 0 and consumer.until_s >= now:
+                begun = consumer.begun or consumer.immediate_capacity > 0
+                shares.setdefault(consumer.client, Share(consumer, 1, begun))
+        if queue.name not in self.parked.wakeups:
+            self._wake(queue.name, left - len(shares), now)
+        return list(shares.values())
+
+    def _wake(self, name: str, count: int, now: float) -> None:
+        for _, client, number in self.parked.wake(name, count, now):
+            self._port.notify(client, MessagesReady(name, number))
+
+    def unreserve(self, proposal: LeaseProposal) -> None:
+        """Release the reservations of a proposal that was applied or failed."""
+        for share in proposal.shares:
+            share.consumer.proposed -= share.count
+            if proposed := self._proposed.pop(share.consumer.key) - share.count:
+                self._proposed[share.consumer.key] = proposed
+            self.dirty[share.consumer.queue] = None
+        for name, change in proposal.expected.items():
+            left = self._expected.pop(name, 0) - change
+            if left:
+                self._expected[name] = left
+
+    def on_leased(self, proposal: LeaseProposal, results: Sequence[Result]) -> None:
+        self.unreserve(proposal)
+        table = self._table()
+        for share, leased in zip(proposal.shares, results, strict=True):
+            # The consumer may have expired and registered again meanwhile.
+            consumer = self.registry.find(share.consumer.key) or share.consumer
+            queue = table.queues.get(consumer.queue)
+            if type(leased) is not Leased or queue is None or not leased.count:
+                continue
+            leases = queue.store.holders.get((consumer.client, consumer.number), {})
+            tokens = range(leased.first, leased.first + leased.count)
+            found = [queue.store.leased[leases[token]] for token in tokens if token in leases]
+            self.sender.send(queue, consumer, found)
+
+    def _table(self) -> QueueTable:
+        table = self._port.machine(self.group)
+        assert isinstance(table, QueueTable)
+        return table

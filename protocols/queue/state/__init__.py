@@ -1,0 +1,1 @@
+"""The replicated state of a partition's queues, and its snapshot format."""

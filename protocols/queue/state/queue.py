@@ -1,0 +1,683 @@
+"""The rules of one queue: put, lease, settle, expire, redrive and purge.
+
+Puts. A refused row is not stored, and from cluster version 3 drops nothing. Messages dropped to
+make room are counted; one put drops a bounded number and is retried if that was not enough.
+
+Leases. A settlement with the wrong token is STALE and changes nothing. An expired lease stays valid
+until the message is leased again; a settled one does not. A delivery counts once it has begun, and
+a message is dead-lettered as soon as `max_deliveries` have failed.
+
+Suspects (cluster version 3). A message that kills its consumer takes that consumer's other leases
+with it. So a message becomes a suspect when a delivery after its first, or its last but one,
+expires. A client holds one suspect of a queue at a time, which separates them before their last
+delivery. From its third delivery on, a suspect first waits for a while and then goes behind the
+messages that were there, so the others make progress. A nack shows that it is survivable.
+
+Time. Delays, TTLs, ages and the retention of dead letters count real time. Leases and the
+deduplication window count log time, because a client can neither settle nor retry during an outage.
+
+Every operation does bounded work. Larger jobs are paged, or detach their messages to be freed
+later.
+
+Failure texts and dead-letter reasons are replicated state. Rewording one makes replicas of
+different versions diverge.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import chain
+
+import msgspec
+from msgspec.structs import replace
+
+from ... import features
+from ...errors import Code
+from ...plugin import Failure, Moment, Result
+from ...scopes import user_of
+from ..messages import (
+    ACK,
+    BEGIN,
+    DONE,
+    DROP_OLDEST,
+    DROPPING,
+    EXTEND,
+    IDS_PER_OPERATION,
+    NACK,
+    REJECTED,
+    RELEASE,
+    STALE,
+    Counted,
+    Lease,
+    Put,
+    QueueSettings,
+    QueueStats,
+    Redrive,
+    Row,
+    Settlement,
+    Stored,
+)
+from .dedup import DedupWindow
+from .files import BLOCK_ROWS
+from .fresh import UNLIMITED
+from .garbage import free_all, free_dead, free_ready
+from .records import (
+    DEAD_MAX,
+    LEASE_BYTES,
+    LEASED_MAX,
+    SPARED,
+    STEP,
+    SUSPECT,
+    Batch,
+    DedupEntry,
+    Record,
+    size,
+)
+from .store import MessageStore, Shared
+
+LEASE_COUNT_MAX = STEP
+"""Messages leased by one `Lease`."""
+
+REASON_MAX = 1_000
+"""Characters of a reason that are kept."""
+
+BACKOFF_MAX_US = 60_000_000
+"""A suspect waits for a random part of the visibility timeout, or of this if it is less. Suspects
+of different queues then do not keep meeting in one worker."""
+
+_GOLDEN = 0x9E3779B97F4A7C15
+
+_LONG = Failure(Code.FULL, "the queue has max_length messages; take some out and retry")
+_BIG = Failure(Code.FULL, "the queue has max_bytes of messages; take some out and retry")
+_DROPPING = Failure(Code.FULL, "many old messages have to go first; put it again", (DROPPING,))
+_TOO_LARGE = Failure(Code.TOO_LARGE, "more than the whole queue may hold (max_length, max_bytes)")
+
+
+class _Run(msgspec.Struct):
+    """Consecutive rows being collected into one batch."""
+
+    first: int = 0
+    rows: list[Row] = []
+    total: int = 0
+
+    def accepts(self, message: int, row: Row) -> bool:
+        return (
+            message == self.first + len(self.rows)
+            and row.priority == self.rows[0].priority
+            and not _needs_record(row)
+        )
+
+    def add(self, message: int, row: Row) -> None:
+        if not self.rows:
+            self.first = message
+        self.rows.append(row)
+        self.total += size(row)
+
+
+class Queue:
+    """Applies the queue's settings to its `MessageStore` and `DedupWindow`."""
+
+    def __init__(self, name: str, shared: Shared, settings: QueueSettings) -> None:
+        self.name = name
+        self.settings = settings
+        self.paused = False
+        self.store = MessageStore(name, shared)
+        self.dedup = DedupWindow(name, shared, self.store.usage)
+        # Lifetime counters, part of the replicated state.
+        self.put_count = self.dropped = self.duplicates = 0
+        self.delivered = self.redelivered = self.acked = self.expired = 0
+        self._drops_left = 0
+
+    # --- puts -------------------------------------------------------------------------------------
+
+    def put(self, moment: Moment, put: Put) -> Result:
+        rows, first = put.rows, moment.number * IDS_PER_OPERATION
+        if not rows:
+            return Stored(())
+        if self.dedup.entries:
+            self.dedup.expire(moment.time_us, self.settings.dedup_us)
+        total = _batch_size(rows)
+        if total is not None and self.has_room(len(rows), total):
+            self._put_fresh(first, rows, moment, total)
+            return Stored(tuple(range(first, first + len(rows))))
+        self._drops_left = STEP + len(rows)
+        if put.atomic:
+            return self._put_atomic(first, rows, moment)
+        return self._put_each(first, rows, moment)
+
+    def has_room(self, count: int, total: int) -> bool:
+        return self._refusal(count, total) is None
+
+    def _refusal(self, count: int, total: int) -> Failure | None:
+        """Explain why `count` more messages of `total` bytes do not fit, or return None."""
+        settings = self.settings
+        if settings.max_length:
+            if count > settings.max_length:
+                return _TOO_LARGE
+            if self.store.length + count > settings.max_length:
+                return _LONG
+        if settings.max_bytes:
+            if total > settings.max_bytes:
+                return _TOO_LARGE
+            if self.store.bytes + total > settings.max_bytes:
+                return _BIG
+        return None
+
+    def _fits_after_dropping(self, count: int, total: int) -> bool:
+        settings, store = self.settings, self.store
+        long = settings.max_length and store.pinned + count > settings.max_length
+        return not long and not (0 < settings.max_bytes < store.pinned_bytes + total)
+
+    def _make_room(
+        self, moment: Moment, count: int, total: int, *, ready: bool = False
+    ) -> Failure | None:
+        """Drop old messages if the settings allow it (only ready ones with `ready`). Return a
+        failure if there is still no room."""
+        while True:
+            refused = self._refusal(count, total)
+            if refused is None or refused is _TOO_LARGE:
+                return refused
+            if self.settings.on_full != DROP_OLDEST:
+                return refused
+            if moment.supports(features.CHECKED_DROP_OLDEST) and not self._fits_after_dropping(
+                count, total
+            ):
+                return refused
+            if not self._drops_left:
+                return _DROPPING
+            dropped = self._drop_ready(count, total)
+            if not dropped and not ready:
+                dropped = int(self.store.drop_delayed())
+            if not dropped:
+                return refused
+            self._drops_left -= dropped
+            self.dropped += dropped
+
+    def _drop_ready(self, count: int, total: int) -> int:
+        """Drop up to a block of the ready messages that are in the way, and return how many."""
+        most = min(self._drops_left, BLOCK_ROWS)
+        excess = self.store.length + count - self.settings.max_length
+        if self.settings.max_length and excess > 0:
+            return self.store.drop_oldest_ready(min(most, excess), UNLIMITED)
+        excess_bytes = self.store.bytes + total - self.settings.max_bytes
+        return self.store.drop_oldest_ready(most, excess_bytes)
+
+    def _measure_new(self, rows: Sequence[Row], moment: Moment) -> tuple[int, int]:
+        """Return the number and size of the rows that are not duplicates."""
+        new: dict[str, None] = {}
+        count = total = 0
+        window_us = self.settings.dedup_us
+        for row in rows:
+            if row.dedup_id:
+                if row.dedup_id in new or self.dedup.find(row.dedup_id, moment.time_us, window_us):
+                    continue
+                new[row.dedup_id] = None
+            count += 1
+            total += size(row)
+        return count, total
+
+    def _put_atomic(self, first: int, rows: Sequence[Row], moment: Moment) -> Result:
+        count, total = self._measure_new(rows, moment)
+        refused = self._make_room(moment, count, total) if count else None
+        if refused is not None:
+            return refused
+        return Stored(tuple(self._place(first, rows, moment, checked=True)[0]))
+
+    def _put_each(self, first: int, rows: Sequence[Row], moment: Moment) -> Result:
+        if self.settings.on_full == DROP_OLDEST:
+            # Drop in bulk what the rows would drop one by one. They are sure to, if all of them
+            # are new and fit together.
+            count, total = self._measure_new(rows, moment)
+            if count == len(rows) and self._fits_after_dropping(count, total):
+                self._make_room(moment, count, total, ready=True)
+        ids, refused = self._place(first, rows, moment, checked=False)
+        return Stored(tuple(ids), refused)
+
+    def _place(
+        self, first: int, rows: Sequence[Row], moment: Moment, *, checked: bool
+    ) -> tuple[list[int], Failure | None]:
+        """Store rows until one does not fit; `checked` means that all fit. Return the ids and the
+        reason for stopping early."""
+        ids: list[int] = []
+        run, window_us = _Run(), self.settings.dedup_us
+        for message, row in enumerate(rows, first):
+            known = (
+                self.dedup.find(row.dedup_id, moment.time_us, window_us) if row.dedup_id else None
+            )
+            if known is not None:
+                self.duplicates += 1
+                ids.append(known.id)
+                continue
+            if run.rows and not run.accepts(message, row):
+                self._put_run(run, moment)
+            if not checked:
+                refused = self._make_room_beside(run, row, moment)
+                if refused is not None:
+                    self._put_run(run, moment)
+                    return ids, refused
+            if row.dedup_id:
+                self.dedup.add(DedupEntry(row.dedup_id, message, moment.time_us), window_us)
+            ids.append(message)
+            if _needs_record(row):
+                self._put_record(message, row, moment)
+            else:
+                run.add(message, row)
+        self._put_run(run, moment)
+        return ids, None
+
+    def _make_room_beside(self, run: _Run, row: Row, moment: Moment) -> Failure | None:
+        """Make room for `row` in addition to `run`, which is not stored yet."""
+        total = size(row)
+        # The run's rows are ready too, so they must be dropped before any delayed message.
+        count = len(run.rows) + 1
+        refused = self._make_room(moment, count, run.total + total, ready=bool(run.rows))
+        if refused is None or not run.rows:
+            return refused
+        self._put_run(run, moment)  # so that the first of them may be dropped
+        return self._make_room(moment, 1, total)
+
+    def _put_run(self, run: _Run, moment: Moment) -> None:
+        if run.rows:
+            self._put_fresh(run.first, tuple(run.rows), moment, run.total)
+            run.rows.clear()
+            run.total = 0
+
+    def _put_fresh(self, first: int, rows: tuple[Row, ...], moment: Moment, total: int) -> None:
+        self.store.put_fresh(Batch(first, moment.real_time_us, rows), total)
+        self.put_count += len(rows)
+
+    def _put_record(self, message: int, row: Row, moment: Moment) -> None:
+        self.put_count += 1
+        record = Record(message, row, moment.real_time_us)
+        self.store.usage.add_record(record)
+        if row.delay_us:
+            self._delay(record, moment, row.delay_us)
+        else:
+            self.store.put_waiting(record)
+
+    # --- leases ---------------------------------------------------------------------------------
+
+    @property
+    def leases_left(self) -> int:
+        """How many more messages may be leased."""
+        return LEASED_MAX - len(self.store.leased)
+
+    def lease(self, moment: Moment, lease: Lease) -> int:
+        """Lease messages under consecutive tokens and return how many."""
+        count = min(lease.count, LEASE_COUNT_MAX, self.leases_left)
+        token, due_us = (
+            moment.number * IDS_PER_OPERATION,
+            moment.time_us + self.settings.visibility_us,
+        )
+        shared = self.store.shared
+        given = 0
+        left = LEASE_BYTES
+        skipped = 0
+        while given < count and left > 0 and not self.paused and skipped < STEP:
+            fresh = self.store.fresh
+            has_fresh = fresh.count and not lease.no_fresh
+            first = self.store.next_waiting(lease.client) if self.store.waiting else None
+            if first is not None and (not has_fresh or first[0] < fresh.first_rank):
+                record = first[1]
+                if shared.unreadable and shared.is_unreadable(record.row):
+                    self.store.set_aside(record)
+                    skipped += 1
+                    continue
+                self.store.take_waiting(record)
+                if record.is_overdue(moment):
+                    self._expire_ttl(record)
+                    skipped += 1
+                else:
+                    left -= self._lease_one(record, lease, token + given, due_us)
+                    given += 1
+                continue
+            if not has_fresh:
+                break
+            if shared.unreadable and self.store.set_fresh_aside():
+                skipped += 1
+                continue
+            taken = fresh.take(count - given, left, below=first[0] if first else None)
+            self.store.lease_fresh(lease, token + given, due_us, taken)
+            given += taken.number
+            left -= taken.total
+        if lease.begun:
+            self.delivered += given
+        return given
+
+    def _lease_one(self, record: Record, lease: Lease, token: int, due_us: int) -> int:
+        """Lease a record and return its size."""
+        deliveries, begun = record.deliveries, lease.begun
+        if begun and deliveries:
+            self.redelivered += 1
+        self.store.put_leased(
+            Record(
+                record.id,
+                record.row,
+                record.at_us,
+                deliveries + 1 if begun else deliveries,
+                token,
+                lease.client,
+                lease.consumer,
+                begun,
+                due_us,
+                SUSPECT if record.reason else "",
+            )
+        )
+        return size(record.row)
+
+    # --- settlements ----------------------------------------------------------------------------
+
+    def settle(self, moment: Moment, rows: Sequence[Settlement]) -> tuple[int, ...]:
+        leased, outcomes = self.store.leased, []
+        for row in rows:
+            record = leased.get(row.id)
+            if record is None or record.token != row.token:
+                outcomes.append(self._settle_late(moment, row))
+            elif row.verb == ACK:
+                self.store.take_leased(record)
+                self._ack(record)
+                outcomes.append(DONE)
+            else:
+                outcomes.append(self._settle(moment, record, row))
+        return tuple(outcomes)
+
+    def settle_own(self, moment: Moment, rows: Sequence[Settlement]) -> tuple[int, ...]:
+        """Like `settle`, but a message last leased to another user counts as unknown."""
+        store, user, own = self.store, user_of(moment.client), []
+        for row in rows:
+            record = (
+                store.leased.get(row.id)
+                or store.waiting.get(row.id)
+                or store.delayed.get(row.id)
+                or store.dead.get(row.id)
+            )
+            own.append(row if record and user_of(record.client) == user else Settlement(0, 0, ACK))
+        return self.settle(moment, own)
+
+    def _settle(self, moment: Moment, record: Record, row: Settlement) -> int:
+        """Apply any verb but ACK to a current lease."""
+        verb, time_us = row.verb, moment.time_us
+        if verb == BEGIN and record.begun:
+            return DONE
+        self.store.take_leased(record)
+        if verb == NACK:
+            self._fail_delivery(record, moment, row.argument_us, "refused")
+        elif verb == RELEASE:
+            self._requeue(_uncounted(record), moment)
+        elif verb == REJECTED:
+            self._dead_letter(record, moment, row.reason)
+        elif verb == EXTEND:
+            self.store.put_leased(replace(record, due_us=time_us + row.argument_us))
+        else:
+            self._begin(record, time_us)
+        return DONE
+
+    def _settle_late(self, moment: Moment, row: Settlement) -> int:
+        """Settle under an expired lease, which is valid until the message is leased again."""
+        store = self.store
+        message, verb, time_us = row.id, row.verb, moment.time_us
+        place = next((p for p in (store.waiting, store.delayed, store.dead) if message in p), None)
+        if place is None or not row.token or place[message].token != row.token:
+            return STALE
+        record = place[message]
+        lives = place is not store.dead
+        if verb in (EXTEND, BEGIN) and not self._may_lease_again(record):
+            return STALE
+        if not lives and verb not in (ACK, REJECTED):
+            return STALE
+        take = store.take_waiting if place is store.waiting else store.take_delayed
+        (take if lives else store.take_dead)(record)
+        if verb == ACK:
+            self._ack(record)
+        elif verb == NACK:
+            self._requeue(_refused(record), moment, row.argument_us)
+        elif verb == RELEASE:
+            self._requeue(_uncounted(record), moment)
+        elif verb == REJECTED:
+            self._dead_letter(record, moment, row.reason)
+        elif verb == EXTEND:
+            store.put_leased(replace(record, due_us=time_us + row.argument_us))
+        else:
+            self._begin(record, time_us)
+        return DONE
+
+    def _may_lease_again(self, record: Record) -> bool:
+        """Whether an expired lease may resume."""
+        return self.leases_left > 0 and record.row.group not in self.store.in_flight
+
+    def _begin(self, record: Record, time_us: int) -> None:
+        """The application received the message: count it and restart the visibility timeout."""
+        due_us = time_us + self.settings.visibility_us
+        if record.begun:  # already counted before its lease expired
+            self.store.put_leased(replace(record, due_us=due_us))
+            return
+        self.delivered += 1
+        if record.deliveries:
+            self.redelivered += 1
+        self.store.put_leased(
+            replace(record, begun=True, deliveries=record.deliveries + 1, due_us=due_us)
+        )
+
+    # --- expiry ---------------------------------------------------------------------------------
+
+    def expire(self, moment: Moment, message: int, deadline_us: int) -> bool:
+        """Apply a deadline that the leader saw pass. Return False if it no longer holds."""
+        store = self.store
+        if deadline_us > moment.real_time_us:
+            return False
+        record = store.leased.get(message)
+        if record is not None and record.due_us == deadline_us <= moment.time_us:
+            store.take_leased(record)
+            why = "its last lease ran out"
+            self._fail_delivery(record, moment, delay_us=0, why=why, expired=True)
+            return True
+        record = store.delayed.get(message)
+        if record is not None and record.due_us == deadline_us:
+            store.take_delayed(record)
+            self._requeue(record, moment)
+            return True
+        record = store.waiting.get(message)
+        if record is not None and record.row.ttl_us and record.expires_us == deadline_us:
+            store.take_waiting(record)
+            self._expire_ttl(record)
+            return True
+        if store.dead_timer == (deadline_us, message):
+            self._expire_dead(moment)
+            return True
+        return False
+
+    def _expire_dead(self, moment: Moment) -> None:
+        store = self.store
+        for _ in range(STEP):
+            if store.dead_timer is None or store.dead_timer[0] > moment.real_time_us:
+                return
+            record = store.dead[store.dead_timer[1]]
+            store.take_dead(record)
+            self._expire_ttl(record)
+
+    def recall(self, moment: Moment, client: int, consumer: int, up_to: int, limit: int) -> int:
+        """Requeue a consumer's prefetched messages with tokens up to `up_to`."""
+        fetched: list[Record] = []
+        for token, message in self.store.holders.get((client, consumer), {}).items():
+            record = self.store.leased[message]
+            if token <= up_to and not record.begun and len(fetched) < limit:
+                fetched.append(record)
+        for record in fetched:
+            self.store.take_leased(record)
+            self._requeue(_settled(record), moment)
+        return len(fetched)
+
+    # --- moves ----------------------------------------------------------------------------------
+
+    def _ack(self, record: Record) -> None:
+        self.acked += 1
+        self.store.usage.drop_record(record)
+
+    def _expire_ttl(self, record: Record) -> None:
+        self.expired += 1
+        self.store.usage.drop_record(record)
+
+    def _fail_delivery(
+        self, record: Record, moment: Moment, delay_us: int, why: str, *, expired: bool = False
+    ) -> None:
+        """After a failed delivery, requeue the message or dead-letter it."""
+        over = record.deliveries - self.settings.max_deliveries
+        # Over a limit that was lowered, a message that never ran apart gets one more delivery.
+        spared = (
+            expired
+            and over > 0
+            and record.reason != SUSPECT
+            and moment.supports(features.POISON_ISOLATION)
+        )
+        if record.begun and over >= 0 and not spared:
+            reason = f"delivered {record.deliveries} times; {why}"
+            self._dead_letter(record, moment, reason, token=record.token if expired else 0)
+        elif not expired:
+            self._requeue(_refused(record), moment, delay_us)
+        elif self._is_suspect(record, moment):
+            suspect = replace(record, reason=SPARED if spared else SUSPECT)
+            self._requeue(suspect, moment, self._backoff_us(record))
+        else:
+            self._requeue(record, moment)
+
+    def _is_suspect(self, expired: Record, moment: Moment) -> bool:
+        least = min(2, self.settings.max_deliveries - 1)
+        return (
+            expired.begun
+            and expired.deliveries >= least
+            and moment.supports(features.POISON_ISOLATION)
+        )
+
+    def _backoff_us(self, expired: Record) -> int:
+        if expired.deliveries < 2:
+            return 0
+        draw = (expired.token + expired.due_us) * _GOLDEN >> 32
+        return draw % min(self.settings.visibility_us, BACKOFF_MAX_US)
+
+    def _requeue(self, record: Record, moment: Moment, delay_us: int = 0) -> None:
+        """Requeue at the original position, now or after a delay, unless the ttl has passed."""
+        if delay_us > 0:
+            self._delay(record, moment, delay_us)
+        elif record.row.ttl_us and record.expires_us <= moment.real_time_us:
+            self._expire_ttl(record)
+        else:
+            self.store.put_waiting(replace(record, due_us=0))
+
+    def _delay(self, record: Record, moment: Moment, delay_us: int) -> None:
+        """A delay ends with the ttl at the latest, so that an expired message blocks nothing."""
+        due_us = moment.real_time_us + delay_us
+        if record.row.ttl_us and moment.supports(features.TTL_ENDS_DELAY):
+            due_us = min(due_us, record.expires_us)
+        self.store.put_delayed(replace(record, due_us=due_us))
+
+    def _dead_letter(self, record: Record, moment: Moment, reason: str, *, token: int = 0) -> None:
+        store = self.store
+        reason = reason[:REASON_MAX]
+        died_us = moment.real_time_us if moment.supports(features.DEAD_LETTER_TIMES) else 0
+        store.put_dead(replace(record, token=token, begun=False, due_us=died_us, reason=reason))
+        if len(store.dead) > DEAD_MAX:
+            oldest = store.dead[store.dead_order.first]
+            store.take_dead(oldest)
+            store.usage.drop_record(oldest)
+            self.dropped += 1
+
+    # --- the whole queue --------------------------------------------------------------------------
+
+    def purge(self) -> tuple[int, Iterator[None]]:
+        """Drop ready and delayed messages. Return their count and the steps that free them."""
+        return self.store.length, free_ready(self.store)
+
+    def purge_dead(self) -> tuple[int, Iterator[None]]:
+        """As `purge`, for the dead letters."""
+        return len(self.store.dead), free_dead(self.store)
+
+    def delete(self) -> Iterator[None]:
+        """Drop everything and return the steps that free it."""
+        return chain(free_all(self.store), self.dedup.free())
+
+    def redrive(self, time_us: int, redrive: Redrive) -> Counted:
+        """Make dead letters ready again, even if that exceeds `max_length`."""
+        store = self.store
+        if redrive.ids:
+            ids = [i for i in dict.fromkeys(redrive.ids[:STEP]) if i in store.dead]
+            following = None
+        else:
+            ids = []
+            following = store.dead_order.first_from(redrive.above + 1)
+            while following is not None and len(ids) < STEP:
+                ids.append(following)
+                following = store.dead_order.first_from(following + 1)
+        for message in ids:
+            record = store.dead[message]
+            store.take_dead(record)
+            store.put_waiting(Record(record.id, record.row, time_us))
+        return Counted(len(ids), following is not None, last=ids[-1] if ids else 0)
+
+    def drained(self) -> bool:
+        """Nothing is ready, delayed or leased."""
+        return not self.store.length and not self.store.leased
+
+    def stats(self, time_us: int, consumers: int = 0) -> QueueStats:
+        store = self.store
+        oldest = store.oldest()
+        return QueueStats(
+            self.name,
+            self.settings,
+            self.paused,
+            ready=store.ready,
+            delayed=len(store.delayed),
+            leased=len(store.leased),
+            dead=len(store.dead),
+            bytes=store.bytes,
+            oldest_us=max(0, time_us - oldest[1]) if oldest is not None else 0,
+            put=self.put_count,
+            delivered=self.delivered,
+            redelivered=self.redelivered,
+            acked=self.acked,
+            dropped=self.dropped,
+            expired=self.expired,
+            duplicates=self.duplicates,
+            consumers=consumers,
+            held=store.blocked,
+            dead_retention_us=store.dead_retention_us,
+        )
+
+    def check(self) -> None:
+        store = self.store
+        self.dedup.check()
+        assert len(store.leased) <= LEASED_MAX
+        assert len(store.dead) <= DEAD_MAX
+        for record in store.leased.values():
+            assert record.token and record.due_us, record
+        for record in store.delayed.values():
+            assert record.due_us, record
+
+
+def _needs_record(row: Row) -> bool:
+    """Whether the row cannot be stored in a batch."""
+    return bool(row.delay_us or row.ttl_us or row.group)
+
+
+def _batch_size(rows: Sequence[Row]) -> int | None:
+    """Return the size of rows that form one batch and need no deduplication; otherwise None."""
+    priority, total = rows[0].priority, 0
+    for row in rows:
+        if row.delay_us or row.ttl_us or row.group or row.dedup_id or row.priority != priority:
+            return None
+        total += len(row.body) if not row.headers else size(row)
+    return total
+
+
+def _settled(record: Record) -> Record:
+    """Clear the lease, so that further use of its token is STALE."""
+    return replace(record, token=0, client=0, consumer=0, begun=False)
+
+
+def _refused(record: Record) -> Record:
+    """A nack ends a suspicion, but must not earn a spared message another extra delivery."""
+    return replace(_settled(record), reason=SUSPECT if record.reason == SPARED else "")
+
+
+def _uncounted(record: Record) -> Record:
+    deliveries = record.deliveries - 1 if record.begun else record.deliveries
+    return replace(_settled(record), deliveries=deliveries)

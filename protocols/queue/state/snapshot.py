@@ -1,0 +1,336 @@
+"""Snapshot format of a partition's queues.
+
+A restored table encodes to identical chunks and behaves identically. Dictionary order is therefore
+preserved, and batches are split by content, not by their layout in memory. Body files are left
+out: a `FilePart` describes each before the first message that refers to it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import groupby
+from typing import Any, TypeAlias
+
+import msgspec
+from msgspec.structs import astuple
+
+from ...body_files import BodyFile
+from ..messages import QueueSettings, Row
+from .queue import Queue
+from .records import FIRST_PRIORITY, Batch, DedupEntry, Record, SealedRow, size
+from .sealed import SealedBatch
+from .store import MessageStore, Shared
+
+CHUNK_RECORDS, CHUNK_BYTES = 1_000, 64 * 1024
+"""Approximate limits of one chunk."""
+
+ENCODED_BYTES = 40
+"""Approximate encoded size of a record without body and headers."""
+
+WAITING, DELAYED, LEASED, DEAD = 0, 1, 2, 3
+
+
+class QueuePart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
+    """Starts a queue. The parts that follow belong to it."""
+
+    name: str
+    settings: QueueSettings
+    paused: bool
+    counts: tuple[int, ...]
+
+
+class FreshPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
+    priority: int
+    batches: list[Batch]
+
+
+class RecordPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2):
+    place: int
+    records: list[Record]
+
+
+class DedupPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=3):
+    records: list[DedupEntry]
+
+
+class FilePart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4):
+    number: int
+    file: BodyFile
+    peak: int
+
+
+class SealedFreshPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
+    priority: int
+    batches: list[SealedBatch]
+
+
+class SealedRecord(Record, frozen=True):
+    """A `Record`, for decoding its row."""
+
+    row: SealedRow
+
+
+class SealedRecordPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
+    place: int
+    records: list[SealedRecord]
+
+
+class RetentionPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7):
+    """Only for a queue that has a retention, which needs cluster version 4."""
+
+    dead_retention_us: int
+
+
+class UnreadablePart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=8):
+    """Precedes the queues (cluster version 4)."""
+
+    file: int
+    blocks: tuple[int, ...]
+
+
+class AsidePart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=9):
+    """An `AsideBlock`. It follows the queue's records (cluster version 4)."""
+
+    batches: list[tuple[int, SealedBatch]]
+    ids: list[int]
+
+
+Part: TypeAlias = (
+    QueuePart
+    | FreshPart
+    | RecordPart
+    | DedupPart
+    | FilePart
+    | SealedFreshPart
+    | SealedRecordPart
+    | RetentionPart
+    | UnreadablePart
+    | AsidePart
+)
+
+_decode = msgspec.msgpack.Decoder(list[Part]).decode
+
+
+class Copy(msgspec.Struct, gc=False):
+    """What a queue held when the snapshot was taken."""
+
+    head: QueuePart
+    fresh: list[tuple[int, list[SealedBatch], int, list[Batch]]]
+    records: tuple[list[Record], ...]
+    dedup: list[DedupEntry]
+    aside: list[AsidePart]
+    dead_retention_us: int
+
+
+def capture(queues: dict[str, Queue], shared: Shared) -> Iterator[bytes]:
+    """Capture the queues now and encode them lazily."""
+    files = {n: FilePart(n, use.file, use.peak) for n, use in shared.files.uses.items()}
+    marks = [UnreadablePart(*mark) for mark in shared.unreadable.items()]
+    return _encode(marks, [_copy(queue) for queue in queues.values()], _Chunks(files))
+
+
+def _copy(queue: Queue) -> Copy:
+    counts = (
+        queue.put_count, queue.delivered, queue.redelivered, queue.acked, queue.dropped,
+        queue.expired, queue.duplicates,
+    )  # fmt: skip
+    head = QueuePart(queue.name, queue.settings, queue.paused, counts)
+    containers = (queue.store.waiting, queue.store.delayed, queue.store.leased, queue.store.dead)
+    records = tuple(list(container.values()) for container in containers)
+    return Copy(
+        head=head,
+        fresh=queue.store.fresh.copy(),
+        records=records,
+        aside=[AsidePart(list(one.batches), list(one.ids)) for one in queue.store.aside.blocks()],
+        dedup=list(queue.dedup.entries),
+        dead_retention_us=queue.store.dead_retention_us,
+    )
+
+
+class _Chunks:
+    """Collects parts into chunks. `records` and `bytes` include the part about to be added."""
+
+    def __init__(self, files: dict[int, FilePart]) -> None:
+        self._undescribed = files
+        self._parts: list[Part] = []
+        self.records = self.bytes = 0
+
+    def add(self, part: Part) -> None:
+        self._parts.append(part)
+
+    def add_whole(self, part: Part, size: int) -> Iterator[bytes]:
+        """Add a part that is never split, and yield the chunk if that fills it."""
+        self.add(part)
+        for _ in self.cut([size]):
+            yield from self.take()
+
+    def describe(self, number: int) -> None:
+        """Add the part of a body file, unless that was done."""
+        if number in self._undescribed:
+            self.add(self._undescribed.pop(number))
+
+    def take(self) -> Iterator[bytes]:
+        """Yield the current chunk, unless it is empty."""
+        if self._parts:
+            yield msgspec.msgpack.encode(self._parts)
+            self._parts, self.records, self.bytes = [], 0, 0
+
+    def cut(self, sizes: Iterable[int]) -> Iterator[int]:
+        """Yield each position at which a chunk is full. The caller must `add` and `take` before
+        advancing the iterator."""
+        records, bytes_ = self.records, self.bytes
+        for place, one in enumerate(sizes, 1):
+            records += 1
+            bytes_ += ENCODED_BYTES + one
+            if records >= CHUNK_RECORDS or bytes_ >= CHUNK_BYTES:
+                yield place
+                records = bytes_ = 0
+        self.records, self.bytes = records, bytes_
+
+
+def _encode(marks: list[UnreadablePart], copies: list[Copy], chunks: _Chunks) -> Iterator[bytes]:
+    for mark in marks:
+        yield from chunks.add_whole(mark, len(mark.blocks))
+    copies.reverse()
+    while copies:
+        copy = copies.pop()
+        chunks.records += 1
+        chunks.bytes += ENCODED_BYTES + len(copy.head.name)
+        chunks.add(copy.head)
+        if copy.dead_retention_us:
+            chunks.add(RetentionPart(copy.dead_retention_us))
+        for level, sealed, taken, batches in copy.fresh:
+            yield from _sealed(chunks, FIRST_PRIORITY - level, sealed)
+            yield from _fresh(chunks, FIRST_PRIORITY - level, taken, batches)
+        for place, records in enumerate(copy.records):
+            yield from _records(chunks, place, records)
+        yield from _aside(chunks, copy.aside)
+        yield from _dedup(chunks, copy.dedup)
+    yield from chunks.take()
+
+
+def _fresh(chunks: _Chunks, priority: int, taken: int, batches: Iterable[Batch]) -> Iterator[bytes]:
+    pieces: list[Batch] = []
+    for batch in batches:
+        rows = batch.rows if not taken else batch.rows[taken:]
+        first, start = batch.first + taken, 0
+        for stop in chunks.cut(map(size, rows)):
+            pieces.append(Batch(first + start, batch.at_us, rows[start:stop]))
+            chunks.add(FreshPart(priority, pieces))
+            yield from chunks.take()
+            pieces, start = [], stop
+        if start < len(rows):
+            pieces.append(Batch(first + start, batch.at_us, rows[start:]))
+        taken = 0
+    if pieces:
+        chunks.add(FreshPart(priority, pieces))
+
+
+def _sealed(chunks: _Chunks, priority: int, batches: list[SealedBatch]) -> Iterator[bytes]:
+    def add(batches: list[SealedBatch]) -> None:
+        for batch in batches:
+            chunks.describe(batch.file)
+        chunks.add(SealedFreshPart(priority, batches))
+
+    start = 0
+    for stop in chunks.cut(len(batch.index) for batch in batches):
+        add(batches[start:stop])
+        yield from chunks.take()
+        start = stop
+    if start < len(batches):
+        add(batches[start:])
+
+
+def _records(chunks: _Chunks, place: int, records: list[Record]) -> Iterator[bytes]:
+    def add(records: list[Record]) -> None:
+        for sealed, run in groupby(records, lambda record: type(record.row) is SealedRow):
+            alike: list[Any] = list(run)
+            for record in alike if sealed else ():
+                chunks.describe(record.row.file)
+            chunks.add((SealedRecordPart if sealed else RecordPart)(place, alike))
+
+    start = 0
+    for stop in chunks.cut(_resident_size(one.row) + len(one.reason) for one in records):
+        add(records[start:stop])
+        yield from chunks.take()
+        start = stop
+    if start < len(records):
+        add(records[start:])
+
+
+def _aside(chunks: _Chunks, parts: list[AsidePart]) -> Iterator[bytes]:
+    for part in parts:
+        total = ENCODED_BYTES * len(part.ids)
+        for _, batch in part.batches:
+            chunks.describe(batch.file)
+            total += len(batch.index)
+        yield from chunks.add_whole(part, total)
+
+
+def _resident_size(row: Row) -> int:
+    return len(row.group) if type(row) is SealedRow else size(row)
+
+
+def _dedup(chunks: _Chunks, records: list[DedupEntry]) -> Iterator[bytes]:
+    start = 0
+    for stop in chunks.cut(len(record.dedup_id) for record in records):
+        chunks.add(DedupPart(records[start:stop]))
+        yield from chunks.take()
+        start = stop
+    if start < len(records):
+        chunks.add(DedupPart(records[start:]))
+
+
+def restore(queues: dict[str, Queue], shared: Shared, chunk: bytes) -> None:
+    """Load the next chunk into `queues`."""
+    for part in _decode(chunk):
+        if type(part) is QueuePart:
+            queue = Queue(part.name, shared, part.settings)
+            queue.paused = part.paused
+            (
+                queue.put_count, queue.delivered, queue.redelivered, queue.acked, queue.dropped,
+                queue.expired, queue.duplicates,
+            ) = part.counts  # fmt: skip
+            queues[queue.name] = queue
+        elif type(part) is UnreadablePart:
+            shared.unreadable[part.file] = part.blocks
+        elif type(part) is FilePart:
+            shared.files.restore(part.number, part.file, part.peak)
+        else:
+            _restore_messages(queues[next(reversed(queues))], part)
+
+
+def _restore_messages(queue: Queue, part: Part) -> None:
+    store, files = queue.store, queue.store.shared.files
+    if type(part) is FreshPart:
+        for batch in part.batches:
+            store.put_fresh(batch, sum(map(size, batch.rows)))
+    elif type(part) is SealedFreshPart:
+        for sealed in part.batches:
+            files.claim(sealed.file, sealed.block, sealed.position, sealed.count, sealed.total)
+            store.put_sealed(part.priority, sealed)
+    elif type(part) is RecordPart:
+        _restore_records(store, part.place, part.records)
+    elif type(part) is SealedRecordPart:
+        for row in (record.row for record in part.records):
+            files.claim(row.file, row.block, row.position, 1, row.size)
+        _restore_records(store, part.place, [Record(*astuple(record)) for record in part.records])
+    elif type(part) is AsidePart:
+        for priority, sealed in part.batches:
+            files.claim(sealed.file, sealed.block, sealed.position, sealed.count, sealed.total)
+            store.put_sealed(priority, sealed, aside=True)
+        for message in part.ids:
+            store.set_aside(store.waiting[message])
+    elif type(part) is RetentionPart:
+        store.set_dead_retention(part.dead_retention_us)
+    else:
+        assert type(part) is DedupPart
+        for entry in part.records:
+            queue.dedup.add(entry, queue.settings.dedup_us)
+
+
+def _restore_records(store: MessageStore, place: int, records: list[Record]) -> None:
+    put = (store.put_waiting, store.put_delayed, store.put_leased, store.put_dead)[place]
+    for record in records:
+        store.usage.add_record(record)
+        put(record)

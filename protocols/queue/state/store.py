@@ -1,0 +1,535 @@
+"""Stores one queue's messages by state: ready, delayed, leased or dead.
+
+Each message is in exactly one container, and moves by a `take_*` followed by a `put_*`. Ready
+messages are in `fresh` (batches) or `waiting` (individual records); `order` ranks the waiting ones
+that may be leased now. A message group offers only its first message, and only while none of the
+group is leased, so groups are delivered in order, one at a time. A suspect (see `queue.py`) is
+ranked in `suspects` instead. Ready messages whose bodies cannot be read wait in `aside`.
+
+`fresh`, `waiting`, `aside`, `delayed`, `leased` and `dead` are replicated state, including their
+order. Everything else is derived.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator
+from typing import cast
+
+import msgspec
+from msgspec.structs import replace
+
+from ...sorted_keys import SortedKeys
+from ..messages import Lease, Row
+from .aside import Aside
+from .deadlines import Deadlines
+from .files import FileBuilder
+from .fresh import UNLIMITED, Fresh, Taken
+from .records import (
+    GROUP_BYTES,
+    MESSAGE_BYTES,
+    RECORD_BYTES,
+    TICK_BYTES,
+    Batch,
+    Record,
+    SealedRow,
+    rank,
+    size,
+    text_memory,
+)
+from .sealed import SealedBatch
+from .usage import Totals, Usage
+
+ID_MASK = (1 << 64) - 1
+
+SUSPECTS_MAX = 10_000
+"""Suspects that may wait behind other messages. An excess goes first, so that it can shrink while
+the backlog stays on disk."""
+
+FRONT = -1
+"""A rank ahead of every other."""
+
+
+class Shared(Totals):
+    """The deadline indexes and totals that the queues of a partition share.
+
+    In log time, `due` indexes leases and `dedup` the queues that have `dedup_id`s to expire. In
+    real time, `delays` indexes delayed messages, `ttl` waiting ones, and `retention` the first dead
+    letter of each queue that has a retention.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.due: Deadlines[MessageStore] = Deadlines()
+        self.delays: Deadlines[MessageStore] = Deadlines()
+        self.ttl: Deadlines[MessageStore] = Deadlines()
+        self.retention: Deadlines[MessageStore] = Deadlines()
+        self.dedup: Deadlines[str] = Deadlines()
+        self.unreadable: dict[int, tuple[int, ...]] = {}
+        """Replicated state: by file, the blocks that leases pass over."""
+
+    def is_unreadable(self, body: Row | SealedBatch) -> bool:
+        if not isinstance(body, SealedRow | SealedBatch):
+            return False
+        return body.block in self.unreadable.get(body.file, ())
+
+    @property
+    def memory(self) -> int:
+        """`bytes`, and the indexes of delays and ttls."""
+        return self.bytes + (self.delays.ticks + self.ttl.ticks) * TICK_BYTES
+
+
+class Group(msgspec.Struct, gc=False):
+    """A group's waiting and delayed messages. `offered` is the one that may be leased, or 0.
+    `ready` and `ready_bytes` measure the waiting ones."""
+
+    ids: SortedKeys[int]
+    offered: int = 0
+    ready: int = 0
+    ready_bytes: int = 0
+
+
+class MessageStore:
+    """One queue's messages. `bytes` counts bodies and headers of the ready and delayed ones."""
+
+    def __init__(self, name: str, shared: Shared) -> None:
+        self.name = name
+        self.shared = shared
+        self.usage = Usage(shared)
+        self.bytes = 0
+        self.leased: dict[int, Record] = {}
+        self.dead: OrderedDict[int, Record] = OrderedDict()
+        self.dead_order: SortedKeys[int] = SortedKeys()
+        self.dead_retention_us = 0
+        self.dead_timer: tuple[int, int] | None = None
+        """The (deadline, id) in `Shared.retention`."""
+        self.holders: dict[tuple[int, int], dict[int, int]] = {}
+        """By (client, consumer): lease token to message id."""
+        self.in_flight: dict[str, int] = {}
+        """The leased message of each group."""
+        self.suspects_held: dict[int, int] = {}
+        """By client: the number of suspects leased to it."""
+        self.clear()
+
+    def clear(self) -> None:
+        """Detach the ready and delayed messages."""
+        self.fresh = Fresh()
+        self.aside = Aside()
+        self.waiting: dict[int, Record] = {}
+        self.order: SortedKeys[int] = SortedKeys()
+        self.suspects: SortedKeys[int] = SortedKeys()
+        self.delayed: OrderedDict[int, Record] = OrderedDict()
+        self.retrying = 0
+        """Waiting and delayed messages that have been delivered before."""
+        self.groups: dict[str, Group] = {}
+        self.pinned = self.pinned_bytes = 0
+        """Ready messages behind a leased message of their group. They are never dropped."""
+
+    @property
+    def ready(self) -> int:
+        return self.fresh.count + self.aside.fresh_count + len(self.waiting)
+
+    @property
+    def blocked(self) -> int:
+        """Ready messages that wait behind another message of their group, or for their bodies."""
+        return self.ready - self.available - len(self.suspects)
+
+    @property
+    def available(self) -> int:
+        """Ready messages that may be leased to any consumer now."""
+        return self.fresh.count + len(self.order)
+
+    @property
+    def excess_suspects(self) -> int:
+        return max(0, len(self.suspects) - SUSPECTS_MAX) if self.suspects else 0
+
+    @property
+    def length(self) -> int:
+        """What `max_length` bounds."""
+        return self.ready + len(self.delayed)
+
+    @property
+    def count(self) -> int:
+        """All messages."""
+        return self.length + len(self.leased) + len(self.dead)
+
+    # --- ready ----------------------------------------------------------------------------------
+
+    def put_fresh(self, batch: Batch, total: int) -> None:
+        """Append a batch of one priority, with `total` bytes of bodies and headers."""
+        self.fresh.put(batch.rows[0].priority, batch)
+        self.bytes += total
+        self.usage.add_rows(batch.rows, total)
+
+    def put_sealed(self, priority: int, batch: SealedBatch, *, aside: bool = False) -> None:
+        """Append a batch from a snapshot."""
+        if aside:
+            self.aside.add_batch(priority, batch)
+        else:
+            self.fresh.put_sealed(priority, batch)
+        self.bytes += batch.total
+        self.usage.add_fixed(batch.memory)
+        self.usage.add_sealed(batch.count, batch.total)
+
+    def put_waiting(self, record: Record) -> None:
+        self.waiting[record.id] = record
+        self.retrying += record.deliveries > 0
+        row = record.row
+        self.bytes += size(row)
+        if row.ttl_us:
+            self.shared.ttl.add(record.expires_us, record.id, self)
+        if row.group:
+            self._join_group(record)
+            self._count_ready(row, 1)
+        else:
+            self._rank(record)
+
+    def take_waiting(self, record: Record) -> None:
+        del self.waiting[record.id]
+        self.retrying -= record.deliveries > 0
+        row = record.row
+        self.bytes -= size(row)
+        if row.ttl_us:
+            self.shared.ttl.drop(record.expires_us, record.id)
+        if row.group:
+            self._count_ready(row, -1)
+            self._leave_group(record)
+        else:
+            self._unrank(record)
+        if not self.waiting:
+            self.waiting.clear()  # an emptied dict keeps its table
+
+    def _rank(self, record: Record) -> None:
+        if record.reason:
+            self.suspects.add(suspect_key(record))
+        else:
+            self.order.add(record.rank)
+
+    def _unrank(self, record: Record) -> None:
+        if self.aside.files and self.aside.discard_record(record):
+            return
+        if record.reason:
+            self.suspects.remove(suspect_key(record))
+        else:
+            self.order.remove(record.rank)
+
+    def next_waiting(self, client: int) -> tuple[int, Record] | None:
+        """The first record that may be leased to this client, and its rank."""
+        first = self.order.first if self.order else None
+        if self.suspects and client not in self.suspects_held:
+            key = self.suspects.first
+            position = FRONT if self.excess_suspects else key >> 64
+            if first is None or position < first:
+                return position, self.waiting[key & ID_MASK]
+        return None if first is None else (first, self.waiting[first & ID_MASK])
+
+    def suspect_ranks(self) -> Iterator[int]:
+        excess = self.excess_suspects
+        return (FRONT if n < excess else key >> 64 for n, key in enumerate(self.suspects))
+
+    # --- unreadable -----------------------------------------------------------------------------
+
+    def set_aside(self, record: Record) -> None:
+        """Stop offering a ranked record."""
+        self._unrank(record)
+        self.aside.add_record(record)
+
+    def set_fresh_aside(self) -> bool:
+        """Set the next fresh batch aside if it is unreadable, and return whether it was."""
+        taken = self.fresh.take_sealed_if(self.shared.is_unreadable)
+        if taken is not None:
+            self.aside.add_batch(*taken)
+        return taken is not None
+
+    def bring_back(self, file: int, block: int) -> None:
+        """Return a block's messages from `aside` to their places."""
+        taken = self.aside.take(file, block)
+        for priority, batch in taken.batches:
+            self.fresh.put_sealed(priority, batch)
+        for message in taken.ids:
+            self._rank(self.waiting[message])
+
+    # --- delayed --------------------------------------------------------------------------------
+
+    def put_delayed(self, record: Record) -> None:
+        self.delayed[record.id] = record
+        self.retrying += record.deliveries > 0
+        self.bytes += size(record.row)
+        self.shared.delays.add(record.due_us, record.id, self)
+        if record.row.group:
+            self._join_group(record)
+
+    def take_delayed(self, record: Record) -> None:
+        del self.delayed[record.id]
+        self.retrying -= record.deliveries > 0
+        self.bytes -= size(record.row)
+        self.shared.delays.drop(record.due_us, record.id)
+        if record.row.group:
+            self._leave_group(record)
+        if not self.delayed:
+            self.delayed.clear()
+
+    # --- leased ---------------------------------------------------------------------------------
+
+    def lease_fresh(self, lease: Lease, token: int, due_us: int, taken: Taken) -> None:
+        """Lease messages that were taken from `fresh`, in bulk."""
+        client, consumer, begun = lease.client, lease.consumer, lease.begun
+        deliveries, holder, usage = int(begun), self._holder(client, consumer), self.usage
+        for batch in taken.batches:
+            first, at_us, count = batch.first, batch.at_us, len(batch.rows)
+            records = [
+                Record(
+                    first + n, row, at_us, deliveries, token + n, client, consumer, begun, due_us
+                )
+                for n, row in enumerate(batch.rows)
+            ]
+            ids = list(range(first, first + count))
+            self.leased.update(zip(ids, records, strict=True))
+            holder.update(zip(range(token, token + count), ids, strict=True))
+            self.shared.due.add_all(due_us, ids, self)
+            token += count
+            if taken.index_bytes is None:
+                usage.unsealed.update(dict.fromkeys(ids))
+        if taken.index_bytes is None:
+            usage.add_fixed(taken.number * RECORD_BYTES)
+        else:
+            usage.add_fixed(taken.number * (RECORD_BYTES + MESSAGE_BYTES) - taken.index_bytes)
+        self.bytes -= taken.total
+
+    def put_leased(self, record: Record) -> None:
+        self.leased[record.id] = record
+        self.shared.due.add(record.due_us, record.id, self)
+        self._holder(record.client, record.consumer)[record.token] = record.id
+        if record.reason:
+            self.suspects_held[record.client] = self.suspects_held.get(record.client, 0) + 1
+        if record.row.group:
+            self.in_flight[record.row.group] = record.id
+            self._pin(record.row.group, 1)
+            self._offer(record.row.group)
+
+    def take_leased(self, record: Record) -> None:
+        del self.leased[record.id]
+        self.shared.due.drop(record.due_us, record.id)
+        holder = self.holders[record.client, record.consumer]
+        del holder[record.token]
+        if not holder:
+            del self.holders[record.client, record.consumer]
+        if record.reason and (held := self.suspects_held.pop(record.client) - 1):
+            self.suspects_held[record.client] = held
+        group = record.row.group
+        if group and self.in_flight.get(group) == record.id:
+            del self.in_flight[group]
+            self._pin(group, -1)
+            self._offer(group)
+
+    def _holder(self, client: int, consumer: int) -> dict[int, int]:
+        key = (client, consumer)
+        leases = self.holders.get(key)
+        if leases is None:
+            leases = self.holders[key] = {}
+        return leases
+
+    # --- dead -----------------------------------------------------------------------------------
+
+    def put_dead(self, record: Record) -> None:
+        self.dead[record.id] = record
+        self.dead_order.add(record.id)
+        self.usage.add_fixed(text_memory(record.reason))
+        self._reset_dead_timer()
+
+    def take_dead(self, record: Record) -> None:
+        del self.dead[record.id]
+        self.dead_order.remove(record.id)
+        self.usage.add_fixed(-text_memory(record.reason))
+        self._reset_dead_timer()
+
+    def clear_dead(self) -> None:
+        """Detach the dead letters."""
+        self.dead = OrderedDict()
+        self.dead_order = SortedKeys()
+        self._reset_dead_timer()
+
+    def set_dead_retention(self, retention_us: int) -> None:
+        self.dead_retention_us = retention_us
+        self._reset_dead_timer()
+
+    def _reset_dead_timer(self) -> None:
+        """Dead letters expire in the order in which they died, so only the first needs a timer."""
+        if self.dead_timer is not None:
+            self.shared.retention.drop(*self.dead_timer)
+            self.dead_timer = None
+        if self.dead and self.dead_retention_us:
+            first = next(iter(self.dead.values()))
+            died_us = first.due_us or first.at_us
+            self.dead_timer = (died_us + self.dead_retention_us, first.id)
+            self.shared.retention.add(*self.dead_timer, self)
+
+    # --- sealing --------------------------------------------------------------------------------
+
+    def seal(self, builder: FileBuilder, ids: Iterable[int]) -> None:
+        """Move the rows of these records, and then fresh ones, into the file until it is full."""
+        usage = self.usage
+        for message in ids:
+            if builder.full:
+                return
+            container = self.container_of(message)
+            if container is None or type((record := container[message]).row) is SealedRow:
+                continue
+            row, total = record.row, size(record.row)
+            sealed = SealedRow(
+                b"", ttl_us=row.ttl_us, priority=row.priority, group=row.group, file=builder.number,
+                block=builder.block, position=builder.position, size=total,
+            )  # fmt: skip
+            builder.add((row,), total)
+            usage.drop_record(record)
+            container[message] = replace(record, row=sealed)
+            usage.add_record(container[message])
+        self.fresh.seal(builder, usage)
+
+    def container_of(self, message: int) -> dict[int, Record] | None:
+        for container in (self.leased, self.waiting, self.delayed, self.dead):
+            if message in container:
+                return container
+        return None
+
+    # --- dropping -------------------------------------------------------------------------------
+
+    def drop_oldest_ready(self, count: int, bytes_max: int) -> int:
+        """Drop some of the oldest messages that could be leased: at most `count`, stopping once
+        `bytes_max` is reached. Return how many, which is 0 only if there is none."""
+        if self.aside.files:  # or they could fill the queue for good
+            file = min(self.aside.files)
+            self.bring_back(file, min(self.aside.files[file]))
+        offered = self.oldest_offered()
+        if self.fresh.count and (offered is None or self.fresh.oldest()[0] < offered.id):
+            below = UNLIMITED if offered is None else offered.id
+            if (block := self.fresh.take_block(count, bytes_max, below)) is not None:
+                self.bytes -= block.total
+                self.usage.add_fixed(-block.memory)
+                self.usage.drop_sealed(block, block.count, block.total)
+                return block.count
+            taken = self.fresh.take_oldest(count, bytes_max, below)
+            self.bytes -= taken.total
+            if taken.index_bytes is None:
+                self.usage.add_rows(taken.batches[0].rows, taken.total, -1)
+            else:
+                self.usage.add_fixed(-taken.index_bytes)
+                first = cast(SealedRow, taken.batches[0].rows[0])
+                self.usage.drop_sealed(first, taken.number, taken.total)
+            return taken.number
+        if offered is None:
+            return 0
+        self.take_waiting(offered)
+        self.usage.drop_record(offered)
+        return 1
+
+    def drop_delayed(self) -> bool:
+        """Drop the message that was delayed first; False if there is none. Ready messages blocked
+        behind their group are never dropped."""
+        record = next(iter(self.delayed.values()), None)
+        if record is None:
+            return False
+        self.take_delayed(record)
+        self.usage.drop_record(record)
+        return True
+
+    # --- groups ---------------------------------------------------------------------------------
+
+    def _join_group(self, record: Record) -> None:
+        name = record.row.group
+        group = self.groups.get(name)
+        if group is None:
+            group = self.groups[name] = Group(SortedKeys())
+            self.usage.add_fixed(GROUP_BYTES)
+        group.ids.add(record.id)
+        self._offer(name)
+
+    def _leave_group(self, record: Record) -> None:
+        name = record.row.group
+        group = self.groups[name]
+        group.ids.remove(record.id)
+        if group.offered == record.id:
+            self._unrank(record)
+            group.offered = 0
+        if group.ids:
+            self._offer(name)
+        else:
+            del self.groups[name]
+            self.usage.add_fixed(-GROUP_BYTES)
+            if not self.groups:
+                self.groups.clear()
+
+    def _count_ready(self, row: Row, sign: int) -> None:
+        group, total = self.groups[row.group], sign * size(row)
+        group.ready += sign
+        group.ready_bytes += total
+        if row.group in self.in_flight:
+            self.pinned += sign
+            self.pinned_bytes += total
+
+    def _pin(self, name: str, sign: int) -> None:
+        if (group := self.groups.get(name)) is not None:
+            self.pinned += sign * group.ready
+            self.pinned_bytes += sign * group.ready_bytes
+
+    def _offer(self, name: str) -> None:
+        """Offer the first of the group, if it may be leased, and no other."""
+        group = self.groups.get(name)
+        if group is None:
+            return
+        first = group.ids.first
+        wanted = first if name not in self.in_flight and first in self.waiting else 0
+        if wanted == group.offered:
+            return
+        if group.offered:
+            self._unrank(self.waiting[group.offered])
+        if wanted:
+            self._rank(self.waiting[wanted])
+        group.offered = wanted
+
+    # --- inspection -----------------------------------------------------------------------------
+
+    def oldest(self) -> tuple[int, int] | None:
+        """(id, real time of its put) of the message with the lowest id that may be leased."""
+        found = [self.fresh.oldest()] if self.fresh.count else []
+        record = self.oldest_offered()
+        if record is not None:
+            found.append((record.id, record.at_us))
+        return min(found) if found else None
+
+    def oldest_offered(self) -> Record | None:
+        """The record in `order` with the lowest id, or the next suspect if that is older. Only
+        each priority's first can be it."""
+        found = self.waiting[self.suspects.first & ID_MASK] if self.suspects else None
+        key = self.order.first if self.order else None
+        while key is not None:
+            level, message = key >> 64, key & ID_MASK
+            if found is None or message < found.id:
+                found = self.waiting[message]
+            key = self.order.first_from((level + 1) << 64)
+        return found
+
+    def sealed_batches(self) -> Iterator[SealedBatch]:
+        for lane in self.fresh.lanes.values():
+            yield from lane.sealed
+        for _, batch in self.aside.batches():
+            yield batch
+
+    def fresh_rows(self) -> Iterator[tuple[int, Row]]:
+        """The id and row of each message that has no record. Slow, so only for checks."""
+        for message, _, row in self.fresh:
+            yield message, row
+        for priority, sealed in self.aside.batches():
+            for batch in sealed.split(priority, sealed.count, UNLIMITED, UNLIMITED)[0]:
+                yield from enumerate(batch.rows, batch.first)
+
+    def records(self) -> Iterator[Record]:
+        for container in (self.waiting, self.delayed, self.leased, self.dead):
+            yield from container.values()
+
+
+def suspect_key(record: Record) -> int:
+    """Its rank, then its id. After its first redelivery, a suspect ranks as if it had been put
+    when it was last leased; tokens and ids are on one scale."""
+    position = record.token if record.deliveries > 1 and record.token else record.id
+    return rank(record.row.priority, position) << 64 | record.id

@@ -1,0 +1,443 @@
+"""The queue state machine of one partition: routes each operation to its `Queue`.
+
+Outcomes depend only on the state and the `Moment`. Nothing expires except through a log entry.
+Failure texts returned by `apply` are replicated state and must not be reworded.
+"""
+
+from __future__ import annotations
+
+import heapq
+from bisect import bisect_left, bisect_right, insort
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, islice
+from operator import itemgetter
+from typing import Any
+
+from ...errors import Code
+from ...plugin import Failure, Moment, Result, SessionId
+from ...replica import Replica
+from ..messages import (
+    IDS_PER_OPERATION,
+    ROOM,
+    STALE,
+    Compact,
+    ConditionStatus,
+    Configure,
+    Counted,
+    Declare,
+    Declared,
+    DeleteQueue,
+    Delivered,
+    Expire,
+    GetStats,
+    GiveUpBodies,
+    Lease,
+    Leased,
+    ListLostBodies,
+    MarkUnreadable,
+    Peek,
+    Peeked,
+    PeekedRow,
+    Processed,
+    Purge,
+    Put,
+    QueueStats,
+    QueueStatsList,
+    Recall,
+    Redrive,
+    Row,
+    Seal,
+    Settle,
+    Settled,
+    SettleOwn,
+    Started,
+    UpdateCredit,
+    WatchCondition,
+)
+from . import invariants, snapshot
+from .files import FileBuilder
+from .queue import Queue
+from .records import CONSUMERS_MAX, QUEUES_MAX, STEP, Record, SealedRow, size
+from .store import ID_MASK, MessageStore, Shared
+
+PEEK_BYTES = 1 << 20
+"""Limit on bodies and headers per peek. The first message is always returned."""
+
+PEEK_SCAN_MAX = 20 * STEP
+"""Messages that a peek looks at, including the unreadable ones that it leaves out."""
+
+STATS_MAX = 1_000
+
+NO_QUEUE = Failure(Code.NO_QUEUE, "there is no such queue; declare it first")
+_TABLE_FULL = Failure(
+    Code.NO_ROOM, f"the partition has {QUEUES_MAX} queues; delete some or use another name"
+)
+_NOT_READ = Failure(Code.MALFORMED, "only the leader's plugin answers this")
+
+
+class QueueTable:
+    """All queues of a partition. `dirty` names those that changed since the plugin last checked for
+    possible leases and finished waits."""
+
+    def __init__(self) -> None:
+        self.shared = Shared()
+        self.queues: dict[str, Queue] = {}
+        self.names: list[str] = []
+        self.dirty: dict[str, None] = {}
+        self._garbage: deque[Iterator[None]] = deque()
+        self._apply: dict[type[Any], Callable[[Moment, Any], Result]] = {
+            Declare: self._declare,
+            Configure: self._configure,
+            Put: self._put,
+            Settle: self._settle,
+            SettleOwn: self._settle,
+            Purge: self._purge,
+            DeleteQueue: self._delete,
+            Redrive: self._redrive,
+            Lease: self._lease,
+            Expire: self._expire,
+            Recall: self._recall,
+            Seal: self._seal,
+            Compact: self._compact,
+            MarkUnreadable: self._mark_unreadable,
+            GiveUpBodies: lambda moment, operation: _NOT_READ,
+        }
+
+    def attach(self, replica: Replica) -> None:
+        replica.body_files = self.shared.files.ledger
+
+    def apply(self, moment: Moment, operation: Any) -> Result:
+        return self._apply[type(operation)](moment, operation)
+
+    def query(self, moment: Moment, query: Any) -> Result:
+        if type(query) is GetStats:
+            return QueueStatsList(tuple(self.stats(query, moment.real_time_us)))
+        if isinstance(query, UpdateCredit | ListLostBodies | Started):
+            return _NOT_READ
+        queue = self.queues.get(query.queue)
+        if queue is None:
+            return NO_QUEUE
+        if type(query) is WatchCondition:
+            return ConditionStatus(is_satisfied(queue, query.condition, query.size, query.bytes))
+        assert type(query) is Peek, query
+        records = peek(queue, query, moment)
+        if any(type(record.row) is SealedRow for record in records):
+            return _NOT_READ
+        return peeked(query, records, [record.row for record in records])
+
+    # --- queues ---------------------------------------------------------------------------------
+
+    def _declare(self, moment: Moment, operation: Declare) -> Result:
+        queue = self.queues.get(operation.queue)
+        if queue is not None:
+            return Declared(queue.settings, queue.paused)
+        if len(self.queues) >= QUEUES_MAX:
+            return _TABLE_FULL
+        queue = Queue(operation.queue, self.shared, operation.settings)
+        queue.store.set_dead_retention(operation.dead_retention_us)
+        self.queues[queue.name] = queue
+        insort(self.names, operation.queue)
+        return Declared(operation.settings, created=True)
+
+    def _configure(self, moment: Moment, operation: Configure) -> Result:
+        queue = self.queues.get(operation.queue)
+        if queue is None:
+            return NO_QUEUE
+        if operation.settings is not None and operation.before in (None, queue.settings):
+            queue.settings = operation.settings
+        if operation.dead_retention_us is not None and operation.settings in (None, queue.settings):
+            queue.store.set_dead_retention(operation.dead_retention_us)
+        if operation.paused is not None:
+            queue.paused = operation.paused
+        self.dirty[queue.name] = None
+        return Declared(queue.settings, queue.paused)
+
+    def _delete(self, moment: Moment, operation: DeleteQueue) -> Result:
+        queue = self.queues.pop(operation.queue, None)
+        if queue is None:
+            return Counted(0, found=False)
+        del self.names[bisect_left(self.names, queue.name)]
+        count = queue.store.count
+        for client, consumer in islice(queue.store.holders, CONSUMERS_MAX):
+            deleted = Delivered(queue.name, consumer, after=0, deliveries=(), deleted=True)
+            moment.notify(client, deleted)
+        self._garbage.append(queue.delete())
+        self.dirty[queue.name] = None
+        return Counted(count)
+
+    def _purge(self, moment: Moment, operation: Purge) -> Result:
+        queue = self.queues.get(operation.queue)
+        if queue is None:
+            return NO_QUEUE
+        count, steps = queue.purge_dead() if operation.dead else queue.purge()
+        self._garbage.append(steps)
+        self.dirty[queue.name] = None
+        return Counted(count)
+
+    # --- messages -------------------------------------------------------------------------------
+
+    def _put(self, moment: Moment, operation: Put) -> Result:
+        queue = self.queues.get(operation.queue)
+        if queue is None:
+            return NO_QUEUE
+        self.dirty[queue.name] = None
+        return queue.put(moment, operation)
+
+    def _settle(self, moment: Moment, operation: Settle) -> Result:
+        queue = self.queues.get(operation.queue)
+        if queue is None:
+            return Settled((STALE,) * len(operation.rows))
+        self.dirty[queue.name] = None
+        if type(operation) is SettleOwn:
+            return Settled(queue.settle_own(moment, operation.rows))
+        return Settled(queue.settle(moment, operation.rows))
+
+    def _redrive(self, moment: Moment, operation: Redrive) -> Result:
+        queue = self.queues.get(operation.queue)
+        if queue is None:
+            return NO_QUEUE
+        self.dirty[queue.name] = None
+        return queue.redrive(moment.real_time_us, operation)
+
+    def _lease(self, moment: Moment, operation: Lease) -> Result:
+        queue = self.queues.get(operation.queue)
+        if queue is None:
+            return NO_QUEUE
+        expired, count = queue.expired, queue.lease(moment, operation)
+        if queue.expired > expired:
+            self.dirty[queue.name] = None
+        return Leased(moment.number * IDS_PER_OPERATION, count)
+
+    def _expire(self, moment: Moment, operation: Expire) -> Result:
+        count = 0
+        for name, message, deadline_us in operation.rows:
+            queue = self.queues.get(name)
+            if queue is None:
+                continue
+            if not message:
+                queue.dedup.on_timer(moment.time_us, queue.settings.dedup_us)
+            elif not queue.expire(moment, message, deadline_us):
+                continue
+            self.dirty[name] = None
+            count += 1
+        return Processed(count)
+
+    def _recall(self, moment: Moment, operation: Recall) -> Result:
+        queue = self.queues.get(operation.queue)
+        if queue is None:
+            return NO_QUEUE
+        self.dirty[queue.name] = None
+        client, consumer = operation.client, operation.consumer
+        return Processed(queue.recall(moment, client, consumer, operation.up_to, STEP))
+
+    # --- body files -----------------------------------------------------------------------------
+
+    def _seal(self, moment: Moment, operation: Seal) -> Result:
+        builder = FileBuilder(moment.number, operation.block_bytes, operation.file_bytes)
+        for part in operation.parts:
+            if (queue := self.queues.get(part.queue)) is not None:
+                queue.store.seal(builder, part.ids)
+        builder.finish(self.shared.files)
+        return Processed(builder.block)
+
+    def _compact(self, moment: Moment, operation: Compact) -> Result:
+        self.shared.files.replace(
+            operation.file, moment.number, operation.blocks, operation.used_bytes
+        )
+        return Processed(len(operation.blocks))
+
+    def _mark_unreadable(self, moment: Moment, operation: MarkUnreadable) -> Result:
+        file = operation.file
+        if operation.blocks:
+            self.shared.unreadable[file] = operation.blocks
+        else:
+            self.shared.unreadable.pop(file, None)
+        for queue in self.queues.values():
+            for block in list(queue.store.aside.files.get(file, ())):
+                queue.store.bring_back(file, block)
+                self.dirty[queue.name] = None
+        return Processed(len(operation.blocks))
+
+    # --- deadlines ------------------------------------------------------------------------------
+
+    def deadlines_pending(self) -> bool:
+        shared = self.shared
+        return bool(shared.due or shared.delays or shared.ttl or shared.dedup or shared.retention)
+
+    def next_deadline_us(self, outage_us: int = 0) -> int | None:
+        """A lower bound on the log time at which `passed` finds something, if it ever will."""
+        shared = self.shared
+        times = [shared.due.next_us(), shared.dedup.next_us()]
+        for real_us in (shared.delays.next_us(), shared.ttl.next_us(), shared.retention.next_us()):
+            if real_us is not None:
+                times.append(real_us - outage_us)
+        return min([time for time in times if time is not None], default=None)
+
+    def passed(
+        self, time_us: int, limit: int, outage_us: int = 0
+    ) -> tuple[tuple[str, int, int], ...]:
+        """Return up to `limit` passed deadlines as `Expire` rows, skipping unfreed garbage."""
+        found: list[tuple[str, int, int]] = []
+        for message, store in self.shared.due.due(time_us, limit):
+            record = store.leased.get(message)
+            if record is not None and self._is_live(store):
+                found.append((store.name, message, record.due_us))
+        for message, store in self.shared.delays.due(time_us + outage_us, limit - len(found)):
+            record = store.delayed.get(message)
+            if record is not None and self._is_live(store):
+                found.append((store.name, message, record.due_us))
+        for message, store in self.shared.ttl.due(time_us + outage_us, limit - len(found)):
+            record = store.waiting.get(message)
+            if record is not None and self._is_live(store):
+                found.append((store.name, message, record.expires_us))
+        for key, name in self.shared.dedup.due(time_us, limit - len(found)):
+            timer = self.queues[name].dedup.timer if name in self.queues else None
+            if timer is not None and timer[1] == key:  # not that of a deleted namesake
+                found.append((name, 0, 0))
+        # Each of these rows expires many messages, so take one at a time.
+        for message, store in self.shared.retention.due(time_us + outage_us, 1):
+            if store.dead_timer is not None and len(found) < limit:
+                found.append((store.name, message, store.dead_timer[0]))
+        return tuple(found)
+
+    def _is_live(self, store: MessageStore) -> bool:
+        queue = self.queues.get(store.name)
+        return queue is not None and queue.store is store
+
+    # --- memory ---------------------------------------------------------------------------------
+
+    @property
+    def has_garbage(self) -> bool:
+        return bool(self._garbage)
+
+    def free(self) -> None:
+        """Free one step of purged or deleted messages."""
+        if self._garbage and next(self._garbage[0], self) is self:
+            self._garbage.popleft()
+
+    def release(self) -> Iterator[None]:
+        """Free a discarded table in steps."""
+        self._apply.clear()
+        yield from chain.from_iterable(self._garbage)
+        while self.queues:
+            _, queue = self.queues.popitem()
+            yield from queue.delete()
+
+    # --- state machine interface ----------------------------------------------------------------
+
+    def end_session(self, moment: Moment, session: SessionId, limit: int) -> int:
+        return 0
+
+    def cancel(self, moment: Moment, result: Result) -> None:
+        """Partitions do not support `Cancel`."""
+
+    def wait_state(self, moment: Moment, session: SessionId, number: int) -> Result | None:
+        return None
+
+    def snapshot(self) -> Iterable[bytes]:
+        return snapshot.capture(self.queues, self.shared)
+
+    def restore(self, chunk: bytes) -> None:
+        snapshot.restore(self.queues, self.shared, chunk)
+
+    def restored(self) -> None:
+        self.names = sorted(self.queues)
+        self.shared.files.restored()
+
+    def footprint(self) -> int:
+        return self.shared.bytes
+
+    def size(self) -> int:
+        return sum(
+            1 + queue.store.count + len(queue.dedup.entries) for queue in self.queues.values()
+        )
+
+    def check(self) -> None:
+        assert self.names == sorted(self.queues)
+        for queue in self.queues.values():
+            queue.check()
+            invariants.check_store(queue.store)
+        invariants.check_deadlines(self.queues.values(), self.shared, self.has_garbage)
+        if not self._garbage:
+            invariants.check_usage(self.queues.values(), self.shared)
+
+    # --- inspection -----------------------------------------------------------------------------
+
+    def stats(
+        self,
+        query: GetStats,
+        time_us: int,
+        consumers: Callable[[str], int] = lambda name: 0,
+        readable: Callable[[str], bool] | None = None,
+    ) -> list[QueueStats]:
+        """Return queue statistics in name order."""
+        if query.exact:
+            names = [query.prefix] if query.prefix in self.queues else []
+        else:
+            start = max(
+                bisect_left(self.names, query.prefix), bisect_right(self.names, query.after)
+            )
+            names = []
+            for name in islice(filter(readable, islice(self.names, start, None)), STATS_MAX):
+                if not name.startswith(query.prefix):
+                    break
+                names.append(name)
+        return [self.queues[name].stats(time_us, consumers(name)) for name in names]
+
+
+def is_satisfied(queue: Queue, condition: int, count: int, total: int) -> bool:
+    """Whether the condition of a `WatchCondition` holds. A request for more room than the queue's
+    capacity is satisfied when the queue is empty."""
+    if condition != ROOM:
+        return queue.drained()
+    most, most_bytes = queue.settings.max_length, queue.settings.max_bytes
+    count, total = min(count, most or count), min(max(total, 1), most_bytes or total + 1)
+    return queue.has_room(count, total)
+
+
+def peek(queue: Queue, query: Peek, moment: Moment) -> list[Record]:
+    records, total = [], 0
+    live = (record for record in _next(queue) if not record.is_overdue(moment))
+    shared = queue.store.shared
+    scanned = islice(_dead(queue) if query.dead else live, PEEK_SCAN_MAX)
+    readable = (record for record in scanned if not shared.is_unreadable(record.row))
+    for record in islice(readable, min(query.count, STEP)):
+        total += size(record.row)
+        if total > PEEK_BYTES and total > size(record.row):
+            break
+        records.append(record)
+    return records
+
+
+def peeked(query: Peek, records: Iterable[Record], rows: Iterable[Row | None]) -> Peeked:
+    """`rows` are the records' whole rows. Without one, only a dead letter is shown, and empty."""
+    messages = []
+    for record, found in zip(records, rows, strict=True):
+        if found is not None or query.dead:
+            row, reason = found or record.row, record.reason if query.dead else ""
+            messages.append(
+                PeekedRow(
+                    record.id, record.deliveries, row.body, row.headers, row.wall_us, row.priority,
+                    row.group, reason,
+                )
+            )  # fmt: skip
+    return Peeked(tuple(messages))
+
+
+def _dead(queue: Queue) -> Iterator[Record]:
+    return (queue.store.dead[message] for message in queue.store.dead_order)
+
+
+def _next(queue: Queue) -> Iterator[Record]:
+    """Yield the available messages in delivery order."""
+    store = queue.store
+    fresh = (Record(message, row, at_us) for message, at_us, row in store.fresh)
+    suspects = (store.waiting[key & ID_MASK] for key in store.suspects)
+    ranked = heapq.merge(
+        ((record.rank, record) for record in fresh),
+        ((key, store.waiting[key & ID_MASK]) for key in store.order),
+        zip(store.suspect_ranks(), suspects, strict=True),
+        key=itemgetter(0),
+    )
+    return map(itemgetter(1), ranked)

@@ -1,0 +1,95 @@
+"""Accounts for the memory and disk space of messages. None of this is replicated state.
+
+A purged message counts until it is freed (`garbage.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ..messages import Row
+from .files import Files
+from .records import (
+    MESSAGE_BYTES,
+    RECORD_BYTES,
+    ROW_BYTES,
+    Record,
+    SealedRow,
+    header_overhead,
+    size,
+)
+from .sealed import SealedBatch
+
+
+class Totals:
+    """The files of a partition, and its estimated memory in `bytes`. Of those, `resident` are rows
+    that could be sealed."""
+
+    def __init__(self) -> None:
+        self.files = Files()
+        self.bytes = self.resident = 0
+
+
+class Usage:
+    """One queue's part of the `Totals`.
+
+    `resident` is the memory of rows that could be sealed, and `fixed` all other memory. `sealed`
+    estimates its part of the body files. `unsealed` lists the records whose rows are resident.
+    """
+
+    __slots__ = ("fixed", "resident", "sealed", "totals", "unsealed")
+
+    def __init__(self, totals: Totals) -> None:
+        self.totals = totals
+        self.resident = self.fixed = self.sealed = 0
+        self.unsealed: dict[int, None] = {}
+
+    def add_fixed(self, total: int) -> None:
+        self.fixed += total
+        self.totals.bytes += total
+
+    def add_rows(self, rows: Sequence[Row], total: int, sign: int = 1) -> None:
+        """Count rows in memory, with `total` bytes of bodies and headers. `sign` -1 removes."""
+        total += len(rows) * MESSAGE_BYTES
+        for row in rows:
+            if row.headers:
+                total += header_overhead(row)
+        total *= sign
+        self.resident += total
+        self.totals.resident += total
+        self.totals.bytes += total
+
+    def add_sealed(self, count: int, total: int) -> None:
+        self.sealed += total + count * ROW_BYTES
+
+    def drop_sealed(self, first: SealedRow | SealedBatch, count: int, total: int) -> None:
+        """Give up consecutive rows of a block."""
+        self.sealed -= total + count * ROW_BYTES
+        self.totals.files.release(first.file, first.block, first.position, count, total)
+
+    def add_record(self, record: Record) -> None:
+        row = record.row
+        if type(row) is SealedRow:
+            self.add_fixed(RECORD_BYTES + MESSAGE_BYTES + len(row.group))
+            self.add_sealed(1, row.size)
+        else:
+            self.add_fixed(RECORD_BYTES + len(row.group))
+            self.add_rows((row,), size(row))
+            self.unsealed[record.id] = None
+
+    def drop_record(self, record: Record) -> None:
+        row = record.row
+        if type(row) is SealedRow:
+            self.add_fixed(-RECORD_BYTES - MESSAGE_BYTES - len(row.group))
+            self.drop_sealed(row, 1, row.size)
+            return
+        # Every acknowledgement comes here, so the calls are inlined.
+        totals, fixed = self.totals, RECORD_BYTES + len(row.group)
+        resident = MESSAGE_BYTES + (
+            size(row) + header_overhead(row) if row.headers else len(row.body)
+        )
+        self.fixed -= fixed
+        self.resident -= resident
+        totals.resident -= resident
+        totals.bytes -= fixed + resident
+        del self.unsealed[record.id]

@@ -1,0 +1,1 @@
+"""The Raft of the paper: elections, log replication and changes of members."""

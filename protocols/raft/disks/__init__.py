@@ -1,0 +1,1 @@
+"""Body files, their repair, and full disks."""

@@ -1,0 +1,310 @@
+"""What the nodes do for each other while disks are full.
+
+A full node tells the other members twice a second.
+
+- They respond with the body files that are still in use, and it deletes the rest. So a purge frees
+  its space even if its log cannot take the entry.
+- A group without a majority that has room accepts only writes that free space. The reserves of its
+  full members are left for those, and the end of a reserve for purges alone.
+- Any other partition sends no entries to a full node that has body files. They would use up the
+  reserve, which another partition may need for its purge. It does send a tiny snapshot.
+- When partitions need that node again, each sends only its share of what it missed. The largest
+  backlog there has the largest share, so that its purge can free room for the others.
+- A leader without room for its body files hands over, even to a full peer that has written its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
+
+from ... import features
+from ...body_files import UNLIMITED
+from ...errors import Code
+from ...plugin import CONTROL, FOREVER, Failure
+from ...records import Entry, GroupId, NodeId
+from ...room import EXHAUSTED, PURGE_ROOM_BYTES
+from ...versions import Versions, cluster_version
+from ..consensus import election
+from ..messages import DiskReport, FilesInUse
+from ..state.group import Group, Role
+from ..state.log import size as entry_size
+from ..state.turn import Turn
+from .bodies import Bodies
+
+REPORT_S = 0.5
+REPORT_TTL_S = 3.0
+
+REPLACED_BYTES_MAX = 64 << 20
+"""What a node deletes of files that its peers have compacted, each time that it is full. That is
+enough to resume and get their successors. They still hold live bodies, so it deletes no more."""
+
+TINY_SNAPSHOT_BYTES = 64 << 10
+
+
+class _Share(NamedTuple):
+    """The bytes that a partition may still send, after the entries up to `last_index`.
+
+    `refused_at` is the peer's next index when entries last exceeded them.
+    """
+
+    left: int
+    last_index: int = 0
+    refused_at: int = 0
+
+
+class _Received(NamedTuple):
+    report: DiskReport
+    until_s: float
+    shares: dict[GroupId, _Share]
+
+
+class FullDisks:
+    """`poll(node)` asks a node for its versions; the response must reach `on_versions`."""
+
+    def __init__(
+        self,
+        turn: Turn[Group],
+        groups: Mapping[GroupId, Group],
+        bodies: Bodies,
+        poll: Callable[[NodeId], None],
+    ) -> None:
+        self._turn = turn
+        self._groups = groups
+        self._bodies = bodies
+        self._poll = poll
+        self.deadline = FOREVER
+        self.peers: dict[NodeId, _Received] = {}
+        """The peers whose disks are full."""
+        self._full = False
+        self._replaced_bytes = 0
+        self._told: dict[NodeId, None] = {}
+        self._complete: dict[GroupId, dict[NodeId, int]] = {}
+        """The operation number of each peer that has all of a group's files, since our report."""
+
+    @property
+    def _free(self) -> int:
+        free = self._bodies.room.free
+        return 0 if free == UNLIMITED else free
+
+    # --- as the full node ---
+
+    def set_full(self, full: bool) -> None:
+        self._full = full
+        self._replaced_bytes = 0
+        self.deadline = self._turn.port.now()
+
+    def on_deadline(self) -> None:
+        now = self._turn.port.now()
+        for node in [node for node, received in self.peers.items() if received.until_s <= now]:
+            del self.peers[node]
+        self.deadline = now + REPORT_S if self._full or self.peers else FOREVER
+        self._complete.clear()
+        if not self._full:
+            while self._told:
+                self._turn.port.send(self._told.popitem()[0], DiskReport(full=False))
+            return
+        control = self._groups[CONTROL]
+        in_force = control.replica.moment.supports(features.DISK_REPORTS)
+        contact = self._report if in_force else self._poll
+        for node in control.members:
+            if node != control.node:
+                contact(node)
+        if self._bodies.unwritten:
+            for group in self._groups.values():
+                if group.role is Role.LEADER:
+                    self._hand_over(group)
+
+    def _hand_over(self, group: Group) -> None:
+        """Unwritten files prevent our snapshots, which our log and lagging followers need."""
+        if election.was_turned_down(group):
+            return  # each attempt holds up the purge
+        if election.successor(group) not in self.peers:
+            return  # a peer with room gets every full node's leadership
+        for node, received in self.peers.items():
+            if not received.report.unwritten and election.is_healthy_voter(group, node):
+                group.touch()
+                election.start_transfer(group, node)
+                return
+
+    def on_versions(self, node: NodeId, supported: Versions) -> None:
+        if self._full and cluster_version(supported) >= features.DISK_REPORTS:
+            self._report(node)
+
+    def _report(self, node: NodeId) -> None:
+        bodies = self._bodies
+        sizes = {number: sum(bodies.sizes(number).values()) for number in self._groups}
+        largest_first = sorted(sizes, key=sizes.__getitem__, reverse=True)
+        report = DiskReport(
+            full=True,
+            free=self._free,
+            unwritten=bool(bodies.unwritten),
+            groups=tuple(number for number in largest_first if sizes[number]),
+            exhausted=bodies.room.exhausted,
+            log_spare=bodies.room.log_spare,
+            hidden=bodies.room.hidden or bodies.room.free == UNLIMITED,
+        )
+        self._told[node] = None
+        self._turn.port.send(node, report)
+
+    def on_files_in_use(self, group: Group, sender: NodeId, message: FilesInUse) -> None:
+        """Any replica's applied state is committed, so no later state needs another older file."""
+        ledger = group.replica.body_files
+        in_use = dict.fromkeys(message.files)
+        compacted = dict.fromkeys(message.origins)
+        replaced = {
+            number: size
+            for number, size in self._bodies.sizes(group.group).items()
+            if number in ledger.live
+            and number <= message.number
+            and number not in in_use
+            and ledger.origins.get(number, number) in compacted
+        }
+        self._bodies.prune(group.group, message.number, in_use | replaced)
+        member = group.members.get(sender)
+        if not (self._full and message.complete and member is not None and member.voter):
+            return
+        complete = self._complete.setdefault(group.group, {})
+        complete[sender] = message.number
+        if 2 * len(complete) <= group.voters:
+            return
+        if not group.voting and self._bodies.lacking_room(group.group):
+            # A copy that cannot be finished gives its room back, and starts again when it fits.
+            self._bodies.prune(group.group, min(complete.values()), ())
+            self._bodies.find_missing(group)
+        elif replaced and self._replaced_bytes < REPLACED_BYTES_MAX:
+            self._replaced_bytes += replaced.popitem()[1]
+            self._bodies.prune(group.group, message.number, in_use | replaced)
+            self._complete.clear()  # a file at a time, until there is room
+
+    # --- as its peer ---
+
+    def on_report(self, sender: NodeId, report: DiskReport) -> None:
+        port = self._turn.port
+        if not report.full:
+            self.peers.pop(sender, None)
+            return
+        last = self.peers.get(sender)
+        shares = last.shares if last is not None else {}
+        if last is not None and _log_room(report) > _log_room(last.report):
+            shares = {number: share for number, share in shares.items() if not share.refused_at}
+        self.peers[sender] = _Received(report, port.now() + REPORT_TTL_S, shares)
+        self.deadline = min(self.deadline, port.now() + REPORT_S)
+        for number in report.groups:
+            if (group := self._groups.get(number)) is not None:
+                files = tuple(group.replica.body_files.live)
+                sizes = self._bodies.sizes(number)
+                complete = self._bodies.is_complete(number) and all(file in sizes for file in files)
+                origins = tuple(group.replica.body_files.origins.values())
+                response = FilesInUse(number, group.replica.number, files, complete, origins)
+                port.send(sender, response)
+
+    def _needed(self, group: Group) -> list[DiskReport]:
+        """On a leader: the reports of the full voters that the roomiest majority includes."""
+        full = []
+        lacking = group.voters // 2 + 1
+        if group.voting and self._full:
+            full.append(DiskReport(True, self._free, exhausted=self._bodies.room.exhausted))
+        elif group.voting:
+            lacking -= 1
+        for peer in group.voting_peers:
+            if peer.node in self.peers:
+                full.append(self.peers[peer.node].report)
+            elif self._turn.is_alive(peer.node, peer.last_contact_beat):
+                lacking -= 1
+        full.sort(key=lambda report: (report.exhausted, -report.free))
+        return full[: max(0, lacking)]
+
+    def majority_room(self, group: Group) -> int:
+        """The free bytes that a majority has, or `UNLIMITED` if it is not full."""
+        return min((report.free for report in self._needed(group)), default=UNLIMITED)
+
+    def is_exhausted(self, group: Group) -> bool:
+        return any(report.exhausted for report in self._needed(group))
+
+    def refusal(self, number: GroupId) -> Failure | None:
+        """The response to writes that free no space, if the group needs a full replica."""
+        if not self.peers and not self._full:
+            return None
+        group = self._groups.get(number)
+        if group is None or group.role is not Role.LEADER or not self._needed(group):
+            return None
+        full = [n for n in group.members if n in self.peers or (self._full and n == group.node)]
+        text = f"disk full on {', '.join(full)}; purge a queue or free some space"
+        return Failure(Code.DISK_FULL, text, (EXHAUSTED,) if self.is_exhausted(group) else ())
+
+    def is_spared(self, group: Group, node: NodeId) -> bool:
+        """Whether a full peer gets no entries. Group 0 goes on longer, because it ends moves."""
+        report, _, shares = self.peers[node]
+        if not report.groups or (group.group == CONTROL and not report.exhausted):
+            return False
+        if _gains_room(group, node, report):
+            return False
+        if not self._needed(group):
+            shares.pop(group.group, None)
+            return True
+        peer = group.peers[node]
+        if peer.sending is not None:
+            # A transfer that has begun must end, or it would hold one of the peer's few slots.
+            return not peer.sending.received and not self.snapshot_fits(group, node)
+        share = shares.get(group.group)
+        if share is None or share.refused_at != peer.next or peer.next > group.log.base:
+            return False
+        usable = group.snapshot is not None and group.snapshot.index >= peer.next
+        return not (usable and self.snapshot_fits(group, node))
+
+    def snapshot_fits(self, group: Group, node: NodeId, missed: float = FOREVER) -> bool:
+        """Whether to send the snapshot in place of about `missed` bytes of entries.
+
+        One that takes most of the room is sent only if the entries would take more.
+        """
+        report = self.peers[node].report
+        if group.snapshot is None:
+            return False
+        size = group.snapshot.size
+        if not _is_favored(group, report):
+            return size <= self._small_share(report.free) or _gains_room(group, node, report)
+        if report.hidden:
+            return size <= missed  # the peer refuses one that does not fit
+        return size <= report.free // 2 or size <= min(missed, report.free - PURGE_ROOM_BYTES)
+
+    def charge(self, group: Group, node: NodeId, entries: Sequence[Entry]) -> bool:
+        """Take missed entries from the group's share, or return False if they exceed it.
+
+        One write that finds no room holds up a node's whole log, and so every purge.
+        """
+        report, _, shares = self.peers[node]
+        if not entries or not report.groups or group.group == CONTROL:
+            return True
+        room = _log_room(report)
+        whole = room * 3 // 4 if group.group == report.groups[0] else self._small_share(room)
+        share = shares.get(group.group, _Share(whole))
+        left = share.left - sum(entry_size(e) for e in entries if e.index > share.last_index)
+        if left >= 0:
+            shares[group.group] = _Share(left, max(share.last_index, entries[-1].index))
+        else:
+            shares[group.group] = share._replace(refused_at=group.peers[node].next)
+        return left >= 0
+
+    def _small_share(self, room: int) -> int:
+        return room // (8 * len(self._groups))
+
+
+def _log_room(report: DiskReport) -> int:
+    return report.free + report.log_spare
+
+
+def _is_favored(group: Group, report: DiskReport) -> bool:
+    """Whether its snapshot may take the peer's room. A waiting proposal may be a purge."""
+    if not report.groups or group.group in (CONTROL, report.groups[0]):
+        return True
+    return group.group in report.groups and bool(group.proposals.appended)
+
+
+def _gains_room(group: Group, node: NodeId, report: DiskReport) -> bool:
+    """Whether a peer lacks a tiny snapshot, as after a cache was cleared. Its own may be large."""
+    snapshot = group.snapshot
+    if snapshot is None or report.exhausted or group.replica.body_files.live:
+        return False
+    tiny = snapshot.size <= min(TINY_SNAPSHOT_BYTES, report.free // 2)
+    return tiny and group.peers[node].match < snapshot.index

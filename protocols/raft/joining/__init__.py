@@ -1,0 +1,1 @@
+"""Forming a cluster, admitting nodes and raising its version."""

@@ -1,0 +1,253 @@
+"""Lets an empty node join an existing cluster or bootstrap a new one.
+
+Only the first configured node bootstraps. It does so at once if all configured nodes are empty.
+A silent node may hold the only copy of an existing cluster, so a mere majority first warns and
+waits, and with `Settings.bootstrap_all` never proceeds. Each node applies this policy before it
+consents, so its own setting holds whatever the first node's setting or release.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+
+import msgspec
+
+from ...errors import Code
+from ...plugin import FOREVER, Failure
+from ...records import VOTERS_MAX, Configuration, Identity, Member, NodeId
+from ...versions import Versions, check_support, common_versions, without_cluster_version
+from ..consensus.membership import encode
+from ..messages import Introduce, Introduced
+from ..state.group import Group, Role
+from ..state.turn import Turn
+
+REMIND_EVERY_BEATS = 20
+FIRST_WARNING_S, WARN_EVERY_S = 3.0, 10.0
+
+_decoder = msgspec.msgpack.Decoder(Configuration)
+
+
+class Bootstrap:
+    """Exchanges introductions until the node has a cluster and its incarnation is recorded.
+
+    `deadline` is when to send the next `Introduce`. `members` returns the nodes of group 0.
+    """
+
+    def __init__(
+        self, turn: Turn[Group], configured: Sequence[Member], plugins: Versions,
+        join: Callable[[int, bytes], None], members: Callable[[], Iterable[NodeId]],
+        configuration: Callable[[], Configuration | None],
+    ) -> None:  # fmt: skip
+        self.turn = turn
+        self.identity = turn.identity
+        self.configured = sorted(configured, key=lambda member: member.node)
+        self.plugins = plugins
+        self.configuration = configuration
+        self.peer_versions: dict[NodeId, Versions] = {}
+        self.join = join
+        self.members = members
+        self.cluster = 0
+        self.payload = b""
+        self.reported: dict[NodeId, int] = {}  # each peer's cluster id; 0 if it is empty
+        self.consenting: dict[NodeId, Member] = {}
+        self.pending_responses: list[NodeId] = []
+        self.unlisted: tuple[NodeId, ...] = ()
+        """The last node of our cluster that introduced itself and is missing from our
+        configuration. It may be the leader, and only the leader can record us."""
+        self.majority_at = FOREVER
+        self.warn_at = FOREVER
+        self.deadline = FOREVER
+        self.decided = False
+
+    def begin(self) -> None:
+        self.deadline = self.turn.port.now()
+        self.warn_at = self.deadline + FIRST_WARNING_S
+
+    def us(self) -> Member:
+        identity: Identity = self.identity
+        return Member(
+            identity.node,
+            identity.incarnation,
+            voter=True,
+            client_endpoint=identity.client_endpoint,
+            peer_endpoint=identity.peer_endpoint,
+            publish_endpoint=identity.publish_endpoint,
+        )
+
+    def in_force(self) -> Versions:
+        """The cluster's versions. Until they are known, ours in a form that any release accepts."""
+        configuration = self.configuration()
+        return configuration.plugins if configuration else without_cluster_version(self.plugins)
+
+    def introduction(self) -> Introduce:
+        return Introduce(self.cluster, self.us(), self.in_force(), self.plugins)
+
+    def _response(self, requester: int = 0, recorded: int = 0, removed: bool = False) -> Introduced:
+        versions, payload = self.in_force(), self.payload
+        if payload and _decoder.decode(payload).plugins != versions:
+            payload = b""  # a newcomer would check itself against outdated versions
+        return Introduced(
+            self.cluster, self.us(), versions, requester, recorded, payload, removed, self.plugins
+        )
+
+    def introduce(self) -> None:
+        """Send `Introduce` to every known peer and schedule the next one."""
+        port, settings = self.turn.port, self.turn.settings
+        self.deadline = port.now() + settings.introduce_s
+        message = self.introduction()
+        for node in dict.fromkeys((*self.turn.configured, *self.members(), *self.unlisted)):
+            if node != self.identity.node:
+                port.send(node, message)
+        self.try_bootstrap()
+        if not self.cluster and not self.decided and port.now() >= self.warn_at:
+            self.warn_at = port.now() + WARN_EVERY_S
+            why = self._why_waiting()
+            if self.waiting_for():
+                why += f". If they already form a cluster, {self.join_advice()}"
+            port.warn("waiting", f"this node is in no cluster yet; {why}")
+
+    def join_advice(self) -> str:
+        """A running cluster does not respond to a node that it does not know, so to that node it
+        looks the same as stopped peers."""
+        us = self.us()
+        host = us.peer_endpoint.removeprefix("tcp://").rpartition(":")[0]
+        endpoints = (us.client_endpoint, us.peer_endpoint, us.publish_endpoint)
+        address = ":".join([host, *(endpoint.rpartition(":")[2] for endpoint in endpoints)])
+        return (
+            f"add this node: 'coterie member add {us.node} {address}' (on Kubernetes, see 'Scale"
+            " the StatefulSet' in docs/deployment.md)"
+        )
+
+    def waiting_for(self) -> list[NodeId]:
+        """The configured peers that a node without a cluster does not know to be empty."""
+        peers = [m.node for m in self.configured if self._configured(m) and not self.cluster]
+        return [node for node in peers if self.reported.get(node) != 0]
+
+    def _why_waiting(self) -> str:
+        settings, first = self.turn.settings, self.configured[0].node
+        missing = self.waiting_for()
+        silent = f"no response from {', '.join(missing)}"
+        left_s = self.majority_at + settings.bootstrap_s - self.turn.port.now()
+        if any(self.reported.values()):
+            return f"a cluster exists, but there is {silent}. Check --peers and the network"
+        if missing and settings.bootstrap_all:
+            return f"{silent}. With --bootstrap all, every node of --peers must be running"
+        if first in missing or (missing and left_s == FOREVER):
+            return f"{silent}. A new cluster needs {first} and a majority of --peers"
+        if not missing or left_s <= 0:
+            return "its peers have not agreed to create one. See their logs"
+        return (
+            f"{silent}. A NEW, EMPTY cluster will be created in {left_s:.0f} s. If a missing node"
+            " holds data, start it or stop this node now; --bootstrap all prevents this"
+        )
+
+    def observe(self, member: Member, cluster: int) -> None:
+        """Note the cluster id that a peer sent in an introduction or in its response."""
+        if not self.cluster and self._configured(member):
+            self.reported[member.node] = cluster
+            if 2 * len(self.waiting_for()) < len(self.configured):
+                self.majority_at = min(self.majority_at, self.turn.port.now())
+
+    def _majority_suffices(self) -> bool:
+        settings = self.turn.settings
+        if settings.bootstrap_all or any(self.reported.values()):
+            return False
+        return self.turn.port.now() >= self.majority_at + settings.bootstrap_s
+
+    def remind(self, control: Group) -> None:
+        """As leader, repeat our address to silent peers: they may be replying to an old one."""
+        beat = self.turn.beat
+        if control.role is Role.LEADER and beat % REMIND_EVERY_BEATS == 0:
+            for peer in control.peers.values():
+                if peer.last_contact_beat < beat - REMIND_EVERY_BEATS:
+                    message = self.introduction()
+                    self.turn.port.send(peer.node, message)
+
+    def respond(self, message: Introduce, recorded: int, removed: bool) -> None:
+        node = message.member.node
+        if not self.cluster and node in self.turn.configured and node not in self.pending_responses:
+            self.pending_responses.append(node)
+        # An empty node consents to a bootstrap by echoing the asker's incarnation.
+        echo = not self.waiting_for() or self._majority_suffices()
+        requester = message.member.incarnation if echo else 0
+        response = self._response(requester, recorded, removed)
+        self.turn.port.send(node, response)
+
+    def on_introduced(self, message: Introduced) -> None:
+        """Join the responder's cluster, or count the responder as empty."""
+        if message.removed and message.requester == self.identity.incarnation:
+            text = (
+                "this node was removed from its cluster; disable its service or scale its"
+                " StatefulSet down. To add it again, empty its directory"
+            )
+            self.turn.port.stop(Failure(Code.REMOVED, text))
+            return
+        if self.cluster or self.decided:
+            return
+        if message.cluster:
+            # Prefer the plugin set of the bootstrap entry; not every responder still has it.
+            payload = message.bootstrap_entry
+            initial = _decoder.decode(payload) if payload else None
+            theirs = initial.plugins if initial else message.plugins
+            differ = check_support(self.plugins, theirs)
+            if differ is not None:
+                self.turn.port.stop(differ)
+                return
+            ours = initial is not None and any(
+                (member.node, member.incarnation) == (self.identity.node, self.identity.incarnation)
+                for member in initial.members
+            )
+            self.decided = True
+            self.join(message.cluster, payload if ours else b"")
+        elif message.requester == self.identity.incarnation and self._configured(message.member):
+            self.consenting[message.member.node] = message.member
+            self.peer_versions[message.member.node] = message.supported or message.plugins
+            self.try_bootstrap()
+
+    def try_bootstrap(self) -> None:
+        """Create the cluster if this is the first configured node and enough peers are empty."""
+        configured, us = self.configured, self.us()
+        if self.cluster or self.decided or configured[0].node != us.node:
+            return
+        port = self.turn.port
+        names = [member.node for member in configured]
+        seen = {us.node: us, **self.consenting}
+        if any(self.reported.values()):
+            return
+        if len(seen) < len(names):
+            if 2 * len(seen) <= len(names) or not self._majority_suffices():
+                return
+            absent = ", ".join(name for name in names if name not in seen)
+            port.warn("bootstrap", f"creating a new, empty cluster without {absent}")
+        # Prefer nodes that responded: a majority of the voters must be running.
+        voters = sorted(names, key=lambda name: name not in seen)[:VOTERS_MAX]
+        members = tuple(
+            self._recorded(member, seen.get(member.node), member.node in voters)
+            for member in configured
+        )
+        cluster = port.random.getrandbits(64) or 1
+        self.decided = True
+        versions = common_versions(self.plugins, self.peer_versions.values())
+        self.join(cluster, encode(Configuration(cluster, members, versions)))
+
+    def _configured(self, member: Member) -> bool:
+        return member.node in self.turn.configured and member.node != self.identity.node
+
+    @staticmethod
+    def _recorded(configured: Member, seen: Member | None, voter: bool) -> Member:
+        if seen is None:
+            return msgspec.structs.replace(configured, incarnation=0, voter=voter)
+        return Member(
+            configured.node, seen.incarnation, voter,
+            seen.client_endpoint or configured.client_endpoint,
+            seen.peer_endpoint or configured.peer_endpoint,
+            seen.publish_endpoint or configured.publish_endpoint,
+        )  # fmt: skip
+
+    def joined(self, cluster: int) -> None:
+        """Record the cluster id and tell the peers that asked while we had none."""
+        self.cluster = cluster
+        pending, self.pending_responses = self.pending_responses, []
+        for node in pending:
+            port = self.turn.port
+            port.send(node, self._response())

@@ -1,0 +1,1 @@
+"""Taking, receiving and comparing snapshots, and giving their space back."""

@@ -1,0 +1,96 @@
+"""Log compaction for one group. Only entries that are applied and durable leave memory."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from ...records import EntryRecord, Snapshot
+from ..state.group import Group
+from ..state.log import total_size
+
+
+def trim(group: Group) -> None:
+    """Evict applied, durable entries from memory. Lagging peers get them from disk."""
+    _trim(group, group.settings.tail_bytes, group.disk.index)
+
+
+def trim_replicated(group: Group) -> None:
+    """Evict what all peers have, or the logs would grow for hours and hold each value twice."""
+    turn = group.turn
+    limit = group.disk.index
+    for node, peer in group.peers.items():
+        if not (node in turn.full_peers and turn.is_spared(group, node)):
+            limit = min(limit, peer.match)
+    _trim(group, group.settings.replicated_tail_bytes, limit)
+
+
+def _trim(group: Group, tail_bytes: int, limit: int) -> None:
+    log = group.log
+    log.trim(log.surplus(tail_bytes, min(group.replica.applied, limit)))
+    configurations = group.configurations
+    while len(configurations) > 1 and configurations[1][0] <= log.base:
+        del configurations[0]
+
+
+def stream(group: Group, bodies: Iterable[bytes] = ()) -> Iterator[bytes]:
+    """Encode the applied state as a snapshot stream."""
+    applied = group.replica.applied
+    term = group.log.term_at(applied)
+    assert term is not None, (group.group, applied)
+    found = (0, b"")
+    for configured in group.configurations:
+        if configured.at <= applied:
+            found = (configured.at, configured.payload)
+    return group.replica.snapshot(term, *found, bodies)
+
+
+def is_due(group: Group) -> bool:
+    """Whether the group has grown enough for a snapshot.
+
+    All replicas count alike, so they usually snapshot at the same index. A new leader can then
+    resume a transfer.
+    """
+    grown, settings, last = group.growth.bytes, group.settings, group.snapshot
+    if last is not None and grown <= last.size:
+        return False
+    operations = group.replica.moment.number - group.growth.saved_number
+    return grown > settings.snapshot_bytes or operations > settings.snapshot_operations
+
+
+def is_newer(group: Group, snapshot: Snapshot) -> bool:
+    """Whether `snapshot` matches our log and is newer than the recorded snapshot."""
+    held = snapshot.index <= group.commit or (group.log.term_at(snapshot.index) == snapshot.term)
+    return held and (group.snapshot is None or snapshot.index > group.snapshot.index)
+
+
+def is_cheap(group: Group) -> bool:
+    """Whether rewriting the entries after the snapshot is cheaper than a new snapshot.
+
+    Earlier rewrites count, or groups could push each other out of a short log for ever. The rewrite
+    is one batch that blocks other writes, and must fit in the reserve if the disk has just filled.
+    So its length and size are limited too.
+    """
+    last, log = group.snapshot, group.log
+    if last is None or group.growth.rewritten_bytes + log.bytes > last.size:
+        return False
+    settings = group.settings
+    is_short = log.last_index - last.index <= settings.copy_entries
+    return is_short and log.bytes <= settings.append_bytes
+
+
+def copy_forward(group: Group) -> bool:
+    """Rewrite the entries after the snapshot, so that old WAL segments can be deleted.
+
+    All are written in order, because rewriting an entry truncates the later ones. Returns False if
+    some are no longer in memory.
+    """
+    log = group.log
+    first = group.snapshot.index + 1 if group.snapshot is not None else 1
+    if log.base >= first:
+        return False
+    entries = log.between(first, log.last_index)
+    group.turn.records.extend(EntryRecord(group.group, entry) for entry in entries)
+    group.growth.on_rewritten(total_size(entries))
+    group.disk.on_entries_recorded()
+    group.touch()
+    return True

@@ -1,0 +1,1 @@
+"""The state of one group, and what the groups of a node share."""

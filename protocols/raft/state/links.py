@@ -1,0 +1,74 @@
+"""The groups that hibernate between two nodes, and the state that they share.
+
+A hibernating group reads its last contact and its log time from its link, so a node heartbeat
+updates one object however many groups there are. The protocol is in `hibernation.py`.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+
+from ...records import GroupId
+
+
+def token_of(group: GroupId, term: int, round_number: int) -> int:
+    """Identifies one hibernation: a term has one leader, which never reuses a round."""
+    digest = blake2b(b"%d %d %d" % (group, term, round_number), digest_size=8).digest()
+    return int.from_bytes(digest, "big", signed=True)
+
+
+class HibernatingGroups:
+    """`digest` is the XOR of the groups' tokens, so equal digests mean equal sets."""
+
+    __slots__ = ("digest", "tokens")
+
+    def __init__(self) -> None:
+        self.tokens: dict[GroupId, int] = {}
+        self.digest = 0
+
+    def add(self, group: GroupId, token: int) -> None:
+        self.tokens[group] = token
+        self.digest ^= token
+
+    def remove(self, group: GroupId) -> None:
+        self.digest ^= self.tokens.pop(group)
+
+
+class FollowerLink:
+    """A leader's link to a node that follows it. Beats are counted by `Turn.beat`.
+
+    - `confirmed_beat`: when the node last confirmed that it follows all of `groups`.
+    - `responded_beat`: when it last responded, for any group.
+    - `silent`: it counted as dead when `groups` began to hibernate. They count on their other
+      voters, and may have entries that it lacks.
+    - `offsets_us`: the least and the most by which the groups' clock marks expect its wall clock to
+      be ahead of our monotonic clock. It may still include groups that have woken.
+    """
+
+    __slots__ = ("confirmed_beat", "groups", "offsets_us", "responded_beat", "silent")
+
+    def __init__(self, beat: int) -> None:
+        self.groups = HibernatingGroups()
+        self.confirmed_beat = self.responded_beat = beat
+        self.silent = False
+        self.offsets_us: tuple[int, int] | None = None
+
+    def expect_offset(self, offset_us: int) -> None:
+        least_us, most_us = self.offsets_us or (offset_us, offset_us)
+        self.offsets_us = min(least_us, offset_us), max(most_us, offset_us)
+
+
+class LeaderLink:
+    """A follower's link to a node that leads it, as of the last heartbeat with a matching digest.
+
+    - `contact_at`: when that heartbeat arrived.
+    - `clock_us`: the leader's monotonic clock in it.
+    - `current_at`: when such a heartbeat last showed that we have every entry of `groups`.
+    """
+
+    __slots__ = ("clock_us", "contact_at", "current_at", "groups")
+
+    def __init__(self) -> None:
+        self.groups = HibernatingGroups()
+        self.contact_at = self.current_at = float("-inf")
+        self.clock_us = 0

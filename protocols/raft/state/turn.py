@@ -1,0 +1,159 @@
+"""State that all groups of a node share: the port, pending records and held responses.
+
+A response that depends on a write is sent only when all writes up to its turn are durable, so one
+write number per turn is enough.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Container, Sequence
+from typing import Generic, TypeVar
+
+from ...log_plugin import Handovers, LogPort
+from ...plugin import Message
+from ...records import Entry, GroupId, Identity, NodeId, Record, WriteNumber
+from ..settings import Settings
+from .detector import FailureDetector
+from .links import FollowerLink
+from .progress import Window
+
+G = TypeVar("G")
+ReadKey = tuple[GroupId, int, bytes]
+Response = tuple[NodeId, Message]
+
+ALIGNED_MIN, ALIGNED_MAX = 0.8, 1.1
+"""The interval between aligned heartbeats, as a multiple of `Settings.heartbeat_s`."""
+
+HELD_TURNS_MAX = 16_384
+"""While the disk stalls, older responses are dropped, as the network might drop them."""
+
+
+class Turn(Generic[G]):
+    """Batches the writes and heartbeats of all groups (of type `G`).
+
+    - `touched`: groups to flush at the end of this turn.
+    - `writing`: groups with entries that are not durable yet.
+    - `written`, `durable`: the last write submitted and the last one synced.
+    - `beat`, `next_beat`: the heartbeat count and the time of the next heartbeat.
+    - `beat_us`: the time of the last heartbeat.
+    - `leading`: the number of groups this node leads. Each is in `awake` or in `own_link`.
+    - `links`: the nodes that follow this one, or once did.
+    - `restarted`: the node started with data on its disk.
+    - `accepts_transfers`: false once this node is about to exit.
+    - `unsettled`: a configuration changed or a leader was lost.
+    - `disk_reads`: the term of each pending read, by (group, index or offset, snapshot digest).
+    - `promotable`: whether a caught-up learner of a group may become a voter.
+    - `has_bodies`: whether this node has all body files of a group, as far as it knows.
+    - `full_peers`, `is_spared`, `is_exhausted`, `snapshot_fits`, `charge`: see `full_disks.py`.
+    """
+
+    port: LogPort
+    handovers: Handovers | None = None
+
+    def __init__(
+        self, identity: Identity, settings: Settings, configured: Sequence[NodeId]
+    ) -> None:
+        self.identity = identity
+        self.configured = tuple(configured)
+        self.settings = settings
+        self.detector = FailureDetector(settings)
+        self.records: list[Record] = []
+        self.responses: list[Response] = []
+        self.touched: list[G] = []
+        self.writing: list[G] = []
+        self.promotable: Callable[[GroupId, NodeId], bool] = lambda _, node: node in self.configured
+        self.has_bodies: Callable[[GroupId], bool] = lambda _: True
+        self.full_peers: Container[NodeId] = ()
+        self.is_spared: Callable[[G, NodeId], bool] = lambda *_: False
+        self.is_exhausted: Callable[[G], bool] = lambda _: False
+        self.snapshot_fits: Callable[[G, NodeId, float], bool] = lambda *_: True
+        self.charge: Callable[[G, NodeId, Sequence[Entry]], bool] = lambda *_: True
+        self.held: deque[tuple[WriteNumber, list[Response]]] = deque(maxlen=HELD_TURNS_MAX)
+        self.written: WriteNumber = 0
+        self.durable: WriteNumber = 0
+        self.windows: dict[NodeId, Window] = {}
+        self.disk_reads: dict[ReadKey, int] = {}
+        self.restarted = False
+        self.accepts_transfers = True
+        self.leading = 0
+        self.unsettled = False
+        self.beat = settings.silence_beats + 1
+        self.next_beat = 0.0
+        self.beat_us = 0
+        self._active_at = self._resumed_until = 0.0
+        self.silence_beats, self.time_step_us = settings.silence_beats, settings.time_step_us
+        self.awake: dict[GroupId, G] = {}
+        self.own_link = FollowerLink(self.beat)
+        self.links: dict[NodeId, FollowerLink] = {}
+
+    def send_when_durable(self, to: NodeId, message: Message) -> None:
+        """Send `message` once everything written so far, this turn's records too, is durable."""
+        self.responses.append((to, message))
+
+    def window(self, node: NodeId) -> Window:
+        found = self.windows.get(node)
+        if found is None:
+            found = self.windows[node] = Window()
+        return found
+
+    def link(self, node: NodeId) -> FollowerLink:
+        found = self.links.get(node)
+        if found is None:
+            found = self.links[node] = FollowerLink(self.beat)
+        return found
+
+    def is_recent(self, contact_beat: int) -> bool:
+        """Whether a response at `contact_beat` came within an election timeout."""
+        return contact_beat >= self.beat - self.silence_beats
+
+    def is_alive(self, follower: NodeId, contact_beat: int) -> bool:
+        """Whether a follower that last responded at `contact_beat` is at worst slow."""
+        return self.detector.follower_is_alive(follower, self.beat - contact_beat)
+
+    def start_heartbeats(self) -> None:
+        """Count a new leadership. All groups share one heartbeat timer."""
+        if self.leading == 0:
+            self.next_beat = self.port.now() + self.settings.heartbeat_s
+        self.leading += 1
+
+    def align_heartbeats(self) -> bool:
+        """Follow the heartbeat of group 0's leader. Returns whether ours should leave right now.
+
+        An idle node then wakes about once per heartbeat, and not once per peer. Our own timer
+        becomes a little slower, so that it drifts into step and stays there.
+        """
+        last_at, interval_s = self.beat_us / 1e6, self.settings.heartbeat_s
+        self.next_beat = max(self.next_beat, last_at + ALIGNED_MAX * interval_s)
+        return self.leading > 0 and self.port.now() >= last_at + ALIGNED_MIN * interval_s
+
+    def note_activity(self) -> None:
+        """Call it in every turn. A node that follows a leader has one per heartbeat."""
+        now, settings = self.port.now(), self.settings
+        if now > self._active_at + settings.election_timeout_max_s:
+            self._resumed_until = now + settings.heartbeat_s / 2
+        self._active_at = now
+
+    def just_resumed(self) -> bool:
+        """Whether this turn's messages may have waited until their transfer was given up."""
+        self.note_activity()
+        return self._active_at < self._resumed_until
+
+    def write(self) -> list[Response]:
+        """Submit the turn's records and return the responses that need not wait."""
+        if self.records:
+            records, self.records = self.records, []
+            self.written = self.port.persist(records)
+        responses, self.responses = self.responses, []
+        if responses and self.written > self.durable:
+            self.held.append((self.written, responses))
+            return []
+        return responses
+
+    def release(self, write_number: WriteNumber) -> list[Response]:
+        """Return the responses that waited for writes up to `write_number`."""
+        self.durable = max(self.durable, write_number)
+        released: list[Response] = []
+        while self.held and self.held[0][0] <= self.durable:
+            released += self.held.popleft()[1]
+        return released

@@ -1,0 +1,1 @@
+"""Timers, real time, and the hibernation of idle groups."""
