@@ -37,7 +37,7 @@ class Entry(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class ClockMark(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Relates a partition's log time to wall clocks (cluster version 2); see `raft/timing/clocks.py`.
+    """Relates a partition's log time to wall clocks; see `raft/timing/clocks.py`.
 
     `outage_us` is the total that log time has missed. `epochs` pairs each voter's incarnation with
     its wall clock minus the partition's real time.
