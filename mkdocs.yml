@@ -4,6 +4,7 @@ theme:
   name: readthedocs
 hooks: [docs/hooks.py]
 exclude_docs: |
+  figures/
   generate.py
   hooks.py
   __pycache__/

@@ -6,6 +6,7 @@ from ..clients.cli.common import Failed
 from .compare.command import compare
 from .harness.processes import WorkerFailed
 from .workloads.cache import cache
+from .workloads.cost import cost
 from .workloads.failover import failover
 from .workloads.fleet import fleet
 from .workloads.http import http
@@ -27,7 +28,19 @@ class Benchmarks(click.Group):
 
 @click.group(
     cls=Benchmarks,
-    commands=[cache, compare, failover, fleet, http, lock, queue, recovery, snapshot, transactions],
+    commands=[
+        cache,
+        compare,
+        cost,
+        failover,
+        fleet,
+        http,
+        lock,
+        queue,
+        recovery,
+        snapshot,
+        transactions,
+    ],
 )
 def bench() -> None:
     """Measure throughput, latency and recovery."""

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import json
+import subprocess
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -27,6 +29,8 @@ RESPONSE_TIMEOUT_S = 1.0
 NODES = 3
 WAIT_S = 60.0
 """A benchmark fails if recovery or catching up takes longer."""
+SETTLE_S = 3.0
+"""A pause before a measurement, in which start-up work ends and unused leases lapse."""
 
 
 @contextlib.contextmanager
@@ -46,11 +50,13 @@ def cluster_endpoints(
 
 
 @contextlib.contextmanager
-def temporary_cluster(durability: str, **settings: Any) -> Iterator[LocalCluster]:
+def temporary_cluster(
+    durability: str, nodes: int = NODES, **settings: Any
+) -> Iterator[LocalCluster]:
     try:
         with (
             LocalCluster(
-                nodes=NODES, env={"COTERIE_DURABILITY": durability}, **settings
+                nodes=nodes, env={"COTERIE_DURABILITY": durability}, **settings
             ) as cluster,
             as_user(cluster),
         ):
@@ -132,6 +138,15 @@ def _node_statuses(probe: NodeProbe, endpoints: Sequence[str]) -> dict[str, dict
     }
 
 
+def restart(cluster: LocalCluster, indexes: list[int], serve: Callable[[], None]) -> float:
+    """Restart nodes in parallel and return the seconds until `serve` returns."""
+    began = time.perf_counter()
+    with ThreadPoolExecutor(len(indexes)) as pool:
+        list(pool.map(cluster.restart, indexes))
+    serve()
+    return time.perf_counter() - began
+
+
 def caught_up(endpoints: Sequence[str], index: int) -> None:
     """Wait until a node has applied, in all its groups, what the leader of group 0 has committed
     now. Raises `Unavailable`."""
@@ -165,6 +180,19 @@ def await_free_vote(endpoint: str) -> None:
                     return
             time.sleep(0.02)
     raise Unavailable(f"the node at {endpoint} still withholds votes after {WAIT_S:g} s")
+
+
+def heap_bytes(pid: int) -> int:
+    """Resident anonymous memory. Without Linux's /proc, all resident memory."""
+    try:
+        kibibytes = Path(f"/proc/{pid}/status").read_text().partition("RssAnon:")[2].split()[0]
+    except (OSError, IndexError):
+        kibibytes = subprocess.check_output(["ps", "-o", "rss=", "-p", str(pid)], text=True)
+    return 1024 * int(kibibytes)
+
+
+def largest_heap_bytes(cluster: LocalCluster) -> int:
+    return max(heap_bytes(cluster.pid(index)) for index in range(len(cluster.endpoints)))
 
 
 class Disk(msgspec.Struct, frozen=True):

@@ -5,22 +5,25 @@ from __future__ import annotations
 import contextlib
 import secrets
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import click
 import msgspec
 
-from ...clients.cli.common import Failed
+from ...clients.cli.common import Failed, WrongUsage
 from ...clients.sync import Client
 from ..harness import options
-from ..harness.clusters import Counters, cluster_endpoints, read_counters
+from ..harness.clusters import (
+    SETTLE_S,
+    Counters,
+    cluster_endpoints,
+    read_counters,
+    temporary_cluster,
+)
 from ..harness.figures import report
 from ..harness.processes import Worker, expect_all
 from . import fleet_load
-from .fleet_load import KEYS, NEW_VALUE, OLD_VALUE, FleetLoad
-
-SETTLE_S = 3.0
-"""The longest pause before a measurement, in which start-up work ends and unused leases lapse."""
+from .fleet_load import KEYS, NEW_VALUE, OLD_VALUE, SESSION_TTL_S, FleetLoad
 
 
 class Phase(msgspec.Struct):
@@ -40,6 +43,7 @@ class Fleet(msgspec.Struct):
     quiet: Phase
     reading: Phase
     write_ms: float
+    slowest_read_ms: float
     descriptors_per_client: float
     lost_locks: int
     stale_reads: int
@@ -49,29 +53,56 @@ class Fleet(msgspec.Struct):
 @click.command()
 @options.integer("--clients", 200, 1, 100_000, "Clients, each with its own connections.")
 @options.integer("--processes", 4, 1, 256, "Processes to spread the clients over.")
+@options.real("--read-period", 1.0, 0.1, 3600, "Seconds between two reads of a client.")
+@click.option("--kill", is_flag=True, help="Then kill the leader while the clients read.")
 @options.seconds
 @options.endpoints
 @options.secure
 @options.as_json
 def fleet(
-    clients: int, processes: int, seconds: float, endpoints: str | None, secure: bool, as_json: bool
+    clients: int,
+    processes: int,
+    read_period: float,
+    kill: bool,
+    seconds: float,
+    endpoints: str | None,
+    secure: bool,
+    as_json: bool,
 ) -> None:
     """Measure what connected clients cost the nodes.
 
     Each client holds a lock, waits on an empty queue and has 50 keys in its near cache. The nodes
-    are measured without clients, with quiet ones, and while each reads its keys once a second.
+    are measured without clients, with quiet ones, and while each reads its keys periodically.
     Exits 1 if a client loses its lock or reads a stale value.
     """
-    with cluster_endpoints(endpoints, "fsync", secure=secure) as addresses:
-        name = f"bench-fleet-{secrets.token_hex(4)}"
-        load = FleetLoad(endpoints=addresses, seconds=seconds, tasks=clients, name=name)
-        found = measure(load, processes)
+    if kill and endpoints:
+        raise WrongUsage("--kill starts its own cluster; omit --endpoints and COTERIE_ENDPOINTS")
+
+    def kill_leader() -> None:
+        cluster.kill(cluster.leader())
+        # Every client reads once more, and a session that is not renewed expires.
+        time.sleep(max(read_period, SESSION_TTL_S) + SETTLE_S)
+
+    with contextlib.ExitStack() as stack:
+        if kill:
+            cluster = stack.enter_context(temporary_cluster("fsync", keys=secure))
+            addresses = cluster.endpoints
+        else:
+            addresses = stack.enter_context(cluster_endpoints(endpoints, "fsync", secure=secure))
+        load = FleetLoad(
+            endpoints=addresses,
+            seconds=seconds,
+            tasks=clients,
+            name=f"bench-fleet-{secrets.token_hex(4)}",
+            read_period_s=read_period,
+        )
+        found = measure(load, processes, kill_leader if kill else None)
     report(found, describe(found), as_json)
     if found.lost_locks or found.stale_reads:
         raise Failed("clients lost locks or read stale values; check the nodes' logs and load")
 
 
-def measure(load: FleetLoad, processes: int) -> Fleet:
+def measure(load: FleetLoad, processes: int, fault: Callable[[], None] | None) -> Fleet:
     with Client(load.endpoints, name="bench") as client, contextlib.ExitStack() as stack:
         cache = client.cache(load.name)
         stack.callback(client.queue(load.name).delete)
@@ -86,6 +117,8 @@ def measure(load: FleetLoad, processes: int) -> Fleet:
         quiet = observe(load)
         signal(workers)
         reading = observe(load)
+        if fault:
+            fault()
         began = time.perf_counter()
         cache.set(KEYS[0], NEW_VALUE)
         write_s = time.perf_counter() - began
@@ -100,6 +133,7 @@ def measure(load: FleetLoad, processes: int) -> Fleet:
         quiet=quiet,
         reading=reading,
         write_ms=round(write_s * 1000, 1),
+        slowest_read_ms=round(max(result.slowest_read_s for result in results) * 1000, 1),
         descriptors_per_client=round(sum(r.descriptors for r in results) / load.tasks, 1),
         lost_locks=sum(result.lost_locks for result in results),
         stale_reads=sum(result.stale_reads for result in results),
@@ -149,6 +183,7 @@ def describe(found: Fleet) -> str:
         f"per client: {memory_kib:.0f} KiB in each node, "
         f"{found.descriptors_per_client:g} descriptors in its own process",
         f"a write to a key that all clients hold: {found.write_ms:g} ms",
+        f"the slowest read: {found.slowest_read_ms:g} ms",
         f"lost locks: {found.lost_locks}, stale reads: {found.stale_reads}, "
         f"elections: {found.elections}",
     ]

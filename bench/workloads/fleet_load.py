@@ -1,7 +1,7 @@
 """A client process of `coterie bench fleet`.
 
 Each client holds a lock, waits on an empty queue and has some keys in its near cache. The clients
-are quiet until the first signal, and then read their keys once a second until the second.
+are quiet until the first signal, and then read their keys periodically until the second.
 """
 
 from __future__ import annotations
@@ -20,13 +20,14 @@ from ..harness.worker import Parent
 
 KEYS = [f"k{number}" for number in range(50)]
 OLD_VALUE, NEW_VALUE = b"old", b"new"
-READ_PERIOD_S = 1.0
+SESSION_TTL_S = 10.0
 
 
 class FleetLoad(Load, frozen=True, kw_only=True):
     """`tasks` is the number of clients. `name` is that of the cache and the queue."""
 
     name: str
+    read_period_s: float
 
 
 class FleetResult(msgspec.Struct):
@@ -35,6 +36,7 @@ class FleetResult(msgspec.Struct):
     descriptors: int
     quiet_cores: float
     reading_cores: float
+    slowest_read_s: float
     lost_locks: int
     stale_reads: int
 
@@ -51,11 +53,21 @@ class Stopwatch:
 
 
 async def run(load: FleetLoad, parent: Parent) -> FleetResult:
+    slowest_read_s = 0.0
+
     async def read(index: int) -> None:
-        await asyncio.sleep(READ_PERIOD_S * index / load.tasks)
+        await asyncio.sleep(load.read_period_s * index / load.tasks)
         while True:
+            await timed_read(index)
+            await asyncio.sleep(load.read_period_s)
+
+    async def timed_read(index: int) -> None:
+        nonlocal slowest_read_s
+        began = time.monotonic()
+        try:
             await caches[index].get_many(KEYS)
-            await asyncio.sleep(READ_PERIOD_S)
+        finally:  # A read that still waits at the end counts too.
+            slowest_read_s = max(slowest_read_s, time.monotonic() - began)
 
     async def wait_for_a_message(client: AsyncClient) -> None:
         await client.queue(load.name).get()
@@ -63,7 +75,10 @@ async def run(load: FleetLoad, parent: Parent) -> FleetResult:
     raise_descriptor_limit()
     os.nice(5)  # Real clients have their own machines, and cannot starve the nodes.
     descriptors = len(os.listdir("/dev/fd"))
-    clients = [AsyncClient(load.endpoints, name=f"bench fleet {n}") for n in load.numbers]
+    clients = [
+        AsyncClient(load.endpoints, name=f"bench fleet {n}", session_ttl=SESSION_TTL_S)
+        for n in load.numbers
+    ]
     locks = [c.lock(f"{load.name}/{n}") for c, n in zip(clients, load.numbers, strict=True)]
     caches = [client.cache(load.name, near=len(KEYS)) for client in clients]
     async with contextlib.AsyncExitStack() as stack:
@@ -86,6 +101,7 @@ async def run(load: FleetLoad, parent: Parent) -> FleetResult:
             descriptors=descriptors,
             quiet_cores=quiet_cores,
             reading_cores=reading_cores,
+            slowest_read_s=slowest_read_s,
             lost_locks=sum(lock.lost for lock in locks),
             stale_reads=sum(value != NEW_VALUE for value in values),
         )

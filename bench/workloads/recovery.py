@@ -20,10 +20,12 @@ from ..harness.clusters import (
     caught_up,
     disk_of,
     poll_counters,
+    restart,
     temporary_cluster,
 )
 from ..harness.figures import MEBIBYTE, report
 from ..harness.loops import background
+from .backlog import describe_backlog, measure_backlog
 
 TASKS = 1_024
 
@@ -90,21 +92,23 @@ def measure(
     )
 
 
-def restart(cluster: LocalCluster, indexes: list[int], serve: Callable[[], None]) -> float:
-    """Restart nodes in parallel and return the seconds until `serve` returns."""
-    began = time.perf_counter()
-    with ThreadPoolExecutor(len(indexes)) as pool:
-        list(pool.map(cluster.restart, indexes))
-    serve()
-    return time.perf_counter() - began
-
-
 @click.command()
 @options.integer("--operations", 5_000_000, 1, None, "Lock operations before the nodes are killed.")
+@options.integer("--backlog", 0, 0, None, "Put this many messages instead of the lock operations.")
+@options.integer("--body", 100, 1, MEBIBYTE, "Message size of the backlog in bytes.")
 @options.durability
 @options.as_json
-def recovery(operations: int, durability: str, as_json: bool) -> None:
-    """Run many operations, kill the nodes and show how soon they serve again."""
+def recovery(operations: int, backlog: int, body: int, durability: str, as_json: bool) -> None:
+    """Run many operations, kill the nodes and show how soon they serve again.
+
+    With --backlog, it also times the refill of an empty disk, a backup and its restore. That needs
+    about eight times the backlog's size under TMPDIR.
+    """
+    if backlog:
+        with temporary_cluster(durability) as cluster:
+            result = measure_backlog(cluster, backlog, body, durability)
+        report(result, describe_backlog(result), as_json)
+        return
 
     def progress(done: int) -> None:
         if not as_json and sys.stderr.isatty():

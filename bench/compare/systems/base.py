@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 
+from ...harness.clusters import heap_bytes
 from ..workloads import WAIT_S
 
 HOST = "127.0.0.1"
@@ -87,15 +88,6 @@ class System(ABC):
                 if time.monotonic() > deadline:
                     raise RuntimeError(f"not ready after {wait_s:g} s: {error!r}") from error
             await asyncio.sleep(0.05)
-
-
-def heap_bytes(pid: int) -> int:
-    """Resident anonymous memory. Without Linux's /proc, all resident memory."""
-    try:
-        kibibytes = Path(f"/proc/{pid}/status").read_text().partition("RssAnon:")[2].split()[0]
-    except (OSError, IndexError):
-        kibibytes = subprocess.check_output(["ps", "-o", "rss=", "-p", str(pid)], text=True)
-    return 1024 * int(kibibytes)
 
 
 def version_of(program: str) -> str:

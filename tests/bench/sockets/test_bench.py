@@ -155,6 +155,35 @@ def test_a_recovery_is_measured() -> None:
     assert found["one_s"] > 0 and found["all_s"] > 0
 
 
+def test_the_recovery_of_a_backlog_is_measured() -> None:
+    """With little memory, most of the backlog is in body files."""
+    backlog = ("--backlog", "5001", "--body", "2000")
+    result = measured("recovery", *backlog, COTERIE_QUEUE_MEMORY_BYTES="32MiB")
+    assert result["messages"] == 5001
+    assert 5001 * 2000 < result["backup_bytes"] < 2 * 5001 * 2000
+    assert result["heap_bytes"] > 0
+    assert min(result[step] for step in ("restart_s", "refill_s", "backup_s", "restore_s")) > 0
+
+
+def test_the_cost_of_single_calls_is_measured() -> None:
+    result = measured("cost", "--nodes", "4", "--rate", "20", "--keys", "10", "--seconds", "1")
+    assert result["nodes"] == 4
+    assert list(result["operations"]) == ["get", "set", "put", "lock"]
+    for cost in result["operations"].values():
+        assert 0 < cost["items"] <= 20
+        assert 0 < cost["busiest_cores"] < cost["nodes_cores"]
+        added_ms = 1000 * (cost["nodes_cores"] - result["idle"]["nodes_cores"])
+        assert cost["cpu_ms"] * cost["items"] == pytest.approx(added_ms, abs=0.2)
+
+
+def test_the_cost_of_batches_and_keys_is_measured() -> None:
+    sizes = ("--batch", "7", "--body", "10000", "--keys", "1000")
+    result = measured("cost", *sizes, "--only", "set", "--only", "put", "--seconds", "1")
+    assert result["heap_bytes_per_key"] > 5000
+    for cost in result["operations"].values():
+        assert cost["items"] > 0 and cost["items"] % 7 == 0
+
+
 def test_the_cost_of_a_snapshot_is_measured() -> None:
     """With small segments a small state is snapshotted often."""
     found = measured(
@@ -213,6 +242,17 @@ def test_it_measures_a_fleet_and_leaves_no_data(cluster: coterie.LocalCluster) -
     assert 0 < found["reading"]["busiest_cores"] <= found["reading"]["nodes_cores"]
     with cluster.client() as client:
         assert not [each for each in client.queues() if each["name"].startswith("bench-fleet")]
+
+
+def test_it_kills_the_leader_under_a_fleet() -> None:
+    result = timed("fleet", "--clients", "2", "--processes", "1", "--read-period", "0.1", "--kill")
+    assert (result["lost_locks"], result["stale_reads"]) == (0, 0)
+    assert result["elections"] > 0 and result["slowest_read_ms"] > 0
+
+
+def test_it_kills_no_node_of_a_running_cluster(cluster: coterie.LocalCluster) -> None:
+    run = command("bench", "fleet", "--kill", "--endpoints", cluster.endpoints[0], cwd=Path("/"))
+    assert run.returncode == 64 and "starts its own cluster" in run.stderr
 
 
 def test_it_measures_caches(cluster: coterie.LocalCluster) -> None:

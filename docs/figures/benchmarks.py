@@ -1,0 +1,230 @@
+"""The measured parts of docs/benchmarks.md, and the README's headline."""
+
+from collections.abc import Iterable
+from statistics import median
+from typing import Any
+
+from results import Results, Run, number, rate, table
+
+from coterie.bench.harness.figures import MEBIBYTE
+
+TITLES = {
+    "get": "`get`",
+    "get_tasks": "`get`, 64 tasks",
+    "get_many": "`get_many` of 32",
+    "get_many_tasks": "`get_many` of 32, 64 tasks",
+    "set": "`set`, durable",
+    "set_volatile": "`set`, volatile",
+    "mix_volatile": "95 % reads, volatile, near cache",
+    "mix_volatile_tasks": "The same with 64 tasks",
+    "lock": "Acquire + release",
+    "lock_tasks": "Acquire + release, 128 tasks",
+    "consume": "One worker, no-op jobs",
+    "put": "One blocking `put`",
+    "queue": "Put + get + ack",
+    "queue_tasks": "Put + get + ack, 64 tasks",
+    "queue_latency": "Put to receipt at 500/s; lower is better",
+    "get_processes": "`get`, 16 processes",
+    "set_processes": "`set`, 16 processes",
+    "put_processes": "`put`, 16 processes",
+    "lock_processes": "Acquire + release, 16 processes",
+    "django_get": "Django `cache.get`, hot key",
+    "celery": "Celery, no-op tasks",
+    "group_send": "Channels, `group_send` to 1,000 channels",
+}
+BACKLOG_TITLES = {
+    "backlog": "Fill, per second",
+    "backlog_drain": "Drain, per second",
+    "backlog_heap": "Peak heap of a server; lower is better",
+}
+SECURE_TITLES = {
+    "secure_lock": "Acquires and releases, 128 tasks",
+    "secure_window": "Puts, 256 in flight",
+    "secure_end_to_end": "Messages from put to ack",
+    "secure_reads": "Cache reads, 64 tasks",
+    "secure_writes": "Cache writes with two other holders",
+}
+MODES = ("durable", "volatile", "write-back")
+
+
+def origin(results: Results) -> str:
+    return (
+        f"All figures on this page were measured at commit {results.commit}, on {results.machine}."
+    )
+
+
+def cell(row: dict[str, Any], system: str) -> str:
+    if system not in row["medians"]:
+        return ""
+    value = row["medians"][system]
+    text = rate(value) if row["unit"] == "per second" else f"{number(value)} {row['unit']}"
+    return f"{text} ({number(row['ratios'][system])})" if system in row["ratios"] else text
+
+
+def comparison(results: Results, rivals: tuple[str, ...]) -> str:
+    rows = results.rows()
+    return table(
+        ("Workload", "NAME", "coterie", *map(results.title, rivals)),
+        (
+            (title, f"`{name}`", *(cell(rows[name], system) for system in ("coterie", *rivals)))
+            for name, title in TITLES.items()
+            if any(rival in rows[name]["medians"] for rival in rivals)
+        ),
+    )
+
+
+def stores(results: Results) -> str:
+    return comparison(results, ("redis", "etcd", "nats"))
+
+
+def rabbitmq(results: Results) -> str:
+    return comparison(results, ("rabbitmq",))
+
+
+def beside_redis(results: Results) -> str:
+    rows = results.rows()
+
+    def span(names: Iterable[str]) -> str:
+        ratios = [rows[name]["ratios"]["redis"] for name in names]
+        return f"{number(min(ratios))} to {number(max(ratios))}"
+
+    single = span(("get", "get_many", "set", "set_volatile", "lock", "queue"))
+    processes = span(name for name in rows if name.endswith("_processes"))
+    tasks = span(name for name in rows if name.endswith("_tasks"))
+    latency = number(rows["queue_latency"]["ratios"]["redis"])
+    return (
+        f"coterie runs at {single} of the rate of one Redis server for a single blocking call, and "
+        f"at {processes} with 16 processes.\nWith many tasks in one process the ratio is {tasks}. "
+        f"From put to receipt, a message takes {latency} times as long as in Redis."
+    )
+
+
+def baselines(results: Results) -> str:
+    rows = results.rows()
+    described = (
+        ("bare", "The same ZeroMQ messages and disk syncs with no protocol", "lock_tasks"),
+        ("durable", "A second cluster with a durable cache", "set_volatile"),
+    )
+    return table(
+        ("`--rival`", "What it is", "Row", "Ratio"),
+        (
+            (f"`{rival}`", text, f"`{row}`", number(rows[row]["ratios"][rival]))
+            for rival, text, row in described
+        ),
+    )
+
+
+def backlog(results: Results) -> str:
+    rows = results.rows()
+    return table(
+        ("", "coterie", results.title("nats")),
+        (
+            (title, cell(rows[name], "coterie"), cell(rows[name], "nats"))
+            for name, title in BACKLOG_TITLES.items()
+        ),
+    )
+
+
+def large_backlogs(results: Results) -> str:
+    runs = [run.result for run in results.runs("large_backlogs")]
+    steps = {
+        "restart_s": "From restarting all nodes to the first delivery",
+        "refill_s": "Refilling an empty disk",
+        "backup_s": "Saving a backup",
+        "restore_s": "Restoring it for three nodes",
+    }
+    sizes = {"heap_bytes": "Heap of a node", "backup_bytes": "Size of a backup"}
+    rows = [(text, *(f"{rate(r[k] / MEBIBYTE)} MiB" for r in runs)) for k, text in sizes.items()]
+    rows += [(text, *(f"{number(r[k])} s" for r in runs)) for k, text in steps.items()]
+    return table(("N", *(f"{run['messages']:,}" for run in runs)), rows)
+
+
+def rates(run: Run) -> list[float]:
+    """The operations per second in each round of `bench lock`, `queue` or `cache`."""
+    return [(each.get("cluster") or each["runs"][0])["ops_per_s"] for each in run.rounds]
+
+
+def secure(results: Results) -> str:
+    def row(name: str, title: str) -> tuple[str, ...]:
+        plain, with_keys = results.runs(name)
+        ratio = median(a / b for a, b in zip(rates(with_keys), rates(plain), strict=True))
+        return title, f"`{plain.command}`", rate(median(rates(plain))), number(ratio)
+
+    head = ("Workload", "`coterie bench …`", "Operations/s", "Ratio with `--secure`")
+    return table(head, (row(name, title) for name, title in SECURE_TITLES.items()))
+
+
+def failover(results: Results) -> str:
+    def row(run: Run) -> tuple[str, ...]:
+        pauses = (f"{number(run.result['task_gap_ms'][k] / 1000)} s" for k in ("median", "max"))
+        return f"{run.result['workload'].capitalize()}s", f"`{run.command}`", *pauses
+
+    head = ("Load", "`coterie bench …`", "Median", "Worst")
+    return table(head, map(row, results.runs("failover")))
+
+
+def by_mode(run: Run) -> dict[str, dict[str, Any]]:
+    return {each["mode"]: each for each in run.result["runs"]}
+
+
+def percent(share: float) -> str:
+    return f"{100 * share:.1f} %"
+
+
+def cache_modes(results: Results) -> str:
+    headline, mix, rewrites = map(by_mode, results.runs("cache_modes"))
+    described = (
+        (f"Headline, {percent(headline['volatile']['hit_rate'])} hits", "headline", headline),
+        (f"Contended mix, {percent(mix['volatile']['hit_rate'])} hits", "mix --writes 0.02", mix),
+        ("Rewrites", "rewrites", rewrites),
+    )
+    rows = (
+        (
+            title,
+            f"`--only {only}`",
+            *(rate(runs[m]["ops_per_s"]) if m in runs else "" for m in MODES),
+        )
+        for title, only, runs in described
+    )
+    head = ("Workload", "`coterie bench cache …`", *(f"`--mode {mode}`" for mode in MODES))
+    rewriting = rewrites["write-back"]
+    return (
+        f"{table(head, rows)}\n\nThe hit rates are those of the volatile mode. "
+        "In the contended mix, an ideal MESI cache has "
+        f"{percent(mix['volatile']['ideal_hit_rate'])} hits.\n"
+        f"Rewrites run at {number(rewriting['ratio'])} of the rate of near hits, which the same "
+        f"command measures at {rate(rewriting['reference']['ops_per_s'])} a second."
+    )
+
+
+def headline(results: Results) -> str:
+    compared = results.rows()
+    window, _ = results.runs("secure_window")
+    near = by_mode(results.runs("cache_modes")[0])["volatile"]
+    rows = (
+        ("Lock acquire + release by one thread, synced to disk", cell(compared["lock"], "coterie")),
+        ("The same by 128 tasks", cell(compared["lock_tasks"], "coterie")),
+        ("Puts by one thread, synced to disk", cell(compared["put"], "coterie")),
+        ("The same with 256 in flight", rate(median(rates(window)))),
+        (
+            f"Operations on a volatile near cache, at {percent(near['hit_rate'])} hits",
+            rate(near["ops_per_s"]),
+        ),
+    )
+    chart = "![coterie's speed relative to RabbitMQ, etcd and Redis](docs/comparison.svg)"
+    return "\n\n".join((table(("Workload", "Per second"), rows), beside_redis(results), chart))
+
+
+PARTS = {
+    "origin": origin,
+    "beside_redis": beside_redis,
+    "stores": stores,
+    "baselines": baselines,
+    "rabbitmq": rabbitmq,
+    "backlog": backlog,
+    "large_backlogs": large_backlogs,
+    "secure": secure,
+    "failover": failover,
+    "cache_modes": cache_modes,
+    "headline": headline,
+}

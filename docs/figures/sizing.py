@@ -1,0 +1,151 @@
+"""The measured and extrapolated parts of docs/sizing.md, and the README's number of clients."""
+
+from typing import Any
+
+from results import Results, number, table
+
+from coterie.bench.harness.figures import MEBIBYTE
+
+BUDGET_CORES = 0.5
+"""What the busiest node may use, so that it can take over from a node that fails."""
+MANY_CLIENTS = 10_000
+TIMES = "\N{MULTIPLICATION SIGN}"
+KINDS = {"get": "`get`", "set": "`set`", "put": "`put`", "lock": "Acquire + release"}
+
+
+def per_client(results: Results, phase: str, field: str) -> float:
+    fleet = results.result("fleet")
+    return float((fleet[phase][field] - fleet["idle"][field]) / fleet["clients"])
+
+
+def ms(seconds: float) -> str:
+    return f"{number(1000 * seconds)} ms"
+
+
+def client_kib(results: Results) -> str:
+    return f"{number(per_client(results, 'reading', 'memory_bytes') / 1024)} KiB"
+
+
+def clients(results: Results) -> str:
+    idle = results.result("fleet")["idle"]
+    rows = [("No clients", ms(idle["nodes_cores"]), ms(idle["busiest_cores"]), "")]
+    for phase in ("quiet", "reading"):
+        fields = ("nodes_cores", "busiest_cores", "clients_cores")
+        rows.append((f"Each {phase} client", *(ms(per_client(results, phase, f)) for f in fields)))
+    head = ("CPU per second", "Three nodes together", "The busiest node", "The client's process")
+    return f"{table(head, rows)}\n\nA client also takes {client_kib(results)} in each node."
+
+
+def fleet_failover(results: Results) -> str:
+    fleet = results.result("fleet_failover")
+    return (
+        f"Of {fleet['clients']:,} clients, {fleet['lost_locks']} lost their lock and "
+        f"{fleet['stale_reads']} read a stale value. "
+        f"The slowest read took {number(fleet['slowest_read_ms'] / 1000)} s."
+    )
+
+
+def cpu_ms(cost: dict[str, Any], kind: str) -> str:
+    operations = cost["operations"]
+    return f"{number(operations[kind]['cpu_ms'])} ms" if kind in operations else ""
+
+
+def operations(results: Results) -> str:
+    loads = {
+        "150 calls a second": results.runs("cost_paced")[0],
+        "16 processes that call without a pause": results.runs("cost_processes")[0],
+    }
+    return table(
+        ("Load", "`coterie bench …`", *KINDS.values()),
+        (
+            (title, f"`{run.command}`", *(cpu_ms(run.result, kind) for kind in KINDS))
+            for title, run in loads.items()
+        ),
+    )
+
+
+def batches(results: Results) -> str:
+    runs = results.runs("cost_batches")
+    head = ("Size", "`coterie bench …`", "CPU per `set`", "CPU per `put`", "Heap per durable key")
+    rows = (
+        (
+            f"{run.result['body_bytes']:,} bytes",
+            f"`{run.command}`",
+            cpu_ms(run.result, "set"),
+            cpu_ms(run.result, "put"),
+            f"{number(run.result['heap_bytes_per_key'])} bytes",
+        )
+        for run in runs
+    )
+    empty = number(runs[0].result["empty_heap_bytes"] / MEBIBYTE)
+    return f"{table(head, rows)}\n\nAn empty node has {empty} MiB of heap."
+
+
+def more_nodes(results: Results) -> str:
+    def row(cost: dict[str, Any]) -> tuple[str, ...]:
+        loads = (cost["idle"], *(cost["operations"][kind] for kind in KINDS))
+        return f"{cost['nodes']} nodes", *(f"{load['busiest_cores']:.2f}" for load in loads)
+
+    head = ("The busiest node's CPU in cores", "Idle", *KINDS.values())
+    return table(head, (row(run.result) for run in results.runs("cost_paced")))
+
+
+def capacity(results: Results, phase: str) -> str:
+    spare_cores = BUDGET_CORES - results.result("fleet")["idle"]["busiest_cores"]
+    return number(spare_cores / per_client(results, phase, "busiest_cores"))
+
+
+def many_clients(results: Results) -> str:
+    def cores(title: str, phase: str) -> tuple[str, ...]:
+        each = per_client(results, phase, "busiest_cores")
+        return title, f"{MANY_CLIENTS:,} {TIMES} {ms(each)}", f"{number(MANY_CLIENTS * each)} cores"
+
+    memory = number(MANY_CLIENTS * per_client(results, "reading", "memory_bytes") / 2**30)
+    rows = (
+        ("Memory per node", f"{MANY_CLIENTS:,} {TIMES} {client_kib(results)}", f"{memory} GiB"),
+        cores("The busiest node, if all are quiet", "quiet"),
+        cores("The busiest node, if all are reading", "reading"),
+    )
+    return (
+        f"{table(('Resource', 'Derivation', 'Need'), rows)}\n\n"
+        f"The busiest node stays below half a core with about {capacity(results, 'quiet')} quiet "
+        f"clients or {capacity(results, 'reading')} reading ones."
+    )
+
+
+def many_nodes(results: Results) -> str:
+    few, more = (run.result for run in results.runs("cost_paced"))
+    added_cores = more["idle"]["busiest_cores"] - few["idle"]["busiest_cores"]
+    per_node = max(0, added_cores) / (more["nodes"] - few["nodes"])
+    idle_cores = more["idle"]["busiest_cores"] + per_node * (30 - more["nodes"])
+    spare_cores = max(0, BUDGET_CORES - idle_cores)
+    light = few["operations"]["put"]["cpu_ms"]
+    heavy = results.result("cost_processes")["operations"]["put"]["cpu_ms"]
+    puts = (number(30 * spare_cores * 1000 / each_ms) for each_ms in (light, heavy))
+    rows = (
+        (
+            "Idle CPU of the busiest node",
+            f"{number(per_node)} cores more per node",
+            f"{number(idle_cores)} cores",
+        ),
+        (
+            "Single puts per second",
+            f"30 nodes {TIMES} {number(spare_cores)} cores, "
+            f"at {number(light)} to {number(heavy)} ms each",
+            " to ".join(puts),
+        ),
+    )
+    return table(("Resource", "Derivation", "Result"), rows)
+
+
+PARTS = {
+    "clients": clients,
+    "fleet_failover": fleet_failover,
+    "operations": operations,
+    "batches": batches,
+    "more_nodes": more_nodes,
+    "many_clients": many_clients,
+    "many_nodes": many_nodes,
+    "quiet_capacity": lambda results: capacity(results, "quiet"),
+    "reading_capacity": lambda results: capacity(results, "reading"),
+}
