@@ -20,9 +20,6 @@ from ..locks.lock import Lock
 from ..runtime.clock import now
 from ..sync import Client
 
-TURN = 0.25
-"""The share of the client's timeout for which `acquire` waits before it checks for an outage."""
-
 
 class NotAcquired(Timeout, redis.LockError):
     """`with` did not get the lock in time."""
@@ -138,21 +135,16 @@ class RedisStyleLock:
         blocking = self.blocking if blocking is None else blocking
         wait = self.blocking_timeout if blocking_timeout is None else blocking_timeout
         lock = self._client.lock(self.name)
-        if not self._take(lock, (math.inf if wait is None else wait) if blocking else 0):
-            return False
-        self._local.hold = _Hold(lock, self.timeout)
-        return True
-
-    def _take(self, lock: Lock, wait_s: float) -> bool:
-        """Wait in turns with attempts that do not wait, because only those raise in an outage."""
-        deadline = now() + wait_s
-        turn_s = TURN * self._client._channel.driver.settings.timeout
-        while not self._guard(lock.acquire, False):
-            left_s = deadline - now()
-            if left_s <= 0:
+        lock._impl._fails_in_outage = True
+        began = now()
+        # Without a deadline first, so that a failover does not make a free lock look taken.
+        if not self._guard(lock.acquire, False):
+            left_s = math.inf if wait is None else began + wait - now()
+            if not blocking or left_s <= 0:
                 return False
-            if self._guard(lock.acquire, True, min(left_s, turn_s)):
-                break
+            if not self._guard(lock.acquire, True, -1 if left_s == math.inf else left_s):
+                return False
+        self._local.hold = _Hold(lock, self.timeout)
         return True
 
     def release(self) -> None:

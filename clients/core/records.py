@@ -75,6 +75,7 @@ class Call(msgspec.Struct, eq=False):
     - `batched`: part of a larger call. It waits for room as long as the cluster responds, because a
       refusal would waste the other parts.
     - `overloaded`: a node has refused a copy for overload, so late copies wait in its queue.
+    - `fails_in_outage`: although it `waits`, it fails once the leader is silent for the timeout.
     """
 
     plugin: str
@@ -103,6 +104,7 @@ class Call(msgspec.Struct, eq=False):
     lane: Lane | None = None
     batched: bool = False
     overloaded: bool = False
+    fails_in_outage: bool = False
 
 
 class Lane(msgspec.Struct, eq=False):

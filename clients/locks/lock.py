@@ -52,6 +52,9 @@ class AsyncLock:
     ```
     """
 
+    _fails_in_outage = False
+    """Whether an outage ends a wait with `Unavailable`. The web adapters set it."""
+
     def __init__(
         self,
         channel: Channel,
@@ -204,6 +207,7 @@ class AsyncLock:
         channel = self._channel
         while True:
             call = self._call(self._waiting if blocking and timeout else self._trying, held_locks)
+            call.fails_in_outage = self._fails_in_outage
             if timeout > 0:
                 call.deadline = now() + timeout
             result = await channel.request(call)

@@ -89,11 +89,13 @@ class ControlCalls:
 
     def only_waits(self) -> bool:
         """Whether all calls are waits whose outcome the leader pushes. A principal's session can
-        end without a notification, and so can a third party's wait."""
+        end without a notification, and so can a third party's wait. An outage is not pushed."""
         if self.session is None or self.sessionless or self.has_unsent():
             return False
         return all(
-            call.state == WAITING and not call.principal and call.plugin in CONTROL_PLUGINS
+            call.state == WAITING
+            and not (call.principal or call.fails_in_outage)
+            and call.plugin in CONTROL_PLUGINS
             for call in self.session.calls()
         )
 

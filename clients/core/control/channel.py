@@ -291,7 +291,7 @@ class ControlChannel:
 
     def _tick(self, now: float) -> None:
         """Time out calls, check on the leader, send a keepalive and resend stalled calls."""
-        self._retries.fail_timed_out(self._last_contact_at, now)
+        self._retries.fail_timed_out(self._last_contact_at, now, suspected=self._suspected)
         self._abandoned.sweep()
         if not self._calls.needs_leader():
             self._tick_at = NEVER

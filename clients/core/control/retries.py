@@ -86,13 +86,16 @@ class ControlRetries:
         self._scheduled.clear()
         self.timer.reset()
 
-    def fail_timed_out(self, last_contact_at: float, now: float) -> None:
+    def fail_timed_out(self, last_contact_at: float, now: float, *, suspected: bool) -> None:
         """Fail non-blocking calls after the timeout, or twice that if the leader answers others."""
         nodes = self._outbox.nodes
         limit = now - self._timeout_s
         oldest = limit if last_contact_at <= limit else limit - self._timeout_s
+        is_outage = suspected and last_contact_at <= limit
         for call in self._calls.pending():
-            if call.waits or call.completed or call.submitted_at > oldest:
+            if call.completed or call.submitted_at > oldest:
+                continue
+            if call.waits and not (call.fails_in_outage and is_outage):
                 continue
             if last_contact_at <= limit:
                 text = nodes.silence(now - max(call.submitted_at, last_contact_at), limit)
