@@ -66,7 +66,7 @@ class Indeterminate(CoterieError):
     ```
     """
 
-    _home_changed = False
+    _is_effect_lost = False
     """It was a volatile write whose home is gone. If it was applied, its effect is lost."""
 
 

@@ -468,9 +468,9 @@ class AsyncCache(Named):
             return await self._write(mesi.Delete(self.name, operation.key), kind)
         if type(result) is Failure and result == mesi.NO_KEY:
             raise KeyError(operation.key)
-        if type(result) is Failure and mesi.HOME_CHANGED in result.detail:
+        if type(result) is Failure and mesi.VALUES_LOST in result.detail:
             error = Indeterminate(result.text)
-            error._home_changed = True
+            error._is_effect_lost = True
             raise error
         return expect(result, kind)
 

@@ -140,7 +140,7 @@ class ObjectCache:
             try:
                 return self._call(write, *args, **kwargs)
             except Indeterminate as error:
-                if not error._home_changed:
+                if not error._is_effect_lost:
                     raise
         return self._call(write, *args, **kwargs)
 

@@ -36,7 +36,10 @@ EMBEDDED, EXTERNAL = 1, 2
 """Plugin versions. Group 0 records them, so they also identify the backend."""
 
 HOME_CHANGED = "home changed"
-"""The `detail` of a volatile write's STALE_REQUEST: if it was applied, its value is lost."""
+"""The `detail` of a volatile write's STALE_REQUEST: an earlier home may have applied it."""
+
+VALUES_LOST = "values lost"
+"""Follows `HOME_CHANGED` if this home has no value of an earlier one, so a repeat is safe."""
 
 READS_MAX = 1_000
 """Keys of one `ReadMany`, keys of one `KeyList`."""

@@ -23,7 +23,17 @@ from ...replica import CLIENTS_MAX, NOT_AFTER_MAX_US, WINDOW_MAX
 from ...term_stamp import has_stamp
 from ..machine import CacheMachine
 from ..memory import Memory
-from ..messages import HOME_CHANGED, Clear, Delete, Expire, Name, Reserve, Reserved, Written
+from ..messages import (
+    HOME_CHANGED,
+    VALUES_LOST,
+    Clear,
+    Delete,
+    Expire,
+    Name,
+    Reserve,
+    Reserved,
+    Written,
+)
 from ..table import Row
 from .backend import Backend, Callback, Fetch, Host, Write, internal_command, query_machine
 
@@ -37,6 +47,7 @@ OTHER_TERM = Failure(
     "the key's home changed during the write; the previous one may have applied it",
     (HOME_CHANGED,),
 )
+LOST_WITH_HOME = Failure(OTHER_TERM.code, OTHER_TERM.text, (HOME_CHANGED, VALUES_LOST))
 LATE = Failure(Code.STALE_REQUEST, "the request has finished or expired")
 CROWDED = Failure(Code.BUSY, "too many clients or unfinished writes at this partition; retry later")
 
@@ -54,6 +65,8 @@ class VolatileBackend(Backend):
         self.windows: OrderedDict[int, Window] = OrderedDict()
         self.on_changed: Callable[[Name], None] | None = None
         """Called for each write, eviction and expiry."""
+        self._has_inherited = False
+        """A handover may bring the values without the results of the writes that made them."""
         self._block_end = 0
         self._home = home
         self._port = home.port
@@ -73,6 +86,7 @@ class VolatileBackend(Backend):
         """Take over the previous home's values, which `Memory` already counts."""
         self._memory.release(self.machine)
         self.machine = machine
+        self._has_inherited = any(table.rows for table in machine.tables.values())
         machine.settings, machine.on_evicted = self._home.machine.settings, self._home.evicted
         for cache in [cache for cache in machine.tables if not machine.is_volatile(cache)]:
             self._change(Clear(cache))
@@ -149,7 +163,7 @@ class VolatileBackend(Backend):
             return result
         kind = type(operation)
         if not self._knows_term_of(request) and kind not in (Delete, Clear):
-            return OTHER_TERM
+            return OTHER_TERM if self._has_inherited else LOST_WITH_HOME
         if len(window.responses) >= WINDOW_MAX:
             return CROWDED
         self.offset += 1

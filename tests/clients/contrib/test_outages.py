@@ -18,7 +18,7 @@ from coterie.clients.contrib.django import CoterieCache
 from coterie.clients.contrib.flask import CoterieCache as FlaskCache
 from coterie.clients.contrib.limits import CoterieStorage
 from coterie.protocols.mesi import messages as mesi
-from coterie.protocols.mesi.home.volatile import LATE, OTHER_TERM
+from coterie.protocols.mesi.home.volatile import LATE, LOST_WITH_HOME, OTHER_TERM
 
 from support.clusters import new_cluster
 from support.processes import ended, until, user_program
@@ -139,10 +139,11 @@ def test_a_volatile_write_is_repeated_only_if_its_effect_is_lost(cluster, monkey
         (lambda: cache.incr("n"), 6),
         (lambda: cache.touch("n", 60), True),
     ):
-        fail_next_write(monkeypatch, cache, LATE)
-        with pytest.raises(coterie.Indeterminate):
-            write()
-        fail_next_write(monkeypatch, cache, OTHER_TERM)
+        for failure in (LATE, OTHER_TERM):
+            fail_next_write(monkeypatch, cache, failure)
+            with pytest.raises(coterie.Indeterminate):
+                write()
+        fail_next_write(monkeypatch, cache, LOST_WITH_HOME)
         assert write() == result
 
 
@@ -228,7 +229,27 @@ def test_a_call_fails_within_about_one_timeout(single, call):
     assert time.monotonic() - began < 2.5
 
 
-def test_an_outage_ends_a_wait_for_a_lock(single):
+def test_waiters_for_a_lock_keep_their_places(cluster, client):
+    cache = django_cache(cluster, TIMEOUT=2)
+    order = []
+
+    def take(number):
+        with cache.lock("l"):
+            order.append(number)
+
+    def waiters():
+        return sum(len(lock.waiters) for lock in client.locks(cache._cache.name))
+
+    with ThreadPoolExecutor(6) as pool, cache.lock("l"):
+        for number in range(6):
+            pool.submit(take, number)
+            until(lambda: waiters() > number, "the waiter")  # noqa: B023
+            assert not cache.lock("l").acquire(blocking_timeout=0.4)
+    assert order == list(range(6))
+
+
+@pytest.mark.parametrize("fault", ["kill", pytest.param("pause", marks=pytest.mark.slow)])
+def test_an_outage_ends_a_wait_for_a_lock(single, fault):
     cache = django_cache(single)
     until(lambda: works(cache.lock("l").locked), "the first call")
     holder = cache.lock("l")
@@ -236,8 +257,23 @@ def test_an_outage_ends_a_wait_for_a_lock(single):
     with ThreadPoolExecutor(1) as pool, single.client() as watcher:
         waiting = pool.submit(cache.lock("l").acquire, blocking_timeout=20)
         until(lambda: any(lock.waiters for lock in watcher.locks()), "the waiter")
-        single.kill(0)
-        assert isinstance(waiting.exception(timeout=10), coterie.Unavailable)
+        getattr(single, fault)(0)
+        assert isinstance(waiting.exception(timeout=2.5), coterie.Unavailable)
+        if fault == "pause":
+            single.resume(0)
+            until(lambda: not any(lock.waiters for lock in watcher.locks()), "the withdrawal")
+
+
+@pytest.mark.slow
+def test_a_wait_for_a_lock_outlasts_a_failover(whole):
+    cache = django_cache(whole, TIMEOUT=5)
+    with ThreadPoolExecutor(1) as pool, whole.client() as watcher:
+        with cache.lock("l"):
+            waiting = pool.submit(cache.lock("l").acquire)
+            until(lambda: any(lock.waiters for lock in watcher.locks()), "the waiter")
+            assert not cache.lock("l").acquire(blocking_timeout=5.5)
+            whole.kill(whole.leader())
+        assert waiting.result(timeout=30)
 
 
 def raising(error):

@@ -4,8 +4,10 @@ import msgspec
 import pytest
 
 from coterie.protocols.errors import Code
-from coterie.protocols.mesi.handover import manager, outgoing, values
+from coterie.protocols.mesi.handover import incoming, manager, outgoing, values
 from coterie.protocols.mesi.messages import (
+    HOME_CHANGED,
+    VALUES_LOST,
     Configure,
     DecideSettings,
     Delete,
@@ -288,6 +290,14 @@ def test_a_retry_gets_its_first_result_and_a_held_write_is_applied(harness):
     assert [harness.results[99, sequence].value for sequence in (10, 11)] == [1, 2]
 
 
+def retried(harness, monkeypatch, sequence):
+    results = []
+    monkeypatch.setattr(harness, "responded", lambda *response: results.append(response[-1]))
+    harness.retry(sequence)
+    harness.run()
+    return results[-1]
+
+
 def test_without_the_results_no_write_is_repeated(harness, monkeypatch):
     monkeypatch.setattr(outgoing, "RESULTS_MAX", 1)
     harness.request(Increment(CACHE, "count"), 10)
@@ -295,9 +305,20 @@ def test_without_the_results_no_write_is_repeated(harness, monkeypatch):
     harness.hand_over()
     harness.run()
     move(harness)
-    harness.retry(10)
-    harness.run()
+    assert retried(harness, monkeypatch, 10).detail == (HOME_CHANGED,)
     assert harness.home.backend.peek((CACHE, "count")).value == b"1"
+
+
+def test_a_write_may_be_repeated_if_no_values_were_taken_over(harness, monkeypatch):
+    monkeypatch.setattr(incoming.IncomingHandover, "pass_to", lambda *_: None)
+    harness.request(Increment(CACHE, "count"), 10)
+    harness.run()
+    harness.hand_over()
+    harness.run()
+    move(harness)
+    wait(harness, TAKEOVER_S + HOME_LEASE_S)
+    assert retried(harness, monkeypatch, 10).detail == (HOME_CHANGED, VALUES_LOST)
+    assert harness.home.backend.peek((CACHE, "count")) is None
 
 
 def test_a_held_write_is_refused_as_not_applied(harness, monkeypatch):
