@@ -163,7 +163,8 @@ class MovingWindow:
         if count + sum(counts) - min(ring.expired, counts[1]) > self._limit:
             counters.take_back(current, amount)
             return None
-        counters.call(counters.cache.touch, current, _valid_ttl(self._expiry))
+        if not counters.call(counters.cache.touch, current, _valid_ttl(self._expiry)):
+            return None  # the counter has expired meanwhile, and this hit with it
         if len(ring.hits) < HITS_MAX:
             record = b"".join(_HIT.pack(*hit) for hit in [*ring.hits, (ring.now, amount)])
             ttl = _valid_ttl(self._expiry * RING / BUCKETS)  # it outlives the counters

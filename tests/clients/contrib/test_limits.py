@@ -101,6 +101,21 @@ def test_a_hit_waits_for_a_refused_cost_to_be_taken_back(storage, monkeypatch, s
     assert limiter.hit(limit, cost=40)
 
 
+def test_a_hit_is_counted_if_its_counter_expires_meanwhile(storage, monkeypatch):
+    limiter = STRATEGIES["moving-window"](storage)
+    limit = parse("1/day")
+    counters = storage._counters
+
+    def incr_then_expire(name, amount, ttl):
+        monkeypatch.undo()
+        count = counters.incr(name, amount, ttl)
+        counters.delete([name])
+        return count
+
+    monkeypatch.setattr(counters, "incr", incr_then_expire)
+    assert [limiter.hit(limit), limiter.hit(limit)] == [True, False]
+
+
 def test_hits_that_are_not_recorded_expire_with_their_bucket(storage, monkeypatch):
     limiter = STRATEGIES["moving-window"](storage)
     limit = parse("3/day")
