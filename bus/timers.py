@@ -59,11 +59,16 @@ class _ThreadTimer:
             self._callback()
 
 
+def is_frozen() -> bool:
+    return type(time.monotonic) is not BuiltinFunctionType
+
+
 def call_later(
     loop: asyncio.AbstractEventLoop, delay_s: float, callback: Callable[[], object]
 ) -> Timer:
-    """Like `loop.call_later`. The callback may run early if a freeze begins meanwhile."""
-    if type(time.monotonic) is BuiltinFunctionType or type(loop) is RealTimeLoop:
+    """Like `loop.call_later`. If a freeze begins meanwhile, the callback runs early, or after the
+    freeze if that sets the loop's clock back, as a date in 1970 does."""
+    if not is_frozen() or type(loop) is RealTimeLoop:
         return loop.call_later(delay_s, callback)
     return _ThreadTimer(loop, delay_s, callback)
 

@@ -19,11 +19,13 @@ from fractions import Fraction
 from hashlib import blake2b
 from pathlib import PurePath
 from types import MappingProxyType, SimpleNamespace
-from typing import Any, Literal, Protocol, TypeAlias
+from typing import Any, Literal, Protocol, TypeAlias, TypeVar, cast
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 from .errors import TooLarge
+
+T = TypeVar("T", bound=type)
 
 VALUE_BYTES_MAX = 1024 * 1024
 KEY_BYTES_MAX = 200
@@ -114,7 +116,12 @@ def _as_bytes(data: bytes | str) -> bytes:
     return data
 
 
-PLAIN = (str, bytes, int, float, complex, date, time, timedelta, Decimal, Fraction, UUID)
+def real_type(kind: T) -> T:
+    """Undo freezegun, which replaces `date` and `datetime` with subclasses, in imports too."""
+    return cast(T, kind.__bases__[0]) if kind.__module__ == "freezegun.api" else kind
+
+
+PLAIN = (str, bytes, int, float, complex, real_type(date), time, timedelta, Decimal, Fraction, UUID)
 """Types whose `repr` identifies the value in every process. `date` includes `datetime`."""
 
 IP_TYPES = (
@@ -153,6 +160,8 @@ def _stable_repr(value: Any) -> str:
         items = sorted(f"{_stable_repr(name)}:{_stable_repr(item)}" for name, item in value.items())
         return f"{{{','.join(items)}:}}"
     if isinstance(value, PLAIN):  # an enum, a datetime or another subclass
+        if (real := real_type(type(value))) is not type(value):
+            return _stable_repr(real(*value.__reduce_ex__(4)[1]))  # protocol 4 keeps `fold`
         # The subclass's repr may hide the value, and the base's omits what the subclass adds.
         plain = next(kind for kind in PLAIN if isinstance(value, kind)).__repr__(value)
         text = f"{type(value).__module__}.{type(value).__qualname__}:{value!r}:{plain}"

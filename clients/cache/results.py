@@ -24,7 +24,7 @@ from zoneinfo import ZoneInfo
 
 import msgpack  # type: ignore[import-untyped]
 
-from ..codecs import IP_TYPES, attributes, is_named_tuple
+from ..codecs import IP_TYPES, attributes, is_named_tuple, real_type
 
 _EXTENSION = 67
 _FACTORIES = (None, list, set, dict, int, float, str, Counter, Decimal, deque)
@@ -46,8 +46,8 @@ _CONVERSIONS: dict[type, _Conversion] = {
     **{kind: (list, kind) for kind in (tuple, set, frozenset)},
     **{kind: (dict, kind) for kind in (OrderedDict, Counter)},
     int: (hex, lambda s: int(s, 16)),  # beyond 64 bits
-    date: (str, date.fromisoformat),
-    datetime: _clock(datetime),
+    real_type(date): (str, real_type(date).fromisoformat),
+    real_type(datetime): _clock(real_type(datetime)),
     time: _clock(time),
     timedelta: (lambda v: [v.days, v.seconds, v.microseconds], lambda s: timedelta(*s)),
     timezone: (lambda v: v.__getinitargs__(), lambda s: timezone(*s)),
@@ -82,7 +82,7 @@ class ResultCodec:
         return msgpack.unpackb(data, strict_map_key=False, list_hook=hook)
 
     def _reduce(self, value: Any) -> list[Any]:
-        kind = type(value)
+        kind = real_type(type(value))
         if kind in _CONVERSIONS:
             name, state = kind.__name__, _CONVERSIONS[kind][0](value)
         else:

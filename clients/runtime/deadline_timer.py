@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from ...bus.timers import Timer, call_later
+from ...bus.timers import Timer, call_later, is_frozen
 from ..core.policy import NEVER
 from .clock import now
 
@@ -18,11 +18,14 @@ class DeadlineTimer:
         self._on_due = on_due
         self._timer: Timer | None = None
         self._at = NEVER
+        self._was_frozen = False
 
     def set(self, loop: asyncio.AbstractEventLoop, deadline: float) -> None:
-        if self._at <= deadline <= self._at + EARLY_S:
+        frozen = is_frozen()  # a timer from before a freeze may stand still
+        if self._at <= deadline <= self._at + EARLY_S and frozen == self._was_frozen:
             return
         self.cancel()
+        self._was_frozen = frozen
         self._at = deadline
         self._timer = call_later(loop, max(0.0, deadline - now()), self._fire)
 

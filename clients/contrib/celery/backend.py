@@ -16,6 +16,7 @@ from celery.result import result_from_tuple
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
+from ....bus.timers import monotonic
 from ...errors import TRANSIENT_ERRORS, TooLarge
 from .chords import Chord
 from .cluster import cluster_at
@@ -126,7 +127,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     ) -> Any:
         """Poll until the task is ready, and pass each new state to `on_message`."""
         self._ensure_not_eager()
-        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+        deadline = monotonic() + (math.inf if timeout is None else timeout)
         reported = repr({"status": states.PENDING, "result": None})
         while True:
             meta = self.get_task_meta(task_id)
@@ -139,7 +140,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
                 on_interval()
             if meta["status"] in states.READY_STATES:
                 return meta
-            if (left := deadline - time.monotonic()) <= 0:
+            if (left := deadline - monotonic()) <= 0:
                 raise exceptions.TimeoutError("The operation timed out.")
             time.sleep(min(interval or POLL_S, POLL_S, left))
 

@@ -17,7 +17,6 @@ import contextlib
 import logging
 import math
 import operator
-import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -26,6 +25,7 @@ from celery.exceptions import ChordError
 from celery.result import GroupResult
 from kombu.utils.encoding import ensure_bytes
 
+from ....bus.timers import monotonic
 from .chord_digests import Digests
 from .chord_log import VOID, ChordLog, Header, Progress
 from .retries import WorkerStopping
@@ -128,7 +128,7 @@ class Chord:
         log, task_id = self._log, str(request.id)
         encoded = self._backend.encode_result(result, state)
         slot = self._append([RETURNED, task_id, request.group_index, state, encoded])
-        if slot < 0 and time.monotonic() < _checked_until.get(log.key, 0):
+        if slot < 0 and monotonic() < _checked_until.get(log.key, 0):
             return
         progress = log.progress()
         if progress.finished:
@@ -164,7 +164,7 @@ class Chord:
         log = self._log
         if len(_checked_until) >= CHECKED_MAX:
             _checked_until.clear()
-        _checked_until[log.key] = time.monotonic() + (self._expires or math.inf) / 2
+        _checked_until[log.key] = monotonic() + (self._expires or math.inf) / 2
         if not progress.renewed and log.renew(range(progress.header.first_slot, slot)):
             group_key = self._backend.get_key_for_group(self._group_id)
             self._store.touch_large(group_key, self._group_ttl())

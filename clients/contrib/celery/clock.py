@@ -14,6 +14,7 @@ from collections.abc import MutableMapping
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
+from ....bus.timers import monotonic
 from ...cache.cache import Cache
 from ...errors import CoterieError, Unsupported
 from .outage import Outage
@@ -52,12 +53,12 @@ class Stopwatch:
 
     def origin(self) -> Origin | None:
         """Return None if the cluster cannot tell."""
-        offset = time.time() - time.monotonic()
+        offset = time.time() - monotonic()
         stepped = abs(offset - self._clock_offset) > TOLERANCE_S
-        if stepped or time.monotonic() - self._read_at > REFRESH_S:
+        if stepped or monotonic() - self._read_at > REFRESH_S:
             self._origin = self._read() or (None if stepped else self._origin)
             # Also after a failure, so that it costs one timeout and not one per task.
-            self._read_at, self._clock_offset = time.monotonic(), offset
+            self._read_at, self._clock_offset = monotonic(), offset
         return self._origin
 
     def _read(self) -> Origin | None:

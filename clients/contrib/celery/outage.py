@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections.abc import Iterator
 
+from ....bus.timers import monotonic
 from ...cache.cache import AsyncCache
 from ...errors import NO_RESPONSE_ERRORS, Unavailable
 from ...runtime.channel import Channel, on_loop
@@ -30,11 +30,11 @@ class Outage:
 
     @property
     def ongoing(self) -> bool:
-        return time.monotonic() < self._until
+        return monotonic() < self._until
 
     def note(self) -> None:
         """Record that a call has used up its timeout."""
-        self._until = time.monotonic() + REMEMBER_S
+        self._until = monotonic() + REMEMBER_S
 
     def check(self) -> None:
         """After a recent timeout, raise `Unavailable` unless the cluster responds at once."""

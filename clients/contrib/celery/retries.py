@@ -24,6 +24,7 @@ from celery.utils.time import get_exponential_backoff_interval
 from kombu.asynchronous import get_event_loop
 from kombu.exceptions import OperationalError
 
+from ....bus.timers import monotonic
 from ...errors import TRANSIENT_ERRORS
 
 logger = logging.getLogger("coterie.celery")
@@ -84,9 +85,9 @@ class Retries:
             full_jitter=True,
         )
         logger.warning("Waiting for the cluster: %s", error)
-        end = time.monotonic() + pause_ms / 1000
+        end = monotonic() + pause_ms / 1000
         while not (_stopping is not None and (_signalled or _stopping[0])):
-            if (left := end - time.monotonic()) <= 0:
+            if (left := end - monotonic()) <= 0:
                 return
             time.sleep(min(left, POLL_S))
         raise WorkerStopping(f"the worker stopped during an outage: {error}", True) from error

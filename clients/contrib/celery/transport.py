@@ -17,6 +17,7 @@ from typing import Any
 from kombu.transport import base, virtual
 from kombu.utils import json
 
+from ....bus.timers import monotonic
 from ....protocols.queue.messages import ACK, NACK, REJECTED
 from ...errors import TRANSIENT_ERRORS, Empty, Full, Unavailable
 from ...queues.message import Message
@@ -168,7 +169,7 @@ class Channel(virtual.Channel):
         except Full as error:
             if not _is_expendable(message):
                 raise
-            if (now := time.monotonic()) >= self._warn_at:
+            if (now := monotonic()) >= self._warn_at:
                 self._warn_at = now + WARN_EVERY_S
                 logger.warning("Dropping events and control replies: %s", error)
         except TRANSIENT_ERRORS:
@@ -381,9 +382,9 @@ class Transport(virtual.Transport):
         self.wakeup.close()
 
     def drain_events(self, connection: Any, timeout: float | None = None, **_: Any) -> None:
-        deadline = None if timeout is None else time.monotonic() + timeout
+        deadline = None if timeout is None else monotonic() + timeout
         while not self._deliver_one():
-            left = None if deadline is None else deadline - time.monotonic()
+            left = None if deadline is None else deadline - monotonic()
             if left is not None and left <= 0:
                 raise TimeoutError("timed out")
             self.wakeup.wait(left)
@@ -403,9 +404,9 @@ class Transport(virtual.Transport):
 
     def _on_wakeup(self) -> None:
         self.wakeup.wait(0)
-        end = time.monotonic() + TURN_S
+        end = monotonic() + TURN_S
         while self._deliver_one():
-            if time.monotonic() > end:
+            if monotonic() > end:
                 self.wakeup.set()
                 return
 

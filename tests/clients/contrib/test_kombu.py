@@ -242,7 +242,7 @@ def test_deadlines_move_from_the_publishers_clock_to_the_consumers(connection, m
     now = datetime.now(UTC).replace(microsecond=1) - timedelta(hours=2)
     calendar = now.replace(microsecond=0).isoformat()
     with monkeypatch.context() as patch:
-        wrong = SimpleNamespace(time=lambda: time.time() + skew, monotonic=time.monotonic)
+        wrong = SimpleNamespace(time=lambda: time.time() + skew)
         patch.setattr(f"{clock}.time", wrong)
         for at in ((now + timedelta(seconds=skew)).isoformat(), calendar):
             headers = {"task": "t", "eta": at, "expires": at}
