@@ -24,7 +24,7 @@ from typing import Any
 from kombu.utils import json
 
 from ....protocols.queue.messages import ACK
-from ...errors import CoterieError, Empty
+from ...errors import CoterieError, Empty, Full
 from ...queues.message import Message
 from ...queues.views import PeekedMessage
 from .cluster import Cluster, stored_name
@@ -58,7 +58,8 @@ class Adoption:
         self._source = site.unprefixed.queue(queue)
         self._put = put
         self._site = site
-        self._last_id = math.inf if later_too else self._read_last_id(queue)
+        self._queue = queue
+        self._last_id = math.inf if later_too else self._read_last_id()
         self._closed = threading.Event()
         self._warned = False
         self._waiting = False
@@ -73,11 +74,13 @@ class Adoption:
 
     def move_batch(self) -> bool:
         """Return whether any message was moved."""
+        if self._last_id is None:
+            self._last_id = self._read_last_id()
         stats = self._source.stats()
         self._waiting = any(stats[state] for state in WAITING)
         if not stats["ready"] or stats["consumers"] or stats["leased"]:
             return False
-        if not any(map(self._may_move, self._source.peek())):
+        if not any(map(self._may_move, self._source.peek(BATCH))):
             return False
         settlements = Settlements(self._site.outage)
         with contextlib.closing(self._source.messages(auto_extend=True)) as messages:
@@ -99,26 +102,30 @@ class Adoption:
     def _may_move(self, message: Message | PeekedMessage) -> bool:
         if not _is_from_earlier_release(message):
             return False
-        if int(message.id) > self._last_id:
+        if self._last_id is not None and int(message.id) > self._last_id:
             self._warn_of_later_messages()
             return False
         return True
 
-    def _read_last_id(self, queue: str) -> int:
-        """Return an id above those of all messages that were queued before the first call."""
+    def _read_last_id(self) -> int | None:
+        """Return an id above those of all messages that were queued before the first call, or None
+        while the queue is full, and so takes no later ones."""
         cache = self._site.cache("topology")
-        key = stored_name(f"adopted/{queue}")
+        key = stored_name(f"adopted/{self._queue}")
         if key not in cache:
             stats = self._source.stats()
             last_id = "0"
             if any(stats[state] for state in (*WAITING, "dead")):
-                last_id = self._next_id()
+                try:
+                    last_id = self._next_id()
+                except Full:
+                    return None
             cache.add(key, last_id.encode())
         return int(cache[key])
 
     def _next_id(self) -> str:
         """Ids rise, so they order messages without a clock. This one expires before it is due."""
-        return self._source.put(b"", delay=3600, ttl=0.001)
+        return self._source.put(b"", block=False, delay=3600, ttl=0.001)
 
     def _warn_of_later_messages(self) -> None:
         if not self._warned:

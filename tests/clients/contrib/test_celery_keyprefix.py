@@ -132,3 +132,17 @@ def test_nothing_is_taken_from_a_queue_that_has_a_worker(sites):
         for _ in range(20):
             send_as_released(sites, "old")
         assert sites.unprefixed.qsize() and take(sites.open("staging:")) is None
+
+
+def test_another_sites_task_does_not_block_the_move(sites):
+    sites.open("").send_task("theirs")
+    send_as_released(sites, "ours")
+    app = sites.open("live:")
+    assert until(lambda: take(app), "the move", 5) == "ours"
+    assert until(lambda: take(sites.open("")), "the other task") == "theirs"
+
+
+def test_tasks_move_from_a_full_queue(sites):
+    send_as_released(sites, "ours")
+    sites.unprefixed.configure(max_length=1)
+    assert take(sites.open("live:")) == "ours"
