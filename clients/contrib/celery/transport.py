@@ -19,7 +19,7 @@ from kombu.utils import json
 
 from ....bus.timers import monotonic
 from ....protocols.queue.messages import ACK, NACK, REJECTED
-from ...errors import TRANSIENT_ERRORS, Empty, Full, Unavailable
+from ...errors import TRANSIENT_ERRORS, Empty, Full, PermissionDenied, Unavailable
 from ...queues.message import Message
 from .clock import Origin, convert_deadlines
 from .cluster import Cluster, cluster_at
@@ -252,6 +252,12 @@ class Channel(virtual.Channel):
             return None
         if self._topology.queues().get(queue, {}).get("expires"):  # a temporary queue
             return None
+        try:
+            self._cluster.unprefixed.queue(queue).stats()
+        except PermissionDenied:
+            if adopt:
+                raise
+            return None  # a user that cannot read that queue has not been using it
         put = functools.partial(self._put, queue)
         return Adoption(self._cluster, queue, put, later_too=bool(adopt))
 

@@ -1,6 +1,8 @@
 """`global_keyprefix` separates sites, and strands nothing that was stored while it was ignored."""
 
 import contextlib
+import subprocess
+import sys
 import uuid
 from types import SimpleNamespace
 
@@ -13,6 +15,7 @@ from coterie.clients.contrib.celery import transport
 from coterie.clients.contrib.celery.beat import Scheduler
 from coterie.clients.contrib.celery.cluster import cluster_at
 
+from support.clusters import new_cluster
 from support.processes import until
 
 
@@ -146,3 +149,18 @@ def test_tasks_move_from_a_full_queue(sites):
     send_as_released(sites, "ours")
     sites.unprefixed.configure(max_length=1)
     assert take(sites.open("live:")) == "ours"
+
+
+def test_a_user_needs_rules_only_for_its_own_prefix(tmp_path):
+    with new_cluster(1, keys=True) as cluster:
+        key_file = tmp_path / "live.key"
+        add_user = [sys.executable, "-P", "-m", "coterie", "user", "add", "live", "--out", key_file]
+        rules = ["--allow", "queue:live.*:write", "--allow", "cache:live.*:write"]
+        target = ["--endpoints", cluster.endpoints[0], "--keys", cluster.keys]
+        subprocess.run([*add_user, *rules, *target], check=True)
+        url = f"{cluster.endpoints[0].replace('tcp', 'coterie')}?keys={key_file}"
+        with Celery(broker=url, set_as_current=False) as app:
+            app.conf.broker_transport_options = {"global_keyprefix": "live."}
+            with app.connection() as app.link:
+                app.send_task("charge")
+                assert take(app) == "charge"
