@@ -30,6 +30,8 @@ from .runtime.sync_api import BlockingIterator, blocking
 MAX_LENGTH = 10_000
 MAX_BYTES = 16 << 20
 
+NOT_ACTIVE = "the subscription is not active; await or enter a new subscribe()"
+
 
 @dataclass(frozen=True, slots=True)
 class TopicMessage:
@@ -79,6 +81,8 @@ class AsyncSubscription:
             self._started = True
             request = SubscribeRequest(subscriber=self._subscriber)
             result_of(await self._channel.request(request, True))
+        elif not self._subscriber.client:  # The first attempt has failed, or is still under way.
+            raise CoterieError(NOT_ACTIVE)
         return self
 
     def __await__(self) -> Generator[Any, None, Self]:
@@ -119,7 +123,7 @@ class AsyncSubscription:
         if self._channel.closed:
             raise CoterieError(CLOSED)
         if self._closed or not subscriber.client:
-            raise CoterieError("the subscription is not active; await or enter a new subscribe()")
+            raise CoterieError(NOT_ACTIVE)
         if core is None or core.client != subscriber.client:
             raise CoterieError(
                 "the subscription ended with a fork, or because the cluster was replaced or "

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import base64
-from collections.abc import AsyncGenerator
+import codecs
+from collections.abc import AsyncGenerator, Iterator
 
 import msgspec
 
@@ -29,6 +30,10 @@ BUFFER_LENGTH = 1_000
 BUFFER_BYTES = 1 << 20
 """A stream's buffer is in the node's memory."""
 
+PART_BYTES = 12 << 10
+"""A body is encoded in parts, because JSON can make it six times as large, and streams share only
+the original. A multiple of 3, so that base64 pads only the last."""
+
 NAME = name_parameter("name", "the name of the topic")
 
 
@@ -36,12 +41,6 @@ class Published(msgspec.Struct):
     """How many clients subscribed. A node's event streams count as one client per user."""
 
     subscribers: int
-
-
-class Event(msgspec.Struct, omit_defaults=True):
-    missed: bool
-    body: str | None = None
-    body_base64: str | None = None
 
 
 class TopicRoutes:
@@ -86,19 +85,35 @@ class TopicRoutes:
                 except Empty:
                     yield b":\n\n"
                 except CoterieError as error:
-                    yield b"event: error\n" + _data(to_http_error(error).body)
+                    yield b"event: error\ndata: %b\n\n" % msgspec.json.encode(
+                        to_http_error(error).body
+                    )
                     return
                 else:
                     await self._pacer.wait(EVENT_STREAM)  # One message may wake every stream.
-                    yield _event(message)
+                    for number, part in enumerate(_event(message)):
+                        if number:
+                            await self._pacer.wait(EVENT_STREAM)
+                        yield part
 
 
-def _event(message: TopicMessage) -> bytes:
+def _event(message: TopicMessage) -> Iterator[bytes]:
+    body = message.body
+    is_text = _is_text(body)
+    decode = codecs.getincrementaldecoder("utf-8")().decode
+    missed = b"true" if message.missed else b"false"
+    head = b'data: {"missed":%b,"%b":"' % (missed, b"body" if is_text else b"body_base64")
+    for start in range(0, max(len(body), 1), PART_BYTES):
+        part = body[start : start + PART_BYTES]
+        part = msgspec.json.encode(decode(part))[1:-1] if is_text else base64.b64encode(part)
+        tail = b'"}\n\n' if start + PART_BYTES >= len(body) else b""
+        yield head + part + tail
+        head = b""
+
+
+def _is_text(body: bytes) -> bool:
     try:
-        return _data(Event(message.missed, body=message.body.decode()))
+        body.decode()
     except UnicodeDecodeError:
-        return _data(Event(message.missed, body_base64=base64.b64encode(message.body).decode()))
-
-
-def _data(content: object) -> bytes:
-    return b"data: " + msgspec.json.encode(content) + b"\n\n"
+        return False
+    return True

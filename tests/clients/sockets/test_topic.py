@@ -1,6 +1,7 @@
 """Topics on real nodes: both clients, the commands and HTTP."""
 
 import asyncio
+import base64
 import http.client
 import json
 import os
@@ -15,7 +16,7 @@ import pytest
 
 import coterie
 from coterie import TopicMessage
-from coterie.nodes.gateway import server
+from coterie.nodes.gateway import server, topics
 
 from support import processes
 from support.http_client import at_own_gateway, http_request
@@ -47,6 +48,19 @@ def test_asyncio_codecs_and_cancellation(cluster, name):
             assert received == [TopicMessage({"n": n}, False) for n in range(2_500)]
             assert (await awaited.get(timeout=5)).body == {"n": 0}
         assert [message async for message in awaited] == []
+
+    asyncio.run(main())
+
+
+def test_a_subscription_that_failed_to_start_does_not_pass_for_active(cluster, name):
+    async def main():
+        async with cluster.async_client() as client:
+            subscription = client.topic(name).subscribe()
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(0):
+                    await subscription
+            with pytest.raises(coterie.CoterieError, match="not active"):
+                await subscription
 
     asyncio.run(main())
 
@@ -138,6 +152,20 @@ def test_http_publishes_and_streams_events(cluster, client, name):
     assert http_request(cluster.http[0], "HEAD", path).status == 200
     until(lambda: client.topic(name).publish(b"") == 0, "the end of the stream's subscription")
     assert http_request(cluster.http[0], "GET", "/topic/%0A").status == 400
+
+
+@pytest.mark.parametrize("size", [0, 1, topics.PART_BYTES, topics.PART_BYTES + 1, 200_000])
+@pytest.mark.parametrize("unit", [b"\0", 'a€"\n😀x'.encode(), b"\xff"])
+def test_an_event_is_encoded_in_small_parts(unit, size):
+    body = unit * -(-size // len(unit))
+    parts = list(topics._event(TopicMessage(body, True)))
+    assert max(map(len, parts)) < 100_000
+    row, end = b"".join(parts).split(b"\n", 1)
+    if b"\xff" in body:
+        expected = {"body_base64": base64.b64encode(body).decode()}
+    else:
+        expected = {"body": body.decode()}
+    assert json.loads(row.removeprefix(b"data: ")) == {"missed": True, **expected} and end == b"\n"
 
 
 def test_event_streams_are_limited(cluster, name, monkeypatch):
