@@ -65,7 +65,7 @@ def test_websockets_on_two_servers_show_progress_through_a_kill(root, tmp_path):
         for port in ports:
             assert b"<progress" in http_request(f"http://127.0.0.1:{port}", "GET", "/").body
         job = http_request(f"http://127.0.0.1:{ports[0]}", "POST", "/jobs").json["job"]
-        victim = cluster.leader(partition_of(f"asgi.group.{job}", PARTITIONS))
+        victim = cluster.leader(partition_of("asgi", PARTITIONS))
         killed_at = []
         for seen in pool.map(watch, ports, [job] * 2, [kill_once, lambda _: None]):
             times = [at for percent, at in seen if percent]

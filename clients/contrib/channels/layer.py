@@ -85,9 +85,16 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
         client = AsyncClient.__new__(AsyncClient)
         client.__setstate__(cast(Handle, self._channel.driver))  # for use on the client's own loop
         self._mailboxes = Mailboxes(self.expiry, self.get_capacity)
-        self._process = Process(client, self.prefix, self._mailboxes, self.group_expiry)
+        self._process = Process(
+            self._channel.driver, self.prefix, self._mailboxes, self.group_expiry
+        )
         self._named = NamedChannels(
-            client, self.prefix, self.expiry, self.group_expiry, self.get_capacity
+            client=client,
+            prefix=self.prefix,
+            expiry_s=self.expiry,
+            group_expiry_s=self.group_expiry,
+            capacity_of=self.get_capacity,
+            deliver=self._process.deliver,
         )
 
     @property
@@ -152,9 +159,14 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
             if owner_of(channel) != own:  # the type that channels_redis raises
                 raise AssertionError(f"{channel} is not from new_channel() in this process")
             return self.deserialize(await self._mailboxes.get(channel))
+
+        async def fetch() -> None:
+            if channel not in self._mailboxes:  # An earlier fetch may have just ended.
+                await self._named.fetch(channel)
+
         # By way of a mailbox, which keeps the message if this call is cancelled just then.
         while (data := self._mailboxes.take(channel)) is None:
-            await self._run(lambda: self._named.fetch(channel, self._process.deliver))
+            await self._run(fetch)
         return self.deserialize(data)
 
     async def group_add(self, group: str, channel: str) -> None:

@@ -31,6 +31,9 @@ class Mailboxes:
     def __bool__(self) -> bool:
         return bool(self._letters)
 
+    def __contains__(self, channel: str) -> bool:
+        return channel in self._letters
+
     def put(self, channels: Iterable[str], data: bytes) -> int:
         """Add a message to each channel that has room, and return how many had none."""
         moment = now()

@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import time
+from collections import Counter
 from collections.abc import Callable
 from functools import cached_property
 from typing import TypeAlias
 
+from ....bus import timers
 from ...aio import AsyncClient
 from ...cache.cache import AsyncCache
 from ...core.records import remember
@@ -22,6 +25,12 @@ from ...queues.queue import AsyncQueue
 Deliver: TypeAlias = Callable[[str, bytes], object]
 
 RETRY_S = 0.2
+HOLD_S = 0.2
+"""How long a message waits for the next `receive` after a cancelled one. Then it is given back."""
+
+VISIBILITY_S = 2.0
+"""A message is settled at once, so this only delays those of a worker that has just exited."""
+
 QUEUES_MAX = 1_024
 """Queues whose capacity this process remembers having set."""
 
@@ -34,12 +43,17 @@ class NamedChannels:
         expiry_s: float,
         group_expiry_s: float,
         capacity_of: Callable[[str], int],
+        deliver: Deliver,
     ) -> None:
         self._client = client
         self._prefix = f"{prefix}.channel."
         self._expiry_s = expiry_s
         self._group_expiry_s = group_expiry_s
         self._capacity_of = capacity_of
+        self._deliver = deliver
+        self._fetches: dict[str, asyncio.Task[None]] = {}
+        self._receivers: Counter[str] = Counter()
+        self._receiver_came = asyncio.Event()
         self._queues: dict[str, AsyncQueue] = {}
         self._cache_name = f"{prefix}.groups"
 
@@ -52,7 +66,9 @@ class NamedChannels:
         queue = self._queues.get(channel)
         if queue is None:
             capacity = self._capacity_of(channel)
-            queue = self._client.queue(self._prefix + channel, max_length=capacity)
+            queue = self._client.queue(
+                self._prefix + channel, max_length=capacity, visibility=VISIBILITY_S
+            )
             await queue.configure(max_length=capacity)  # The setting may have changed.
             remember(self._queues, channel, queue, QUEUES_MAX)
         return queue
@@ -65,16 +81,50 @@ class NamedChannels:
             return False
         return True
 
-    async def fetch(self, channel: str, deliver: Deliver) -> None:
-        """Wait for a message, through any outage, and pass it to `deliver` at most once."""
+    async def fetch(self, channel: str) -> None:
+        """Wait, through any outage, until a message has been delivered or given back.
+
+        A channel's receivers share one task, which outlives them. If a cancelled call withdrew its
+        request, the next call could overtake the message that was on its way.
+        """
+        if channel not in self._fetches:
+            task = asyncio.create_task(self._fetch(channel), context=contextvars.Context())
+            task.add_done_callback(_ignore_error)
+            self._fetches[channel] = task
+        self._receivers[channel] += 1
+        self._receiver_came.set()
+        try:
+            await asyncio.shield(self._fetches[channel])
+        finally:
+            self._receivers -= Counter([channel])
+
+    async def _fetch(self, channel: str) -> None:
+        try:
+            message = await self._get(channel)
+            # Without a confirmed ack, another worker may get the message.
+            with contextlib.suppress(StaleLease, *TRANSIENT_ERRORS):
+                if await self._is_wanted(channel):
+                    await message.ack()
+                    self._deliver(channel, message.body)
+                else:
+                    await message.release()
+        finally:
+            del self._fetches[channel]
+
+    async def _get(self, channel: str) -> AsyncMessage:
         while True:
             try:
-                message = await (await self._queue(channel)).get()
+                return await (await self._queue(channel)).get()
             except TRANSIENT_ERRORS:
                 await asyncio.sleep(RETRY_S)
-                continue
-            await asyncio.shield(_hand_over(channel, message, deliver))
-            return
+
+    async def _is_wanted(self, channel: str) -> bool:
+        with contextlib.suppress(TimeoutError):
+            async with timers.timeout(HOLD_S):
+                while channel not in self._receivers:
+                    self._receiver_came.clear()
+                    await self._receiver_came.wait()
+        return channel in self._receivers
 
     async def group_send(self, group: str, data: bytes) -> None:
         ends: dict[str, float] = await self._groups.get(_key(group), {})
@@ -108,8 +158,7 @@ def _key(group: str) -> str:
     return f"group.{group}"  # "." is a valid group, but not a valid key
 
 
-async def _hand_over(channel: str, message: AsyncMessage, deliver: Deliver) -> None:
-    """Without a confirmed ack, another worker may get the message."""
-    with contextlib.suppress(StaleLease, *TRANSIENT_ERRORS):
-        await message.ack()
-        deliver(channel, message.body)
+def _ignore_error(task: asyncio.Task[None]) -> None:
+    """The task's receivers raise it, if any are left."""
+    if not task.cancelled():
+        task.exception()

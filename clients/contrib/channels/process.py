@@ -18,11 +18,11 @@ from typing import Any, Literal
 import msgspec
 
 from ....bus.timers import Timer, call_later
-from ...aio import AsyncClient
 from ...errors import CoterieError
 from ...runtime.clock import now
-from ...topics import AsyncSubscription
+from ...runtime.driver import Driver
 from .mailboxes import Mailboxes
+from .topics import OrderedTopics
 
 REPLY_S = 0.5
 """How long a request to another process waits for its reply. That process may have just died."""
@@ -58,18 +58,17 @@ def owner_of(channel: str) -> str:
 
 class Process:
     def __init__(
-        self, client: AsyncClient, prefix: str, mailboxes: Mailboxes, group_expiry_s: float
+        self, driver: Driver, prefix: str, mailboxes: Mailboxes, group_expiry_s: float
     ) -> None:
         self.id = secrets.token_hex(16)
         self.is_listening = False
-        self._client = client
-        self._prefix = prefix
+        self._topics = OrderedTopics(driver, prefix, self._on_message)
         self._mailboxes = mailboxes
         self._group_expiry_s = group_expiry_s
         self._groups: dict[str, dict[str, float]] = {}
         """When each membership ends, the earliest first."""
-        self._readers: dict[str, tuple[asyncio.Task[None], asyncio.Future[object]]] = {}
-        """By topic: the task that reads it, and None or an error once it has subscribed."""
+        self._subscriptions: dict[str, tuple[asyncio.Task[None], asyncio.Future[object]]] = {}
+        """By topic: the task that keeps it, and None or an error once it has subscribed."""
         self._numbers = itertools.count(1)
         self._replies: dict[int, asyncio.Future[str]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -174,52 +173,50 @@ class Process:
     # Topics
 
     async def _publish(self, topic: str, envelope: Envelope) -> int:
-        return await self._client.topic(f"{self._prefix}.{topic}").publish(_encode(envelope))
+        return await self._topics.publish(topic, _encode(envelope))
 
     async def _subscribe(self, topic: str) -> None:
-        if topic not in self._readers:
+        if topic not in self._subscriptions:
             outcome = asyncio.get_running_loop().create_future()
-            self._readers[topic] = (self._spawn(self._read(topic, outcome)), outcome)
-        error = await asyncio.shield(self._readers[topic][1])
+            self._subscriptions[topic] = (
+                self._spawn(self._stay_subscribed(topic, outcome)),
+                outcome,
+            )
+        error = await asyncio.shield(self._subscriptions[topic][1])
         if isinstance(error, BaseException):
             raise error
 
     def _unsubscribe(self, topic: str) -> None:
-        if topic in self._readers:
-            task, outcome = self._readers.pop(topic)
+        if topic in self._subscriptions:
+            task, outcome = self._subscriptions.pop(topic)
             task.cancel()
             if not outcome.done():
                 outcome.set_result(None)
 
-    async def _read(self, topic: str, outcome: asyncio.Future[object]) -> None:
-        subscribe = self._client.topic(f"{self._prefix}.{topic}").subscribe
+    async def _stay_subscribed(self, topic: str, outcome: asyncio.Future[object]) -> None:
         while True:
             try:
-                async with subscribe() as messages:
+                async with self._topics.subscribe(topic) as subscription:
                     if not outcome.done():
                         outcome.set_result(None)
-                    await self._dispatch(topic, messages)
+                    await anext(subscription, None)
                 return  # The client has closed.
             except CoterieError as error:
                 if not outcome.done():
-                    del self._readers[topic]
+                    del self._subscriptions[topic]
                     outcome.set_result(error)
                     return
                 logger.warning("cannot receive from %s, and will retry: %s", topic, error)
             await asyncio.sleep(RESUBSCRIBE_S)
 
-    async def _dispatch(self, topic: str, messages: AsyncSubscription) -> None:
-        async for message in messages:
-            if message.missed:
-                logger.info("messages to %s may have been lost", topic)
-            try:
-                envelope = _decode(message.body)
-            except msgspec.DecodeError as error:
-                logger.warning("ignored a message to %s that is not the layer's: %s", topic, error)
-                continue
-            if envelope.sender != self.id:
-                self._on_envelope(envelope)
-            await asyncio.sleep(0)  # A backlog must not hold up the client's keepalives.
+    def _on_message(self, body: bytes) -> None:
+        try:
+            envelope = _decode(body)
+        except msgspec.DecodeError as error:
+            logger.warning("ignored a message that is not the layer's: %s", error)
+            return
+        if envelope.sender != self.id:
+            self._on_envelope(envelope)
 
     def _on_envelope(self, envelope: Envelope) -> None:
         if envelope.kind == "group":

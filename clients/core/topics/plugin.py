@@ -73,7 +73,7 @@ class TopicClientPlugin:
         subscriber = call.subscriber
         error = CoterieError(UNSUBSCRIBED)
         if subscriber.client == self._core.client:
-            self._feeds[self._core.group_of(subscriber.topic)].unsubscribe(subscriber, error)
+            self._feeds[self._core.group_of(subscriber.key)].unsubscribe(subscriber, error)
         subscriber.ended = error
         subscriber.buffer.clear()
 
@@ -88,12 +88,12 @@ class TopicClientPlugin:
         self._unrouted = []
         for request in requests:
             if isinstance(request, PublishRequest):
-                group = core.group_of(request.topic)
+                group = core.group_of(request.key or request.topic)
                 if group not in self._publishers:
                     self._publishers[group] = Publisher(core, group, self._on_ready)
                 self._publishers[group].add(request)
             else:
-                group = core.group_of(request.subscriber.topic)
+                group = core.group_of(request.subscriber.key)
                 if group not in self._feeds:
                     self._feeds[group] = Feed(core, group, self._on_ready, self._acknowledge_bytes)
                 self._feeds[group].subscribe(request)

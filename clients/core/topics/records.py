@@ -24,8 +24,10 @@ class Subscriber:
     """One subscription. The core adds to its buffer, and one reader at a time may `take` from any
     thread: they share only the deque."""
 
-    def __init__(self, topic: str, max_length: int, max_bytes: int) -> None:
+    def __init__(self, topic: str, max_length: int, max_bytes: int, key: str = "") -> None:
         self.topic = topic
+        self.key = key or topic
+        """Selects the partition. Publishers must use the same."""
         self.client = 0
         """The core that it belongs to, once it is active."""
         self.gaps = 0
@@ -73,7 +75,8 @@ class TopicRequest(Call, kw_only=True, eq=False):
 
 
 class PublishRequest(TopicRequest, kw_only=True, eq=False):
-    """Its result is the number of subscribing clients. `sequence` is the message's number."""
+    """Its result is the number of subscribing clients. `sequence` is the message's number. A `key`
+    selects the partition in place of the topic."""
 
     operation: Message = Message()
     topic: str

@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import multiprocessing
 import re
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -12,7 +13,8 @@ from asgiref.sync import async_to_sync
 from channels.exceptions import ChannelFull, MessageTooLarge
 
 import coterie
-from coterie.clients.contrib.channels import ChannelLayer, process
+from coterie.clients.contrib.channels import ChannelLayer, named, process
+from coterie.clients.queues.message import AsyncMessage
 
 from support.processes import eventually, line, until, user_program
 
@@ -36,6 +38,10 @@ async def drain(layer, channel):
             messages.append(await asyncio.wait_for(layer.receive(channel), 0.2))
         except TimeoutError:
             return messages
+
+
+async def processes_in(layer, group):
+    return await layer._run(lambda: layer._process._topics.publish(f"group.{group}", b""))
 
 
 @pytest.mark.parametrize("kind", ["local", "remote", "named"])
@@ -107,6 +113,82 @@ def test_workers_share_a_named_channel_and_cancelling_loses_nothing(layer):
         assert sorted(received) == list(range(30))
 
 
+def test_a_senders_messages_keep_their_order_across_groups(layer):
+    @run
+    async def _():
+        web, task = layer(), layer()
+        channel = await web.new_channel()
+        groups = [f"g{number}" for number in range(6)]
+        for group in groups:
+            await web.group_add(group, channel)
+        # Sent together, they arrive as one backlog, as they do when the receiver is busy.
+        sends = [task.group_send(groups[n // 3 % 6], {"n": n}) for n in range(90)]
+        await asyncio.gather(*sends)
+        await task.send(channel, {"n": 90})
+        await task.group_send("g0", {"n": 91})
+        await task.group_discard("g0", channel)
+        assert [message["n"] for message in await drain(web, channel)] == list(range(92))
+
+
+def test_the_receive_after_a_cancelled_one_gets_its_message(layer, monkeypatch):
+    ack = AsyncMessage.ack
+    acking = threading.Event()
+    cancelled = threading.Event()
+
+    async def slow_ack(message):
+        acking.set()
+        await eventually(cancelled.is_set, "the cancellation")
+        await ack(message)
+
+    monkeypatch.setattr(AsyncMessage, "ack", slow_ack)
+
+    @run
+    async def _():
+        worker = layer()
+        for number in range(2):
+            acking.clear()
+            cancelled.clear()
+            await worker.send("work", {"n": number})
+            first = asyncio.ensure_future(worker.receive("work"))
+            await eventually(acking.is_set, "the ack")
+            first.cancel()
+            second = asyncio.ensure_future(worker.receive("work"))
+            await asyncio.wait([first])
+            cancelled.set()
+            assert await asyncio.wait_for(second, 5) == {"n": number}
+
+
+def test_cancelled_receives_keep_a_named_channels_order(layer):
+    @run
+    async def _():
+        worker = layer()
+        for number in range(60):
+            await worker.send("work", {"n": number})
+        received = []
+        patience = itertools.cycle([0.0005] * 5 + [0.001, 0.002, 0.02])
+        while len(received) < 60:
+            receiving = asyncio.ensure_future(worker.receive("work"))
+            await asyncio.wait([receiving], timeout=next(patience))
+            if not receiving.cancel():
+                received.append(receiving.result()["n"])
+        assert received == list(range(60))
+
+
+@pytest.mark.parametrize("fate", ["stays", pytest.param("hangs", marks=pytest.mark.slow)])
+def test_a_worker_that_has_stopped_receiving_keeps_no_message(layer, fate, monkeypatch):
+    if fate == "hangs":
+        monkeypatch.setattr(named, "HOLD_S", 60)
+    else:
+        monkeypatch.setattr(named, "VISIBILITY_S", 60)
+
+    @run
+    async def _():
+        stopped, other = layer(), layer()
+        assert await drain(stopped, "work") == []
+        await other.send("work", HELLO)
+        assert await asyncio.wait_for(other.receive("work"), 5) == HELLO
+
+
 def test_messages_and_memberships_expire_and_leave_nothing(layer, client, name, monkeypatch):
     monkeypatch.setattr(process, "SWEEP_S", 0.05)
 
@@ -119,7 +201,8 @@ def test_messages_and_memberships_expire_and_leave_nothing(layer, client, name, 
             await web.send(channel, HELLO)
         await eventually(lambda: client.queue(f"{name}.channel.work").empty(), "the queue's expiry")
         await eventually(lambda: not web._mailboxes and not web._process._groups, "the sweep")
-        await eventually(lambda: not client.topic(f"{name}.group.g").publish(b""), "unsubscribing")
+        count = async_to_sync(processes_in)
+        await asyncio.to_thread(until, lambda: not count(web, "g"), "unsubscribing")
         await web.group_send("g", HELLO)
         assert await asyncio.gather(*(drain(web, channel) for channel in channels)) == [[], []]
         assert not web._mailboxes._receivers
@@ -216,15 +299,15 @@ asyncio.run(main())
 
 
 @pytest.mark.slow
-def test_a_killed_process_leaves_no_membership(cluster, layer, client, name):
+def test_a_killed_process_leaves_no_membership(cluster, layer, name):
     with user_program(cluster.endpoints, MEMBER.format(name=name)) as member:
         try:
             channel = line(member)
-            assert client.topic(f"{name}.group.g").publish(b"") == 1
+            assert async_to_sync(processes_in)(layer(), "g") == 1
         finally:
             member.kill()
     async_to_sync(layer().send)(channel, HELLO)
-    until(lambda: client.topic(f"{name}.group.g").publish(b"") == 0, "the membership's end")
+    until(lambda: async_to_sync(processes_in)(layer(), "g") == 0, "the membership's end")
 
 
 @pytest.mark.slow
