@@ -124,7 +124,15 @@ class Backlog:
         if result.count < stored - self._listed_as_lost(self._long):
             raise Violation(f"{self._long} had {result.count} of its {stored} messages")
         self.unfinished = f"{self._long} takes no put after its purge"
-        self._put_again()
+        self._purge_late_puts()
+
+    def _purge_late_puts(self) -> None:
+        """The puts that were waiting for room can use up a small limit again."""
+        if any(producer.busy for producer in self.producers):
+            scheduler = self._cluster.scheduler
+            scheduler.at(scheduler.awake_s + PACE_S, self._purge_late_puts)
+        else:
+            self._require(Purge(self._long), lambda _: self._put_again())
 
     def _put_again(self) -> None:
         self._request(self.operator, self._large_put(), self._on_put_again)
