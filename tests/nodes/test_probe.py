@@ -7,7 +7,7 @@ from coterie.nodes.admin import probe
 
 def test_a_round_that_took_long_is_followed_by_a_long_timeout(monkeypatch):
     clock = SimpleNamespace(now=0.0, sleep=lambda _: None)
-    clock.monotonic = lambda: clock.now
+    monkeypatch.setattr(probe, "monotonic", lambda: clock.now)
     monkeypatch.setattr(probe, "time", clock)
     rounds = probe.rounds(deadline=5.0)
     assert next(rounds) < next(rounds) < 0.05

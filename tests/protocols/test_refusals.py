@@ -223,6 +223,10 @@ def is_first_use(plugin, before, after, result):
     return old_rest == new_rest and all(old[key] == new[key] for key in old.keys() & new.keys())
 
 
+def has_operations(name):
+    return any(issubclass(kind, Operation) for kind in PLUGINS[name].messages)
+
+
 @pytest.fixture
 def tight_limits(monkeypatch):
     modules = [module for name, module in sys.modules.items() if "coterie.protocols." in name]
@@ -234,7 +238,7 @@ def tight_limits(monkeypatch):
 
 
 @pytest.mark.usefixtures("tight_limits")
-@pytest.mark.parametrize("name", PLUGINS)
+@pytest.mark.parametrize("name", filter(has_operations, PLUGINS))
 def test_a_refusal_changes_nothing(name):
     plugin = PLUGINS[name]
     kinds = [k for k in plugin.messages if issubclass(k, Operation) and k not in NEVER_LOGGED]

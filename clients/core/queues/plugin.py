@@ -51,7 +51,7 @@ from .records import (
 from .registry import QueueRegistry
 from .settings_check import SettingsCheck, is_unchecked
 from .settlements import Settlements
-from .starts import Start, prepare_start
+from .starts import PREFETCH_MIN, Start, prepare_start
 from .streams import Streams
 from .waits import QueueWaits
 
@@ -114,9 +114,11 @@ class QueueClientPlugin:
             return None if request.row.verb == EXTEND else Settle(queue.name, (request.row,))
         return None
 
-    def prepare_start(self, subscription: Subscription, now: float) -> Start | None:
+    def prepare_start(
+        self, subscription: Subscription, now: float, prefetch_min: int = PREFETCH_MIN
+    ) -> Start | None:
         """See `starts.py`. For any thread."""
-        return prepare_start(self._registry.core, subscription, now)
+        return prepare_start(self._registry.core, subscription, now, prefetch_min)
 
     def submit_alone(self, request: Call, now: float) -> None:
         """Submit a request's `direct_operation` at once, for `Core.adopt`."""

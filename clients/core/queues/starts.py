@@ -37,12 +37,14 @@ class Start(msgspec.Struct):
         return True
 
 
-def prepare_start(core: Core, subscription: Subscription, now: float) -> Start | None:
+def prepare_start(
+    core: Core, subscription: Subscription, now: float, prefetch_min: int
+) -> Start | None:
     """Return None unless the next message can be handed over without a turn of the core."""
     stream = subscription.stream
     if stream is None or subscription.ended or subscription.client != core.client:
         return None
-    if not stream.accepts_started or stream.prefetch < PREFETCH_MIN:
+    if not stream.accepts_started or stream.prefetch < prefetch_min:
         return None
     if stream.may_be_recalled(now):
         return None

@@ -207,7 +207,8 @@ class QueueWorkload(Workload):
     def _start_directly(self, tap: Subscription) -> bool:
         """Take a message as a worker thread does. Its handler may keep the core from knowing."""
         client = self.client
-        start = self.queues.prepare_start(tap, client.now())
+        # Simulated workers are too slow to reach the real threshold often.
+        start = self.queues.prepare_start(tap, client.now(), prefetch_min=1)
         if start is None:
             return False
         client.network.send(client.scheduler.now, client.name, start.endpoint, start.frame)
