@@ -71,6 +71,10 @@ def test_every_duration_may_be_a_timedelta(cluster):
         assert queue.stats()["delayed"] == 2 and queue.stats()["settings"]["visibility"] == 120
         queue.delete()
 
+        with c.topic(name).subscribe() as messages:
+            c.topic(name).publish(b"news")
+            assert call(messages, "get").body == b"news"
+
         cache = c.cache(name)
         call(cache, "set_many", {"a": b""})
         assert call(cache, "set", "b", b"") and call(cache, "add", "c", b"")

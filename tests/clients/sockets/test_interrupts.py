@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 
 import coterie
+from coterie.clients.runtime import loop_thread
 
 from support.processes import DEADLINE_S, until
 
@@ -247,14 +248,14 @@ def test_a_signals_handler_may_be_the_first_to_use_a_client(
 ) -> None:
     """It interrupts the program, which is just about to be the first."""
     with cluster.client() as client:
-        make = asyncio.SelectorEventLoop
+        make = loop_thread.RealTimeLoop
 
         def interrupted(selector) -> asyncio.AbstractEventLoop:
             monkeypatch.undo()
             client.event(name).set()
             return make(selector)
 
-        monkeypatch.setattr(asyncio, "SelectorEventLoop", interrupted)
+        monkeypatch.setattr(loop_thread, "RealTimeLoop", interrupted)
         assert client.event(name).is_set()
         with client.lock(name) as grant:
             assert not grant.lost

@@ -196,7 +196,7 @@ def test_outside_a_node_a_lack_of_descriptors_is_an_error_but_no_broken_disk(tmp
 
 FEW_DESCRIPTORS = """
 import os, resource, zmq
-from coterie.bus.descriptors import lowest_free, new_context
+from coterie.bus.zeromq.descriptors import lowest_free, new_context
 base, hard = lowest_free(), resource.getrlimit(resource.RLIMIT_NOFILE)[1]
 for free in range(20):
     resource.setrlimit(resource.RLIMIT_NOFILE, (base + free, hard))
