@@ -238,7 +238,7 @@ def tight_limits(monkeypatch):
 
 
 @pytest.mark.usefixtures("tight_limits")
-@pytest.mark.parametrize("name", filter(has_operations, PLUGINS))
+@pytest.mark.parametrize("name", [name for name in PLUGINS if has_operations(name)])
 def test_a_refusal_changes_nothing(name):
     plugin = PLUGINS[name]
     kinds = [k for k in plugin.messages if issubclass(k, Operation) and k not in NEVER_LOGGED]
