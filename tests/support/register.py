@@ -49,7 +49,7 @@ class Registers:
             assert not thread.is_alive(), "somebody waits for ever"
         if self._errors:
             raise self._errors[0]
-        assert self.stale == []
+        assert not self.stale, self.stale[:5]
 
     def progress(self) -> Callable[[], bool]:
         """True once every key was written and many read since this was called."""
