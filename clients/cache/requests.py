@@ -109,7 +109,8 @@ async def request_all(channel: Channel, calls: Sequence[Call], at_once: int = AT
                 results.append(error_of(result) if isinstance(result, Failure) else result)
         except BaseException:
             for call in batch:
-                if call.future is not None and not call.future.done():
+                # A cancelled task has also cancelled the future that it awaited.
+                if call.future is not None and not call.completed:
                     channel.cancel(call)
             raise
     return results

@@ -186,8 +186,10 @@ class CacheClientPlugin:
         return bool(self.cacher and (self.cacher.dirty.modified or self.cacher.dirty.pending))
 
     def cancel(self, call: Call, now: float) -> None:
-        """Abandon a read. A write keeps running."""
-        if type(call) is ReadRequest:
+        """Abandon a read or write. A write that was sent may still be applied."""
+        if type(call) is WriteRequest and self._writes is not None:
+            self._writes.cancel_write(call, now)
+        elif type(call) is ReadRequest:
             if call.name is None:
                 self._reads.cancel(call)
             elif self.cacher is not None and self._writes is not None:

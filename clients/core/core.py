@@ -212,10 +212,12 @@ class Core:
         self._capacity = CALLS_MAX - self._control_calls.count() - self._partition_calls.count()
 
     def cancel(self, call: Call, now: float) -> None:
-        """Abandon a call and release what it acquired. A call sent to a partition keeps running."""
+        """Abandon a call and release what it acquired."""
         if call.state == UNSENT:
             self._partition_calls.abandon(call)
-        elif not call.group:
+        elif call.group:
+            self._partition_calls.cancel(call)
+        else:
             self._control_calls.cancel(call, now)
 
     def set_deadline(self, call: Call, deadline: float) -> None:

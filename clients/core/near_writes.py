@@ -25,6 +25,7 @@ from ..errors import (
 )
 from .core import Core
 from .pacing import Pacer
+from .partitions.calls import CANCELLED
 from .records import Call
 
 PLUGIN = "mesi"
@@ -45,6 +46,8 @@ class WriteRequest(Call, eq=False, kw_only=True):
     name: Name
     own: bool = False
     waited: bool = False
+    sent: Call | None = None
+    """The core's call, until it completes."""
 
 
 class FlushRequest(Call, eq=False, kw_only=True):
@@ -112,7 +115,18 @@ class NearWrites:
             operation = msgspec.structs.replace(operation, number=cacher.begin_write(name, now))
         sent = Call(PLUGIN, operation, key=call.key, done=partial(self._on_written, call))
         sent.batched = call.batched
+        call.sent = sent
         self.pacer.held.append(sent)
+
+    def cancel_write(self, call: WriteRequest, now: float) -> None:
+        """Send no further copy of a write, which could overwrite a later one."""
+        sent = call.sent
+        if sent is not None:
+            self._core.cancel(sent, now)
+            self._core.complete(sent, CANCELLED)
+        elif call in self._waiting.get(call.name, ()):
+            self.cancel(call.name, call)
+            self._core.complete(call, CANCELLED)
 
     def send(self, now: float, force: bool = False) -> None:
         """Pass the writes and write-backs to the core."""
@@ -126,6 +140,7 @@ class NearWrites:
             self._send_write_backs(now)
 
     def _on_written(self, call: WriteRequest, sent: Call) -> None:
+        call.sent = None
         self.pacer.in_flight.discard(sent)
         self._end_write(call.name, sent)
         result = sent.result

@@ -7,10 +7,13 @@ from ....protocols.placement.ring import partition_of
 from ....protocols.plugin import Failure, GroupId, Query
 from ...errors import CLOSED, CoterieError, Indeterminate, Timeout
 from ..calls import AbandonedCalls, Completions, Deadlines
-from ..records import DONE, UNSENT, Call, Partition
+from ..records import DONE, SENT, UNSENT, Call, Partition
 from ..window import held_too_long
 from .backlog import Backlog
 from .routing import PartitionMap
+from .write_order import is_cache_write, note_given_up
+
+CANCELLED = Failure(Code.CANCELLED, "the caller stopped waiting for the write")
 
 
 class PartitionCalls:
@@ -71,11 +74,21 @@ class PartitionCalls:
         self.backlog.remove(call)
         self._abandoned.add(call)
 
+    def cancel(self, call: Call) -> None:
+        """Stop retrying a cache write. Any other call that was sent keeps running."""
+        if call.state == SENT and is_cache_write(call):
+            self._give_up(call, CANCELLED)
+
+    def _give_up(self, call: Call, result: object) -> None:
+        if call.copies > 0:
+            note_given_up(self._routes.groups[call.group], call)
+        self.finish(call, result)
+
     def deactivate(self, group: Partition) -> None:
         del self.active[group.number]
 
     def finish(self, call: Call, result: object) -> None:
-        """Complete a call that can have no further effect, and stop tracking it."""
+        """Complete a call and stop tracking it."""
         self._remove(call)
         self.backlog.remove(call)
         call.state = DONE
@@ -96,15 +109,18 @@ class PartitionCalls:
 
     def fail(self, call: Call, error: CoterieError) -> None:
         """Fail a call with `error`, or with `Indeterminate` if it may have been applied. In that
-        case the request stays in flight."""
+        case the request stays in flight, unless it is a cache write (see `write_order.py`)."""
         if call.state == UNSENT:
             self.abandon(call)
             self._completions.complete(call, error)
         elif isinstance(call.operation, Query) or call.copies <= 0:
             self.finish(call, error)
         else:
-            text = f"the request may have been applied: {error}"
-            self._completions.complete(call, Indeterminate(text))
+            unknown = Indeterminate(f"the request may have been applied: {error}")
+            if is_cache_write(call):
+                self._give_up(call, unknown)
+            else:
+                self._completions.complete(call, unknown)
 
     def expire(self, call: Call, deadlines: Deadlines, now: float) -> None:
         """Fail a call whose deadline has passed."""

@@ -15,6 +15,7 @@ from .calls import PartitionCalls
 from .plugins import PluginHost
 from .retries import PartitionRetries
 from .routing import PartitionMap, is_unresponsive
+from .write_order import take_waiting
 
 REFRESH_S = 10.0
 """How often the log time of a partition in use is refreshed."""
@@ -64,7 +65,9 @@ class PartitionChannel:
             if group.leader is None or now - group.log_time_at > LOG_TIME_AGE_S:
                 self._discovery.search(group.number, now)
             else:
+                waiting = take_waiting(group, self._outbox.reserved) if group.given_up else ()
                 self._outbox.send_partition(group, group.log_time_us + not_after_us, now)
+                group.unsent += waiting
         plugins.send_requested(now)
         if calls.active or calls.unrouted or plugins.needs_keepalives():
             if self._tick_at == NEVER:

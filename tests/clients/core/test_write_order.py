@@ -1,0 +1,222 @@
+"""A cache write that its caller has given up never overwrites the client's later one."""
+
+import asyncio
+import random
+from types import SimpleNamespace
+
+import pytest
+
+from coterie.clients.cache.requests import request_all
+from coterie.clients.core.cache import CacheClientPlugin, WriteRequest
+from coterie.clients.core.core import Call
+from coterie.clients.core.outbox import UNRESERVED
+from coterie.clients.core.partitions import write_order
+from coterie.clients.errors import Indeterminate, Unavailable
+from coterie.protocols.errors import STORE_FAULT, Code
+from coterie.protocols.mesi.messages import Clear, Set, WriteBack, Written
+from coterie.protocols.plugin import Failure
+
+from support.client_harness import ENDPOINTS
+from support.partition_harness import PartitionedCluster, TallyClient
+
+STORE_DOWN = Failure(Code.BUSY, "the store is down", (STORE_FAULT,))
+
+
+class Writer(TallyClient):
+    """All keys are in partition 1. Frames with b"old" or a tally stay on their way while `slow`."""
+
+    def __init__(self, near=False):
+        super().__init__(PartitionedCluster(partitions=1), timeout=2.0)
+        self.handler = self.core
+        if near:
+            self.handler = CacheClientPlugin(
+                self.core, lambda: self.now, ENDPOINTS, random.Random(1), 2.0
+            )
+            self.core.add_plugin(self.handler)
+            self.handler.open_lru("c", 10)
+        self.add(1)
+        self.slow = True
+        self.delayed = []
+        self.lose = self._delay
+
+    def _delay(self, endpoint, frame):
+        if self.slow and (b"old" in frame or b"\xcd\x03\xe7" in frame):  # 999
+            self.delayed.append((endpoint, frame))
+            return True
+        return False
+
+    def start(self, value, key="k", own=False):
+        operation = Set("c", key, value)
+        call = Call("mesi", operation, key=f"c/{key}")
+        if self.handler is not self.core:
+            call = WriteRequest(operation=operation, key=call.key, name=("c", key), own=own)
+        self.handler.submit(call, self.now)
+        return call
+
+    def set(self, value, key="k"):
+        call = self.start(value, key)
+        self.exchange()
+        return call
+
+    def send(self, operation, key=None):
+        call = Call("mesi", operation, key=key, group=1)
+        self.submit(call)
+        self.exchange()
+        return call
+
+    def cancel(self, call):
+        self.handler.cancel(call, self.now)
+        self.exchange()
+
+    def leave_unanswered(self):
+        self.add(1, 999, waits=True)
+
+    def deliver_writes(self):
+        for endpoint, frame in self.delayed:
+            if b"old" in frame:
+                self.arrive(endpoint, frame)
+
+    def recover(self):
+        self.slow = False
+        self.pass_time(2.0)
+
+    def stored(self, key="k"):
+        row = self.cluster.replicas[1].machines["mesi"].lookup(("c", key))
+        return row and row.value
+
+
+def time_out(writer, call):
+    writer.pass_time(4.5)
+    assert isinstance(call.result, Indeterminate)
+
+
+@pytest.fixture(params=[False, True], ids=["far", "near"])
+def writer(request):
+    return Writer(near=request.param)
+
+
+@pytest.fixture(params=[time_out, Writer.cancel])
+def give_up(request):
+    return request.param
+
+
+def test_a_write_that_the_store_refused_is_not_retried_after_its_timeout(writer):
+    """A home answers only one of two copies that meet, so the outcome stays unknown."""
+    old = writer.set(b"old")
+    writer.slow = False
+    writer.cluster.refuse = lambda plugin, operation: STORE_DOWN if plugin == "mesi" else None
+    while not old.completed:
+        writer.pass_time(0.001)
+    assert isinstance(old.result, Indeterminate)
+    writer.cluster.refuse = lambda plugin, operation: None
+    assert writer.set(b"new").result.done
+    writer.recover()
+    assert writer.stored() == b"new"
+
+
+def test_a_late_copy_is_refused(writer, give_up):
+    give_up(writer, writer.set(b"old"))
+    assert writer.set(b"new").result.done
+    writer.deliver_writes()
+    writer.recover()
+    assert writer.stored() == b"new"
+    assert writer.core._partition_calls.count() == 0
+
+
+def test_a_later_write_of_the_key_waits_for_an_older_call(writer, give_up):
+    writer.leave_unanswered()
+    give_up(writer, writer.set(b"old"))
+    new = writer.set(b"new")
+    assert writer.set(b"1", key="other").result.done
+    writer.deliver_writes()
+    writer.recover()
+    assert new.result.done
+    assert writer.stored() == b"new"
+
+
+def test_a_waiting_write_times_out_with_its_cause(writer):
+    writer.leave_unanswered()
+    writer.cancel(writer.set(b"old"))
+    new = writer.set(b"new")
+    writer.pass_time(4.5)
+    assert isinstance(new.result, Unavailable)
+    assert "an earlier write of its key" in str(new.result)
+    writer.recover()
+    assert writer.stored() is None
+
+
+def test_a_later_write_waits_for_an_older_direct_write():
+    writer = Writer()
+    outbox = writer.core.direct.outbox
+    outbox.reserve()
+    writer.cancel(writer.set(b"old"))
+    writer.set(b"new")
+    writer.deliver_writes()
+    outbox.reserved = UNRESERVED
+    writer.recover()
+    assert writer.stored() == b"new"
+
+
+def test_a_clear_is_ordered_with_every_key():
+    writer = Writer()
+    writer.leave_unanswered()
+    writer.cancel(writer.set(b"old"))
+    writer.send(Clear("c"))
+    writer.deliver_writes()
+    writer.recover()
+    assert writer.stored() is None
+
+    writer.slow = True
+    writer.leave_unanswered()
+    writer.cancel(writer.send(Clear("old")))
+    assert not writer.set(b"new").completed
+    writer.recover()
+    assert writer.stored() == b"new"
+
+
+def test_too_many_keys_make_all_writes_wait(monkeypatch):
+    monkeypatch.setattr(write_order, "KEYS_MAX", 2)
+    writer = Writer()
+    writer.leave_unanswered()
+    for key in "abc":
+        writer.cancel(writer.set(b"old", key))
+    assert len(writer.core._routes.groups[1].given_up) == 1
+    writer.set(b"new", "a")
+    writer.deliver_writes()
+    writer.recover()
+    assert writer.stored("a") == b"new"
+
+
+def test_a_write_back_does_not_wait():
+    writer = Writer()
+    writer.leave_unanswered()
+    writer.cancel(writer.set(b"old"))
+    writer.cluster.stuck = [1]
+    assert writer.send(WriteBack("c", "k", b"dirty", 0, 1, 10, 1, 1), key="c/k").copies == 1
+
+
+def test_a_cancelled_near_write_that_has_not_left_is_never_sent():
+    writer = Writer(near=True)
+    writer.slow = False
+    paced = writer.start(b"old")
+    waiting = writer.start(b"old", own=True)
+    for call in (waiting, paced):
+        writer.handler.cancel(call, writer.now)
+        assert call.completed
+    writer.recover()
+    assert not any(b"old" in frame for _, frame in writer.sent)
+    assert not writer.handler.cacher.writes
+    assert type(writer.set(b"new").result) is Written
+
+
+def test_a_cancelled_batch_cancels_the_write_that_it_awaits():
+    def submit_all(calls):
+        for call in calls:
+            call.future = asyncio.get_running_loop().create_future()
+
+    cancelled = []
+    channel = SimpleNamespace(attach=lambda: None, submit_all=submit_all, cancel=cancelled.append)
+    calls = [Call("mesi", Set("c", key, b"old")) for key in "ab"]
+    with pytest.raises(TimeoutError):
+        asyncio.run(asyncio.wait_for(request_all(channel, calls), 0.01))
+    assert cancelled == calls
