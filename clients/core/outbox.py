@@ -47,7 +47,7 @@ PREVALIDATED = frozenset(
 """Hot-path operations whose argument types are checked where they are built. A frame with any other
 operation is decoded before sending, because a node drops a malformed frame whole."""
 
-UNSENDABLE = (TooLarge, Malformed, OverflowError, TypeError, UnicodeError)
+UNSENDABLE = (TooLarge, Malformed, OverflowError, RecursionError, TypeError, UnicodeError)
 UNRESERVED = 1 << 64
 
 
@@ -366,6 +366,9 @@ def _unsendable(operation: object, error: Exception) -> Failure:
     """Build the failure for an operation that cannot be encoded or that a node would drop."""
     if isinstance(error, TooLarge):
         return Failure(Code.TOO_LARGE, str(error))
+    if isinstance(error, RecursionError):  # its repr may recurse too
+        text = f"an argument of {type(operation).__name__} is an object that refers to itself"
+        return Failure(Code.MALFORMED, f"this cannot be sent: {text}, or is nested too deeply")
     code = Code.BAD_NAME if isinstance(error, UnicodeError) else Code.MALFORMED
     reason = str(error.__cause__ or error).partition(" - at ")[0]
     return Failure(code, f"this cannot be sent: {reason}, in {operation!r:.200}")

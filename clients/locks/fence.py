@@ -11,6 +11,12 @@ from ..errors import StaleToken, expect
 from ..runtime.channel import Channel
 from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
+from .grant import Grant
+
+
+def _refuse_grant(token: object) -> None:
+    if isinstance(token, Grant):
+        raise TypeError("a fence checks a token, not a grant: write check(grant.token)")
 
 
 class Fence:
@@ -32,6 +38,7 @@ class Fence:
 
     def check(self, token: int) -> None:
         """Record `token`. Raises `StaleToken` if a higher one was seen; an equal one passes."""
+        _refuse_grant(token)
         with self._mutex:
             if token < self._highest:
                 raise StaleToken(
@@ -61,6 +68,7 @@ class AsyncClusterFence(Named):
 
     async def check(self, token: int) -> None:
         """Record `token`. Raises `StaleToken` if a higher one was seen; an equal one passes."""
+        _refuse_grant(token)
         call = Call("coordination", CheckFence(self.name, token))
         expect(await self._channel.request(call), FencePassed)
 

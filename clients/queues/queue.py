@@ -85,6 +85,8 @@ def _parse_id(text: str) -> int:
         return int(text)
     except ValueError:
         raise ValueError(f"{text!r} is not a message id") from None
+    except TypeError:
+        raise TypeError(f"a {type(text).__name__} is not a message id: pass message.id") from None
 
 
 def _put_error(name: str, settings: QueueSettings | None, result: object) -> BaseException:

@@ -229,7 +229,10 @@ def read_state(directory: Path) -> dict[str, Any]:
     except FileNotFoundError:
         content = {}
     if not content or not is_held(directory):
-        raise NoCluster(f"no cluster runs on {directory}: coterie up --data {directory}")
+        raise NoCluster(
+            f"no cluster runs on {directory}: name another directory with --data, or start one with"
+            f" coterie up --data {directory}"
+        )
     return content
 
 

@@ -132,6 +132,24 @@ def test_refusals_are_handled_by_the_core(client, cluster, name):
     until(lambda: not client.locks(name), "the wait is withdrawn")
 
 
+def test_an_argument_that_refers_to_itself_is_refused_at_once(client, name):
+    circle = []
+    circle.append(circle)
+    with pytest.raises(coterie.CoterieError, match="refers to itself"):
+        client.fence(name).check(circle)
+
+
+def test_an_object_in_place_of_its_number_is_named(client, name):
+    with client.lock(name) as grant:
+        for fence in (client.fence(name), coterie.Fence(name)):
+            with pytest.raises(TypeError, match=r"check\(grant\.token\)"):
+                fence.check(grant)
+    queue = client.queue(name)
+    queue.put(b"")
+    with pytest.raises(TypeError, match=r"pass message\.id"):
+        queue.redrive(queue.peek())
+
+
 def test_a_grant_is_still_pushed_to_the_loop(client, cluster, name, intercept):
     session = client._driver.core.session
     with cluster.client() as other:
