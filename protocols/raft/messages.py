@@ -253,8 +253,8 @@ class BlocksFetched(Message, frozen=True, tag=21):
 class DiskReport(Message, frozen=True, tag=22):
     """The sender's disk is full, or no longer is. Only for nodes that support cluster version 4.
 
-    It has `free` bytes, and body files of `groups`, the largest first. With `unwritten`, some of
-    them found no room. `exhausted`, `log_spare` and `hidden` are those of its `Room`.
+    It has `free` bytes, and body files of `groups`: those with a waiting purge, then the largest.
+    With `unwritten`, some found no room. `exhausted`, `log_spare` and `hidden` are as in `Room`.
     """
 
     full: bool
@@ -268,13 +268,17 @@ class DiskReport(Message, frozen=True, tag=22):
 
 class FilesInUse(Message, frozen=True, tag=23):
     """The response to a `DiskReport`: the state at operation `number` refers to no other body
-    files. With `complete`, the sender has them all. `origins` are those of its `Ledger`."""
+    files. With `complete`, the sender has them all. `origins` are those of its `Ledger`.
+
+    With `purging`, both leave out the files of a purge that waits for a full node to commit it.
+    """
 
     group: int
     number: int
     files: tuple[int, ...]
     complete: bool
     origins: tuple[int, ...]
+    purging: bool = False
 
 
 MESSAGES: tuple[type[Message], ...] = (

@@ -21,13 +21,14 @@ MIB = 1 << 20
 
 
 @pytest.fixture(autouse=True)
-def only_scripted_changes_of_members(monkeypatch):
+def only_scripted_changes_and_failures(monkeypatch):
+    monkeypatch.setattr(shortage, "FAILURE_SHARE", 0.0)
     monkeypatch.setattr(shortage, "CHANGES_MAX", 0)
 
 
-def scripted(taken="none", seconds=10.0, **settings):
+def scripted(taken="none", seconds=10.0, seed=1, **settings):
     """A run with one backlog, and no other clients or faults."""
-    sim = Simulation(1, Options(seconds, groups=2, fill_disks=taken))
+    sim = Simulation(seed, Options(seconds, groups=2, fill_disks=taken))
     sim.scenario.settings = msgspec.structs.replace(sim.scenario.settings, **settings)
     sim.network.conditions = Conditions()
     sim.faults.start = sim.clients.start = lambda: None
@@ -50,6 +51,18 @@ def test_a_purge_alone_heals_disks_that_another_program_has_filled(taken, count,
     assert f"purge_with_full_{part}" in sim.run().paths
     assert sum(node.storage.volume.taken > 0 for node in sim.nodes.values()) == count
     assert all(node.life == 1 for node in sim.nodes.values())
+
+
+def test_a_purge_makes_room_on_a_full_node_that_replaces_a_failed_one(monkeypatch):
+    monkeypatch.setattr(shortage, "FAILURE_SHARE", 1.0)
+
+    def paths(seed):
+        sim = scripted("one", seed=seed)
+        sim.shortage._purge_early_s = 2.0  # the failed node restarts when the faults end
+        return sim.run().paths
+
+    # A purge that fits into the reserve can commit between two reports.
+    assert any("purge_made_room" in paths(seed) for seed in range(1, 9))
 
 
 def test_a_run_without_the_purge_ends_unhealthy(monkeypatch):

@@ -45,6 +45,10 @@ class Filing(Notes):
             self.texts.append(operation.text)
         return Noted(moment.number)
 
+    def files_freed_by(self, operations: Iterable[Note]) -> list[int]:
+        texts = (operation.text.partition(" ") for operation in operations)
+        return [int(number) for verb, _, number in texts if verb == "remove"]
+
     def snapshot(self) -> Iterable[bytes]:
         return [msgspec.msgpack.encode((self.texts, list(self.ledger.live.values())))]
 

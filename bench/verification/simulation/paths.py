@@ -30,6 +30,7 @@ PATHS = {
     "disk_report": "a node learned that a peer's disk was full",
     "purge_with_full_minority": "a purge alone healed a full minority of a partition's disks",
     "purge_with_full_majority": "a purge alone healed a partition that had no majority with room",
+    "purge_made_room": "a full node deleted the files of a purge that was waiting for it",
     "request_waited": "a request waited for its share of a turn",
     "overload_refusal": "an overloaded node refused a request",
     "held_calls": "a client held calls back because its window was full",
@@ -133,6 +134,8 @@ class NodePaths:
             yield "copy_waited_for_room"
         if raft.full_disks.peers:
             yield "disk_report"
+        if raft.full_disks._purging:
+            yield "purge_made_room"
         if raft.repair.repaired:
             yield "body_repair"
         sessions: Any = engine._plugins["session"]

@@ -55,7 +55,7 @@ from ..messages import (
     UpdateCredit,
     WatchCondition,
 )
-from . import invariants, snapshot
+from . import invariants, purging, snapshot
 from .files import FileBuilder
 from .queue import Queue
 from .records import CONSUMERS_MAX, QUEUES_MAX, STEP, Record, SealedRow, size
@@ -315,6 +315,9 @@ class QueueTable:
         """Free one step of purged or deleted messages."""
         if self._garbage and next(self._garbage[0], self) is self:
             self._garbage.popleft()
+
+    def files_freed_by(self, operations: Iterable[object]) -> list[int]:
+        return purging.files_freed_by(operations, self.queues, self.shared.files)
 
     def release(self) -> Iterator[None]:
         """Free a discarded table in steps."""

@@ -4,6 +4,8 @@ A full node tells the other members twice a second.
 
 - They respond with the body files that are still in use, and it deletes the rest. So a purge frees
   its space even if its log cannot take the entry.
+- A purge that needs the full node for its majority frees that node's files before it commits. The
+  room pays for what the node has missed. The leader keeps its copies, in case the purge is lost.
 - A group without a majority that has room accepts only writes that free space. The reserves of its
   full members are left for those, and the end of a reserve for purges alone.
 - Any other partition sends no entries to a full node that has body files. They would use up the
@@ -78,6 +80,9 @@ class FullDisks:
         """The peers whose disks are full."""
         self._full = False
         self._replaced_bytes = 0
+        self._purging: dict[GroupId, float] = {}
+        """Until when each group's purge counts as waiting. Reports go on meanwhile, although there
+        may be room, or the leader would fill that room with all the entries that we missed."""
         self._told: dict[NodeId, None] = {}
         self._complete: dict[GroupId, dict[NodeId, int]] = {}
         """The operation number of each peer that has all of a group's files, since our report."""
@@ -98,9 +103,11 @@ class FullDisks:
         now = self._turn.port.now()
         for node in [node for node, received in self.peers.items() if received.until_s <= now]:
             del self.peers[node]
-        self.deadline = now + REPORT_S if self._full or self.peers else FOREVER
+        self._expire_purges(now)
+        is_reporting = self._full or bool(self._purging)
+        self.deadline = now + REPORT_S if is_reporting or self.peers else FOREVER
         self._complete.clear()
-        if not self._full:
+        if not is_reporting:
             while self._told:
                 self._turn.port.send(self._told.popitem()[0], DiskReport(full=False))
             return
@@ -114,6 +121,13 @@ class FullDisks:
             for group in self._groups.values():
                 if group.role is Role.LEADER:
                     self._hand_over(group)
+
+    def _expire_purges(self, now: float) -> None:
+        """If a purge was lost with its leader, the files that it freed here are needed again."""
+        for number in [number for number, until_s in self._purging.items() if until_s <= now]:
+            del self._purging[number]
+            if number in self._groups:
+                self._bodies.find_missing(self._groups[number])
 
     def _hand_over(self, group: Group) -> None:
         """Unwritten files prevent our snapshots, which our log and lagging followers need."""
@@ -135,11 +149,12 @@ class FullDisks:
         bodies = self._bodies
         sizes = {number: sum(bodies.sizes(number).values()) for number in self._groups}
         largest_first = sorted(sizes, key=sizes.__getitem__, reverse=True)
+        with_files = [number for number in largest_first if sizes[number]]
         report = DiskReport(
             full=True,
             free=self._free,
             unwritten=bool(bodies.unwritten),
-            groups=tuple(number for number in largest_first if sizes[number]),
+            groups=tuple(dict.fromkeys([*self._purging, *with_files])),
             exhausted=bodies.room.exhausted,
             log_spare=bodies.room.log_spare,
             hidden=bodies.room.hidden or bodies.room.free == UNLIMITED,
@@ -161,6 +176,10 @@ class FullDisks:
             and ledger.origins.get(number, number) in compacted
         }
         self._bodies.prune(group.group, message.number, in_use | replaced)
+        if message.purging:
+            now = self._turn.port.now()
+            self._purging[group.group] = now + REPORT_TTL_S
+            self.deadline = min(self.deadline, now + REPORT_S)
         member = group.members.get(sender)
         if not (self._full and message.complete and member is not None and member.voter):
             return
@@ -192,12 +211,29 @@ class FullDisks:
         self.deadline = min(self.deadline, port.now() + REPORT_S)
         for number in report.groups:
             if (group := self._groups.get(number)) is not None:
-                files = tuple(group.replica.body_files.live)
-                sizes = self._bodies.sizes(number)
-                complete = self._bodies.is_complete(number) and all(file in sizes for file in files)
-                origins = tuple(group.replica.body_files.origins.values())
-                response = FilesInUse(number, group.replica.number, files, complete, origins)
-                port.send(sender, response)
+                port.send(sender, self._files_in_use(group, sender))
+
+    def _files_in_use(self, group: Group, node: NodeId) -> FilesInUse:
+        ledger = group.replica.body_files
+        sizes = self._bodies.sizes(group.group)
+        wanted = self._bodies.wanted.get(group.group, {})
+        intact = {file: None for file in ledger.live if file in sizes and file not in wanted}
+        purged = {file: None for file in self._files_of_purges(group, node) if file in intact}
+        return FilesInUse(
+            group.group,
+            group.replica.number,
+            files=tuple(file for file in ledger.live if file not in purged),
+            complete=len(intact) == len(ledger.live),
+            origins=tuple(origin for file, origin in ledger.origins.items() if file not in purged),
+            purging=bool(purged),
+        )
+
+    def _files_of_purges(self, group: Group, node: NodeId) -> list[int]:
+        """On a leader: the files of the purges that may be waiting for this full node."""
+        member = group.members.get(node)
+        if group.role is not Role.LEADER or member is None or not member.voter:
+            return []
+        return group.replica.files_freed_by(group.proposals.in_log()) if self._needed(group) else []
 
     def _needed(self, group: Group) -> list[DiskReport]:
         """On a leader: the reports of the full voters that the roomiest majority includes."""

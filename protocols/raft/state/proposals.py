@@ -39,6 +39,10 @@ class Proposals:
     def on_appended(self, index: int, batch: Batch) -> None:
         self.appended[index] = batch
 
+    def in_log(self) -> list[Command]:
+        """The commands that are appended and not yet applied."""
+        return [command for commands, _ in self.appended.values() for command in commands]
+
     def take_applied(self, index: int) -> Batch | None:
         return self.appended.pop(index, None)
 

@@ -200,6 +200,31 @@ def test_partitions_that_catch_up_leave_room_for_the_purge(disks, dead):
         assert_whole(cluster)
 
 
+@pytest.mark.parametrize("dead", ["leader", "follower"])
+def test_a_purge_makes_room_for_a_catch_up_that_exceeds_the_reserve(disks, dead):
+    with new_cluster(data_dir=disks(900, 2000, 2000), partitions=1) as cluster:
+        with cluster.client() as client:
+            client.queue("kept").put_many(KEPT)
+            backlog = client.queue("backlog")
+            for _ in range(200):
+                backlog.put_many([bytes(MIB // 4)] * 4)
+            make_full(cluster, 1)
+            snapshots = cluster.data_dir / "node1" / "snapshots"
+            until(lambda: len(list(snapshots.glob("1-*"))) == 1, "old files are gone")
+            make_full(cluster, 1)
+            for number in range(160):
+                client.cache("pages").set(str(number), bytes(MIB // 4))
+            leader = cluster.leader(1)
+            cluster.kill(leader if dead == "leader" else 3 - leader)
+            with pytest.raises(coterie.CoterieError, match="disk full on node1"):
+                client.cache("pages").set("refused", b"v")
+        shell(cluster, "coterie queue purge backlog")
+        until(lambda: not full_nodes(cluster), "the node resumes")
+        assert_whole(cluster)
+        with cluster.client() as client:
+            assert client.cache("pages").get("159") == bytes(MIB // 4)
+
+
 def test_a_removal_waits_for_room_and_says_so(disks):
     data = disks(200, 220, 210, 240)
     with new_cluster(4, data_dir=data, env=SMALL, partitions=4) as cluster:

@@ -13,6 +13,7 @@ from coterie.protocols.raft.disks.full_disks import REPORT_TTL_S
 from coterie.protocols.raft.messages import (
     AppendEntries,
     DiskReport,
+    FilesInUse,
     InstallSnapshot,
     RequestPreVote,
 )
@@ -203,6 +204,81 @@ def test_a_smaller_backlog_sends_its_snapshot_when_a_proposal_waits(cluster):
     cluster.advance(2)
     assert cluster.texts("n2", GROUP)[-1] == "purge"
     assert cluster.ports["n2"].reserve_saves == 1
+
+
+def with_a_waiting_purge(cluster):
+    """The majority needs n2, which has no room for what it missed. Return (kept, purged)."""
+    kept, purged = cluster.create(2)
+    needed_after_missing(cluster, ["x" * 30_000], free=10_000)
+    cluster.propose("n1", f"remove {purged}", token=object(), group=GROUP)
+    return kept, purged
+
+
+def test_a_purge_that_waits_for_a_full_node_frees_its_files_first(cluster):
+    kept, purged = with_a_waiting_purge(cluster)
+    cluster.advance(2 * REPORT_TTL_S)
+    assert kept in cluster.files("n2") and purged not in cluster.files("n2")
+    assert purged in cluster.files("n1")
+    fill(cluster, "n2", free=80_000)
+    cluster.advance(REVIEWS_S)
+    assert cluster.files("n1") == cluster.files("n2")
+
+
+def test_a_waiting_purge_frees_the_original_of_a_compacted_file(cluster):
+    [original] = cluster.create()
+    fill(cluster, "n2")
+    cluster.cut = lambda packet: type(packet.message) is FilesInUse
+    [successor] = cluster.apply(f"replace {original}")
+    cluster.crash("n3")
+    cluster.cut = lambda packet: type(packet.message) is AppendEntries
+    cluster.advance(2)
+    assert cluster.files("n2") == [original]
+    cluster.propose("n1", f"remove {successor}", token=object(), group=GROUP)
+    cluster.advance(2)
+    assert cluster.files("n2") == []
+
+
+def test_the_room_of_a_waiting_purge_goes_to_its_partition(cluster):
+    with_a_waiting_purge(cluster)
+    cluster.nodes["n2"].bodies.sizes = lambda n: {} if n == GROUP else {1: FILE}
+    cluster.nodes["n2"].full_disks.on_files_in_use(
+        cluster.group("n2", GROUP), "n1", FilesInUse(GROUP, 0, (), False, (), purging=True)
+    )
+    fill(cluster, "n2", full=False, free=10_000)
+    cluster.advance(2 * REPORT_TTL_S)
+    assert cluster.nodes["n1"].full_disks.peers["n2"].report.groups[0] == GROUP
+    fill(cluster, "n2", full=False, free=80_000)
+    cluster.advance(2 * REPORT_TTL_S)
+    assert cluster.texts("n2", GROUP) and not cluster.nodes["n1"].full_disks.peers
+
+
+def test_the_files_of_a_lost_purge_are_copied_back(cluster):
+    _, purged = with_a_waiting_purge(cluster)
+    cluster.advance(1)
+    assert purged not in cluster.files("n2")
+    cluster.crash("n1")
+    cluster.restart("n3")
+    fill(cluster, "n2", full=False, free=80_000)
+    cluster.advance(3 * REPORT_TTL_S)
+    assert purged in cluster.files("n2")
+
+
+def test_a_waiting_purge_leaves_a_file_that_the_leader_cannot_read(cluster):
+    _, purged = with_a_waiting_purge(cluster)
+    cluster.cut = is_repair
+    cluster.damage("n1", purged, 0)
+    cluster.read_file("n1", purged)
+    cluster.advance(2)
+    assert purged in cluster.files("n2")
+
+
+def test_a_purge_that_needs_no_full_node_frees_nothing_before_it_commits(cluster):
+    [purged] = cluster.create()
+    fill(cluster, "n2")
+    cluster.cut = lambda packet: type(packet.message) is AppendEntries
+    cluster.propose("n1", f"remove {purged}", token=object(), group=GROUP)
+    cluster.advance(2)
+    assert cluster.files("n2") == [purged]
 
 
 def test_missed_entries_are_charged_once_and_never_take_all_the_room(cluster):

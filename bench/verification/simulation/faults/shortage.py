@@ -24,6 +24,11 @@ LATE_S = 3.0
 PURGEABLE_BYTES = 384 * 1024
 """It spares a node with fewer bodies, whose purge would leave no room for the log to grow."""
 
+FAILURE_SHARE = 0.7
+"""How often a node with room fails as a purge begins, so that the purge needs a full one."""
+
+FAILURE_S = 4.0
+
 
 class Shortage:
     """`clients` need their frames."""
@@ -45,7 +50,7 @@ class Shortage:
         self._victims_max = disks.taken
         self._victims: list[str] = []
         self._changes = 0
-        self._purge_early_s = source.choice((0.0, 0.0, 1.0))
+        self._purge_early_s = source.choice((0.0, 1.0, 2.0))
 
     def start(self) -> None:
         for backlog in self._backlogs:
@@ -105,11 +110,19 @@ class Shortage:
 
     def _purge(self) -> None:
         for backlog in self._backlogs:
-            if backlog.purging:
+            if backlog.purging or backlog.operator.busy:
                 continue
             nodes = self._nodes.values()
             holders = [n for n in nodes if n.engine and backlog.group in n.engine.replicas]
             if full := sum(node.disk_full and node.storage.volume.taken > 0 for node in holders):
                 part = "majority" if 2 * full >= len(holders) else "minority"
                 self._reached.add(f"purge_with_full_{part}")
+                if part == "minority" and self._random.random() < FAILURE_SHARE:
+                    self._fail_one_with_room(holders)
             backlog.purge()
+
+    def _fail_one_with_room(self, holders: list[SimulatedNode]) -> None:
+        node = self._random.choice([node for node in holders if not node.disk_full] or holders)
+        self._faults.count("kill", node.name)
+        node.crash(power=False)
+        self._faults.cluster.restart(node, FAILURE_S)

@@ -115,10 +115,9 @@ class Backlog:
     # Purging
 
     def purge(self) -> None:
-        """Call it until `purging` is set."""
-        if not self.purging and not self.operator.busy:
-            self.purging = True
-            self._require(Purge(self._long), partial(self._on_purged, self._stored))
+        """Call it once, while the operator is not busy."""
+        self.purging = True
+        self._require(Purge(self._long), partial(self._on_purged, self._stored))
 
     def _on_purged(self, stored: int, result: Any) -> None:
         if result.count < stored - self._listed_as_lost(self._long):
