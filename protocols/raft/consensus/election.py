@@ -46,7 +46,8 @@ def _transfer_has_grace(group: Group) -> bool:
 def _cannot_store_vote(group: Group) -> bool:
     """Whether a full disk holds up our candidacy. We cannot win, and restarted voters would wait
     for us as long as we show them a longer log (`vote_guard.py`)."""
-    is_waiting = group.role is Role.CANDIDATE and group.node not in group.votes
+    # Not `votes`: a long stall drops held responses, and our own vote is one of them.
+    is_waiting = group.role is Role.CANDIDATE and not group.is_state_durable()
     return is_waiting and group.turn.port.disk_full()
 
 

@@ -554,9 +554,13 @@ class Group:
         if self.disk.on_durable(write_number):
             self.acknowledged = True
 
+    def is_state_durable(self) -> bool:
+        """Whether our term and vote are on disk."""
+        return not self.disk.has_new_state and self.disk.state_write <= self.turn.durable
+
     def respond(self, to: NodeId, message: Message) -> None:
         """Send a response now, or later if our term is not durable yet."""
-        if self.disk.has_new_state or self.disk.state_write > self.turn.durable:
-            self.turn.send_when_durable(to, message)
-        else:
+        if self.is_state_durable():
             self.turn.port.send(to, message)
+        else:
+            self.turn.send_when_durable(to, message)

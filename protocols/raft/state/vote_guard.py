@@ -4,7 +4,8 @@ Such a replica has forgotten votes and acknowledgements, and cannot tell. Its vo
 leader that lacks committed entries. So until a leader has caught it up, it first learns the logs
 of the other voters from their vote requests, and supports only the most up-to-date one.
 
-It gives up only on voters that are unreachable; otherwise a bare majority could never restart.
+It gives up only on voters that are unreachable, or silent because a full disk holds up their own
+vote. Otherwise a bare majority could never restart.
 
 - For a voter that it has not heard from, it waits for a grace period.
 - For a voter that showed a longer log, it waits until that voter has been silent for as many of

@@ -1,5 +1,6 @@
 """Room for body files, and what nodes do for a peer whose disk is full."""
 
+from collections import deque
 from functools import partial
 from unittest.mock import Mock
 
@@ -312,6 +313,26 @@ def test_a_candidate_falls_silent_while_a_full_disk_holds_up_its_vote(cluster, f
     cluster.flush("n2")
     cluster.advance(3)
     assert ("n2" in senders) is not full
+
+
+def test_full_node_campaigns_again_after_a_stall_that_dropped_its_own_vote(cluster):
+    cluster.cut = lambda packet: type(packet.message) is AppendEntries
+    cluster.propose("n1", "only on n1", token=object(), group=GROUP)
+    cluster.settle()
+    cluster.cut = lambda packet: False
+    for name in ("n1", "n2", "n3"):
+        cluster.crash(name)
+    cluster.restart("n1").turn.held = deque(maxlen=4)
+    cluster.restart("n2")
+    cluster.ports["n1"].full = True
+    sync = cluster.sync
+    cluster.sync = lambda name, **options: name == "n1" or sync(name, **options)
+    cluster.advance(5)
+    assert not cluster.leaders(GROUP)
+    cluster.sync = sync  # The log has room again, but the reserve does not fit yet.
+    cluster.sync("n1")
+    cluster.advance(5)
+    assert cluster.leaders(GROUP) == ["n1"]
 
 
 def test_full_nodes_do_not_pass_leadership_around(cluster):
