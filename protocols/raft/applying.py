@@ -39,7 +39,9 @@ def apply_committed(group: Group, left: int, snapshots: Snapshots, digests: Dige
             left -= _apply(group, entry, digests, changed)
             if replica.body_files.created:
                 snapshots.bodies.take_created(replica)
-            group.growth.on_applied(ENTRY_BYTES + len(entry.payload))
+            size = ENTRY_BYTES + len(entry.payload)
+            group.growth.on_applied(size)
+            group.turn.on_applied(size)
             if compaction.is_due(group):
                 snapshots.take(group)
             if left <= 0:

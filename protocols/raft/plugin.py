@@ -626,7 +626,7 @@ class Raft:
     # --- disk callbacks ---
 
     def compact(self, groups: Sequence[GroupId]) -> None:
-        self.snapshots.compact(groups)
+        self.snapshots.rewriter.on_pinning(groups)
 
     def on_disk_full(self, full: bool) -> None:
         self.full_disks.set_full(full)

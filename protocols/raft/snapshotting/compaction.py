@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from ...records import EntryRecord, Snapshot
+from ...records import Snapshot
 from ..state.group import Group
-from ..state.log import total_size
 
 
 def trim(group: Group) -> None:
@@ -61,36 +60,3 @@ def is_newer(group: Group, snapshot: Snapshot) -> bool:
     """Whether `snapshot` matches our log and is newer than the recorded snapshot."""
     held = snapshot.index <= group.commit or (group.log.term_at(snapshot.index) == snapshot.term)
     return held and (group.snapshot is None or snapshot.index > group.snapshot.index)
-
-
-def is_cheap(group: Group) -> bool:
-    """Whether rewriting the entries after the snapshot is cheaper than a new snapshot.
-
-    Earlier rewrites count, or groups could push each other out of a short log for ever. The rewrite
-    is one batch that blocks other writes, and must fit in the reserve if the disk has just filled.
-    So its length and size are limited too.
-    """
-    last, log = group.snapshot, group.log
-    if last is None or group.growth.rewritten_bytes + log.bytes > last.size:
-        return False
-    settings = group.settings
-    is_short = log.last_index - last.index <= settings.copy_entries
-    return is_short and log.bytes <= settings.append_bytes
-
-
-def copy_forward(group: Group) -> bool:
-    """Rewrite the entries after the snapshot, so that old WAL segments can be deleted.
-
-    All are written in order, because rewriting an entry truncates the later ones. Returns False if
-    some are no longer in memory.
-    """
-    log = group.log
-    first = group.snapshot.index + 1 if group.snapshot is not None else 1
-    if log.base >= first:
-        return False
-    entries = log.between(first, log.last_index)
-    group.turn.records.extend(EntryRecord(group.group, entry) for entry in entries)
-    group.growth.on_rewritten(total_size(entries))
-    group.disk.on_entries_recorded()
-    group.touch()
-    return True

@@ -8,7 +8,7 @@ it is completely on disk with the leader's digest. Its body files follow (`body_
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 
 from ...errors import Code
 from ...plugin import FOREVER, Failure, NodeId
@@ -24,6 +24,7 @@ from ..state.turn import Turn
 from . import compaction
 from .digests import Digests
 from .reclaim import Capture, Reclaimer
+from .rewriting import Rewriter
 
 DAMAGED_MAX = 3
 """The node stops after this many consecutive bad snapshots of one group."""
@@ -76,6 +77,7 @@ class Snapshots:
     ) -> None:
         self.bodies = bodies
         self.reclaimer = Reclaimer(turn, groups, bodies, self.request)
+        self.rewriter = Rewriter(turn, groups, bodies, self.schedule, self._is_saving)
         self._captures: dict[GroupId, Capture] = {}
         self._unrecorded: dict[GroupId, Snapshot] = {}
         """Saved snapshots that wait for their body files to be written."""
@@ -111,19 +113,6 @@ class Snapshots:
         else:
             self.schedule(group)
 
-    def compact(self, numbers: Sequence[GroupId]) -> None:
-        """Make these groups independent of the oldest WAL segment."""
-        for number in numbers:
-            group = self.groups.get(number)
-            if group is None or number in self.wanted or self._in_progress(number):
-                continue
-            behind = group.replica.applied > (group.snapshot.index if group.snapshot else 0)
-            if self.turn.port.disk_full():  # Rewritten entries could use up the log's last room.
-                if behind:
-                    self.schedule(group)
-            elif (behind and not compaction.is_cheap(group)) or not compaction.copy_forward(group):
-                self.schedule(group)
-
     def forget(self, number: GroupId) -> None:
         """Delete a dropped replica's snapshots once this turn's `DropRecord` is durable."""
         self._pending_drops.append((self.turn.written + 1, number))
@@ -151,6 +140,8 @@ class Snapshots:
                 self.digests.dropped(number)
         if self.released and next(self.released[0], self) is self:
             self.released.popleft()
+        if self.rewriter.waiting:
+            self.rewriter.advance()
         if not self.wanted or not self._may_save():
             return
         for number in self.wanted:
@@ -162,6 +153,9 @@ class Snapshots:
                 del self.wanted[number]
                 self._save(group)
                 return
+
+    def _is_saving(self, number: GroupId) -> bool:
+        return number in self.wanted or self._in_progress(number)
 
     def _in_progress(self, number: GroupId) -> bool:
         return self.saving == number or number in self._unrecorded

@@ -14,12 +14,15 @@ class Growth:
         """The write that records that snapshot in the WAL."""
         self.rewritten_bytes = 0
         """What has been copied to later WAL segments since."""
+        self.rewritten_at = 0
+        """`Turn.applied_bytes` at the last such copy."""
 
     def on_applied(self, size: int) -> None:
         self.bytes += size
 
-    def on_rewritten(self, size: int) -> None:
+    def on_rewritten(self, size: int, applied_bytes: int) -> None:
         self.rewritten_bytes += size
+        self.rewritten_at = applied_bytes
 
     def on_snapshot_taken(self, number: int) -> None:
         self.bytes = 0

@@ -35,6 +35,7 @@ class Turn(Generic[G]):
     - `touched`: groups to flush at the end of this turn.
     - `writing`: groups with entries that are not durable yet.
     - `written`, `durable`: the last write submitted and the last one synced.
+    - `applied_bytes`: the size of the entries that all groups have applied since the start.
     - `beat`, `next_beat`: the heartbeat count and the time of the next heartbeat.
     - `beat_us`: the time of the last heartbeat.
     - `leading`: the number of groups this node leads. Each is in `awake` or in `own_link`.
@@ -72,6 +73,7 @@ class Turn(Generic[G]):
         self.held: deque[tuple[WriteNumber, list[Response]]] = deque(maxlen=HELD_TURNS_MAX)
         self.written: WriteNumber = 0
         self.durable: WriteNumber = 0
+        self.applied_bytes = 0
         self.windows: dict[NodeId, Window] = {}
         self.disk_reads: dict[ReadKey, int] = {}
         self.restarted = False
@@ -90,6 +92,9 @@ class Turn(Generic[G]):
     def send_when_durable(self, to: NodeId, message: Message) -> None:
         """Send `message` once everything written so far, this turn's records too, is durable."""
         self.responses.append((to, message))
+
+    def on_applied(self, size: int) -> None:
+        self.applied_bytes += size
 
     def window(self, node: NodeId) -> Window:
         found = self.windows.get(node)
