@@ -1,0 +1,61 @@
+"""The largest backlogs in the manual follow from the nodes' own accounting."""
+
+import re
+
+import pytest
+
+from coterie.protocols.queue.messages import REJECTED, Settlement
+from coterie.protocols.queue.plugin import MEMORY_BYTES
+from coterie.protocols.queue.quotas import RESIDENT_DIVISOR, reserve_of
+
+from support.queue_partition import SECOND, Partition
+from support.releases import ROOT
+
+INDEX_BYTES = MEMORY_BYTES - MEMORY_BYTES // RESIDENT_DIVISOR - reserve_of(MEMORY_BYTES)
+MANUAL = (ROOT / "docs" / "space.md").read_text()
+
+
+def largest_backlog(size, batch, count, row=lambda number: {}, dead=False):
+    partition = Partition()
+    partition.declare()
+    for number in range(count // batch):
+        partition.pass_time(0.001)
+        partition.put(*[bytes(size)] * batch, **row(number))
+        if dead:
+            leased = partition.lease(batch)
+            partition.settle_all([Settlement(r.id, r.token, REJECTED, 0, "no") for r in leased])
+    while partition.table.shared.resident:
+        partition.apply(partition.sealing())
+    return INDEX_BYTES * count / partition.table.shared.memory
+
+
+def stated(messages):
+    return re.search(rf"^\| {re.escape(messages)} \| (.+) \|$", MANUAL, re.M)[1]
+
+
+@pytest.mark.parametrize(
+    ("messages", "size", "batch", "count"),
+    [
+        ("100 bytes, put in batches", 100, 1_000, 20_000),
+        ("1 kB, put in batches", 1_000, 500, 4_000),
+        ("1 kB, put singly", 1_000, 1, 2_000),
+        ("10 kB", 10_000, 1, 400),
+    ],
+)
+def test_plain_messages(messages, size, batch, count):
+    millions = float(stated(messages).split()[0])
+    assert largest_backlog(size, batch, count) == pytest.approx(millions * 1e6, rel=0.05)
+
+
+def test_messages_that_each_need_a_record():
+    kinds = [
+        {"row": lambda number: {"group": "one"}},
+        {"row": lambda number: {"group": f"group {number}"}},
+        {"row": lambda number: {"delay_us": 3_600 * SECOND}},
+        {"row": lambda number: {"ttl_us": 3_600 * SECOND}},
+        {"dead": True},
+    ]
+    counts = [largest_backlog(1_000, 1, 500, **kind) for kind in kinds]
+    text = stated("With a group, a delay or a TTL, or dead letters")
+    bounds = [int(number.replace(",", "")) for number in text.split(" to ")]
+    assert [min(counts), max(counts)] == pytest.approx(bounds, rel=0.05)
