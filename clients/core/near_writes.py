@@ -119,11 +119,12 @@ class NearWrites:
         self.pacer.held.append(sent)
 
     def cancel_write(self, call: WriteRequest, now: float) -> None:
-        """Send no further copy of a write, which could overwrite a later one."""
+        """Keep an abandoned write from overwriting a later one (`partitions/write_order.py`)."""
         sent = call.sent
         if sent is not None:
             self._core.cancel(sent, now)
-            self._core.complete(sent, CANCELLED)
+            if not sent.completed:  # the pacer still holds it
+                self._core.complete(sent, CANCELLED)
         elif call in self._waiting.get(call.name, ()):
             self.cancel(call.name, call)
             self._core.complete(call, CANCELLED)

@@ -2,7 +2,7 @@
 
 A call completes exactly once but stays in its `open` table until it can have no further effect. The
 cluster may therefore forget every response below that table's lowest sequence number. A cache write
-leaves the table when its caller gives up, so that the cluster refuses its late copies.
+may leave the table when its caller gives up, so that the cluster refuses its late copies.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from ..records import DONE, SENT, UNSENT, Call, Partition
 from ..window import held_too_long
 from .backlog import Backlog
 from .routing import PartitionMap
-from .write_order import is_cache_write, note_given_up
+from .write_order import is_cache_write, is_removal, note_given_up
 
 CANCELLED = Failure(Code.CANCELLED, "the caller stopped waiting for the write")
 
@@ -75,14 +75,17 @@ class PartitionCalls:
         self._abandoned.add(call)
 
     def cancel(self, call: Call) -> None:
-        """Stop retrying a cache write. Any other call that was sent keeps running."""
+        """Give up a cache write. Any other call that was sent keeps running."""
         if call.state == SENT and is_cache_write(call):
             self._give_up(call, CANCELLED)
 
     def _give_up(self, call: Call, result: object) -> None:
-        if call.copies > 0:
+        if call.copies > 0 or is_removal(call):
             note_given_up(self._routes.groups[call.group], call)
-        self.finish(call, result)
+        if is_removal(call):
+            self._completions.complete(call, result)
+        else:
+            self.finish(call, result)
 
     def deactivate(self, group: Partition) -> None:
         del self.active[group.number]

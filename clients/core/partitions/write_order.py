@@ -3,6 +3,9 @@
 Such a write is not resent, but a copy may still be on its way. The partition refuses that copy once
 it has applied a request with a higher `done_below`. An older call that is still unanswered keeps
 `done_below` too low, so later writes of the key wait for that call.
+
+A removal is resent, or an outage would leave a value that the program has invalidated. Later writes
+of the key wait for its response.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 import math
 
 from ....protocols.load import is_urgent
+from ....protocols.mesi.messages import Clear, Delete
 from ..records import IS_QUERY, Call, Partition
 
 KEYS_MAX = 1_000
@@ -25,6 +29,10 @@ def is_cache_write(call: Call) -> bool:
     return call.plugin == "mesi" and not IS_QUERY[type(call.operation)]
 
 
+def is_removal(call: Call) -> bool:
+    return isinstance(call.operation, Delete | Clear)
+
+
 def note_given_up(group: Partition, call: Call) -> None:
     given_up = group.given_up
     given_up[call.key] = max(call.sequence, given_up.get(call.key, 0))
@@ -35,7 +43,7 @@ def note_given_up(group: Partition, call: Call) -> None:
 def take_waiting(group: Partition, reserved: int) -> list[Call]:
     """Remove and return the unsent writes that must wait. See `Outbox.reserved`."""
     oldest = min(next(iter(group.open), math.inf), reserved)
-    group.given_up = {key: number for key, number in group.given_up.items() if number > oldest}
+    group.given_up = {key: number for key, number in group.given_up.items() if number >= oldest}
     ready: list[Call] = []
     waiting: list[Call] = []
     for call in group.unsent:

@@ -13,7 +13,7 @@ from coterie.clients.core.outbox import UNRESERVED
 from coterie.clients.core.partitions import write_order
 from coterie.clients.errors import Indeterminate, Unavailable
 from coterie.protocols.errors import STORE_FAULT, Code
-from coterie.protocols.mesi.messages import Clear, Set, WriteBack, Written
+from coterie.protocols.mesi.messages import Clear, Delete, Set, WriteBack, Written
 from coterie.protocols.plugin import Failure
 
 from support.client_harness import ENDPOINTS
@@ -46,7 +46,7 @@ class Writer(TallyClient):
         return False
 
     def start(self, value, key="k", own=False):
-        operation = Set("c", key, value)
+        operation = Set("c", key, value) if value is not None else Delete("c", key)
         call = Call("mesi", operation, key=f"c/{key}")
         if self.handler is not self.core:
             call = WriteRequest(operation=operation, key=call.key, name=("c", key), own=own)
@@ -120,6 +120,21 @@ def test_a_late_copy_is_refused(writer, give_up):
     writer.deliver_writes()
     writer.recover()
     assert writer.stored() == b"new"
+    assert writer.core._partition_calls.count() == 0
+
+
+@pytest.mark.parametrize("later", [None, b"new"])
+def test_a_delete_outlasts_an_outage_and_keeps_its_place(writer, give_up, later):
+    writer.slow = False
+    assert writer.set(b"first", key="old").result.done
+    writer.slow = True
+    give_up(writer, writer.set(None, key="old"))
+    writer.slow = False
+    if later is not None:
+        writer.set(later, key="old")
+    writer.recover()
+    writer.recover()
+    assert writer.stored("old") == later
     assert writer.core._partition_calls.count() == 0
 
 
