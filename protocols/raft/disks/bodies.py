@@ -75,6 +75,8 @@ class Bodies:
         self.room = Room()
         """The node keeps it current."""
         self.majority_room: Callable[[Group], int] = lambda _: UNLIMITED
+        self.purging: Container[GroupId] = ()
+        """The groups whose files made room for a purge that may not commit (`full_disks.py`)."""
         self._compact_at = 0.0
         self._peak_bytes = 0
         self._only_in_wal: set[FileName] = set()
@@ -227,6 +229,8 @@ class Bodies:
         return True
 
     def may_copy(self, group: GroupId) -> bool:
+        if group in self.purging:
+            return False
         held = self._groups.get(group)
         ample = held is None or held.replica.body_files.bytes <= self._room_left(group)
         return ample or not self.lacking_room(group)
@@ -328,6 +332,8 @@ class Bodies:
         return sum(one.size for one in files if not self.wanted[group][one.number].nowhere)
 
     def is_complete(self, group: GroupId) -> bool:
+        if group in self.purging:
+            return False
         return group not in self.wanted or not any(self.missing(group))
 
     def stored_bytes(self) -> int:

@@ -17,14 +17,17 @@ A full node tells the other members twice a second.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from ... import features
 from ...body_files import UNLIMITED
 from ...errors import Code
-from ...plugin import CONTROL, FOREVER, Failure
+from ...plugin import CONTROL, FOREVER, Command, Failure
 from ...records import Entry, GroupId, NodeId
+from ...replica import NO_DEDUP
 from ...room import EXHAUSTED, PURGE_ROOM_BYTES
 from ...versions import Versions, cluster_version
 from ..consensus import election
@@ -45,12 +48,13 @@ TINY_SNAPSHOT_BYTES = 64 << 10
 
 
 class _Share(NamedTuple):
-    """The bytes that a partition may still send, after the entries up to `last_index`.
+    """A partition may send `whole` bytes, and the entries up to `last_index` have `spent` some.
 
     `refused_at` is the peer's next index when entries last exceeded them.
     """
 
-    left: int
+    whole: int = 0
+    spent: int = 0
     last_index: int = 0
     refused_at: int = 0
 
@@ -83,6 +87,7 @@ class FullDisks:
         self._purging: dict[GroupId, float] = {}
         """Until when each group's purge counts as waiting. Reports go on meanwhile, although there
         may be room, or the leader would fill that room with all the entries that we missed."""
+        bodies.purging = self._purging
         self._told: dict[NodeId, None] = {}
         self._complete: dict[GroupId, dict[NodeId, int]] = {}
         """The operation number of each peer that has all of a group's files, since our report."""
@@ -164,6 +169,8 @@ class FullDisks:
 
     def on_files_in_use(self, group: Group, sender: NodeId, message: FilesInUse) -> None:
         """Any replica's applied state is committed, so no later state needs another older file."""
+        if message.purging and sender != group.leader:
+            return  # an old and a new leader could delete each other's copies
         ledger = group.replica.body_files
         in_use = dict.fromkeys(message.files)
         compacted = dict.fromkeys(message.origins)
@@ -204,7 +211,8 @@ class FullDisks:
             self.peers.pop(sender, None)
             return
         last = self.peers.get(sender)
-        shares = last.shares if last is not None else {}
+        has_same_first = last is not None and last.report.groups[:1] == report.groups[:1]
+        shares = last.shares if last is not None and has_same_first else {}
         if last is not None and _log_room(report) > _log_room(last.report):
             shares = {number: share for number, share in shares.items() if not share.refused_at}
         self.peers[sender] = _Received(report, port.now() + REPORT_TTL_S, shares)
@@ -233,7 +241,9 @@ class FullDisks:
         member = group.members.get(node)
         if group.role is not Role.LEADER or member is None or not member.voter:
             return []
-        return group.replica.files_freed_by(group.proposals.in_log()) if self._needed(group) else []
+        if not group.voting or not self._needed(group):
+            return []  # a leader that is leaving will not keep its copies
+        return group.replica.files_freed_by(list(_new_commands(group)))
 
     def _needed(self, group: Group) -> list[DiskReport]:
         """On a leader: the reports of the full voters that the roomiest majority includes."""
@@ -314,16 +324,30 @@ class FullDisks:
             return True
         room = _log_room(report)
         whole = room * 3 // 4 if group.group == report.groups[0] else self._small_share(room)
-        share = shares.get(group.group, _Share(whole))
-        left = share.left - sum(entry_size(e) for e in entries if e.index > share.last_index)
-        if left >= 0:
-            shares[group.group] = _Share(left, max(share.last_index, entries[-1].index))
+        share = shares.get(group.group, _Share())
+        whole = max(whole, share.whole)  # what we have sent lowers the room, and a purge raises it
+        spent = share.spent + sum(entry_size(e) for e in entries if e.index > share.last_index)
+        if spent <= whole:
+            shares[group.group] = _Share(whole, spent, max(share.last_index, entries[-1].index))
         else:
             shares[group.group] = share._replace(refused_at=group.peers[node].next)
-        return left >= 0
+        return spent <= whole
 
     def _small_share(self, room: int) -> int:
         return room // (8 * len(self._groups))
+
+
+def _new_commands(group: Group) -> Iterator[Command]:
+    """The commands that wait in a leader's log, without retries of operations that were applied."""
+    for command in group.proposals.in_log():
+        window = group.replica.windows.get(command.client)
+        if window is None:
+            yield command
+            continue
+        for sequence, operation in zip(command.sequences, command.operations, strict=True):
+            is_done = sequence < window.done_below or sequence in window.responses
+            if sequence == NO_DEDUP or not is_done:
+                yield replace(command, sequences=[sequence], operations=[operation])
 
 
 def _log_room(report: DiskReport) -> int:

@@ -7,8 +7,9 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from coterie.protocols.commands import Window
 from coterie.protocols.errors import Code
-from coterie.protocols.plugin import FOREVER
+from coterie.protocols.plugin import FOREVER, Command
 from coterie.protocols.raft.consensus import election
 from coterie.protocols.raft.disks.full_disks import REPORT_TTL_S
 from coterie.protocols.raft.messages import (
@@ -22,6 +23,7 @@ from coterie.protocols.records import Snapshot
 from coterie.protocols.room import EXHAUSTED, Room
 
 from support.body_cluster import FILE, GROUP, REVIEWS_S, Cluster, is_repair
+from support.raft_harness import Note, Noted
 
 
 @pytest.fixture
@@ -262,6 +264,77 @@ def test_the_files_of_a_lost_purge_are_copied_back(cluster):
     fill(cluster, "n2", full=False, free=80_000)
     cluster.advance(3 * REPORT_TTL_S)
     assert purged in cluster.files("n2")
+
+
+def test_a_node_that_freed_files_for_a_waiting_purge_is_not_taken_for_a_whole_copy(cluster):
+    with_a_waiting_purge(cluster)
+    cluster.advance(2)
+    assert cluster.group("n1", GROUP).peers["n2"].incomplete
+    fill(cluster, "n2", full=False, free=80_000)
+    cluster.advance(3 * REPORT_TTL_S)
+    assert not cluster.group("n1", GROUP).peers["n2"].incomplete
+
+
+def test_nothing_is_copied_into_the_room_of_a_waiting_purge(cluster):
+    with_a_waiting_purge(cluster)
+    cluster.advance(1)
+    cluster.nodes["n2"].bodies.find_missing(cluster.group("n2", GROUP))  # as after a snapshot
+    cluster.advance(2)
+    assert not cluster.nodes["n2"].repair.repaired
+
+
+def test_only_the_present_leader_frees_files_for_a_waiting_purge(cluster):
+    """An old and a new leader could otherwise delete each other's copies."""
+    [number] = cluster.create()
+    late = FilesInUse(GROUP, number, (), True, (), purging=True)
+    cluster.nodes["n1"].on_message("n3", late)
+    cluster.advance(0.1)
+    assert cluster.files("n1") == [number]
+
+
+def test_a_leader_that_is_leaving_frees_nothing_before_its_purge_commits(cluster):
+    _, purged = cluster.create(2)
+    fill(cluster, "n2")
+    cluster.cut = lambda packet: type(packet.message) is AppendEntries
+    members = list(cluster.group("n1", GROUP).members.values())
+    assert cluster.nodes["n1"].reconfigure(GROUP, members[1:]) is None
+    cluster.propose("n1", f"remove {purged}", token=object(), group=GROUP)
+    cluster.advance(2)
+    assert purged in cluster.files("n2")
+
+
+@pytest.mark.parametrize(("sequence", "frees"), [(4, False), (5, False), (6, True), (-1, True)])
+def test_a_retry_of_a_purge_that_was_applied_frees_nothing(cluster, sequence, frees):
+    _, purged = cluster.create(2)
+    needed_after_missing(cluster, ["x" * 30_000], free=10_000)
+    replica = cluster.group("n1", GROUP).replica
+    replica.windows[7] = Window(7, done_below=5, responses={5: Noted(0)})
+    command = Command("note", 7, 0, 0, 0, [sequence], [Note(f"remove {purged}")])
+    cluster.nodes["n1"].propose("note", GROUP, command, object())
+    cluster.flush("n1")
+    cluster.advance(2)
+    assert (purged not in cluster.files("n2")) is frees
+
+
+def test_a_share_grows_when_its_partition_comes_first(cluster):
+    """As when the purge of another partition has committed. The room does not change."""
+    cluster.apply("y" * 90_000)  # so that the snapshot does not fit
+    sizes = cluster.nodes["n2"].bodies.sizes
+    needed_after_missing(cluster, ["x" * 30_000], 80_000, has_larger_backlog=True)
+    assert len(cluster.texts("n2", GROUP)) == 1
+    cluster.nodes["n2"].bodies.sizes = sizes
+    cluster.advance(2)
+    assert len(cluster.texts("n2", GROUP)) == 2
+
+
+def test_a_share_grows_with_room_that_appeared_before_it_was_used_up(cluster):
+    cluster.create()
+    fill(cluster, "n2", free=8_000)
+    charge = partial(cluster.nodes["n1"].full_disks.charge, cluster.group("n1", GROUP), "n2")
+    template = cluster.group("n1", GROUP).log.entries[-1]
+    assert charge([replace(template, index=1, payload=bytes(5_000))])
+    fill(cluster, "n2", free=80_000)
+    assert charge([replace(template, index=2, payload=bytes(50_000))])
 
 
 def test_a_waiting_purge_leaves_a_file_that_the_leader_cannot_read(cluster):
