@@ -81,6 +81,14 @@ def make_full(cluster, count):
     until(are_full, f"{count} nodes are full")
 
 
+def keep_full(cluster):
+    """A node still counts as full just after it has freed old files. Leave it only its reserve."""
+    make_full(cluster, 1)
+    with open(cluster.data_dir / "node1" / "other", "ab", buffering=0) as file:
+        while free(cluster, 0) >= 17 * MIB:
+            file.write(bytes(MIB))
+
+
 def await_small_logs(cluster):
     until(lambda: len(list(cluster.data_dir.glob("*/log/*.wal"))) <= 6, "the logs have shrunk")
 
@@ -211,8 +219,9 @@ def test_a_purge_makes_room_for_a_catch_up_that_exceeds_the_reserve(disks, dead)
             make_full(cluster, 1)
             snapshots = cluster.data_dir / "node1" / "snapshots"
             until(lambda: len(list(snapshots.glob("1-*"))) == 1, "old files are gone")
-            make_full(cluster, 1)
             for number in range(160):
+                if number % 20 == 0:
+                    keep_full(cluster)
                 client.cache("pages").set(str(number), bytes(MIB // 4))
             leader = cluster.leader(1)
             cluster.kill(leader if dead == "leader" else 3 - leader)
