@@ -134,7 +134,7 @@ class NodePaths:
             yield "copy_waited_for_room"
         if raft.full_disks.peers:
             yield "disk_report"
-        if raft.full_disks._purging:
+        if raft.full_disks.is_purging:
             yield "purge_made_room"
         if raft.repair.repaired:
             yield "body_repair"

@@ -99,6 +99,11 @@ class FullDisks:
 
     # --- as the full node ---
 
+    @property
+    def is_purging(self) -> bool:
+        """Whether a purge still waits for this node, whatever room it has freed here."""
+        return bool(self._purging)
+
     def set_full(self, full: bool) -> None:
         self._full = full
         self._replaced_bytes = 0

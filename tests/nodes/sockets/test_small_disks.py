@@ -234,6 +234,29 @@ def test_a_purge_makes_room_for_a_catch_up_that_exceeds_the_reserve(disks, dead)
             assert client.cache("pages").get("159") == bytes(MIB // 4)
 
 
+def test_a_purge_that_frees_too_little_names_the_disk_and_commits_later(disks):
+    env = {"COTERIE_QUEUE_MEMORY_BYTES": "32MiB"}
+    with new_cluster(data_dir=disks(600, 2000, 2000), env=env, partitions=1) as cluster:
+        with cluster.client() as client:
+            client.queue("kept").put_many(KEPT)
+            backlog = client.queue("backlog")
+            for _ in range(50):
+                backlog.put_many([bytes(MIB // 4)] * 4)
+            await_small_logs(cluster)
+            for number in range(400):
+                if number % 20 == 0:
+                    keep_full(cluster)
+                client.cache("pages").set(str(number), bytes(MIB // 4))
+            failed = 3 - cluster.leader(1)
+            cluster.kill(failed)
+            with pytest.raises(coterie.Indeterminate, match="disk full on node1"):
+                backlog.purge()
+            assert not full_nodes(cluster)
+            cluster.restart(failed)
+            until(lambda: backlog.stats()["ready"] == 0, "the purge is applied")
+        assert_whole(cluster)
+
+
 def test_a_removal_waits_for_room_and_says_so(disks):
     data = disks(200, 220, 210, 240)
     with new_cluster(4, data_dir=data, env=SMALL, partitions=4) as cluster:
