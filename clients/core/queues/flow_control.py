@@ -23,7 +23,7 @@ from ....protocols.queue.messages import (
 from ..policy import LONG_AGO, NEVER, QUIET_CONSUMER_S
 from ..records import remember
 from .automatic import AutomaticSettlements
-from .prefetch import credit, demand, resize_prefetch
+from .prefetch import credit, demand, note_wait, resize_prefetch
 from .receivers import Receivers
 from .records import Lease, Receipt, Stream, is_denied
 from .registry import QueueRegistry
@@ -268,6 +268,7 @@ class FlowControl:
             return
         stream.accepts_started = notification.accepts_started
         if not stream.buffer:
+            note_wait(stream, now)
             stream.held_since = now
         size = 0
         count = 0

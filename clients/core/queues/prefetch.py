@@ -12,7 +12,26 @@ PREFETCH_S = 0.05
 """Prefetch as many messages as the consumer handles in this many seconds, less those that its
 receivers take at once. A slow consumer therefore prefetches nothing."""
 
+WAITS_COVERED = 3
+"""It also prefetches for this many of its waits for a delivery, which take a round trip and a
+commit. Otherwise a slow link would make a fast consumer look slow."""
+
+WAIT_MAX_S = 0.5
+"""After a longer wait, the queue was probably empty."""
+
+WAIT_DECAY = 0.9
+"""Per sample. A buffer that is large enough hides the waits."""
+
 SAMPLE_S = 0.1
+
+
+def note_wait(stream: Stream, now: float) -> None:
+    """A delivery has reached an empty buffer. The wait counts if the last job took less time."""
+    if stream.receivers:
+        asked_at = stream.receivers[0].submitted_at
+        wait_s = now - asked_at
+        if 0 <= asked_at - stream.held_since < wait_s < WAIT_MAX_S:
+            stream.peak_wait_s = max(stream.peak_wait_s, wait_s)
 
 
 def resize_prefetch(stream: Stream, now: float) -> None:
@@ -20,9 +39,12 @@ def resize_prefetch(stream: Stream, now: float) -> None:
     passed = now - stream.taken_since
     if stream.begun or not stream.open:
         return
+    if stream.receivers and not stream.taken:
+        return  # waiting says nothing of the consumer's rate
     # The start of a sample gives a lower bound, so the buffer can double with each round trip.
     rate = stream.taken / max(passed, PREFETCH_S)
-    prefetch = min(PREFETCH_MAX, max(0, int(rate * PREFETCH_S) - stream.peak_wanted))
+    covered_s = PREFETCH_S + WAITS_COVERED * stream.peak_wait_s
+    prefetch = min(PREFETCH_MAX, max(0, int(rate * covered_s) - stream.peak_wanted))
     if stream.average_bytes:
         prefetch = min(prefetch, int(PREFETCH_BYTES / stream.average_bytes))
     if passed < SAMPLE_S:
@@ -30,7 +52,10 @@ def resize_prefetch(stream: Stream, now: float) -> None:
         return
     # Grow at once but shrink by halves, so a short pause does not empty the buffer.
     stream.prefetch = max(prefetch, stream.prefetch // 2)
-    stream.taken, stream.taken_since, stream.peak_wanted = 0, now, 0
+    stream.taken = 0
+    stream.taken_since = now
+    stream.peak_wanted = 0
+    stream.peak_wait_s *= WAIT_DECAY
 
 
 def demand(stream: Stream) -> int:

@@ -254,6 +254,7 @@ class Stream(msgspec.Struct, eq=False):
 
     - `begun`: deliveries count as begun at once, and nothing is prefetched. Used for `get`.
     - `wanted`: how many messages the receivers want; `peak_wanted` is its recent maximum.
+    - `peak_wait_s`: the longest recent wait of a receiver for a delivery.
     - `leaving`: some receivers may have `empty_at` set.
     - `buffer`: the prefetch buffer; `prefetch` is its target size. A worker thread may remove a
       message at any time, if the cluster `accepts_started`.
@@ -285,6 +286,7 @@ class Stream(msgspec.Struct, eq=False):
     resumed_at: float = NEVER
     prefetch: int = 0
     peak_wanted: int = 0
+    peak_wait_s: float = 0.0
     lingers: int = 0
     missing_token: int = 0
     missing_since: float = 0.0

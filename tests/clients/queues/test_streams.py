@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from typing import Any
 
@@ -698,6 +699,52 @@ def test_a_fast_consumer_prefetches(cluster: QueueCluster) -> None:
     del cluster.requests[:]
     drive(user, subscription, 20, 0.002)
     assert len(credit_updates(cluster)) < 6, "credit is renewed by the handful"
+
+
+def jobs_done_over_a_slow_link(cluster: QueueCluster, delay_s: float, job_s: float) -> int:
+    """In six seconds, while every request is `delay_s` on its way."""
+    user = QueueClient(cluster)
+    fill(user, "jobs", 1_000)
+    subscription = iteration("jobs")
+    on_the_way: deque[tuple[float, str, bytes]] = deque()
+
+    def delay(endpoint: str, frame: bytes) -> bool:
+        on_the_way.append((user.now + delay_s, endpoint, frame))
+        return True
+
+    def run_for(seconds: float) -> None:
+        for _ in range(round(seconds / 0.005)):
+            user.pass_time(0.005, step=0.005)
+            while on_the_way and on_the_way[0][0] <= user.now:
+                user.arrive(*on_the_way.popleft()[1:])
+            user.receive()
+
+    user.lose = delay
+    end = user.now + 6
+    done = 0
+    while user.now < end and done < 1_000:
+        receiver = user.take(subscription)
+        while not receiver.completed:
+            run_for(0.005)
+        run_for(job_s)
+        user.settle(receiver.result[0], ACK)
+        done += 1
+    return done
+
+
+@pytest.mark.parametrize("delay_s", [0.03, 0.1, 0.3])
+def test_a_fast_consumer_does_not_wait_a_round_trip_per_message(cluster, delay_s) -> None:
+    assert jobs_done_over_a_slow_link(cluster, delay_s, job_s=0.005) > 500
+
+
+def test_jobs_that_are_shorter_than_the_round_trip_overlap_it(cluster: QueueCluster) -> None:
+    assert jobs_done_over_a_slow_link(cluster, 0.3, job_s=0.05) > 60
+
+
+def test_a_slow_consumer_fetches_nothing_ahead_over_a_slow_link(cluster: QueueCluster) -> None:
+    done = jobs_done_over_a_slow_link(cluster, 0.1, job_s=0.5)
+    assert cluster.counts("jobs")[0] == 1_000 - done
+    assert max(row.credit for row in credit_updates(cluster)) == 1
 
 
 def test_the_prefetch_buffer_is_bounded_by_count_and_bytes(cluster: QueueCluster) -> None:
