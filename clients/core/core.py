@@ -138,6 +138,7 @@ class Core:
         self.group_of = routes.group_of
         self.primary = routes.primary
         self.leader_of = routes.leader_of
+        self.last_contact_at = routes.last_contact_at
         self.log_time_us = routes.log_time_us
         self.add_plugin = self._plugins.add
         self.keepalive_soon = self._plugins.keepalive_soon

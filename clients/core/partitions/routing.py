@@ -44,6 +44,10 @@ class PartitionMap:
         group = self.groups.get(number)
         return None if group is None or group.log_time_at == LONG_AGO else group.leader
 
+    def last_contact_at(self, number: GroupId) -> float:
+        """When a partition's leader last responded."""
+        return self.groups[number].last_contact_at
+
     def log_time_us(self, number: GroupId, now: float) -> int | None:
         """Estimate a partition's log time, or return None if there is no recent report."""
         group = self.groups.get(number)

@@ -19,6 +19,9 @@ commit. Otherwise a slow link would make a fast consumer look slow."""
 WAIT_MAX_S = 0.5
 """After a longer wait, the queue was probably empty."""
 
+WAIT_SLACK_S = 0.025
+"""A wait counts up to two of the queue's response times plus this. The rest was for a producer."""
+
 WAIT_DECAY = 0.9
 """Per sample. A buffer that is large enough hides the waits."""
 
@@ -31,7 +34,8 @@ def note_wait(stream: Stream, now: float) -> None:
         asked_at = stream.receivers[0].submitted_at
         wait_s = now - asked_at
         if 0 <= asked_at - stream.held_since < wait_s < WAIT_MAX_S:
-            stream.peak_wait_s = max(stream.peak_wait_s, wait_s)
+            limit_s = 2 * stream.queue.response_s + WAIT_SLACK_S
+            stream.peak_wait_s = max(stream.peak_wait_s, min(wait_s, limit_s))
 
 
 def resize_prefetch(stream: Stream, now: float) -> None:
@@ -43,8 +47,10 @@ def resize_prefetch(stream: Stream, now: float) -> None:
         return  # waiting says nothing of the consumer's rate
     # The start of a sample gives a lower bound, so the buffer can double with each round trip.
     rate = stream.taken / max(passed, PREFETCH_S)
-    covered_s = PREFETCH_S + WAITS_COVERED * stream.peak_wait_s
-    prefetch = min(PREFETCH_MAX, max(0, int(rate * covered_s) - stream.peak_wanted))
+    # A sample may start late in a long job. Multiplied by a wait, that error would be large.
+    job_rate = stream.taken / max(now - (stream.jobs_since or stream.taken_since), PREFETCH_S)
+    covered = rate * PREFETCH_S + job_rate * WAITS_COVERED * stream.peak_wait_s
+    prefetch = min(PREFETCH_MAX, max(0, int(covered) - stream.peak_wanted))
     if stream.average_bytes:
         prefetch = min(prefetch, int(PREFETCH_BYTES / stream.average_bytes))
     if passed < SAMPLE_S:
@@ -54,6 +60,7 @@ def resize_prefetch(stream: Stream, now: float) -> None:
     stream.prefetch = max(prefetch, stream.prefetch // 2)
     stream.taken = 0
     stream.taken_since = now
+    stream.jobs_since = stream.taken_at
     stream.peak_wanted = 0
     stream.peak_wait_s *= WAIT_DECAY
 

@@ -140,6 +140,7 @@ class Receivers:
             if given:
                 self._resolve(receiver, given)
                 stream.taken += len(given)
+                stream.taken_at = now
                 stream.held_since = now
         # Released now, the surplus would be overtaken by a delivery that is still in transit.
         in_transit = stream.allowance or stream.lingers
@@ -151,6 +152,7 @@ class Receivers:
         """Catch up with a thread that has taken a message from the buffer itself."""
         self._begin(stream, lease, now)
         stream.taken += 1
+        stream.taken_at = now
         stream.held_since = now
         stream.peak_wanted = max(stream.peak_wanted, 1)
         self._streams.mark_changed(stream)

@@ -42,6 +42,7 @@ class QueueState(msgspec.Struct, eq=False):
     - `blocked`: puts waiting for space, in order. `unblocking`: how many are being retried.
     - `get_stream`: the stream that all callers of `get` share.
     - `in_flight`, `put_bytes`: calls, and bytes of puts, awaiting a response.
+    - `response_s`: how long the last declaration or settlement took, with its commit.
     - `client`: the id of the core that this belongs to.
     """
 
@@ -68,6 +69,7 @@ class QueueState(msgspec.Struct, eq=False):
     in_flight: int = 0
     lingering_since: float | None = None
     put_bytes: int = 0
+    response_s: float = 0.0
     client: int = 0
 
     @property
@@ -255,6 +257,7 @@ class Stream(msgspec.Struct, eq=False):
     - `begun`: deliveries count as begun at once, and nothing is prefetched. Used for `get`.
     - `wanted`: how many messages the receivers want; `peak_wanted` is its recent maximum.
     - `peak_wait_s`: the longest recent wait of a receiver for a delivery.
+    - `taken_at`: the last handover; `jobs_since` is the last one before the current sample.
     - `leaving`: some receivers may have `empty_at` set.
     - `buffer`: the prefetch buffer; `prefetch` is its target size. A worker thread may remove a
       message at any time, if the cluster `accepts_started`.
@@ -295,6 +298,8 @@ class Stream(msgspec.Struct, eq=False):
     changed: bool = False
     taken: int = 0
     taken_since: float = 0.0
+    taken_at: float = 0.0
+    jobs_since: float = 0.0
     held_since: float = 0.0
     average_bytes: float = 0.0
     parked: bool = False

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ....protocols.plugin import GroupId, Message
-from ....protocols.queue.messages import Declared
+from ....protocols.queue.messages import Declared, Settled
 from ...errors import CoterieError, Indeterminate
 from ..calls import Deadlines
 from ..core import Call, Core
@@ -61,6 +61,8 @@ class QueueRegistry:
 
         def on_response(call: Call) -> None:
             queue.in_flight -= 1
+            if type(call.result) in (Declared, Settled):
+                queue.response_s = self.core.last_contact_at(call.group) - call.submitted_at
             done(call)
 
         call = Call(PLUGIN, operation, waits=waits, key=queue.name, done=on_response)

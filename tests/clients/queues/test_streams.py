@@ -12,9 +12,9 @@ import pytest
 from coterie.bus.codec import RequestFrame
 from coterie.clients.core.core import Call
 from coterie.clients.core.queues.flow_control import HOLD_S
-from coterie.clients.core.queues.prefetch import PREFETCH_MAX
+from coterie.clients.core.queues.prefetch import PREFETCH_MAX, resize_prefetch
 from coterie.clients.core.queues.receivers import PROBE_S
-from coterie.clients.core.queues.records import Lease, Subscription
+from coterie.clients.core.queues.records import Lease, QueueState, Stream, Subscription
 from coterie.clients.errors import Busy, CoterieError, Unavailable
 from coterie.protocols.errors import Code
 from coterie.protocols.placement.ring import partition_of
@@ -745,6 +745,33 @@ def test_a_slow_consumer_fetches_nothing_ahead_over_a_slow_link(cluster: QueueCl
     done = jobs_done_over_a_slow_link(cluster, 0.1, job_s=0.5)
     assert cluster.counts("jobs")[0] == 1_000 - done
     assert max(row.credit for row in credit_updates(cluster)) == 1
+
+
+@pytest.mark.parametrize("job_s", [0.02, 0.3])
+def test_a_wait_at_an_empty_queue_does_not_make_a_consumer_hoard(cluster, job_s) -> None:
+    user = QueueClient(cluster)
+    producer = QueueClient(cluster, seed=2)
+    subscription = iteration("jobs")
+    fill(producer, "jobs", 1)
+    user.settle(user.take(subscription).result[0], ACK)
+    receiver = user.take(subscription)
+    user.pass_time(0.45)
+    fill(producer, "jobs", 200)
+    user.exchange()
+    for _ in range(20):
+        user.pass_time(job_s, step=0.01)
+        user.settle(receiver.result[0], ACK)
+        receiver = user.take(subscription)
+        assert len(receiver.stream.buffer) * job_s <= 0.15
+
+
+def test_one_message_at_the_start_of_a_sample_is_not_a_high_rate() -> None:
+    stream = Stream(QueueState("jobs"), 1, False, taken_at=1.0, taken_since=1.0, peak_wait_s=0.4)
+    resize_prefetch(stream, 1.29)
+    stream.taken = 1
+    stream.peak_wanted = 1
+    resize_prefetch(stream, 1.3)
+    assert stream.prefetch <= 3, "jobs of 0.3 s in three waits"
 
 
 def test_the_prefetch_buffer_is_bounded_by_count_and_bytes(cluster: QueueCluster) -> None:
