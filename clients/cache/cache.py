@@ -57,6 +57,7 @@ from .requests import (
     partitions,
     request_all,
     ttl_us,
+    wait_for_cancellations,
 )
 from .settings import DECLARED_MAX, RequestedSettings, declare, wanted
 from .stats import cluster_stats, line_states
@@ -352,7 +353,12 @@ class AsyncCache(Named):
         error is raised."""
         if self._wanted:
             await self._declare(self._wanted, writing=True)
-        results = await broadcast(self._channel, mesi.Clear(self.name))
+        try:
+            results = await broadcast(self._channel, mesi.Clear(self.name))
+        except (KeyboardInterrupt, Exception):  # also what a signal handler raises
+            if self._write_back:  # or this thread's next write could be local, and be cleared
+                await wait_for_cancellations(self._channel)
+            raise
         failure = first_failure(results)
         if failure is not None:
             raise failure

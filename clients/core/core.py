@@ -133,6 +133,7 @@ class Core:
 
         # Methods of the parts that belong to the core's interface, bound to save a call layer.
         self.undo = self._control_calls.undo
+        self.given_up_handlers = self._partition_calls.given_up_handlers
         self.locate = discovery.locate
         self.probe = discovery.probe
         self.group_of = routes.group_of
@@ -214,9 +215,7 @@ class Core:
 
     def cancel(self, call: Call, now: float) -> None:
         """Abandon a call and release what it acquired."""
-        if call.state == UNSENT:
-            self._partition_calls.abandon(call)
-        elif call.group:
+        if call.state == UNSENT or call.group:
             self._partition_calls.cancel(call)
         else:
             self._control_calls.cancel(call, now)

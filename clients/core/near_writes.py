@@ -26,11 +26,13 @@ from ..errors import (
 from .core import Core
 from .pacing import Pacer
 from .partitions.calls import CANCELLED
+from .partitions.write_order import ALL
 from .records import Call
 
 PLUGIN = "mesi"
 WAITING_MAX = 65_536
 LOST_KEYS_MAX = 10_000
+ABOVE_ALL_VERSIONS = 1 << 64
 
 LOCAL = Written(True, 0)
 """The result of a local write, which has no version yet."""
@@ -88,6 +90,7 @@ class NearWrites:
         self._waiting_count = 0
         self._flushes: dict[FlushRequest, set[Name]] = {}
         self._leaving: list[GroupId] = []
+        core.given_up_handlers.append(self._disown)
 
     def submit(self, call: WriteRequest, now: float, busy: bool) -> None:
         """Accept a write. If the client is `busy`, the value of a cold key is not cached."""
@@ -120,19 +123,36 @@ class NearWrites:
 
     def cancel_write(self, call: WriteRequest, now: float) -> None:
         """Keep an abandoned write from overwriting a later one (`partitions/write_order.py`)."""
-        sent = call.sent
-        if sent is not None:
-            self._core.cancel(sent, now)
-            if not sent.completed:  # the pacer still holds it
-                self._core.complete(sent, CANCELLED)
+        if call.sent is not None:
+            self._core.cancel(call.sent, now)
         elif call in self._waiting.get(call.name, ()):
             self.cancel(call.name, call)
             self._core.complete(call, CANCELLED)
+
+    def _disown(self, group: GroupId, name: Name) -> None:
+        """Stop writing locally what a given-up write may still overwrite. Later writes then go
+        through the core, which keeps them behind it."""
+        cacher = self._cacher
+        cache, key = name
+        names = [name]
+        if key == ALL:
+            cacher.lines.invalidate(cache, group, ABOVE_ALL_VERSIONS)
+            self._dirty.release_all(keep=True)
+            names = [one for one in (*self._dirty.pending, *cacher.writes) if one[0] == cache]
+        for one in names:
+            self._dirty.release(one)
+            if one in self._dirty.pending:
+                self._dirty.pending[one].keep = False
+            if one in cacher.writes:
+                cacher.writes[one].number = 0  # ignores the grant in its response
 
     def send(self, now: float, force: bool = False) -> None:
         """Pass the writes and write-backs to the core."""
         while calls := self.pacer.take(now, force):  # A refusal may resume others.
             for call in calls:
+                if call.completed:  # it was cancelled
+                    self.pacer.in_flight.discard(call)
+                    continue
                 try:
                     self._core.submit(call, now)
                 except CoterieError as error:

@@ -202,7 +202,7 @@ class Partition(msgspec.Struct, eq=False):
     - `log_time_us`: the log time reported at local time `log_time_at`.
     - `lanes`: flow control by plugin, which calls pass before they are `unsent`.
     - `open`, `queries`: operations and queries in flight by sequence number, oldest first.
-    - `given_up`: by key, the last cache write that was given up (`partitions/write_order.py`).
+    - `given_up`: by cache and key, the last write that was given up (`partitions/write_order.py`).
     - `retries`: rejected calls to resend when `retry_timer` expires.
     - `last_contact_at`: when the leader last responded.
     - `keepalive_at`: when the oldest unanswered keepalive was sent.
@@ -218,7 +218,7 @@ class Partition(msgspec.Struct, eq=False):
     unsent: list[Call] = []
     open: dict[int, Call] = {}
     queries: dict[int, Call] = {}
-    given_up: dict[str | None, int] = {}
+    given_up: dict[tuple[str, str], int] = {}
     retries: dict[int, Call] = {}
     retry_timer: RetryTimer = msgspec.field(default_factory=RetryTimer)
     last_contact_at: float = LONG_AGO

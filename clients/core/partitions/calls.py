@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from ....protocols.errors import Code
+from ....protocols.mesi.messages import Name
 from ....protocols.placement.ring import partition_of
 from ....protocols.plugin import Failure, GroupId, Query
 from ...errors import CLOSED, CoterieError, Indeterminate, Timeout
@@ -11,7 +14,7 @@ from ..records import DONE, SENT, UNSENT, Call, Partition
 from ..window import held_too_long
 from .backlog import Backlog
 from .routing import PartitionMap
-from .write_order import is_cache_write, is_removal, note_given_up
+from .write_order import is_cache_write, is_removal, name_of, note_given_up
 
 CANCELLED = Failure(Code.CANCELLED, "the caller stopped waiting for the write")
 
@@ -33,6 +36,8 @@ class PartitionCalls:
         """Calls wait here until the turn ends and the partition count is known."""
         self.active: dict[GroupId, Partition] = {}
         """Partitions that have pending calls, or recently had."""
+        self.given_up_handlers: list[Callable[[GroupId, Name], None]] = []
+        """Called when a cache write is given up that may still be applied."""
         self._routes = routes
         self._completions = completions
         self._abandoned = abandoned
@@ -75,13 +80,20 @@ class PartitionCalls:
         self._abandoned.add(call)
 
     def cancel(self, call: Call) -> None:
-        """Give up a cache write. Any other call that was sent keeps running."""
-        if call.state == SENT and is_cache_write(call):
+        """Drop an unsent call, or give up a cache write. Any other call keeps running."""
+        if call.state == UNSENT:
+            self.abandon(call)
+            is_awaited = call.submitted_at or call.done  # not if `submit` refused it
+            if is_awaited and is_cache_write(call):
+                self._completions.complete(call, CANCELLED)
+        elif call.state == SENT and is_cache_write(call):
             self._give_up(call, CANCELLED)
 
     def _give_up(self, call: Call, result: object) -> None:
         if call.copies > 0 or is_removal(call):
             note_given_up(self._routes.groups[call.group], call)
+            for handler in self.given_up_handlers:
+                handler(call.group, name_of(call))
         if is_removal(call):
             self._completions.complete(call, result)
         else:

@@ -67,7 +67,9 @@ class PartitionChannel:
             else:
                 waiting = take_waiting(group, self._outbox.reserved) if group.given_up else ()
                 self._outbox.send_partition(group, group.log_time_us + not_after_us, now)
-                group.unsent += waiting
+                for call in waiting:
+                    calls.backlog.remove(call)  # other calls need its room in the window
+                    group.unsent.append(call)
         plugins.send_requested(now)
         if calls.active or calls.unrouted or plugins.needs_keepalives():
             if self._tick_at == NEVER:

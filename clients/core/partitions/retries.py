@@ -20,6 +20,7 @@ from ..records import DONE, NOT_IN_FLIGHT, Call, Partition
 from ..window import awaits_other_copy, held_too_long, worth_resending
 from .calls import PartitionCalls
 from .routing import PartitionMap
+from .write_order import is_removal
 
 
 class PartitionRetries:
@@ -90,7 +91,8 @@ class PartitionRetries:
             self._calls.resubmit(group, call)
 
     def _is_timed_out(self, call: Call, now: float) -> bool:
-        return not call.waits and (call.completed or now - call.submitted_at >= self._timeout_s)
+        unwanted = call.completed and not is_removal(call)
+        return not call.waits and (unwanted or now - call.submitted_at >= self._timeout_s)
 
     def _schedule(self, group: Partition, call: Call, policy: RetryPolicy, now: float) -> None:
         group.retry_timer.start(policy, self._random, now)

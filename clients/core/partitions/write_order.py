@@ -11,33 +11,48 @@ of the key wait for its response.
 from __future__ import annotations
 
 import math
+from typing import Any
 
 from ....protocols.load import is_urgent
-from ....protocols.mesi.messages import Clear, Delete
-from ..records import IS_QUERY, Call, Partition
+from ....protocols.mesi import messages as mesi
+from ..records import Call, Partition
 
 KEYS_MAX = 1_000
-"""Per partition. With more, the writes of all keys wait."""
+"""Per partition. With more, all writes to their caches wait."""
 
-ALL_KEYS = None
-"""The `key` of a clear."""
+ALL = ""
+"""In a name, stands for every key or every cache."""
+
+REMOVALS = frozenset((mesi.Delete, mesi.Clear))
+WRITES = REMOVALS.union(
+    (mesi.Set, mesi.Add, mesi.Cas, mesi.Take, mesi.Increment, mesi.Touch, mesi.WriteBack)
+)
 
 WAITS = "the write was not sent, because an earlier write of its key may still be applied; retry"
 
 
 def is_cache_write(call: Call) -> bool:
-    return call.plugin == "mesi" and not IS_QUERY[type(call.operation)]
+    return type(call.operation) in WRITES
 
 
 def is_removal(call: Call) -> bool:
-    return isinstance(call.operation, Delete | Clear)
+    return type(call.operation) in REMOVALS
+
+
+def name_of(write: Call) -> mesi.Name:
+    operation: Any = write.operation
+    return (operation.cache, getattr(operation, "key", ALL))
 
 
 def note_given_up(group: Partition, call: Call) -> None:
     given_up = group.given_up
-    given_up[call.key] = max(call.sequence, given_up.get(call.key, 0))
+    name = name_of(call)
+    given_up[name] = max(call.sequence, given_up.get(name, 0))
     if len(given_up) > KEYS_MAX:
-        group.given_up = {ALL_KEYS: max(given_up.values())}
+        newest = max(given_up.values())
+        group.given_up = {(cache, ALL): newest for cache, _ in given_up}
+        if len(group.given_up) > KEYS_MAX:
+            group.given_up = {(ALL, ALL): newest}
 
 
 def take_waiting(group: Partition, reserved: int) -> list[Call]:
@@ -63,4 +78,7 @@ def _must_wait(group: Partition, call: Call) -> bool:
     # The older call may itself wait for a write-back.
     if not given_up or not is_cache_write(call) or is_urgent(call.operation):
         return False
-    return call.key is ALL_KEYS or call.key in given_up or ALL_KEYS in given_up
+    cache, key = name_of(call)
+    if key == ALL:
+        return any(other in (cache, ALL) for other, _ in given_up)
+    return (cache, key) in given_up or (cache, ALL) in given_up or (ALL, ALL) in given_up

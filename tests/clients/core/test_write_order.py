@@ -13,7 +13,7 @@ from coterie.clients.core.outbox import UNRESERVED
 from coterie.clients.core.partitions import write_order
 from coterie.clients.errors import Indeterminate, Unavailable
 from coterie.protocols.errors import STORE_FAULT, Code
-from coterie.protocols.mesi.messages import Clear, Delete, Set, WriteBack, Written
+from coterie.protocols.mesi.messages import Clear, Configure, Delete, Owned, Set, WriteBack, Written
 from coterie.protocols.plugin import Failure
 
 from support.client_harness import ENDPOINTS
@@ -80,8 +80,8 @@ class Writer(TallyClient):
         self.slow = False
         self.pass_time(2.0)
 
-    def stored(self, key="k"):
-        row = self.cluster.replicas[1].machines["mesi"].lookup(("c", key))
+    def stored(self, key="k", cache="c"):
+        row = self.cluster.replicas[1].machines["mesi"].lookup((cache, key))
         return row and row.value
 
 
@@ -184,9 +184,52 @@ def test_a_clear_is_ordered_with_every_key():
     writer.slow = True
     writer.leave_unanswered()
     writer.cancel(writer.send(Clear("old")))
-    assert not writer.set(b"new").completed
+    new = writer.send(Set("old", "k", b"new"), key="old/k")
+    assert not new.copies
     writer.recover()
-    assert writer.stored() == b"new"
+    assert writer.stored(cache="old") == b"new"
+
+
+def test_other_caches_do_not_wait(monkeypatch):
+    monkeypatch.setattr(write_order, "KEYS_MAX", 2)
+    writer = Writer()
+    writer.cancel(writer.send(Clear("old")))
+    for key in "abc":
+        writer.cancel(writer.send(Set("older", key, b""), key=f"older/{key}"))
+    assert writer.set(b"new").completed
+    assert writer.send(Clear("c")).completed
+    assert writer.send(Configure("other", True, 0, 1)).copies
+
+
+def test_waiting_writes_leave_the_window_to_others():
+    writer = Writer()
+    writer.leave_unanswered()
+    writer.cancel(writer.set(b"old"))
+    for _ in range(writer.core.window_sizes.most):
+        writer.start(b"new")
+    other = writer.set(b"1", key="other")
+    writer.pass_time(0.5)
+    assert other.completed
+
+
+def test_a_write_that_is_cancelled_while_it_waits_completes():
+    """The driver counts a call as in flight until then."""
+    writer = Writer()
+    writer.leave_unanswered()
+    writer.cancel(writer.set(b"old"))
+    waiting = writer.set(b"new")
+    writer.cancel(waiting)
+    assert waiting.completed
+
+
+def test_a_cancelled_delete_is_retried_after_a_refusal(writer):
+    writer.set(b"first")
+    writer.cluster.refuse = lambda plugin, operation: STORE_DOWN if plugin == "mesi" else None
+    writer.cancel(writer.set(None))
+    writer.pass_time(0.5)
+    writer.cluster.refuse = lambda plugin, operation: None
+    writer.recover()
+    assert writer.stored() is None
 
 
 def test_too_many_keys_make_all_writes_wait(monkeypatch):
@@ -200,6 +243,42 @@ def test_too_many_keys_make_all_writes_wait(monkeypatch):
     writer.deliver_writes()
     writer.recover()
     assert writer.stored("a") == b"new"
+
+
+def test_too_many_caches_make_all_writes_wait(monkeypatch):
+    monkeypatch.setattr(write_order, "KEYS_MAX", 2)
+    writer = Writer()
+    writer.leave_unanswered()
+    for cache in "abc":
+        writer.cancel(writer.send(Set(cache, "k", b"old"), key=f"{cache}/k"))
+    assert len(writer.core._routes.groups[1].given_up) == 1
+    assert not writer.set(b"new").completed
+
+
+@pytest.mark.parametrize("removal", [Clear("c"), Delete("c", "k")], ids=["clear", "delete"])
+@pytest.mark.parametrize("state", ["clean", "dirty", "flushed"])
+def test_no_write_is_local_while_a_removal_is_retried(removal, state):
+    """The removal would recall the line, and then delete the later value."""
+    writer = Writer(near=True)
+    cacher = writer.handler.cacher
+    name = ("c", "k")
+    grant = Owned(version=5, term=1, session=1)
+    cacher.end_write(name, cacher.begin_write(name, writer.now), 1, grant, b"first", 0)
+    assert cacher.lines.of(name).lines[name].owned
+    writer.lose = lambda endpoint, frame: True
+    call = writer.send(removal)
+    if state != "clean":
+        assert writer.start(b"earlier", own=True).completed
+    if state == "flushed":
+        cacher.dirty.release_all(keep=True)
+        writer.exchange()
+    writer.core.cancel(call, writer.now)
+    writer.pass_time(0.1)
+    for sent in list(writer.core._routes.groups[1].open.values()):
+        if type(sent.operation) is WriteBack:
+            result = grant if sent.operation.capacity else Written(True, 6)
+            writer.core._partition_calls.finish(sent, result)
+    assert not writer.start(b"new", own=True).completed
 
 
 def test_a_write_back_does_not_wait():

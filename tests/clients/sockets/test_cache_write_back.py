@@ -10,6 +10,7 @@ from urllib.request import urlopen
 import pytest
 
 import coterie
+from coterie.clients.runtime.driver import Driver
 from coterie.protocols.mesi.cacher import dirty
 from coterie.protocols.placement.ring import partition_of
 
@@ -207,3 +208,32 @@ def test_close_writes_back_to_a_new_home(whole, name, no_timer):
         whole.kill(home)
     with whole.client(timeout=30) as client:
         assert client.cache(name)["k"] == b"new"
+
+
+def test_an_interrupted_clear_is_given_up_before_the_next_write(caches, monkeypatch):
+    """Until then a write could be local, and the clear would delete it."""
+    owner, other = caches
+    modify(owner, b"old")
+    channel = owner._impl._channel
+    submit_all = channel.submit_all
+    cancel = Driver.cancel
+    submitted = []
+    cancelled = []
+
+    def interrupted(calls):
+        submit_all(calls)
+        submitted.extend(calls)
+        raise KeyboardInterrupt
+
+    def recorded(driver, call):
+        cancel(driver, call)
+        cancelled.append(call)
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(channel, "submit_all", interrupted)
+        patch.setattr(Driver, "cancel", recorded)
+        owner.clear()
+    assert all(call.completed or call in cancelled for call in submitted)
+    owner.set("k", b"new")
+    owner.flush()
+    assert other()["k"] == b"new"
