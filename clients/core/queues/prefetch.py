@@ -16,6 +16,9 @@ WAITS_COVERED = 3
 """It also prefetches for this many of its waits for a delivery, which take a round trip and a
 commit. Otherwise a slow link would make a fast consumer look slow."""
 
+FOR_WAITS_MAX = 250
+"""A worker finishes no more per round trip, because its unconfirmed acks are limited too."""
+
 WAIT_MAX_S = 0.5
 """After a longer wait, the queue was probably empty."""
 
@@ -49,8 +52,8 @@ def resize_prefetch(stream: Stream, now: float) -> None:
     rate = stream.taken / max(passed, PREFETCH_S)
     # A sample may start late in a long job. Multiplied by a wait, that error would be large.
     job_rate = stream.taken / max(now - (stream.jobs_since or stream.taken_since), PREFETCH_S)
-    covered = rate * PREFETCH_S + job_rate * WAITS_COVERED * stream.peak_wait_s
-    prefetch = min(PREFETCH_MAX, max(0, int(covered) - stream.peak_wanted))
+    for_waits = min(FOR_WAITS_MAX, job_rate * WAITS_COVERED * stream.peak_wait_s)
+    prefetch = min(PREFETCH_MAX, max(0, int(rate * PREFETCH_S + for_waits) - stream.peak_wanted))
     if stream.average_bytes:
         prefetch = min(prefetch, int(PREFETCH_BYTES / stream.average_bytes))
     if passed < SAMPLE_S:

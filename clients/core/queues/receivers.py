@@ -132,7 +132,7 @@ class Receivers:
                     lease = buffer.popleft()
                 except IndexError:
                     break
-                if lease.is_valid(now):
+                if lease.is_valid(now) and _can_begin(stream, lease, now):
                     given.append(lease)
                     self._begin(stream, lease, now)
                 else:
@@ -265,3 +265,8 @@ class Receivers:
     def _resolve(self, receiver: Receiver, result: object) -> None:
         self._dequeue(receiver)
         self._finish(receiver, result)
+
+
+def _can_begin(stream: Stream, lease: Lease, now: float) -> bool:
+    """Whether the report of its start would commit before a prefetched lease expires."""
+    return lease.delivery.begun or lease.expires_at > now + stream.peak_wait_s

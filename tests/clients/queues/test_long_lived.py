@@ -283,6 +283,17 @@ def test_a_fast_consumer_prefetches_within_its_first_sample(cluster, user):
     assert len(subscription.stream.buffer) > 1
 
 
+def test_a_prefetched_message_needs_a_round_trip_of_its_lease(cluster, user):
+    fill(cluster, 100)
+    subscription = Subscription("jobs", LONG)
+    for _ in range(10):
+        user.take(subscription)
+    first, second, *_ = subscription.stream.buffer
+    subscription.stream.peak_wait_s = 0.3
+    first.expires_at = user.now + 0.2
+    assert user.take(subscription).result == [second]
+
+
 def test_a_late_duplicate_does_not_release_a_running_job(cluster, user):
     fill(cluster, 1)
     subscription = Subscription("jobs", LONG)

@@ -33,6 +33,9 @@ from .checking import FAILURES_MAX, outcomes, pictures
 
 JOBS = 1_000
 VISIBILITY_S = 1.0
+VISIBILITY_DELAYS = 20
+"""Link delays that are added to it. Each redelivered job waits for its ack, which is slow."""
+
 POLL_S = 0.25
 REST_S = 1.0
 FAILED_ACK = b"failed"
@@ -48,11 +51,12 @@ class WorkersWorkload(Workload):
     async def work(self, work: Work) -> None:
         if work.task or work.config.part:
             return
+        visibility = VISIBILITY_S + VISIBILITY_DELAYS * work.config.mix.delay_s
         for cycle in itertools.count():
             if not work.running:
                 return
             name = f"chaos/{work.config.name}/{work.config.round}/{cycle}"
-            queue = work.client.queue(name, visibility=VISIBILITY_S, max_deliveries=1_000)
+            queue = work.client.queue(name, visibility=visibility, max_deliveries=1_000)
             with contextlib.suppress(CoterieError):
                 await _run_cycle(work, queue, aimed=cycle % 2 == 0)
             with contextlib.suppress(CoterieError):
