@@ -20,7 +20,7 @@ FOR_WAITS_MAX = 250
 """A worker finishes no more per round trip, because its unconfirmed acks are limited too."""
 
 WAIT_MAX_S = 0.5
-"""After a longer wait, the queue was probably empty."""
+"""A longer wait counts as this one."""
 
 WAIT_SLACK_S = 0.025
 """A wait counts up to two of the queue's response times plus this. The rest was for a producer."""
@@ -36,8 +36,8 @@ def note_wait(stream: Stream, now: float) -> None:
     if stream.receivers:
         asked_at = stream.receivers[0].submitted_at
         wait_s = now - asked_at
-        if 0 <= asked_at - stream.held_since < wait_s < WAIT_MAX_S:
-            limit_s = 2 * stream.queue.response_s + WAIT_SLACK_S
+        if 0 <= asked_at - stream.held_since < wait_s:
+            limit_s = min(WAIT_MAX_S, 2 * stream.queue.response_s + WAIT_SLACK_S)
             stream.peak_wait_s = max(stream.peak_wait_s, min(wait_s, limit_s))
 
 

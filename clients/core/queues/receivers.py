@@ -86,8 +86,9 @@ class Receivers:
             receiver.result = []
 
     def expire(self, receiver: Receiver, now: float) -> None:
-        """Time out a receiver. After a very short wait, first probe for an available message."""
-        end = receiver.probe_until or receiver.submitted_at + PROBE_S
+        """Time out a receiver. If its wait was too short for a delivery, first probe for one."""
+        response_s = min(receiver.stream.queue.response_s, PROBE_MAX_S)
+        end = receiver.probe_until or receiver.submitted_at + max(PROBE_S, 2 * response_s)
         if now < end:
             self._probe(receiver)
             self._registry.deadlines.set(receiver, end)

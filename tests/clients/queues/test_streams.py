@@ -701,11 +701,8 @@ def test_a_fast_consumer_prefetches(cluster: QueueCluster) -> None:
     assert len(credit_updates(cluster)) < 6, "credit is renewed by the handful"
 
 
-def jobs_done_over_a_slow_link(cluster: QueueCluster, delay_s: float, job_s: float) -> int:
-    """In six seconds, while every request is `delay_s` on its way."""
-    user = QueueClient(cluster)
-    fill(user, "jobs", 1_000)
-    subscription = iteration("jobs")
+def slow_link(user: QueueClient, delay_s: float) -> Callable[[float], None]:
+    """Keep every request `delay_s` on its way. Return a function that lets time pass."""
     on_the_way: deque[tuple[float, str, bytes]] = deque()
 
     def delay(endpoint: str, frame: bytes) -> bool:
@@ -720,6 +717,28 @@ def jobs_done_over_a_slow_link(cluster: QueueCluster, delay_s: float, job_s: flo
             user.receive()
 
     user.lose = delay
+    return run_for
+
+
+@pytest.mark.parametrize("timeout", [0, 0.1, 0.25, 0.3, 0.5])
+def test_a_get_finds_a_ready_message_however_short_its_timeout(cluster, timeout) -> None:
+    user = QueueClient(cluster)
+    fill(user, "jobs", 2)
+    (lease,) = user.get("jobs").result
+    run_for = slow_link(user, 0.35)
+    user.settle(lease, ACK)
+    run_for(2.0)
+    receiver = user.get("jobs", timeout=timeout)
+    run_for(2.0)
+    assert bodies(receiver) == [b"1"]
+
+
+def jobs_done_over_a_slow_link(cluster: QueueCluster, delay_s: float, job_s: float) -> int:
+    """In six seconds."""
+    user = QueueClient(cluster)
+    fill(user, "jobs", 1_000)
+    subscription = iteration("jobs")
+    run_for = slow_link(user, delay_s)
     end = user.now + 6
     done = 0
     while user.now < end and done < 1_000:
