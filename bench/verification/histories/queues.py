@@ -10,8 +10,8 @@ Bodies are unique, so each message is traced separately. Redelivery is allowed. 
 - order: consecutive puts of a producer were reordered (in "groups" only, or in "all").
 
 Records: `put` {"body", "group"?} returns the message id. `get` returns {"body", "id"?, "token",
-"deliveries"} or None. `ack`, `nack`, `release` and `reject` take {"body", "token"}. A final
-`remaining` returns the bodies still present, including dead letters.
+"deliveries", "prefetched"?} or None. `ack`, `nack`, `release` and `reject` take {"body", "token"}.
+A final `remaining` returns the bodies still present, including dead letters.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ class Delivery(NamedTuple):
     id: str | None
     token: int
     deliveries: int
+    prefetched: bool
 
 
 class Violation(NamedTuple):
@@ -100,7 +101,12 @@ def _deliveries(history: Sequence[Record]) -> list[Delivery]:
             result = cast("dict[str, Any]", record.result)
             found.append(
                 Delivery(
-                    record, result["body"], result.get("id"), result["token"], result["deliveries"]
+                    record,
+                    body=result["body"],
+                    id=result.get("id"),
+                    token=result["token"],
+                    deliveries=result["deliveries"],
+                    prefetched=result.get("prefetched", False),
                 )
             )
     return found
@@ -165,7 +171,9 @@ def _settled(
         token = cast(int, ack.arguments["token"])
         later = delivery.record.invoked > cast(int, ack.until)
         known = counts.get((delivery.body, token), 0)
-        earlier = delivery.token < token and delivery.deliveries < known
+        # A prefetched lease that expires is not counted, so the next one has the same count.
+        counted = delivery.deliveries - 1 if delivery.prefetched else delivery.deliveries
+        earlier = delivery.token < token and counted < known
         if delivery.token > token or (later and not earlier):
             text = f"the ack of {delivery.body!r} was confirmed, and it was leased again"
             verdict.add("done, delivered", text, ack, delivery.record)

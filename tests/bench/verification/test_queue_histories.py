@@ -30,6 +30,11 @@ def got(
     return op("c", invoked, returned, "get", reported if id is None else {**reported, "id": id})
 
 
+def prefetched(body: str, invoked: int, returned: int, token: int, deliveries: int) -> Record:
+    reported = {"body": body, "token": token, "deliveries": deliveries, "prefetched": True}
+    return op("c", invoked, returned, "get", reported)
+
+
 def ack(body: str, token: int, invoked: int, returned: int | None, **more: Any) -> Record:
     return op("c", invoked, returned, "ack", True, body=body, token=token, **more)
 
@@ -49,6 +54,9 @@ CLEAN = {
     ],
     "an earlier lease, handed to a program that slept": [
         put("a", 0, 1), got("a", 2, 3, 20, 2), ack("a", 20, 4, 5), got("a", 6, 7, 10, 1),
+    ],
+    "an earlier lease that expired in a prefetch buffer": [
+        put("a", 0, 1), got("a", 2, 3, 20), ack("a", 20, 4, 5), prefetched("a", 6, 7, 10, 1),
     ],
     "an ack nobody knows of": [put("a", 0, 1), got("a", 2, 3, 10), ack("a", 10, 4, NEVER)],
     "an unknown ack, then again": [
@@ -92,6 +100,9 @@ BAD = {
         [put("a", 0, NEVER), got("a", 2, 3, 10, id="7"), got("a", 4, 5, 11, id="8"), left("a")],
     ],
     "done, delivered": [
+        [put("a", 0, 1), got("a", 2, 3, 10), ack("a", 10, 4, 5), got("a", 6, 7, 9, 1)],
+        [put("a", 0, 1), got("a", 2, 3, 10), ack("a", 10, 4, 5), prefetched("a", 6, 7, 9, 2)],
+        [put("a", 0, 1), got("a", 2, 3, 10), ack("a", 10, 4, 5), prefetched("a", 6, 7, 11, 1)],
         [put("a", 0, 1), got("a", 2, 3, 10), ack("a", 10, 4, 5), got("a", 6, 7, 9, 2)],
         [put("a", 0, 1), got("a", 2, 9, 12, 2), got("a", 2, 3, 10), ack("a", 10, 4, 5)],
         [put("a", 0, 1), got("a", 2, 3, 10), ack("a", 10, 4, 5), left("a")],

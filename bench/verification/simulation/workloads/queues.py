@@ -246,7 +246,7 @@ class QueueWorkload(Workload):
                 note = self.checker.note(name, self.client.name, "get")
                 found: dict[str, Value] = {
                     "body": delivery.body.decode(), "id": str(delivery.id), "token": delivery.token,
-                    "deliveries": delivery.deliveries,
+                    "deliveries": delivery.deliveries, "prefetched": not delivery.begun,
                 }  # fmt: skip
                 note.end(self.checker.now_us, "done", found)
                 self._work(name, held, tap is not None and tap.auto_extend)
