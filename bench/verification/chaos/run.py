@@ -35,6 +35,9 @@ RECOVERY_S = 60.0
 """Every client must make progress within this time after the last fault."""
 
 OPERATIONS_AFTER = 3
+PROGRESS_DELAYS = 500
+"""The link delays that these may take. One operation of `workers` drains a whole queue."""
+
 PROGRESS_S = 50.0
 """The minimum interval between progress lines."""
 
@@ -200,6 +203,7 @@ class Run:
                 clients.close()
 
     def _await(self, clients: ClientPool, when: str, timeout_s: float) -> None:
+        timeout_s += PROGRESS_DELAYS * self._mix.delay_s
         late = clients.await_done(OPERATIONS_AFTER, timeout_s)
         if late:
             raise Broken(f"{when}: {late} within {timeout_s:g} s")
