@@ -341,6 +341,19 @@ def test_a_foreign_node_is_reported_on_both_sides():
     sim.settle(3)
 
 
+def test_a_dead_node_does_not_look_alive_when_its_partitions_hibernate_again():
+    sim = calm_run()
+    leader = next(node for node in sim.nodes.values() if node.leads())
+    dead = next(node for node in sim.nodes.values() if node.leads(1) and node is not leader)
+    raft = leader.engine.log
+    dead.crash()
+    sim.until(lambda: dead.name not in raft.hosted.live(), "missed")
+    for _ in range(60):
+        sim.scheduler.run_until(sim.scheduler.now + 0.05)
+        assert dead.name not in raft.hosted.live()
+    assert leader.leads(1)
+
+
 def test_a_removal_that_would_lose_the_quorum_is_refused(monkeypatch):
     sim = calm_run()
     dead, live = (node for node in sim.nodes.values() if not node.leads())

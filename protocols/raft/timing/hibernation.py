@@ -156,7 +156,8 @@ class LeaderHibernation:
         members = [(turn.own_link, group.incarnation)]
         for peer in group.peers.values():
             if not peer.link.groups.tokens:
-                peer.link.confirmed_beat = peer.last_contact_beat
+                # A new leader only assumes a contact, which other groups must not inherit.
+                peer.link.confirmed_beat = min(peer.last_contact_beat, peer.link.responded_beat)
             peer.hibernating = True
             members.append((peer.link, peer.incarnation))
             commit = min(group.commit, peer.match)
