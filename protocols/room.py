@@ -20,7 +20,7 @@ class Room(NamedTuple):
     - `ceiling`: beyond it, body files would take what the log and the next snapshots need.
     - `capacity`: beyond it, they cannot be written.
     - `free`: the disk's free space, with the node's reserve.
-    - `exhausted`: the log has only the room left that is kept for a purge.
+    - `exhausted`: the log has stalled, or has only the room left that is kept for a purge.
     - `log_spare`: what the log can take without any free space.
     - `hidden`: the node can write more than `free`, as root can on ext4.
     """

@@ -25,6 +25,9 @@ HANGS_S = 5.0
 STALLED_RECORDS_MAX = 1_000_000
 """The writer fails when more records than this wait for space."""
 
+FIRST_RETRY_S = 0.002
+"""A stall releases the reserve. The log must take it before the program that filled the disk."""
+
 COMPACTION_RETRY_S = 1.0
 """The interval between compaction requests for the same segment."""
 
@@ -190,9 +193,11 @@ class LogWriter:
         """Retry a stalled write until it succeeds. Returns False if the writer closes first."""
         if self._on_full is not None:
             self._call(self._on_full, error)
+        pause_s = FIRST_RETRY_S
         while self._log.stalled and self.backlog <= STALLED_RECORDS_MAX:
-            if self._closing.wait(RETRY_FULL_S):
+            if self._closing.wait(pause_s):
                 return False
+            pause_s = min(2 * pause_s, RETRY_FULL_S)
             with contextlib.suppress(DiskFull):
                 self._log.resume()
                 return True

@@ -82,7 +82,8 @@ class SpaceMonitor:
         if self.failure is None and (short or not usage.reserve):
             self.on_full(_no_room())
         self._log.short_of_room = self.failure is not None or usage.free < budget.log_bytes // 2
-        return divide(budget, usage._replace(bodies=bodies))._replace(hidden=hidden)
+        room = divide(budget, usage._replace(bodies=bodies))
+        return room._replace(hidden=hidden, exhausted=room.exhausted or self._log.stalled)
 
     def on_full(self, error: DiskFull) -> None:
         if error.snapshot_bytes:

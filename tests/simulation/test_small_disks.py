@@ -23,6 +23,7 @@ MIB = 1 << 20
 @pytest.fixture(autouse=True)
 def only_scripted_changes_and_failures(monkeypatch):
     monkeypatch.setattr(shortage, "FAILURE_SHARE", 0.0)
+    monkeypatch.setattr(shortage, "GREEDY_SHARE", 0.0)
     monkeypatch.setattr(shortage, "CHANGES_MAX", 0)
 
 
@@ -63,6 +64,11 @@ def test_a_purge_makes_room_on_a_full_node_that_replaces_a_failed_one(monkeypatc
 
     # A purge that fits into the reserve can commit between two reports.
     assert any("purge_made_room" in paths(seed) for seed in range(1, 9))
+
+
+def test_a_node_that_loses_its_reserve_makes_room_for_its_log(monkeypatch):
+    monkeypatch.setattr(shortage, "GREEDY_SHARE", 1.0)
+    assert any("log_made_room" in scripted("one", seed=seed).run().paths for seed in range(1, 9))
 
 
 def test_a_run_without_the_purge_ends_unhealthy(monkeypatch):

@@ -4,6 +4,7 @@ A full node tells the other members twice a second.
 
 - They respond with the body files that are still in use, and it deletes the rest. So a purge frees
   its space even if its log cannot take the entry.
+- It deletes a few live files that a majority has (`redundant_files.py`).
 - A purge that needs the full node for its majority frees that node's files before it commits. The
   room pays for what the node has missed. The leader keeps its copies, in case the purge is lost.
 - A group without a majority that has room accepts only writes that free space. The reserves of its
@@ -34,15 +35,13 @@ from ..consensus import election
 from ..messages import DiskReport, FilesInUse
 from ..state.group import Group, Role
 from ..state.log import size as entry_size
+from ..state.progress import Progress
 from ..state.turn import Turn
 from .bodies import Bodies
+from .redundant_files import RedundantFiles
 
 REPORT_S = 0.5
 REPORT_TTL_S = 3.0
-
-REPLACED_BYTES_MAX = 64 << 20
-"""What a node deletes of files that its peers have compacted, each time that it is full. That is
-enough to resume and get their successors. They still hold live bodies, so it deletes no more."""
 
 TINY_SNAPSHOT_BYTES = 64 << 10
 
@@ -83,14 +82,12 @@ class FullDisks:
         self.peers: dict[NodeId, _Received] = {}
         """The peers whose disks are full."""
         self._full = False
-        self._replaced_bytes = 0
+        self.redundant = RedundantFiles(bodies)
         self._purging: dict[GroupId, float] = {}
         """Until when each group's purge counts as waiting. Reports go on meanwhile, although there
         may be room, or the leader would fill that room with all the entries that we missed."""
         bodies.purging = self._purging
         self._told: dict[NodeId, None] = {}
-        self._complete: dict[GroupId, dict[NodeId, int]] = {}
-        """The operation number of each peer that has all of a group's files, since our report."""
 
     @property
     def _free(self) -> int:
@@ -106,7 +103,7 @@ class FullDisks:
 
     def set_full(self, full: bool) -> None:
         self._full = full
-        self._replaced_bytes = 0
+        self.redundant = RedundantFiles(self._bodies)
         self.deadline = self._turn.port.now()
 
     def on_deadline(self) -> None:
@@ -116,7 +113,7 @@ class FullDisks:
         self._expire_purges(now)
         is_reporting = self._full or bool(self._purging)
         self.deadline = now + REPORT_S if is_reporting or self.peers else FOREVER
-        self._complete.clear()
+        self.redundant.on_reporting()
         if not is_reporting:
             while self._told:
                 self._turn.port.send(self._told.popitem()[0], DiskReport(full=False))
@@ -192,21 +189,10 @@ class FullDisks:
             now = self._turn.port.now()
             self._purging[group.group] = now + REPORT_TTL_S
             self.deadline = min(self.deadline, now + REPORT_S)
-        member = group.members.get(sender)
-        if not (self._full and message.complete and member is not None and member.voter):
-            return
-        complete = self._complete.setdefault(group.group, {})
-        complete[sender] = message.number
-        if 2 * len(complete) <= group.voters:
-            return
-        if not group.voting and self._bodies.lacking_room(group.group):
-            # A copy that cannot be finished gives its room back, and starts again when it fits.
-            self._bodies.prune(group.group, min(complete.values()), ())
-            self._bodies.find_missing(group)
-        elif replaced and self._replaced_bytes < REPLACED_BYTES_MAX:
-            self._replaced_bytes += replaced.popitem()[1]
-            self._bodies.prune(group.group, message.number, in_use | replaced)
-            self._complete.clear()  # a file at a time, until there is room
+        if self._full:
+            self.redundant.on_files_in_use(
+                group, sender, message, is_sender_full=sender in self.peers, replaced=list(replaced)
+            )
 
     # --- as its peer ---
 
@@ -287,22 +273,28 @@ class FullDisks:
     def is_spared(self, group: Group, node: NodeId) -> bool:
         """Whether a full peer gets no entries. Group 0 goes on longer, because it ends moves."""
         report, _, shares = self.peers[node]
-        if not report.groups or (group.group == CONTROL and not report.exhausted):
+        peer = group.peers[node]
+        if not report.groups:
+            return self._holds_back_snapshot(group, peer)
+        if group.group == CONTROL and not report.exhausted:
             return False
         if _gains_room(group, node, report):
             return False
         if not self._needed(group):
             shares.pop(group.group, None)
             return True
-        peer = group.peers[node]
         if peer.sending is not None:
-            # A transfer that has begun must end, or it would hold one of the peer's few slots.
-            return not peer.sending.received and not self.snapshot_fits(group, node)
+            return self._holds_back_snapshot(group, peer)
         share = shares.get(group.group)
         if share is None or share.refused_at != peer.next or peer.next > group.log.base:
             return False
         usable = group.snapshot is not None and group.snapshot.index >= peer.next
         return not (usable and self.snapshot_fits(group, node))
+
+    def _holds_back_snapshot(self, group: Group, peer: Progress) -> bool:
+        """A transfer that has begun must end, or it would hold one of the peer's few slots."""
+        is_about_to_begin = peer.sending is not None and not peer.sending.received
+        return is_about_to_begin and not self.snapshot_fits(group, peer.node)
 
     def snapshot_fits(self, group: Group, node: NodeId, missed: float = FOREVER) -> bool:
         """Whether to send the snapshot in place of about `missed` bytes of entries.

@@ -234,6 +234,31 @@ def test_a_purge_makes_room_for_a_catch_up_that_exceeds_the_reserve(disks, dead)
             assert client.cache("pages").get("159") == bytes(MIB // 4)
 
 
+def test_a_node_whose_log_stalled_can_vote_when_the_leader_dies(disks):
+    env = SMALL | {"COTERIE_QUEUE_MEMORY_BYTES": "32MiB"}
+    with new_cluster(data_dir=disks(400, 2000, 2000), env=env, partitions=3) as cluster:
+        home = cluster.data_dir / "node1"
+        with cluster.client() as client:
+            client.queue("kept").put_many(KEPT)
+            named = (client.queue(f"q{number}") for number in range(40))
+            backlog = next(one for one in named if cluster.leader(one.stats()["partition"]) != 0)
+            for _ in range(80):
+                backlog.put_many([bytes(MIB // 4)] * 4)
+            cluster.pause(0)
+            # A hard link stands for a program that takes whatever the node frees of these files.
+            for path in [*home.glob("log/*"), *home.glob("snapshots/*")]:
+                (home / f"held-{path.name}").hardlink_to(path)
+            take_the_rest(cluster, 0)
+            for _ in range(4):
+                backlog.put_many([bytes(MIB // 4)] * 4)
+            cluster.resume(0)
+            until(lambda: full_nodes(cluster), "the log has stalled")
+            cluster.kill(cluster.leader(backlog.stats()["partition"]))
+        shell(cluster, f"coterie queue purge {backlog.name}")
+        until(lambda: not full_nodes(cluster), "the node resumes")
+        assert_whole(cluster)
+
+
 def test_a_purge_that_frees_too_little_names_the_disk_and_commits_later(disks):
     env = {"COTERIE_QUEUE_MEMORY_BYTES": "32MiB"}
     with new_cluster(data_dir=disks(600, 2000, 2000), env=env, partitions=1) as cluster:

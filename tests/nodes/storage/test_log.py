@@ -499,6 +499,24 @@ class SmallDisk(MemoryDisk):
         super().create(name, size)
 
 
+def test_a_stalled_log_takes_released_space_without_a_whole_pause(monkeypatch) -> None:
+    monkeypatch.setattr("coterie.nodes.storage.log_writer.RETRY_FULL_S", 10 * DEADLINE_S)
+
+    async def run() -> None:
+        disk = SmallDisk()
+        driver = Driver(disk)
+        try:
+            driver.writer.submit(1, [entry(index) for index in range(1, 200)])
+            await driver.until(lambda: driver.full)
+            assert driver.log.stalled
+            disk.full = False
+            await driver.until(lambda: driver.durable == [1])
+        finally:
+            driver.writer.close()
+
+    asyncio.run(run())
+
+
 @pytest.mark.parametrize("freed", [False, True])
 def test_a_full_disk_is_reported_early_and_then_writes_wait(freed: bool) -> None:
     async def run() -> None:

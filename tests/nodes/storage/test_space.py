@@ -7,9 +7,9 @@ from coterie.nodes.storage.room import Budget, Usage
 from coterie.nodes.storage.space import SpaceMonitor
 
 
-def measured_as_full(has_room):
+def measured_as_full(has_room, stalled=False):
     reserve = Mock(has_room=lambda size: has_room)
-    log = Mock(least_segment_bytes=4 * MIB, stalled=False, snapshots=list)
+    log = Mock(least_segment_bytes=4 * MIB, stalled=stalled, snapshots=list)
     loop = Mock()
     monitor = SpaceMonitor(
         reserve,
@@ -30,6 +30,12 @@ def test_the_room_includes_what_the_free_space_leaves_out():
         _, _, room = measured_as_full(has_room)
         assert room.hidden is has_room
         assert room.log_spare == MIB
+
+
+def test_a_stalled_log_is_exhausted_whatever_it_has_to_spare():
+    for stalled in (False, True):
+        _, _, room = measured_as_full(has_room=False, stalled=stalled)
+        assert room.exhausted is stalled
 
 
 def test_a_failed_probe_releases_the_reserve_before_the_next_disk_job():

@@ -51,7 +51,9 @@ def test_a_full_node_deletes_purged_files_without_their_entry(cluster):
 def test_it_deletes_few_compacted_files_and_only_if_a_majority_has_the_rest(
     cluster, monkeypatch, peers, kept
 ):
-    monkeypatch.setattr("coterie.protocols.raft.disks.full_disks.REPLACED_BYTES_MAX", 2 * FILE)
+    monkeypatch.setattr(
+        "coterie.protocols.raft.disks.redundant_files.REDUNDANT_BYTES_MAX", 2 * FILE
+    )
     numbers = cluster.create(5)
     cluster.cut = lambda packet: packet.to == "n2" and type(packet.message) is AppendEntries
     cluster.apply(*(f"replace {number}" for number in numbers))
@@ -60,6 +62,87 @@ def test_it_deletes_few_compacted_files_and_only_if_a_majority_has_the_rest(
     fill(cluster, "n2")
     cluster.advance(5)
     assert cluster.files("n2") == numbers[:kept]
+
+
+def exhaust(cluster, name):
+    cluster.nodes[name].bodies.room = Room(exhausted=True)
+    fill(cluster, name)
+
+
+def test_a_log_without_room_gets_that_of_one_file_at_a_time(cluster):
+    numbers = cluster.create(5)
+    exhaust(cluster, "n2")
+    assert len(cluster.files("n2")) == 4
+    assert not cluster.nodes["n2"].bodies.is_complete(GROUP)
+    cluster.nodes["n2"].bodies.room = Room(free=0, ceiling=0, capacity=0)
+    cluster.advance(3)
+    assert len(cluster.files("n2")) == 4
+    cluster.nodes["n2"].bodies.room = Room()
+    fill(cluster, "n2", full=False)
+    cluster.advance(5)
+    assert cluster.files("n2") == numbers
+
+
+def test_a_log_that_never_gets_the_room_costs_few_files(cluster, monkeypatch):
+    monkeypatch.setattr(
+        "coterie.protocols.raft.disks.redundant_files.REDUNDANT_BYTES_MAX", 2 * FILE
+    )
+    cluster.create(5)
+    exhaust(cluster, "n2")
+    cluster.advance(10)
+    assert len(cluster.files("n2")) == 3
+
+
+@pytest.mark.parametrize("before", ["nothing", "damage", "room"])
+def test_a_peer_that_died_counts_by_its_last_response_while_the_disk_was_full(cluster, before):
+    numbers = cluster.create(2)
+    fill(cluster, "n2")
+    if before == "damage":
+        cluster.cut = is_repair
+        cluster.damage("n3", numbers[0], 0)
+        cluster.read_file("n3", numbers[0])
+        cluster.advance(1)
+    cluster.crash("n3")
+    if before == "room":
+        fill(cluster, "n2", full=False)
+        fill(cluster, "n2")
+    cluster.nodes["n2"].bodies.room = Room(exhausted=True)
+    cluster.advance(5)
+    assert cluster.files("n2") == ([] if before == "nothing" else numbers)
+
+
+@pytest.mark.parametrize("peer", ["dead", "full", "damaged", "behind"])
+def test_a_log_without_room_leaves_files_that_a_majority_may_lack(cluster, peer):
+    if peer == "behind":
+        cluster.cut = lambda packet: packet.to == "n3" and type(packet.message) is AppendEntries
+    numbers = cluster.create(2)
+    if peer == "dead":
+        cluster.crash("n3")
+    elif peer == "full":
+        fill(cluster, "n3")
+    elif peer == "damaged":
+        cluster.cut = is_repair
+        cluster.damage("n3", numbers[0], 0)
+        cluster.read_file("n3", numbers[0])
+    exhaust(cluster, "n2")
+    cluster.advance(5)
+    assert cluster.files("n2") == numbers
+
+
+def test_a_node_without_files_gets_no_snapshot_that_cannot_fit(cluster):
+    cluster.crash("n2")
+    cluster.apply("x" * 30_000)
+    cluster.compact("n1", GROUP)
+    cluster.cut = lambda packet: packet.to == "n2" and type(packet.message) is InstallSnapshot
+    cluster.restart_and_elect("n1")
+    cluster.restart("n2")
+    fill(cluster, "n2", free=10_000)
+    cluster.cut = lambda _: False
+    cluster.advance(3)
+    assert not cluster.texts("n2", GROUP)
+    cluster.nodes["n2"].bodies.room = Room(free=80_000)
+    cluster.advance(2)
+    assert cluster.texts("n2", GROUP)
 
 
 def test_it_keeps_files_that_a_lagging_peer_does_not_know(cluster):

@@ -24,6 +24,9 @@ LATE_S = 3.0
 PURGEABLE_BYTES = 384 * 1024
 """It spares a node with fewer bodies, whose purge would leave no room for the log to grow."""
 
+GREEDY_SHARE = 0.5
+"""How often it also takes the reserve that a node has released, if it fills only one disk."""
+
 FAILURE_SHARE = 0.7
 """How often a node with room fails as a purge begins, so that the purge needs a full one."""
 
@@ -49,6 +52,9 @@ class Shortage:
         }
         self._victims_max = disks.taken
         self._victims: list[str] = []
+        self._is_greedy = (
+            disks.taken == 1 and faults.scenario.stream("greed").random() < GREEDY_SHARE
+        )
         self._changes = 0
         self._purge_early_s = source.choice((0.0, 1.0, 2.0))
 
@@ -96,7 +102,7 @@ class Shortage:
                 node.storage.volume.take_rest()
 
     def _may_take(self, node: SimulatedNode) -> bool:
-        if node.engine is None or not node.storage.volume.has_reserve:
+        if node.engine is None or not (node.storage.volume.has_reserve or self._is_greedy):
             return False
         raft: Any = node.engine.log
         return bool(raft.bodies.stored_bytes() >= PURGEABLE_BYTES)
