@@ -57,7 +57,6 @@ from .requests import (
     partitions,
     request_all,
     ttl_us,
-    wait_for_cancellations,
 )
 from .settings import DECLARED_MAX, RequestedSettings, declare, wanted
 from .stats import cluster_stats, line_states
@@ -216,6 +215,8 @@ class AsyncCache(Named):
     def _set_locally(self, key: str, data: bytes, life_us: int) -> bool:
         if self._lru is None or self.name in self._lost or not forks.checked[0]:
             return False
+        if self._channel.driver.cancelling:  # an interrupted write could overwrite this one
+            return False
         lines, name = self._lru.lines, (self.name, key)
         try:
             lines.move_to_end(name)
@@ -353,12 +354,7 @@ class AsyncCache(Named):
         error is raised."""
         if self._wanted:
             await self._declare(self._wanted, writing=True)
-        try:
-            results = await broadcast(self._channel, mesi.Clear(self.name))
-        except (KeyboardInterrupt, Exception):  # also what a signal handler raises
-            if self._write_back:  # or this thread's next write could be local, and be cleared
-                await wait_for_cancellations(self._channel)
-            raise
+        results = await broadcast(self._channel, mesi.Clear(self.name))
         failure = first_failure(results)
         if failure is not None:
             raise failure

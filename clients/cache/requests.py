@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Literal, NamedTuple, TypeAlias
@@ -14,7 +13,7 @@ from ..arguments import Duration, to_seconds
 from ..core.cache import PLUGIN
 from ..core.core import Call
 from ..core.key_cursor import KeyCursor
-from ..errors import BadName, CoterieError, Indeterminate, Unavailable, error_of, expect
+from ..errors import BadName, Indeterminate, Unavailable, error_of, expect
 from ..runtime.channel import Channel
 from ..runtime.clock import now
 from ..runtime.driver import Driver
@@ -121,16 +120,6 @@ async def broadcast(channel: Channel, operation: Message) -> list[Any]:
     """Send an operation to every partition. Results are as for `request_all`."""
     calls = [Call(PLUGIN, operation, group=group) for group in await partitions(channel)]
     return await request_all(channel, calls)
-
-
-async def wait_for_cancellations(channel: Channel) -> None:
-    """Return once the core has seen this thread's cancellations, which are only posted to it."""
-
-    async def nothing() -> None:
-        pass
-
-    with contextlib.suppress(CoterieError):  # the client is closed
-        await channel.run(nothing)
 
 
 def parts(calls: Sequence[Call], at_once: int) -> Iterator[list[Call]]:

@@ -83,6 +83,8 @@ class Driver:
         """Guards short updates by application threads."""
         self.before_close: dict[Callable[[], None], None] = {}
         """What a sync client runs before it closes."""
+        self.cancelling: set[Call] = set()
+        """Calls that a thread has cancelled, until the loop has told the core."""
         self.core: Core | None = None
         self.cache_plugin: CacheClientPlugin | None = None
         self.queue_plugin: QueueClientPlugin | None = None

@@ -194,6 +194,7 @@ class LoopThread:
             self._post(self.driver.submit_quietly, call)
 
     def cancel(self, call: Call) -> None:
+        self.driver.cancelling.add(call)
         self._post(self._cancel, call)
 
     def set_deadline(self, call: Call, deadline: float | None) -> None:
@@ -369,6 +370,7 @@ class LoopThread:
                     _fail(call, CoterieError(CLOSED))
             elif step == self._start_job and not args[0].future.done():
                 args[0].future.set_result(CoterieError(CLOSED))
+        self.driver.cancelling.clear()
 
     def _pop_inbox(self) -> Iterator[tuple[Callable[..., None], Any]]:
         with contextlib.suppress(IndexError):
@@ -389,6 +391,7 @@ class LoopThread:
     def _cancel(self, call: Call) -> None:
         if call.future.submitted:
             self.driver.cancel(call)
+        self.driver.cancelling.discard(call)
 
     def _start_job(self, job: Job[Any]) -> None:
         try:

@@ -3,14 +3,17 @@
 import asyncio
 import subprocess
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import AsyncMock
 from urllib.request import urlopen
 
 import pytest
 
 import coterie
-from coterie.clients.runtime.driver import Driver
+from coterie.clients.cache import requests
+from coterie.clients.runtime.threads import Waiter
 from coterie.protocols.mesi.cacher import dirty
 from coterie.protocols.placement.ring import partition_of
 
@@ -210,30 +213,35 @@ def test_close_writes_back_to_a_new_home(whole, name, no_timer):
         assert client.cache(name)["k"] == b"new"
 
 
-def test_an_interrupted_clear_is_given_up_before_the_next_write(caches, monkeypatch):
-    """Until then a write could be local, and the clear would delete it."""
-    owner, other = caches
-    modify(owner, b"old")
-    channel = owner._impl._channel
-    submit_all = channel.submit_all
-    cancel = Driver.cancel
-    submitted = []
-    cancelled = []
+@pytest.mark.parametrize("options", [{}, {"near": 4, "write_back": True}], ids=["plain", "owner"])
+@pytest.mark.parametrize("method", ["clear", "delete", "delete_many"])
+def test_no_write_is_local_until_an_interrupted_one_is_given_up(
+    cluster, name, monkeypatch, options, method
+):
+    """The interrupted write would overwrite it, whichever cache object has sent it."""
+    arguments = {"clear": (), "delete": ("k",), "delete_many": (["k"],)}[method]
+    with cluster.client() as client:
+        owner = client.cache(name, near=4, write_back=True)
+        second = client.cache(name, **options)
+        second.set("k", b"")
+        groups = range(1, client._driver.core.partitions + 1)
+        monkeypatch.setattr(requests, "partitions", AsyncMock(return_value=groups))  # uses the loop
+        modify(owner, b"old")
+        resume = threading.Event()
+        client._channel.thread._post(resume.wait, 10)  # a loop that has not had its turn yet
+        try:
+            with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+                patch.setattr(Waiter, "wait", interrupt)
+                getattr(second, method)(*arguments)
+            assert not owner._impl._set_locally("k", b"new", 0)
+        finally:
+            resume.set()
+        owner.set("k", b"new")
+        owner.flush()
+        assert second["k"] == b"new"
+        modify(owner, b"later")
+        assert owner._impl._set_locally("k", b"last", 0)
 
-    def interrupted(calls):
-        submit_all(calls)
-        submitted.extend(calls)
-        raise KeyboardInterrupt
 
-    def recorded(driver, call):
-        cancel(driver, call)
-        cancelled.append(call)
-
-    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr(channel, "submit_all", interrupted)
-        patch.setattr(Driver, "cancel", recorded)
-        owner.clear()
-    assert all(call.completed or call in cancelled for call in submitted)
-    owner.set("k", b"new")
-    owner.flush()
-    assert other()["k"] == b"new"
+def interrupt(waiter):
+    raise KeyboardInterrupt
