@@ -17,7 +17,7 @@ from ...errors import Busy, CoterieError
 from ..records import Call
 from .automatic import AutomaticSettlements
 from .leases import LeaseExtender
-from .prefetch import resize_prefetch
+from .prefetch import WAIT_MAX_S, resize_prefetch
 from .records import Lease, QueueState, Receiver, Stream
 from .registry import QueueRegistry
 from .streams import Streams
@@ -270,4 +270,6 @@ class Receivers:
 
 def _can_begin(stream: Stream, lease: Lease, now: float) -> bool:
     """Whether the report of its start would commit before a prefetched lease expires."""
-    return lease.delivery.begun or lease.expires_at > now + stream.peak_wait_s
+    # A buffer that never runs empty hides the waits, but not the response times.
+    commit_s = max(stream.peak_wait_s, min(stream.queue.response_s, WAIT_MAX_S))
+    return lease.delivery.begun or lease.expires_at > now + commit_s

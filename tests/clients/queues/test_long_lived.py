@@ -283,13 +283,16 @@ def test_a_fast_consumer_prefetches_within_its_first_sample(cluster, user):
     assert len(subscription.stream.buffer) > 1
 
 
-def test_a_prefetched_message_needs_a_round_trip_of_its_lease(cluster, user):
+@pytest.mark.parametrize(("wait_s", "response_s"), [(0.3, 0.0), (0.0, 0.3)])
+def test_a_prefetched_message_needs_a_round_trip_of_its_lease(cluster, user, wait_s, response_s):
+    """A worker whose buffer never runs empty has no recent wait, on however slow a link."""
     fill(cluster, 100)
     subscription = Subscription("jobs", LONG)
     for _ in range(10):
         user.take(subscription)
     first, second, *_ = subscription.stream.buffer
-    subscription.stream.peak_wait_s = 0.3
+    subscription.stream.peak_wait_s = wait_s
+    subscription.stream.queue.response_s = response_s
     first.expires_at = user.now + 0.2
     assert user.take(subscription).result == [second]
 
