@@ -15,7 +15,7 @@ from ....protocols.plugin import Failure
 from ....protocols.queue.messages import BEGIN, GetStats, QueueStatsList
 from ...errors import Busy, CoterieError
 from ..records import Call
-from .automatic import AutomaticSettlements
+from .automatic import AutomaticSettlements, is_transient
 from .leases import LeaseExtender
 from .prefetch import WAIT_MAX_S, resize_prefetch
 from .records import Lease, QueueState, Receiver, Stream
@@ -87,13 +87,20 @@ class Receivers:
 
     def expire(self, receiver: Receiver, now: float) -> None:
         """Time out a receiver. If its wait was too short for a delivery, first probe for one."""
-        response_s = min(receiver.stream.queue.response_s, PROBE_MAX_S)
-        end = receiver.probe_until or receiver.submitted_at + max(PROBE_S, 2 * response_s)
+        end = receiver.probe_until or self._delivery_due(receiver)
         if now < end:
             self._probe(receiver)
             self._registry.deadlines.set(receiver, end)
         else:
             self._resolve(receiver, EMPTY)
+
+    def _delivery_due(self, receiver: Receiver) -> float:
+        """When a ready message should have arrived. No credit is sent before the declaration."""
+        queue = receiver.stream.queue
+        # A commit takes up to two round trips.
+        response_s = queue.response_s or 2 * self._registry.core.nodes.response_s
+        asked_at = max(receiver.submitted_at, queue.declared_at)
+        return asked_at + max(PROBE_S, 2 * min(response_s, PROBE_MAX_S))
 
     def end(self, stream: Stream) -> None:
         """Close a stream. Its prefetched messages are released at the end of the turn."""
@@ -249,7 +256,9 @@ class Receivers:
         if receiver.completed:
             return
         waits = receiver in receiver.stream.receivers
-        if type(result) is not QueueStatsList:
+        if is_transient(result) and not receiver.nonblocking:  # its own time has run out
+            self._resolve(receiver, EMPTY)
+        elif type(result) is not QueueStatsList:
             self._resolve(receiver, result)
         elif any(queue.ready and not queue.paused for queue in result.queues):
             if not waits:

@@ -35,6 +35,7 @@ class QueueState(msgspec.Struct, eq=False):
     - `settings`: as last reported. `settings_stale`: they may have changed since `refreshed_at`.
     - `checked_settings`: those that programs gave. `unchecked_settings`: some await `Declared`.
     - `declared`: a `Declare` succeeded or is in flight (`declaring`), ahead of other requests.
+      `declared_at`: when the last one succeeded.
     - `unsent_puts`, `settlements`: callers' requests to send at the end of the turn.
     - `automatic`: unsent settlements that no caller waits for, by (token, verb).
       `automatic_in_flight`: batches of them awaiting a response.
@@ -53,6 +54,7 @@ class QueueState(msgspec.Struct, eq=False):
     unchecked_settings: list[FullSettings] = []
     declared: bool = False
     declaring: bool = False
+    declared_at: float = LONG_AGO
     declare_error: Any = None
     settings_stale: bool = False
     refreshed_at: float = float("-inf")

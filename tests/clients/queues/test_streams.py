@@ -13,7 +13,7 @@ from coterie.bus.codec import RequestFrame
 from coterie.clients.core.core import Call
 from coterie.clients.core.queues.flow_control import HOLD_S
 from coterie.clients.core.queues.prefetch import PREFETCH_MAX, resize_prefetch
-from coterie.clients.core.queues.receivers import PROBE_S
+from coterie.clients.core.queues.receivers import EMPTY, PROBE_S
 from coterie.clients.core.queues.records import Lease, QueueState, Stream, Subscription
 from coterie.clients.errors import Busy, CoterieError, Unavailable
 from coterie.protocols.errors import Code
@@ -731,6 +731,31 @@ def test_a_get_finds_a_ready_message_however_short_its_timeout(cluster, timeout)
     receiver = user.get("jobs", timeout=timeout)
     run_for(2.0)
     assert bodies(receiver) == [b"1"]
+
+
+@pytest.mark.parametrize("timeout", [0.1, 0.3, 0.5, 0.65])
+def test_so_does_the_first_get_from_a_queue(cluster, timeout) -> None:
+    """It has to declare the queue first, and knows only the response times of other requests."""
+    fill(QueueClient(cluster, seed=2), "jobs", 1)
+    user = QueueClient(cluster)
+    run_for = slow_link(user, 0.35)
+    user.put("other", b"")
+    run_for(2.0)
+    receiver = user.get("jobs", timeout=timeout)
+    run_for(2.0)
+    assert bodies(receiver) == [b"0"]
+
+
+def test_a_probe_that_fails_ends_a_get_with_empty(cluster) -> None:
+    """A get with a timeout waits through an outage, also one that outlasts the client's timeout."""
+    user = QueueClient(cluster, timeout=0.5)
+    fill(user, "jobs", 1)
+    (lease,) = user.get("jobs").result
+    lease.queue.response_s = 1.0
+    user.lose = lambda endpoint, frame: True
+    receiver = user.get("jobs", timeout=0.3)
+    user.pass_time(2.1)
+    assert receiver.result == EMPTY
 
 
 def jobs_done_over_a_slow_link(cluster: QueueCluster, delay_s: float, job_s: float) -> int:
