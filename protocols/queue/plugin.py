@@ -495,9 +495,12 @@ class QueuePlugin(ValidatingPlugin):
             del dispatcher.registry.recalls[key]
             name, client, number = key
             queue = table.queues.get(name)
-            leases = queue.store.holders.get((client, number)) if queue is not None else None
-            if dispatcher.registry.find(key) is None and leases:
+            if queue is None or dispatcher.registry.find(key) is not None:
+                continue
+            leases = queue.store.holders.get((client, number), {})
+            if not all(queue.store.leased[message].begun for message in leases.values()):
                 due.append(Recall(name, client, number, max(leases)))
+                dispatcher.registry.schedule_recall(key, now + RETRY_S)  # in case this one fails
         if due or now >= dispatcher.starts.due_at:  # first, or a running message would be requeued
             return [*dispatcher.starts.to_propose(table, now), *due]
         return due

@@ -150,8 +150,11 @@ class ConsumerRegistry:
     def expire(self, consumer: Consumer, now: float) -> None:
         """Unregister a consumer that may be dead, and schedule its recall."""
         self.unregister(consumer)
+        self.schedule_recall(consumer.key, now + RECALL_S)
+
+    def schedule_recall(self, key: Key, at: float) -> None:
         latest = next(reversed(self.recalls.values()), 0.0)
-        self.recalls[consumer.key] = max(latest, now + RECALL_S)
+        self.recalls[key] = max(latest, at)
 
     def count_waiting(self, queue: str, most: int, now: float) -> int:
         """Count the consumers that have a waiting receiver, up to `most`."""

@@ -4,6 +4,9 @@ A sealed message waits until its row has been read, and the consumer's later mes
 it. Meanwhile its queue is *stalled*: nothing more is leased from it, so a repair keeps the order.
 If the repair fails, the block is marked (`unreadable.py`) and its leases are released, which ends
 the stall. A lease that runs out while it waits is released too, so waiting counts no delivery.
+
+A message whose body was given up waits likewise, until its rejection is applied. A consumer that
+had confirmed a later token would never ask for it again, here or at the next leader.
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ class _Waiting(msgspec.Struct, gc=False):
     resent: bool
     grace_ends_at: float
     pause_s: float = RETRY_MIN_S
-    releases: int = 0
+    settling: int = 0
     """Proposals in flight. Nothing is sent meanwhile, because its lease may be about to end."""
 
 
@@ -98,9 +101,11 @@ class DeliverySender:
             grace_s = GRACE_S if resent or not queue.store.shared.unreadable else 0.0
             waiting = _Waiting(consumer, frame, resent, self._port.now() + grace_s)
             rows = self._reader.rows(self._group, files, frame, partial(self._on_rows, waiting))
-            if rows is None:
+            if rows is None or None in rows:
                 self.waiting[consumer.key] = waiting
                 self.stalled[queue.name] = self.stalled.get(queue.name, 0) + 1
+                if rows is not None:
+                    self._on_rows(waiting, rows)
                 return
             self._send_frame(queue, consumer, frame, rows)
 
@@ -108,7 +113,7 @@ class DeliverySender:
         """Read again what could not be read, even if its lease has ended since."""
         while self.retries and self.retries[0][0] <= now:
             waiting = self.retries.popleft()[1]
-            if waiting.releases:
+            if waiting.settling:
                 self._retry_later(waiting)
             elif now < waiting.grace_ends_at or not self._release_marked(waiting):
                 self._read_again(waiting)
@@ -121,7 +126,7 @@ class DeliverySender:
             if record is not None:
                 waiting = self.waiting.get((name, record.client, record.consumer))
                 if waiting is not None and record.token > waiting.consumer.sent:
-                    self._release(waiting, [record])
+                    self._settle(waiting, [record], RELEASE)
 
     def _release_marked(self, waiting: _Waiting) -> bool:
         """Stop waiting for marked blocks. Return whether that takes a proposal first."""
@@ -131,18 +136,20 @@ class DeliverySender:
         unsent = _unsent(queue, waiting.consumer) if queue is not None else []
         marked = [record for record in unsent if is_unreadable(record.row)]
         if marked:
-            self._release(waiting, marked[:STEP])
+            self._settle(waiting, marked[:STEP], RELEASE)
             self._retry_later(waiting)
         else:
             waiting.records = [one for one in waiting.records if not is_unreadable(one.row)]
         return bool(marked)
 
-    def _release(self, waiting: _Waiting, records: Sequence[Record]) -> None:
+    def _settle(
+        self, waiting: _Waiting, records: Sequence[Record], verb: int, reason: str = ""
+    ) -> None:
         def done(applied: bool) -> None:
-            waiting.releases -= 1
+            waiting.settling -= 1
 
-        waiting.releases += 1
-        rows = tuple(Settlement(record.id, record.token, RELEASE) for record in records)
+        waiting.settling += 1
+        rows = tuple(Settlement(record.id, record.token, verb, reason=reason) for record in records)
         command = leader_command("queue", [Settle(waiting.consumer.queue, rows)])
         self._port.propose(self._group, command, Proposal(done))
 
@@ -162,22 +169,27 @@ class DeliverySender:
             return
         if rows is None and self._port.now() >= waiting.grace_ends_at:
             self._on_read_failed(waiting.records)
-        if rows is None or waiting.releases:
+        if rows is None or waiting.settling:
             self._retry_later(waiting)
             return
-        consumer = self.waiting.pop(waiting.consumer.key).consumer
+        consumer = waiting.consumer
+        queue = self._table().queues.get(consumer.queue)
+        # Leases may have ended, begun or been requested again meanwhile.
+        unsent = _unsent(queue, consumer) if queue is not None else []
+        read = {record.id: row for record, row in zip(waiting.records, rows, strict=True)}
+        if lost := [record for record in unsent if record.id in read and read[record.id] is None]:
+            self._settle(waiting, lost, REJECTED, LOST)
+            self._retry_later(waiting)
+            return
+        del self.waiting[consumer.key]
         if left := self.stalled.pop(consumer.queue) - 1:
             self.stalled[consumer.queue] = left
         self._on_resumed(consumer.queue)
-        queue = self._table().queues.get(consumer.queue)
         if queue is None:
             return
-        # Leases may have ended, begun or been requested again meanwhile.
-        unsent = _unsent(queue, consumer)
-        found = {record.id: row for record, row in zip(waiting.records, rows, strict=True)}
-        count = next((n for n, record in enumerate(unsent) if record.id not in found), len(unsent))
+        count = next((n for n, record in enumerate(unsent) if record.id not in read), len(unsent))
         self._send_frame(
-            queue, consumer, unsent[:count], [found[record.id] for record in unsent[:count]]
+            queue, consumer, unsent[:count], [read[record.id] for record in unsent[:count]]
         )
         self.send(queue, consumer, unsent[count:], resent=waiting.resent)
 
@@ -207,10 +219,6 @@ class DeliverySender:
             for record, row in zip(records, rows, strict=True)
             if row is not None
         ]
-        if len(deliveries) < len(records):
-            self._reject(
-                consumer.queue, [r for r, row in zip(records, rows, strict=True) if row is None]
-            )
         if deliveries:
             frame = Delivered(
                 consumer.queue,
@@ -221,11 +229,6 @@ class DeliverySender:
             )
             consumer.mark_sent([delivery.token for delivery in deliveries])
             self._port.notify(consumer.client, frame)
-
-    def _reject(self, queue: str, lost: Sequence[Record]) -> None:
-        """If this proposal fails, the leases expire and the next delivery repeats it."""
-        rows = tuple(Settlement(record.id, record.token, REJECTED, reason=LOST) for record in lost)
-        self._port.propose(self._group, leader_command("queue", [Settle(queue, rows)]), None)
 
     def _table(self) -> QueueTable:
         table = self._port.machine(self._group)

@@ -7,10 +7,11 @@ from typing import Any
 import pytest
 
 from coterie.protocols.errors import Code
-from coterie.protocols.plugin import Message
+from coterie.protocols.plugin import Failure, Message
 from coterie.protocols.queue.delivery.deliveries import GRACE_S, LOST, RETRY_S
 from coterie.protocols.queue.messages import (
     DROP_OLDEST,
+    REJECTED,
     Configure,
     Counted,
     GiveUpBodies,
@@ -20,6 +21,7 @@ from coterie.protocols.queue.messages import (
     Peek,
     Purge,
     QueueSettings,
+    Settle,
 )
 from coterie.protocols.queue.state.records import STEP
 
@@ -145,6 +147,35 @@ def test_giving_up_loses_only_what_was_listed(consumed: bool) -> None:
     assert received + consume(env) == OTHERS
     dead = ask(env, Peek("q", 9, dead=True)).messages
     assert [(one.body, one.reason) for one in dead] == [(b"", LOST)] * 4
+
+
+@pytest.mark.parametrize("cached", [False, True])
+@pytest.mark.parametrize("code", [Code.BUSY, Code.LEADER_LOST])
+def test_a_rejection_that_fails_is_repeated(
+    monkeypatch: pytest.MonkeyPatch, code: Code, cached: bool
+) -> None:
+    env = damaged()
+    (lost,) = ask(env, ListLostBodies()).files
+    ask(env, GiveUpBodies(lost.number, lost.blocks))
+    env.damaged = set()
+    if cached:
+        ask(env, Peek("q", 40))
+    propose = env.port.propose
+
+    def refuse_rejections(group: int, command: Any, token: Any) -> None:
+        operation = command.operations[0]
+        if type(operation) is Settle and operation.rows[0].verb == REJECTED:
+            env.plugin.on_failed(group, token, Failure(code, "refused"))
+        else:
+            propose(group, command, token)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(env.port, "propose", refuse_rejections)
+        received = consume(env, 0.3)
+    if code is Code.LEADER_LOST:
+        env.elect()
+    assert received + consume(env, 0.5) == OTHERS
+    assert [one.reason for one in env.table.queues["q"].store.dead.values()] == [LOST] * 4
 
 
 @pytest.mark.parametrize(("blocks", "unheard"), [({2}, ()), ({1, 2, 3}, ()), ({1, 2}, ("node3",))])

@@ -568,6 +568,21 @@ def test_messages_prefetched_by_a_silent_consumer_are_recalled(env: Harness) -> 
     assert env.table.queues["q"].store.waiting == {}
 
 
+def test_a_refused_recall_is_repeated(env: Harness) -> None:
+    env.request(put(b"begun", b"prefetched"))
+    come(env, 1, credit=2, waiting=1, begun=False)
+    wait(env, 1.1)
+    env.pass_time(2.1)
+    env.turn(commit=False)
+    assert env.port.proposals
+    env.port.fail(Failure(Code.BUSY, "busy"))
+    wait(env, 0.2)
+    assert [one.row.body for one in env.table.queues["q"].store.leased.values()] == [b"begun"]
+    entries = len(env.group.log)
+    wait(env, 0.2)
+    assert len(env.group.log) == entries
+
+
 def test_a_consumer_that_returns_in_time_keeps_what_it_fetched(env: Harness) -> None:
     env.request(put(b"a"))
     come(env, 1, waiting=0, begun=False)
