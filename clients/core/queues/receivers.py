@@ -48,7 +48,7 @@ class Receivers:
         self._leases = leases
         self._registry = registry
         self._automatic = automatic
-        self._probed: list[tuple[Receiver, object]] = []
+        self._probed: list[tuple[Receiver, Call]] = []
         self._to_probe: list[Receiver] = []
         self._count = 0
         self._closed: CoterieError | None = None
@@ -116,8 +116,8 @@ class Receivers:
         for queue in self._automatic.take_stale():
             self.discard_prefetched(queue)
         probed, self._probed = self._probed, []
-        for receiver, result in probed:
-            self._on_probe(receiver, result, now)
+        for receiver, probe in probed:
+            self._on_probe(receiver, probe, now)
         probing, self._to_probe = self._to_probe, []
         for receiver in probing:
             self._send_probe(receiver, now)
@@ -240,22 +240,23 @@ class Receivers:
 
     def _send_probe(self, receiver: Receiver, now: float) -> None:
         def on_response(call: Call) -> None:
-            self._probed.append((receiver, call.result))
+            self._probed.append((receiver, call))
             if self._closed is not None:  # `flush` no longer runs
                 self._finish(receiver, self._closed)
 
         query = GetStats(receiver.stream.queue.name, exact=True)
         self._registry.send(receiver.stream.queue, query, on_response, now)
 
-    def _on_probe(self, receiver: Receiver, result: Any, now: float) -> None:
+    def _on_probe(self, receiver: Receiver, probe: Call, now: float) -> None:
         """Act on a probe. Even if the queue is empty, a delivery may already be in transit."""
         receiver.probing = False
         if not receiver.probe_until:
-            took_s = min(now - receiver.submitted_at, PROBE_MAX_S)
+            took_s = min(now - probe.submitted_at, PROBE_MAX_S)
             receiver.probe_until = now + PROBE_S + DELIVERY_PROBES * took_s
         if receiver.completed:
             return
         waits = receiver in receiver.stream.receivers
+        result: Any = probe.result
         if is_transient(result) and not receiver.nonblocking:  # its own time has run out
             self._resolve(receiver, EMPTY)
         elif type(result) is not QueueStatsList:

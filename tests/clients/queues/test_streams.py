@@ -11,6 +11,7 @@ import pytest
 
 from coterie.bus.codec import RequestFrame
 from coterie.clients.core.core import Call
+from coterie.clients.core.queues import flow_control
 from coterie.clients.core.queues.flow_control import HOLD_S
 from coterie.clients.core.queues.prefetch import PREFETCH_MAX, resize_prefetch
 from coterie.clients.core.queues.receivers import EMPTY, PROBE_S
@@ -755,6 +756,20 @@ def test_a_probe_that_fails_ends_a_get_with_empty(cluster) -> None:
     user.lose = lambda endpoint, frame: True
     receiver = user.get("jobs", timeout=0.3)
     user.pass_time(2.1)
+    assert receiver.result == EMPTY
+
+
+def test_a_get_does_not_wait_long_for_a_ready_message_that_is_withheld(
+    cluster, monkeypatch
+) -> None:
+    """The time before the probe says nothing of the link."""
+    user = QueueClient(cluster)
+    fill(user, "jobs", 2)
+    (lease,) = user.get("jobs").result
+    lease.queue.response_s = 1.0  # as after an election
+    monkeypatch.setattr(flow_control, "credit", lambda stream: 0)
+    receiver = user.get("jobs", timeout=1.0)
+    user.pass_time(1.0 + 2 * PROBE_S)
     assert receiver.result == EMPTY
 
 
