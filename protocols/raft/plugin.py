@@ -393,6 +393,8 @@ class Raft:
     def propose(self, plugin: str, group: GroupId, command: Command, token: Any) -> None:
         found = self._leading(plugin, group, token)
         if found is None:
+            if self.full_disks.peers and group in self.groups:
+                self.full_disks.on_refused_proposal(self.groups[group], command)
             return
         if found.transfer.target is not None:
             failure = Failure(Code.NOT_LEADER, "leadership is being transferred; retry")

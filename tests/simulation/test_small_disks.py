@@ -66,9 +66,16 @@ def test_a_purge_makes_room_on_a_full_node_that_replaces_a_failed_one(monkeypatc
     assert any("purge_made_room" in paths(seed) for seed in range(1, 9))
 
 
-def test_a_node_that_loses_its_reserve_makes_room_for_its_log(monkeypatch):
+def test_a_purge_makes_room_for_the_vote_of_a_node_that_lost_its_reserve(monkeypatch):
     monkeypatch.setattr(shortage, "GREEDY_SHARE", 1.0)
-    assert any("log_made_room" in scripted("one", seed=seed).run().paths for seed in range(1, 9))
+    monkeypatch.setattr(shortage, "FAILURE_SHARE", 1.0)
+
+    def paths(seed):
+        sim = Simulation(seed, Options(10.0, groups=2, fill_disks="one"))  # clients stall the log
+        sim.shortage._purge_early_s = 2.0
+        return sim.run().paths
+
+    assert any("purge_without_leader" in paths(seed) for seed in range(1, 9))
 
 
 def test_a_run_without_the_purge_ends_unhealthy(monkeypatch):

@@ -31,7 +31,7 @@ PATHS = {
     "purge_with_full_minority": "a purge alone healed a full minority of a partition's disks",
     "purge_with_full_majority": "a purge alone healed a partition that had no majority with room",
     "purge_made_room": "a full node deleted the files of a purge that was waiting for it",
-    "log_made_room": "a node whose log had no room deleted files that a majority had",
+    "purge_without_leader": "it did so before that purge's partition had a leader",
     "request_waited": "a request waited for its share of a turn",
     "overload_refusal": "an overloaded node refused a request",
     "held_calls": "a client held calls back because its window was full",
@@ -137,8 +137,8 @@ class NodePaths:
             yield "disk_report"
         if raft.full_disks.is_purging:
             yield "purge_made_room"
-        if raft.full_disks.redundant.deleted_bytes and raft.bodies.room.exhausted:
-            yield "log_made_room"
+        if any(n in raft.bodies.purging and not one.leader for n, one in raft.groups.items()):
+            yield "purge_without_leader"
         if raft.repair.repaired:
             yield "body_repair"
         sessions: Any = engine._plugins["session"]

@@ -229,7 +229,7 @@ class Bodies:
         return True
 
     def may_copy(self, group: GroupId) -> bool:
-        if group in self.purging or self.room.exhausted:
+        if group in self.purging:
             return False
         held = self._groups.get(group)
         ample = held is None or held.replica.body_files.bytes <= self._room_left(group)

@@ -4,9 +4,10 @@ A full node tells the other members twice a second.
 
 - They respond with the body files that are still in use, and it deletes the rest. So a purge frees
   its space even if its log cannot take the entry.
-- It deletes a few live files that a majority has (`redundant_files.py`).
 - A purge that needs the full node for its majority frees that node's files before it commits. The
   room pays for what the node has missed. The leader keeps its copies, in case the purge is lost.
+- A log without room cannot store a vote either. So while a group has no leader, a replica with room
+  that is asked for a purge does the same, and the client's retry finds a leader.
 - A group without a majority that has room accepts only writes that free space. The reserves of its
   full members are left for those, and the end of a reserve for purges alone.
 - Any other partition sends no entries to a full node that has body files. They would use up the
@@ -18,7 +19,7 @@ A full node tells the other members twice a second.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -38,10 +39,13 @@ from ..state.log import size as entry_size
 from ..state.progress import Progress
 from ..state.turn import Turn
 from .bodies import Bodies
-from .redundant_files import RedundantFiles
 
 REPORT_S = 0.5
 REPORT_TTL_S = 3.0
+
+REPLACED_BYTES_MAX = 64 << 20
+"""What a node deletes of files that its peers have compacted, each time that it is full. That is
+enough to resume and get their successors. They still hold live bodies, so it deletes no more."""
 
 TINY_SNAPSHOT_BYTES = 64 << 10
 
@@ -82,12 +86,14 @@ class FullDisks:
         self.peers: dict[NodeId, _Received] = {}
         """The peers whose disks are full."""
         self._full = False
-        self.redundant = RedundantFiles(bodies)
+        self._replaced_bytes = 0
         self._purging: dict[GroupId, float] = {}
         """Until when each group's purge counts as waiting. Reports go on meanwhile, although there
         may be room, or the leader would fill that room with all the entries that we missed."""
         bodies.purging = self._purging
         self._told: dict[NodeId, None] = {}
+        self._complete: dict[GroupId, dict[NodeId, int]] = {}
+        """The operation number of each peer that has all of a group's files, since our report."""
 
     @property
     def _free(self) -> int:
@@ -103,7 +109,7 @@ class FullDisks:
 
     def set_full(self, full: bool) -> None:
         self._full = full
-        self.redundant = RedundantFiles(self._bodies)
+        self._replaced_bytes = 0
         self.deadline = self._turn.port.now()
 
     def on_deadline(self) -> None:
@@ -113,7 +119,7 @@ class FullDisks:
         self._expire_purges(now)
         is_reporting = self._full or bool(self._purging)
         self.deadline = now + REPORT_S if is_reporting or self.peers else FOREVER
-        self.redundant.on_reporting()
+        self._complete.clear()
         if not is_reporting:
             while self._told:
                 self._turn.port.send(self._told.popitem()[0], DiskReport(full=False))
@@ -171,7 +177,8 @@ class FullDisks:
 
     def on_files_in_use(self, group: Group, sender: NodeId, message: FilesInUse) -> None:
         """Any replica's applied state is committed, so no later state needs another older file."""
-        if message.purging and sender != group.leader:
+        stands_in = group.leader is None and sender not in self.peers
+        if message.purging and sender != group.leader and not stands_in:
             return  # an old and a new leader could delete each other's copies
         ledger = group.replica.body_files
         in_use = dict.fromkeys(message.files)
@@ -189,10 +196,21 @@ class FullDisks:
             now = self._turn.port.now()
             self._purging[group.group] = now + REPORT_TTL_S
             self.deadline = min(self.deadline, now + REPORT_S)
-        if self._full:
-            self.redundant.on_files_in_use(
-                group, sender, message, is_sender_full=sender in self.peers, replaced=list(replaced)
-            )
+        member = group.members.get(sender)
+        if not (self._full and message.complete and member is not None and member.voter):
+            return
+        complete = self._complete.setdefault(group.group, {})
+        complete[sender] = message.number
+        if 2 * len(complete) <= group.voters:
+            return
+        if not group.voting and self._bodies.lacking_room(group.group):
+            # A copy that cannot be finished gives its room back, and starts again when it fits.
+            self._bodies.prune(group.group, min(complete.values()), ())
+            self._bodies.find_missing(group)
+        elif replaced and self._replaced_bytes < REPLACED_BYTES_MAX:
+            self._replaced_bytes += replaced.popitem()[1]
+            self._bodies.prune(group.group, message.number, in_use | replaced)
+            self._complete.clear()  # a file at a time, until there is room
 
     # --- as its peer ---
 
@@ -210,14 +228,28 @@ class FullDisks:
         self.deadline = min(self.deadline, port.now() + REPORT_S)
         for number in report.groups:
             if (group := self._groups.get(number)) is not None:
-                port.send(sender, self._files_in_use(group, sender))
+                port.send(sender, self._files_in_use(group, self._files_of_purges(group, sender)))
 
-    def _files_in_use(self, group: Group, node: NodeId) -> FilesInUse:
+    def on_refused_proposal(self, group: Group, command: Command) -> None:
+        """As a follower, free a purge's files on the voters that may lack the room to vote."""
+        if self._full or not group.voting:
+            return  # we may not keep our copies
+        voters = election.other_voters(group)
+        stuck = [
+            node for node, one in self.peers.items() if node in voters and one.report.exhausted
+        ]
+        if not stuck:
+            return
+        message = self._files_in_use(group, _files_freed_by(group, [command]))
+        for node in stuck if message.purging else ():
+            self._turn.port.send(node, message)
+
+    def _files_in_use(self, group: Group, freed: Sequence[int]) -> FilesInUse:
         ledger = group.replica.body_files
         sizes = self._bodies.sizes(group.group)
         wanted = self._bodies.wanted.get(group.group, {})
         intact = {file: None for file in ledger.live if file in sizes and file not in wanted}
-        purged = {file: None for file in self._files_of_purges(group, node) if file in intact}
+        purged = {file: None for file in freed if file in intact}
         return FilesInUse(
             group.group,
             group.replica.number,
@@ -234,7 +266,7 @@ class FullDisks:
             return []
         if not group.voting or not self._needed(group):
             return []  # a leader that is leaving will not keep its copies
-        return group.replica.files_freed_by(list(_new_commands(group)))
+        return _files_freed_by(group, group.proposals.in_log())
 
     def _needed(self, group: Group) -> list[DiskReport]:
         """On a leader: the reports of the full voters that the roomiest majority includes."""
@@ -334,9 +366,13 @@ class FullDisks:
         return room // (8 * len(self._groups))
 
 
-def _new_commands(group: Group) -> Iterator[Command]:
-    """The commands that wait in a leader's log, without retries of operations that were applied."""
-    for command in group.proposals.in_log():
+def _files_freed_by(group: Group, commands: Iterable[Command]) -> list[int]:
+    return group.replica.files_freed_by(list(_without_applied(group, commands)))
+
+
+def _without_applied(group: Group, commands: Iterable[Command]) -> Iterator[Command]:
+    """Leave out the retries of operations that were applied."""
+    for command in commands:
         window = group.replica.windows.get(command.client)
         if window is None:
             yield command

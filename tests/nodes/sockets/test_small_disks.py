@@ -234,7 +234,7 @@ def test_a_purge_makes_room_for_a_catch_up_that_exceeds_the_reserve(disks, dead)
             assert client.cache("pages").get("159") == bytes(MIB // 4)
 
 
-def test_a_node_whose_log_stalled_can_vote_when_the_leader_dies(disks):
+def test_a_purge_lets_a_node_whose_log_stalled_elect_a_leader(disks):
     env = SMALL | {"COTERIE_QUEUE_MEMORY_BYTES": "32MiB"}
     with new_cluster(data_dir=disks(400, 2000, 2000), env=env, partitions=3) as cluster:
         home = cluster.data_dir / "node1"

@@ -18,6 +18,7 @@ from coterie.protocols.raft.messages import (
     FilesInUse,
     InstallSnapshot,
     RequestPreVote,
+    RequestVote,
 )
 from coterie.protocols.records import Snapshot
 from coterie.protocols.room import EXHAUSTED, Room
@@ -51,9 +52,7 @@ def test_a_full_node_deletes_purged_files_without_their_entry(cluster):
 def test_it_deletes_few_compacted_files_and_only_if_a_majority_has_the_rest(
     cluster, monkeypatch, peers, kept
 ):
-    monkeypatch.setattr(
-        "coterie.protocols.raft.disks.redundant_files.REDUNDANT_BYTES_MAX", 2 * FILE
-    )
+    monkeypatch.setattr("coterie.protocols.raft.disks.full_disks.REPLACED_BYTES_MAX", 2 * FILE)
     numbers = cluster.create(5)
     cluster.cut = lambda packet: packet.to == "n2" and type(packet.message) is AppendEntries
     cluster.apply(*(f"replace {number}" for number in numbers))
@@ -62,71 +61,6 @@ def test_it_deletes_few_compacted_files_and_only_if_a_majority_has_the_rest(
     fill(cluster, "n2")
     cluster.advance(5)
     assert cluster.files("n2") == numbers[:kept]
-
-
-def exhaust(cluster, name):
-    cluster.nodes[name].bodies.room = Room(exhausted=True)
-    fill(cluster, name)
-
-
-def test_a_log_without_room_gets_that_of_one_file_at_a_time(cluster):
-    numbers = cluster.create(5)
-    exhaust(cluster, "n2")
-    assert len(cluster.files("n2")) == 4
-    assert not cluster.nodes["n2"].bodies.is_complete(GROUP)
-    cluster.nodes["n2"].bodies.room = Room(free=0, ceiling=0, capacity=0)
-    cluster.advance(3)
-    assert len(cluster.files("n2")) == 4
-    cluster.nodes["n2"].bodies.room = Room()
-    fill(cluster, "n2", full=False)
-    cluster.advance(5)
-    assert cluster.files("n2") == numbers
-
-
-def test_a_log_that_never_gets_the_room_costs_few_files(cluster, monkeypatch):
-    monkeypatch.setattr(
-        "coterie.protocols.raft.disks.redundant_files.REDUNDANT_BYTES_MAX", 2 * FILE
-    )
-    cluster.create(5)
-    exhaust(cluster, "n2")
-    cluster.advance(10)
-    assert len(cluster.files("n2")) == 3
-
-
-@pytest.mark.parametrize("before", ["nothing", "damage", "room"])
-def test_a_peer_that_died_counts_by_its_last_response_while_the_disk_was_full(cluster, before):
-    numbers = cluster.create(2)
-    fill(cluster, "n2")
-    if before == "damage":
-        cluster.cut = is_repair
-        cluster.damage("n3", numbers[0], 0)
-        cluster.read_file("n3", numbers[0])
-        cluster.advance(1)
-    cluster.crash("n3")
-    if before == "room":
-        fill(cluster, "n2", full=False)
-        fill(cluster, "n2")
-    cluster.nodes["n2"].bodies.room = Room(exhausted=True)
-    cluster.advance(5)
-    assert cluster.files("n2") == ([] if before == "nothing" else numbers)
-
-
-@pytest.mark.parametrize("peer", ["dead", "full", "damaged", "behind"])
-def test_a_log_without_room_leaves_files_that_a_majority_may_lack(cluster, peer):
-    if peer == "behind":
-        cluster.cut = lambda packet: packet.to == "n3" and type(packet.message) is AppendEntries
-    numbers = cluster.create(2)
-    if peer == "dead":
-        cluster.crash("n3")
-    elif peer == "full":
-        fill(cluster, "n3")
-    elif peer == "damaged":
-        cluster.cut = is_repair
-        cluster.damage("n3", numbers[0], 0)
-        cluster.read_file("n3", numbers[0])
-    exhaust(cluster, "n2")
-    cluster.advance(5)
-    assert cluster.files("n2") == numbers
 
 
 def test_a_node_without_files_gets_no_snapshot_that_cannot_fit(cluster):
@@ -373,6 +307,50 @@ def test_only_the_present_leader_frees_files_for_a_waiting_purge(cluster):
     cluster.nodes["n1"].on_message("n3", late)
     cluster.advance(0.1)
     assert cluster.files("n1") == [number]
+
+
+def without_a_leader(cluster, exhausted=True):
+    """n1 is dead, and n2 is full and stores no vote. Return (kept, purged)."""
+    numbers = cluster.create(2)
+    cluster.nodes["n2"].bodies.room = Room(exhausted=exhausted)
+    fill(cluster, "n2")
+    cluster.cut = lambda packet: type(packet.message) is RequestVote
+    cluster.crash("n1")
+    cluster.advance(3)
+    assert not cluster.group("n2", GROUP).leader and not cluster.group("n3", GROUP).leader
+    return numbers
+
+
+@pytest.mark.parametrize(
+    ("exhausted", "is_sender_full", "frees"),
+    [(True, False, True), (False, False, False), (True, True, False)],
+)
+def test_a_purge_without_a_leader_frees_files_only_for_a_log_without_room(
+    cluster, exhausted, is_sender_full, frees
+):
+    kept, purged = without_a_leader(cluster, exhausted)
+    cluster.nodes["n3"].full_disks._full = is_sender_full  # before it has reported that
+    cluster.propose("n3", f"remove {purged}", token=object(), group=GROUP)
+    cluster.advance(0.1)
+    assert cluster.files("n2") == ([kept] if frees else [kept, purged])
+    assert cluster.files("n3") == [kept, purged]
+
+
+def test_the_files_of_a_purge_that_found_no_leader_are_copied_back(cluster):
+    kept, purged = without_a_leader(cluster)
+    cluster.propose("n3", f"remove {purged}", token=object(), group=GROUP)
+    cluster.advance(0.1)
+    assert cluster.files("n2") == [kept]
+    cluster.advance(REPORT_TTL_S + 2)
+    assert cluster.files("n2") == [kept, purged]
+
+
+def test_a_full_peer_does_not_stand_in_for_a_leader(cluster):
+    numbers = without_a_leader(cluster)
+    fill(cluster, "n3")
+    cluster.nodes["n2"].on_message("n3", FilesInUse(GROUP, numbers[-1], (), True, (), purging=True))
+    cluster.advance(0.1)
+    assert cluster.files("n2") == numbers
 
 
 def test_a_leader_that_is_leaving_frees_nothing_before_its_purge_commits(cluster):
