@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from coterie.bench.verification.chaos.blocking import count_direct_calls
+from coterie.bench.verification.chaos.command import STOPPING
 from coterie.bench.verification.chaos.faults import KINDS
 from coterie.bench.verification.chaos.log import Log, counted
 from coterie.bench.verification.chaos.mix import Mix
@@ -259,6 +260,13 @@ def stats() -> Iterator[tuple[int, int]]:
             yield int(path.parent.name), int(fields[1])
 
 
+def command_line(pid: int) -> bytes:
+    try:
+        return Path(f"/proc/{pid}/cmdline").read_bytes()
+    except OSError:
+        return b""
+
+
 @pytest.mark.parametrize("store", ["embedded", pytest.param("redis", marks=NEEDED)])
 def test_nothing_is_left_when_it_is_killed(tmp_path: Path, store: str) -> None:
     mounts = Path("/proc/self/mountinfo").read_text()
@@ -278,6 +286,30 @@ def test_nothing_is_left_when_it_is_killed(tmp_path: Path, store: str) -> None:
     until(lambda: not dict(stats()).keys() & set(family), "all of it ends")
     until(lambda: [p.name for p in tmp_path.iterdir()] == ["output"], "its directory goes")
     assert Path("/proc/self/mountinfo").read_text() == mounts
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=["SIGTERM", "SIGINT"])
+def test_a_signal_ends_it_in_the_middle_of_a_long_fault(tmp_path, number):
+    """The link delay raises the timeout, so the outage lasts for over 16 s."""
+    options = ("--minutes", 5, "--faults", "outage", "--link-delay", 0.25, "--nodes", 1)
+    options += ("--workload", "fence", "--clients", 1, "--seed", 1, "--data", tmp_path)
+    with running("chaos", *options, cwd=tmp_path) as process:
+
+        def family() -> dict[int, bytes]:
+            assert process.poll() is None, (tmp_path / "output").read_text()
+            return {pid: command_line(pid) for pid in offspring(process.pid)}
+
+        def runs(module: bytes) -> bool:
+            return any(module in line for line in family().values())
+
+        until(lambda: runs(b"chaos.client"), "a client runs", DEADLINE_S)
+        until(lambda: not runs(b"chaos.node"), "the outage begins", DEADLINE_S)
+        started = family().keys()
+        process.send_signal(number)
+        assert process.wait(10) == 128 + number
+    assert not dict(stats()).keys() & started
+    assert [path.name for path in tmp_path.iterdir()] == ["output"]
+    assert (tmp_path / "output").read_bytes().endswith(STOPPING)
 
 
 def test_wrong_names_are_refused(tmp_path: Path) -> None:

@@ -6,7 +6,9 @@ strict run saw a violation, and 70 if a process crashed or the cluster did not r
 
 from __future__ import annotations
 
+import contextlib
 import json
+import os
 import random
 import shutil
 import signal
@@ -33,6 +35,8 @@ from .strict.run import StrictOptions, StrictRun
 from .strict.sizes import REAL, SMALL
 
 EXIT_VIOLATED, EXIT_BROKEN = 1, 70
+
+STOPPING = b"stopping: ending all processes and removing their data\n"
 
 STRICT_ONLY = ("strict", "one_dead", "real_sizes", "events")
 EVERY_MODE = ("minutes", "nodes", "seed", "data", "failures", "secure", "as_json")
@@ -152,6 +156,8 @@ def chaos(
         seed = random.SystemRandom().randrange(1_000_000)
     nodes = nodes or (5 if one_dead else 3)
     _refuse_other_modes_flags(strict=strict or one_dead)
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, _interrupt)
     if strict or one_dead:
         keys = secure is not False
         strict_options = StrictOptions(
@@ -165,7 +171,6 @@ def chaos(
             directory=data,
             failures=failures.absolute(),
         )
-        signal.signal(signal.SIGTERM, _interrupt)
         _echo(f"chaos: {nodes} nodes, seed {seed}, {', '.join(strict_options.events)}")
         _exit(StrictRun(strict_options, _echo).go(), as_json=as_json)
     if upgrade_from is None and faults and "upgrade" not in faults:
@@ -185,7 +190,6 @@ def chaos(
         minutes, nodes, seed, chosen, _faults(faults, mix), round_s, data, failures.absolute(),
         mix, forget_syncs,
     )  # fmt: skip
-    signal.signal(signal.SIGTERM, _interrupt)
     _echo(f"chaos: {nodes} nodes, seed {seed}, {', '.join(chosen)}")
     _exit(Run(options, _echo).go(), as_json=as_json)
 
@@ -251,5 +255,7 @@ def _faults(chosen: tuple[str, ...], mix: Mix) -> tuple[str, ...]:
 
 
 def _interrupt(number: int, frame: FrameType | None) -> NoReturn:
-    """Treat SIGTERM like Ctrl-C, so that cleanup runs."""
-    raise KeyboardInterrupt
+    """Tell the user at once, and unwind so that cleanup runs."""
+    with contextlib.suppress(OSError):  # Ctrl-C also ends a reader such as `tee`.
+        os.write(2, STOPPING)  # The signal may have interrupted a write to `sys.stderr`.
+    sys.exit(128 + number)

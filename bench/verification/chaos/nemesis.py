@@ -5,7 +5,8 @@ from __future__ import annotations
 import random
 import threading
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 
 from .cluster import Sandbox
 from .faults import KINDS
@@ -13,6 +14,9 @@ from .testbed import Broken, Testbed
 
 QUIET_S = (0.3, 2.5)
 """The range of the pause between two faults of a lane."""
+
+NODE_LANES = ("processes", "members", "upgrade")
+"""The lanes that compete for nodes and for `Testbed.members`."""
 
 
 def available(
@@ -65,28 +69,49 @@ def decks(kinds: Sequence[str], seed: int) -> dict[str, Deck]:
 
 
 class Nemesis:
-    """The faults of one round, from `begin` to `end`."""
+    """The faults of one round, from `inject` to `end`.
 
-    def __init__(self, testbed: Testbed, lanes: dict[str, Deck], seed: str) -> None:
+    A round with `owed` faults injects these in order and then stops. It pauses the `NODE_LANES`,
+    which could keep them from beginning.
+    """
+
+    def __init__(
+        self, testbed: Testbed, lanes: dict[str, Deck], seed: str, owed: Sequence[str] = ()
+    ) -> None:
         self._testbed = testbed
+        self._seed = seed
         self._stopping = threading.Event()
+        self._abandoned = False
         self._errors: list[BaseException] = []
         self._threads = [
-            threading.Thread(
-                target=self._run, args=(own, random.Random(f"{seed}/{lane}")), name=f"chaos-{lane}"
-            )
-            for lane, own in lanes.items()
+            self._thread(lane, partial(self._inject_drawn, deck))
+            for lane, deck in lanes.items()
+            if not (owed and lane in NODE_LANES)
         ]
+        if owed:
+            self._threads.append(self._thread("owed", partial(self._inject_owed, owed)))
 
-    def begin(self) -> None:
-        for thread in self._threads:
-            thread.start()
+    def inject(self, seconds: float) -> None:
+        """Inject faults for `seconds`, or until a lane fails or no fault is owed any more. Then
+        wait until those in progress are undone.
+
+        That can take minutes, so Ctrl-C abandons them instead. The caller must then close the
+        cluster.
+        """
+        try:
+            for thread in self._threads:
+                thread.start()
+            self._stopping.wait(seconds)
+            self._stopping.set()
+            for thread in self._threads:
+                thread.join()
+        except BaseException:
+            self._abandoned = True
+            self._stopping.set()
+            raise
 
     def end(self) -> None:
-        """Undo all faults and wait for convergence. Raises `Broken`."""
-        self._stopping.set()
-        for thread in self._threads:
-            thread.join()
+        """Wait for convergence. Raises `Broken`, or the error of a lane."""
         if self._errors:
             raise self._errors[0]
         if self._testbed.network is not None:
@@ -100,21 +125,37 @@ class Nemesis:
         self._testbed.await_healthy(*cluster.indexes)
         self._testbed.await_serving()
 
-    def _run(self, deck: Deck, source: random.Random) -> None:
-        try:
-            while not self._stopping.wait(source.uniform(*QUIET_S)):
-                kind, began = deck.draw(), False
-                for hold_s in KINDS[kind].fault(self._testbed, source):
-                    if not began:
-                        self._testbed.counts[kind] += 1
-                    began = True
-                    self._stopping.wait(hold_s)
-                if not began:
-                    deck.put_back(kind)
-        except BaseException as error:
-            self._errors.append(error)
+    def _thread(self, lane: str, work: Callable[[random.Random], None]) -> threading.Thread:
+        def run() -> None:
+            try:
+                work(random.Random(f"{self._seed}/{lane}"))
+            except BaseException as error:
+                self._errors.append(error)
             self._stopping.set()
 
-    def wait(self, seconds: float) -> None:
-        """Wait for `seconds`, or until a lane fails."""
-        self._stopping.wait(seconds)
+        # A daemon, so that an abandoned fault does not delay the exit.
+        return threading.Thread(target=run, name=f"chaos-{lane}", daemon=True)
+
+    def _inject_drawn(self, deck: Deck, source: random.Random) -> None:
+        while not self._stopping.wait(source.uniform(*QUIET_S)):
+            kind = deck.draw()
+            if not self._inject_one(kind, source):
+                deck.put_back(kind)
+
+    def _inject_owed(self, kinds: Sequence[str], source: random.Random) -> None:
+        for kind in kinds:
+            if self._stopping.wait(source.uniform(*QUIET_S)):
+                return
+            self._inject_one(kind, source)
+
+    def _inject_one(self, kind: str, source: random.Random) -> bool:
+        """Return whether the fault began."""
+        began = False
+        for hold_s in KINDS[kind].fault(self._testbed, source):
+            if not began:
+                self._testbed.counts[kind] += 1
+            began = True
+            self._stopping.wait(hold_s)
+            if self._abandoned:
+                break
+        return began

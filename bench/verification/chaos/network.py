@@ -50,6 +50,7 @@ class Network:
                 env=environment,
                 stdin=subprocess.DEVNULL,
                 pass_fds=(theirs.fileno(),),
+                process_group=0,  # The runner handles Ctrl-C.
             )
 
     def add(self, name: str) -> Host:

@@ -10,7 +10,7 @@ import contextlib
 import shutil
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import msgspec
@@ -45,10 +45,11 @@ FINISH_S = 300.0
 """Time limit for a workload's final step. After it the result is undecided."""
 
 LONG_MINUTES = 5.0
-"""A run of this length goes on until it has had a power loss, if that fault is chosen."""
+"""A run of this length must have a power loss, if that fault is chosen."""
 
-OVERTIME_S = 10.0
-"""The length of a round that is added for such a power loss, or to complete an upgrade."""
+OWED_FAULT_S = 60.0
+"""One round is added for such a power loss and for the rest of an upgrade. Its time limit is this
+long for each of these faults."""
 
 UPGRADE_STEP_MAX_S = 60.0
 
@@ -90,29 +91,33 @@ class Run:
 
     def go(self) -> Report:
         """Run rounds until the time is up or one fails."""
-        options = self._options
         try:
             with contextlib.ExitStack() as stack:
-                testbed = self._set_up(stack)
-                began = last_report_at = time.monotonic()
-                left_s = 60 * options.minutes
-                while self.report.good and (left_s > 0 or self._incomplete(testbed)):
-                    seconds = max(left_s, 1.0) if left_s > 0 else OVERTIME_S
-                    try:
-                        self._round(testbed, min(options.round_s, seconds))
-                    except (Broken, ClientDied, Unavailable, RedisError) as error:
-                        self._broken(testbed, str(error))
-                    now = time.monotonic()
-                    self.report.seconds = now - began
-                    left_s = 60 * options.minutes - self.report.seconds
-                    if now - last_report_at > PROGRESS_S or not self.report.good:
-                        last_report_at = now
-                        self._echo(self.report.progress())
+                self._run_rounds(self._set_up(stack))
         except (Broken, Unavailable) as error:
             self.report.result, self.report.reason = "broken", str(error)
         finally:
             self._sandbox.close()
         return self.report
+
+    def _run_rounds(self, testbed: Testbed) -> None:
+        began = last_report_at = time.monotonic()
+        overtime = False
+        while self.report.good and not overtime:
+            left_s = 60 * self._options.minutes - self.report.seconds
+            overtime = left_s <= 0
+            try:
+                if overtime:
+                    self._overtime(testbed)
+                else:
+                    self._round(testbed, min(self._options.round_s, max(left_s, 1.0)))
+            except (Broken, ClientDied, Unavailable, RedisError) as error:
+                self._broken(testbed, str(error))
+            now = time.monotonic()
+            self.report.seconds = now - began
+            if now - last_report_at > PROGRESS_S or not self.report.good:
+                last_report_at = now
+                self._echo(self.report.progress())
 
     def _set_up(self, stack: contextlib.ExitStack) -> Testbed:
         options, mix, sandbox = self._options, self._mix, self._sandbox
@@ -136,9 +141,24 @@ class Run:
             upgrade_step_s=min(30 * options.minutes / options.nodes, UPGRADE_STEP_MAX_S),
         )
 
-    def _incomplete(self, testbed: Testbed) -> bool:
-        long = self._options.minutes >= LONG_MINUTES
-        return bool(testbed.cluster.old) or (long and "power-loss" in self.report.not_reached)
+    def _owed(self, testbed: Testbed) -> list[str]:
+        """The faults without which the run must not end."""
+        owed = ["upgrade" for _ in testbed.cluster.old]
+        if self._options.minutes >= LONG_MINUTES and "power-loss" in self.report.not_reached:
+            owed.append("power-loss")
+        return owed
+
+    def _overtime(self, testbed: Testbed) -> None:
+        """Inject the owed faults in one more round. Raises `Broken` if any is left."""
+        owed = self._owed(testbed)
+        if not owed:
+            return
+        self._echo(f"the time is up; one more round for: {', '.join(owed)}")
+        testbed.upgrade_step_s = 0.0
+        limit_s = OWED_FAULT_S * len(owed)
+        self._round(testbed, limit_s, owed)
+        if self.report.good and (left := self._owed(testbed)):
+            raise Broken(f"not injected within {limit_s:g} s of overtime: {', '.join(left)}")
 
     def _await_version(self, testbed: Testbed) -> int:
         """Wait for the cluster version that all nodes support, and return it."""
@@ -153,7 +173,7 @@ class Run:
         self.report.saw_version(expected)
         return expected
 
-    def _round(self, testbed: Testbed, seconds: float) -> None:
+    def _round(self, testbed: Testbed, seconds: float, owed: Sequence[str] = ()) -> None:
         report, options = self.report, self._options
         report.rounds += 1
         seed = f"{options.seed}/{report.rounds}"
@@ -177,15 +197,10 @@ class Run:
                     for part in range(self._mix.clients):
                         clients.start(name, part)
                 self._await(clients, "before the faults", START_S)
-                nemesis = Nemesis(testbed, self._decks, seed)
-                nemesis.begin()
-                try:
-                    nemesis.wait(seconds)
-                finally:
-                    try:
-                        nemesis.end()
-                    finally:
-                        self._count(testbed)
+                nemesis = Nemesis(testbed, self._decks, seed, owed)
+                nemesis.inject(seconds)
+                self._count(testbed)
+                nemesis.end()
                 healed = time.monotonic()
                 self._await(clients, "after the faults", RECOVERY_S)
                 waited_s = time.monotonic() - healed
