@@ -9,7 +9,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -153,11 +153,15 @@ class ClientPool:
         one.process.kill()
         one.process.wait()
 
-    def _await_exit(self, one: Client, timeout_s: float) -> None:
-        try:
-            one.process.wait(timeout_s)
-        except subprocess.TimeoutExpired:
-            self._kill(one)
+    def _await_exits(self, clients: Sequence[Client], timeout_s: float) -> None:
+        """Kill the clients that do not exit in time. Raises `ClientDied`."""
+        deadline = time.monotonic() + timeout_s
+        for one in clients:
+            try:
+                one.process.wait(max(deadline - time.monotonic(), 0.1))
+            except subprocess.TimeoutExpired:
+                self._kill(one)
+        self.check()
 
     def pause(self, one: Client) -> None:
         one.process.send_signal(signal.SIGSTOP)
@@ -197,15 +201,12 @@ class ClientPool:
                 assert one.process.stdin is not None
                 one.process.stdin.write(b"end\n")
                 one.process.stdin.flush()
-        deadline = time.monotonic() + END_S + 20
-        for one in self.all:
-            self._await_exit(one, max(deadline - time.monotonic(), 0.1))
-        self.check()
+        self._await_exits(self.all, END_S + 20)
 
-    def finish(self, workload: str, timeout_s: float) -> None:
-        """Run a workload's final step in a new client and wait for it."""
-        self._await_exit(self.start(workload, FINISHER, finish=True), timeout_s)
-        self.check()
+    def finish(self, workloads: Sequence[str], timeout_s: float) -> None:
+        """Run each workload's final step in a new client, all at once, and wait for them."""
+        finishers = [self.start(workload, FINISHER, finish=True) for workload in workloads]
+        self._await_exits(finishers, timeout_s)
 
     def close(self) -> None:
         """Kill the remaining clients."""

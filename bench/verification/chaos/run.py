@@ -207,9 +207,8 @@ class Run:
                 report.went_on_s_max = max(report.went_on_s_max, waited_s)
                 self._weigh_queues(testbed)
                 clients.end()
-                for name in running:
-                    if self._workloads[name].finishes:
-                        clients.finish(name, FINISH_S)
+                finishing = [name for name in running if self._workloads[name].finishes]
+                clients.finish(finishing, FINISH_S)
                 report.reach(clients.reached())
                 self._check(clients, testbed)
                 self._delete_queues(testbed)
