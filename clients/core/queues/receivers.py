@@ -252,7 +252,10 @@ class Receivers:
         receiver.probing = False
         if not receiver.probe_until:
             took_s = min(now - probe.submitted_at, PROBE_MAX_S)
-            receiver.probe_until = now + PROBE_S + DELIVERY_PROBES * took_s
+            # A probe writes nothing, so its duration does not show a slow disk.
+            commit_s = min(receiver.stream.queue.response_s, PROBE_MAX_S)
+            due_at = max(now + DELIVERY_PROBES * took_s, receiver.submitted_at + commit_s)
+            receiver.probe_until = due_at + PROBE_S
         if receiver.completed:
             return
         waits = receiver in receiver.stream.receivers

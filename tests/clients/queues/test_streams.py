@@ -773,6 +773,21 @@ def test_a_get_does_not_wait_long_for_a_ready_message_that_is_withheld(
     assert receiver.result == EMPTY
 
 
+@pytest.mark.parametrize("timeout", [0, 0.01, 0.1, 0.2])
+def test_a_get_waits_for_the_commit_of_its_lease_on_a_slow_disk(cluster, timeout) -> None:
+    """A probe writes nothing, so it is fast even then."""
+    user = QueueClient(cluster)
+    fill(user, "jobs", 2)
+    (lease,) = user.get("jobs").result
+    lease.queue.response_s = 0.6
+    cluster.holds_back = True
+    receiver = user.get("jobs", timeout=timeout)
+    user.pass_time(0.6, step=0.01)
+    cluster.holds_back = False
+    user.pass_time(0.2, step=0.01)
+    assert bodies(receiver) == [b"1"]
+
+
 def jobs_done_over_a_slow_link(cluster: QueueCluster, delay_s: float, job_s: float) -> int:
     """In six seconds."""
     user = QueueClient(cluster)
