@@ -236,7 +236,8 @@ def draw_small_disks(source: random.Random, segment_bytes: int, taken: str) -> S
         least_bytes=8 * BACKLOG_PUT_BYTES,
         purge_bytes=RESERVE_BYTES * 3 // 8,
     )
-    return SmallDisks(budget, TAKEN_DISKS[taken or source.choice(list(TAKEN_DISKS))])
+    # One full disk has the most cases, because its node may or may not be needed.
+    return SmallDisks(budget, TAKEN_DISKS[taken or source.choice([*TAKEN_DISKS, "one", "one"])])
 
 
 def draw_queues(source: random.Random, groups: int) -> dict[str, QueueSettings]:

@@ -24,7 +24,7 @@ LATE_S = 3.0
 PURGEABLE_BYTES = 384 * 1024
 """It spares a node with fewer bodies, whose purge would leave no room for the log to grow."""
 
-GREEDY_SHARE = 0.5
+GREEDY_SHARE = 0.8
 """How often it also takes the reserve that a node has released, if it fills only one disk."""
 
 FAILURE_SHARE = 0.7
