@@ -401,6 +401,7 @@ class Raft:
             self.port.failed(plugin, group, token, failure)
         elif found.leading.uncommitted_bytes > self.settings.uncommitted_bytes:
             self.port.failed(plugin, group, token, applying.busy(self.settings.uncommitted_bytes))
+            self.full_disks.on_refused_proposal(found, command)
         elif found.time.skipped_us and len(found.proposals.commands) >= HELD_MAX:
             self.port.failed(plugin, group, token, applying.busy(HELD_MAX, "waiting proposals"))
         else:

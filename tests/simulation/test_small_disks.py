@@ -75,7 +75,8 @@ def test_a_purge_makes_room_for_the_vote_of_a_node_that_lost_its_reserve(monkeyp
         sim.shortage._purge_early_s = 2.0
         return sim.run().paths
 
-    assert any("purge_without_leader" in paths(seed) for seed in range(1, 9))
+    # About one seed in six stalls the log before an election.
+    assert any("purge_without_leader" in paths(seed) for seed in range(1, 41))
 
 
 def test_a_run_without_the_purge_ends_unhealthy(monkeypatch):

@@ -336,6 +336,37 @@ def test_a_purge_without_a_leader_frees_files_only_for_a_log_without_room(
     assert cluster.files("n3") == [kept, purged]
 
 
+def test_a_restarted_replica_knows_the_files_of_a_purge_without_a_leader(cluster):
+    kept, purged = cluster.create(2)
+    cluster.nodes["n2"].bodies.room = Room(exhausted=True)
+    fill(cluster, "n2")
+    cluster.cut = lambda packet: type(packet.message) is RequestVote
+    cluster.crash("n1")
+    cluster.restart("n3")
+    cluster.advance(3)
+    assert list(cluster.group("n3", GROUP).replica.body_files.live) == [kept, purged]
+    cluster.propose("n3", f"remove {purged}", token=object(), group=GROUP)
+    cluster.advance(0.1)
+    assert cluster.files("n2") == [kept]
+
+
+@pytest.mark.parametrize("is_needed", [False, True])
+def test_a_purge_frees_files_although_too_much_is_uncommitted(cluster, is_needed):
+    kept, purged = cluster.create(2)
+    cluster.nodes["n2"].bodies.room = Room(exhausted=True)
+    fill(cluster, "n2")
+    cluster.cut = lambda packet: type(packet.message) is AppendEntries
+    if is_needed:
+        cluster.crash("n3")
+    cluster.advance(3)
+    limit = cluster.nodes["n1"].settings.uncommitted_bytes
+    cluster.group("n1", GROUP).leading.uncommitted_bytes += limit + 1
+    token = cluster.propose("n1", f"remove {purged}", token=object(), group=GROUP)
+    cluster.advance(0.1)
+    assert cluster.ports["n1"].failures[token].code is Code.BUSY
+    assert cluster.files("n2") == ([kept] if is_needed else [kept, purged])
+
+
 def test_the_files_of_a_purge_that_found_no_leader_are_copied_back(cluster):
     kept, purged = without_a_leader(cluster)
     cluster.propose("n3", f"remove {purged}", token=object(), group=GROUP)
