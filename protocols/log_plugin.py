@@ -97,6 +97,10 @@ class LogPort(Port, Protocol):
 
     def disk_full(self) -> bool: ...
 
+    def report_no_room(self, size: int) -> None:
+        """A snapshot of this size does not fit. The disk counts as full, as if saving it failed."""
+        ...
+
     def drop_older(self, group: GroupId, snapshot: Snapshot) -> None:
         """Delete the group's snapshots before this one, whose WAL record is durable."""
         ...

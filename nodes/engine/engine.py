@@ -485,6 +485,9 @@ class EnginePort:
     def disk_full(self) -> bool:
         return self._engine.disk_full()
 
+    def report_no_room(self, size: int) -> None:
+        self._disk("report_no_room", size)
+
     def drop_older(self, group: GroupId, snapshot: Snapshot) -> None:
         self._disk("drop_older", group, snapshot)
 

@@ -7,6 +7,8 @@ thread of its own, so the simulator can run it.
 
 from __future__ import annotations
 
+import errno
+import os
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol, TypeAlias
@@ -145,6 +147,12 @@ class SnapshotTasks:
             lambda: self._store.read(group, snapshot, offset, bytes_max),
             lambda data: self._receiver.on_snapshot_fetched(group, snapshot, offset, data),
         )
+
+    def report_no_room(self, size: int) -> None:
+        """Report a snapshot that was refused for its size like one that failed: `on_full`."""
+        error = DiskFull("receiving a snapshot", OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))
+        error.snapshot_bytes = size
+        self._receiver.on_full(error)
 
     def drop(self, group: GroupId) -> None:
         """Delete a group's snapshots. Its `DropRecord` must be durable."""

@@ -251,6 +251,11 @@ class Port(FakePort):
     def disk_full(self) -> bool:
         return self.full
 
+    refused_snapshots = 0
+
+    def report_no_room(self, size: int) -> None:
+        self.refused_snapshots += 1
+
     def drop_older(self, group: int, snapshot: Snapshot) -> None:
         self.tasks.append(("drop_older", (group, snapshot)))
 

@@ -36,7 +36,6 @@ from ..consensus import election
 from ..messages import DiskReport, FilesInUse
 from ..state.group import Group, Role
 from ..state.log import size as entry_size
-from ..state.progress import Progress
 from ..state.turn import Turn
 from .bodies import Bodies
 
@@ -308,28 +307,22 @@ class FullDisks:
     def is_spared(self, group: Group, node: NodeId) -> bool:
         """Whether a full peer gets no entries. Group 0 goes on longer, because it ends moves."""
         report, _, shares = self.peers[node]
-        peer = group.peers[node]
-        if not report.groups:
-            return self._holds_back_snapshot(group, peer)
-        if group.group == CONTROL and not report.exhausted:
+        if not report.groups or (group.group == CONTROL and not report.exhausted):
             return False
         if _gains_room(group, node, report):
             return False
         if not self._needed(group):
             shares.pop(group.group, None)
             return True
+        peer = group.peers[node]
         if peer.sending is not None:
-            return self._holds_back_snapshot(group, peer)
+            # A transfer that has begun must end, or it would hold one of the peer's few slots.
+            return not peer.sending.received and not self.snapshot_fits(group, node)
         share = shares.get(group.group)
         if share is None or share.refused_at != peer.next or peer.next > group.log.base:
             return False
         usable = group.snapshot is not None and group.snapshot.index >= peer.next
         return not (usable and self.snapshot_fits(group, node))
-
-    def _holds_back_snapshot(self, group: Group, peer: Progress) -> bool:
-        """A transfer that has begun must end, or it would hold one of the peer's few slots."""
-        is_about_to_begin = peer.sending is not None and not peer.sending.received
-        return is_about_to_begin and not self.snapshot_fits(group, peer.node)
 
     def snapshot_fits(self, group: Group, node: NodeId, missed: float = FOREVER) -> bool:
         """Whether to send the snapshot in place of about `missed` bytes of entries.

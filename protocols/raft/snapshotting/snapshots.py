@@ -15,6 +15,7 @@ from ...plugin import FOREVER, Failure, NodeId
 from ...records import GroupId, Snapshot, WriteNumber
 from ...replica import Replica, Replicas
 from ...restoring import Restoring
+from ...room import PURGE_ROOM_BYTES
 from ...snapshot import DamagedSnapshot
 from ..consensus import replication
 from ..disks.bodies import Bodies
@@ -293,6 +294,12 @@ class Snapshots:
         elif len(self.incoming) >= self.turn.settings.incoming_snapshots:
             return None
         self._drop(number)
+        size = message.snapshot.size
+        room = self.bodies.room
+        if size + min(size, PURGE_ROOM_BYTES) > room.free and not room.hidden:
+            # The leader keeps asking, and so the disk counts as full until the snapshot fits.
+            self.turn.port.report_no_room(size)
+            return None
         incoming = self.incoming[number] = IncomingSnapshot(message, self.replicas.make(number))
         return incoming
 

@@ -153,6 +153,13 @@ def test_a_snapshot_that_uses_the_reserve_leaves_room_for_a_purge(use_reserve, r
     assert receiver.on_full.called != fits
 
 
+def test_a_refused_snapshot_counts_as_one_that_found_no_room():
+    receiver = Mock()
+    SnapshotTasks(Mock(), Mock(), receiver, Mock(), float).report_no_room(5_000)
+    [error] = receiver.on_full.call_args.args
+    assert type(error) is DiskFull and error.snapshot_bytes == 5_000
+
+
 def test_the_start_refuses_to_go_on_without_what_the_log_names() -> None:
     disk = MemoryDisk()
     store = SnapshotStore(disk)

@@ -63,16 +63,20 @@ def test_it_deletes_few_compacted_files_and_only_if_a_majority_has_the_rest(
     assert cluster.files("n2") == numbers[:kept]
 
 
-def test_a_node_without_files_gets_no_snapshot_that_cannot_fit(cluster):
+@pytest.mark.parametrize("counts_as_full", [False, True])
+def test_a_node_without_files_gets_no_snapshot_that_cannot_fit(cluster, counts_as_full):
     cluster.crash("n2")
     cluster.apply("x" * 30_000)
     cluster.compact("n1", GROUP)
     cluster.cut = lambda packet: packet.to == "n2" and type(packet.message) is InstallSnapshot
     cluster.restart_and_elect("n1")
     cluster.restart("n2")
-    fill(cluster, "n2", free=10_000)
+    fill(cluster, "n2", full=counts_as_full, free=10_000)
     cluster.cut = lambda _: False
-    cluster.advance(3)
+    for _ in range(3):
+        cluster.ports["n2"].refused_snapshots = 0
+        cluster.advance(1)
+        assert cluster.ports["n2"].refused_snapshots  # or the disk would cease to count as full
     assert not cluster.texts("n2", GROUP)
     cluster.nodes["n2"].bodies.room = Room(free=80_000)
     cluster.advance(2)
