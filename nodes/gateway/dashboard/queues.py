@@ -203,7 +203,10 @@ class QueueViews:
     @view("POST /api/queue/purge")
     async def purge(self, query: PurgeQuery, rights: Rights) -> Affected:
         """Delete ready and delayed messages, or with `dead` only the dead letters."""
-        count = await (await self._existing(query)).purge(dead=query.dead)
+        # The purge comes first: beside a full disk, there may be no leader to read from without it.
+        count = await self._cluster.queue(query.name).purge(dead=query.dead)
+        if not count:
+            await self._existing(query)
         self._readings.expire()
         return Affected(count)
 

@@ -270,6 +270,7 @@ def test_bad_requests_change_nothing(http):
     for query in ({"sort": "x"}, {"limit": 0}, {"offset": -1}, {"page": 1}):
         assert http("GET", "/api/queues", **query).error == "BadRequest"
     assert http("POST", "/api/queue/pause", name="typo").status == 404
+    assert http("POST", "/api/queue/purge", name="typo").status == 404
     assert http("POST", "/api/queue/redrive", name="mail", id="").status == 400
     assert http("POST", "/api/queue/redrive", {"id": "1"}, name="mail").status == 400
     assert http("GET", "/api/lock", name="\n").error == "BadName"

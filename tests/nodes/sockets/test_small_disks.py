@@ -5,6 +5,7 @@ import re
 import shutil
 import subprocess
 import sys
+from http.client import HTTPConnection
 
 import pytest
 
@@ -62,6 +63,12 @@ def shell(cluster, script):
     done = subprocess.run(["sh", "-c", prelude + script], env=env, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout + done.stderr
+
+
+def is_purged_over_http(url, name):
+    with contextlib.closing(HTTPConnection(url.removeprefix("http://"))) as connection:
+        connection.request("POST", f"/api/queue/purge?name={name}")
+        return connection.getresponse().status == 200
 
 
 def full_nodes(cluster):
@@ -234,7 +241,8 @@ def test_a_purge_makes_room_for_a_catch_up_that_exceeds_the_reserve(disks, dead)
             assert client.cache("pages").get("159") == bytes(MIB // 4)
 
 
-def test_a_purge_lets_a_node_whose_log_stalled_elect_a_leader(disks):
+@pytest.mark.parametrize("over_http", [False, True])
+def test_a_purge_lets_a_node_whose_log_stalled_elect_a_leader(disks, over_http):
     env = SMALL | {"COTERIE_QUEUE_MEMORY_BYTES": "32MiB"}
     with new_cluster(data_dir=disks(400, 2000, 2000), env=env, partitions=3) as cluster:
         home = cluster.data_dir / "node1"
@@ -254,7 +262,10 @@ def test_a_purge_lets_a_node_whose_log_stalled_elect_a_leader(disks):
             cluster.resume(0)
             until(lambda: full_nodes(cluster), "the log has stalled")
             cluster.kill(cluster.leader(backlog.stats()["partition"]))
-        shell(cluster, f"coterie queue purge {backlog.name}")
+        if over_http:
+            until(lambda: is_purged_over_http(cluster.http[0], backlog.name), "the purge commits")
+        else:
+            shell(cluster, f"coterie queue purge {backlog.name}")
         until(lambda: not full_nodes(cluster), "the node resumes")
         assert_whole(cluster)
 
