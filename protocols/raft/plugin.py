@@ -610,13 +610,13 @@ class Raft:
     def _write(self) -> None:
         """Submit the turn's records as one write and hold the responses that depend on it."""
         turn = self.turn
-        states = [group.state_record() for group in turn.touched if group.disk.has_new_state]
+        states = [group.state_record() for group in turn.touched if group.disk.needs_state_record]
         if states:
             turn.records[:0] = states
         if turn.records:
             responses = turn.write()
             for group in turn.touched:
-                if group.disk.has_new_state or group.disk.has_new_entries:
+                if group.disk.needs_state_record or group.disk.has_new_entries:
                     group.disk.on_submitted(turn.written, group.log.last_index)
                     if group.disk.writes and group not in turn.writing:
                         turn.writing.append(group)

@@ -120,22 +120,18 @@ class Bodies:
             if relied_on or self._room_left(number) >= file.size:
                 self._only_in_wal.add(_name(number, file))
                 self.write(number, file, data)
-                self._store_commit(held)
+                # After a restart we must know our files without a leader, to free a full peer's.
+                held.disk.store_commit()
             else:  # No commit relies on a learner, or on a voter that is catching up.
                 self.wanted.setdefault(number, {})[file.number] = Wanted(file)
                 self.on_wanted()
-
-    def _store_commit(self, group: Group) -> None:
-        """After a restart we must know our files without a leader, to free them on a full peer."""
-        if not self._turn.port.disk_full():  # a write that stalls would hold back our responses
-            group.disk.on_state_changed()
 
     def remove_unused(self, group: Group) -> None:
         """Remove the files that the applied state has dropped, once our own log shows that."""
         replica = group.replica
         if replica.body_files.shrunk and group.disk.index >= replica.applied:
             replica.body_files.shrunk = False
-            group.disk.on_state_changed()  # stores the commit index
+            group.disk.store_commit()
             group.touch()
             self._commit_write = self._turn.written + 1
             self.prune(group.group, replica.number, replica.body_files.live)

@@ -12,7 +12,9 @@ class Durability:
         self.index = index
         """The last entry that is on disk."""
         self.has_new_state = False
-        """The term, the vote or the commit index must be written in this turn."""
+        """The term or the vote must be written in this turn."""
+        self.has_new_commit = False
+        """So must the commit index, but no response waits for that."""
         self.has_new_entries = False
         self.state_write: WriteNumber = 0
         """The write that has the current term and vote."""
@@ -21,6 +23,13 @@ class Durability:
 
     def on_state_changed(self) -> None:
         self.has_new_state = True
+
+    def store_commit(self) -> None:
+        self.has_new_commit = True
+
+    @property
+    def needs_state_record(self) -> bool:
+        return self.has_new_state or self.has_new_commit
 
     def on_entries_recorded(self) -> None:
         self.has_new_entries = True
@@ -33,6 +42,7 @@ class Durability:
 
     def on_submitted(self, write_number: WriteNumber, last_index: int) -> None:
         """This turn's records were submitted as `write_number`."""
+        self.has_new_commit = False
         if self.has_new_state:
             self.has_new_state = False
             self.state_write = write_number

@@ -340,6 +340,17 @@ def test_a_purge_without_a_leader_frees_files_only_for_a_log_without_room(
     assert cluster.files("n3") == [kept, purged]
 
 
+def test_storing_the_commit_index_holds_back_no_heartbeat_response(cluster):
+    """A slow disk would look like a dead node whenever a backlog grows."""
+    sync = cluster.sync
+    cluster.sync = lambda name, **options: name == "n2" or sync(name, **options)
+    [number] = cluster.create()
+    assert cluster.files("n2") == [number]
+    cluster.advance(3)
+    leader = cluster.group("n1", GROUP)
+    assert leader.turn.is_recent(leader.peers["n2"].last_contact_beat)
+
+
 def test_a_restarted_replica_knows_the_files_of_a_purge_without_a_leader(cluster):
     kept, purged = cluster.create(2)
     cluster.nodes["n2"].bodies.room = Room(exhausted=True)
