@@ -22,7 +22,8 @@ class Room(NamedTuple):
     - `free`: the disk's free space, with the node's reserve.
     - `exhausted`: the log has stalled, or has only the room left that is kept for a purge.
     - `log_spare`: what the log can take without any free space.
-    - `hidden`: the node can write more than `free`, as root can on ext4.
+    - `hidden_bytes`: what the node can write beyond `free`, as root can on ext4.
+    - `hidden`: the free space has run out, and the node is using those bytes.
     """
 
     limit: int = UNLIMITED
@@ -31,4 +32,5 @@ class Room(NamedTuple):
     free: int = UNLIMITED
     exhausted: bool = False
     log_spare: int = 0
+    hidden_bytes: int = 0
     hidden: bool = False

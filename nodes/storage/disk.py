@@ -288,11 +288,12 @@ class FileDisk:
     def has_room(self, size: int) -> bool:
         """Whether so many bytes are free. True if the file system does not tell."""
         stats = os.statvfs(self.directory)
-        free = stats.f_bavail
-        if not os.geteuid():
-            # ext4 reports 2 % of its blocks, up to 4,096, as free although root cannot use them.
-            free = max(free, stats.f_bfree - min(stats.f_blocks // 50, 4096))
-        return not stats.f_blocks or size <= free * stats.f_frsize
+        return not stats.f_blocks or size <= _writable_blocks(stats) * stats.f_frsize
+
+    def hidden_bytes(self) -> int:
+        """What this process can write beyond the free space that `df` shows."""
+        stats = os.statvfs(self.directory)
+        return (_writable_blocks(stats) - stats.f_bavail) * stats.f_frsize
 
     def _check_space(self, size: int) -> None:
         """Fail early, so that retries do not keep taking the last free blocks from others."""
@@ -304,6 +305,13 @@ class FileDisk:
         if file is None:
             file = self._files[name] = with_descriptors(os.open, self.directory / name, os.O_RDWR)
         return file
+
+
+def _writable_blocks(stats: os.statvfs_result) -> int:
+    if os.geteuid():
+        return stats.f_bavail
+    # ext4 reports 2 % of its blocks, up to 4,096, as free although root cannot use them.
+    return max(stats.f_bavail, stats.f_bfree - min(stats.f_blocks // 50, 4096))
 
 
 def _write(file: int, offset: int, data: bytes) -> None:

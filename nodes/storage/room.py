@@ -34,7 +34,7 @@ class Budget(NamedTuple):
 
 class Usage(NamedTuple):
     """A disk's size and free bytes, and what this node's files take of it. `log_spare` is the part
-    of the log that is still blank. `hidden` is as in `Room`."""
+    of the log that is still blank. `hidden_bytes` is as in `Room`."""
 
     total: int
     free: int
@@ -43,7 +43,7 @@ class Usage(NamedTuple):
     snapshots: int
     log_spare: int = 0
     reserve: int = 0
-    hidden: bool = False
+    hidden_bytes: int = 0
 
 
 def divide(budget: Budget, usage: Usage) -> Room:
@@ -68,6 +68,7 @@ def divide(budget: Budget, usage: Usage) -> Room:
         free=free,
         exhausted=exhausted,
         log_spare=usage.log_spare,
+        hidden_bytes=usage.hidden_bytes,
     )
 
 

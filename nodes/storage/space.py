@@ -35,6 +35,8 @@ class Reserve(Protocol):
 
     def has_room(self, size: int) -> bool: ...
 
+    def hidden_bytes(self) -> int: ...
+
 
 class SpaceMonitor:
     """`failure` is the response to most writes while the disk is full, otherwise None."""
@@ -68,7 +70,7 @@ class SpaceMonitor:
             total,
             free,
             bodies=0,
-            hidden=self._reserve.has_room(free + self._log.least_segment_bytes),
+            hidden_bytes=self._reserve.hidden_bytes(),
             log=self._log.stored_bytes,
             snapshots=self._snapshots.stored_bytes(),
             log_spare=self._log.spare_bytes,
@@ -78,7 +80,7 @@ class SpaceMonitor:
     def on_measured(self, budget: Budget, usage: Usage, bodies: int) -> Room:
         least = self._log.least_segment_bytes
         # `free` leaves out the blocks that only root may use.
-        hidden = usage.hidden or (usage.free < least and self._reserve.has_room(least))
+        hidden = usage.free < least and self._reserve.has_room(least)
         short = usage.free < least and not hidden
         if self.failure is None and (short or not usage.reserve):
             self.on_full(_no_room())

@@ -296,7 +296,7 @@ class Snapshots:
         self._drop(number)
         size = message.snapshot.size
         room = self.bodies.room
-        if size + min(size, PURGE_ROOM_BYTES) > room.free and not room.hidden:
+        if size + min(size, PURGE_ROOM_BYTES) > room.free + room.hidden_bytes:
             # The leader keeps asking, and so the disk counts as full until the snapshot fits.
             self.turn.port.report_no_room(size)
             return None

@@ -32,14 +32,15 @@ def test_the_room_includes_what_the_free_space_leaves_out():
         assert room.log_spare == MIB
 
 
-def test_hidden_room_shows_before_the_free_space_runs_out():
-    for writable, hidden in ((100 * MIB, False), (200 * MIB, True)):
-        reserve = Mock(has_room=writable.__ge__, reserved_bytes=lambda: MIB)
-        log = Mock(least_segment_bytes=MIB, stored_bytes=0, spare_bytes=0, stalled=False)
-        callbacks = dict.fromkeys(("execute", "call_later", "on_change", "on_failed"), Mock())
-        space = SpaceMonitor(reserve, log, Mock(stored_bytes=int), **callbacks)
-        usage = space.measure(total=1_000 * MIB, free=100 * MIB)
-        assert space.on_measured(Budget(MIB, MIB, MIB), usage, bodies=0).hidden is hidden
+def test_hidden_room_is_measured_before_the_free_space_runs_out():
+    reserve = Mock(hidden_bytes=lambda: 20 * MIB, reserved_bytes=lambda: MIB)
+    log = Mock(least_segment_bytes=MIB, stored_bytes=0, spare_bytes=0, stalled=False)
+    callbacks = dict.fromkeys(("execute", "call_later", "on_change", "on_failed"), Mock())
+    space = SpaceMonitor(reserve, log, Mock(stored_bytes=int), **callbacks)
+    usage = space.measure(total=1_000 * MIB, free=100 * MIB)
+    room = space.on_measured(Budget(MIB, MIB, MIB), usage, bodies=0)
+    assert room.hidden_bytes == 20 * MIB
+    assert not room.hidden  # or leaders would ignore the free space that the node reports
 
 
 def test_a_stalled_log_is_exhausted_whatever_it_has_to_spare():

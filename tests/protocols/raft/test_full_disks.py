@@ -63,14 +63,17 @@ def test_it_deletes_few_compacted_files_and_only_if_a_majority_has_the_rest(
     assert cluster.files("n2") == numbers[:kept]
 
 
+@pytest.mark.parametrize("hidden", [False, True])
 @pytest.mark.parametrize("counts_as_full", [False, True])
-def test_a_node_without_files_gets_no_snapshot_that_cannot_fit(cluster, counts_as_full):
+def test_a_node_without_files_gets_no_snapshot_that_cannot_fit(cluster, counts_as_full, hidden):
     cluster.crash("n2")
     cluster.apply("x" * 30_000)
     cluster.compact("n1", GROUP)
     cluster.cut = lambda packet: packet.to == "n2" and type(packet.message) is InstallSnapshot
     cluster.restart_and_elect("n1")
     cluster.restart("n2")
+    bodies = cluster.nodes["n2"].bodies
+    bodies.room = Room(hidden=hidden, hidden_bytes=10_000 if hidden else 0)
     fill(cluster, "n2", full=counts_as_full, free=10_000)
     cluster.cut = lambda _: False
     for _ in range(3):
@@ -78,7 +81,7 @@ def test_a_node_without_files_gets_no_snapshot_that_cannot_fit(cluster, counts_a
         cluster.advance(1)
         assert cluster.ports["n2"].refused_snapshots  # or the disk would cease to count as full
     assert not cluster.texts("n2", GROUP)
-    cluster.nodes["n2"].bodies.room = Room(free=80_000)
+    bodies.room = Room(free=10_000, hidden_bytes=70_000) if hidden else Room(free=80_000)
     cluster.advance(2)
     assert cluster.texts("n2", GROUP)
 
@@ -177,7 +180,7 @@ def test_a_partition_sends_a_full_node_only_its_share(
     assert bool(cluster.texts("n2", GROUP)) is catches_up
 
 
-@pytest.mark.parametrize("room", [{"log_spare": 80_000}, {"hidden": True}])
+@pytest.mark.parametrize("room", [{"log_spare": 80_000}, {"hidden": True, "hidden_bytes": 80_000}])
 def test_room_that_is_not_free_space_serves_a_catch_up(cluster, room):
     needed_after_missing(cluster, ["x" * 30_000], free=0, **room)
     assert cluster.texts("n2", GROUP)
