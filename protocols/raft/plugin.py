@@ -152,6 +152,7 @@ class Raft:
         self.turn.snapshot_fits = self.full_disks.snapshot_fits
         self.turn.charge = self.full_disks.charge
         self.turn.is_spared = self.full_disks.is_spared
+        self.snapshots.may_refuse = self.full_disks.supports_reports
         self.bodies.majority_room = self.full_disks.majority_room
         self.admission = Admission(self.groups[CONTROL], self.bootstrap.introduction)
         self.foreign = ForeignPeers()

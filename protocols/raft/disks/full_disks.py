@@ -153,6 +153,11 @@ class FullDisks:
                 election.start_transfer(group, node)
                 return
 
+    def supports_reports(self, node: NodeId) -> bool:
+        """Whether a peer is known to. Older leaders keep offering a snapshot that was refused."""
+        in_force = self._groups[CONTROL].replica.moment.supports(features.DISK_REPORTS)
+        return in_force or node in self._told
+
     def on_versions(self, node: NodeId, supported: Versions) -> None:
         if self._full and cluster_version(supported) >= features.DISK_REPORTS:
             self._report(node)

@@ -8,7 +8,7 @@ it is completely on disk with the leader's digest. Its body files follow (`body_
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 from ...errors import Code
 from ...plugin import FOREVER, Failure, NodeId
@@ -77,6 +77,8 @@ class Snapshots:
         bodies: Bodies,
     ) -> None:
         self.bodies = bodies
+        self.may_refuse: Callable[[NodeId], bool] = lambda _: False
+        """Whether a leader offers its next snapshot in place of one that we have refused."""
         self.reclaimer = Reclaimer(turn, groups, bodies, self.request)
         self.rewriter = Rewriter(turn, groups, bodies, self.schedule, self._is_saving)
         self._captures: dict[GroupId, Capture] = {}
@@ -248,7 +250,7 @@ class Snapshots:
             # We already have all of it, and it must not replace newer entries.
             turn.send_when_durable(sender, _appended(group, snapshot.index, message.round))
             return
-        incoming = self._receiving(group, message)
+        incoming = self._receiving(group, sender, message)
         if incoming is None:
             replication.respond_to_heartbeat(group, sender, message.round)
             return
@@ -276,7 +278,9 @@ class Snapshots:
         )
         group.respond(sender, received)
 
-    def _receiving(self, group: Group, message: InstallSnapshot) -> IncomingSnapshot | None:
+    def _receiving(
+        self, group: Group, sender: NodeId, message: InstallSnapshot
+    ) -> IncomingSnapshot | None:
         """Find or start the transfer for a message. None if it is stale or must wait."""
         number, found = group.group, self.incoming.get(group.group)
         if found is not None:
@@ -296,7 +300,8 @@ class Snapshots:
         self._drop(number)
         size = message.snapshot.size
         room = self.bodies.room
-        if size + min(size, PURGE_ROOM_BYTES) > room.free + room.hidden_bytes:
+        fits = size + min(size, PURGE_ROOM_BYTES) <= room.free + room.hidden_bytes
+        if not fits and self.may_refuse(sender):
             # The leader keeps asking, and so the disk counts as full until the snapshot fits.
             self.turn.port.report_no_room(size)
             return None

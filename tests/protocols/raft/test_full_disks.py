@@ -22,6 +22,7 @@ from coterie.protocols.raft.messages import (
 )
 from coterie.protocols.records import Snapshot
 from coterie.protocols.room import EXHAUSTED, Room
+from coterie.protocols.versions import CLUSTER
 
 from support.body_cluster import FILE, GROUP, REVIEWS_S, Cluster, is_repair
 from support.raft_harness import Note, Noted
@@ -84,6 +85,25 @@ def test_a_node_without_files_gets_no_snapshot_that_cannot_fit(cluster, counts_a
     bodies.room = Room(free=10_000, hidden_bytes=70_000) if hidden else Room(free=80_000)
     cluster.advance(2)
     assert cluster.texts("n2", GROUP)
+
+
+@pytest.mark.parametrize("is_upgraded", [False, True])
+def test_the_snapshot_of_an_older_leader_is_not_refused(is_upgraded):
+    """It would offer that one for good, even after a smaller one has replaced it."""
+    cluster = Cluster(cluster_version=3)
+    cluster.crash("n2")
+    cluster.apply("x" * 30_000)
+    cluster.compact("n1", GROUP)
+    cluster.cut = lambda packet: packet.to == "n2" and type(packet.message) is InstallSnapshot
+    cluster.restart_and_elect("n1")
+    cluster.restart("n2")
+    fill(cluster, "n2", free=10_000)
+    if is_upgraded:
+        cluster.nodes["n2"].full_disks.on_versions("n1", ((CLUSTER, 4),))
+    cluster.cut = lambda _: False
+    cluster.advance(2)
+    assert bool(cluster.ports["n2"].refused_snapshots) is is_upgraded
+    assert bool(cluster.texts("n2", GROUP)) is not is_upgraded
 
 
 def test_it_keeps_files_that_a_lagging_peer_does_not_know(cluster):
