@@ -157,6 +157,8 @@ class Membership:
                 if not group.configurations or group.configurations[-1][0] > group.commit:
                     return False
                 members = group.members.values()
+                if any(m.node not in nodes for m in members):
+                    return False  # this replica has yet to learn of a removal
                 if any(m.incarnation != nodes[m.node].storage.disk.incarnation for m in members):
                     return False
                 if group.voters < 3 or (group.group and group.voters < len(members)):
