@@ -25,6 +25,10 @@ from .snapshots import SnapshotStore
 PROBES_MAX = 14
 """A file that has not failed again in this many probes is no longer needed: retries come sooner."""
 
+RECLAIM_SEGMENTS = 4
+"""While body files shrink, a node resumes only if a file of this many small segments fits. The
+next compaction and its log entry would otherwise fill the disk again."""
+
 
 class Reserve(Protocol):
     def release_reserve(self) -> object: ...
@@ -63,6 +67,7 @@ class SpaceMonitor:
         self._snapshot_bytes = 0
         self._probes_left = 0
         self._failed_again = False
+        self._body_bytes = 0
 
     def measure(self, total: int, free: int) -> Usage:
         """Runs in the disk thread. The result, which lacks the bodies, must reach `on_measured`."""
@@ -84,20 +89,26 @@ class SpaceMonitor:
         short = usage.free < least and not hidden
         if self.failure is None and (short or not usage.reserve):
             self.on_full(_no_room())
+        if self.failure is not None and bodies < self._body_bytes:
+            self._await_room_for(RECLAIM_SEGMENTS * least)
+        self._body_bytes = bodies
         self._log.short_of_room = self.failure is not None or usage.free < budget.log_bytes // 2
         room = divide(budget, usage._replace(bodies=bodies))
         return room._replace(hidden=hidden, exhausted=room.exhausted or self._log.stalled)
 
     def on_full(self, error: DiskFull) -> None:
         if error.snapshot_bytes:
-            self._snapshot_bytes = max(self._snapshot_bytes, error.snapshot_bytes)
-            self._probes_left = PROBES_MAX
+            self._await_room_for(error.snapshot_bytes)
         self._failed_again = True
         if self.failure is None:
             self.failure = Failure(Code.DISK_FULL, f"disk full on {self._log.node}: {error}")
             self._log.short_of_room = True
             self._wait()
             self._on_change(self.failure)
+
+    def _await_room_for(self, size: int) -> None:
+        self._snapshot_bytes = max(self._snapshot_bytes, size)
+        self._probes_left = PROBES_MAX
 
     def _wait(self) -> None:
         self._call_later(RETRY_FULL_S, self._start_probe)

@@ -1,10 +1,13 @@
 """Measuring and probing a full disk."""
 
+import errno
 from unittest.mock import Mock
+
+import pytest
 
 from coterie.nodes.storage.disk import MIB
 from coterie.nodes.storage.room import Budget, Usage
-from coterie.nodes.storage.space import SpaceMonitor
+from coterie.nodes.storage.space import PROBES_MAX, SpaceMonitor
 
 
 def measured_as_full(has_room, stalled=False):
@@ -57,3 +60,33 @@ def test_a_failed_probe_releases_the_reserve_before_the_next_disk_job():
     reserve.reset_mock()
     assert probe() is not None
     assert [call[0] for call in reserve.method_calls] == ["restore_reserve", "release_reserve"]
+
+
+@pytest.mark.parametrize(
+    ("bodies_mib", "free_mib", "probes"), [(50, 5, 1), (49, 5, PROBES_MAX + 1), (49, 30, 1)]
+)
+def test_a_node_resumes_with_little_room_only_once_its_files_stop_shrinking(
+    bodies_mib, free_mib, probes
+):
+    def allocate(size):
+        if size > free_mib * MIB:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    loop = Mock()
+    monitor = SpaceMonitor(
+        Mock(has_room=lambda size: True),
+        Mock(least_segment_bytes=4 * MIB, stalled=False, snapshots=list),
+        Mock(probe=allocate),
+        execute=lambda job, done: done(job()),
+        call_later=loop.call_later,
+        on_change=loop.on_change,
+        on_failed=loop.on_failed,
+    )
+    usage = Usage(total=100 * MIB, free=free_mib * MIB, bodies=0, log=0, snapshots=0)
+    for bodies in (50, bodies_mib):
+        monitor.on_measured(Budget(MIB, MIB, MIB), usage, bodies * MIB)
+    for _ in range(probes):
+        assert monitor.failure is not None
+        _, start_probe = loop.call_later.call_args.args
+        start_probe()
+    assert monitor.failure is None
