@@ -59,6 +59,7 @@ class Housekeeping:
         self._closed = False
 
     def begin(self) -> None:
+        self._space.body_bytes = self._bodies.stored_bytes
         if self._budget.limit_bytes is not None:  # the disk may not tell its size
             self._set_room(Room(limit=self._budget.limit_bytes))
         self._on_done(self._work())

@@ -26,8 +26,8 @@ PROBES_MAX = 14
 """A file that has not failed again in this many probes is no longer needed: retries come sooner."""
 
 RECLAIM_SEGMENTS = 4
-"""While body files shrink, a node resumes only if a file of this many small segments fits. The
-next compaction and its log entry would otherwise fill the disk again."""
+"""While body files shrink, a node resumes only if a file of this many small segments fits. The next
+compaction and its log entry would otherwise fill the disk again."""
 
 
 class Reserve(Protocol):
@@ -67,7 +67,10 @@ class SpaceMonitor:
         self._snapshot_bytes = 0
         self._probes_left = 0
         self._failed_again = False
-        self._body_bytes = 0
+        self.body_bytes: Callable[[], int] = lambda: 0
+        """The size of all body files. The node sets it once it has opened them."""
+        self._least_body_bytes = 0
+        self._shrinking_probes_left = 0
 
     def measure(self, total: int, free: int) -> Usage:
         """Runs in the disk thread. The result, which lacks the bodies, must reach `on_measured`."""
@@ -89,26 +92,22 @@ class SpaceMonitor:
         short = usage.free < least and not hidden
         if self.failure is None and (short or not usage.reserve):
             self.on_full(_no_room())
-        if self.failure is not None and bodies < self._body_bytes:
-            self._await_room_for(RECLAIM_SEGMENTS * least)
-        self._body_bytes = bodies
         self._log.short_of_room = self.failure is not None or usage.free < budget.log_bytes // 2
         room = divide(budget, usage._replace(bodies=bodies))
         return room._replace(hidden=hidden, exhausted=room.exhausted or self._log.stalled)
 
     def on_full(self, error: DiskFull) -> None:
         if error.snapshot_bytes:
-            self._await_room_for(error.snapshot_bytes)
+            self._snapshot_bytes = max(self._snapshot_bytes, error.snapshot_bytes)
+            self._probes_left = PROBES_MAX
         self._failed_again = True
         if self.failure is None:
             self.failure = Failure(Code.DISK_FULL, f"disk full on {self._log.node}: {error}")
             self._log.short_of_room = True
+            self._least_body_bytes = self.body_bytes()
+            self._shrinking_probes_left = 0
             self._wait()
             self._on_change(self.failure)
-
-    def _await_room_for(self, size: int) -> None:
-        self._snapshot_bytes = max(self._snapshot_bytes, size)
-        self._probes_left = PROBES_MAX
 
     def _wait(self) -> None:
         self._call_later(RETRY_FULL_S, self._start_probe)
@@ -118,6 +117,10 @@ class SpaceMonitor:
         self._probes_left -= 1
         if self._probes_left < 0:
             self._snapshot_bytes = 0
+        self._shrinking_probes_left -= 1
+        if (body_bytes := self.body_bytes()) < self._least_body_bytes:
+            self._least_body_bytes = body_bytes
+            self._shrinking_probes_left = PROBES_MAX
         self._failed_again = False
         self._execute(self._probe, self._on_probed)
 
@@ -138,8 +141,11 @@ class SpaceMonitor:
             self._log.prepare()
             if not self._reserve.has_room(self._log.least_segment_bytes):
                 return _no_room()
-            if self._snapshot_bytes:
-                self._snapshots.probe(self._snapshot_bytes)
+            size = self._snapshot_bytes
+            if self._shrinking_probes_left > 0:
+                size = max(size, RECLAIM_SEGMENTS * self._log.least_segment_bytes)
+            if size:
+                self._snapshots.probe(size)
         except OSError as error:
             return disk_error("checking for free space", error)
         except DiskError as error:

@@ -25,6 +25,7 @@ class Housekeeping:
     bodies: Bodies
 
     def begin(self) -> None:
+        self.space.body_bytes = self.bodies.stored_bytes
         self._on_measured(self._measure())
 
     def _measure(self) -> Usage:

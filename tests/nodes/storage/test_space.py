@@ -83,8 +83,9 @@ def test_a_node_resumes_with_little_room_only_once_its_files_stop_shrinking(
         on_failed=loop.on_failed,
     )
     usage = Usage(total=100 * MIB, free=free_mib * MIB, bodies=0, log=0, snapshots=0)
-    for bodies in (50, bodies_mib):
-        monitor.on_measured(Budget(MIB, MIB, MIB), usage, bodies * MIB)
+    monitor.body_bytes = lambda: 50 * MIB
+    monitor.on_measured(Budget(MIB, MIB, MIB), usage, 50 * MIB)
+    monitor.body_bytes = lambda: bodies_mib * MIB  # before the next measurement
     for _ in range(probes):
         assert monitor.failure is not None
         _, start_probe = loop.call_later.call_args.args
