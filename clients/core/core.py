@@ -74,6 +74,7 @@ class Core:
         """With the node key, `user` is the id of the user to act as."""
         drawn = source.getrandbits(64) % DELEGATED or 1
         self.client = delegated(user, drawn) if user else drawn
+        self.timeout = timeout
         self.nodes = nodes = Nodes(endpoints)
         self.subscriptions = Subscriptions()
         self.replacement = ReplacementDetector(nodes, session_ttl)

@@ -134,6 +134,7 @@ class QueueCluster(PartitionedCluster):
         table: Any = self.replicas[group].machines["queue"]
         consumers = self.consumers[group]
         notified_gone: dict[tuple[int, str, int], int] = {}
+        proposed = {key for key in consumers if self._has_proposed_lease(group, key)}
         for row in update_credit.rows:
             key = (client, row.queue, row.consumer)
             if row.queue not in table.queues:
@@ -158,8 +159,15 @@ class QueueCluster(PartitionedCluster):
             key = (client, row.queue, row.consumer)
             found = consumers.get(key)
             last_sent.append(found.last_sent if found is not None else notified_gone.get(key, -1))
+            last_sent[-1] += found is not None and key in proposed
         self.work(group)
         return queue.CreditUpdated(tuple(last_sent))
+
+    def _has_proposed_lease(self, group: int, key: tuple[int, str, int]) -> bool:
+        table: Any = self.replicas[group].machines["queue"]
+        target = table.queues.get(key[1])
+        has_supply = target is not None and target.store.available > 0
+        return self.holds_back and has_supply and self.consumers[group][key].row.begun
 
     def work(self, group: int) -> None:
         """Lease messages, to waiting receivers first, and notify waiters."""

@@ -202,7 +202,7 @@ class FlowControl:
             elif last_sent > stream.known_token:
                 self._on_missing(stream, last_sent, now)
             else:
-                self._on_caught_up(stream, sent_at)
+                self._on_caught_up(stream, sent_at, now)
 
     def on_denied(self, group: GroupId, sent_at: float) -> None:
         """The user was removed. Declaring the queues again reports that to the receivers."""
@@ -213,6 +213,7 @@ class FlowControl:
 
     def _on_missing(self, stream: Stream, last_sent: int, now: float) -> None:
         """Request a resend if a delivery has been missing for `LOST_S`."""
+        self._receivers.expect_delivery(stream)
         if not stream.lingers:
             stream.lingers = 1
             self._streams.mark_changed(stream)
@@ -223,13 +224,13 @@ class FlowControl:
             stream.resend = True
             self._streams.mark_changed(stream)
 
-    def _on_caught_up(self, stream: Stream, sent_at: float) -> None:
+    def _on_caught_up(self, stream: Stream, sent_at: float, now: float) -> None:
         stream.missing_token = 0
         revoked = sent_at > stream.granted_at  # or else more may have been leased since
         if stream.lingers and revoked and not stream.receivers and not stream.prefetch:
             stream.lingers -= 1
             self._streams.mark_changed(stream)
-        self._receivers.on_caught_up(stream, sent_at)
+        self._receivers.on_caught_up(stream, sent_at, now)
         if stream.parked and stream.park_at == sent_at + PARK_AFTER_S and _only_waits(stream):
             self._streams.sleep(stream)
             self.refresh_at = min(self.refresh_at, sent_at + QUIET_CONSUMER_S)
@@ -242,6 +243,7 @@ class FlowControl:
             if stream.number in self._streams.asleep:  # nothing was leased to it
                 self._park_again(stream)
             else:
+                self._receivers.expect_delivery(stream)
                 stream.resend = True
                 if stream.allowance:  # the old leader may have leased without notifying us
                     stream.lingers = max(1, stream.lingers)

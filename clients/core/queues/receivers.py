@@ -3,6 +3,10 @@
 A message is handed over once, and only while its lease and ttl last. Its attempt is reported as
 begun unless the leader already counted it. A message that cannot be handed over is released without
 counting an attempt, so it does not sit here while another consumer is idle.
+
+A receiver whose wait is too short for a delivery *probes*. It reads the queue's statistics and
+sends keepalives, until it has a message or the leader shows that none is on its way. So a slow disk
+does not make a queue look empty. A non-blocking receiver also waits through an election.
 """
 
 from __future__ import annotations
@@ -13,7 +17,8 @@ from typing import Any
 from ....protocols.errors import Code
 from ....protocols.plugin import Failure
 from ....protocols.queue.messages import BEGIN, GetStats, QueueStatsList
-from ...errors import Busy, CoterieError
+from ...errors import Busy, CoterieError, Unavailable
+from ..policy import KEEPALIVE_S, LONG_AGO, NEVER
 from ..records import Call
 from .automatic import AutomaticSettlements, is_transient
 from .leases import LeaseExtender
@@ -22,13 +27,21 @@ from .records import Lease, QueueState, Receiver, Stream
 from .registry import QueueRegistry
 from .streams import Streams
 
-PROBE_S = 0.25
 REPROBE_S = 0.03
-"""A non-blocking receiver first probes whether the queue has messages. If it then loses the race
-for one, it probes again, for `PROBE_S` after the first response."""
 
-DELIVERY_PROBES, PROBE_MAX_S = 4, 1.0
-"""On a slow link, that time grows by this many times the duration of the first probe."""
+PROBE_S = 0.25
+"""How long a receiver probes if the leader is silent, or leases none of its ready messages."""
+
+DELIVERY_PROBES = 4
+"""On a slow link, that time grows by this many round trips, each of at most `PROBE_MAX_S`."""
+
+PROBE_MAX_S = 1.0
+
+IN_TRANSIT_KNOWN_S = KEEPALIVE_S + 0.05
+"""After this long, a periodic keepalive has told a receiver of any delivery that is on its way."""
+
+TIMED_MAX_S = 5.0
+"""Probing extends no timeout beyond this."""
 
 RECEIVERS_MAX = 65_536
 EMPTY = Failure(Code.WOULD_BLOCK, "the queue has no message ready")
@@ -86,21 +99,33 @@ class Receivers:
             receiver.result = []
 
     def expire(self, receiver: Receiver, now: float) -> None:
-        """Time out a receiver. If its wait was too short for a delivery, first probe for one."""
-        end = receiver.probe_until or self._delivery_due(receiver)
+        """Time out a receiver, unless it has to probe first."""
+        if receiver.nonblocking:
+            if now < receiver.probed_at + self._registry.core.timeout:
+                self._probe(receiver)
+            else:
+                self._resolve(receiver, _undelivered(receiver))
+            return
+        if not receiver.probe_until:
+            receiver.probe_until = self._delivery_due(receiver, now)
+        end = min(receiver.probe_until, receiver.submitted_at + TIMED_MAX_S)
         if now < end:
             self._probe(receiver)
             self._registry.deadlines.set(receiver, end)
         else:
             self._resolve(receiver, EMPTY)
 
-    def _delivery_due(self, receiver: Receiver) -> float:
+    def _delivery_due(self, receiver: Receiver, now: float) -> float:
         """When a ready message should have arrived. No credit is sent before the declaration."""
-        queue = receiver.stream.queue
+        stream = receiver.stream
+        queue = stream.queue
         # A commit takes up to two round trips.
         response_s = queue.response_s or 2 * self._registry.core.nodes.response_s
-        asked_at = max(receiver.submitted_at, queue.declared_at)
-        return asked_at + max(PROBE_S, 2 * min(response_s, PROBE_MAX_S))
+        delivery_s = 2 * min(response_s, PROBE_MAX_S)
+        due_at = max(receiver.submitted_at, queue.declared_at) + max(IN_TRANSIT_KNOWN_S, delivery_s)
+        if queue.declaring or stream.missing_token > stream.known_token:
+            return max(due_at, now + _probe_s(self._registry.core.nodes.response_s))
+        return due_at
 
     def end(self, stream: Stream) -> None:
         """Close a stream. Its prefetched messages are released at the end of the turn."""
@@ -178,15 +203,23 @@ class Receivers:
             while stream.buffer:
                 self._automatic.release(stream.buffer.pop().receipt)
 
-    def on_caught_up(self, stream: Stream, sent_at: float) -> None:
-        """End the receivers that found the queue empty before `sent_at`: nothing is in transit."""
-        if stream.leaving:
-            stream.leaving = False
-            for receiver in list(stream.receivers):
-                if receiver.empty_at is not None:
-                    stream.leaving = True
-                    if receiver.empty_at <= sent_at:
-                        self._resolve(receiver, EMPTY)
+    def on_caught_up(self, stream: Stream, sent_at: float, now: float) -> None:
+        """Nothing was in transit when the leader got the keepalive that was sent at `sent_at`."""
+        if not stream.leaving:
+            return
+        probing = [receiver for receiver in stream.receivers if receiver.probed_at != NEVER]
+        stream.leaving = bool(probing)
+        for receiver in probing:
+            if sent_at >= receiver.empty_at:
+                self._resolve(receiver, EMPTY)
+            elif sent_at >= receiver.probed_at:
+                # The leader has its credit now, but may be withholding the ready messages.
+                receiver.empty_at = min(receiver.empty_at, now + _probe_s(now - sent_at))
+
+    def expect_delivery(self, stream: Stream) -> None:
+        """A delivery is in transit, or a new leader has yet to get the stream's credit."""
+        for receiver in stream.receivers if stream.leaving else ():
+            receiver.empty_at = NEVER
 
     def close(self, error: CoterieError) -> list[Stream]:
         """Fail all receivers and release prefetched messages. Return the streams that may have
@@ -250,35 +283,43 @@ class Receivers:
     def _on_probe(self, receiver: Receiver, probe: Call, now: float) -> None:
         """Act on a probe. Even if the queue is empty, a delivery may already be in transit."""
         receiver.probing = False
-        if not receiver.probe_until:
-            took_s = min(now - probe.submitted_at, PROBE_MAX_S)
-            # A probe writes nothing, so its duration does not show a slow disk.
-            commit_s = min(receiver.stream.queue.response_s, PROBE_MAX_S)
-            due_at = max(now + DELIVERY_PROBES * took_s, receiver.submitted_at + commit_s)
-            receiver.probe_until = due_at + PROBE_S
         if receiver.completed:
             return
-        waits = receiver in receiver.stream.receivers
         result: Any = probe.result
-        if is_transient(result) and not receiver.nonblocking:  # its own time has run out
-            self._resolve(receiver, EMPTY)
-        elif type(result) is not QueueStatsList:
-            self._resolve(receiver, result)
-        elif any(queue.ready and not queue.paused for queue in result.queues):
-            if not waits:
-                self._enqueue(receiver)
-            self._registry.deadlines.set(receiver, now + REPROBE_S)
-        elif waits:
-            receiver.empty_at = now
-            receiver.stream.leaving = True
-            self._streams.wake(receiver.stream)
-            self._registry.keepalive_soon(receiver.stream.queue)
-        else:
-            self._finish(receiver, EMPTY)
+        if type(result) is not QueueStatsList:
+            has_timed_out = is_transient(result) and not receiver.nonblocking
+            self._resolve(receiver, EMPTY if has_timed_out else result)
+            return
+        stream = receiver.stream
+        waits = receiver in stream.receivers
+        if not any(queue.ready and not queue.paused for queue in result.queues):
+            if not waits or stream.granted_at == LONG_AGO:
+                self._resolve(receiver, EMPTY)
+                return
+            receiver.empty_at = min(receiver.empty_at, now)
+        if not waits:
+            self._enqueue(receiver)
+        receiver.probed_at = min(receiver.probed_at, now)
+        receiver.probe_until = now + _probe_s(now - probe.submitted_at)
+        stream.leaving = True
+        self._streams.wake(stream)
+        self._registry.keepalive_soon(stream.queue)
+        self._registry.deadlines.set(receiver, now + REPROBE_S)
 
     def _resolve(self, receiver: Receiver, result: object) -> None:
         self._dequeue(receiver)
         self._finish(receiver, result)
+
+
+def _probe_s(round_trip_s: float) -> float:
+    return PROBE_S + DELIVERY_PROBES * min(round_trip_s, PROBE_MAX_S)
+
+
+def _undelivered(receiver: Receiver) -> Unavailable:
+    return Unavailable(
+        f"the queue {receiver.stream.queue.name!r} has messages, but its leader delivered none in"
+        " time; run 'coterie status' to check the disks"
+    )
 
 
 def _can_begin(stream: Stream, lease: Lease, now: float) -> bool:

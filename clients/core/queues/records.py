@@ -239,8 +239,11 @@ class StartRequest(QueueRequest, eq=False, kw_only=True):
 class Receiver(QueueRequest, eq=False, kw_only=True):
     """A caller waiting for up to `max_messages`. Its result is a list of `Lease`.
 
-    Without a `subscription` it uses the queue's `get_stream`. `empty_at` is when a probe found the
-    queue empty; the receiver ends once a later keepalive shows that nothing is in transit.
+    Without a `subscription` it uses the queue's `get_stream`.
+
+    - `probed_at`: when its first probe was answered.
+    - `probe_until`: when it times out if no further probe is answered.
+    - `empty_at`: it ends once a keepalive sent from then on shows that nothing is in transit.
     """
 
     subscription: Subscription | None = None
@@ -248,9 +251,9 @@ class Receiver(QueueRequest, eq=False, kw_only=True):
     max_messages: int = 1
     nonblocking: bool = False
     probing: bool = False
+    probed_at: float = NEVER
     probe_until: float = 0.0
-    """Set when the first probe is answered."""
-    empty_at: float | None = None
+    empty_at: float = NEVER
 
 
 class Stream(msgspec.Struct, eq=False):
@@ -260,7 +263,7 @@ class Stream(msgspec.Struct, eq=False):
     - `wanted`: how many messages the receivers want; `peak_wanted` is its recent maximum.
     - `peak_wait_s`: the longest recent wait of a receiver for a delivery.
     - `taken_at`: the last handover; `jobs_since` is the last one before the current sample.
-    - `leaving`: some receivers may have `empty_at` set.
+    - `leaving`: some receivers may have `probed_at` set.
     - `buffer`: the prefetch buffer; `prefetch` is its target size. A worker thread may remove a
       message at any time, if the cluster `accepts_started`.
     - `known_token`: every delivery up to this token has arrived.

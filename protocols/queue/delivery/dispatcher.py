@@ -132,7 +132,12 @@ class Dispatcher:
         return self._last_sent(queue, consumer)
 
     def _last_sent(self, queue: Queue, consumer: Consumer) -> int:
-        """A delivery that waits for the disk counts as in transit."""
+        """A delivery that waits for the disk counts as in transit.
+
+        So does a proposed lease for `get`, which would otherwise report the queue as empty.
+        """
+        if consumer.begun and consumer.proposed:
+            return max(consumer.sent, consumer.known) + 1
         if consumer.key not in self.sender.waiting:
             return consumer.sent
         leases = queue.store.holders.get((consumer.client, consumer.number), {})

@@ -285,6 +285,8 @@ def test_a_lost_delivery_for_a_cancelled_receiver_is_released(
         cluster.lead(group, None)
         user.pass_time(0.5)
         cluster.lead(group, next(endpoint for endpoint in ENDPOINTS if endpoint != old))
+    else:
+        user.cancel(receiver)
     user.pass_time(3.0)
     assert is_empty(receiver)
     assert cluster.counts("jobs") == (1, 0, 0, 0)
@@ -773,19 +775,59 @@ def test_a_get_does_not_wait_long_for_a_ready_message_that_is_withheld(
     assert receiver.result == EMPTY
 
 
-@pytest.mark.parametrize("timeout", [0, 0.01, 0.1, 0.2])
+@pytest.mark.parametrize("timeout", [0, 0.01, 0.1, 0.26, 0.35, 0.5, 1.0])
 def test_a_get_waits_for_the_commit_of_its_lease_on_a_slow_disk(cluster, timeout) -> None:
     """A probe writes nothing, so it is fast even then."""
     user = QueueClient(cluster)
-    fill(user, "jobs", 2)
-    (lease,) = user.get("jobs").result
-    lease.queue.response_s = 0.6
+    fill(user, "jobs", 1)
     cluster.holds_back = True
     receiver = user.get("jobs", timeout=timeout)
-    user.pass_time(0.6, step=0.01)
+    user.pass_time(2.0, step=0.01)
     cluster.holds_back = False
     user.pass_time(0.2, step=0.01)
-    assert bodies(receiver) == [b"1"]
+    assert bodies(receiver) == [b"0"]
+
+
+@pytest.mark.parametrize("timeout", [0, 0.01, 0.5])
+@pytest.mark.parametrize("count", [0, 1])
+def test_a_slow_declaration_delays_a_get_only_if_there_are_messages(cluster, timeout, count):
+    fill(QueueClient(cluster, seed=2), "jobs", count)
+    user = QueueClient(cluster)
+    cluster.refuse = lambda plugin, operation: (
+        Failure(Code.BUSY) if type(operation) is Declare else None
+    )
+    receiver = user.get("jobs", timeout=timeout)
+    user.pass_time(1.0, step=0.01)
+    assert receiver.completed is not bool(count)
+    cluster.refuse = lambda plugin, operation: None
+    user.pass_time(1.0, step=0.01)
+    assert bodies(receiver) == [b"0"] if count else is_empty(receiver)
+
+
+@pytest.mark.parametrize("timeout", [0, 0.1, 6.0])
+def test_a_lease_that_never_commits_does_not_hold_a_get_for_ever(cluster, timeout) -> None:
+    user = QueueClient(cluster, timeout=5.0)
+    fill(user, "jobs", 1)
+    cluster.holds_back = True
+    receiver = user.get("jobs", timeout=timeout)
+    user.pass_time(max(timeout, 5.0) + 0.1, step=0.02)
+    assert is_empty(receiver) if timeout else type(receiver.result) is Unavailable
+
+
+def test_a_nonblocking_get_waits_through_an_election(cluster) -> None:
+    user = QueueClient(cluster)
+    fill(user, "jobs", 1)
+    cluster.holds_back = True
+    receiver = user.get("jobs", timeout=0)
+    group = partition_of("jobs", cluster.partitions)
+    old = cluster.leaders[group]
+    cluster.lead(group, None)
+    user.pass_time(1.0)
+    cluster.lead(group, next(endpoint for endpoint in ENDPOINTS if endpoint != old))
+    user.pass_time(1.0, step=0.01)
+    cluster.holds_back = False
+    user.pass_time(0.2, step=0.01)
+    assert bodies(receiver) == [b"0"]
 
 
 def jobs_done_over_a_slow_link(cluster: QueueCluster, delay_s: float, job_s: float) -> int:

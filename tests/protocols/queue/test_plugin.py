@@ -276,6 +276,16 @@ def test_leases_that_came_to_nothing_are_proposed_again(env: Harness) -> None:
     assert env.notified() == [(7, 1, [b"a"])]
 
 
+@pytest.mark.parametrize("begun", [False, True])
+def test_a_proposed_lease_counts_as_in_transit_for_get(env: Harness, begun: bool) -> None:
+    assert come(env, begun=begun) == 0
+    env.send(put(b"a"))
+    env.turn(commit=False)
+    env.send(update_credit(begun=begun))
+    (updated,) = env.port.responded()
+    assert updated.last_sent == (int(begun),)
+
+
 def test_a_silent_consumer_is_given_nothing(env: Harness) -> None:
     come(env)
     env.pass_time(1.1)
