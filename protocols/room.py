@@ -23,7 +23,7 @@ class Room(NamedTuple):
     - `exhausted`: the log has stalled, or has only the room left that is kept for a purge.
     - `log_spare`: what the log can take without any free space.
     - `hidden_bytes`: what the node can write beyond `free`, as root can on ext4.
-    - `hidden`: the free space has run out, and the node is using those bytes.
+    - `uses_hidden`: the free space has run out, and the node is using those bytes.
     """
 
     limit: int = UNLIMITED
@@ -33,4 +33,13 @@ class Room(NamedTuple):
     exhausted: bool = False
     log_spare: int = 0
     hidden_bytes: int = 0
-    hidden: bool = False
+    uses_hidden: bool = False
+
+    def fits_snapshot(self, size: int) -> bool:
+        """Whether a leader's snapshot fits, if it may use the reserve."""
+        return size + kept_for_purge(size) <= self.free + self.hidden_bytes
+
+
+def kept_for_purge(file_bytes: int) -> int:
+    """What a file that may use the reserve must leave free."""
+    return min(PURGE_ROOM_BYTES, file_bytes)

@@ -95,7 +95,7 @@ def assemble(
             )
         elif isinstance(plugin, SessionPlugin):
             plugin.supported = raft.supported
-            plugin.disk_full = lambda: engine.disk_full() or raft.full_disks.is_purging
+            plugin.disk_full = lambda: engine.disk_full() or raft.full_node.is_purging
         elif isinstance(plugin, MesiPlugin):
             raft.turn.handovers, plugin.handovers.transfers = plugin.handovers, raft.hosted
             plugin.handovers.wake = partial(engine.called, plugin.name)

@@ -80,8 +80,7 @@ class Housekeeping:
 
     def _on_done(self, usage: Usage | None) -> None:
         if usage is not None:
-            stored = self._bodies.stored_bytes()
-            self._set_room(self._space.on_measured(self._budget, usage, stored))
+            self._set_room(self._space.on_measured(self._budget, usage))
         self._schedule()
 
     def _set_room(self, room: Room) -> None:

@@ -10,7 +10,7 @@ import errno
 import os
 from typing import NamedTuple
 
-from ...protocols.room import PURGE_ROOM_BYTES, Room
+from ...protocols.room import Room, kept_for_purge
 from .disk import MIB, Disk
 
 LOG_ROOM_BYTES = 8 * MIB
@@ -75,9 +75,6 @@ def divide(budget: Budget, usage: Usage) -> Room:
 def require_room(disk: Disk, size: int, written: int = 0, use_reserve: bool = False) -> None:
     """Raise OSError unless a file that has `written` bytes may take `size` more."""
     whole = written + size
-    if use_reserve:
-        kept = min(PURGE_ROOM_BYTES, whole)
-    else:
-        kept = min(LOG_ROOM_BYTES, LOG_ROOM_FACTOR * whole)
+    kept = kept_for_purge(whole) if use_reserve else min(LOG_ROOM_BYTES, LOG_ROOM_FACTOR * whole)
     if not disk.has_room(size + kept):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

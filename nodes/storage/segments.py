@@ -35,6 +35,8 @@ class Segments:
     def __init__(self, disk: Disk, segment_bytes: int, first_segment_bytes: int) -> None:
         self.first = 1
         self.released = 1
+        self.is_tight = False
+        """See `Log.set_tight`."""
         self._disk = disk
         self._segment_bytes = segment_bytes
         self._first_segment_bytes = min(first_segment_bytes, segment_bytes)
@@ -134,7 +136,7 @@ class Segments:
         `urgent` if a write waits for it."""
         first = self._size(self._smallest)
         sizes = [self._size(number), first]
-        if not self._disk.has_room(2 * sizes[0] + first):
+        if self.is_tight or not self._disk.has_room(2 * sizes[0] + first):
             del sizes[0]  # Snapshots need room too, or no segment is ever released.
         if urgent:
             sizes += [first // LAST_RESORT_DIVISOR // wal.SECTOR * wal.SECTOR, least]

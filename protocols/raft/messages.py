@@ -254,7 +254,8 @@ class DiskReport(Message, frozen=True, tag=22):
     """The sender's disk is full, or no longer is. Only for nodes that support cluster version 4.
 
     It has `free` bytes, and body files of `groups`: those with a waiting purge, then the largest.
-    With `unwritten`, some found no room. `exhausted`, `log_spare` and `hidden` are as in `Room`.
+    With `unwritten`, some found no room. `exhausted` and `log_spare` are as in `Room`.
+    With `hidden`, it may have more room than `free`.
     """
 
     full: bool

@@ -32,7 +32,8 @@ from .consensus import election, membership, replication, standby
 from .consensus.catch_up import Fetches
 from .disks.bodies import Bodies
 from .disks.body_repair import BodyRepair
-from .disks.full_disks import FullDisks
+from .disks.full_node import FullNode
+from .disks.full_peers import FullPeers
 from .hosted_groups import HostedGroups
 from .joining.admission import Admission
 from .joining.bootstrap import Bootstrap
@@ -146,14 +147,15 @@ class Raft:
         )
         self.supported = tuple(plugins)
         self.upgrades = Upgrades(self.groups, self.supported, self._poll_versions)
-        self.full_disks = FullDisks(self.turn, self.groups, self.bodies, self._poll_versions)
-        self.turn.full_peers = self.full_disks.peers
-        self.turn.is_exhausted = self.full_disks.is_exhausted
-        self.turn.snapshot_fits = self.full_disks.snapshot_fits
-        self.turn.charge = self.full_disks.charge
-        self.turn.is_spared = self.full_disks.is_spared
-        self.snapshots.may_refuse = self.full_disks.supports_reports
-        self.bodies.majority_room = self.full_disks.majority_room
+        self.full_node = FullNode(self.turn, self.groups, self.bodies, self._poll_versions)
+        self.full_peers = FullPeers(self.turn, self.groups, self.bodies, self.full_node)
+        self.turn.full_peers = self.full_peers.peers
+        self.turn.is_exhausted = self.full_peers.is_exhausted
+        self.turn.snapshot_fits = self.full_peers.snapshot_fits
+        self.turn.charge = self.full_peers.charge
+        self.turn.is_spared = self.full_peers.is_spared
+        self.snapshots.may_refuse = self.full_node.supports_reports
+        self.bodies.majority_room = self.full_peers.majority_room
         self.admission = Admission(self.groups[CONTROL], self.bootstrap.introduction)
         self.foreign = ForeignPeers()
         self.clocks = Clocks()
@@ -280,9 +282,9 @@ class Raft:
             self.bootstrap.on_introduced(message)
             if self.cluster and message.cluster == self.cluster:
                 self.admission.on_introduced(message)
-                self.full_disks.on_versions(sender, message.supported)
+                self.full_node.on_versions(sender, message.supported)
         elif type(message) is DiskReport:
-            self.full_disks.on_report(sender, message)
+            self.full_peers.on_report(sender, message)
         elif self.bootstrap.cluster:
             group = self.groups.get(message.group)  # type: ignore[attr-defined]
             if group is not None:
@@ -305,7 +307,7 @@ class Raft:
         elif type(message) is BlocksFetched:
             self.repair.on_fetched(sender, message)
         elif type(message) is FilesInUse:
-            self.full_disks.on_files_in_use(group, sender, message)
+            self.full_node.on_files_in_use(group, sender, message)
         elif type(message) is InstallSnapshot:
             group.touch()
             group.following.on_commit_heard(message.snapshot.index)
@@ -394,15 +396,15 @@ class Raft:
     def propose(self, plugin: str, group: GroupId, command: Command, token: Any) -> None:
         found = self._leading(plugin, group, token)
         if found is None:
-            if self.full_disks.peers and group in self.groups:
-                self.full_disks.on_refused_proposal(self.groups[group], command)
+            if group in self.groups:
+                self.full_peers.on_refused_proposal(self.groups[group], command)
             return
         if found.transfer.target is not None:
             failure = Failure(Code.NOT_LEADER, "leadership is being transferred; retry")
             self.port.failed(plugin, group, token, failure)
         elif found.leading.uncommitted_bytes > self.settings.uncommitted_bytes:
             self.port.failed(plugin, group, token, applying.busy(self.settings.uncommitted_bytes))
-            self.full_disks.on_refused_proposal(found, command)
+            self.full_peers.on_refused_proposal(found, command)
         elif found.time.skipped_us and len(found.proposals.commands) >= HELD_MAX:
             self.port.failed(plugin, group, token, applying.busy(HELD_MAX, "waiting proposals"))
         else:
@@ -479,7 +481,7 @@ class Raft:
                 in_vain = not self.turn.accepts_transfers and election.was_turned_down(group)
                 target = election.successor(group)
                 # Each election takes some of the space that full nodes have left.
-                in_vain |= target in self.full_disks.peers and self.port.disk_full()
+                in_vain |= target in self.full_peers.peers and self.port.disk_full()
                 if target is not None and not in_vain:
                     election.start_transfer(group, target)
         return done
@@ -508,7 +510,8 @@ class Raft:
             self.bodies.deadline,
             self.repair.deadline,
             self.reclaimer.deadline,
-            self.full_disks.deadline,
+            self.full_node.deadline,
+            self.full_peers.deadline,
         )
         return found if found < FOREVER else None
 
@@ -526,8 +529,10 @@ class Raft:
             self.repair.on_deadline()
         if now >= self.reclaimer.deadline:
             self.reclaimer.on_deadline()
-        if now >= self.full_disks.deadline:
-            self.full_disks.on_deadline()
+        if now >= self.full_peers.deadline:
+            self.full_peers.on_deadline()
+        if now >= self.full_node.deadline:
+            self.full_node.on_deadline()
         for group in self.timers.take_due(now):
             group.touch()
             if group.role is Role.LEADER:
@@ -633,10 +638,10 @@ class Raft:
         self.snapshots.rewriter.on_pinning(groups)
 
     def on_disk_full(self, full: bool) -> None:
-        self.full_disks.set_full(full)
+        self.full_node.set_full(full)
 
     def refusal(self, group: GroupId) -> Failure | None:
-        return self.full_disks.refusal(group)
+        return self.full_peers.refusal(group)
 
     def on_saved(self, group: GroupId, snapshot: Snapshot) -> None:
         self.snapshots.on_saved(group, snapshot)

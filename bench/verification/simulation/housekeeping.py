@@ -33,7 +33,7 @@ class Housekeeping:
         return self.space.measure(volume.capacity, volume.free)
 
     def _on_measured(self, usage: Usage) -> None:
-        room = self.space.on_measured(self.budget, usage, self.bodies.stored_bytes())
+        room = self.space.on_measured(self.budget, usage)
         self.bodies.room = room
         self.quotas.set_room(room)
         storage = self.storage

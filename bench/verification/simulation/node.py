@@ -210,7 +210,7 @@ class SimulatedNode:
         self.host.connections.on_start(self.name)
         cast(Raft, engine.log).detector.connection_age_s = self._connection_age_s
         if self.version < 4:  # a released node does not report its full disk
-            cast(Any, engine.log).full_disks.set_full = lambda _: None
+            cast(Any, engine.log).full_node.set_full = lambda _: None
         if self.scenario.deployment.users:
             trusted = dict.fromkeys(("admin", "operator", "raw"), INITIAL_ADMIN)
             engine.access = AccessControl(

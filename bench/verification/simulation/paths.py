@@ -133,9 +133,9 @@ class NodePaths:
                 yield "body_compaction"
         if any(raft.bodies.lacking_room(group) for group in raft.groups):
             yield "copy_waited_for_room"
-        if raft.full_disks.peers:
+        if raft.full_peers.peers:
             yield "disk_report"
-        if raft.full_disks.is_purging:
+        if raft.full_node.is_purging:
             yield "purge_made_room"
         if any(n in raft.bodies.purging and not one.leader for n, one in raft.groups.items()):
             yield "purge_without_leader"

@@ -174,7 +174,7 @@ class PartitionChannel:
         self._retries.resend_stalled(group, now)
 
     def _announce_purges(self, group: Partition) -> None:
-        """A full node may need the room of a purge to store its vote (`full_disks.py`)."""
+        """A full node may need the room of a purge to store its vote (`full_peers.py`)."""
         for call in (*group.unsent, *group.open.values()):
             if isinstance(call.operation, Purge | DeleteQueue) and not call.completed:
                 for endpoint in self._outbox.nodes.distinct():

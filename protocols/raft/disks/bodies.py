@@ -76,7 +76,7 @@ class Bodies:
         """The node keeps it current."""
         self.majority_room: Callable[[Group], int] = lambda _: UNLIMITED
         self.purging: Container[GroupId] = ()
-        """The groups whose files made room for a purge that may not commit (`full_disks.py`)."""
+        """The groups whose files made room for a purge that may not commit (`full_node.py`)."""
         self._compact_at = 0.0
         self._peak_bytes = 0
         self._only_in_wal: set[FileName] = set()

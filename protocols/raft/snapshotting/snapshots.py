@@ -15,7 +15,6 @@ from ...plugin import FOREVER, Failure, NodeId
 from ...records import GroupId, Snapshot, WriteNumber
 from ...replica import Replica, Replicas
 from ...restoring import Restoring
-from ...room import PURGE_ROOM_BYTES
 from ...snapshot import DamagedSnapshot
 from ..consensus import replication
 from ..disks.bodies import Bodies
@@ -299,9 +298,7 @@ class Snapshots:
             return None
         self._drop(number)
         size = message.snapshot.size
-        room = self.bodies.room
-        fits = size + min(size, PURGE_ROOM_BYTES) <= room.free + room.hidden_bytes
-        if not fits and self.may_refuse(sender):
+        if not self.bodies.room.fits_snapshot(size) and self.may_refuse(sender):
             # The leader keeps asking, and so the disk counts as full until the snapshot fits.
             self.turn.port.report_no_room(size)
             return None

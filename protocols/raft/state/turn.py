@@ -7,7 +7,7 @@ write number per turn is enough.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Generic, TypeVar
 
 from ...log_plugin import Handovers, LogPort
@@ -15,6 +15,7 @@ from ...plugin import Message
 from ...records import Entry, GroupId, Identity, NodeId, Record, WriteNumber
 from ..settings import Settings
 from .detector import FailureDetector
+from .full_peer import FullPeer
 from .links import FollowerLink
 from .progress import Window
 
@@ -46,7 +47,7 @@ class Turn(Generic[G]):
     - `disk_reads`: the term of each pending read, by (group, index or offset, snapshot digest).
     - `promotable`: whether a caught-up learner of a group may become a voter.
     - `has_bodies`: whether this node has all body files of a group, as far as it knows.
-    - `full_peers`, `is_spared`, `is_exhausted`, `snapshot_fits`, `charge`: see `full_disks.py`.
+    - `full_peers`, `is_spared`, `is_exhausted`, `snapshot_fits`, `charge`: see `full_peers.py`.
     """
 
     port: LogPort
@@ -65,7 +66,7 @@ class Turn(Generic[G]):
         self.writing: list[G] = []
         self.promotable: Callable[[GroupId, NodeId], bool] = lambda _, node: node in self.configured
         self.has_bodies: Callable[[GroupId], bool] = lambda _: True
-        self.full_peers: Container[NodeId] = ()
+        self.full_peers: Mapping[NodeId, FullPeer] = {}
         self.is_spared: Callable[[G, NodeId], bool] = lambda *_: False
         self.is_exhausted: Callable[[G], bool] = lambda _: False
         self.snapshot_fits: Callable[[G, NodeId, float], bool] = lambda *_: True

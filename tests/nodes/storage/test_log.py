@@ -314,6 +314,19 @@ def test_relaxed_loses_no_segment_but_the_last() -> None:
     assert reopened.unclean
 
 
+def test_a_tight_log_makes_small_segments_and_none_ahead() -> None:
+    disk = MemoryDisk()
+    log = Log(disk, node="node1", incarnation=7, segment_bytes=16_384, first_segment_bytes=2048)
+    log.open()
+    log.set_tight(True)
+    index = 0
+    while len(disk.files) < 3:
+        index += 1
+        log.write(log.encode([entry(index)]))
+        assert not log.wants_segment
+    assert log.stored_bytes == 3 * 2048
+
+
 def test_a_segment_made_ahead_is_used_and_one_not_begun_is_made_anew() -> None:
     disk = MemoryDisk()
     log = make(disk, segment_bytes=2048)

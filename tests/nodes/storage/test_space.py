@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from coterie.nodes.storage.disk import MIB
+from coterie.nodes.storage.disk import MIB, DiskFull
 from coterie.nodes.storage.room import Budget, Usage
 from coterie.nodes.storage.space import PROBES_MAX, SpaceMonitor
 
@@ -24,14 +24,14 @@ def measured_as_full(has_room, stalled=False):
         on_failed=loop.on_failed,
     )
     usage = Usage(total=100 * MIB, free=0, bodies=0, log=0, snapshots=0, log_spare=MIB)
-    room = monitor.on_measured(Budget(MIB, MIB, MIB), usage, 0)
+    room = monitor.on_measured(Budget(MIB, MIB, MIB), usage)
     return reserve, loop, room
 
 
 def test_the_room_includes_what_the_free_space_leaves_out():
     for has_room in (False, True):
         _, _, room = measured_as_full(has_room)
-        assert room.hidden is has_room
+        assert room.uses_hidden is has_room
         assert room.log_spare == MIB
 
 
@@ -41,9 +41,9 @@ def test_hidden_room_is_measured_before_the_free_space_runs_out():
     callbacks = dict.fromkeys(("execute", "call_later", "on_change", "on_failed"), Mock())
     space = SpaceMonitor(reserve, log, Mock(stored_bytes=int), **callbacks)
     usage = space.measure(total=1_000 * MIB, free=100 * MIB)
-    room = space.on_measured(Budget(MIB, MIB, MIB), usage, bodies=0)
+    room = space.on_measured(Budget(MIB, MIB, MIB), usage)
     assert room.hidden_bytes == 20 * MIB
-    assert not room.hidden  # or leaders would ignore the free space that the node reports
+    assert not room.uses_hidden  # or leaders would ignore the free space that the node reports
 
 
 def test_a_stalled_log_is_exhausted_whatever_it_has_to_spare():
@@ -84,10 +84,35 @@ def test_a_node_resumes_with_little_room_only_once_its_files_stop_shrinking(
     )
     usage = Usage(total=100 * MIB, free=free_mib * MIB, bodies=0, log=0, snapshots=0)
     monitor.body_bytes = lambda: 50 * MIB
-    monitor.on_measured(Budget(MIB, MIB, MIB), usage, 50 * MIB)
+    monitor.on_measured(Budget(MIB, MIB, MIB), usage)
     monitor.body_bytes = lambda: bodies_mib * MIB  # before the next measurement
     for _ in range(probes):
         assert monitor.failure is not None
         _, start_probe = loop.call_later.call_args.args
         start_probe()
     assert monitor.failure is None
+
+
+@pytest.mark.parametrize(("free_mib", "preallocates"), [(6, False), (8, True)])
+def test_the_log_does_not_take_the_room_that_lets_a_node_resume(free_mib, preallocates):
+    log = Mock(least_segment_bytes=4 * MIB, stalled=False, snapshots=list)
+    loop = Mock()
+    monitor = SpaceMonitor(
+        Mock(has_room=lambda size: size <= free_mib * MIB),
+        log,
+        Mock(),
+        execute=lambda job, done: done(job()),
+        call_later=loop.call_later,
+        on_change=loop.on_change,
+        on_failed=loop.on_failed,
+    )
+    usage = Usage(total=100 * MIB, free=free_mib * MIB, bodies=0, log=0, snapshots=0, reserve=MIB)
+    monitor.on_measured(Budget(MIB, MIB, MIB), usage)
+    log.set_tight.assert_called_with(not preallocates)
+    monitor.on_full(DiskFull("writing", OSError(errno.ENOSPC, "No space left on device")))
+    log.set_tight.assert_called_with(True)
+    _, start_probe = loop.call_later.call_args.args
+    start_probe()
+    assert monitor.failure is None
+    assert log.prepare.called is preallocates
+    log.set_tight.assert_called_with(not preallocates)

@@ -11,7 +11,7 @@ from coterie.protocols.commands import Window
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import FOREVER, Command
 from coterie.protocols.raft.consensus import election
-from coterie.protocols.raft.disks.full_disks import REPORT_TTL_S
+from coterie.protocols.raft.disks.full_node import REPORT_TTL_S
 from coterie.protocols.raft.messages import (
     AppendEntries,
     DiskReport,
@@ -53,7 +53,7 @@ def test_a_full_node_deletes_purged_files_without_their_entry(cluster):
 def test_it_deletes_few_compacted_files_and_only_if_a_majority_has_the_rest(
     cluster, monkeypatch, peers, kept
 ):
-    monkeypatch.setattr("coterie.protocols.raft.disks.full_disks.REPLACED_BYTES_MAX", 2 * FILE)
+    monkeypatch.setattr("coterie.protocols.raft.disks.full_node.REPLACED_BYTES_MAX", 2 * FILE)
     numbers = cluster.create(5)
     cluster.cut = lambda packet: packet.to == "n2" and type(packet.message) is AppendEntries
     cluster.apply(*(f"replace {number}" for number in numbers))
@@ -74,7 +74,7 @@ def test_a_node_without_files_gets_no_snapshot_that_cannot_fit(cluster, counts_a
     cluster.restart_and_elect("n1")
     cluster.restart("n2")
     bodies = cluster.nodes["n2"].bodies
-    bodies.room = Room(hidden=hidden, hidden_bytes=10_000 if hidden else 0)
+    bodies.room = Room(uses_hidden=hidden, hidden_bytes=10_000 if hidden else 0)
     fill(cluster, "n2", full=counts_as_full, free=10_000)
     cluster.cut = lambda _: False
     for _ in range(3):
@@ -99,7 +99,7 @@ def test_the_snapshot_of_an_older_leader_is_not_refused(is_upgraded):
     cluster.restart("n2")
     fill(cluster, "n2", free=10_000)
     if is_upgraded:
-        cluster.nodes["n2"].full_disks.on_versions("n1", ((CLUSTER, 4),))
+        cluster.nodes["n2"].full_node.on_versions("n1", ((CLUSTER, 4),))
     cluster.cut = lambda _: False
     cluster.advance(2)
     assert bool(cluster.ports["n2"].refused_snapshots) is is_upgraded
@@ -146,8 +146,8 @@ def test_a_report_expires(cluster):
     fill(cluster, "n2")
     cluster.crash("n2")
     cluster.advance(REPORT_TTL_S + 1)
-    assert not cluster.nodes["n1"].full_disks.peers
-    assert cluster.nodes["n1"].full_disks.deadline == FOREVER
+    assert not cluster.nodes["n1"].full_peers.peers
+    assert cluster.nodes["n1"].full_peers.deadline == FOREVER
 
 
 def test_a_node_without_room_for_files_gets_entries_only_when_it_is_needed(cluster):
@@ -200,7 +200,9 @@ def test_a_partition_sends_a_full_node_only_its_share(
     assert bool(cluster.texts("n2", GROUP)) is catches_up
 
 
-@pytest.mark.parametrize("room", [{"log_spare": 80_000}, {"hidden": True, "hidden_bytes": 80_000}])
+@pytest.mark.parametrize(
+    "room", [{"log_spare": 80_000}, {"uses_hidden": True, "hidden_bytes": 80_000}]
+)
 def test_room_that_is_not_free_space_serves_a_catch_up(cluster, room):
     needed_after_missing(cluster, ["x" * 30_000], free=0, **room)
     assert cluster.texts("n2", GROUP)
@@ -231,7 +233,7 @@ def test_a_snapshot_takes_most_of_the_room_only_in_place_of_more_entries(
     fill(cluster, "n2", free=16 << 20)
     group = cluster.group("n1", GROUP)
     group.snapshot = Snapshot(1, 1, size_mib << 20, b"")
-    assert cluster.nodes["n1"].full_disks.snapshot_fits(group, "n2", missed_mib << 20) is fits
+    assert cluster.nodes["n1"].full_peers.snapshot_fits(group, "n2", missed_mib << 20) is fits
 
 
 def test_a_tiny_snapshot_needs_no_share(cluster):
@@ -288,15 +290,15 @@ def test_a_waiting_purge_frees_the_original_of_a_compacted_file(cluster):
 def test_the_room_of_a_waiting_purge_goes_to_its_partition(cluster):
     with_a_waiting_purge(cluster)
     cluster.nodes["n2"].bodies.sizes = lambda n: {} if n == GROUP else {1: FILE}
-    cluster.nodes["n2"].full_disks.on_files_in_use(
+    cluster.nodes["n2"].full_node.on_files_in_use(
         cluster.group("n2", GROUP), "n1", FilesInUse(GROUP, 0, (), False, (), purging=True)
     )
     fill(cluster, "n2", full=False, free=10_000)
     cluster.advance(2 * REPORT_TTL_S)
-    assert cluster.nodes["n1"].full_disks.peers["n2"].report.groups[0] == GROUP
+    assert cluster.nodes["n1"].full_peers.peers["n2"].report.groups[0] == GROUP
     fill(cluster, "n2", full=False, free=80_000)
     cluster.advance(2 * REPORT_TTL_S)
-    assert cluster.texts("n2", GROUP) and not cluster.nodes["n1"].full_disks.peers
+    assert cluster.texts("n2", GROUP) and not cluster.nodes["n1"].full_peers.peers
 
 
 def test_the_files_of_a_lost_purge_are_copied_back(cluster):
@@ -356,7 +358,7 @@ def test_a_purge_without_a_leader_frees_files_only_for_a_log_without_room(
     cluster, exhausted, is_sender_full, frees
 ):
     kept, purged = without_a_leader(cluster, exhausted)
-    cluster.nodes["n3"].full_disks._full = is_sender_full  # before it has reported that
+    cluster.nodes["n3"].full_node.is_full = is_sender_full  # before it has reported that
     cluster.propose("n3", f"remove {purged}", token=object(), group=GROUP)
     cluster.advance(0.1)
     assert cluster.files("n2") == ([kept] if frees else [kept, purged])
@@ -460,7 +462,7 @@ def test_a_share_grows_when_its_partition_comes_first(cluster):
 def test_a_share_grows_with_room_that_appeared_before_it_was_used_up(cluster):
     cluster.create()
     fill(cluster, "n2", free=8_000)
-    charge = partial(cluster.nodes["n1"].full_disks.charge, cluster.group("n1", GROUP), "n2")
+    charge = partial(cluster.nodes["n1"].full_peers.charge, cluster.group("n1", GROUP), "n2")
     template = cluster.group("n1", GROUP).log.entries[-1]
     assert charge([replace(template, index=1, payload=bytes(5_000))])
     fill(cluster, "n2", free=80_000)
@@ -488,7 +490,7 @@ def test_a_purge_that_needs_no_full_node_frees_nothing_before_it_commits(cluster
 def test_missed_entries_are_charged_once_and_never_take_all_the_room(cluster):
     cluster.create()
     fill(cluster, "n2", free=8_000)
-    charge = partial(cluster.nodes["n1"].full_disks.charge, cluster.group("n1", GROUP), "n2")
+    charge = partial(cluster.nodes["n1"].full_peers.charge, cluster.group("n1", GROUP), "n2")
     template = cluster.group("n1", GROUP).log.entries[-1]
     first, second, third = (replace(template, index=n, payload=bytes(2_000)) for n in (1, 2, 3))
     assert charge([first]) and charge([first, second]) and charge([second])
