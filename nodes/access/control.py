@@ -25,7 +25,7 @@ from ...protocols.plugin import (
     Request,
     Result,
 )
-from ...protocols.queue.messages import Settle, SettleOwn
+from ...protocols.queue.messages import DeleteQueue, Purge, Settle, SettleOwn
 from ...protocols.queue.plugin import QueuePlugin
 from ...protocols.raft.plugin import Raft
 from ...protocols.session.messages import KeepAliveRequest, LeaderNotification, Locate, SessionList
@@ -40,7 +40,16 @@ from ...protocols.users.permissions import (
     rule_kind,
     third_party,
 )
-from ...protocols.users.rules import INITIAL_ADMIN, NODE, READ, Rights, Rule, governed_by
+from ...protocols.users.rules import (
+    INITIAL_ADMIN,
+    NODE,
+    QUEUE,
+    READ,
+    WRITE,
+    Rights,
+    Rule,
+    governed_by,
+)
 from ...protocols.users.table import UserTable
 from ..engine.engine import Effects, Engine
 from ..engine.version_gate import select
@@ -138,6 +147,8 @@ class AccessControl:
             return self._admit_unknown(request, key, current)
         user = rights.user
         if not current and user.id >= scopes.FIRST_USER and not self._is_harmless(request):
+            if self._raft.full_peers.peers:
+                self._make_room_for_purges(rights, request)
             self.refuse(request, OUT_OF_DATE)
             return None
         if not user.admin:
@@ -160,6 +171,22 @@ class AccessControl:
     def _is_harmless(self, request: Request) -> bool:
         """Discovery and `coterie status` must work without a quorum."""
         return all(self._permissions.get(type(one)) is ANY_USER for one in request.operations)
+
+    def _make_room_for_purges(self, rights: Rights, request: Request) -> None:
+        """Group 0 may lack its quorum because a full node has no room for a vote.
+
+        That node only deletes copies that we keep. The purge itself waits for current users.
+        """
+        group = self._raft.groups.get(request.group)
+        purges = [
+            position
+            for position, one in enumerate(request.operations)
+            if isinstance(one, Purge | DeleteQueue) and rights.allows(QUEUE, WRITE, one.queue)
+        ]
+        if group is not None and purges:
+            scoped = replace(request, client=scopes.scoped(rights.user.id, request.client))
+            command = self._queues.command(select(scoped, purges))
+            self._raft.full_peers.on_refused_proposal(group, command)
 
     def _admit_unknown(self, request: Request, key: str, current: bool) -> Request | None:
         if _is_discovery(request):

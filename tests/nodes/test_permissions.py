@@ -182,6 +182,18 @@ def test_a_node_that_may_have_missed_a_removal_renews_no_cache_lease(node):
     assert node.access.admit(frame) is None
 
 
+@pytest.mark.parametrize("kind", [queue.Purge, queue.DeleteQueue])
+def test_it_refuses_a_purge_but_lets_a_full_node_make_room_for_a_permitted_one(node, kind):
+    full_peers = node.engine.log.full_peers = Mock()
+    operations = [kind("secret"), kind("open"), queue.Declare("open", queue.QueueSettings())]
+    node.access._freshness.until = 0.0
+    assert node.access.admit(Request("queue", 7, 0, 1, 0, 0, [1, 2, 3], operations, "ann")) is None
+    group, command = full_peers.on_refused_proposal.call_args.args
+    assert group.group == 1
+    assert command.client == scopes.scoped(node.id("ann"), 7)
+    assert command.operations == [kind("open")]
+
+
 def test_a_node_that_may_have_missed_a_removal_relays_nothing_to_users(node):
     relayed = topic.Relayed(1, 1, 0, 1, b"", ((1, "open", b""),))
     client = scopes.scoped(node.id("ann"), 7)

@@ -29,6 +29,9 @@ SMALL = {
 }
 """With a small margin, one more partition does not fit."""
 
+SMALL_SEGMENTS = {"COTERIE_SEGMENT_BYTES": "8MiB"}
+"""The blank part of a larger segment could hold a catch-up that is meant to exceed the reserve."""
+
 
 @pytest.fixture
 def disks(tmp_path):
@@ -60,6 +63,8 @@ def take_the_rest(cluster, node):
 def shell(cluster, script):
     prelude = f'set -e; coterie() {{ {sys.executable} -P -m coterie "$@"; }}\n'
     env = clean_environment(COTERIE_ENDPOINTS=",".join(cluster.endpoints))
+    if cluster.keys:
+        env["COTERIE_KEYS"] = str(cluster.keys)
     done = subprocess.run(["sh", "-c", prelude + script], env=env, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout + done.stderr
@@ -72,7 +77,7 @@ def is_purged_over_http(url, name):
 
 
 def full_nodes(cluster):
-    nodes = collect(cluster.endpoints).nodes
+    nodes = collect(cluster.endpoints, cluster.keys).nodes
     return sum(bool(report and report["process"]["disk_full"]) for _, _, report in nodes)
 
 
@@ -169,6 +174,21 @@ def test_full_disks_reclaim_a_part_of_each_file(disks):
         assert_whole(cluster)
 
 
+def test_the_log_leaves_what_a_small_purge_frees(disks):
+    env = {"COTERIE_QUEUE_MEMORY_BYTES": "21MiB"}
+    with new_cluster(data_dir=disks(400, 420, 440), env=env, partitions=1) as cluster:
+        with cluster.client() as client:
+            for name, mebibytes in (("small", 6), ("large", 88)):
+                for _ in range(mebibytes):
+                    client.queue(name).put_many([bytes(10_000)] * 105)
+            client.queue("kept").put_many(KEPT)
+        await_small_logs(cluster)
+        make_full(cluster, 3)
+        shell(cluster, "coterie queue purge small")
+        until(lambda: not full_nodes(cluster), "the nodes resume")
+        assert_whole(cluster)
+
+
 def test_a_full_node_that_missed_many_puts_can_replace_a_dead_one(disks):
     env = {"COTERIE_QUEUE_MEMORY_BYTES": "32MiB"}
     with new_cluster(data_dir=disks(300, 600, 600), env=env, partitions=1) as cluster:
@@ -191,7 +211,7 @@ def test_a_full_node_that_missed_many_puts_can_replace_a_dead_one(disks):
 
 @pytest.mark.parametrize("dead", ["leader", "follower"])
 def test_partitions_that_catch_up_leave_room_for_the_purge(disks, dead):
-    with new_cluster(data_dir=disks(500, 1500, 1500)) as cluster:
+    with new_cluster(data_dir=disks(500, 1500, 1500), env=SMALL_SEGMENTS) as cluster:
         with cluster.client() as client:
             client.queue("kept").put_many(KEPT)
             backlog = client.queue("backlog")
@@ -217,7 +237,7 @@ def test_partitions_that_catch_up_leave_room_for_the_purge(disks, dead):
 
 @pytest.mark.parametrize("dead", ["leader", "follower"])
 def test_a_purge_makes_room_for_a_catch_up_that_exceeds_the_reserve(disks, dead):
-    with new_cluster(data_dir=disks(900, 2000, 2000), partitions=1) as cluster:
+    with new_cluster(data_dir=disks(900, 2000, 2000), env=SMALL_SEGMENTS, partitions=1) as cluster:
         with cluster.client() as client:
             client.queue("kept").put_many(KEPT)
             backlog = client.queue("backlog")
@@ -241,11 +261,15 @@ def test_a_purge_makes_room_for_a_catch_up_that_exceeds_the_reserve(disks, dead)
             assert client.cache("pages").get("159") == bytes(MIB // 4)
 
 
-@pytest.mark.parametrize("over_http", [False, True])
-def test_a_purge_lets_a_node_whose_log_stalled_elect_a_leader(disks, over_http):
+@pytest.mark.parametrize("caller", ["command", "http", "user"])
+def test_a_purge_lets_a_node_whose_log_stalled_elect_a_leader(disks, caller):
     env = SMALL | {"COTERIE_QUEUE_MEMORY_BYTES": "32MiB"}
-    with new_cluster(data_dir=disks(400, 2000, 2000), env=env, partitions=3) as cluster:
+    data = disks(400, 2000, 2000)
+    with new_cluster(data_dir=data, env=env, partitions=3, keys=caller == "user") as cluster:
         home = cluster.data_dir / "node1"
+        key = data / "web.key"
+        if caller == "user":
+            shell(cluster, f"coterie user add web --allow 'queue:q*:write' --out {key}")
         with cluster.client() as client:
             client.queue("kept").put_many(KEPT)
             named = (client.queue(f"q{number}") for number in range(40))
@@ -261,8 +285,11 @@ def test_a_purge_lets_a_node_whose_log_stalled_elect_a_leader(disks, over_http):
                 backlog.put_many([bytes(MIB // 4)] * 4)
             cluster.resume(0)
             until(lambda: full_nodes(cluster), "the log has stalled")
-            cluster.kill(cluster.leader(backlog.stats()["partition"]))
-        if over_http:
+            # A user is served only while group 0 has a leader.
+            cluster.kill(cluster.leader(0 if caller == "user" else backlog.stats()["partition"]))
+        if caller == "user":
+            shell(cluster, f"COTERIE_KEYS={key} coterie queue purge {backlog.name}")
+        elif caller == "http":
             until(lambda: is_purged_over_http(cluster.http[0], backlog.name), "the purge commits")
         else:
             shell(cluster, f"coterie queue purge {backlog.name}")
