@@ -814,6 +814,19 @@ def test_a_lease_that_never_commits_does_not_hold_a_get_for_ever(cluster, timeou
     assert is_empty(receiver) if timeout else type(receiver.result) is Unavailable
 
 
+def test_a_get_waits_for_a_slow_lease_that_has_to_be_proposed_again(cluster, monkeypatch) -> None:
+    user = QueueClient(cluster)
+    fill(user, "jobs", 1)
+    cluster.holds_back = True
+    receiver = user.get("jobs", timeout=0)
+    user.pass_time(1.0, step=0.01)
+    monkeypatch.setattr(cluster, "_has_proposed_lease", lambda group, key: False)
+    user.pass_time(0.1, step=0.01)
+    cluster.holds_back = False
+    user.pass_time(0.1, step=0.01)
+    assert bodies(receiver) == [b"0"]
+
+
 def test_a_nonblocking_get_waits_through_an_election(cluster) -> None:
     user = QueueClient(cluster)
     fill(user, "jobs", 1)

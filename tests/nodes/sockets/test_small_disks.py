@@ -29,9 +29,6 @@ SMALL = {
 }
 """With a small margin, one more partition does not fit."""
 
-SMALL_SEGMENTS = {"COTERIE_SEGMENT_BYTES": "8MiB"}
-"""The blank part of a larger segment could hold a catch-up that is meant to exceed the reserve."""
-
 
 @pytest.fixture
 def disks(tmp_path):
@@ -79,6 +76,15 @@ def is_purged_over_http(url, name):
 def full_nodes(cluster):
     nodes = collect(cluster.endpoints, cluster.keys).nodes
     return sum(bool(report and report["process"]["disk_full"]) for _, _, report in nodes)
+
+
+def missed_entries(cluster):
+    """How far the first node is behind in the first partition."""
+    reports = [report for _, _, report in collect(cluster.endpoints).nodes]
+    if not all(reports):
+        return 0
+    last = [report["raft"]["groups"][1]["last_index"] for report in reports]
+    return max(last) - last[0]
 
 
 def make_full(cluster, count):
@@ -211,7 +217,7 @@ def test_a_full_node_that_missed_many_puts_can_replace_a_dead_one(disks):
 
 @pytest.mark.parametrize("dead", ["leader", "follower"])
 def test_partitions_that_catch_up_leave_room_for_the_purge(disks, dead):
-    with new_cluster(data_dir=disks(500, 1500, 1500), env=SMALL_SEGMENTS) as cluster:
+    with new_cluster(data_dir=disks(500, 1500, 1500)) as cluster:
         with cluster.client() as client:
             client.queue("kept").put_many(KEPT)
             backlog = client.queue("backlog")
@@ -237,7 +243,7 @@ def test_partitions_that_catch_up_leave_room_for_the_purge(disks, dead):
 
 @pytest.mark.parametrize("dead", ["leader", "follower"])
 def test_a_purge_makes_room_for_a_catch_up_that_exceeds_the_reserve(disks, dead):
-    with new_cluster(data_dir=disks(900, 2000, 2000), env=SMALL_SEGMENTS, partitions=1) as cluster:
+    with new_cluster(data_dir=disks(900, 2000, 2000), partitions=1) as cluster:
         with cluster.client() as client:
             client.queue("kept").put_many(KEPT)
             backlog = client.queue("backlog")
@@ -246,10 +252,14 @@ def test_a_purge_makes_room_for_a_catch_up_that_exceeds_the_reserve(disks, dead)
             make_full(cluster, 1)
             snapshots = cluster.data_dir / "node1" / "snapshots"
             until(lambda: len(list(snapshots.glob("1-*"))) == 1, "old files are gone")
-            for number in range(160):
-                if number % 20 == 0:
-                    keep_full(cluster)
-                client.cache("pages").set(str(number), bytes(MIB // 4))
+            # The reserve and the log's blank segments can hold 160 values. The node does not miss
+            # those that arrive while it has resumed.
+            stored = 0
+            while missed_entries(cluster) < 180:
+                keep_full(cluster)
+                for _ in range(20):
+                    client.cache("pages").set(str(stored), bytes(MIB // 4))
+                    stored += 1
             leader = cluster.leader(1)
             cluster.kill(leader if dead == "leader" else 3 - leader)
             with pytest.raises(coterie.CoterieError, match="disk full on node1"):
@@ -258,7 +268,7 @@ def test_a_purge_makes_room_for_a_catch_up_that_exceeds_the_reserve(disks, dead)
         until(lambda: not full_nodes(cluster), "the node resumes")
         assert_whole(cluster)
         with cluster.client() as client:
-            assert client.cache("pages").get("159") == bytes(MIB // 4)
+            assert client.cache("pages").get(str(stored - 1)) == bytes(MIB // 4)
 
 
 @pytest.mark.parametrize("caller", ["command", "http", "user"])
