@@ -167,7 +167,7 @@ class QueueCluster(PartitionedCluster):
         table: Any = self.replicas[group].machines["queue"]
         target = table.queues.get(key[1])
         has_supply = target is not None and target.store.available > 0
-        return self.holds_back and has_supply and self.consumers[group][key].row.begun
+        return self.holds_back and has_supply and self.consumers[group][key].row.waiting > 0
 
     def work(self, group: int) -> None:
         """Lease messages, to waiting receivers first, and notify waiters."""

@@ -201,6 +201,7 @@ class FlowControl:
                 self._streams.mark_changed(stream)
             elif last_sent > stream.known_token:
                 self._on_missing(stream, last_sent, now)
+                self._receivers.on_keepalive(stream, sent_at, now, in_transit=True)
             else:
                 self._on_caught_up(stream, sent_at, now)
 
@@ -213,7 +214,6 @@ class FlowControl:
 
     def _on_missing(self, stream: Stream, last_sent: int, now: float) -> None:
         """Request a resend if a delivery has been missing for `LOST_S`."""
-        self._receivers.expect_delivery(stream)
         if not stream.lingers:
             stream.lingers = 1
             self._streams.mark_changed(stream)
@@ -230,7 +230,7 @@ class FlowControl:
         if stream.lingers and revoked and not stream.receivers and not stream.prefetch:
             stream.lingers -= 1
             self._streams.mark_changed(stream)
-        self._receivers.on_caught_up(stream, sent_at, now)
+        self._receivers.on_keepalive(stream, sent_at, now, in_transit=False)
         if stream.parked and stream.park_at == sent_at + PARK_AFTER_S and _only_waits(stream):
             self._streams.sleep(stream)
             self.refresh_at = min(self.refresh_at, sent_at + QUIET_CONSUMER_S)
@@ -243,7 +243,7 @@ class FlowControl:
             if stream.number in self._streams.asleep:  # nothing was leased to it
                 self._park_again(stream)
             else:
-                self._receivers.expect_delivery(stream)
+                self._receivers.on_leader(stream)
                 stream.resend = True
                 if stream.allowance:  # the old leader may have leased without notifying us
                     stream.lingers = max(1, stream.lingers)

@@ -12,6 +12,7 @@ does not make a queue look empty. A non-blocking receiver also waits through an 
 from __future__ import annotations
 
 import contextlib
+import itertools
 from typing import Any
 
 from ....protocols.errors import Code
@@ -103,8 +104,10 @@ class Receivers:
         if receiver.nonblocking:
             if now < receiver.probed_at + self._registry.core.timeout:
                 self._probe(receiver)
-            else:
+            elif receiver.give_up_at == NEVER:
                 self._resolve(receiver, _undelivered(receiver))
+            else:
+                self._resolve(receiver, EMPTY)
             return
         if not receiver.probe_until:
             receiver.probe_until = self._delivery_due(receiver, now)
@@ -203,23 +206,26 @@ class Receivers:
             while stream.buffer:
                 self._automatic.release(stream.buffer.pop().receipt)
 
-    def on_caught_up(self, stream: Stream, sent_at: float, now: float) -> None:
-        """Nothing was in transit when the leader got the keepalive that was sent at `sent_at`."""
+    def on_keepalive(self, stream: Stream, sent_at: float, now: float, *, in_transit: bool) -> None:
+        """End the probing receivers for which, by this response, no delivery is on its way."""
         if not stream.leaving:
             return
         probing = [receiver for receiver in stream.receivers if receiver.probed_at != NEVER]
         stream.leaving = bool(probing)
         for receiver in probing:
-            if sent_at >= receiver.empty_at:
+            if in_transit and receiver.is_in_reach:
+                receiver.give_up_at = NEVER
+            elif sent_at >= receiver.give_up_at or (
+                sent_at >= receiver.empty_at and not in_transit
+            ):
                 self._resolve(receiver, EMPTY)
-            elif sent_at >= receiver.probed_at:
-                # The leader has its credit now, but may be withholding the ready messages.
-                receiver.empty_at = min(receiver.empty_at, now + _probe_s(now - sent_at))
+            elif sent_at >= receiver.probed_at:  # the leader has its credit
+                receiver.give_up_at = min(receiver.give_up_at, now + _probe_s(now - sent_at))
 
-    def expect_delivery(self, stream: Stream) -> None:
-        """A delivery is in transit, or a new leader has yet to get the stream's credit."""
-        for receiver in stream.receivers if stream.leaving else ():
-            receiver.empty_at = NEVER
+    def on_leader(self, stream: Stream) -> None:
+        """A new leader has yet to get the stream's credit."""
+        for receiver in stream.receivers:
+            receiver.give_up_at = NEVER
 
     def close(self, error: CoterieError) -> list[Stream]:
         """Fail all receivers and release prefetched messages. Return the streams that may have
@@ -299,6 +305,9 @@ class Receivers:
             receiver.empty_at = min(receiver.empty_at, now)
         if not waits:
             self._enqueue(receiver)
+        deliverable = sum(queue.ready - queue.held for queue in result.queues)
+        # The first in line also gets a delivery that no longer counts as ready.
+        receiver.is_in_reach = _wanted_before(receiver) < max(1, deliverable)
         receiver.probed_at = min(receiver.probed_at, now)
         receiver.probe_until = now + _probe_s(now - probe.submitted_at)
         stream.leaving = True
@@ -313,6 +322,11 @@ class Receivers:
 
 def _probe_s(round_trip_s: float) -> float:
     return PROBE_S + DELIVERY_PROBES * min(round_trip_s, PROBE_MAX_S)
+
+
+def _wanted_before(receiver: Receiver) -> int:
+    earlier = itertools.takewhile(lambda other: other is not receiver, receiver.stream.receivers)
+    return sum(other.max_messages for other in earlier)
 
 
 def _undelivered(receiver: Receiver) -> Unavailable:

@@ -74,6 +74,10 @@ class QueueState(msgspec.Struct, eq=False):
     response_s: float = 0.0
     client: int = 0
 
+    def __repr__(self) -> str:
+        # A failed `deque.remove` formats its argument, which would reach every waiting request.
+        return f"<QueueState {self.name!r}>"
+
     @property
     def idle(self) -> bool:
         leaving = self.unsent_puts or self.settlements or self.automatic
@@ -243,7 +247,9 @@ class Receiver(QueueRequest, eq=False, kw_only=True):
 
     - `probed_at`: when its first probe was answered.
     - `probe_until`: when it times out if no further probe is answered.
-    - `empty_at`: it ends once a keepalive sent from then on shows that nothing is in transit.
+    - `is_in_reach`: the last probe showed enough messages for it and the receivers before it.
+    - `empty_at`: a probe showed no message. It ends once a later keepalive shows none in transit.
+    - `give_up_at`: it ends with the response to any later keepalive.
     """
 
     subscription: Subscription | None = None
@@ -253,7 +259,9 @@ class Receiver(QueueRequest, eq=False, kw_only=True):
     probing: bool = False
     probed_at: float = NEVER
     probe_until: float = 0.0
+    is_in_reach: bool = True
     empty_at: float = NEVER
+    give_up_at: float = NEVER
 
 
 class Stream(msgspec.Struct, eq=False):
@@ -309,6 +317,9 @@ class Stream(msgspec.Struct, eq=False):
     average_bytes: float = 0.0
     parked: bool = False
     park_at: float = NEVER
+
+    def __repr__(self) -> str:
+        return f"<Stream {self.number} of {self.queue!r}>"
 
     @property
     def idle(self) -> bool:

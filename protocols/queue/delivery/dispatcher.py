@@ -76,6 +76,7 @@ class Dispatcher:
         """By queue: how the proposals in flight will change the number of available messages."""
         self._proposed: dict[Key, int] = {}
         """By consumer, even a departed one: messages in the proposals in flight."""
+        self._backoff = False
 
     def _mark_dirty(self, name: str) -> None:
         self.dirty[name] = None
@@ -134,14 +135,18 @@ class Dispatcher:
     def _last_sent(self, queue: Queue, consumer: Consumer) -> int:
         """A delivery that waits for the disk counts as in transit.
 
-        So does a proposed lease for `get`, which would otherwise report the queue as empty.
+        So does a lease for a waiting receiver, which would otherwise report the queue as empty.
         """
-        if consumer.begun and consumer.proposed:
+        if consumer.receivers and (consumer.key in self._proposed or self._is_postponed(queue)):
             return max(consumer.sent, consumer.known) + 1
         if consumer.key not in self.sender.waiting:
             return consumer.sent
         leases = queue.store.holders.get((consumer.client, consumer.number), {})
         return max(consumer.sent, max(leases, default=0))
+
+    def _is_postponed(self, queue: Queue) -> bool:
+        """Whether its leases wait for another attempt, as during a transfer of the leadership."""
+        return self._backoff and not queue.paused and self._supply(queue) > 0
 
     def _park(
         self, queue: Queue, consumer: Consumer | None, client: int, request: ConsumerCredit
@@ -202,6 +207,7 @@ class Dispatcher:
 
     def dispatch(self, table: QueueTable, names: Iterable[str], backoff: bool) -> None:
         """Propose leases in one command. During `backoff`, only mark the queues for later."""
+        self._backoff = backoff
         shares: list[Share] = []
         leases: list[Internal] = []
         expected: dict[str, int] = {}

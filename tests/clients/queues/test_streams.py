@@ -827,6 +827,26 @@ def test_a_get_waits_for_a_slow_lease_that_has_to_be_proposed_again(cluster, mon
     assert bodies(receiver) == [b"0"]
 
 
+def test_a_slow_lease_holds_only_the_receiver_that_it_can_serve(cluster) -> None:
+    user = QueueClient(cluster)
+    fill(user, "jobs", 1)
+    cluster.holds_back = True
+    first, *others = (user.get("jobs", timeout=timeout) for timeout in (0, 0, 0.05))
+    user.pass_time(2 * PROBE_S, step=0.01)
+    assert not first.completed
+    assert all(is_empty(receiver) for receiver in others)
+    assert "Receiver" not in repr(first).removeprefix("Receiver")
+
+
+def test_a_withheld_message_is_no_error_however_short_the_clients_timeout(cluster, monkeypatch):
+    user = QueueClient(cluster, timeout=0.1)
+    fill(user, "jobs", 1)
+    monkeypatch.setattr(flow_control, "credit", lambda stream: 0)
+    receiver = user.get("jobs", timeout=0)
+    user.pass_time(2 * PROBE_S, step=0.01)
+    assert is_empty(receiver)
+
+
 def test_a_nonblocking_get_waits_through_an_election(cluster) -> None:
     user = QueueClient(cluster)
     fill(user, "jobs", 1)

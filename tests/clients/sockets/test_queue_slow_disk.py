@@ -30,6 +30,7 @@ def test_short_gets_drain_their_queues_on_slow_disks(tmp_path):
         with cluster.client() as producer:
             for timeout in TIMEOUTS:
                 producer.queue(f"q{timeout}").put_many([b"a", b"b", b"c"])
+            producer.queue("iterated").put(b"a")
         flag.touch()
         with cluster.client(timeout=15) as client, ThreadPoolExecutor(len(TIMEOUTS)) as pool:
 
@@ -41,4 +42,6 @@ def test_short_gets_drain_their_queues_on_slow_disks(tmp_path):
                 return bodies
 
             assert list(pool.map(drain, TIMEOUTS)) == [[b"a", b"b", b"c"]] * len(TIMEOUTS)
+            (message,) = client.queue("iterated").messages().get_many(1, timeout=0.01)
+            assert message.body == b"a"
         flag.unlink()

@@ -271,19 +271,21 @@ def test_leases_that_came_to_nothing_are_proposed_again(env: Harness) -> None:
     env.port.fail(Failure(Code.BUSY))
     env.turn()
     assert env.notified() == [], "not at once: the log is full"
+    env.port.responses.clear()
+    assert come(env) == 1, "it counts as in transit meanwhile"
     env.pass_time(0.11)
     env.rest()
     assert env.notified() == [(7, 1, [b"a"])]
 
 
-@pytest.mark.parametrize("begun", [False, True])
-def test_a_proposed_lease_counts_as_in_transit_for_get(env: Harness, begun: bool) -> None:
-    assert come(env, begun=begun) == 0
+@pytest.mark.parametrize("waiting", [0, 1])
+def test_a_lease_for_a_waiting_receiver_counts_as_in_transit(env, waiting) -> None:
+    assert come(env, waiting=waiting, begun=False) == 0
     env.send(put(b"a"))
     env.turn(commit=False)
-    env.send(update_credit(begun=begun))
+    env.send(update_credit(waiting=waiting, begun=False))
     (updated,) = env.port.responded()
-    assert updated.last_sent == (int(begun),)
+    assert updated.last_sent == (waiting,)
 
 
 def test_a_silent_consumer_is_given_nothing(env: Harness) -> None:
