@@ -177,6 +177,11 @@ class AccessControl:
 
         That node only deletes copies that we keep. The purge itself waits for current users.
         """
+        last_index = self._raft.groups[CONTROL].log.last_index
+        if any(
+            one.report.control_commit > last_index for one in self._raft.full_peers.peers.values()
+        ):
+            return  # it may know that this user was removed
         group = self._raft.groups.get(request.group)
         purges = [
             position

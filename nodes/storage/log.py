@@ -289,12 +289,7 @@ class Log:
     @property
     def wants_segment(self) -> bool:
         """True if it is time to call `prepare`: the segment is half full and no next one made."""
-        return self._segments.wants_next and not self._segments.is_tight
-
-    def set_tight(self, is_tight: bool) -> None:
-        """A tight log makes only small segments, and each only when a write needs it. So it does
-        not take the room that a purge frees. Any thread may call this."""
-        self._segments.is_tight = is_tight
+        return self._segments.wants_next
 
     def prepare(self) -> None:
         """Preallocate the next segment. Raises `DiskFailed`, or `DiskFull` with the remaining room,

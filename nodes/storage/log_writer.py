@@ -239,7 +239,7 @@ class LogWriter:
     def _maintain(self) -> None:
         try:
             self._log.remove_released()
-            if self._log.wants_segment and not self.full:
+            if not self.full:
                 self._log.prepare()
         except DiskError as error:
             self._allocator_error = error

@@ -16,6 +16,15 @@ from .disk import Disk, DiskFull, disk_error
 LAST_RESORT_DIVISOR = 64
 """A write that has no room for a segment of the first size gets this part of one."""
 
+TIGHT_SEGMENTS = 8
+"""A disk without room for this many segments of the first size is tight. That covers the reserve,
+which looks free while the disk is full. Segments then do not grow, or they would take the room that
+a purge has freed."""
+
+FALLBACK_DIVISOR = 3
+"""On a tight disk, only this part of a segment is preallocated. It holds the last purges if the
+disk fills up, and is otherwise replaced."""
+
 
 def segment_name(number: int) -> str:
     return f"{number:04d}.wal"
@@ -35,8 +44,6 @@ class Segments:
     def __init__(self, disk: Disk, segment_bytes: int, first_segment_bytes: int) -> None:
         self.first = 1
         self.released = 1
-        self.is_tight = False
-        """See `Log.set_tight`."""
         self._disk = disk
         self._segment_bytes = segment_bytes
         self._first_segment_bytes = min(first_segment_bytes, segment_bytes)
@@ -126,7 +133,10 @@ class Segments:
         least = wal.size_for(payload)
         made, self._made = self._made, None
         if made is not None:
-            if made[1] >= least:
+            first = self._size(self._smallest)
+            # Large batches would waste much of a fallback.
+            is_replaced = made[1] == self._fallback_bytes and self._disk.has_room(first)
+            if made[1] >= least and not is_replaced:
                 return made[1]
             self._remove(number)
         return self._create(number, least, urgent=payload > 0)
@@ -136,7 +146,7 @@ class Segments:
         `urgent` if a write waits for it."""
         first = self._size(self._smallest)
         sizes = [self._size(number), first]
-        if self.is_tight or not self._disk.has_room(2 * sizes[0] + first):
+        if self._is_tight() or not self._disk.has_room(2 * sizes[0] + first):
             del sizes[0]  # Snapshots need room too, or no segment is ever released.
         if urgent:
             sizes += [first // LAST_RESORT_DIVISOR // wal.SECTOR * wal.SECTOR, least]
@@ -148,6 +158,14 @@ class Segments:
                 if not isinstance(disk_error("", error), DiskFull):
                     raise
         return self._create_exactly(number, size)
+
+    def _is_tight(self) -> bool:
+        return not self._disk.has_room(TIGHT_SEGMENTS * self._first_segment_bytes)
+
+    @property
+    def _fallback_bytes(self) -> int:
+        part = self._first_segment_bytes // FALLBACK_DIVISOR // wal.SECTOR * wal.SECTOR
+        return max(part, wal.size_for(0))
 
     def _create_exactly(self, number: int, size: int) -> int:
         self._disk.create(segment_name(number), size)
@@ -166,7 +184,10 @@ class Segments:
                 return  # a write was quicker
             number = segment.header.number + 1
             try:
-                self._made = (number, self._create(number))
+                if self._is_tight():
+                    self._made = (number, self._create_exactly(number, self._fallback_bytes))
+                else:
+                    self._made = (number, self._create(number))
             except OSError as error:
                 failure = disk_error("making a segment of the log", error)
                 if isinstance(failure, DiskFull):

@@ -2,7 +2,7 @@
 
 A disk is full when a write fails or a small log segment would not fit. The reserve, older snapshots
 and older segments are then given up, so that the log can still take the entries that free space. It
-stays full until the reserve, a small log segment and the file that failed all fit together. A node
+stays full until the reserve, the next log segment and the file that failed all fit together. A node
 that starts without room for its reserve is full too. Nodes and the simulator share this code.
 """
 
@@ -93,7 +93,6 @@ class SpaceMonitor:
         if self.failure is None and (short or not usage.reserve):
             self.on_full(_no_room())
         self._log.short_of_room = self.failure is not None or usage.free < budget.log_bytes // 2
-        self._log.set_tight(self.failure is not None or not self._has_room_to_preallocate())
         room = divide(budget, usage._replace(bodies=self.body_bytes()))
         exhausted = room.exhausted or self._log.stalled
         return room._replace(uses_hidden=uses_hidden, exhausted=exhausted)
@@ -106,15 +105,10 @@ class SpaceMonitor:
         if self.failure is None:
             self.failure = Failure(Code.DISK_FULL, f"disk full on {self._log.node}: {error}")
             self._log.short_of_room = True
-            self._log.set_tight(True)
             self._least_body_bytes = self.body_bytes()
             self._shrinking_probes_left = 0
             self._wait()
             self._on_change(self.failure)
-
-    def _has_room_to_preallocate(self) -> bool:
-        """Whether the disk would still not be full with one more small segment."""
-        return self._reserve.has_room(2 * self._log.least_segment_bytes)
 
     def _wait(self) -> None:
         self._call_later(RETRY_FULL_S, self._start_probe)
@@ -145,11 +139,10 @@ class SpaceMonitor:
             if self._log.stalled:
                 return _no_room()  # the log needs any free space first
             self._reserve.restore_reserve()
+            self._log.prepare()
             least = self._log.least_segment_bytes
             if not self._reserve.has_room(least):
                 return _no_room()
-            if self._has_room_to_preallocate():
-                self._log.prepare()
             size = self._snapshot_bytes
             if self._shrinking_probes_left > 0:
                 size = max(size, RECLAIM_SEGMENTS * least)
@@ -169,7 +162,6 @@ class SpaceMonitor:
         else:
             self.failure, self._snapshot_bytes = None, 0
             self._log.short_of_room = False
-            self._log.set_tight(not self._has_room_to_preallocate())
             self._on_change(None)
 
 

@@ -182,9 +182,23 @@ def test_a_node_that_may_have_missed_a_removal_renews_no_cache_lease(node):
     assert node.access.admit(frame) is None
 
 
+def with_full_peer(node, ahead):
+    report = Mock(control_commit=node.engine.log.groups[0].log.last_index + ahead)
+    node.engine.log.full_peers = Mock(peers={"full": Mock(report=report)})
+    return node.engine.log.full_peers
+
+
+def test_it_frees_nothing_on_a_full_node_that_may_know_of_a_removal(node):
+    full_peers = with_full_peer(node, ahead=1)
+    node.access._freshness.until = 0.0
+    purge = Request("queue", 7, 0, 1, 0, 0, [1], [queue.Purge("open")], "ann")
+    assert node.access.admit(purge) is None
+    assert not full_peers.on_refused_proposal.called
+
+
 @pytest.mark.parametrize("kind", [queue.Purge, queue.DeleteQueue])
 def test_it_refuses_a_purge_but_lets_a_full_node_make_room_for_a_permitted_one(node, kind):
-    full_peers = node.engine.log.full_peers = Mock()
+    full_peers = with_full_peer(node, ahead=0)
     operations = [kind("secret"), kind("open"), queue.Declare("open", queue.QueueSettings())]
     node.access._freshness.until = 0.0
     assert node.access.admit(Request("queue", 7, 0, 1, 0, 0, [1, 2, 3], operations, "ann")) is None

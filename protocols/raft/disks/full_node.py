@@ -132,6 +132,7 @@ class FullNode:
             exhausted=bodies.room.exhausted,
             log_spare=bodies.room.log_spare,
             hidden=bodies.room.uses_hidden or bodies.room.free == UNLIMITED,
+            control_commit=self._groups[CONTROL].commit,
         )
         self._told[node] = None
         self._turn.port.send(node, report)

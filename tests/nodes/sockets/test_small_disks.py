@@ -83,7 +83,7 @@ def missed_entries(cluster):
     reports = [report for _, _, report in collect(cluster.endpoints).nodes]
     if not all(reports):
         return 0
-    last = [report["raft"]["groups"][1]["last_index"] for report in reports]
+    last = [report["raft"]["groups"]["1"]["last_index"] for report in reports]
     return max(last) - last[0]
 
 
@@ -190,6 +190,8 @@ def test_the_log_leaves_what_a_small_purge_frees(disks):
             client.queue("kept").put_many(KEPT)
         await_small_logs(cluster)
         make_full(cluster, 3)
+        with cluster.client() as client:  # Deletes use up half of the segment.
+            client.cache("c").delete_many([f"{number:0200}" for number in range(10_000)])
         shell(cluster, "coterie queue purge small")
         until(lambda: not full_nodes(cluster), "the nodes resume")
         assert_whole(cluster)

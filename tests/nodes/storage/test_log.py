@@ -314,17 +314,24 @@ def test_relaxed_loses_no_segment_but_the_last() -> None:
     assert reopened.unclean
 
 
-def test_a_tight_log_makes_small_segments_and_none_ahead() -> None:
+@pytest.mark.parametrize(("free", "next_bytes"), [(5 * 6144, 6144), (0, 2048)])
+def test_a_tight_disk_gets_a_fallback_that_is_replaced_if_there_is_room(free, next_bytes) -> None:
     disk = MemoryDisk()
-    log = Log(disk, node="node1", incarnation=7, segment_bytes=16_384, first_segment_bytes=2048)
+    log = Log(disk, node="node1", incarnation=7, segment_bytes=1 << 16, first_segment_bytes=6144)
     log.open()
-    log.set_tight(True)
+    disk.has_room = lambda size: size <= 7 * 6144
     index = 0
-    while len(disk.files) < 3:
+    while not log.wants_segment:
         index += 1
         log.write(log.encode([entry(index)]))
-        assert not log.wants_segment
-    assert log.stored_bytes == 3 * 2048
+    log.prepare()
+    assert log.stored_bytes == 6144 + 2048
+    disk.has_room = lambda size: size <= free
+    while log.stored_bytes == 6144 + 2048 and not log.wants_segment:
+        index += 1
+        log.write(log.encode([entry(index)]))
+    assert log.stored_bytes == 6144 + next_bytes
+    assert indexes(make(disk).open()) == list(range(1, index + 1))
 
 
 def test_a_segment_made_ahead_is_used_and_one_not_begun_is_made_anew() -> None:

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from coterie.nodes.storage.disk import MIB, DiskFull
+from coterie.nodes.storage.disk import MIB
 from coterie.nodes.storage.room import Budget, Usage
 from coterie.nodes.storage.space import PROBES_MAX, SpaceMonitor
 
@@ -91,28 +91,3 @@ def test_a_node_resumes_with_little_room_only_once_its_files_stop_shrinking(
         _, start_probe = loop.call_later.call_args.args
         start_probe()
     assert monitor.failure is None
-
-
-@pytest.mark.parametrize(("free_mib", "preallocates"), [(6, False), (8, True)])
-def test_the_log_does_not_take_the_room_that_lets_a_node_resume(free_mib, preallocates):
-    log = Mock(least_segment_bytes=4 * MIB, stalled=False, snapshots=list)
-    loop = Mock()
-    monitor = SpaceMonitor(
-        Mock(has_room=lambda size: size <= free_mib * MIB),
-        log,
-        Mock(),
-        execute=lambda job, done: done(job()),
-        call_later=loop.call_later,
-        on_change=loop.on_change,
-        on_failed=loop.on_failed,
-    )
-    usage = Usage(total=100 * MIB, free=free_mib * MIB, bodies=0, log=0, snapshots=0, reserve=MIB)
-    monitor.on_measured(Budget(MIB, MIB, MIB), usage)
-    log.set_tight.assert_called_with(not preallocates)
-    monitor.on_full(DiskFull("writing", OSError(errno.ENOSPC, "No space left on device")))
-    log.set_tight.assert_called_with(True)
-    _, start_probe = loop.call_later.call_args.args
-    start_probe()
-    assert monitor.failure is None
-    assert log.prepare.called is preallocates
-    log.set_tight.assert_called_with(not preallocates)
