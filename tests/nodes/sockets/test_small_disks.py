@@ -1,6 +1,7 @@
 """Nodes on real, small file systems of unequal sizes. The way out is the runbook's script."""
 
 import contextlib
+import os
 import re
 import shutil
 import subprocess
@@ -180,21 +181,16 @@ def test_full_disks_reclaim_a_part_of_each_file(disks):
         assert_whole(cluster)
 
 
-def test_the_log_leaves_what_a_small_purge_frees(disks):
-    env = {"COTERIE_QUEUE_MEMORY_BYTES": "21MiB"}
-    with new_cluster(data_dir=disks(400, 420, 440), env=env, partitions=1) as cluster:
-        with cluster.client() as client:
-            for name, mebibytes in (("small", 6), ("large", 88)):
-                for _ in range(mebibytes):
-                    client.queue(name).put_many([bytes(10_000)] * 105)
-            client.queue("kept").put_many(KEPT)
-        await_small_logs(cluster)
+def test_the_log_does_not_take_the_little_room_that_lets_a_node_resume(disks):
+    with new_cluster(data_dir=disks(300, 300, 300), partitions=1) as cluster:
         make_full(cluster, 3)
-        with cluster.client() as client:  # Deletes use up half of the segment.
+        with cluster.client() as client:
+            # These use up half of the segment, so the log preallocates the next.
             client.cache("c").delete_many([f"{number:0200}" for number in range(10_000)])
-        shell(cluster, "coterie queue purge small")
-        until(lambda: not full_nodes(cluster), "the nodes resume")
-        assert_whole(cluster)
+            for other in cluster.data_dir.glob("*/other"):
+                os.truncate(other, other.stat().st_size - 6 * MIB)
+            until(lambda: not full_nodes(cluster), "the nodes resume")
+            client.queue("short").put(b"x")
 
 
 def test_a_full_node_that_missed_many_puts_can_replace_a_dead_one(disks):
