@@ -180,9 +180,13 @@ class UpdateCredit(Query, frozen=True, tag=7):
 
 class CreditUpdated(Result, frozen=True, tag=8):
     """Per row: the highest token sent to the consumer in this term (at least `known`), or -1 if the
-    queue does not exist. For a departing consumer, unsent and proposed leases count too."""
+    queue does not exist. For a departing consumer, unsent and proposed leases count too.
+
+    `promised` names the consumers with a waiting receiver whose lease has yet to commit.
+    """
 
     last_sent: tuple[int, ...]
+    promised: tuple[int, ...] = ()
 
 
 class Delivery(Message, frozen=True):

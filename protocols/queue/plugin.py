@@ -286,7 +286,9 @@ class QueuePlugin(ValidatingPlugin):
             sequence, park = request.sequences[-1], type(query) is ParkConsumers
             rows = [dispatcher.update_credit(client, sequence, r, park=park) for r in query.rows]
             refused = next((row for row in rows if isinstance(row, Failure)), None)
-            return refused or CreditUpdated(tuple(row for row in rows if isinstance(row, int)))
+            promised = tuple(r.consumer for r in query.rows if dispatcher.is_promised(client, r))
+            last_sent = tuple(row for row in rows if isinstance(row, int))
+            return refused or CreditUpdated(last_sent, promised)
         if type(query) is GetStats:
             time_us = self.port.real_time_us(group)
             found = table.stats(query, time_us, dispatcher.consumers, request.readable)

@@ -134,7 +134,8 @@ class QueueCluster(PartitionedCluster):
         table: Any = self.replicas[group].machines["queue"]
         consumers = self.consumers[group]
         notified_gone: dict[tuple[int, str, int], int] = {}
-        proposed = {key for key in consumers if self._has_proposed_lease(group, key)}
+        own = [key for key in consumers if key[0] == client]
+        promised = tuple(key[2] for key in own if self._has_proposed_lease(group, key))
         for row in update_credit.rows:
             key = (client, row.queue, row.consumer)
             if row.queue not in table.queues:
@@ -159,9 +160,8 @@ class QueueCluster(PartitionedCluster):
             key = (client, row.queue, row.consumer)
             found = consumers.get(key)
             last_sent.append(found.last_sent if found is not None else notified_gone.get(key, -1))
-            last_sent[-1] += found is not None and key in proposed
         self.work(group)
-        return queue.CreditUpdated(tuple(last_sent))
+        return queue.CreditUpdated(tuple(last_sent), promised)
 
     def _has_proposed_lease(self, group: int, key: tuple[int, str, int]) -> bool:
         table: Any = self.replicas[group].machines["queue"]

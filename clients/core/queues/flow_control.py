@@ -189,6 +189,7 @@ class FlowControl:
         """Compare the last token that the leader sent on each stream with the last received."""
         streams = self._keepalives.pop((group, sent_at), [])
         for stream, last_sent in zip(streams, result.last_sent, strict=False):
+            stream.is_promised = stream.number in result.promised
             if sent_at >= stream.resumed_at:  # what arrives from now on was not recalled
                 self._receivers.release_buffer(stream)
                 stream.resumed_at = NEVER
@@ -201,6 +202,8 @@ class FlowControl:
                 self._streams.mark_changed(stream)
             elif last_sent > stream.known_token:
                 self._on_missing(stream, last_sent, now)
+                self._receivers.on_keepalive(stream, sent_at, now, in_transit=True)
+            elif stream.is_promised:
                 self._receivers.on_keepalive(stream, sent_at, now, in_transit=True)
             else:
                 self._on_caught_up(stream, sent_at, now)

@@ -12,7 +12,6 @@ does not make a queue look empty. A non-blocking receiver also waits through an 
 from __future__ import annotations
 
 import contextlib
-import itertools
 from typing import Any
 
 from ....protocols.errors import Code
@@ -126,7 +125,7 @@ class Receivers:
         response_s = queue.response_s or 2 * self._registry.core.nodes.response_s
         delivery_s = 2 * min(response_s, PROBE_MAX_S)
         due_at = max(receiver.submitted_at, queue.declared_at) + max(IN_TRANSIT_KNOWN_S, delivery_s)
-        if queue.declaring or stream.missing_token > stream.known_token:
+        if queue.declaring or stream.is_promised or stream.missing_token > stream.known_token:
             return max(due_at, now + _probe_s(self._registry.core.nodes.response_s))
         return due_at
 
@@ -299,15 +298,19 @@ class Receivers:
         stream = receiver.stream
         waits = receiver in stream.receivers
         if not any(queue.ready and not queue.paused for queue in result.queues):
-            if not waits or stream.granted_at == LONG_AGO:
+            may_prefetch = not stream.begun and stream.allowance > 0
+            may_have_lease = waits or may_prefetch or bool(stream.buffer)
+            if not may_have_lease or stream.granted_at == LONG_AGO:
                 self._resolve(receiver, EMPTY)
                 return
             receiver.empty_at = min(receiver.empty_at, now)
         if not waits:
             self._enqueue(receiver)
         deliverable = sum(queue.ready - queue.held for queue in result.queues)
-        # The first in line also gets a delivery that no longer counts as ready.
-        receiver.is_in_reach = _wanted_before(receiver) < max(1, deliverable)
+        # Leases that have yet to arrive no longer count as ready.
+        unreceived = max(0, stream.missing_token - stream.known_token)
+        position = stream.receivers.index(receiver)
+        receiver.is_in_reach = position < max(1, deliverable + unreceived)
         receiver.probed_at = min(receiver.probed_at, now)
         receiver.probe_until = now + _probe_s(now - probe.submitted_at)
         stream.leaving = True
@@ -322,11 +325,6 @@ class Receivers:
 
 def _probe_s(round_trip_s: float) -> float:
     return PROBE_S + DELIVERY_PROBES * min(round_trip_s, PROBE_MAX_S)
-
-
-def _wanted_before(receiver: Receiver) -> int:
-    earlier = itertools.takewhile(lambda other: other is not receiver, receiver.stream.receivers)
-    return sum(other.max_messages for other in earlier)
 
 
 def _undelivered(receiver: Receiver) -> Unavailable:

@@ -247,7 +247,7 @@ class Receiver(QueueRequest, eq=False, kw_only=True):
 
     - `probed_at`: when its first probe was answered.
     - `probe_until`: when it times out if no further probe is answered.
-    - `is_in_reach`: the last probe showed enough messages for it and the receivers before it.
+    - `is_in_reach`: the last probe showed a message for it and for each receiver before it.
     - `empty_at`: a probe showed no message. It ends once a later keepalive shows none in transit.
     - `give_up_at`: it ends with the response to any later keepalive.
     """
@@ -281,6 +281,7 @@ class Stream(msgspec.Struct, eq=False):
       silence was, until the leader has responded.
     - `lingers`: keepalives to send with no receiver waiting, to learn of late deliveries.
     - `missing_token`: sent by the leader but not received by `missing_since`.
+    - `is_promised`: the leader last said that a lease for it has yet to commit.
     - `resend`: ask the leader to repeat the deliveries after `known_token`.
     - `parked`: the last update asked the leader to wake it, in place of delivering.
     - `park_at`: from when it may ask for that, if nothing changes.
@@ -306,6 +307,7 @@ class Stream(msgspec.Struct, eq=False):
     lingers: int = 0
     missing_token: int = 0
     missing_since: float = 0.0
+    is_promised: bool = False
     resend: bool = False
     open: bool = True
     changed: bool = False

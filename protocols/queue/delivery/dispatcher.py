@@ -133,20 +133,22 @@ class Dispatcher:
         return self._last_sent(queue, consumer)
 
     def _last_sent(self, queue: Queue, consumer: Consumer) -> int:
-        """A delivery that waits for the disk counts as in transit.
-
-        So does a lease for a waiting receiver, which would otherwise report the queue as empty.
-        """
-        if consumer.receivers and (consumer.key in self._proposed or self._is_postponed(queue)):
-            return max(consumer.sent, consumer.known) + 1
+        """A delivery that waits for the disk counts as in transit."""
         if consumer.key not in self.sender.waiting:
             return consumer.sent
         leases = queue.store.holders.get((consumer.client, consumer.number), {})
         return max(consumer.sent, max(leases, default=0))
 
-    def _is_postponed(self, queue: Queue) -> bool:
-        """Whether its leases wait for another attempt, as during a transfer of the leadership."""
-        return self._backoff and not queue.paused and self._supply(queue) > 0
+    def is_promised(self, client: int, request: ConsumerCredit) -> bool:
+        """Whether a waiting receiver's lease is proposed, or waits only for this leader."""
+        consumer = self.registry.find((request.queue, client, request.consumer))
+        if consumer is None or not consumer.receivers:
+            return False
+        if consumer.key in self._proposed:
+            return True
+        queue = self._table().queues[request.queue]
+        is_postponed = self._backoff or queue.name in self.sender.stalled
+        return is_postponed and not queue.paused and self._supply(queue) > 0
 
     def _park(
         self, queue: Queue, consumer: Consumer | None, client: int, request: ConsumerCredit

@@ -786,6 +786,45 @@ def test_a_get_waits_for_the_commit_of_its_lease_on_a_slow_disk(cluster, timeout
     cluster.holds_back = False
     user.pass_time(0.2, step=0.01)
     assert bodies(receiver) == [b"0"]
+    assert not any(row.resend for row in credit_updates(cluster)), "nothing was lost"
+
+
+def test_a_batch_that_is_first_in_line_does_not_end_the_others(cluster) -> None:
+    """Its lease may stop at a limit of bytes."""
+    user = QueueClient(cluster)
+    fill(user, "jobs", 2)
+    cluster.holds_back = True
+    receivers = [user.get("jobs", 100, timeout=0) for _ in range(2)]
+    user.pass_time(1.0, step=0.01)
+    assert not any(receiver.completed for receiver in receivers)
+
+
+def test_receivers_wait_for_leases_that_have_yet_to_arrive(cluster) -> None:
+    user = QueueClient(cluster)
+    fill(user, "jobs", 3)
+    cluster.holds_back = True
+    receivers = [user.get("jobs", timeout=0) for _ in range(3)]
+    cluster.lose_notification = lambda notification: type(notification) is Delivered
+    cluster.holds_back = False
+    user.pass_time(1.0, step=0.01)
+    cluster.lose_notification = lambda notification: False
+    user.pass_time(0.5, step=0.01)
+    assert [bodies(receiver) for receiver in receivers] == [[b"0"], [b"1"], [b"2"]]
+
+
+def test_a_nonblocking_iterator_waits_for_what_it_has_prefetched(cluster) -> None:
+    user = QueueClient(cluster)
+    fill(user, "jobs", 300)
+    subscription = iteration("jobs")
+    drive(user, subscription, 300, 0.002)
+    cluster.lose_notification = lambda notification: type(notification) is Delivered
+    user.put("jobs", b"late")
+    cluster.lose_notification = lambda notification: False
+    receiver = user.receiver("jobs", timeout=0)
+    receiver.subscription = subscription
+    user.submit(receiver)
+    user.pass_time(0.5, step=0.01)
+    assert bodies(receiver) == [b"late"]
 
 
 @pytest.mark.parametrize("timeout", [0, 0.01, 0.5])

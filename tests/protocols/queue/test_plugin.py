@@ -272,20 +272,28 @@ def test_leases_that_came_to_nothing_are_proposed_again(env: Harness) -> None:
     env.turn()
     assert env.notified() == [], "not at once: the log is full"
     env.port.responses.clear()
-    assert come(env) == 1, "it counts as in transit meanwhile"
+    assert env.request(update_credit()) == [CreditUpdated((0,), promised=(1,))]
     env.pass_time(0.11)
     env.rest()
     assert env.notified() == [(7, 1, [b"a"])]
 
 
 @pytest.mark.parametrize("waiting", [0, 1])
-def test_a_lease_for_a_waiting_receiver_counts_as_in_transit(env, waiting) -> None:
+def test_a_proposed_lease_is_promised_to_a_waiting_receiver(env, waiting) -> None:
     assert come(env, waiting=waiting, begun=False) == 0
     env.send(put(b"a"))
     env.turn(commit=False)
     env.send(update_credit(waiting=waiting, begun=False))
     (updated,) = env.port.responded()
-    assert updated.last_sent == (waiting,)
+    assert updated == CreditUpdated((0,), promised=(1,) if waiting else ())
+
+
+def test_so_is_one_that_waits_for_the_read_of_another_consumer(env: Harness) -> None:
+    come(env, credit=0)
+    env.plugin._dispatchers[1].sender.stalled["q"] = 1
+    assert env.request(update_credit()) == [CreditUpdated((0,))], "there is no message"
+    env.request(put(b"a"))
+    assert env.request(update_credit()) == [CreditUpdated((0,), promised=(1,))]
 
 
 def test_a_silent_consumer_is_given_nothing(env: Harness) -> None:
