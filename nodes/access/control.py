@@ -88,6 +88,7 @@ class AccessControl:
         self.audit = Audit(log)
         self._engine = engine
         self._raft = engine.log
+        self._raft.full_node.removed_at = lambda: self.users.removed_at
         self._key_of = key_of
         self._trusted = trusted
         self._queues = next(plugin for plugin in plugins if isinstance(plugin, QueuePlugin))
@@ -177,11 +178,9 @@ class AccessControl:
 
         That node only deletes copies that we keep. The purge itself waits for current users.
         """
-        last_index = self._raft.groups[CONTROL].log.last_index
-        if any(
-            one.report.control_commit > last_index for one in self._raft.full_peers.peers.values()
-        ):
-            return  # it may know that this user was removed
+        peers = self._raft.full_peers.peers.values()
+        if any(peer.report.removed_at > self.users.removed_at for peer in peers):
+            return  # we have missed a removal, which may be this user's
         group = self._raft.groups.get(request.group)
         purges = [
             position

@@ -81,6 +81,9 @@ class ReadOnlyDisk:
     def has_room(self, size: int) -> bool:
         return True
 
+    def reserved_bytes(self) -> int:
+        return 0
+
     def _discard(self, *arguments: object, **named: object) -> None:
         pass
 

@@ -17,9 +17,8 @@ LAST_RESORT_DIVISOR = 64
 """A write that has no room for a segment of the first size gets this part of one."""
 
 TIGHT_SEGMENTS = 8
-"""A disk without room for this many segments of the first size is tight. That covers the reserve,
-which looks free while the disk is full. Segments then do not grow, or they would take the room that
-a purge has freed."""
+"""A disk is tight if its free space and the reserve hold fewer segments of the first size. Segments
+then do not grow, or they would take the room that a purge has freed."""
 
 FALLBACK_DIVISOR = 3
 """On a tight disk, only this part of a segment is preallocated. It holds the last purges if the
@@ -126,6 +125,10 @@ class Segments:
     def allocate(self, number: int, payload: int) -> None:
         """Create the file that `roll` needs. A failure leaves the log as it was."""
         with self._making:
+            is_fallback = self._made == (number, self._fallback_bytes)
+            if is_fallback and self._disk.has_room(self._size(self._smallest)):
+                self._made = None
+                self._remove(number)  # large batches would waste much of it
             self._made = (number, self._make(number, payload))
 
     def _make(self, number: int, payload: int) -> int:
@@ -133,10 +136,7 @@ class Segments:
         least = wal.size_for(payload)
         made, self._made = self._made, None
         if made is not None:
-            first = self._size(self._smallest)
-            # Large batches would waste much of a fallback.
-            is_replaced = made[1] == self._fallback_bytes and self._disk.has_room(first)
-            if made[1] >= least and not is_replaced:
+            if made[1] >= least:
                 return made[1]
             self._remove(number)
         return self._create(number, least, urgent=payload > 0)
@@ -160,7 +160,8 @@ class Segments:
         return self._create_exactly(number, size)
 
     def _is_tight(self) -> bool:
-        return not self._disk.has_room(TIGHT_SEGMENTS * self._first_segment_bytes)
+        size = TIGHT_SEGMENTS * self._first_segment_bytes
+        return not self._disk.has_room(max(0, size - self._disk.reserved_bytes()))
 
     @property
     def _fallback_bytes(self) -> int:

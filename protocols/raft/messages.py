@@ -255,8 +255,7 @@ class DiskReport(Message, frozen=True, tag=22):
 
     It has `free` bytes, and body files of `groups`: those with a waiting purge, then the largest.
     With `unwritten`, some found no room. `exhausted` and `log_spare` are as in `Room`.
-    With `hidden`, it may have more room than `free`. `control_commit` is its commit index in
-    group 0.
+    With `hidden`, it may have more room than `free`. `removed_at` is as in its `UserTable`.
     """
 
     full: bool
@@ -266,7 +265,7 @@ class DiskReport(Message, frozen=True, tag=22):
     exhausted: bool = False
     log_spare: int = 0
     hidden: bool = False
-    control_commit: int = 0
+    removed_at: int = 0
 
 
 class FilesInUse(Message, frozen=True, tag=23):

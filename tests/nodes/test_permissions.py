@@ -183,12 +183,14 @@ def test_a_node_that_may_have_missed_a_removal_renews_no_cache_lease(node):
 
 
 def with_full_peer(node, ahead):
-    report = Mock(control_commit=node.engine.log.groups[0].log.last_index + ahead)
+    report = Mock(removed_at=node.access.users.removed_at + ahead)
     node.engine.log.full_peers = Mock(peers={"full": Mock(report=report)})
     return node.engine.log.full_peers
 
 
-def test_it_frees_nothing_on_a_full_node_that_may_know_of_a_removal(node):
+def test_it_frees_nothing_on_a_full_node_that_knows_of_a_later_removal(node):
+    node.remove("bob")
+    assert node.engine.log.full_node.removed_at() == node.access.users.removed_at > 0
     full_peers = with_full_peer(node, ahead=1)
     node.access._freshness.until = 0.0
     purge = Request("queue", 7, 0, 1, 0, 0, [1], [queue.Purge("open")], "ann")

@@ -51,6 +51,9 @@ class MemoryDisk:
     def has_room(self, size: int) -> bool:
         return True
 
+    def reserved_bytes(self) -> int:
+        return 0
+
     def names(self) -> list[str]:
         return sorted(self.files)
 
@@ -142,6 +145,9 @@ class FailingDisk:
 
     def has_room(self, size: int) -> bool:
         return True
+
+    def reserved_bytes(self) -> int:
+        return 0
 
     def names(self) -> list[str]:
         names = self._do(self.disk.names)

@@ -45,6 +45,8 @@ class FullNode:
         self._bodies = bodies
         self._poll = poll
         self.deadline = FOREVER
+        self.removed_at: Callable[[], int] = lambda: 0
+        """For `DiskReport`. A node with keys sets it."""
         self.is_full = False
         self._replaced_bytes = 0
         self._purging: dict[GroupId, float] = {}
@@ -132,7 +134,7 @@ class FullNode:
             exhausted=bodies.room.exhausted,
             log_spare=bodies.room.log_spare,
             hidden=bodies.room.uses_hidden or bodies.room.free == UNLIMITED,
-            control_commit=self._groups[CONTROL].commit,
+            removed_at=self.removed_at(),
         )
         self._told[node] = None
         self._turn.port.send(node, report)

@@ -17,6 +17,7 @@ from coterie.nodes.storage import wal
 from coterie.nodes.storage.disk import Disk, DiskError, DiskFailed, DiskFull
 from coterie.nodes.storage.log import Log, Mode
 from coterie.nodes.storage.log_writer import LogWriter
+from coterie.nodes.storage.segments import Segments
 from coterie.nodes.storage.wal import CorruptLog, ForeignLog
 from coterie.nodes.storage.wal_reader import recover
 from coterie.protocols.records import Entry, EntryRecord, GroupState, Record, StateRecord
@@ -332,6 +333,30 @@ def test_a_tight_disk_gets_a_fallback_that_is_replaced_if_there_is_room(free, ne
         log.write(log.encode([entry(index)]))
     assert log.stored_bytes == 6144 + next_bytes
     assert indexes(make(disk).open()) == list(range(1, index + 1))
+
+
+def test_room_that_appears_during_a_roll_does_not_cost_the_fallback() -> None:
+    """By then the log could not repeat the step if another program took that room."""
+    disk = MemoryDisk()
+    segments = Segments(disk, 1 << 16, 6144)
+    first = segments.roll("node1", 7, None, 0)
+    first.append(wal.RECORDS, 0, bytes(3500))
+    disk.has_room = lambda size: False
+    segments.prepare()
+    segments.allocate(2, 100)
+    disk.has_room = lambda size: True
+    assert segments.roll("node1", 7, first, 100).header.size == 2048
+
+
+@pytest.mark.parametrize(("reserved", "next_bytes"), [(0, 2048), (4 * 6144, 2 * 6144)])
+def test_the_reserve_counts_as_room_whether_or_not_it_is_released(reserved, next_bytes) -> None:
+    disk = MemoryDisk()
+    segments = Segments(disk, 1 << 16, 6144)
+    segments.roll("node1", 7, None, 0).append(wal.RECORDS, 0, bytes(3500))
+    disk.has_room = lambda size: size <= 5 * 6144
+    disk.reserved_bytes = lambda: reserved
+    segments.prepare()
+    assert segments.bytes == 6144 + next_bytes
 
 
 def test_a_segment_made_ahead_is_used_and_one_not_begun_is_made_anew() -> None:
