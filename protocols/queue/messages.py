@@ -183,10 +183,11 @@ class CreditUpdated(Result, frozen=True, tag=8):
     queue does not exist. For a departing consumer, unsent and proposed leases count too.
 
     `promised` names the consumers with a waiting receiver whose lease has yet to commit.
+    Older nodes omit it.
     """
 
     last_sent: tuple[int, ...]
-    promised: tuple[int, ...] = ()
+    promised: tuple[int, ...] | None = None
 
 
 class Delivery(Message, frozen=True):

@@ -189,7 +189,9 @@ class FlowControl:
         """Compare the last token that the leader sent on each stream with the last received."""
         streams = self._keepalives.pop((group, sent_at), [])
         for stream, last_sent in zip(streams, result.last_sent, strict=False):
-            stream.is_promised = stream.number in result.promised
+            stream.is_promised = (
+                None if result.promised is None else stream.number in result.promised
+            )
             if sent_at >= stream.resumed_at:  # what arrives from now on was not recalled
                 self._receivers.release_buffer(stream)
                 stream.resumed_at = NEVER

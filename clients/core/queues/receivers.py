@@ -219,7 +219,8 @@ class Receivers:
             ):
                 self._resolve(receiver, EMPTY)
             elif sent_at >= receiver.probed_at:  # the leader has its credit
-                receiver.give_up_at = min(receiver.give_up_at, now + _probe_s(now - sent_at))
+                due_at = now + _probe_s(now - sent_at) + _unreported_commit_s(stream)
+                receiver.give_up_at = min(receiver.give_up_at, due_at)
 
     def on_leader(self, stream: Stream) -> None:
         """A new leader has yet to get the stream's credit."""
@@ -274,6 +275,7 @@ class Receivers:
     def _probe(self, receiver: Receiver) -> None:
         if not receiver.probing:
             receiver.probing = True
+            receiver.stream.probes += 1
             self._to_probe.append(receiver)
 
     def _send_probe(self, receiver: Receiver, now: float) -> None:
@@ -288,6 +290,7 @@ class Receivers:
     def _on_probe(self, receiver: Receiver, probe: Call, now: float) -> None:
         """Act on a probe. Even if the queue is empty, a delivery may already be in transit."""
         receiver.probing = False
+        receiver.stream.probes -= 1
         if receiver.completed:
             return
         result: Any = probe.result
@@ -296,6 +299,9 @@ class Receivers:
             self._resolve(receiver, EMPTY if has_timed_out else result)
             return
         stream = receiver.stream
+        if not stream.open:  # `end` saw only the receivers that were already waiting
+            self._resolve(receiver, EMPTY)
+            return
         waits = receiver in stream.receivers
         if not any(queue.ready and not queue.paused for queue in result.queues):
             may_prefetch = not stream.begun and stream.allowance > 0
@@ -325,6 +331,11 @@ class Receivers:
 
 def _probe_s(round_trip_s: float) -> float:
     return PROBE_S + DELIVERY_PROBES * min(round_trip_s, PROBE_MAX_S)
+
+
+def _unreported_commit_s(stream: Stream) -> float:
+    """An older leader promises nothing, so allow for a lease that commits as slowly as the last."""
+    return 2 * min(stream.queue.response_s, PROBE_MAX_S) if stream.is_promised is None else 0.0
 
 
 def _undelivered(receiver: Receiver) -> Unavailable:

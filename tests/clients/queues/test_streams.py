@@ -789,6 +789,49 @@ def test_a_get_waits_for_the_commit_of_its_lease_on_a_slow_disk(cluster, timeout
     assert not any(row.resend for row in credit_updates(cluster)), "nothing was lost"
 
 
+def test_it_allows_for_that_commit_under_a_leader_that_promises_nothing(cluster, monkeypatch):
+    user = QueueClient(cluster)
+    fill(user, "jobs", 2)
+    (lease,) = user.get("jobs").result
+    lease.queue.response_s = 0.4
+    respond = cluster._credit_updated
+    monkeypatch.setattr(
+        cluster,
+        "_credit_updated",
+        lambda *request: msgspec.structs.replace(respond(*request), promised=None),
+    )
+    cluster.holds_back = True
+    receiver = user.get("jobs", timeout=0)
+    user.pass_time(0.8, step=0.01)
+    cluster.holds_back = False
+    user.pass_time(0.2, step=0.01)
+    assert bodies(receiver) == [b"1"]
+
+
+def test_an_iteration_that_ends_during_its_first_probe_leases_nothing(cluster) -> None:
+    user = QueueClient(cluster)
+    fill(user, "jobs", 1)
+    subscription = iteration("jobs")
+    run_for = slow_link(user, 0.05)
+    receiver = user.get("jobs", timeout=0, subscription=subscription)
+    user.end(subscription)
+    run_for(0.1)
+    assert is_empty(receiver)
+    assert not any(row.credit for row in credit_updates(cluster))
+
+
+def test_a_stream_is_not_evicted_during_its_first_probe(cluster, monkeypatch) -> None:
+    monkeypatch.setattr("coterie.clients.core.queues.streams.STREAMS_MAX", 2)
+    user = QueueClient(cluster)
+    fill(user, "jobs", 1)
+    assert is_empty(user.get("idle", timeout=0))
+    run_for = slow_link(user, 0.05)
+    receiver = user.get("jobs", timeout=0)
+    user.get("another", timeout=0)
+    run_for(1.0)
+    assert bodies(receiver) == [b"0"]
+
+
 def test_a_batch_that_is_first_in_line_does_not_end_the_others(cluster) -> None:
     """Its lease may stop at a limit of bytes."""
     user = QueueClient(cluster)

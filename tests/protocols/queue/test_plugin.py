@@ -291,7 +291,7 @@ def test_a_proposed_lease_is_promised_to_a_waiting_receiver(env, waiting) -> Non
 def test_so_is_one_that_waits_for_the_read_of_another_consumer(env: Harness) -> None:
     come(env, credit=0)
     env.plugin._dispatchers[1].sender.stalled["q"] = 1
-    assert env.request(update_credit()) == [CreditUpdated((0,))], "there is no message"
+    assert env.request(update_credit()) == [CreditUpdated((0,), ())], "there is no message"
     env.request(put(b"a"))
     assert env.request(update_credit()) == [CreditUpdated((0,), promised=(1,))]
 
@@ -322,7 +322,7 @@ def test_overtaken_credit_does_not_register_a_departed_consumer(env: Harness, la
     env.rest()
     env.port.request([update_credit(1)], client=7, first=delayed)
     env.turn()
-    assert env.port.responded() == [CreditUpdated((0,))]
+    assert env.port.responded() == [CreditUpdated((0,), ())]
     env.request(put(b"a"))
     env.rest()
     assert env.notified() == []
@@ -349,7 +349,7 @@ def test_overtaken_zero_credit_does_not_unregister_a_consumer(env: Harness) -> N
     come(env)
     env.port.request([update_credit(1, credit=0)], client=7, first=delayed)
     env.turn()
-    assert env.port.responded() == [CreditUpdated((0,))]
+    assert env.port.responded() == [CreditUpdated((0,), ())]
     env.request(put(b"a"))
     env.rest()
     assert env.notified() == [(7, 1, [b"a"])]
@@ -853,12 +853,12 @@ def test_a_departing_consumer_is_not_caught_up_while_its_lease_is_proposed(env: 
     env.turn(commit=False)
     for _ in range(2):
         env.send(credit_update(0))
-        assert env.port.responded() == [CreditUpdated((1,))]
+        assert env.port.responded() == [CreditUpdated((1,), ())]
     env.rest()
     env.port.responded()
     (record,) = env.table.queues["q"].store.leased.values()
     env.request(Settle("q", (Settlement(record.id, record.token, ACK),)))
-    assert env.request(credit_update(0)) == [CreditUpdated((0,))]
+    assert env.request(credit_update(0)) == [CreditUpdated((0,), ())]
 
 
 def test_an_overtaken_request_neither_parks_nor_wakes_a_consumer(env: Harness) -> None:
