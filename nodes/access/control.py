@@ -89,6 +89,7 @@ class AccessControl:
         self._engine = engine
         self._raft = engine.log
         self._raft.full_node.removed_at = lambda: self.users.removed_at
+        self._raft.full_node.users = lambda: tuple(self.users.by_id)
         self._key_of = key_of
         self._trusted = trusted
         self._queues = next(plugin for plugin in plugins if isinstance(plugin, QueuePlugin))
@@ -178,9 +179,10 @@ class AccessControl:
 
         That node only deletes copies that we keep. The purge itself waits for current users.
         """
-        peers = self._raft.full_peers.peers.values()
-        if any(peer.report.removed_at > self.users.removed_at for peer in peers):
-            return  # we have missed a removal, which may be this user's
+        for peer in self._raft.full_peers.peers.values():
+            is_ahead = peer.report.removed_at > self.users.removed_at
+            if is_ahead and rights.user.id not in peer.report.users:
+                return  # we have missed this user's removal
         group = self._raft.groups.get(request.group)
         purges = [
             position

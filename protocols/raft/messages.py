@@ -255,7 +255,8 @@ class DiskReport(Message, frozen=True, tag=22):
 
     It has `free` bytes, and body files of `groups`: those with a waiting purge, then the largest.
     With `unwritten`, some found no room. `exhausted` and `log_spare` are as in `Room`.
-    With `hidden`, it may have more room than `free`. `removed_at` is as in its `UserTable`.
+    With `hidden`, it may have more room than `free`. `removed_at` and the ids of `users`
+    are from its `UserTable`.
     """
 
     full: bool
@@ -266,6 +267,7 @@ class DiskReport(Message, frozen=True, tag=22):
     log_spare: int = 0
     hidden: bool = False
     removed_at: int = 0
+    users: tuple[int, ...] = ()
 
 
 class FilesInUse(Message, frozen=True, tag=23):

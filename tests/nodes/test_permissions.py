@@ -182,20 +182,22 @@ def test_a_node_that_may_have_missed_a_removal_renews_no_cache_lease(node):
     assert node.access.admit(frame) is None
 
 
-def with_full_peer(node, ahead):
-    report = Mock(removed_at=node.access.users.removed_at + ahead)
+def with_full_peer(node, ahead, users=()):
+    report = Mock(removed_at=node.access.users.removed_at + ahead, users=users)
     node.engine.log.full_peers = Mock(peers={"full": Mock(report=report)})
     return node.engine.log.full_peers
 
 
-def test_it_frees_nothing_on_a_full_node_that_knows_of_a_later_removal(node):
-    node.remove("bob")
-    assert node.engine.log.full_node.removed_at() == node.access.users.removed_at > 0
-    full_peers = with_full_peer(node, ahead=1)
+@pytest.mark.parametrize(("user", "frees"), [("ann", True), ("bob", False)])
+def test_it_frees_nothing_for_a_user_whose_removal_the_full_node_knows(node, user, frees):
+    full = Node()
+    full.remove("bob")
+    reported = full.engine.log.full_node
+    full_peers = with_full_peer(node, ahead=reported.removed_at(), users=reported.users())
     node.access._freshness.until = 0.0
-    purge = Request("queue", 7, 0, 1, 0, 0, [1], [queue.Purge("open")], "ann")
+    purge = Request("queue", 7, 0, 1, 0, 0, [1], [queue.Purge("open")], user)
     assert node.access.admit(purge) is None
-    assert not full_peers.on_refused_proposal.called
+    assert full_peers.on_refused_proposal.called is frees
 
 
 @pytest.mark.parametrize("kind", [queue.Purge, queue.DeleteQueue])

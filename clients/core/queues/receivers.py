@@ -275,7 +275,6 @@ class Receivers:
     def _probe(self, receiver: Receiver) -> None:
         if not receiver.probing:
             receiver.probing = True
-            receiver.stream.probes += 1
             self._to_probe.append(receiver)
 
     def _send_probe(self, receiver: Receiver, now: float) -> None:
@@ -290,7 +289,6 @@ class Receivers:
     def _on_probe(self, receiver: Receiver, probe: Call, now: float) -> None:
         """Act on a probe. Even if the queue is empty, a delivery may already be in transit."""
         receiver.probing = False
-        receiver.stream.probes -= 1
         if receiver.completed:
             return
         result: Any = probe.result
@@ -311,6 +309,7 @@ class Receivers:
                 return
             receiver.empty_at = min(receiver.empty_at, now)
         if not waits:
+            self._streams.restore(stream)  # it looked idle during the probe
             self._enqueue(receiver)
         deliverable = sum(queue.ready - queue.held for queue in result.queues)
         # Leases that have yet to arrive no longer count as ready.

@@ -283,7 +283,6 @@ class Stream(msgspec.Struct, eq=False):
     - `missing_token`: sent by the leader but not received by `missing_since`.
     - `is_promised`: the leader last said that a lease for it has yet to commit. None if it
       does not tell.
-    - `probes`: those that await a response. Their receivers may not be in `receivers` yet.
     - `resend`: ask the leader to repeat the deliveries after `known_token`.
     - `parked`: the last update asked the leader to wake it, in place of delivering.
     - `park_at`: from when it may ask for that, if nothing changes.
@@ -310,7 +309,6 @@ class Stream(msgspec.Struct, eq=False):
     missing_token: int = 0
     missing_since: float = 0.0
     is_promised: bool | None = None
-    probes: int = 0
     resend: bool = False
     open: bool = True
     changed: bool = False
@@ -342,7 +340,7 @@ class Stream(msgspec.Struct, eq=False):
     @property
     def evictable(self) -> bool:
         """An open subscription is not, even if idle: it may be busy with a message."""
-        return self.idle and not self.probes and (self.begun or not self.open)
+        return self.idle and (self.begun or not self.open)
 
 
 NO_STREAM: Stream = Stream(UNKNOWN, 0, True, open=False)

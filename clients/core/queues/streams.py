@@ -60,6 +60,10 @@ class Streams:
         self._streams[stream.number] = queue.streams[stream.number] = stream
         return stream
 
+    def restore(self, stream: Stream) -> None:
+        """Take back a stream if it was evicted. Its receivers bound the excess."""
+        self._streams[stream.number] = stream.queue.streams[stream.number] = stream
+
     def _drop_idle(self) -> None:
         idle = [stream for stream in self._streams.values() if stream.evictable]
         if not idle:

@@ -46,7 +46,8 @@ class FullNode:
         self._poll = poll
         self.deadline = FOREVER
         self.removed_at: Callable[[], int] = lambda: 0
-        """For `DiskReport`. A node with keys sets it."""
+        self.users: Callable[[], tuple[int, ...]] = tuple
+        """For `DiskReport`. A node with keys sets both."""
         self.is_full = False
         self._replaced_bytes = 0
         self._purging: dict[GroupId, float] = {}
@@ -135,6 +136,7 @@ class FullNode:
             log_spare=bodies.room.log_spare,
             hidden=bodies.room.uses_hidden or bodies.room.free == UNLIMITED,
             removed_at=self.removed_at(),
+            users=self.users(),
         )
         self._told[node] = None
         self._turn.port.send(node, report)

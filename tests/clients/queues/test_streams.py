@@ -820,15 +820,18 @@ def test_an_iteration_that_ends_during_its_first_probe_leases_nothing(cluster) -
     assert not any(row.credit for row in credit_updates(cluster))
 
 
-def test_a_stream_is_not_evicted_during_its_first_probe(cluster, monkeypatch) -> None:
+def test_a_stream_that_is_evicted_during_its_first_probe_still_delivers(
+    cluster, monkeypatch
+) -> None:
     monkeypatch.setattr("coterie.clients.core.queues.streams.STREAMS_MAX", 2)
     user = QueueClient(cluster)
     fill(user, "jobs", 1)
     assert is_empty(user.get("idle", timeout=0))
     run_for = slow_link(user, 0.05)
     receiver = user.get("jobs", timeout=0)
-    user.get("another", timeout=0)
+    others = [user.get(f"other{number}", timeout=0) for number in range(3)]
     run_for(1.0)
+    assert all(is_empty(other) for other in others)
     assert bodies(receiver) == [b"0"]
 
 
