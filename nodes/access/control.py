@@ -192,7 +192,7 @@ class AccessControl:
         if group is not None and purges:
             scoped = replace(request, client=scopes.scoped(rights.user.id, request.client))
             command = self._queues.command(select(scoped, purges))
-            self._raft.full_peers.on_refused_proposal(group, command)
+            self._raft.full_peers.make_room(group, command)
 
     def _admit_unknown(self, request: Request, key: str, current: bool) -> Request | None:
         if _is_discovery(request):

@@ -197,7 +197,7 @@ def test_it_frees_nothing_for_a_user_whose_removal_the_full_node_knows(node, use
     node.access._freshness.until = 0.0
     purge = Request("queue", 7, 0, 1, 0, 0, [1], [queue.Purge("open")], user)
     assert node.access.admit(purge) is None
-    assert full_peers.on_refused_proposal.called is frees
+    assert full_peers.make_room.called is frees
 
 
 @pytest.mark.parametrize("kind", [queue.Purge, queue.DeleteQueue])
@@ -206,7 +206,7 @@ def test_it_refuses_a_purge_but_lets_a_full_node_make_room_for_a_permitted_one(n
     operations = [kind("secret"), kind("open"), queue.Declare("open", queue.QueueSettings())]
     node.access._freshness.until = 0.0
     assert node.access.admit(Request("queue", 7, 0, 1, 0, 0, [1, 2, 3], operations, "ann")) is None
-    group, command = full_peers.on_refused_proposal.call_args.args
+    group, command = full_peers.make_room.call_args.args
     assert group.group == 1
     assert command.client == scopes.scoped(node.id("ann"), 7)
     assert command.operations == [kind("open")]

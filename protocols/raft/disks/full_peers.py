@@ -73,14 +73,15 @@ class FullPeers:
                 port.send(sender, self._files_in_use(group, self._files_of_purges(group, sender)))
 
     def on_refused_proposal(self, group: Group, command: Command) -> None:
-        """Free a purge's files on the voters that may lack the room to vote, or to take the
-        entries that put a leader over its limit of uncommitted bytes."""
-        if not self.peers:
-            return
+        """The full voters may lack the room to vote, or to take the entries that put a leader over
+        its limit of uncommitted bytes."""
+        if self.peers and (group.role is not Role.LEADER or self._needed(group)):
+            self.make_room(group, command)
+
+    def make_room(self, group: Group, command: Command) -> None:
+        """Free a purge's files on the voters whose logs are exhausted."""
         if self._node.is_full or not group.voting:
             return  # we may not keep our copies
-        if group.role is Role.LEADER and not self._needed(group):
-            return
         voters = election.other_voters(group)
         stuck = [
             node for node, one in self.peers.items() if node in voters and one.report.exhausted
