@@ -32,7 +32,7 @@ def test_short_gets_drain_their_queues_on_slow_disks(tmp_path):
                 producer.queue(f"q{timeout}").put_many([b"a", b"b", b"c"])
             producer.queue("iterated").put(b"a")
         flag.touch()
-        with cluster.client(timeout=15) as client, ThreadPoolExecutor(len(TIMEOUTS)) as pool:
+        with cluster.client() as client, ThreadPoolExecutor(len(TIMEOUTS)) as pool:
 
             def drain(timeout):
                 queue = client.queue(f"q{timeout}")

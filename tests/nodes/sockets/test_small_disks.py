@@ -254,6 +254,7 @@ def test_a_purge_makes_room_for_a_catch_up_that_exceeds_the_reserve(disks, dead)
             # those that arrive while it has resumed.
             stored = 0
             while missed_entries(cluster) < 180:
+                assert stored < 400, "the full node keeps catching up"
                 keep_full(cluster)
                 for _ in range(20):
                     client.cache("pages").set(str(stored), bytes(MIB // 4))
