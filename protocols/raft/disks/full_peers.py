@@ -24,7 +24,7 @@ from ...plugin import CONTROL, FOREVER, Command, Failure
 from ...records import Entry, GroupId, NodeId
 from ...replica import NO_DEDUP
 from ...room import EXHAUSTED, PURGE_ROOM_BYTES
-from ..consensus import election
+from ..consensus import election, membership
 from ..messages import DiskReport, FilesInUse
 from ..state.full_peer import FullPeer, Share
 from ..state.group import Group, Role
@@ -80,8 +80,8 @@ class FullPeers:
 
     def make_room(self, group: Group, command: Command) -> None:
         """Free a purge's files on the voters whose logs are exhausted."""
-        if self._node.is_full or not group.voting:
-            return  # we may not keep our copies
+        if self._node.is_full or not self._copies_remain(group):
+            return
         voters = election.other_voters(group)
         stuck = [
             node for node, one in self.peers.items() if node in voters and one.report.exhausted
@@ -112,9 +112,21 @@ class FullPeers:
         member = group.members.get(node)
         if group.role is not Role.LEADER or member is None or not member.voter:
             return []
-        if not group.voting or not self._needed(group):
-            return []  # a leader that is leaving will not keep its copies
+        if not self._copies_remain(group) or not self._needed(group):
+            return []
         return _files_freed_by(group, group.proposals.in_log())
+
+    def _copies_remain(self, group: Group) -> bool:
+        """Whether a voter keeps the files of a purge that is lost. A leader that is leaving drops
+        its own, so it relies on a peer with room."""
+        if group.voting:
+            return True
+        return group.role is Role.LEADER and any(
+            peer.node not in self.peers
+            and self._turn.is_alive(peer.node, peer.last_contact_beat)
+            and membership.has_bodies(group, peer)
+            for peer in group.voting_peers
+        )
 
     def _needed(self, group: Group) -> list[DiskReport]:
         """On a leader: the reports of the full voters that the roomiest majority includes."""

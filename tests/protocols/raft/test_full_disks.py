@@ -424,15 +424,38 @@ def test_a_full_peer_does_not_stand_in_for_a_leader(cluster):
     assert cluster.files("n2") == numbers
 
 
-def test_a_leader_that_is_leaving_frees_nothing_before_its_purge_commits(cluster):
+@pytest.mark.parametrize("other", ["whole", "full", "dead", "incomplete", "behind"])
+@pytest.mark.parametrize("is_refused", [False, True], ids=["in_log", "refused"])
+def test_a_leader_that_is_leaving_frees_files_only_if_another_voter_keeps_them(
+    cluster, other, is_refused
+):
+    """Its own removal waits for the full node too."""
     _, purged = cluster.create(2)
+    if other == "behind":
+        cluster.cut = lambda packet: packet.to == "n3" and type(packet.message) is AppendEntries
+        cluster.apply("missed")
+    cluster.nodes["n2"].bodies.room = Room(exhausted=True)
     fill(cluster, "n2")
     cluster.cut = lambda packet: type(packet.message) is AppendEntries
     members = list(cluster.group("n1", GROUP).members.values())
     assert cluster.nodes["n1"].reconfigure(GROUP, members[1:]) is None
-    cluster.propose("n1", f"remove {purged}", token=object(), group=GROUP)
-    cluster.advance(2)
-    assert purged in cluster.files("n2")
+    if other == "full":
+        fill(cluster, "n3")
+    elif other == "dead":
+        cluster.group("n1", GROUP).peers["n3"].responded_beat = -1_000
+    elif other == "incomplete":
+        cluster.nodes["n3"].turn.has_bodies = lambda _: False
+        cluster.advance(0.1)
+    if is_refused or other == "dead":
+        command = Command("note", 7, 0, 0, 0, [1], [Note(f"remove {purged}")])
+        cluster.nodes["n1"].full_peers.on_refused_proposal(cluster.group("n1", GROUP), command)
+        cluster.flush("n1")
+        cluster.settle()
+    else:
+        cluster.propose("n1", f"remove {purged}", token=object(), group=GROUP)
+        cluster.advance(2)
+    assert (purged not in cluster.files("n2")) is (other == "whole")
+    assert purged in cluster.files("n3")
 
 
 @pytest.mark.parametrize(("sequence", "frees"), [(4, False), (5, False), (6, True), (-1, True)])
