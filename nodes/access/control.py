@@ -90,9 +90,11 @@ class AccessControl:
         self._raft = engine.log
         self._raft.full_node.removed_at = lambda: self.users.removed_at
         self._raft.full_node.users = lambda: tuple(self.users.by_id)
+        self._raft.turn.users_revision = lambda: self.users.revision
         self._key_of = key_of
         self._trusted = trusted
         self._queues = next(plugin for plugin in plugins if isinstance(plugin, QueuePlugin))
+        self._queues.has_users = lambda: self.users.size() > 0
         self._sessions = next(plugin for plugin in plugins if isinstance(plugin, SessionPlugin))
         next(plugin for plugin in plugins if isinstance(plugin, MesiPlugin)).private = True
         self._permissions = dict(PERMISSIONS)
@@ -267,6 +269,8 @@ class AccessControl:
             self._tick_at = now + TICK_S
             self._freshness.update(self._raft.groups[CONTROL], now)
             self.audit.tick(now)
+        if now >= self._freshness.until:
+            self._queues.keep_leases()
         if removed_at != self._removed_at:
             self._removed_at = removed_at
             self._queues.stop_deliveries(self._is_removed)

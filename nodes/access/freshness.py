@@ -1,9 +1,15 @@
 """Tells whether this node's copy of the users is recent enough to act on.
 
 A node that is cut off from group 0 may still lead partitions. It would never learn of a removal.
+
+A follower compares its copy with the revision in the leader's heartbeats. That also works while it
+gets no entries, as on a full disk. A leader, and a follower that gets no revision, must have
+applied the commit index instead.
 """
 
 from __future__ import annotations
+
+from typing import NamedTuple
 
 from ...protocols import features
 from ...protocols.raft.consensus.replication import VERIFY_EVERY_BEATS, hears_quorum
@@ -16,14 +22,21 @@ REJOIN_S = 0.5
 """A leader that sends no entries for this long after an outage has none for us."""
 
 
+class _Goal(NamedTuple):
+    """A node that has applied this much knows of every change that was confirmed by `as_of`."""
+
+    as_of: float
+    commit: int = 0
+    revision: int = 0
+
+
 class Freshness:
     def __init__(self, node: str) -> None:
         self.until = self._lost_at = float("-inf")
         self._unheard_at = float("-inf")
         """When a node heartbeat last said that the leader does not hear us."""
         self._node = node
-        self._goal: tuple[int, float] | None = None
-        """A commit index of the leader, and when it was heard."""
+        self._goal: _Goal | None = None
 
     def update(self, group: Group, now: float) -> None:
         self._check_goal(group)
@@ -45,20 +58,33 @@ class Freshness:
             and group.following.last_append_at < group.following.last_contact_at
         ):
             self._unheard_at = group.following.last_contact_at
+        revision = None if leads else group.following.users_revision
+        if revision is not None:
+            if self._goal is None or self._goal.commit:  # we may never get that entry
+                self._goal = _Goal(group.following.users_confirmed_at, revision=revision)
+        elif self._goal is None:
+            self._goal = self._commit_goal(group, now, leads)
+        self._check_goal(group)
+
+    def _commit_goal(self, group: Group, now: float, leads: bool) -> _Goal | None:
         # A heartbeat's commit index is capped at what we have, so it hides what we missed.
         informed = (
             leads
             or group.following.last_append_at > self._lost_at
             or now > self._lost_at + REJOIN_S
         )
-        if self._goal is None and informed and group.log.term_at(group.commit) == group.term:
-            as_of = now if leads else _heard_as_of(group, self._unheard_at)
-            self._goal = max(group.commit, group.following.leader_commit), as_of
-            self._check_goal(group)
+        if not informed or group.log.term_at(group.commit) != group.term:
+            return None
+        as_of = now if leads else _heard_as_of(group, self._unheard_at)
+        return _Goal(as_of, commit=max(group.commit, group.following.leader_commit))
 
     def _check_goal(self, group: Group) -> None:
-        if self._goal is not None and group.replica.applied >= self._goal[0]:
-            self.until = self._goal[1] + max(STALE_S, group.settings.election_timeout_max_s)
+        goal = self._goal
+        if goal is None or group.replica.applied < goal.commit:
+            return
+        if (group.turn.users_revision() or 0) >= goal.revision:
+            stale_s = max(STALE_S, group.settings.election_timeout_max_s)
+            self.until = max(self.until, goal.as_of + stale_s)
             self._goal = None
 
 

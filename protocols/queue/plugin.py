@@ -121,6 +121,8 @@ class QueuePlugin(ValidatingPlugin):
         self.quotas = Quotas(memory_bytes)
         self.spill_settings = SpillSettings()
         self.cache_bytes = memory_bytes // CACHE_DIVISOR
+        self.has_users: Callable[[], bool] = lambda: False
+        """A node with keys sets it."""
         self._dispatchers: dict[GroupId, Dispatcher] = {}
         self._disk: BodyDisk | None = None
         self._reader: BodyReader | None = None
@@ -400,6 +402,8 @@ class QueuePlugin(ValidatingPlugin):
                 self.quotas.is_out_of_memory,
                 partial(self._on_read_failed, group),
             )
+            if self.has_users():
+                self._dispatchers[group].keep_leases()  # the last leader may have refused them
             if disk is not None:
                 disk.lead(self.port, group, self.quotas.is_short_of_disk)
 
@@ -414,6 +418,12 @@ class QueuePlugin(ValidatingPlugin):
                 for consumer in consumers.values():
                     if to(consumer.client):
                         consumer.credit = 0
+
+    def keep_leases(self) -> None:
+        """Call it in each turn in which this node refuses users, who then cannot extend leases."""
+        if self.has_users():
+            for dispatcher in self._dispatchers.values():
+                dispatcher.keep_leases()
 
     def deadline(self) -> float | None:
         now = self.port.now()
@@ -449,11 +459,13 @@ class QueuePlugin(ValidatingPlugin):
         if dispatcher.parked.queues or dispatcher.parked.wakeups:
             wanted = min(wanted, max(dispatcher.parked.deadline(), self._retry_at(group)))
         if group not in self._batches:
+            ends_leases = now >= dispatcher.keeps_leases_until
             own = next(iter(dispatcher.registry.recalls.values()), FOREVER)
+            if not ends_leases:
+                own = dispatcher.keeps_leases_until
             own = min(own, dispatcher.starts.due_at)
-            deadline_us = (
-                table.next_deadline_us(self.port.moment(group).outage_us) if table.queues else None
-            )
+            outage_us = self.port.moment(group).outage_us
+            deadline_us = table.next_deadline_us(outage_us, ends_leases) if table.queues else None
             if deadline_us is not None:
                 # Log time can lag the clock; an early wake-up just reschedules.
                 left_us = deadline_us - self.port.log_time_us(group)
@@ -485,14 +497,16 @@ class QueuePlugin(ValidatingPlugin):
         due: list[Internal] = []
         table = self._table(group)
         outage_us = self.port.moment(group).outage_us
-        time_us, next_us = self.port.log_time_us(group), table.next_deadline_us(outage_us)
+        ends_leases = now >= dispatcher.keeps_leases_until
+        time_us = self.port.log_time_us(group)
+        next_us = table.next_deadline_us(outage_us, ends_leases)
         if next_us is not None and next_us <= time_us:
-            rows = table.passed(time_us, EXPIRIES_MAX, outage_us)
+            rows = table.passed(time_us, EXPIRIES_MAX, outage_us, ends_leases)
             if rows:
                 dispatcher.sender.release_unsent(rows)
                 due.append(Expire(rows))
         for key, at in list(islice(dispatcher.registry.recalls.items(), RECALLS_MAX)):
-            if at > now:
+            if at > now or not ends_leases:
                 break
             del dispatcher.registry.recalls[key]
             name, client, number = key

@@ -93,13 +93,18 @@ then know that they may be missing a new leader's entries. To earlier releases i
 
 
 class Heartbeat(Message, frozen=True, tag=7):
-    """`commit` is not above what this follower has acknowledged; `time_us` is the log time."""
+    """`commit` is not above what this follower has acknowledged; `time_us` is the log time.
+
+    In group 0 of a cluster with keys, `users_revision` covers every confirmed change to the users.
+    It is None if the leader cannot be sure of that, or is of an earlier release.
+    """
 
     group: int
     term: int
     commit: int
     time_us: int
     round: int
+    users_revision: int | None = None
 
 
 class HeartbeatResponse(Message, frozen=True, tag=8):

@@ -7,7 +7,8 @@ from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Simulation
 from coterie.bench.verification.simulation.violation import Violation
 from coterie.nodes.access import freshness
-from coterie.protocols.raft.messages import Heartbeat, NodeHeartbeat
+from coterie.protocols.raft.consensus import replication
+from coterie.protocols.raft.messages import AppendEntries, Heartbeat, NodeHeartbeat
 
 
 @pytest.mark.parametrize("seed", [1, 2])
@@ -38,6 +39,34 @@ def test_a_node_that_cannot_learn_of_removals_serves_no_users(monkeypatch):
         cut_off_a_node_that_knows_the_guest()
 
 
+def test_a_node_that_gets_only_heartbeats_serves_no_removed_user():
+    run = Simulation(1, Options(seconds=60, groups=1, users=True))
+    run.network.conditions = Conditions()
+    for node in run.nodes.values():
+        node.start()
+    run.users.start()
+    engines = [node.engine for node in run.nodes.values()]
+    while not all("guest" in engine.access.users.by_key for engine in engines):
+        assert run.scheduler.now < 30
+        run.scheduler.run_until(run.scheduler.now + 0.01)
+    spared = next(node.engine for node in run.nodes.values() if not node.leads())
+    deliver = spared.log.on_message
+    spared.log.on_message = lambda sender, m: type(m) is AppendEntries or deliver(sender, m)
+    while not any(engine.access.users.removed_at for engine in engines):
+        assert run.scheduler.now < 30
+        assert spared.access.is_current()
+        run.scheduler.run_until(run.scheduler.now + 0.01)
+    run.scheduler.run_until(run.scheduler.now + freshness.STALE_S + 0.01)
+    assert not spared.access.is_current()
+
+
+@pytest.fixture
+def earlier_leader(monkeypatch):
+    """Its heartbeats have no revision of the users."""
+    monkeypatch.setattr(replication, "_users_revision", lambda _: None)
+
+
+@pytest.mark.usefixtures("earlier_leader")
 def test_heartbeats_alone_do_not_end_an_outage_at_once():
     run = Simulation(1, Options(seconds=60, groups=1, users=True))
     run.network.conditions = Conditions()
@@ -56,6 +85,7 @@ def test_heartbeats_alone_do_not_end_an_outage_at_once():
     assert engine.access.is_current()
 
 
+@pytest.mark.usefixtures("earlier_leader")
 @pytest.mark.parametrize(("busy", "within_s"), [(False, 1.5), (True, 3.5)])
 def test_a_node_that_the_leader_does_not_hear_serves_no_users(busy, within_s):
     """It gets heartbeats, but no entries."""

@@ -68,6 +68,8 @@ class Dispatcher:
         self.starts = UnloggedStarts()
         self.ready = False
         """Entries of earlier terms are applied, so the table shows every lease."""
+        self.keeps_leases_until = 0.0
+        """Until then, no lease expires or is recalled."""
         self.dirty: dict[str, None] = {}
         """Queues to check at the end of the turn."""
         self.incoming: dict[str, int] = {}
@@ -185,6 +187,11 @@ class Dispatcher:
         for name, queue in self._table().queues.items():
             for client, number in queue.store.holders:
                 self.registry.recalls[name, client, number] = due_s
+
+    def keep_leases(self) -> None:
+        """Give the workers time to repeat the extensions, starts and acks that were refused."""
+        if self._table().shared.due:
+            self.keeps_leases_until = self._port.now() + RECONNECT_GRACE_S
 
     def has_supply(self, table: QueueTable) -> bool:
         """Whether a changed queue has both consumers and messages to lease."""

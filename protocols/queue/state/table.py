@@ -265,21 +265,21 @@ class QueueTable:
         shared = self.shared
         return bool(shared.due or shared.delays or shared.ttl or shared.dedup or shared.retention)
 
-    def next_deadline_us(self, outage_us: int = 0) -> int | None:
+    def next_deadline_us(self, outage_us: int = 0, leases: bool = True) -> int | None:
         """A lower bound on the log time at which `passed` finds something, if it ever will."""
         shared = self.shared
-        times = [shared.due.next_us(), shared.dedup.next_us()]
+        times = [shared.due.next_us() if leases else None, shared.dedup.next_us()]
         for real_us in (shared.delays.next_us(), shared.ttl.next_us(), shared.retention.next_us()):
             if real_us is not None:
                 times.append(real_us - outage_us)
         return min([time for time in times if time is not None], default=None)
 
     def passed(
-        self, time_us: int, limit: int, outage_us: int = 0
+        self, time_us: int, limit: int, outage_us: int = 0, leases: bool = True
     ) -> tuple[tuple[str, int, int], ...]:
         """Return up to `limit` passed deadlines as `Expire` rows, skipping unfreed garbage."""
         found: list[tuple[str, int, int]] = []
-        for message, store in self.shared.due.due(time_us, limit):
+        for message, store in self.shared.due.due(time_us, limit) if leases else ():
             record = store.leased.get(message)
             if record is not None and self._is_live(store):
                 found.append((store.name, message, record.due_us))

@@ -156,6 +156,7 @@ def follow_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> bool:
     if log.last_term == group.term:
         group.raise_commit(min(message.commit, log.last_index))
     group.following.on_quorum_report(message.time_us != NO_QUORUM)
+    group.following.on_users_revision(message.users_revision)
     if group.following.leader_hears_quorum:
         group.time.observe(message.term, message.time_us)
     _check_own_log(group, message.commit)
@@ -315,9 +316,7 @@ def send(group: Group) -> None:
         if peer in group.leading.standbys or (peer.node in group.leading.observers and not beat):
             continue
         if beat or (has_reads and peer.voter and not _sendable(group, peer)):
-            commit = min(group.commit, peer.match)
-            heartbeat = Heartbeat(group.group, group.term, commit, time_us, reads.round)
-            group.turn.port.send(peer.node, heartbeat)
+            group.turn.port.send(peer.node, heartbeat_for(group, peer, time_us))
         if peer.node in group.turn.full_peers and group.turn.is_spared(group, peer.node):
             continue
         if peer.next <= group.log.base:
@@ -332,6 +331,19 @@ def send(group: Group) -> None:
             _send_append(group, peer, entries=True)
     if beat and group.group == CONTROL and len(group.peers) > len(group.voting_peers):
         standby.choose_observers(group)
+
+
+def heartbeat_for(group: Group, peer: Progress, time_us: int) -> Heartbeat:
+    commit = min(group.commit, peer.match)
+    revision = _users_revision(group) if group.group == CONTROL else None
+    return Heartbeat(group.group, group.term, commit, time_us, group.reads.round, revision)
+
+
+def _users_revision(group: Group) -> int | None:
+    """None if an earlier or a later leader may have confirmed a change that we have not applied."""
+    if group.replica.applied < group.leading.first_of_term or not hears_quorum(group):
+        return None
+    return group.turn.users_revision()
 
 
 def _heartbeat_time_us(group: Group) -> int:

@@ -14,6 +14,8 @@ class FollowerState:
         """How late our election timers have fired since the leader's last message."""
         self.leader_hears_quorum = True
         """As of its last heartbeat."""
+        self.users_revision: int | None = None
+        """From its last heartbeat."""
         self.leader_commit = 0
         """The highest commit index heard, even beyond our log."""
         self.missed = range(0)
@@ -28,6 +30,7 @@ class FollowerState:
         """Stands in for the leader's heartbeats while the group hibernates."""
         self._contact_at = -FOREVER
         self._append_at = -FOREVER
+        self._users_at = -FOREVER
 
     @property
     def last_contact_at(self) -> float:
@@ -40,6 +43,12 @@ class FollowerState:
         """When the leader last sent an append, or showed that there is nothing to append."""
         link = self.link
         return self._append_at if link is None else max(self._append_at, link.current_at)
+
+    @property
+    def users_confirmed_at(self) -> float:
+        """When the leader last showed that `users_revision` is current."""
+        link = self.link
+        return self._users_at if link is None else max(self._users_at, link.current_at)
 
     def on_new_leader(self, now: float) -> None:
         self.since = now
@@ -61,6 +70,11 @@ class FollowerState:
 
     def on_quorum_report(self, leader_hears_quorum: bool) -> None:
         self.leader_hears_quorum = leader_hears_quorum
+
+    def on_users_revision(self, revision: int | None) -> None:
+        """Call it after `on_contact`."""
+        self.users_revision = revision
+        self._users_at = self._contact_at
 
     def on_missed(self, first: int, last: int) -> None:
         """A majority has stored these entries without us, and so has their body files."""

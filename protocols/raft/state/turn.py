@@ -47,6 +47,7 @@ class Turn(Generic[G]):
     - `disk_reads`: the term of each pending read, by (group, index or offset, snapshot digest).
     - `promotable`: whether a caught-up learner of a group may become a voter.
     - `has_bodies`: whether this node has all body files of a group, as far as it knows.
+    - `users_revision`: the revision of this node's copy of the users, if it checks permissions.
     - `full_peers`, `is_spared`, `is_exhausted`, `snapshot_fits`, `charge`: see `full_peers.py`.
     """
 
@@ -66,6 +67,7 @@ class Turn(Generic[G]):
         self.writing: list[G] = []
         self.promotable: Callable[[GroupId, NodeId], bool] = lambda _, node: node in self.configured
         self.has_bodies: Callable[[GroupId], bool] = lambda _: True
+        self.users_revision: Callable[[], int | None] = lambda: None
         self.full_peers: Mapping[NodeId, FullPeer] = {}
         self.is_spared: Callable[[G, NodeId], bool] = lambda *_: False
         self.is_exhausted: Callable[[G], bool] = lambda _: False

@@ -160,8 +160,7 @@ class LeaderHibernation:
                 peer.link.confirmed_beat = min(peer.last_contact_beat, peer.link.responded_beat)
             peer.hibernating = True
             members.append((peer.link, peer.incarnation))
-            commit = min(group.commit, peer.match)
-            heartbeat = Heartbeat(number, group.term, commit, time_us, round_number)
+            heartbeat = replication.heartbeat_for(group, peer, time_us)
             last_heartbeats.setdefault(peer.node, []).append(heartbeat)
         for link, incarnation in members:
             link.groups.add(number, token)

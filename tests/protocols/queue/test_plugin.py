@@ -588,6 +588,54 @@ def test_messages_prefetched_by_a_silent_consumer_are_recalled(env: Harness) -> 
     assert env.table.queues["q"].store.waiting == {}
 
 
+def pass_turns(env: Harness, seconds: int, refusing: bool = False) -> None:
+    for _ in range(seconds):
+        env.pass_time(1)
+        if refusing:
+            env.plugin.keep_leases()
+        env.rest()
+
+
+@pytest.mark.parametrize("begun", [True, False], ids=["expiry", "recall"])
+@pytest.mark.parametrize("has_users", [True, False])
+def test_a_lease_does_not_end_while_its_worker_is_refused(env, begun, has_users) -> None:
+    env.plugin.has_users = lambda: has_users
+    env.request(put(b"a"))
+    come(env, waiting=int(begun), begun=begun)
+    queue = env.table.queues["q"]
+    pass_turns(env, 40 if begun else 10, refusing=True)
+    env.request(put(b"b", ttl_us=SECOND))
+    pass_turns(env, 2)
+    assert queue.expired == 1
+    assert bool(queue.store.leased) is has_users
+    assert not has_users or env.plugin.deadline() <= env.port.clock + 1.001
+    pass_turns(env, 2)
+    assert not queue.store.leased
+
+
+@pytest.mark.parametrize("has_users", [True, False])
+def test_a_new_leader_lets_users_extend_their_overdue_leases(env, has_users) -> None:
+    env.plugin.has_users = lambda: has_users
+    env.request(put(b"a"))
+    come(env)
+    env.pass_time(40)
+    env.elect()
+    pass_turns(env, 2)
+    assert bool(env.table.queues["q"].store.leased) is has_users
+    pass_turns(env, 2)
+    assert not env.table.queues["q"].store.leased
+
+
+def test_a_lease_that_begins_after_an_election_expires_on_time(env) -> None:
+    env.plugin.has_users = lambda: True
+    env.request(Declare("short", QueueSettings(visibility_us=SECOND)), put(b"a", name="short"))
+    env.elect()
+    come(env, queue="short")
+    assert env.table.queues["short"].store.leased
+    pass_turns(env, 2)
+    assert not env.table.queues["short"].store.leased
+
+
 def test_a_refused_recall_is_repeated(env: Harness) -> None:
     env.request(put(b"begun", b"prefetched"))
     come(env, 1, credit=2, waiting=1, begun=False)

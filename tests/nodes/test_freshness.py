@@ -1,0 +1,137 @@
+"""A follower trusts its users for as long as the leader's heartbeats confirm their revision."""
+
+from functools import partial
+
+import pytest
+
+from coterie.nodes.access.freshness import STALE_S, Freshness
+from coterie.protocols.raft.messages import AppendEntries
+from coterie.protocols.raft.settings import Settings
+
+from support.raft_harness import RaftCluster
+
+BEAT_S = Settings().heartbeat_s
+TIMEOUT_S = Settings().election_timeout_max_s
+
+
+class Cluster(RaftCluster):
+    """n1 leads, and n2 is watched. Each note "user" is a change to the users."""
+
+    def __init__(self):
+        super().__init__(3, cluster_version=4)
+        self.set_deadline("n1", self.time, 0)
+        self.advance(0.01)
+        assert self.leaders() == ["n1"]
+        self.freshness = Freshness("n2")
+        assert self.watch(1.0)[-1]
+
+    def boot(self, name):
+        raft = super().boot(name)
+        raft.turn.users_revision = partial(self.revision, name)
+        return raft
+
+    def revision(self, name):
+        return self.texts(name).count("user")
+
+    def watch(self, seconds, note=None):
+        """Whether n2 serves users, after each heartbeat."""
+        samples = []
+        for _ in range(round(seconds / BEAT_S)):
+            if note is not None:
+                self.propose("n1", note, token=object())
+            self.advance(BEAT_S)
+            self.freshness.update(self.group("n2"), self.time)
+            samples.append(self.time < self.freshness.until)
+        return samples
+
+
+def is_append_to_n2(packet):
+    return packet.to == "n2" and type(packet.message) is AppendEntries
+
+
+def is_from_n2(packet):
+    return packet.sender == "n2"
+
+
+def test_a_follower_that_gets_no_entries_serves_users_until_they_change():
+    """As on a full disk, where users must still be able to purge."""
+    cluster = Cluster()
+    cluster.cut = is_append_to_n2
+    assert all(cluster.watch(5.0, "lock"))
+    assert "lock" not in cluster.texts("n2")
+
+
+@pytest.mark.parametrize("is_lost", [is_append_to_n2, is_from_n2])
+@pytest.mark.parametrize("note", [None, "lock"], ids=["idle", "busy"])
+@pytest.mark.parametrize("before_s", [0.0, 0.3, 0.8, 3.0])
+def test_a_follower_that_misses_a_change_stops_within_a_second(is_lost, note, before_s):
+    cluster = Cluster()
+    cluster.cut = is_lost
+    cluster.watch(before_s, note)
+    cluster.cut = lambda packet: is_lost(packet) or is_append_to_n2(packet)
+    cluster.propose("n1", "user")
+    cluster.settle()
+    assert cluster.revision("n1") == 1
+    cluster.watch(STALE_S, note)
+    assert not any(cluster.watch(4.0, note))
+    cluster.cut = lambda packet: False
+    assert cluster.watch(1.0, note)[-1]
+
+
+def test_a_follower_serves_users_while_it_hibernates_and_as_it_wakes():
+    cluster = Cluster()
+    assert all(cluster.watch(5.0))
+    assert cluster.group("n2").hibernating
+    cluster.propose("n1", "lock")
+    cluster.settle()
+    cluster.freshness.update(cluster.group("n2"), cluster.time)
+    assert cluster.time < cluster.freshness.until
+
+
+def test_a_hibernating_leader_that_hears_nobody_confirms_nothing():
+    cluster = Cluster()
+    cluster.nodes["n1"].detector.connection_age_s = lambda _: 100.0
+    cluster.cut = lambda packet: packet.to == "n1"
+    cut_at = cluster.time
+    cluster.watch(1.0)
+    assert cluster.leaders() == ["n1"]
+    assert cluster.freshness.until <= cut_at + TIMEOUT_S + BEAT_S + STALE_S
+
+
+def test_a_follower_that_is_always_a_change_behind_serves_users():
+    cluster = Cluster()
+    cluster.nodes["n2"].turn.users_revision = lambda: max(0, cluster.revision("n2") - 2)
+    assert all(cluster.watch(3.0, "user"))
+
+
+def test_an_entry_that_a_follower_awaited_under_an_earlier_release_does_not_hold_it_up():
+    cluster = Cluster()
+    cluster.cut = is_append_to_n2
+    cluster.nodes["n1"].turn.users_revision = lambda: None
+    cluster.group("n2").following.on_commit_heard(1_000)
+    assert not cluster.watch(2.0, "lock")[-1]
+    cluster.nodes["n1"].turn.users_revision = lambda: 0
+    assert all(cluster.watch(2.0, "lock"))
+
+
+def test_a_new_leader_states_no_revision_before_it_has_applied_the_earlier_entries():
+    cluster = Cluster()
+    cluster.cut = lambda packet: type(packet.message) is AppendEntries
+    cluster.nodes["n1"].transfer_leadership(0, "n3")
+    cluster.flush("n1")
+    cluster.advance(2 * BEAT_S)
+    assert cluster.group("n2").leader == "n3"
+    assert cluster.group("n2").following.users_revision is None
+    cluster.cut = lambda packet: False
+    cluster.advance(4 * BEAT_S)
+    assert cluster.group("n2").following.users_revision == 0
+
+
+def test_a_leader_that_hears_no_majority_states_no_revision():
+    """Not even in the heartbeat with which the group hibernates, which cannot say `NO_QUORUM`."""
+    cluster = Cluster()
+    cluster.nodes["n1"].detector.connection_age_s = lambda _: 100.0
+    cluster.cut = lambda packet: packet.to == "n1"
+    cluster.watch(TIMEOUT_S + 2 * BEAT_S, "lock")
+    assert cluster.leaders() == ["n1"]
+    assert cluster.group("n2").following.users_revision is None
