@@ -10,6 +10,7 @@ from coterie.bench.verification.simulation.network import Conditions
 from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Failed, Simulation
 from coterie.bench.verification.simulation.workloads.backlog import Backlog
+from coterie.nodes.access.control import AccessControl
 from coterie.protocols import features
 from coterie.protocols.queue.quotas import Quotas
 from coterie.protocols.raft.disks.bodies import Bodies
@@ -77,6 +78,20 @@ def test_a_purge_makes_room_for_the_vote_of_a_node_that_lost_its_reserve(monkeyp
 
     # About one seed in six stalls the log before an election.
     assert any("purge_without_leader" in paths(seed) for seed in range(1, 41))
+
+
+def test_a_users_purge_makes_room_for_the_vote_that_group_0_needs(monkeypatch):
+    monkeypatch.setattr(shortage, "GREEDY_SHARE", 1.0)
+
+    def is_reached(seed):
+        options = Options(users=True, fill_disks="one")
+        return "purge_without_users" in Simulation(seed, options).run().paths
+
+    # About one seed in ten stalls the log in time.
+    seed = next(filter(is_reached, range(1, 61)), None)
+    assert seed is not None
+    monkeypatch.setattr(AccessControl, "_make_room_for_purges", lambda *_: None)
+    assert not is_reached(seed)
 
 
 def test_a_run_without_the_purge_ends_unhealthy(monkeypatch):

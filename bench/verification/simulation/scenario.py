@@ -40,6 +40,7 @@ from .network import Conditions, draw_conditions
 STRICT_GROUPS = 4
 
 SMALL_DISKS_SHARE = 0.25
+SMALL_DISKS_USERS_SHARE = 0.4
 
 
 class Options(msgspec.Struct, frozen=True):
@@ -138,7 +139,9 @@ class Scenario:
         # Memory and batches are small beside a real disk too. Bodies must go to files.
         replace = msgspec.structs.replace
         version = max(self.deployment.first_version, features.BODY_FILES)
-        self.deployment = replace(self.deployment, first_version=version)
+        # Users can only purge while group 0 works, which needs room too.
+        users = self.deployment.users or (not fixed and source.random() < SMALL_DISKS_USERS_SHARE)
+        self.deployment = replace(self.deployment, first_version=version, users=users)
         self.settings = replace(
             self.settings,
             append_bytes=min(self.settings.append_bytes, BACKLOG_PUT_BYTES),

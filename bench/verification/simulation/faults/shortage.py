@@ -6,8 +6,11 @@ full. The run's usual convergence then shows that the purges alone have healed e
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
+from .....nodes.access.freshness import STALE_S
+from .....protocols.plugin import CONTROL
 from ..mix import SmallDisks
 from ..node import SimulatedNode
 from ..violation import Violation
@@ -31,6 +34,9 @@ FAILURE_SHARE = 0.7
 """How often a node with room fails as a purge begins, so that the purge needs a full one."""
 
 FAILURE_S = 4.0
+
+STALE_AFTER_S = STALE_S + 0.3
+"""This long after group 0 has lost its leader, no node can check permissions."""
 
 
 class Shortage:
@@ -57,6 +63,9 @@ class Shortage:
         )
         self._changes = 0
         self._purge_early_s = source.choice((0.0, 1.0, 2.0))
+        self._blocks_users = self._is_greedy and faults.scenario.deployment.users
+        self._has_failed_early = False
+        self._purge_at_s = math.inf
 
     def start(self) -> None:
         for backlog in self._backlogs:
@@ -73,9 +82,15 @@ class Shortage:
             return
         self._check_disks()
         left_s = self._faults.end_s - scheduler.now
+        if self._purge_at_s < math.inf:
+            if scheduler.now >= self._purge_at_s:
+                self._purge()
+            return
         if left_s <= self._purge_early_s:
             self._purge()
             return
+        if self._blocks_users and self._victims:
+            self._block_users()
         at_limit = any(backlog.refused for backlog in self._backlogs)
         if at_limit:
             self._reached.add("disk_limit")
@@ -114,6 +129,23 @@ class Shortage:
             if node.disk_full and not node.storage.volume.taken:
                 raise Violation(f"{node.name} has filled its own disk")
 
+    def _block_users(self) -> None:
+        """Make group 0 need the full node until its log stalls, and then need its vote."""
+        faults = self._faults
+        victim: Any = self._nodes.get(self._victims[0])
+        if victim is None or victim.engine is None or not victim.engine.log.bodies.room.exhausted:
+            return
+        if not self._has_failed_early:
+            self._has_failed_early = True
+            faults.end_s += FAILURE_S
+            faults.network.end_s += FAILURE_S
+            self._fail_one_with_room([node for node in self._nodes.values() if node.up])
+        elif victim.storage.stalled:
+            self._purge_at_s = faults.scheduler.now + STALE_AFTER_S
+            for node in self._nodes.values():
+                if node.leads(CONTROL):
+                    self._kill(node, STEP_S)
+
     def _purge(self) -> None:
         for backlog in self._backlogs:
             if backlog.purging or backlog.operator.busy:
@@ -123,12 +155,16 @@ class Shortage:
             if full := sum(node.disk_full and node.storage.volume.taken > 0 for node in holders):
                 part = "majority" if 2 * full >= len(holders) else "minority"
                 self._reached.add(f"purge_with_full_{part}")
-                if part == "minority" and self._random.random() < FAILURE_SHARE:
+                may_fail = part == "minority" and not self._has_failed_early
+                if may_fail and self._random.random() < FAILURE_SHARE:
                     self._fail_one_with_room(holders)
             backlog.purge()
 
     def _fail_one_with_room(self, holders: list[SimulatedNode]) -> None:
         node = self._random.choice([node for node in holders if not node.disk_full] or holders)
+        self._kill(node, FAILURE_S)
+
+    def _kill(self, node: SimulatedNode, down_s: float) -> None:
         self._faults.count("kill", node.name)
         node.crash(power=False)
-        self._faults.cluster.restart(node, FAILURE_S)
+        self._faults.cluster.restart(node, down_s)

@@ -17,6 +17,7 @@ from .....protocols.queue.messages import Declare, Peek, Purge, Put, QueueSettin
 from ..cluster import Cluster
 from ..mix import BACKLOG_PUT_BYTES
 from ..raw_client import RawClient
+from ..users import APP
 from ..violation import Violation
 
 PRODUCERS = 3
@@ -45,7 +46,8 @@ class Backlog:
         # Nodes derive the user from a client's name, and trust these.
         names = [f"raw{100 * group + number}" for number in range(PRODUCERS)]
         self.producers = [RawClient(cluster, name, self._random) for name in names]
-        self.operator = RawClient(cluster, f"operator{group}", self._random)
+        key = APP.key if cluster.scenario.deployment.users else "operator"
+        self.operator = RawClient(cluster, f"{key}{100 * group}", self._random)
         self._long = self._name("backlog")
         self._short = self._name("kept")
         self._stored = 0
