@@ -94,7 +94,7 @@ class AccessControl:
         self._key_of = key_of
         self._trusted = trusted
         self._queues = next(plugin for plugin in plugins if isinstance(plugin, QueuePlugin))
-        self._queues.has_users = lambda: self.users.size() > 0
+        self._queues.is_user = lambda client: scopes.user_of(client) >= scopes.FIRST_USER
         self._sessions = next(plugin for plugin in plugins if isinstance(plugin, SessionPlugin))
         next(plugin for plugin in plugins if isinstance(plugin, MesiPlugin)).private = True
         self._permissions = dict(PERMISSIONS)
@@ -270,7 +270,7 @@ class AccessControl:
             self._freshness.update(self._raft.groups[CONTROL], now)
             self.audit.tick(now)
         if now >= self._freshness.until:
-            self._queues.keep_leases()
+            self._queues.on_users_refused()
         if removed_at != self._removed_at:
             self._removed_at = removed_at
             self._queues.stop_deliveries(self._is_removed)

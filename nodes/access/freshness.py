@@ -21,6 +21,9 @@ STALE_S = 1.0
 REJOIN_S = 0.5
 """A leader that sends no entries for this long after an outage has none for us."""
 
+BACKLOG_S = 0.5
+"""For this long after a pause, this node may be reading messages that were sent during it."""
+
 
 class _Goal(NamedTuple):
     """A node that has applied this much knows of every change that was confirmed by `as_of`."""
@@ -35,10 +38,15 @@ class Freshness:
         self.until = self._lost_at = float("-inf")
         self._unheard_at = float("-inf")
         """When a node heartbeat last said that the leader does not hear us."""
+        self._updated_at = float("inf")
+        self._trusts_from = float("-inf")
         self._node = node
         self._goal: _Goal | None = None
 
     def update(self, group: Group, now: float) -> None:
+        if now - self._updated_at > _stale_s(group):
+            self._trusts_from = now + BACKLOG_S
+        self._updated_at = now
         self._check_goal(group)
         leads = group.leader == self._node
         if leads:
@@ -60,7 +68,8 @@ class Freshness:
             self._unheard_at = group.following.last_contact_at
         revision = None if leads else group.following.users_revision
         if revision is not None:
-            if self._goal is None or self._goal.commit:  # we may never get that entry
+            # This replaces a wait for entries, which a full node may never get.
+            if self._goal is None or self._goal.commit:
                 self._goal = _Goal(group.following.users_confirmed_at, revision=revision)
         elif self._goal is None:
             self._goal = self._commit_goal(group, now, leads)
@@ -82,10 +91,15 @@ class Freshness:
         goal = self._goal
         if goal is None or group.replica.applied < goal.commit:
             return
-        if (group.turn.users_revision() or 0) >= goal.revision:
-            stale_s = max(STALE_S, group.settings.election_timeout_max_s)
-            self.until = max(self.until, goal.as_of + stale_s)
-            self._goal = None
+        if (group.turn.users_revision() or 0) < goal.revision:
+            return
+        self._goal = None
+        if goal.as_of >= self._trusts_from:
+            self.until = max(self.until, goal.as_of + _stale_s(group))
+
+
+def _stale_s(group: Group) -> float:
+    return max(STALE_S, group.settings.election_timeout_max_s)
 
 
 def _heard_as_of(group: Group, unheard_at: float) -> float:

@@ -7,7 +7,7 @@ again when the entry is applied.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice
 from typing import Any, ClassVar, Literal
@@ -107,6 +107,19 @@ def _concerns_losses(request: Request) -> bool:
     return len(operations) == 1 and type(operations[0]) in (ListLostBodies, GiveUpBodies)
 
 
+def _overdue_holders(
+    table: QueueTable, dispatcher: Dispatcher, time_us: int, now: float
+) -> Iterator[int]:
+    """The clients that the next expiries and recalls would take messages from."""
+    for message, store in table.shared.due.due(time_us, EXPIRIES_MAX):
+        if message in store.leased:
+            yield store.leased[message].client
+    for (_, client, _), at in islice(dispatcher.registry.recalls.items(), RECALLS_MAX):
+        if at > now:
+            return
+        yield client
+
+
 class QueuePlugin(ValidatingPlugin):
     """Serves the requests in `messages.py`. Until `attach` is called, bodies stay in memory."""
 
@@ -121,8 +134,8 @@ class QueuePlugin(ValidatingPlugin):
         self.quotas = Quotas(memory_bytes)
         self.spill_settings = SpillSettings()
         self.cache_bytes = memory_bytes // CACHE_DIVISOR
-        self.has_users: Callable[[], bool] = lambda: False
-        """A node with keys sets it."""
+        self.is_user: Callable[[int], bool] = lambda _: False
+        """Whether a client is refused while its node cannot check permissions."""
         self._dispatchers: dict[GroupId, Dispatcher] = {}
         self._disk: BodyDisk | None = None
         self._reader: BodyReader | None = None
@@ -402,8 +415,6 @@ class QueuePlugin(ValidatingPlugin):
                 self.quotas.is_out_of_memory,
                 partial(self._on_read_failed, group),
             )
-            if self.has_users():
-                self._dispatchers[group].keep_leases()  # the last leader may have refused them
             if disk is not None:
                 disk.lead(self.port, group, self.quotas.is_short_of_disk)
 
@@ -419,11 +430,10 @@ class QueuePlugin(ValidatingPlugin):
                     if to(consumer.client):
                         consumer.credit = 0
 
-    def keep_leases(self) -> None:
-        """Call it in each turn in which this node refuses users, who then cannot extend leases."""
-        if self.has_users():
-            for dispatcher in self._dispatchers.values():
-                dispatcher.keep_leases()
+    def on_users_refused(self) -> None:
+        """Call it in each turn in which this node cannot check permissions."""
+        for dispatcher in self._dispatchers.values():
+            dispatcher.users_refused_at = self.port.now()
 
     def deadline(self) -> float | None:
         now = self.port.now()
@@ -465,7 +475,9 @@ class QueuePlugin(ValidatingPlugin):
                 own = dispatcher.keeps_leases_until
             own = min(own, dispatcher.starts.due_at)
             outage_us = self.port.moment(group).outage_us
-            deadline_us = table.next_deadline_us(outage_us, ends_leases) if table.queues else None
+            deadline_us = (
+                table.next_deadline_us(outage_us, leases=ends_leases) if table.queues else None
+            )
             if deadline_us is not None:
                 # Log time can lag the clock; an early wake-up just reschedules.
                 left_us = deadline_us - self.port.log_time_us(group)
@@ -497,11 +509,12 @@ class QueuePlugin(ValidatingPlugin):
         due: list[Internal] = []
         table = self._table(group)
         outage_us = self.port.moment(group).outage_us
-        ends_leases = now >= dispatcher.keeps_leases_until
         time_us = self.port.log_time_us(group)
-        next_us = table.next_deadline_us(outage_us, ends_leases)
+        dispatcher.keep_leases(_overdue_holders(table, dispatcher, time_us, now), self.is_user)
+        ends_leases = now >= dispatcher.keeps_leases_until
+        next_us = table.next_deadline_us(outage_us, leases=ends_leases)
         if next_us is not None and next_us <= time_us:
-            rows = table.passed(time_us, EXPIRIES_MAX, outage_us, ends_leases)
+            rows = table.passed(time_us, EXPIRIES_MAX, outage_us, leases=ends_leases)
             if rows:
                 dispatcher.sender.release_unsent(rows)
                 due.append(Expire(rows))

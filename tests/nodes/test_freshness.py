@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from coterie.nodes.access.freshness import STALE_S, Freshness
+from coterie.nodes.access.freshness import BACKLOG_S, STALE_S, Freshness
 from coterie.protocols.raft.messages import AppendEntries
 from coterie.protocols.raft.settings import Settings
 
@@ -15,14 +15,15 @@ TIMEOUT_S = Settings().election_timeout_max_s
 
 
 class Cluster(RaftCluster):
-    """n1 leads, and n2 is watched. Each note "user" is a change to the users."""
+    """n1 leads. Each note "user" is a change to the users."""
 
-    def __init__(self):
+    def __init__(self, watched="n2"):
         super().__init__(3, cluster_version=4)
         self.set_deadline("n1", self.time, 0)
         self.advance(0.01)
         assert self.leaders() == ["n1"]
-        self.freshness = Freshness("n2")
+        self.watched = watched
+        self.freshness = Freshness(watched)
         assert self.watch(1.0)[-1]
 
     def boot(self, name):
@@ -34,13 +35,13 @@ class Cluster(RaftCluster):
         return self.texts(name).count("user")
 
     def watch(self, seconds, note=None):
-        """Whether n2 serves users, after each heartbeat."""
+        """Whether the watched node serves users, after each heartbeat."""
         samples = []
         for _ in range(round(seconds / BEAT_S)):
             if note is not None:
                 self.propose("n1", note, token=object())
             self.advance(BEAT_S)
-            self.freshness.update(self.group("n2"), self.time)
+            self.freshness.update(self.group(self.watched), self.time)
             samples.append(self.time < self.freshness.until)
         return samples
 
@@ -96,6 +97,16 @@ def test_a_hibernating_leader_that_hears_nobody_confirms_nothing():
     cluster.watch(1.0)
     assert cluster.leaders() == ["n1"]
     assert cluster.freshness.until <= cut_at + TIMEOUT_S + BEAT_S + STALE_S
+
+
+@pytest.mark.parametrize("name", ["n1", "n2"], ids=["leader", "follower"])
+@pytest.mark.parametrize(("pause_s", "is_trusted"), [(0.8, True), (1.2, False)])
+def test_messages_that_were_sent_during_a_long_pause_confirm_nothing(name, pause_s, is_trusted):
+    """A node cannot tell them from new ones, and the change may be further back in its socket."""
+    cluster = Cluster(watched=name)
+    cluster.advance(pause_s)
+    assert cluster.watch(BACKLOG_S) == [is_trusted] * round(BACKLOG_S / BEAT_S)
+    assert cluster.watch(3 * BEAT_S)[-1]
 
 
 def test_a_follower_that_is_always_a_change_behind_serves_users():

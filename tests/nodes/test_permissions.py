@@ -523,16 +523,18 @@ def test_a_listing_waits_for_a_node_that_is_only_briefly_behind(behind_s):
     assert current == [behind_s < CATCH_UP_S]
 
 
-def test_a_lease_outlasts_the_time_in_which_its_user_is_refused(node, monkeypatch):
+@pytest.mark.parametrize("user", ["ann", "admin"])
+def test_a_lease_outlasts_the_time_in_which_its_user_is_refused(node, monkeypatch, user):
     node.put("open")
-    node.call("ann", queue.UpdateCredit((queue.ConsumerCredit("open", 1, 0, 1, 1, True),)))
+    node.call(user, queue.UpdateCredit((queue.ConsumerCredit("open", 1, 0, 1, 1, True),)))
     leased = node.engine.replicas[1].machines["queue"].queues["open"].store.leased
-    [lease] = leased.values()
+    assert leased
     with monkeypatch.context() as patch:
         patch.setattr(node.access._freshness, "update", lambda *_: None)
+        patch.setattr(node.access.users, "size", lambda: 0)  # as after a restart without group 0
         node.access._freshness.until = node.engine.now
         node.run(10)
     node.run(2)
-    assert list(leased.values()) == [lease]
+    assert bool(leased) is (user == "ann")
     node.run(2)
     assert not leased

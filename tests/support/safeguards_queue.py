@@ -61,8 +61,8 @@ def a_put_is_done_once(patch: Patch) -> None:
 )
 def leases_that_run_out_are_found(patch: Patch) -> None:
     """Nobody looks at deadlines: what a dead consumer had is never delivered again."""
-    patch.setattr(QueueTable, "next_deadline_us", lambda *_: None)
-    patch.setattr(QueueTable, "passed", lambda *_: ())
+    patch.setattr(QueueTable, "next_deadline_us", lambda *_, **__: None)
+    patch.setattr(QueueTable, "passed", lambda *_, **__: ())
 
 
 @safeguard(

@@ -277,7 +277,10 @@ class QueueTable:
     def passed(
         self, time_us: int, limit: int, outage_us: int = 0, leases: bool = True
     ) -> tuple[tuple[str, int, int], ...]:
-        """Return up to `limit` passed deadlines as `Expire` rows, skipping unfreed garbage."""
+        """Return up to `limit` passed deadlines as `Expire` rows, skipping unfreed garbage.
+
+        Without `leases`, leave out the ends of leases.
+        """
         found: list[tuple[str, int, int]] = []
         for message, store in self.shared.due.due(time_us, limit) if leases else ():
             record = store.leased.get(message)
