@@ -139,11 +139,12 @@ class Shortage:
             self._has_failed_early = True
             faults.end_s += FAILURE_S
             faults.network.end_s += FAILURE_S
-            self._fail_one_with_room([node for node in self._nodes.values() if node.up])
+            if with_room := [n for n in self._nodes.values() if n.up and not n.disk_full]:
+                self._fail_one_with_room(with_room)
         elif victim.storage.stalled:
             self._purge_at_s = faults.scheduler.now + STALE_AFTER_S
             for node in self._nodes.values():
-                if node.leads(CONTROL):
+                if node.leads(CONTROL) and not node.disk_full:
                     self._kill(node, STEP_S)
 
     def _purge(self) -> None:
@@ -153,9 +154,10 @@ class Shortage:
             nodes = self._nodes.values()
             holders = [n for n in nodes if n.engine and backlog.group in n.engine.replicas]
             if full := sum(node.disk_full and node.storage.volume.taken > 0 for node in holders):
-                part = "majority" if 2 * full >= len(holders) else "minority"
+                down = sum(not node.up for node in nodes)
+                part = "majority" if 2 * full >= len(holders) + down else "minority"
                 self._reached.add(f"purge_with_full_{part}")
-                may_fail = part == "minority" and not self._has_failed_early
+                may_fail = 2 * full < len(holders) and not self._has_failed_early
                 if may_fail and self._random.random() < FAILURE_SHARE:
                     self._fail_one_with_room(holders)
             backlog.purge()
