@@ -150,6 +150,10 @@ class Nodes:
         report = self._disk_full
         return report[1] if report is not None and report[0] >= now - DISK_FULL_S else None
 
+    def has_full_disk(self, now: float) -> bool:
+        """Even one full follower blocks a partition that has only two voters."""
+        return any(one.disk_full and at >= now - DISK_FULL_S for at, one in self.located.values())
+
     def observe_log_time(self, log_time_us: int, now: float) -> None:
         """Record a lower bound on the control group's log time."""
         if log_time_us >= self.log_time_us:

@@ -154,7 +154,8 @@ class PartitionChannel:
             if group.pending():
                 needed.append(group.number)
                 self._check(group, now)
-                if group.number in self._discovery.missing and self._outbox.nodes.disk_full(now):
+                is_leaderless = group.number in self._discovery.missing
+                if is_leaderless and self._outbox.nodes.has_full_disk(now):
                     self._announce_purges(group)
             else:
                 calls.deactivate(group)

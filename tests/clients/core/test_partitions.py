@@ -869,3 +869,20 @@ def test_a_purge_is_announced_while_a_full_disk_may_hold_up_the_election(
     assert cluster.stats("jobs").ready == 1
     user.pass_time(2.0)
     assert call.completed and not isinstance(call.result, Failure | CoterieError)
+
+
+def test_a_purge_is_announced_although_all_nodes_respond_and_only_one_is_full(monkeypatch) -> None:
+    """A partition has two voters while the third leaves, and then needs the vote of both."""
+    cluster = QueueCluster()
+    user = QueueClient(cluster)
+    user.put("jobs", b"kept")
+    full = cluster.leaders[user.core.group_of("jobs")]
+    for group in [group for group, leader in cluster.leaders.items() if leader == full]:
+        cluster.lead(group, None)
+    located = cluster._located
+    monkeypatch.setattr(cluster, "_located", lambda at: replace(located(at), disk_full=at == full))
+    user.core.submit(Call("queue", Purge("jobs"), key="jobs"), user.now)
+    user.exchange()
+    user.pass_time(3.0)
+    assert user.core.nodes.disk_full(user.now) is None
+    assert {endpoint for endpoint, _ in requests_of(cluster, Purge)} == set(ENDPOINTS)
