@@ -100,7 +100,7 @@ def stable_configuration(group: Group) -> tuple[int, Configuration] | None:
 
 
 def has_bodies(group: Group, peer: Progress) -> bool:
-    return peer.match >= group.commit and not peer.incomplete
+    return peer.match >= group.commit and peer.has_bodies
 
 
 def _keeps_bodies(group: Group, members: Sequence[Member]) -> bool:

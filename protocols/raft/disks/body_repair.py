@@ -170,7 +170,9 @@ class BodyRepair:
 
     def _peers(self, number: GroupId) -> list[NodeId]:
         group = self._groups[number]
-        peers = [node for node in group.members if node != group.node]
+        # A leader that is leaving is no member, and its removal may be waiting for this repair.
+        holders = dict.fromkeys([*group.members, group.leader or group.node])
+        peers = [node for node in holders if node != group.node]
         return sorted(peers, key=lambda node: (node in self._silent, node == group.leader))
 
     def _start(self, attempt: Attempt) -> None:

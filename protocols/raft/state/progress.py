@@ -122,6 +122,7 @@ class Progress:
     - `responded_beat`: our heartbeat count at its last response for this group.
     - `hibernating`: the group is in `link.groups`, whose responses count for it.
     - `incomplete`: by its last response to a heartbeat, the peer lacks body files.
+    - `has_bodies`: it has responded that it lacks none, since our election and its last snapshot.
     - `rolled_back`: the peer lost acknowledged entries and is neither demoted nor refilled yet.
     - `fetching`: the index being read from disk for the peer, or NEVER.
     - `known`: (index, term) of the last entry or snapshot sent from disk, which saves a read.
@@ -132,6 +133,7 @@ class Progress:
         "append_round",
         "close_round",
         "fetching",
+        "has_bodies",
         "hibernating",
         "incarnation",
         "incomplete",
@@ -170,6 +172,7 @@ class Progress:
         self.match = 0
         self.match_round = NEVER
         self.rolled_back = self.incomplete = False
+        self.has_bodies = False
         self.next = next_index
         self.state = PROBE
         self.needs_empty_append = False
@@ -213,6 +216,7 @@ class Progress:
             self.match = index
             if self.sending is not None:  # the WAL may no longer have the snapshot's last entry
                 self.known = (self.sending.snapshot.index, self.sending.snapshot.term)
+                self.has_bodies = False
             self.sending = None
         if self.state is not REPLICATE:
             self.state = REPLICATE

@@ -424,6 +424,12 @@ def test_a_full_peer_does_not_stand_in_for_a_leader(cluster):
     assert cluster.files("n2") == numbers
 
 
+def begin_to_leave(cluster):
+    members = list(cluster.group("n1", GROUP).members.values())
+    assert cluster.nodes["n1"].reconfigure(GROUP, members[1:]) is None
+    cluster.flush("n1")
+
+
 @pytest.mark.parametrize("other", ["whole", "full", "dead", "incomplete", "behind"])
 @pytest.mark.parametrize("is_refused", [False, True], ids=["in_log", "refused"])
 def test_a_leader_that_is_leaving_frees_files_only_if_another_voter_keeps_them(
@@ -437,8 +443,7 @@ def test_a_leader_that_is_leaving_frees_files_only_if_another_voter_keeps_them(
     cluster.nodes["n2"].bodies.room = Room(exhausted=True)
     fill(cluster, "n2")
     cluster.cut = lambda packet: type(packet.message) is AppendEntries
-    members = list(cluster.group("n1", GROUP).members.values())
-    assert cluster.nodes["n1"].reconfigure(GROUP, members[1:]) is None
+    begin_to_leave(cluster)
     if other == "full":
         fill(cluster, "n3")
     elif other == "dead":
@@ -456,6 +461,42 @@ def test_a_leader_that_is_leaving_frees_files_only_if_another_voter_keeps_them(
         cluster.advance(2)
     assert (purged not in cluster.files("n2")) is (other == "whole")
     assert purged in cluster.files("n3")
+
+
+def is_catch_up(packet, *names):
+    return packet.to in names and type(packet.message) in (AppendEntries, InstallSnapshot)
+
+
+def test_a_voter_that_has_just_installed_a_snapshot_is_not_taken_for_a_whole_copy(cluster):
+    _, purged = cluster.fall_behind("n3", 2)
+    cluster.cut = lambda packet: is_catch_up(packet, "n3")
+    cluster.restart("n3")
+    cluster.advance(0.2)
+    cluster.nodes["n2"].bodies.room = Room(exhausted=True)
+    fill(cluster, "n2")
+    cluster.cut = lambda packet: is_catch_up(packet, "n2", "n3")
+    begin_to_leave(cluster)
+    cluster.cut = lambda packet: is_catch_up(packet, "n2") or is_repair(packet)
+    group = cluster.group("n1", GROUP)
+    command = Command("note", 7, 0, 0, 0, [1], [Note(f"remove {purged}")])
+    for _ in range(500):
+        cluster.advance(0.002)
+        cluster.nodes["n1"].full_peers.on_refused_proposal(group, command)
+        cluster.flush("n1")
+    assert group.peers["n3"].match >= group.commit
+    assert purged in cluster.files("n2")
+
+
+def test_a_voter_repairs_a_file_from_a_leader_whose_removal_waits(cluster):
+    fill(cluster, "n2")
+    cluster.cut = lambda packet: is_catch_up(packet, "n2")
+    [number] = cluster.create()
+    begin_to_leave(cluster)
+    cluster.advance(0.3)
+    cluster.damage("n3", number, 0)
+    cluster.read_file("n3", number)
+    cluster.advance(3)
+    assert cluster.is_intact("n3", number)
 
 
 @pytest.mark.parametrize(("sequence", "frees"), [(4, False), (5, False), (6, True), (-1, True)])
