@@ -1,7 +1,7 @@
 """What a node does for the peers that report a full disk (`full_node.py`).
 
 - A purge that needs the full node for its majority frees that node's files before it commits. The
-  room pays for what the node has missed. The leader keeps its copies, in case the purge is lost.
+  room pays for what the node has missed. One voter keeps its copies, in case the purge is lost.
 - A log without room cannot store a vote either. So while a group has no leader, a replica with room
   that is asked for a purge does the same, and the client's retry finds a leader.
 - A group without a majority that has room accepts only writes that free space. The reserves of its
@@ -70,7 +70,8 @@ class FullPeers:
         self.deadline = min(self.deadline, self.peers[sender].until_s)
         for number in report.groups:
             if (group := self._groups.get(number)) is not None:
-                port.send(sender, self._files_in_use(group, self._files_of_purges(group, sender)))
+                freed = self._files_of_purges(group, sender)
+                self._send(group, sender, self._files_in_use(group, freed))
 
     def on_refused_proposal(self, group: Group, command: Command) -> None:
         """The full voters may lack the room to vote, or to take the entries that put a leader over
@@ -80,9 +81,10 @@ class FullPeers:
 
     def make_room(self, group: Group, command: Command) -> None:
         """Free a purge's files on the voters whose logs are exhausted."""
-        if self._node.is_full or not self._copies_remain(group):
+        keeper = self._keeper(group)
+        if self._node.is_full or keeper is None:
             return
-        voters = election.other_voters(group)
+        voters = [node for node in election.other_voters(group) if node != keeper]
         stuck = [
             node for node, one in self.peers.items() if node in voters and one.report.exhausted
         ]
@@ -90,7 +92,7 @@ class FullPeers:
             return
         message = self._files_in_use(group, _files_freed_by(group, [command]))
         for node in stuck if message.purging else ():
-            self._turn.port.send(node, message)
+            self._send(group, node, message)
 
     def _files_in_use(self, group: Group, freed: Sequence[int]) -> FilesInUse:
         ledger = group.replica.body_files
@@ -112,21 +114,32 @@ class FullPeers:
         member = group.members.get(node)
         if group.role is not Role.LEADER or member is None or not member.voter:
             return []
-        if not self._copies_remain(group) or not self._needed(group):
+        if self._keeper(group) in (None, node) or not self._needed(group):
             return []
         return _files_freed_by(group, group.proposals.in_log())
 
-    def _copies_remain(self, group: Group) -> bool:
-        """Whether a voter keeps the files of a purge that is lost. A leader that is leaving drops
-        its own, so it relies on a peer with room."""
+    def _keeper(self, group: Group) -> NodeId | None:
+        """The voter that keeps the files of a purge, in case that is lost. A leader that is leaving
+        drops its own, so it relies on the whole copy that has the most room."""
         if group.voting:
-            return True
-        return group.role is Role.LEADER and any(
-            peer.node not in self.peers
-            and self._turn.is_alive(peer.node, peer.last_contact_beat)
-            and membership.has_bodies(group, peer)
+            return group.node
+        if group.role is not Role.LEADER:
+            return None
+        whole = [
+            peer.node
             for peer in group.voting_peers
-        )
+            if self._turn.is_alive(peer.node, peer.last_contact_beat)
+            and membership.has_bodies(group, peer)
+        ]
+        return min(whole, key=self._shortage, default=None)
+
+    def _shortage(self, node: NodeId) -> tuple[bool, bool]:
+        return node in self.peers, node in self.peers and self.peers[node].report.exhausted
+
+    def _send(self, group: Group, node: NodeId, message: FilesInUse) -> None:
+        if message.purging and node in group.peers:
+            group.peers[node].on_files_freed(group.reads.round)
+        self._turn.port.send(node, message)
 
     def _needed(self, group: Group) -> list[DiskReport]:
         """On a leader: the reports of the full voters that the roomiest majority includes."""

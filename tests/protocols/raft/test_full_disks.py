@@ -16,6 +16,7 @@ from coterie.protocols.raft.messages import (
     AppendEntries,
     DiskReport,
     FilesInUse,
+    HeartbeatResponse,
     InstallSnapshot,
     RequestPreVote,
     RequestVote,
@@ -459,8 +460,48 @@ def test_a_leader_that_is_leaving_frees_files_only_if_another_voter_keeps_them(
     else:
         cluster.propose("n1", f"remove {purged}", token=object(), group=GROUP)
         cluster.advance(2)
-    assert (purged not in cluster.files("n2")) is (other == "whole")
+    assert (purged not in cluster.files("n2")) is (other in ("whole", "full"))
     assert purged in cluster.files("n3")
+
+
+@pytest.mark.parametrize("is_refused", [False, True], ids=["in_log", "refused"])
+def test_a_leaving_leader_never_frees_the_files_of_both_full_voters(cluster, is_refused):
+    """Not even if the first has more room before it responds that it lacks them."""
+    _, purged = cluster.create(2)
+    for name in ("n2", "n3"):
+        cluster.nodes[name].bodies.room = Room(exhausted=True)
+    fill(cluster, "n2", "n3")
+    cluster.cut = lambda packet: type(packet.message) is AppendEntries
+    begin_to_leave(cluster)
+    leader = cluster.nodes["n1"].full_peers
+    group = cluster.group("n1", GROUP)
+    command = Command("note", 7, 0, 0, 0, [1], [Note(f"remove {purged}")])
+    if not is_refused:
+        cluster.propose("n1", f"remove {purged}", token=object(), group=GROUP)
+    earlier = HeartbeatResponse(GROUP, group.term, group.reads.round, group.peers["n3"].incarnation)
+    for exhausted in ("n3", "n2"):
+        for name in ("n2", "n3"):
+            report = DiskReport(True, groups=(GROUP,), exhausted=name == exhausted)
+            leader.peers[name] = leader.peers[name]._replace(report=report)
+        if is_refused:
+            leader.on_refused_proposal(group, command)
+        else:
+            leader.on_report(exhausted, leader.peers[exhausted].report)
+        cluster.nodes["n1"].on_message("n3", earlier)
+    cluster.flush("n1")
+    cluster.advance(2)
+    assert [purged in cluster.files(name) for name in ("n2", "n3")] == [True, False]
+
+
+def test_a_new_leader_does_not_leave_before_a_voter_has_confirmed_its_bodies(cluster):
+    cluster.create()
+    cluster.cut = lambda packet: type(packet.message) is HeartbeatResponse
+    cluster.restart_and_elect("n1")
+    members = list(cluster.group("n1", GROUP).members.values())
+    assert "bodies" in cluster.nodes["n1"].reconfigure(GROUP, members[1:]).text
+    cluster.cut = lambda packet: False
+    cluster.advance(0.1)
+    begin_to_leave(cluster)
 
 
 def is_catch_up(packet, *names):
