@@ -99,16 +99,12 @@ def stable_configuration(group: Group) -> tuple[int, Configuration] | None:
     return latest.at, latest.configuration
 
 
-def has_bodies(group: Group, peer: Progress) -> bool:
-    return peer.match >= group.commit and peer.has_bodies
-
-
 def _keeps_bodies(group: Group, members: Sequence[Member]) -> bool:
     """A voter that is removed may have the only copy of a body file."""
     staying = [member.node for member in members]
     if group.node not in staying:
         return not group.replica.body_files.live or any(
-            has_bodies(group, peer) for peer in group.voting_peers
+            peer.match >= group.commit and not peer.incomplete for peer in group.voting_peers
         )
     removes = any(m.voter and m.node not in staying for m in group.members.values())
     return not removes or group.turn.has_bodies(group.group)

@@ -266,7 +266,6 @@ def on_heartbeat_response(group: Group, sender: NodeId, message: HeartbeatRespon
     if message.round > peer.append_round:
         peer.retry()
     peer.incomplete = type(message) is IncompleteResponse
-    peer.has_bodies = not peer.incomplete and message.round > peer.freed_round
     if not peer.voter:
         if not peer.incomplete:
             membership.consider_promotion(group, peer, message.round)

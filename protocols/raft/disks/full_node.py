@@ -141,9 +141,13 @@ class FullNode:
         self._told[node] = None
         self._turn.port.send(node, report)
 
+    def _has_more_room(self, node: NodeId) -> bool:
+        peer = self._turn.full_peers.get(node)
+        return peer is None or (self._bodies.room.exhausted and not peer.report.exhausted)
+
     def on_files_in_use(self, group: Group, sender: NodeId, message: FilesInUse) -> None:
         """Any replica's applied state is committed, so no later state needs another older file."""
-        stands_in = group.leader is None and sender not in self._turn.full_peers
+        stands_in = group.leader is None and self._has_more_room(sender)
         if message.purging and sender != group.leader and not stands_in:
             return  # an old and a new leader could delete each other's copies
         ledger = group.replica.body_files

@@ -1,9 +1,10 @@
 """What a node does for the peers that report a full disk (`full_node.py`).
 
 - A purge that needs the full node for its majority frees that node's files before it commits. The
-  room pays for what the node has missed. One voter keeps its copies, in case the purge is lost.
-- A log without room cannot store a vote either. So while a group has no leader, a replica with room
-  that is asked for a purge does the same, and the client's retry finds a leader.
+  room pays for what the node has missed. The leader keeps its copies, in case the purge is lost.
+- A log without room cannot store a vote either. So while a group has no leader, a voter whose log
+  has room does the same when it is asked for a purge, and the client's retry finds a leader.
+- A leader that is leaving will not keep its copies. It steps down, so that a voter does this.
 - A group without a majority that has room accepts only writes that free space. The reserves of its
   full members are left for those, and the end of a reserve for purges alone.
 - Any other partition sends no entries to a full node that has body files. They would use up the
@@ -24,7 +25,7 @@ from ...plugin import CONTROL, FOREVER, Command, Failure
 from ...records import Entry, GroupId, NodeId
 from ...replica import NO_DEDUP
 from ...room import EXHAUSTED, PURGE_ROOM_BYTES
-from ..consensus import election, membership
+from ..consensus import election
 from ..messages import DiskReport, FilesInUse
 from ..state.full_peer import FullPeer, Share
 from ..state.group import Group, Role
@@ -69,9 +70,12 @@ class FullPeers:
         self.peers[sender] = FullPeer(report, port.now() + REPORT_TTL_S, shares)
         self.deadline = min(self.deadline, self.peers[sender].until_s)
         for number in report.groups:
-            if (group := self._groups.get(number)) is not None:
-                freed = self._files_of_purges(group, sender)
-                self._send(group, sender, self._files_in_use(group, freed))
+            if (group := self._groups.get(number)) is None:
+                continue
+            freed = self._files_of_purges(group, sender)
+            port.send(sender, self._files_in_use(group, freed if group.voting else ()))
+            if group.role is Role.LEADER and not group.voting:
+                self._step_down_for_purge(group, is_in_log=bool(freed))
 
     def on_refused_proposal(self, group: Group, command: Command) -> None:
         """The full voters may lack the room to vote, or to take the entries that put a leader over
@@ -81,10 +85,9 @@ class FullPeers:
 
     def make_room(self, group: Group, command: Command) -> None:
         """Free a purge's files on the voters whose logs are exhausted."""
-        keeper = self._keeper(group)
-        if self._node.is_full or keeper is None:
-            return
-        voters = [node for node in election.other_voters(group) if node != keeper]
+        if self._bodies.room.exhausted or not group.voting:
+            return  # we may not keep our copies
+        voters = election.other_voters(group)
         stuck = [
             node for node, one in self.peers.items() if node in voters and one.report.exhausted
         ]
@@ -92,7 +95,7 @@ class FullPeers:
             return
         message = self._files_in_use(group, _files_freed_by(group, [command]))
         for node in stuck if message.purging else ():
-            self._send(group, node, message)
+            self._turn.port.send(node, message)
 
     def _files_in_use(self, group: Group, freed: Sequence[int]) -> FilesInUse:
         ledger = group.replica.body_files
@@ -114,32 +117,19 @@ class FullPeers:
         member = group.members.get(node)
         if group.role is not Role.LEADER or member is None or not member.voter:
             return []
-        if self._keeper(group) in (None, node) or not self._needed(group):
-            return []
-        return _files_freed_by(group, group.proposals.in_log())
+        return _files_freed_by(group, group.proposals.in_log()) if self._needed(group) else []
 
-    def _keeper(self, group: Group) -> NodeId | None:
-        """The voter that keeps the files of a purge, in case that is lost. A leader that is leaving
-        drops its own, so it relies on the whole copy that has the most room."""
-        if group.voting:
-            return group.node
-        if group.role is not Role.LEADER:
-            return None
-        whole = [
-            peer.node
+    def _step_down_for_purge(self, group: Group, is_in_log: bool) -> None:
+        """Until a live voter has stored our removal, an election may need our vote."""
+        is_refused = group.leading.uncommitted_bytes > group.settings.uncommitted_bytes
+        is_stored = any(
+            peer.match >= group.configurations[-1].at
+            and self._turn.is_alive(peer.node, peer.last_contact_beat)
             for peer in group.voting_peers
-            if self._turn.is_alive(peer.node, peer.last_contact_beat)
-            and membership.has_bodies(group, peer)
-        ]
-        return min(whole, key=self._shortage, default=None)
-
-    def _shortage(self, node: NodeId) -> tuple[bool, bool]:
-        return node in self.peers, node in self.peers and self.peers[node].report.exhausted
-
-    def _send(self, group: Group, node: NodeId, message: FilesInUse) -> None:
-        if message.purging and node in group.peers:
-            group.peers[node].on_files_freed(group.reads.round)
-        self._turn.port.send(node, message)
+        )
+        if is_stored and (is_in_log or (is_refused and self._needed(group))):
+            group.touch()
+            group.become_follower(group.term, None)
 
     def _needed(self, group: Group) -> list[DiskReport]:
         """On a leader: the reports of the full voters that the roomiest majority includes."""

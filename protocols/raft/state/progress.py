@@ -122,8 +122,6 @@ class Progress:
     - `responded_beat`: our heartbeat count at its last response for this group.
     - `hibernating`: the group is in `link.groups`, whose responses count for it.
     - `incomplete`: by its last response to a heartbeat, the peer lacks body files.
-    - `has_bodies`: it has responded that it lacks none, since our election and its last snapshot.
-    - `freed_round`: our round when we last had it delete the files of a purge that was waiting.
     - `rolled_back`: the peer lost acknowledged entries and is neither demoted nor refilled yet.
     - `fetching`: the index being read from disk for the peer, or NEVER.
     - `known`: (index, term) of the last entry or snapshot sent from disk, which saves a read.
@@ -134,8 +132,6 @@ class Progress:
         "append_round",
         "close_round",
         "fetching",
-        "freed_round",
-        "has_bodies",
         "hibernating",
         "incarnation",
         "incomplete",
@@ -174,8 +170,6 @@ class Progress:
         self.match = 0
         self.match_round = NEVER
         self.rolled_back = self.incomplete = False
-        self.has_bodies = False
-        self.freed_round = NEVER
         self.next = next_index
         self.state = PROBE
         self.needs_empty_append = False
@@ -219,7 +213,6 @@ class Progress:
             self.match = index
             if self.sending is not None:  # the WAL may no longer have the snapshot's last entry
                 self.known = (self.sending.snapshot.index, self.sending.snapshot.term)
-                self.has_bodies = False
             self.sending = None
         if self.state is not REPLICATE:
             self.state = REPLICATE
@@ -230,10 +223,6 @@ class Progress:
         while inflight and inflight[0][0] <= index:
             self.window.bytes -= inflight.popleft()[1]
         return risen
-
-    def on_files_freed(self, round_number: int) -> None:
-        self.has_bodies = False
-        self.freed_round = round_number
 
     def retry(self) -> None:
         """The peer echoed a round after `append_round`, so what it has not acknowledged is lost."""

@@ -115,8 +115,7 @@ class LeaderHibernation:
             peer.round == group.reads.round
             and peer.match == group.log.last_index
             and peer.state is REPLICATE
-            and peer.has_bodies
-            and not (peer.needs_empty_append or peer.rolled_back)
+            and not (peer.needs_empty_append or peer.rolled_back or peer.incomplete)
             and (peer.voter or (group.group == CONTROL and not turn.promotable(CONTROL, peer.node)))
         )
 

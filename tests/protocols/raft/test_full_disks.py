@@ -16,7 +16,6 @@ from coterie.protocols.raft.messages import (
     AppendEntries,
     DiskReport,
     FilesInUse,
-    HeartbeatResponse,
     InstallSnapshot,
     RequestPreVote,
     RequestVote,
@@ -352,14 +351,14 @@ def without_a_leader(cluster, exhausted=True):
 
 
 @pytest.mark.parametrize(
-    ("exhausted", "is_sender_full", "frees"),
+    ("exhausted", "is_sender_exhausted", "frees"),
     [(True, False, True), (False, False, False), (True, True, False)],
 )
 def test_a_purge_without_a_leader_frees_files_only_for_a_log_without_room(
-    cluster, exhausted, is_sender_full, frees
+    cluster, exhausted, is_sender_exhausted, frees
 ):
     kept, purged = without_a_leader(cluster, exhausted)
-    cluster.nodes["n3"].full_node.is_full = is_sender_full  # before it has reported that
+    cluster.nodes["n3"].bodies.room = Room(exhausted=is_sender_exhausted)  # not reported yet
     cluster.propose("n3", f"remove {purged}", token=object(), group=GROUP)
     cluster.advance(0.1)
     assert cluster.files("n2") == ([kept] if frees else [kept, purged])
@@ -417,12 +416,27 @@ def test_the_files_of_a_purge_that_found_no_leader_are_copied_back(cluster):
     assert cluster.files("n2") == [kept, purged]
 
 
-def test_a_full_peer_does_not_stand_in_for_a_leader(cluster):
-    numbers = without_a_leader(cluster)
+@pytest.mark.parametrize("is_sender_exhausted", [False, True])
+@pytest.mark.parametrize("exhausted", [False, True])
+def test_a_full_peer_stands_in_for_a_leader_only_if_it_has_more_room(
+    cluster, exhausted, is_sender_exhausted
+):
+    numbers = without_a_leader(cluster, exhausted)
+    cluster.nodes["n3"].bodies.room = Room(exhausted=is_sender_exhausted)
     fill(cluster, "n3")
     cluster.nodes["n2"].on_message("n3", FilesInUse(GROUP, numbers[-1], (), True, (), purging=True))
     cluster.advance(0.1)
-    assert cluster.files("n2") == numbers
+    assert cluster.files("n2") == ([] if exhausted and not is_sender_exhausted else numbers)
+
+
+def test_a_full_voter_makes_room_for_the_vote_of_an_exhausted_one(cluster):
+    kept, purged = without_a_leader(cluster)
+    fill(cluster, "n3")
+    for name in ("n2", "n3"):
+        cluster.propose(name, f"remove {purged}", token=object(), group=GROUP)
+    cluster.advance(0.1)
+    assert cluster.files("n2") == [kept]
+    assert cluster.files("n3") == [kept, purged]
 
 
 def begin_to_leave(cluster):
@@ -431,100 +445,49 @@ def begin_to_leave(cluster):
     cluster.flush("n1")
 
 
-@pytest.mark.parametrize("other", ["whole", "full", "dead", "incomplete", "behind"])
-@pytest.mark.parametrize("is_refused", [False, True], ids=["in_log", "refused"])
-def test_a_leader_that_is_leaving_frees_files_only_if_another_voter_keeps_them(
-    cluster, other, is_refused
-):
-    """Its own removal waits for the full node too."""
-    _, purged = cluster.create(2)
-    if other == "behind":
-        cluster.cut = lambda packet: packet.to == "n3" and type(packet.message) is AppendEntries
-        cluster.apply("missed")
-    cluster.nodes["n2"].bodies.room = Room(exhausted=True)
-    fill(cluster, "n2")
-    cluster.cut = lambda packet: type(packet.message) is AppendEntries
-    begin_to_leave(cluster)
-    if other == "full":
-        fill(cluster, "n3")
-    elif other == "dead":
-        cluster.group("n1", GROUP).peers["n3"].responded_beat = -1_000
-    elif other == "incomplete":
-        cluster.nodes["n3"].turn.has_bodies = lambda _: False
-        cluster.advance(0.1)
-    if is_refused or other == "dead":
-        command = Command("note", 7, 0, 0, 0, [1], [Note(f"remove {purged}")])
-        cluster.nodes["n1"].full_peers.on_refused_proposal(cluster.group("n1", GROUP), command)
-        cluster.flush("n1")
-        cluster.settle()
-    else:
-        cluster.propose("n1", f"remove {purged}", token=object(), group=GROUP)
-        cluster.advance(2)
-    assert (purged not in cluster.files("n2")) is (other in ("whole", "full"))
-    assert purged in cluster.files("n3")
-
-
-@pytest.mark.parametrize("is_refused", [False, True], ids=["in_log", "refused"])
-def test_a_leaving_leader_never_frees_the_files_of_both_full_voters(cluster, is_refused):
-    """Not even if the first has more room before it responds that it lacks them."""
-    _, purged = cluster.create(2)
-    for name in ("n2", "n3"):
-        cluster.nodes[name].bodies.room = Room(exhausted=True)
-    fill(cluster, "n2", "n3")
-    cluster.cut = lambda packet: type(packet.message) is AppendEntries
-    begin_to_leave(cluster)
-    leader = cluster.nodes["n1"].full_peers
-    group = cluster.group("n1", GROUP)
-    command = Command("note", 7, 0, 0, 0, [1], [Note(f"remove {purged}")])
-    if not is_refused:
-        cluster.propose("n1", f"remove {purged}", token=object(), group=GROUP)
-    earlier = HeartbeatResponse(GROUP, group.term, group.reads.round, group.peers["n3"].incarnation)
-    for exhausted in ("n3", "n2"):
-        for name in ("n2", "n3"):
-            report = DiskReport(True, groups=(GROUP,), exhausted=name == exhausted)
-            leader.peers[name] = leader.peers[name]._replace(report=report)
-        if is_refused:
-            leader.on_refused_proposal(group, command)
-        else:
-            leader.on_report(exhausted, leader.peers[exhausted].report)
-        cluster.nodes["n1"].on_message("n3", earlier)
-    cluster.flush("n1")
-    cluster.advance(2)
-    assert [purged in cluster.files(name) for name in ("n2", "n3")] == [True, False]
-
-
-def test_a_new_leader_does_not_leave_before_a_voter_has_confirmed_its_bodies(cluster):
-    cluster.create()
-    cluster.cut = lambda packet: type(packet.message) is HeartbeatResponse
-    cluster.restart_and_elect("n1")
-    members = list(cluster.group("n1", GROUP).members.values())
-    assert "bodies" in cluster.nodes["n1"].reconfigure(GROUP, members[1:]).text
-    cluster.cut = lambda packet: False
-    cluster.advance(0.1)
-    begin_to_leave(cluster)
-
-
 def is_catch_up(packet, *names):
     return packet.to in names and type(packet.message) in (AppendEntries, InstallSnapshot)
 
 
-def test_a_voter_that_has_just_installed_a_snapshot_is_not_taken_for_a_whole_copy(cluster):
-    _, purged = cluster.fall_behind("n3", 2)
-    cluster.cut = lambda packet: is_catch_up(packet, "n3")
-    cluster.restart("n3")
-    cluster.advance(0.2)
+def propose_purge(cluster, number, is_refused=False):
+    if is_refused:
+        excess = "x" * (cluster.group("n1", GROUP).settings.uncommitted_bytes + 1)
+        cluster.propose("n1", excess, token=object(), group=GROUP)
+    cluster.propose("n1", f"remove {number}", token=object(), group=GROUP)
+
+
+@pytest.mark.parametrize("is_refused", [False, True], ids=["in_log", "refused"])
+def test_a_leader_whose_removal_waits_for_a_full_node_steps_down_for_a_purge(cluster, is_refused):
+    _, purged = cluster.create(2)
+    cluster.nodes["n2"].bodies.room = Room(exhausted=True)
+    fill(cluster, "n2")
+    cluster.cut = lambda packet: is_catch_up(packet, "n2")
+    begin_to_leave(cluster)
+    cluster.advance(2)
+    assert cluster.leaders(GROUP) == ["n1"]
+    propose_purge(cluster, purged, is_refused)
+    cluster.advance(3)
+    assert cluster.leaders(GROUP) == ["n3"]
+    cluster.propose("n3", f"remove {purged}", token=object(), group=GROUP)
+    cluster.advance(1)
+    assert purged not in cluster.files("n2")
+    assert purged in cluster.files("n3")
+
+
+def test_a_leader_whose_removal_no_live_voter_has_stays_and_frees_nothing():
+    """The others would need its vote, and their logs are shorter."""
+    cluster = Cluster(4, cluster_version=4)
+    _, purged = cluster.create(2)
     cluster.nodes["n2"].bodies.room = Room(exhausted=True)
     fill(cluster, "n2")
     cluster.cut = lambda packet: is_catch_up(packet, "n2", "n3")
     begin_to_leave(cluster)
-    cluster.cut = lambda packet: is_catch_up(packet, "n2") or is_repair(packet)
-    group = cluster.group("n1", GROUP)
-    command = Command("note", 7, 0, 0, 0, [1], [Note(f"remove {purged}")])
-    for _ in range(500):
-        cluster.advance(0.002)
-        cluster.nodes["n1"].full_peers.on_refused_proposal(group, command)
-        cluster.flush("n1")
-    assert group.peers["n3"].match >= group.commit
+    cluster.advance(0.1)
+    cluster.crash("n4")
+    cluster.advance(2)
+    propose_purge(cluster, purged)
+    cluster.advance(2)
+    assert cluster.leaders(GROUP) == ["n1"]
     assert purged in cluster.files("n2")
 
 
