@@ -44,7 +44,8 @@ class Freshness:
         self._goal: _Goal | None = None
 
     def update(self, group: Group, now: float) -> None:
-        if now - self._updated_at > _stale_s(group):
+        is_sole_voter = group.voting and group.voters == 1
+        if now - self._updated_at > _stale_s(group) and not is_sole_voter:
             self._trusts_from = now + BACKLOG_S
         self._updated_at = now
         self._check_goal(group)

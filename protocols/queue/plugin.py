@@ -56,7 +56,6 @@ from .messages import (
     Peek,
     Put,
     QueueStatsList,
-    Recall,
     ReportShortage,
     Settle,
     Started,
@@ -114,10 +113,11 @@ def _overdue_holders(
     for message, store in table.shared.due.due(time_us, EXPIRIES_MAX):
         if message in store.leased:
             yield store.leased[message].client
-    for (_, client, _), at in islice(dispatcher.registry.recalls.items(), RECALLS_MAX):
+    for key, at in islice(dispatcher.registry.recalls.items(), RECALLS_MAX):
         if at > now:
             return
-        yield client
+        if (recall := dispatcher.recall(key)) is not None:
+            yield recall.client
 
 
 class QueuePlugin(ValidatingPlugin):
@@ -522,13 +522,8 @@ class QueuePlugin(ValidatingPlugin):
             if at > now or not ends_leases:
                 break
             del dispatcher.registry.recalls[key]
-            name, client, number = key
-            queue = table.queues.get(name)
-            if queue is None or dispatcher.registry.find(key) is not None:
-                continue
-            leases = queue.store.holders.get((client, number), {})
-            if not all(queue.store.leased[message].begun for message in leases.values()):
-                due.append(Recall(name, client, number, max(leases)))
+            if (recall := dispatcher.recall(key)) is not None:
+                due.append(recall)
                 dispatcher.registry.schedule_recall(key, now + RETRY_S)  # in case this one fails
         if due or now >= dispatcher.starts.due_at:  # first, or a running message would be requeued
             return [*dispatcher.starts.to_propose(table, now), *due]

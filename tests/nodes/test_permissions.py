@@ -523,6 +523,11 @@ def test_a_listing_waits_for_a_node_that_is_only_briefly_behind(behind_s):
     assert current == [behind_s < CATCH_UP_S]
 
 
+def test_a_single_node_serves_users_at_once_after_a_pause(node):
+    node.turn(step_s=5.0)
+    assert node.access.is_current()
+
+
 @pytest.mark.parametrize("user", ["ann", "admin"])
 def test_a_lease_outlasts_the_time_in_which_its_user_is_refused(node, monkeypatch, user):
     node.put("open")

@@ -16,7 +16,7 @@ from ...errors import Code
 from ...plugin import Failure, GroupId, Internal, Port, Result
 from ...replica import leader_command
 from ..backlog.reader import BodyReader
-from ..messages import ConsumerCredit, Lease, Leased, MessagesReady
+from ..messages import ConsumerCredit, Lease, Leased, MessagesReady, Recall
 from ..state.queue import Queue
 from ..state.records import CONSUMERS_MAX, STEP, Record
 from ..state.table import QueueTable
@@ -190,6 +190,17 @@ class Dispatcher:
         for name, queue in self._table().queues.items():
             for client, number in queue.store.holders:
                 self.registry.recalls[name, client, number] = due_s
+
+    def recall(self, key: Key) -> Recall | None:
+        """What takes an absent consumer's prefetched messages back, if it has any."""
+        name, client, number = key
+        queue = self._table().queues.get(name)
+        if queue is None or self.registry.find(key) is not None:
+            return None
+        leases = queue.store.holders.get((client, number), {})
+        if all(queue.store.leased[message].begun for message in leases.values()):
+            return None
+        return Recall(name, client, number, max(leases))
 
     def keep_leases(self, holders: Iterable[int], is_user: Callable[[int], bool]) -> None:
         """The leases of these clients are about to end. A user first gets time to repeat the

@@ -634,6 +634,7 @@ def test_a_users_lease_holds_up_no_other_before_it_is_due(env, refusing) -> None
     env.request(Declare("short", QueueSettings(visibility_us=SECOND)))
     env.request(put(b"a"), put(b"b", name="short"))
     come(env, client=7)
+    pass_turns(env, 5, refusing)  # its consumer falls silent, but has nothing to recall
     come(env, client=8, queue="short")
     assert env.table.queues["short"].store.leased
     pass_turns(env, 2, refusing)
