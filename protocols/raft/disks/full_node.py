@@ -54,6 +54,7 @@ class FullNode:
         """Until when each group's purge counts as waiting. Reports go on meanwhile, although there
         may be room, or the leader would fill that room with all the entries that we missed."""
         bodies.purging = self._purging
+        self._keeps_until: dict[GroupId, float] = {}
         self._told: dict[NodeId, None] = {}
         self._complete: dict[GroupId, dict[NodeId, int]] = {}
         """The operation number of each peer that has all of a group's files, since our report."""
@@ -141,15 +142,15 @@ class FullNode:
         self._told[node] = None
         self._turn.port.send(node, report)
 
-    def _has_more_room(self, node: NodeId) -> bool:
-        peer = self._turn.full_peers.get(node)
-        return peer is None or (self._bodies.room.exhausted and not peer.report.exhausted)
+    def keep_copies(self, group: GroupId) -> None:
+        """We have a peer delete the files of a waiting purge. It may be asking the same of us."""
+        self._keeps_until[group] = self._turn.port.now() + REPORT_TTL_S
 
     def on_files_in_use(self, group: Group, sender: NodeId, message: FilesInUse) -> None:
         """Any replica's applied state is committed, so no later state needs another older file."""
-        stands_in = group.leader is None and self._has_more_room(sender)
-        if message.purging and sender != group.leader and not stands_in:
-            return  # an old and a new leader could delete each other's copies
+        keeps = self._turn.port.now() < self._keeps_until.get(group.group, -FOREVER)
+        if message.purging and (keeps or group.leader not in (sender, None)):
+            return  # two nodes could delete each other's copies
         ledger = group.replica.body_files
         in_use = dict.fromkeys(message.files)
         compacted = dict.fromkeys(message.origins)

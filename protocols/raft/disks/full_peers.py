@@ -48,6 +48,8 @@ class FullPeers:
         self._bodies = bodies
         self._node = node
         self.deadline = FOREVER
+        self._refused_purges: dict[GroupId, None] = {}
+        """The groups that we are leaving, and whose log has had no room for a purge."""
         self.peers: dict[NodeId, FullPeer] = {}
         """The peers whose disks are full."""
 
@@ -73,9 +75,11 @@ class FullPeers:
             if (group := self._groups.get(number)) is None:
                 continue
             freed = self._files_of_purges(group, sender)
-            port.send(sender, self._files_in_use(group, freed if group.voting else ()))
-            if group.role is Role.LEADER and not group.voting:
-                self._step_down_for_purge(group, is_in_log=bool(freed))
+            self._send(group, sender, self._files_in_use(group, freed if group.voting else ()))
+            was_refused = number in self._refused_purges
+            self._refused_purges.pop(number, None)
+            if (freed or was_refused) and group.role is Role.LEADER and not group.voting:
+                self._step_down(group)
 
     def on_refused_proposal(self, group: Group, command: Command) -> None:
         """The full voters may lack the room to vote, or to take the entries that put a leader over
@@ -85,8 +89,14 @@ class FullPeers:
 
     def make_room(self, group: Group, command: Command) -> None:
         """Free a purge's files on the voters whose logs are exhausted."""
-        if self._bodies.room.exhausted or not group.voting:
-            return  # we may not keep our copies
+        if group.leader not in (group.node, None):
+            return  # they would not obey us
+        if not group.voting:
+            if group.role is Role.LEADER and _files_freed_by(group, [command]):
+                self._refused_purges[group.group] = None
+            return  # we will not keep our copies
+        if self._bodies.room.exhausted:
+            return  # we need the room ourselves
         voters = election.other_voters(group)
         stuck = [
             node for node, one in self.peers.items() if node in voters and one.report.exhausted
@@ -95,14 +105,22 @@ class FullPeers:
             return
         message = self._files_in_use(group, _files_freed_by(group, [command]))
         for node in stuck if message.purging else ():
-            self._turn.port.send(node, message)
+            self._send(group, node, message)
+
+    def _send(self, group: Group, node: NodeId, message: FilesInUse) -> None:
+        if message.purging:
+            self._node.keep_copies(group.group)
+        self._turn.port.send(node, message)
 
     def _files_in_use(self, group: Group, freed: Sequence[int]) -> FilesInUse:
         ledger = group.replica.body_files
         sizes = self._bodies.sizes(group.group)
         wanted = self._bodies.wanted.get(group.group, {})
         intact = {file: None for file in ledger.live if file in sizes and file not in wanted}
-        purged = {file: None for file in freed if file in intact}
+        # After a crash, only its entries bring an unwritten file back.
+        is_logged = group.disk.index >= group.replica.applied
+        durable = intact if is_logged else self._bodies.stored.get(group.group, {})
+        purged = {file: None for file in freed if file in intact and file in durable}
         return FilesInUse(
             group.group,
             group.replica.number,
@@ -119,15 +137,14 @@ class FullPeers:
             return []
         return _files_freed_by(group, group.proposals.in_log()) if self._needed(group) else []
 
-    def _step_down_for_purge(self, group: Group, is_in_log: bool) -> None:
-        """Until a live voter has stored our removal, an election may need our vote."""
-        is_refused = group.leading.uncommitted_bytes > group.settings.uncommitted_bytes
-        is_stored = any(
+    def _step_down(self, group: Group) -> None:
+        """Only for a live voter that has the files and our removal. Others would need our vote."""
+        if any(
             peer.match >= group.configurations[-1].at
+            and not peer.incomplete
             and self._turn.is_alive(peer.node, peer.last_contact_beat)
             for peer in group.voting_peers
-        )
-        if is_stored and (is_in_log or (is_refused and self._needed(group))):
+        ):
             group.touch()
             group.become_follower(group.term, None)
 

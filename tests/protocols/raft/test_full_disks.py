@@ -416,17 +416,48 @@ def test_the_files_of_a_purge_that_found_no_leader_are_copied_back(cluster):
     assert cluster.files("n2") == [kept, purged]
 
 
-@pytest.mark.parametrize("is_sender_exhausted", [False, True])
-@pytest.mark.parametrize("exhausted", [False, True])
-def test_a_full_peer_stands_in_for_a_leader_only_if_it_has_more_room(
-    cluster, exhausted, is_sender_exhausted
-):
-    numbers = without_a_leader(cluster, exhausted)
-    cluster.nodes["n3"].bodies.room = Room(exhausted=is_sender_exhausted)
+def test_two_voters_whose_requests_cross_both_keep_their_copies(cluster):
+    """Both have got room, and neither has reported that yet."""
+    kept, purged = without_a_leader(cluster)
+    cluster.nodes["n3"].bodies.room = Room(exhausted=True)
     fill(cluster, "n3")
-    cluster.nodes["n2"].on_message("n3", FilesInUse(GROUP, numbers[-1], (), True, (), purging=True))
+    for name in ("n2", "n3"):
+        cluster.nodes[name].bodies.room = Room()
+        command = Command("note", 7, 0, 0, 0, [1], [Note(f"remove {purged}")])
+        cluster.nodes[name].full_peers.make_room(cluster.group(name, GROUP), command)
     cluster.advance(0.1)
-    assert cluster.files("n2") == ([] if exhausted and not is_sender_exhausted else numbers)
+    assert cluster.files("n2") == cluster.files("n3") == [kept, purged]
+
+    cluster.nodes["n2"].bodies.room = Room(exhausted=True)
+    cluster.advance(REPORT_TTL_S)
+    cluster.propose("n3", f"remove {purged}", token=object(), group=GROUP)
+    cluster.advance(0.1)
+    assert cluster.files("n2") == [kept]
+
+
+def test_a_follower_that_was_asked_for_a_purge_still_obeys_its_leader(cluster):
+    kept, purged = cluster.create(2)
+    cluster.nodes["n3"].bodies.room = Room(exhausted=True)
+    fill(cluster, "n2", "n3")
+    cluster.cut = lambda packet: type(packet.message) is AppendEntries
+    for name in ("n2", "n1"):
+        cluster.propose(name, f"remove {purged}", token=object(), group=GROUP)
+    cluster.advance(1)
+    assert cluster.files("n2") == [kept]
+
+
+@pytest.mark.parametrize("is_logged", [False, True])
+def test_an_unwritten_file_is_a_copy_only_if_its_entry_is_durable(cluster, is_logged):
+    cluster.disks["n3"].body_room = FILE
+    _, purged = without_a_leader(cluster)
+    group = cluster.group("n3", GROUP)
+    assert cluster.nodes["n3"].bodies.is_unwritten(GROUP, group.replica.body_files.live[purged])
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(group, "disk", Mock(index=group.replica.applied - (not is_logged)))
+        command = Command("note", 7, 0, 0, 0, [1], [Note(f"remove {purged}")])
+        cluster.nodes["n3"].full_peers.make_room(group, command)
+    cluster.advance(0.1)
+    assert (purged not in cluster.files("n2")) is is_logged
 
 
 def test_a_full_voter_makes_room_for_the_vote_of_an_exhausted_one(cluster):
@@ -472,6 +503,23 @@ def test_a_leader_whose_removal_waits_for_a_full_node_steps_down_for_a_purge(clu
     cluster.advance(1)
     assert purged not in cluster.files("n2")
     assert purged in cluster.files("n3")
+
+
+@pytest.mark.parametrize("cause", ["no_purge", "incomplete"])
+def test_a_leaving_leader_stays_if_no_voter_could_free_anything(cluster, cause):
+    _, purged = cluster.create(2)
+    fill(cluster, "n2")
+    cluster.cut = lambda packet: is_catch_up(packet, "n2")
+    begin_to_leave(cluster)
+    if cause == "incomplete":
+        cluster.nodes["n3"].turn.has_bodies = lambda _: False
+        cluster.advance(0.1)
+        propose_purge(cluster, purged)
+    else:
+        for size in (cluster.group("n1", GROUP).settings.uncommitted_bytes + 1, 1):
+            cluster.propose("n1", "x" * size, token=object(), group=GROUP)
+    cluster.advance(2)
+    assert cluster.leaders(GROUP) == ["n1"]
 
 
 def test_a_leader_whose_removal_no_live_voter_has_stays_and_frees_nothing():
