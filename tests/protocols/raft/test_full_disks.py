@@ -470,6 +470,20 @@ def test_a_full_voter_makes_room_for_the_vote_of_an_exhausted_one(cluster):
     assert cluster.files("n3") == [kept, purged]
 
 
+def test_a_leader_frees_an_unwritten_file_although_its_log_has_stalled(cluster):
+    cluster.disks["n1"].body_room = FILE
+    _, purged = with_a_waiting_purge(cluster)
+    group = cluster.group("n1", GROUP)
+    assert cluster.nodes["n1"].bodies.is_unwritten(GROUP, cluster.file(purged))
+    assert purged in cluster.files("n2")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(group, "disk", Mock(index=group.replica.applied - 1))
+        peers = cluster.nodes["n1"].full_peers
+        peers.on_report("n2", peers.peers["n2"].report)
+    cluster.settle()
+    assert purged not in cluster.files("n2")
+
+
 def begin_to_leave(cluster):
     members = list(cluster.group("n1", GROUP).members.values())
     assert cluster.nodes["n1"].reconfigure(GROUP, members[1:]) is None
