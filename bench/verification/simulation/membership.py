@@ -68,6 +68,7 @@ class Membership:
         self.unhealed = False
         self.replacing_disks = False
         """While set, no other fault destroys data or changes the membership."""
+        self.nodes_min = 1
         self._changed = False
         self._first = tuple(cluster.nodes)
         self._added = len(cluster.nodes)
@@ -99,6 +100,8 @@ class Membership:
         first = [name for name in self.wanted if name in self._first]
         names = [name for name in self.wanted if first != [name]]
         if self.operator.busy or not names or self._lost_a_disk():
+            return ""
+        if len(self.wanted) <= self.nodes_min:
             return ""
         name = self.random.choice(names)
         row = self._tables()[0].nodes.get(name) if self._tables() else None

@@ -156,6 +156,28 @@ def test_a_purge_alone_heals_disks_that_another_program_filled(disks, count):
         assert_whole(cluster)
 
 
+def test_a_purge_heals_a_single_node_whose_reserve_another_program_took(disks):
+    """No peer can make room for it, so its log must have kept some."""
+    with new_cluster(1, data_dir=disks(500)) as cluster, cluster.client(timeout=2) as client:
+        client.queue("kept").put_many(KEPT)
+        for _ in range(90):
+            client.queue("backlog").put_many([bytes(MIB // 4)] * 4)
+
+        def is_refused():
+            take_the_rest(cluster, 0)
+            try:
+                client.cache("pages").set("page", bytes(MIB // 4))
+            except coterie.Unavailable:
+                return True
+            return False
+
+        until(is_refused, "the node refuses writes")
+        take_the_rest(cluster, 0)
+        assert not (cluster.data_dir / "node1" / "log" / "reserve").exists()
+        purge(cluster, ["backlog"])
+        assert_whole(cluster)
+
+
 def test_topics_work_while_every_disk_is_full(disks):
     with new_cluster(data_dir=disks(300, 300, 300)) as cluster:
         make_full(cluster, 3)

@@ -61,6 +61,10 @@ class Shortage:
         self._is_greedy = (
             disks.taken == 1 and faults.scenario.stream("greed").random() < GREEDY_SHARE
         )
+        if self._is_greedy and faults.scenario.drawn.segment_bytes < disks.budget.purge_bytes:
+            # A single node without its reserve has only its segment left. At the default size, that
+            # holds more than the room for purges.
+            faults.membership.nodes_min = 2
         self._changes = 0
         self._purge_early_s = source.choice((0.0, 1.0, 2.0))
         self._blocks_users = self._is_greedy and faults.scenario.deployment.users
