@@ -15,6 +15,7 @@ from coterie.protocols import features
 from coterie.protocols.queue.quotas import Quotas
 from coterie.protocols.raft.disks.bodies import Bodies
 from coterie.protocols.raft.disks.body_repair import BodyRepair
+from coterie.protocols.raft.disks.full_peers import FullPeers
 
 pytestmark = pytest.mark.slow
 
@@ -25,6 +26,7 @@ MIB = 1 << 20
 def only_scripted_changes_and_failures(monkeypatch):
     monkeypatch.setattr(shortage, "FAILURE_SHARE", 0.0)
     monkeypatch.setattr(shortage, "GREEDY_SHARE", 0.0)
+    monkeypatch.setattr(shortage, "LEAVING_SHARE", 0.0)
     monkeypatch.setattr(shortage, "CHANGES_MAX", 0)
 
 
@@ -92,6 +94,26 @@ def test_a_users_purge_makes_room_for_the_vote_that_group_0_needs(monkeypatch):
     assert seed is not None
     monkeypatch.setattr(AccessControl, "_make_room_for_purges", lambda *_: None)
     assert not is_reached(seed)
+
+
+def test_a_leader_whose_removal_waits_for_a_full_node_steps_down_for_the_purge(monkeypatch):
+    monkeypatch.setattr(shortage, "GREEDY_SHARE", 1.0)
+    monkeypatch.setattr(shortage, "LEAVING_SHARE", 1.0)
+    options = Options(groups=2, fill_disks="one")
+
+    def is_stuck_without_it(seed):
+        with monkeypatch.context() as patch:
+            patch.setattr(FullPeers, "_step_down", lambda *_: None)
+            try:
+                Simulation(seed, options).run()
+            except Failed as failed:
+                return "is not purged" in failed.cause
+        return False
+
+    # In about one seed in twenty, the full node has no room for what it missed.
+    seed = next(filter(is_stuck_without_it, range(1, 101)), None)
+    assert seed is not None
+    Simulation(seed, options).run()
 
 
 def test_a_run_without_the_purge_ends_unhealthy(monkeypatch):

@@ -95,7 +95,7 @@ class Membership:
         if not node.up and self.cluster.nodes.get(node.name) is node:
             node.start()
 
-    def remove(self) -> str:
+    def remove(self, preferred: str = "") -> str:
         """Remove a node. One initial node always stays, because clients may know no other."""
         first = [name for name in self.wanted if name in self._first]
         names = [name for name in self.wanted if first != [name]]
@@ -103,7 +103,7 @@ class Membership:
             return ""
         if len(self.wanted) <= self.nodes_min:
             return ""
-        name = self.random.choice(names)
+        name = preferred if preferred in names else self.random.choice(names)
         row = self._tables()[0].nodes.get(name) if self._tables() else None
         if row is None:
             return ""  # its addition is not applied yet

@@ -35,6 +35,12 @@ FAILURE_SHARE = 0.7
 
 FAILURE_S = 4.0
 
+LEAVING_SHARE = 0.4
+"""How often a backlog's leader is removed once the one full node has used up its reserve."""
+
+MISSING_S = 2.0
+"""That node first misses entries for this long."""
+
 STALE_AFTER_S = STALE_S + 0.3
 """This long after group 0 has lost its leader, no node can check permissions."""
 
@@ -67,7 +73,9 @@ class Shortage:
             faults.membership.nodes_min = 2
         self._changes = 0
         self._purge_early_s = source.choice((0.0, 1.0, 2.0))
-        self._blocks_users = self._is_greedy and faults.scenario.deployment.users
+        is_leaving = faults.scenario.stream("leaving").random() < LEAVING_SHARE
+        self._removes_leader = self._is_greedy and is_leaving
+        self._blocks_users = self._is_greedy and not is_leaving and faults.scenario.deployment.users
         self._has_failed_early = False
         self._purge_at_s = math.inf
 
@@ -93,8 +101,14 @@ class Shortage:
         if left_s <= self._purge_early_s:
             self._purge()
             return
-        if self._blocks_users and self._victims:
-            self._block_users()
+        if (victim := self._exhausted_victim()) is not None:
+            if self._blocks_users:
+                self._block_users(victim)
+            elif self._removes_leader:
+                self._removes_leader = False
+                self._changes = CHANGES_MAX
+                self._prolong()
+                scheduler.at(scheduler.awake_s + MISSING_S, self._remove_leader)
         at_limit = any(backlog.refused for backlog in self._backlogs)
         if at_limit:
             self._reached.add("disk_limit")
@@ -133,16 +147,29 @@ class Shortage:
             if node.disk_full and not node.storage.volume.taken:
                 raise Violation(f"{node.name} has filled its own disk")
 
-    def _block_users(self) -> None:
+    def _exhausted_victim(self) -> SimulatedNode | None:
+        victim: Any = self._nodes.get(self._victims[0]) if self._victims else None
+        is_running = victim is not None and victim.engine is not None
+        return victim if is_running and victim.engine.log.bodies.room.exhausted else None
+
+    def _prolong(self) -> None:
+        self._faults.end_s += FAILURE_S
+        self._faults.network.end_s += FAILURE_S
+
+    def _remove_leader(self) -> None:
+        """If three nodes become two, the leader's own removal waits for the full one."""
+        for node in self._nodes.values():
+            is_candidate = node.leads(self._backlogs[0].group) and not node.disk_full
+            if is_candidate and (name := self._faults.membership.remove(node.name)):
+                self._faults.count("remove_node", name)
+                return
+
+    def _block_users(self, victim: SimulatedNode) -> None:
         """Make group 0 need the full node until its log stalls, and then need its vote."""
         faults = self._faults
-        victim: Any = self._nodes.get(self._victims[0])
-        if victim is None or victim.engine is None or not victim.engine.log.bodies.room.exhausted:
-            return
         if not self._has_failed_early:
             self._has_failed_early = True
-            faults.end_s += FAILURE_S
-            faults.network.end_s += FAILURE_S
+            self._prolong()
             if with_room := [n for n in self._nodes.values() if n.up and not n.disk_full]:
                 self._fail_one_with_room(with_room)
         elif victim.storage.stalled:
