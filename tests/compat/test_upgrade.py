@@ -294,6 +294,15 @@ def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(
             assert len(found | released[position]) == 1, position
 
 
+def stop_or_kill(process):
+    """Before Python 3.12, a node of 95bde2d can hang after its handover, as it closes its store."""
+    process.terminate()
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        assert process.wait(20) == 0
+    process.kill()
+    process.communicate()
+
+
 @NEEDED
 @pytest.mark.parametrize("release", ["95bde2d", "9fbc5f7"], indirect=True)
 def test_old_and_new_homes_take_turns_on_one_redis(old, new, release, tmp_path):
@@ -312,6 +321,8 @@ def test_old_and_new_homes_take_turns_on_one_redis(old, new, release, tmp_path):
             cache, near = writer.cache("mixed"), reader.cache("mixed", near=100)
             writer.cache("brief").set_many(dict.fromkeys(keys, b""), ttl=0.5)
             for step, (n, version) in enumerate([(0, new), (1, new), (0, old), (2, new), (0, new)]):
+                if release == "95bde2d" and version is new:
+                    stop_or_kill(nodes.processes.pop(n))
                 nodes.start(n, version)
                 until(nodes.replicated, f"node{n}", 60)
                 assert cache.clear() == (len(keys) if step else 0) and not near.get_many(keys)
