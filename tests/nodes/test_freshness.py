@@ -139,7 +139,6 @@ def test_a_new_leader_states_no_revision_before_it_has_applied_the_earlier_entri
 
 
 def test_a_leader_that_hears_no_majority_states_no_revision():
-    """Not even in the heartbeat with which the group hibernates, which cannot say `NO_QUORUM`."""
     cluster = Cluster()
     cluster.nodes["n1"].detector.connection_age_s = lambda _: 100.0
     cluster.cut = lambda packet: packet.to == "n1"

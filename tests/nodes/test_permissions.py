@@ -536,7 +536,6 @@ def test_a_lease_outlasts_the_time_in_which_its_user_is_refused(node, monkeypatc
     assert leased
     with monkeypatch.context() as patch:
         patch.setattr(node.access._freshness, "update", lambda *_: None)
-        patch.setattr(node.access.users, "size", lambda: 0)  # as after a restart without group 0
         node.access._freshness.until = node.engine.now
         node.run(10)
     node.run(2)

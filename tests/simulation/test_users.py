@@ -17,11 +17,16 @@ def test_all_workloads_run_as_a_user_while_users_change(seed):
     assert run.run().operations and run.users.denied
 
 
-def cut_off_a_node_that_knows_the_guest():
+def started():
     run = Simulation(1, Options(seconds=60, groups=1, users=True))
     run.network.conditions = Conditions()
     for node in run.nodes.values():
         node.start()
+    return run
+
+
+def cut_off_a_node_that_knows_the_guest():
+    run = started()
     run.users.start()
     engine = run.nodes["node1"].engine
     while "guest" not in engine.access.users.by_key:
@@ -40,10 +45,7 @@ def test_a_node_that_cannot_learn_of_removals_serves_no_users(monkeypatch):
 
 
 def test_a_node_that_gets_only_heartbeats_serves_no_removed_user():
-    run = Simulation(1, Options(seconds=60, groups=1, users=True))
-    run.network.conditions = Conditions()
-    for node in run.nodes.values():
-        node.start()
+    run = started()
     run.users.start()
     engines = [node.engine for node in run.nodes.values()]
     while not all("guest" in engine.access.users.by_key for engine in engines):
@@ -68,10 +70,7 @@ def earlier_leader(monkeypatch):
 
 @pytest.mark.usefixtures("earlier_leader")
 def test_heartbeats_alone_do_not_end_an_outage_at_once():
-    run = Simulation(1, Options(seconds=60, groups=1, users=True))
-    run.network.conditions = Conditions()
-    for node in run.nodes.values():
-        node.start()
+    run = started()
     run.scheduler.run_until(3)
     engine = next(node.engine for node in run.nodes.values() if not node.leads())
     deliver = engine.log.on_message
@@ -89,10 +88,7 @@ def test_heartbeats_alone_do_not_end_an_outage_at_once():
 @pytest.mark.parametrize(("busy", "within_s"), [(False, 1.5), (True, 3.5)])
 def test_a_node_that_the_leader_does_not_hear_serves_no_users(busy, within_s):
     """It gets heartbeats, but no entries."""
-    run = Simulation(1, Options(seconds=60, groups=1, users=True))
-    run.network.conditions = Conditions()
-    for node in run.nodes.values():
-        node.start()
+    run = started()
     run.scheduler.run_until(3)
     (leader,) = (name for name, node in run.nodes.items() if node.leads())
     unheard, heard = (name for name in run.nodes if name != leader)

@@ -158,7 +158,7 @@ def test_a_purge_alone_heals_disks_that_another_program_filled(disks, count):
 
 def test_a_purge_heals_a_single_node_whose_reserve_another_program_took(disks):
     """No peer can make room for it, so its log must have kept some."""
-    with new_cluster(1, data_dir=disks(500)) as cluster, cluster.client(timeout=2) as client:
+    with new_cluster(1, data_dir=disks(500)) as cluster, cluster.client() as client:
         client.queue("kept").put_many(KEPT)
         for _ in range(90):
             client.queue("backlog").put_many([bytes(MIB // 4)] * 4)
@@ -167,8 +167,8 @@ def test_a_purge_heals_a_single_node_whose_reserve_another_program_took(disks):
             take_the_rest(cluster, 0)
             try:
                 client.cache("pages").set("page", bytes(MIB // 4))
-            except coterie.Unavailable:
-                return True
+            except (coterie.Unavailable, coterie.Indeterminate) as error:
+                return "disk full on node1" in str(error)
             return False
 
         until(is_refused, "the node refuses writes")
