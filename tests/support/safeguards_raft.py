@@ -209,3 +209,14 @@ def reads_wait_for_a_deferred_mark(patch: Patch) -> None:
 def an_overdue_transfer_is_an_outage(patch: Patch) -> None:
     """While a transfer waits for a slow target, leases expire and reads return expired values."""
     patch.setattr(group.Group, "_transfer_is_overdue", lambda _: False)
+
+
+@safeguard(
+    "remove_node",
+    test="protocols/raft/test_thesis.py::test_a_leader_campaigns_while_its_removal_is_uncommitted",
+    common=True,
+    groups=2,
+)
+def a_leaving_leader_may_campaign(patch: Patch) -> None:
+    """A node whose own removal is uncommitted never campaigns (thesis §4.2.2)."""
+    patch.setattr(group.Group, "may_campaign", property(lambda self: self.voting))

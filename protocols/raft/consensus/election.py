@@ -21,12 +21,13 @@ def on_election_timeout(group: Group) -> None:
     if _transfer_has_grace(group) or _cannot_store_vote(group):
         group.reset_election_timer()
         return
-    if not group.voting:
+    if not group.may_campaign:
         group.set_deadline(FOREVER)
         group.forget_leader()
         return
     group.become_pre_candidate()
-    _count_pre_vote(group, group.node)
+    if group.voting:
+        _count_pre_vote(group, group.node)
     if group.role is Role.PRE_CANDIDATE:
         _request_pre_votes(group)
 

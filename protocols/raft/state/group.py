@@ -47,6 +47,7 @@ from .vote_guard import VoteGuard
 LEADER_LOST = Failure(
     Code.LEADER_LOST, "leadership was lost before commit; retry with the same sequence number"
 )
+LEAVING_DOUBLINGS = 2
 _decode_configuration = msgspec.msgpack.Decoder(Configuration).decode
 
 
@@ -221,14 +222,16 @@ class Group:
 
         Learners use it only to notice a silent leader. It doubles with each failed election: a vote
         takes two sequential disk writes, and on slow disks no candidate would finish in time
-        (§5.6).
+        (§5.6). A node that is leaving lets the voters that stay campaign first.
         """
         settings, port = self.settings, self.turn.port
         doubled = min(max(self._elections - 1, 0), settings.election_doublings)
+        if self.is_leaving:
+            doubled = min(doubled + LEAVING_DOUBLINGS, settings.election_doublings)
         self.timeout_s = 2**doubled * port.random.uniform(
             settings.election_timeout_min_s, settings.election_timeout_max_s
         )
-        timed = self.voting or self.leader is not None
+        timed = self.may_campaign or self.leader is not None
         self.deadline = port.now() + self.timeout_s if timed else FOREVER
 
     def has_recent_leader(self) -> bool:
@@ -288,6 +291,24 @@ class Group:
         if not self.floor:
             return True
         return bool(self.configurations) and self.configurations[-1][0] > self.floor
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether our log removes us as a voter, and we do not know that to be committed."""
+        if self.node in self.members or len(self.configurations) < 2:
+            return False
+        previous, latest = self.configurations[-2:]
+        was_voter = any(
+            member.voter and (member.node, member.incarnation) == (self.node, self.incarnation)
+            for member in previous.configuration.members
+        )
+        return was_voter and previous.at > self.floor and latest.at > self.commit
+
+    @property
+    def may_campaign(self) -> bool:
+        """Voters that lack our removal may need our vote, which their shorter logs cannot get. So
+        a node that is leaving campaigns too, without counting itself (thesis §4.2.2)."""
+        return self.voting or self.is_leaving
 
     def adopt_configuration(self) -> None:
         """Use the latest configuration in the log, committed or not (thesis §4.1)."""

@@ -519,6 +519,28 @@ def test_a_leader_whose_removal_waits_for_a_full_node_steps_down_for_a_purge(clu
     assert purged in cluster.files("n3")
 
 
+def test_a_leader_that_stepped_down_returns_if_the_only_voter_with_its_removal_dies():
+    cluster = Cluster(4, cluster_version=4)
+    _, purged = cluster.create(2)
+    fill(cluster, "n2", "n3")
+    cluster.cut = lambda packet: is_catch_up(packet, "n2", "n3")
+    begin_to_leave(cluster)
+    cluster.advance(1)
+    cluster.crash("n4")
+    propose_purge(cluster, purged)
+    for name in ("n2", "n3"):
+        cluster.nodes[name].full_node.on_deadline()
+        cluster.flush(name)
+    cluster.settle()
+    assert not cluster.leaders(GROUP)
+    cluster.cut = lambda _: False
+    fill(cluster, "n2", "n3", full=False, free=1 << 20)
+    cluster.advance(10)
+    [leader] = cluster.leaders(GROUP)
+    assert list(cluster.group(leader, GROUP).members) == ["n2", "n3", "n4"]
+    assert purged not in cluster.files(leader)
+
+
 @pytest.mark.parametrize("cause", ["no_purge", "incomplete"])
 def test_a_leaving_leader_stays_if_no_voter_could_free_anything(cluster, cause):
     _, purged = cluster.create(2)

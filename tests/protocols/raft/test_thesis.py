@@ -7,10 +7,11 @@ Each docstring cites its section.
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Command
-from coterie.protocols.raft.consensus.election import successor
+from coterie.protocols.raft.consensus.election import campaign, successor
 from coterie.protocols.raft.consensus.membership import encode
 from coterie.protocols.raft.messages import (
     AppendAccepted,
@@ -237,6 +238,85 @@ def test_an_earlier_commit_does_not_end_a_leader_that_removes_itself() -> None:
     cluster.deliver(kind=AppendAccepted)
     assert "before" in cluster.ports["n1"].applied_results
     assert cluster.group("n1").role is Role.LEADER
+
+
+def lose_the_removal_of_the_leader(cluster):
+    """Only n1 has stored its own removal, and it has restarted."""
+    cluster.elect("n1")
+    assert cluster.nodes["n1"].reconfigure(0, members(cluster, *cluster.names[1:])) is None
+    cluster.flush("n1")
+    cluster.drop()
+    cluster.restart("n1")
+    assert "n1" not in cluster.group("n1").members
+
+
+@pytest.mark.parametrize(("size", "dead"), [(2, []), (4, ["n4"])])
+def test_a_leader_campaigns_while_its_removal_is_uncommitted(size, dead):
+    """§4.2.2, figure 4.6: the others need its vote, and their logs are shorter."""
+    cluster = RaftCluster(size)
+    lose_the_removal_of_the_leader(cluster)
+    for name in dead:
+        cluster.crash(name)
+    cluster.advance(15.0)
+    [leader] = cluster.leaders()
+    assert list(cluster.group(leader).members) == list(cluster.names[1:])
+    assert cluster.group("n1").deadline == float("inf")
+
+
+def test_a_leaving_candidate_does_not_count_its_own_vote():
+    """§4.2.2: it needs a majority of the configuration without it."""
+    cluster = RaftCluster()
+    lose_the_removal_of_the_leader(cluster)
+    cluster.crash("n3")
+    term = cluster.group("n1").term
+    cluster.advance(15.0)
+    assert cluster.group("n1").role is Role.PRE_CANDIDATE
+    assert cluster.group("n1").term == term
+    cluster.fire("n1")
+    campaign(cluster.group("n1"), transfer=True)
+    cluster.flush("n1")
+    cluster.settle()
+    assert cluster.group("n1").votes == {"n2": True}
+    assert not cluster.leaders()
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "floor", "campaigns"),
+    [
+        ("voter", "absent", 0, True),
+        ("voter", "absent", 3, False),  # A refilled replica replays its earlier removal.
+        ("voter", "learner", 0, False),
+        ("learner", "absent", 0, False),
+        ("predecessor", "absent", 0, False),
+    ],
+)
+def test_only_a_removed_voter_campaigns_without_a_vote(before, after, floor, campaigns):
+    cluster = RaftCluster()
+    group = cluster.group("n1")
+    group.floor = floor
+    own_member = {
+        "voter": [Member("n1", group.incarnation, True)],
+        "learner": [Member("n1", group.incarnation, False)],
+        "predecessor": [Member("n1", 999, True)],
+        "absent": [],
+    }
+    entries = []
+    for index, state in enumerate((before, after), start=2):
+        changed = (*own_member[state], *members(cluster, "n2", "n3"))
+        payload = encode(replace(group.configuration, members=changed))
+        entries.append(Entry(index, 1, 0, CONFIGURATION, payload))
+    cluster.hand("n2", "n1", AppendEntries(0, 1, 1, 1, commit=1, round=0, entries=tuple(entries)))
+    assert group.log.last_index == 3
+    cluster.drop()
+    cluster.crash("n2")
+    cluster.advance(3.0, deliver=False)
+    assert bool(cluster.on_wire(sender="n1", kind=RequestPreVote)) is campaigns
+
+
+def test_a_leaving_node_lets_the_voters_campaign_first():
+    cluster = RaftCluster()
+    lose_the_removal_of_the_leader(cluster)
+    assert cluster.group("n1").timeout_s > cluster.settings.election_timeout_max_s
 
 
 def test_two_members_become_one() -> None:

@@ -6,14 +6,18 @@ documented bound, but never goes backwards. One wall clock per run may jump eith
 
 from __future__ import annotations
 
+from typing import Any
+
 from ..clock import DRIFT_MAX
-from ..node import SimulatedNode
+from ..node import SimulatedNode, engines_of
 from .injector import Faults, Kinds
 
 PAUSE_MIN_S, PAUSE_MAX_S = 0.001, 10.0
 SLEEP_MIN_S, SLEEP_MAX_S = 60.0, 5_400.0
 CLOCK_S = 4.0
 OUTAGES_MAX = 2
+DECLINE_S = 6.0
+WATCH_S = 0.001
 
 
 def crash(faults: Faults, node: SimulatedNode) -> None:
@@ -170,6 +174,37 @@ def remove_node(faults: Faults, node: SimulatedNode) -> None:
         faults.count("remove_node", name)
 
 
+def remove_node_or_leader(faults: Faults, node: SimulatedNode) -> None:
+    if node.leads() and faults.random.random() < 0.5:
+        _interrupt_removal(faults, node)
+    else:
+        remove_node(faults, node)
+
+
+def _interrupt_removal(faults: Faults, leader: SimulatedNode) -> None:
+    """No peer accepts a transfer, so a leader appends its own removal. Then it crashes."""
+    if faults.membership.remove(leader.name) != leader.name:
+        return
+    faults.count("remove_node", f"{leader.name}, interrupted")
+    rafts: list[Any] = [engine.log for engine in engines_of(faults.cluster.nodes)]
+    for raft in rafts:
+        raft.decline_transfers()
+    until_s = faults.scheduler.now + DECLINE_S
+
+    def watch() -> None:
+        raft: Any = leader.engine and leader.engine.log
+        is_leaving = raft and any(group.is_leaving for group in raft.groups.values())
+        if not is_leaving and not faults.healed and faults.scheduler.now < until_s:
+            faults.scheduler.at(faults.scheduler.now + WATCH_S, watch)
+            return
+        for each in rafts:
+            each.turn.accepts_transfers = True
+        if is_leaving and not faults.healed:
+            faults.random.choice((kill, power_cut))(faults, leader)
+
+    watch()
+
+
 def transfer(faults: Faults, node: SimulatedNode) -> None:
     """The operator transfers a leadership."""
     what = faults.membership.transfer()
@@ -192,6 +227,6 @@ KINDS: Kinds = {
     "crash_client": (crash_client, 0.5),
     "pause_client": (pause_client, 0.5),
     "add_node": (add_node, 0.4),
-    "remove_node": (remove_node, 0.4),
+    "remove_node": (remove_node_or_leader, 0.4),
     "transfer": (transfer, 0.7),
 }
