@@ -10,7 +10,7 @@ from __future__ import annotations
 from ...plugin import FOREVER, NodeId
 from ..messages import PreVoteResponse, RequestPreVote, RequestVote, TimeoutNow, VoteResponse
 from ..state.group import Group, Role
-from ..state.vote_guard import VoteGuard
+from ..state.vote_guard import Position, VoteGuard
 
 
 def on_election_timeout(group: Group) -> None:
@@ -87,7 +87,17 @@ def _note_log(group: Group, sender: NodeId, message: RequestPreVote | RequestVot
 
 
 def _pre_vote_request(group: Group) -> RequestPreVote:
-    return RequestPreVote(group.group, group.term + 1, group.log.last_index, group.log.last_term)
+    last_term, last_index = _advertised_log(group)
+    return RequestPreVote(group.group, group.term + 1, last_index, last_term)
+
+
+def _advertised_log(group: Group) -> Position:
+    """A leaving node shows only the entries before its removal. Voters that have the removal can
+    elect one of themselves, and restarted ones would wait for a longer log (`vote_guard.py`)."""
+    index = group.configurations[-1].at - 1 if group.is_leaving else group.log.last_index
+    term = group.log.term_at(index)
+    assert term is not None  # an uncommitted entry follows the log's base
+    return term, index
 
 
 def campaign(group: Group, transfer: bool) -> None:
@@ -97,12 +107,14 @@ def campaign(group: Group, transfer: bool) -> None:
     log that lacks entries it advertised.
     """
     group.become_candidate()
-    term, log, turn = group.term, group.log, group.turn
+    term = group.term
+    turn = group.turn
+    last_term, last_index = _advertised_log(group)
     if transfer:
         group.transfer.on_vote(term, turn.port.now())
     for node in other_voters(group):
         turn.send_when_durable(
-            node, RequestVote(group.group, term, log.last_index, log.last_term, transfer)
+            node, RequestVote(group.group, term, last_index, last_term, transfer)
         )
     own_vote = VoteResponse(group.group, term, granted=True, incarnation=group.incarnation)
     turn.send_when_durable(group.node, own_vote)

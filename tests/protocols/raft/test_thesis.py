@@ -313,6 +313,28 @@ def test_only_a_removed_voter_campaigns_without_a_vote(before, after, floor, cam
     assert bool(cluster.on_wire(sender="n1", kind=RequestPreVote)) is campaigns
 
 
+@pytest.mark.parametrize("seed", range(4))
+def test_a_leaving_node_that_cannot_win_does_not_hold_up_a_restarted_voter(seed):
+    """Its log is the longest, and the vote guard would wait for that."""
+    cluster = RaftCluster(guarded=True, seed=seed)
+    cluster.advance(5.0)
+    [leaving] = cluster.leaders()
+    staying = [name for name in cluster.names if name != leaving]
+    assert cluster.nodes[leaving].reconfigure(0, members(cluster, *staying)) is None
+    cluster.flush(leaving)
+    cluster.deliver(sender=leaving)
+    cluster.propose(leaving, "only in its log")
+    cluster.drop()
+    cluster.restart(leaving)
+    cluster.cut = lambda packet: packet.to == leaving
+    cluster.crash(staying[0])
+    cluster.advance(2.0)
+    cluster.restart(staying[0])
+    cluster.advance(3.0)
+    [leader] = cluster.leaders()
+    assert leader in staying
+
+
 def test_a_leaving_node_lets_the_voters_campaign_first():
     cluster = RaftCluster()
     lose_the_removal_of_the_leader(cluster)
