@@ -79,8 +79,8 @@ class Bodies:
         """The groups whose files made room for a purge that may not commit (`full_node.py`)."""
         self._compact_at = 0.0
         self._peak_bytes = 0
-        self._only_in_wal: set[FileName] = set()
-        """The unwritten files that entries have created. The others are copies from peers."""
+        self._only_in_wal: dict[FileName, int] = {}
+        """The index of the entry that created each unwritten file, unless it is a peer's copy."""
         self.on_wanted: Callable[[], None] = lambda: None
         self._obsolete: dict[FileName, None] = {}
         self._commit_write: WriteNumber = 0
@@ -118,7 +118,7 @@ class Bodies:
             if stored or file.number not in replica.body_files.live:
                 continue
             if relied_on or self._room_left(number) >= file.size:
-                self._only_in_wal.add(_name(number, file))
+                self._only_in_wal[_name(number, file)] = replica.applied
                 self.write(number, file, data)
                 # After a restart we must know our files without a leader, to free a full peer's.
                 held.disk.store_commit()
@@ -147,6 +147,12 @@ class Bodies:
     def needs_wal(self, group: GroupId, numbers: Container[int]) -> bool:
         """Whether only the WAL could restore one of these files after a crash."""
         return any(name.group == group and name.number in numbers for name in self._only_in_wal)
+
+    def is_durable(self, group: Group, file: BodyFile) -> bool:
+        """Whether we would have the file after a crash, from the disk or from its entry."""
+        if file.number in self.stored.get(group.group, {}):
+            return True
+        return self._only_in_wal.get(_name(group.group, file), FOREVER) <= group.disk.index
 
     def sizes(self, group: GroupId) -> dict[int, int]:
         """The size of each of the group's files by number, written or not."""
@@ -202,7 +208,7 @@ class Bodies:
 
     def _free(self, name: FileName) -> None:
         self.unwritten_bytes -= len(self.unwritten.pop(name))
-        self._only_in_wal.discard(name)
+        self._only_in_wal.pop(name, None)
 
     def _on_written(self, name: FileName, written: bool) -> None:
         if not written:

@@ -117,11 +117,11 @@ class FullPeers:
         sizes = self._bodies.sizes(group.group)
         wanted = self._bodies.wanted.get(group.group, {})
         intact = {file: None for file in ledger.live if file in sizes and file not in wanted}
-        # After a crash, only its entry brings an unwritten file back. A stalled leader cannot wait
-        # for its log, because no other replica may act in its place.
-        is_logged = group.disk.index >= group.replica.applied or group.role is Role.LEADER
-        durable = intact if is_logged else self._bodies.stored.get(group.group, {})
-        purged = {file: None for file in freed if file in intact and file in durable}
+        purged = {
+            file: None
+            for file in freed
+            if file in intact and self._bodies.is_durable(group, ledger.live[file])
+        }
         return FilesInUse(
             group.group,
             group.replica.number,

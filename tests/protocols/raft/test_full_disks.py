@@ -19,6 +19,7 @@ from coterie.protocols.raft.messages import (
     InstallSnapshot,
     RequestPreVote,
     RequestVote,
+    TimeoutNow,
 )
 from coterie.protocols.records import Snapshot
 from coterie.protocols.room import EXHAUSTED, Room
@@ -39,6 +40,11 @@ def fill(cluster, *names, full=True, free=0):
         cluster.nodes[name].bodies.room = cluster.nodes[name].bodies.room._replace(free=free)
         cluster.nodes[name].on_disk_full(full)
     cluster.advance(0.1)
+
+
+def stall(cluster, stalled):
+    sync = cluster.sync
+    cluster.sync = lambda name, **options: name == stalled or sync(name, **options)
 
 
 def test_a_full_node_deletes_purged_files_without_their_entry(cluster):
@@ -367,8 +373,7 @@ def test_a_purge_without_a_leader_frees_files_only_for_a_log_without_room(
 
 def test_storing_the_commit_index_holds_back_no_heartbeat_response(cluster):
     """A slow disk would look like a dead node whenever a backlog grows."""
-    sync = cluster.sync
-    cluster.sync = lambda name, **options: name == "n2" or sync(name, **options)
+    stall(cluster, "n2")
     [number] = cluster.create()
     assert cluster.files("n2") == [number]
     cluster.advance(3)
@@ -449,13 +454,12 @@ def test_a_follower_that_was_asked_for_a_purge_still_obeys_its_leader(cluster):
 @pytest.mark.parametrize("is_logged", [False, True])
 def test_an_unwritten_file_is_a_copy_only_if_its_entry_is_durable(cluster, is_logged):
     cluster.disks["n3"].body_room = FILE
+    if not is_logged:
+        stall(cluster, "n3")
     _, purged = without_a_leader(cluster)
     group = cluster.group("n3", GROUP)
     assert cluster.nodes["n3"].bodies.is_unwritten(GROUP, group.replica.body_files.live[purged])
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(group, "disk", Mock(index=group.replica.applied - (not is_logged)))
-        command = Command("note", 7, 0, 0, 0, [1], [Note(f"remove {purged}")])
-        cluster.nodes["n3"].full_peers.make_room(group, command)
+    cluster.propose("n3", f"remove {purged}", token=object(), group=GROUP)
     cluster.advance(0.1)
     assert (purged not in cluster.files("n2")) is is_logged
 
@@ -470,18 +474,20 @@ def test_a_full_voter_makes_room_for_the_vote_of_an_exhausted_one(cluster):
     assert cluster.files("n3") == [kept, purged]
 
 
-def test_a_leader_frees_an_unwritten_file_although_its_log_has_stalled(cluster):
-    cluster.disks["n1"].body_room = FILE
-    _, purged = with_a_waiting_purge(cluster)
-    group = cluster.group("n1", GROUP)
-    assert cluster.nodes["n1"].bodies.is_unwritten(GROUP, cluster.file(purged))
-    assert purged in cluster.files("n2")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(group, "disk", Mock(index=group.replica.applied - 1))
-        peers = cluster.nodes["n1"].full_peers
-        peers.on_report("n2", peers.peers["n2"].report)
-    cluster.settle()
-    assert purged not in cluster.files("n2")
+@pytest.mark.parametrize("is_logged", [False, True])
+def test_a_stalled_leader_frees_an_unwritten_file_only_if_its_entry_is_durable(cluster, is_logged):
+    """Otherwise a power cut would lose the last copy together with the purge."""
+    cluster.disks["n1"].body_room = 0
+    if not is_logged:
+        stall(cluster, "n1")
+    [purged] = cluster.create()
+    stall(cluster, "n1")
+    cluster.apply("applied, and not durable on n1")
+    cluster.cut = lambda packet: type(packet.message) in (AppendEntries, TimeoutNow)
+    cluster.propose("n1", f"remove {purged}", token=object(), group=GROUP)
+    fill(cluster, "n2", "n3")
+    cluster.advance(1)
+    assert cluster.files("n2") == cluster.files("n3") == ([] if is_logged else [purged])
 
 
 def begin_to_leave(cluster):
@@ -654,8 +660,7 @@ def test_a_candidate_falls_silent_while_a_full_disk_holds_up_its_vote(cluster, f
     """Restarted voters would wait for its longer log for as long as it shows it."""
     cluster.crash("n1")
     cluster.ports["n2"].full = full
-    sync = cluster.sync
-    cluster.sync = lambda name, **options: name == "n2" or sync(name, **options)
+    stall(cluster, "n2")
     senders = []
 
     def is_lost(packet):
