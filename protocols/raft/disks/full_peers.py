@@ -139,13 +139,14 @@ class FullPeers:
         return _files_freed_by(group, group.proposals.in_log()) if self._needed(group) else []
 
     def _step_down(self, group: Group) -> None:
-        """Only for a live voter that has the files and our removal. Others would need our vote."""
-        if any(
-            peer.match >= group.configurations[-1].at
-            and not peer.incomplete
-            and self._turn.is_alive(peer.node, peer.last_contact_beat)
-            for peer in group.voting_peers
-        ):
+        """Only for a live voter that has the files, and can win without our vote. It can if it has
+        our removal. If none has, the live ones must be a majority of the previous configuration."""
+        is_alive = self._turn.is_alive
+        live = [peer for peer in group.voting_peers if is_alive(peer.node, peer.last_contact_beat)]
+        successors = [peer for peer in live if peer.match >= group.configurations[-1].at]
+        if not successors and 2 * len(live) > group.voters + 1:
+            successors = live
+        if any(not peer.incomplete for peer in successors):
             group.touch()
             group.become_follower(group.term, None)
 

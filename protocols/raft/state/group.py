@@ -47,7 +47,8 @@ from .vote_guard import VoteGuard
 LEADER_LOST = Failure(
     Code.LEADER_LOST, "leadership was lost before commit; retry with the same sequence number"
 )
-LEAVING_DOUBLINGS = 2
+LEAVING_DOUBLINGS = 3
+"""Of a leaving node's election timeout, which then outlasts a restarted voter's grace."""
 _decode_configuration = msgspec.msgpack.Decoder(Configuration).decode
 
 

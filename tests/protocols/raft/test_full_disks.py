@@ -21,6 +21,7 @@ from coterie.protocols.raft.messages import (
     RequestVote,
     TimeoutNow,
 )
+from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import Snapshot
 from coterie.protocols.room import EXHAUSTED, Room
 from coterie.protocols.versions import CLUSTER
@@ -523,6 +524,23 @@ def test_a_leader_whose_removal_waits_for_a_full_node_steps_down_for_a_purge(clu
     cluster.advance(1)
     assert purged not in cluster.files("n2")
     assert purged in cluster.files("n3")
+
+
+@pytest.mark.parametrize("restarted", [[], ["n1", "n2"], ["n1", "n2", "n3"]])
+@pytest.mark.parametrize("seed", range(3))
+def test_a_leader_whose_removal_fits_on_no_voter_steps_down_for_a_purge(seed, restarted):
+    cluster = Cluster(cluster_version=4, seed=seed)
+    cluster.settings = replace(cluster.settings, restart_grace=Settings().restart_grace)
+    _, purged = cluster.create(2)
+    cluster.cut = lambda packet: is_catch_up(packet, "n2", "n3") and packet.sender == "n1"
+    begin_to_leave(cluster)
+    for name in restarted:
+        cluster.restart(name)
+    fill(cluster, "n2", "n3")
+    cluster.advance(5)
+    cluster.propose(cluster.leaders(GROUP)[0], f"remove {purged}", token=object(), group=GROUP)
+    cluster.advance(2)
+    assert cluster.leaders(GROUP) in (["n2"], ["n3"])
 
 
 def test_a_leader_that_stepped_down_returns_if_the_only_voter_with_its_removal_dies():
