@@ -593,9 +593,11 @@ def test_a_leader_whose_removal_no_live_voter_has_stays_and_frees_nothing():
     cluster.advance(0.1)
     cluster.crash("n4")
     cluster.advance(2)
+    term = cluster.group("n1", GROUP).term
     propose_purge(cluster, purged)
     cluster.advance(2)
     assert cluster.leaders(GROUP) == ["n1"]
+    assert cluster.group("n1", GROUP).term == term
     assert purged in cluster.files("n2")
 
 
