@@ -92,12 +92,13 @@ def _pre_vote_request(group: Group) -> RequestPreVote:
 
 
 def _advertised_log(group: Group) -> Position:
-    """A leaving node shows only the entries before its removal. Voters that have the removal can
-    elect one of themselves, and restarted ones would wait for a longer log (`vote_guard.py`)."""
+    """A leaving node shows the index before its removal. Voters that have the removal can elect one
+    of themselves, and restarted ones would wait for a longer log (`vote_guard.py`).
+
+    The term is the real one, so every voter that lacks the removal and is behind can support us.
+    """
     index = group.configurations[-1].at - 1 if group.is_leaving else group.log.last_index
-    term = group.log.term_at(index)
-    assert term is not None  # an uncommitted entry follows the log's base
-    return term, index
+    return group.log.last_term, index
 
 
 def campaign(group: Group, transfer: bool) -> None:

@@ -263,6 +263,28 @@ def test_a_leader_campaigns_while_its_removal_is_uncommitted(size, dead):
     assert cluster.group("n1").deadline == float("inf")
 
 
+def test_a_leaving_node_that_was_elected_again_wins_over_a_log_of_a_term_between():
+    cluster = RaftCluster(4)
+    lose_the_removal_of_the_leader(cluster)
+    cluster.cut = lambda packet: isinstance(packet.message, AppendEntries)
+    for name in ("n2", "n1"):
+        cluster.time += cluster.settings.peer_grace_s
+        for _ in range(2):  # The first attempt may only learn the term.
+            if name not in cluster.leaders():
+                cluster.fire(name)
+                cluster.settle()
+        assert cluster.leaders() == [name]
+        cluster.crash(name)
+    cluster.crash("n4")
+    cluster.restart("n1")
+    cluster.restart("n2")
+    assert cluster.terms("n1")[-1] > cluster.terms("n2")[-1] > cluster.terms("n3")[-1]
+    cluster.cut = lambda _: False
+    cluster.advance(15.0)
+    [leader] = cluster.leaders()
+    assert list(cluster.group(leader).members) == ["n2", "n3", "n4"]
+
+
 def test_a_leaving_candidate_does_not_count_its_own_vote():
     """§4.2.2: it needs a majority of the configuration without it."""
     cluster = RaftCluster()
