@@ -258,6 +258,7 @@ def test_a_leader_campaigns_while_its_removal_is_uncommitted(size, dead):
     for name in dead:
         cluster.crash(name)
     cluster.advance(15.0)
+    assert cluster.leaders()
     [leader] = cluster.leaders()
     assert list(cluster.group(leader).members) == list(cluster.names[1:])
     assert cluster.group("n1").deadline == float("inf")
