@@ -202,7 +202,10 @@ def test_every_message_type_keeps_its_encoding(release):
         values = msgspec.structs.astuple(envelope)
         (message,) = envelope.operations if frame[3] == Kind.REQUEST else values[-1]
         assert (found, label_of(type(message))) == (plugin, RENAMED_TYPES.get((plugin, name), name))
-        assert extends(message.__struct_fields__, [RENAMED_FIELDS.get(f, f) for f in fields]), name
+        present = message.__struct_fields__  # a newer type may reuse a name that another gave up
+        assert extends(present, [f if f in present else RENAMED_FIELDS.get(f) for f in fields]), (
+            name
+        )
         if frame[3] == Kind.REQUEST:  # released nodes reject requests with unknown fields
             assert codec.encode_request(plugin, cluster, *values) == [frame], name
         else:

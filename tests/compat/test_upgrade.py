@@ -129,6 +129,7 @@ def test_an_old_node_refuses_to_delete_dead_letters(old, tmp_path):
             assert jobs.qsize() == 1
 
 
+@pytest.mark.parametrize("release", ["b7ca848", "95bde2d", "9fbc5f7"], indirect=True)
 def test_topics_come_with_the_last_upgraded_node(old, new, tmp_path):
     with contextlib.closing(Nodes(tmp_path, 3)) as nodes:
         for n in (2, 1, 0):
@@ -242,7 +243,7 @@ def stop_or_kill(process):
 
 
 @NEEDED
-@pytest.mark.parametrize("release", ["95bde2d", "9fbc5f7"], indirect=True)
+@pytest.mark.parametrize("release", ["95bde2d", "9fbc5f7", "c851c739"], indirect=True)
 def test_old_and_new_homes_take_turns_on_one_redis(old, new, release, tmp_path):
     keys = [f"k{n}" for n in range(60)]
     with redis_server() as server, contextlib.closing(Nodes(tmp_path, 3)) as nodes:

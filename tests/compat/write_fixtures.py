@@ -1,13 +1,15 @@
 """Writes the fixtures of a new release with its own code: `write_fixtures.py COMMIT`.
 
-Needs git history and redis-server. The fixtures stand for users' data, so a failing test is never
-a reason to write them again.
+Needs git history, redis-server, and root for a tmpfs. The fixtures stand for users' data, so a
+failing test is never a reason to write them again.
 """
 
+import contextlib
 import json
 import lzma
 import os
 import random
+import signal
 import sys
 import tarfile
 import tempfile
@@ -21,7 +23,8 @@ from redis import Redis
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from support import mixed_backlog
+from support import full_disks, mixed_backlog
+from support.mixed_nodes import Nodes
 from support.processes import until
 from support.releases import FIXTURES, PROGRAMS, Installation, export_release
 
@@ -116,6 +119,72 @@ def write_users(work):
     archive("users", data)
 
 
+@contextlib.contextmanager
+def cluster_to_archive(work, name):
+    """Three nodes with backlogs in body files. The first has a small disk."""
+    import coterie
+
+    old, data = Installation(work / f"{name}-nodes", work / "source"), work / name
+    old.env |= full_disks.SETTINGS | {"COTERIE_PARTITIONS": "3"}
+    with full_disks.SmallDisk(data / "node0") as disk:
+        with contextlib.closing(Nodes(data, 3)) as nodes:
+            for n in (2, 1, 0):
+                nodes.start(n, old)
+            until(nodes.are_healthy, "bootstrap", 60)
+            with coterie.Client(nodes.endpoints, timeout=10) as client:
+                full_disks.put_backlogs(client, data)
+                yield nodes, disk, client
+        disk.remove_filler()
+        archive(name, data)
+
+
+def write_full_disk(work):
+    """A node is stopped while its disk is full. It has missed puts and acks."""
+    with cluster_to_archive(work, "full_disk") as (nodes, disk, client):
+        until(lambda: disk.keep_full(nodes, 0), "a full disk")
+        full_disks.put_late(client)
+        full_disks.consume(client, full_disks.BACKLOG, full_disks.CONSUMED)
+        until(lambda: disk.keep_full(nodes, 0), "a full disk")
+        for n in range(3):
+            nodes.stop(n)
+
+
+def write_purge(work):
+    """node2 is dead. node0 is full, and has deleted files for a purge that only node1 has logged.
+
+    Hard links keep node0 from gaining any room, so the purge cannot commit.
+    """
+    import coterie
+    from coterie.nodes.admin.administration import Administration
+
+    with cluster_to_archive(work, "purge") as (nodes, disk, client):
+        backlog = client.queue(full_disks.BACKLOG)
+        partition = backlog.stats()["partition"]
+        assert partition in [client.queue(name).stats()["partition"] for name in full_disks.KEPT]
+        with Administration(nodes.endpoints) as cluster:
+            for number in range(4):  # node0 will have no room to vote
+                cluster.transfer_leadership(number, "node1")
+        nodes.processes[0].send_signal(signal.SIGSTOP)
+        disk.hold_files()
+        disk.fill()
+        for n in range(48):  # more than its log has preallocated, in every partition
+            client.cache("pages").set(str(n), bytes(full_disks.MIB // 4))
+        nodes.processes[0].send_signal(signal.SIGCONT)
+        until(lambda: "disk_full" in nodes.problems(0), "a full disk")
+        full_disks.put_late(client)
+        with Administration(nodes.endpoints) as cluster:
+            before = full_disks.body_files(disk.path)
+            nodes.kill(2)
+            with contextlib.suppress(coterie.Indeterminate):
+                backlog.purge()
+                raise AssertionError("the purge has committed")
+            group = cluster.described()["node1"]["raft"]["groups"][str(partition)]
+        assert group["commit"] < group["last_index"], group
+        deleted = before - full_disks.body_files(disk.path)
+        assert deleted and deleted <= full_disks.body_files(nodes.directory / "node1")
+        assert "disk_full" in nodes.problems(0)
+
+
 def sample(kind, draw, numbers):
     """A random value of a type, from domains so small that operations collide."""
 
@@ -202,6 +271,7 @@ def random_log(plugin, seed, external):
             apply(Command("session", client, 0, 0, 0, [-1], [OpenSession(1, 10**8)]))
     kinds = [kind for kind in plugin.messages if issubclass(kind, Operation | Internal)]
     kinds = [kind for kind in kinds if kind.__name__ != "WriteBack"]  # logged as a Set
+    kinds = [kind for kind in kinds if kind.__name__ != "GiveUpBodies"]  # logged as a Compact
     kinds = [inspect.type_info(kind) for kind in kinds + [Cancel] * (not group)]
     while len(rows) < 100:
         recent = range(max(0, replica.number - 5), replica.number + 1)
@@ -220,9 +290,11 @@ def random_log(plugin, seed, external):
 
 
 def write_logs():
+    from coterie.protocols.plugin import Internal, Operation
     from coterie.protocols.registry import builtin
 
-    logs = {p.name: [random_log(p, seed, False) for seed in range(16)] for p in builtin()}
+    logged = [p for p in builtin() if any(issubclass(m, Operation | Internal) for m in p.messages)]
+    logs = {p.name: [random_log(p, seed, False) for seed in range(16)] for p in logged}
     (mesi,) = (plugin for plugin in builtin(external=True) if plugin.name == "mesi")
     save("logs", logs | {"mesi external": [random_log(mesi, seed, True) for seed in range(16)]})
 
@@ -233,6 +305,8 @@ if __name__ == "__main__":
         write_logs()
         write_stored(Path(sys.argv[2]), sys.argv[3])
         write_users(Path(sys.argv[2]))
+        write_full_disk(Path(sys.argv[2]))
+        write_purge(Path(sys.argv[2]))
         (OUT / "written.txt").write_text(f"{datetime.now(UTC).isoformat(timespec='seconds')}\n")
     else:
         from support.redis_server import redis_server
@@ -242,6 +316,9 @@ if __name__ == "__main__":
             source.mkdir()
             assert export_release(source, RELEASE), "that commit is not in the git history"
             OUT.mkdir()
-            Installation(Path(name) / "writer", source).run(
-                os.path.abspath(__file__), RELEASE, name, server.url
+            # No timeout: a writer that is killed would leave its nodes and mounts behind.
+            writer = Installation(Path(name) / "writer", source).start(
+                os.path.abspath(__file__), RELEASE, name, server.url, stdout=None, stderr=None
             )
+            writer.communicate()
+            sys.exit(writer.returncode)

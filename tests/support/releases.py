@@ -9,11 +9,12 @@ import time
 from datetime import datetime
 from pathlib import Path
 
-RELEASES = {"b7ca848": 1, "95bde2d": 2, "9fbc5f7": 3}
+RELEASES = {"b7ca848": 1, "95bde2d": 2, "9fbc5f7": 3, "c851c739": 4}
 """The cluster version of each released commit."""
 
 BODY_FILES_SINCE = 3
-APPLICATIONS = ("application.py", "application_2.py", "application_3.py")
+FULL_DISKS_SINCE = 4
+APPLICATIONS = ("application.py", "application_2.py", "application_3.py", "application_4.py")
 """One program for the features of each cluster version."""
 
 ROOT = Path(__file__).resolve().parents[2]
