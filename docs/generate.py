@@ -19,7 +19,7 @@ from coterie.nodes.config.sources import Sources
 from coterie.protocols.mesi.cacher import states as holder_states
 from coterie.protocols.mesi.home import states as home_states
 from coterie.protocols.queue.state import states as message_states
-from coterie.protocols.raft.state import progress
+from coterie.protocols.raft.consensus.state import progress
 from coterie.protocols.transitions import Transition
 
 DOCS = Path(__file__).resolve().parent

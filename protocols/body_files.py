@@ -2,7 +2,7 @@
 
 A state machine creates a file while it applies an entry, so all replicas create the same bytes. A
 file is its blocks, one after another. Their lengths and checksums are in the replicated state, so
-a block from any source can be verified. See `raft/disks/bodies.py` for their life on a node.
+a block from any source can be verified. See `bodies/store.py` for their life on a node.
 """
 
 from __future__ import annotations
@@ -73,15 +73,13 @@ class Ledger:
 
     `live` has every file that the state refers to, by number, and perhaps some that only unfreed
     garbage refers to. `created` holds new contents until the node takes them, after each entry.
-    `shrunk` is set until the node has deleted the files that left `live`. `origins` has, for each
-    live file that replaced another, the number of the first file of that line.
+    `shrunk` is set until the node has deleted the files that left `live`.
     """
 
     def __init__(self) -> None:
         self.live: dict[int, BodyFile] = {}
         self.bytes = 0
         self.shrunk = False
-        self.origins: dict[int, int] = {}
         self.created: list[tuple[BodyFile, bytes]] = []
 
     def create(self, number: int, blocks: Sequence[bytes]) -> BodyFile:
@@ -102,7 +100,6 @@ class Ledger:
         del self.live[file.number]
         self.bytes -= file.size
         self.shrunk = True
-        self.origins.pop(file.number, None)
 
     def take_created(self) -> list[tuple[BodyFile, bytes]]:
         created, self.created = self.created, []
@@ -170,8 +167,16 @@ class BodySource(Protocol):
         """Read each (offset, length) from the disk. The caller must verify them."""
         ...
 
-    def admit_compaction(self, group: GroupId, size: int) -> bool:
-        """Whether a file of this size may be rewritten through the group's log now."""
+    def admit_compaction(self, size: int) -> bool:
+        """Whether a file of this size may be rewritten through the log now."""
+        ...
+
+    def files(self, group: GroupId) -> list[BodyFile]:
+        """The files that the group's applied state refers to."""
+        ...
+
+    def is_complete(self, group: GroupId) -> bool:
+        """Whether this node has all files of a group, as far as it knows."""
         ...
 
     def pin(self, group: GroupId, files: Iterable[BodyFile]) -> Callable[[], None]:

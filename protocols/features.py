@@ -41,7 +41,7 @@ RECORDED_STORE_FAILOVER = 3
 # Cluster version 4
 
 DISK_REPORTS = 4
-"""A full node reports to its peers. They need only support it: full disks may stop an upgrade."""
+"""A full node asks which files are in use. Its peers need only support that: it sees no upgrade."""
 UNREADABLE_BLOCKS = 4
 """Leases pass over the messages whose bodies cannot be read."""
 DEAD_LETTER_TIMES = 4

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Protocol
 
-from .body_files import FileTask
 from .plugin import Command, Failure, Plugin, Port, Result
 from .records import (
     Configuration,
@@ -63,16 +62,9 @@ class LogPort(Port, Protocol):
         """Log a condition that needs the operator's attention."""
         ...
 
-    def save(
-        self,
-        group: GroupId,
-        index: int,
-        term: int,
-        stream: Iterator[bytes],
-        use_reserve: bool = False,
-    ) -> None:
+    def save(self, group: GroupId, index: int, term: int, stream: Iterator[bytes]) -> None:
         """Write a snapshot in the background; `on_saved` follows. It replaces an unfinished save of
-        the same group. With `use_reserve`, it may take nearly all of the log's room."""
+        the same group."""
         ...
 
     def digest(self, group: GroupId, index: int, stream: Iterator[bytes]) -> None:
@@ -87,18 +79,8 @@ class LogPort(Port, Protocol):
         """Read part of a stored snapshot; `on_snapshot_fetched` follows."""
         ...
 
-    def body_task(self, task: FileTask, done: Callable[[Any], None]) -> None:
-        """Run a task in the background, after earlier ones; `on_body_task` follows."""
-        ...
-
     def retain(self, retained: Sequence[Retained]) -> None:
         """Exempt these from compaction, in place of the earlier ones."""
-        ...
-
-    def disk_full(self) -> bool: ...
-
-    def report_no_room(self, size: int) -> None:
-        """A snapshot of this size does not fit. The disk counts as full, as if saving it failed."""
         ...
 
     def drop_older(self, group: GroupId, snapshot: Snapshot) -> None:
@@ -111,30 +93,6 @@ class LogPort(Port, Protocol):
         ...
 
 
-class Handovers(Protocol):
-    """Moves a leader's unreplicated state to its successor before a planned transfer."""
-
-    def begin(self, group: GroupId, target: NodeId) -> bool:
-        """Start a handover, which ends with `Transfers.transfer_now`. False if none is needed."""
-        ...
-
-    def running(self, group: GroupId) -> bool:
-        """True from `begin` until the leadership has moved or the transfer has failed."""
-        ...
-
-
-class Transfers(Protocol):
-    """What a handover needs from Raft."""
-
-    def transfer_now(self, group: GroupId, node: NodeId) -> bool:
-        """Start a leadership transfer with no handover. False if that is not possible."""
-        ...
-
-    def is_transferring(self, group: GroupId) -> bool:
-        """False once that transfer has succeeded or timed out."""
-        ...
-
-
 class LogPlugin(Plugin, Protocol):
     """What the engine needs from Raft to serve the other plugins."""
 
@@ -143,9 +101,8 @@ class LogPlugin(Plugin, Protocol):
     def propose(self, plugin: str, group: GroupId, command: Command, token: Any) -> None: ...
     def read(self, plugin: str, group: GroupId, token: Any) -> None: ...
     def on_durable(self, write_number: WriteNumber) -> None: ...
-    def bytes_ahead(self, group: GroupId) -> tuple[int, int]:
-        """The entries that wait for a quorum, and the body files that wait for the disk, in the
-        busy groups that this node leads. Both are 0 unless it leads `group`."""
+    def uncommitted_bytes(self, group: GroupId) -> int:
+        """What waits for a quorum in all groups that this node leads; 0 unless it leads `group`."""
         ...
 
     def awaits_disk(self) -> bool:
@@ -176,28 +133,23 @@ class LogPlugin(Plugin, Protocol):
         """Accept no more leadership transfers, because this node is about to exit."""
         ...
 
-    def is_handing_over(self) -> bool:
-        """Whether a handover is running, or this node is a candidate and may inherit one."""
+    def is_transferring(self) -> bool:
+        """Whether a transfer is under way, or this node is a candidate and may be its target."""
         ...
 
     def compact(self, groups: Sequence[GroupId]) -> None:
         """Free the oldest WAL segment: snapshot these groups or rewrite their live entries."""
         ...
 
-    def on_disk_full(self, full: bool) -> None:
-        """This node's disk has become full, or has room again."""
-        ...
-
-    def refusal(self, group: GroupId) -> Failure | None:
-        """Why the replicas' disks take only those writes of a group that free space."""
+    def set_fit(self, is_fit: bool) -> None:
+        """An unfit node takes part only in the groups that it still leads."""
         ...
 
     def on_saved(self, group: GroupId, snapshot: Snapshot) -> None: ...
     def on_save_failed(self, group: GroupId) -> None:
-        """The disk is full: `save` it later."""
+        """The snapshot could not be stored: `save` it later."""
         ...
 
-    def on_body_task(self, done: Callable[[Any], None], result: Any) -> None: ...
     def on_digested(self, group: GroupId, index: int, digest: bytes) -> None: ...
     def on_fetched(self, group: GroupId, first: int, entries: Sequence[Entry]) -> None:
         """The requested committed entries, or none if they were compacted."""

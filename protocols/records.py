@@ -22,6 +22,9 @@ NOOP, COMMANDS, CONFIGURATION = 0, 1, 2
 CLUSTER_VERSION = 4
 """The newest cluster version this release supports; see `versions.py`."""
 
+UNSEEN = 0
+"""The incarnation of a configured node that has not been seen yet."""
+
 VOTERS_MAX = 5
 """Voters in group 0. Further nodes are learners."""
 
@@ -61,16 +64,19 @@ class EntryRecord(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1)
 class StateRecord(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2):
     """A group's term, vote ("" for none) and commit index.
 
-    `commit` only speeds up restarts and never exceeds the durable index. `floor` is the index of
-    the configuration under which this node dropped an earlier replica. The entries it acknowledged
-    are gone, so it must not vote under any configuration up to that index.
+    `commit` never exceeds the durable index. A node deletes a body file only after it has recorded
+    the commit of the entry that ended the file's use. A restart applies up to `commit` without a
+    leader, so neither the node nor `coterie wal verify` takes that file for lost.
+
+    `dropped_at` is the index of the configuration under which this node dropped an earlier replica.
+    The entries it acknowledged are gone, so it must not vote under any configuration up to there.
     """
 
     group: GroupId
     term: int
     vote: NodeId
     commit: int
-    floor: int = 0
+    dropped_at: int = 0
 
 
 class Snapshot(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -116,7 +122,7 @@ class GroupState(msgspec.Struct, gc=False):
     commit: int = 0
     entries: list[Entry] = []
     snapshot: Snapshot | None = None
-    floor: int = 0
+    dropped_at: int = 0
 
     @property
     def held(self) -> bool:
@@ -127,8 +133,8 @@ class GroupState(msgspec.Struct, gc=False):
 class Member(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A node name and the incarnation of its data directory.
 
-    Incarnation 0 marks a configured node that has not been seen yet; its votes and acknowledgements
-    do not count. Endpoints are ZeroMQ addresses, and `client_endpoint` is the advertised one.
+    The votes and acknowledgements of incarnation `UNSEEN` do not count. Endpoints are ZeroMQ
+    addresses, and `client_endpoint` is the advertised one.
     """
 
     node: NodeId

@@ -95,7 +95,7 @@ class Replica:
 
     Machines may define `attach(replica)` to reach other machines or the windows,
     `deadlines_pending()` if they wait for log time, `footprint()` to estimate their bytes,
-    `files_freed_by(operations)` if they have body files, and `release()` (see `StateMachine`).
+    and `release()` (see `StateMachine`).
     """
 
     def __init__(
@@ -235,15 +235,6 @@ class Replica:
             machine.footprint() if hasattr(machine, "footprint") else RECORD_BYTES * machine.size()
             for machine in self.machines.values()
         )
-
-    def files_freed_by(self, commands: Sequence[Command]) -> list[int]:
-        """The body files that the state would drop if these commands were applied now."""
-        files: list[int] = []
-        for name, machine in self.machines.items():
-            if hasattr(machine, "files_freed_by"):
-                own = (command for command in commands if command.plugin == name)
-                files += machine.files_freed_by(one for each in own for one in each.operations)
-        return files
 
     def schedule_digest(self) -> None:
         """Schedule the next state comparison."""

@@ -138,21 +138,19 @@ class Nodes:
         recent = {one.node: one for at, one in self.located.values() if at >= now - DISK_FULL_S}
         full = {node: one for node, one in recent.items() if one.disk_full}
         silent = {m.node for one in full.values() for m in one.members if m.node not in recent}
-        # One follower with a full disk blocks nothing while all other nodes respond.
-        blocks = len(full) > 1 or silent or any(one.led or not one.leader for one in full.values())
+        # One full node blocks nothing while all others respond, and lead in its place.
+        is_leading = any(one.led for one in full.values())
+        has_leader = any(one.leader for node, one in recent.items() if node not in full)
+        blocks = full and (len(full) > 1 or silent or is_leading or not has_leader)
         text = f"disk full on {', '.join(sorted(full))}; free some space there"
         if silent:
-            text += f", and check {', '.join(sorted(silent))}, which did not respond"
+            text += f", or start {', '.join(sorted(silent))}, which did not respond"
         self._disk_full = (now, text) if blocks else None
 
     def disk_full(self, now: float) -> str | None:
         """The error text if full disks were blocking writes at `now` or later. Thread-safe."""
         report = self._disk_full
         return report[1] if report is not None and report[0] >= now - DISK_FULL_S else None
-
-    def has_full_disk(self, now: float) -> bool:
-        """Even one full follower blocks a partition that has only two voters."""
-        return any(one.disk_full and at >= now - DISK_FULL_S for at, one in self.located.values())
 
     def observe_log_time(self, log_time_us: int, now: float) -> None:
         """Record a lower bound on the control group's log time."""

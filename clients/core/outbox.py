@@ -183,11 +183,6 @@ class Outbox:
         self._emit(group.leader, Header(plugin, group.number), [sequence], [query])
         return sequence
 
-    def announce(self, endpoint: str, group: Partition, call: Call) -> None:
-        """Show a node an operation, in a copy that has expired and so is never applied."""
-        header = Header(call.plugin, group.number, not_after_us=1)
-        self._emit(endpoint, header, [self.new_sequence()], [call.operation])
-
     def query_node(
         self, endpoint: str, plugin: str, sequences: Sequence[int], queries: Sequence[object]
     ) -> None:

@@ -25,7 +25,7 @@ from ...protocols.plugin import (
     Request,
     Result,
 )
-from ...protocols.queue.messages import DeleteQueue, Purge, Settle, SettleOwn
+from ...protocols.queue.messages import Settle, SettleOwn
 from ...protocols.queue.plugin import QueuePlugin
 from ...protocols.raft.plugin import Raft
 from ...protocols.session.messages import KeepAliveRequest, LeaderNotification, Locate, SessionList
@@ -43,9 +43,7 @@ from ...protocols.users.permissions import (
 from ...protocols.users.rules import (
     INITIAL_ADMIN,
     NODE,
-    QUEUE,
     READ,
-    WRITE,
     Rights,
     Rule,
     governed_by,
@@ -88,13 +86,9 @@ class AccessControl:
         self.audit = Audit(log)
         self._engine = engine
         self._raft = engine.log
-        self._raft.full_node.removed_at = lambda: self.users.removed_at
-        self._raft.full_node.users = lambda: tuple(self.users.by_id)
-        self._raft.turn.users_revision = lambda: self.users.revision
         self._key_of = key_of
         self._trusted = trusted
         self._queues = next(plugin for plugin in plugins if isinstance(plugin, QueuePlugin))
-        self._queues.is_user = lambda client: scopes.user_of(client) >= scopes.FIRST_USER
         self._sessions = next(plugin for plugin in plugins if isinstance(plugin, SessionPlugin))
         next(plugin for plugin in plugins if isinstance(plugin, MesiPlugin)).private = True
         self._permissions = dict(PERMISSIONS)
@@ -151,8 +145,6 @@ class AccessControl:
             return self._admit_unknown(request, key, current)
         user = rights.user
         if not current and user.id >= scopes.FIRST_USER and not self._is_harmless(request):
-            if self._raft.full_peers.peers:
-                self._make_room_for_purges(rights, request)
             self.refuse(request, OUT_OF_DATE)
             return None
         if not user.admin:
@@ -175,26 +167,6 @@ class AccessControl:
     def _is_harmless(self, request: Request) -> bool:
         """Discovery and `coterie status` must work without a quorum."""
         return all(self._permissions.get(type(one)) is ANY_USER for one in request.operations)
-
-    def _make_room_for_purges(self, rights: Rights, request: Request) -> None:
-        """Group 0 may lack its quorum because a full node has no room for a vote.
-
-        That node only deletes copies that we keep. The purge itself waits for current users.
-        """
-        for peer in self._raft.full_peers.peers.values():
-            is_ahead = peer.report.removed_at > self.users.removed_at
-            if is_ahead and rights.user.id not in peer.report.users:
-                return  # we have missed this user's removal
-        group = self._raft.groups.get(request.group)
-        purges = [
-            position
-            for position, one in enumerate(request.operations)
-            if isinstance(one, Purge | DeleteQueue) and rights.allows(QUEUE, WRITE, one.queue)
-        ]
-        if group is not None and purges:
-            scoped = replace(request, client=scopes.scoped(rights.user.id, request.client))
-            command = self._queues.command(select(scoped, purges))
-            self._raft.full_peers.make_room(group, command)
 
     def _admit_unknown(self, request: Request, key: str, current: bool) -> Request | None:
         if _is_discovery(request):
@@ -269,8 +241,6 @@ class AccessControl:
             self._tick_at = now + TICK_S
             self._freshness.update(self._raft.groups[CONTROL], now)
             self.audit.tick(now)
-        if now >= self._freshness.until:
-            self._queues.on_users_refused()
         if removed_at != self._removed_at:
             self._removed_at = removed_at
             self._queues.stop_deliveries(self._is_removed)

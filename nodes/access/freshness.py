@@ -2,9 +2,9 @@
 
 A node that is cut off from group 0 may still lead partitions. It would never learn of a removal.
 
-A follower compares its copy with the revision in the leader's heartbeats. That also works while it
-gets no entries, as on a full disk. A leader, and a follower that gets no revision, must have
-applied the commit index instead.
+The copy is current as of a moment once this node has applied group 0's commit index of that moment.
+A follower takes the index from the leader's heartbeats. Leaders of earlier releases do not report
+it there, so their followers must infer it from appends.
 """
 
 from __future__ import annotations
@@ -12,8 +12,9 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from ...protocols import features
-from ...protocols.raft.consensus.replication import VERIFY_EVERY_BEATS, hears_quorum
-from ...protocols.raft.state.group import Group
+from ...protocols.raft.consensus.replication import hears_quorum
+from ...protocols.raft.consensus.rollback import VERIFY_EVERY_BEATS
+from ...protocols.raft.consensus.state.group import Group
 
 STALE_S = 1.0
 """With a near cache's lease of a second, this bounds a removal at two seconds."""
@@ -29,8 +30,7 @@ class _Goal(NamedTuple):
     """A node that has applied this much knows of every change that was confirmed by `as_of`."""
 
     as_of: float
-    commit: int = 0
-    revision: int = 0
+    commit: int
 
 
 class Freshness:
@@ -67,16 +67,14 @@ class Freshness:
             and group.following.last_append_at < group.following.last_contact_at
         ):
             self._unheard_at = group.following.last_contact_at
-        revision = None if leads else group.following.users_revision
-        if revision is not None:
-            # This replaces a wait for entries, which a full node may never get.
-            if self._goal is None or self._goal.commit:
-                self._goal = _Goal(group.following.users_confirmed_at, revision=revision)
-        elif self._goal is None:
-            self._goal = self._commit_goal(group, now, leads)
+        if self._goal is None:
+            self._goal = self._next_goal(group, now, leads)
         self._check_goal(group)
 
-    def _commit_goal(self, group: Group, now: float, leads: bool) -> _Goal | None:
+    def _next_goal(self, group: Group, now: float, leads: bool) -> _Goal | None:
+        following = group.following
+        if not leads and following.reported_commit is not None:
+            return _Goal(following.commit_reported_at, following.reported_commit)
         # A heartbeat's commit index is capped at what we have, so it hides what we missed.
         informed = (
             leads
@@ -91,8 +89,6 @@ class Freshness:
     def _check_goal(self, group: Group) -> None:
         goal = self._goal
         if goal is None or group.replica.applied < goal.commit:
-            return
-        if (group.turn.users_revision() or 0) < goal.revision:
             return
         self._goal = None
         if goal.as_of >= self._trusts_from:

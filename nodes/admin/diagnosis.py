@@ -208,6 +208,8 @@ def _node_problems(report: Report, groups: Sequence[_Group]) -> list[Reason]:
     name = report["node"]
     # `_missing_bodies` reports these, together with repairs.
     own = [reason for reason in _own_reasons(report) if reason.code != Cause.BODIES_MISSING]
+    if report["process"]["disk_full"]:
+        return own  # it follows no leader, for that reason alone
     covered = {group for reason in own for group in reason.groups}
     rest = [group for group in groups if group.number not in covered and name in group.expected]
     return own + group_reasons(((group.number, group.defect(name)) for group in rest), name)

@@ -10,6 +10,10 @@ from functools import partial
 from typing import TypeAlias
 
 from ...bus.codec import Codec, MessageTypes
+from ...protocols.bodies.messages import MESSAGES as BODY_MESSAGES
+from ...protocols.bodies.service import BodyService
+from ...protocols.bodies.settings import BodySettings
+from ...protocols.bodies.store import Bodies
 from ...protocols.body_files import FileName
 from ...protocols.commands import CommandCodec
 from ...protocols.mesi.plugin import MesiPlugin
@@ -17,6 +21,8 @@ from ...protocols.migrations import Migrations
 from ...protocols.placement.plugin import PlacementPlugin
 from ...protocols.plugin import CONTROL, Plugin
 from ...protocols.queue.plugin import QueuePlugin
+from ...protocols.raft.consensus.application import Application
+from ...protocols.raft.consensus.state.detector import ConnectionAge, no_connection
 from ...protocols.raft.messages import MESSAGES as RAFT_MESSAGES
 from ...protocols.raft.messages import Introduce, Introduced
 from ...protocols.raft.plugin import Raft
@@ -33,6 +39,10 @@ from .engine import Engine, machines_of
 
 RestoreSnapshot: TypeAlias = Callable[[Replica, Snapshot], None]
 """Loads a snapshot that the WAL refers to into an empty replica."""
+
+
+LOG_MESSAGES = (*RAFT_MESSAGES, *BODY_MESSAGES)
+"""The messages that travel under Raft's name."""
 
 
 def replicas_of(plugins: Sequence[Plugin], digest_operations: int = DIGEST_OPERATIONS) -> Replicas:
@@ -64,6 +74,8 @@ def assemble(
     supported: Versions | None = None,
     *,
     body_files: Sequence[FileName] = (),
+    body_settings: BodySettings | None = None,
+    connection_age_s: ConnectionAge = no_connection,
 ) -> Engine:
     """Build an unstarted engine from fresh `plugins`, which exclude Raft.
 
@@ -82,12 +94,26 @@ def assemble(
             # Partitions need group 0's initial versions before its log is applied.
             replica.configure(state.entries[0].payload)
     supported = supported or versions_of(plugins)
-    raft = Raft(identity, settings, replicas, recovered, configured, supported, body_files)
-    engine = Engine(identity, plugins, raft, replicas, (Introduce, Introduced), seed)
+    timeout_s = 2 * settings.election_timeout_max_s
+    store = Bodies(body_settings or BodySettings(repair_timeout_s=timeout_s), body_files)
+    application = _application(plugins, store, configured)
+    raft = Raft(
+        identity,
+        settings,
+        replicas,
+        recovered,
+        configured,
+        supported,
+        application,
+        connection_age_s,
+    )
+    bodies = BodyService(store, raft.upgrades.supported_by)
+    engine = Engine(identity, plugins, raft, bodies, replicas, (Introduce, Introduced), seed)
     for plugin in plugins:
         if isinstance(plugin, PlacementPlugin):
             plugin.attach(
                 raft.hosted,
+                store,
                 identity.incarnation,
                 settings.partitions,
                 settings.partitions_required,
@@ -95,15 +121,24 @@ def assemble(
             )
         elif isinstance(plugin, SessionPlugin):
             plugin.supported = raft.supported
-            plugin.disk_full = lambda: engine.disk_full() or raft.full_node.is_purging
+            plugin.disk_full = engine.disk_full
         elif isinstance(plugin, MesiPlugin):
-            raft.turn.handovers, plugin.handovers.transfers = plugin.handovers, raft.hosted
-            plugin.handovers.wake = partial(engine.called, plugin.name)
+            plugin.handovers.attach(raft.hosted, partial(engine.called, plugin.name))
         elif isinstance(plugin, QueuePlugin):
-            plugin.attach(raft.bodies, raft.repair, partial(engine.called, plugin.name))
+            plugin.attach(store, bodies.repair, partial(engine.called, plugin.name))
         elif isinstance(plugin, UsersPlugin):
             plugin.kinds += tuple(other.name for other in third_party(plugins))
     return engine
+
+
+def _application(
+    plugins: Sequence[Plugin], store: Bodies, configured: Sequence[Member]
+) -> Application:
+    """Without the placement plugin, the configured nodes are the voters."""
+    names = [member.node for member in configured]
+    policies = (one.may_promote for one in plugins if isinstance(one, PlacementPlugin))
+    steps = (one.handovers for one in plugins if isinstance(one, MesiPlugin))
+    return Application(store, next(policies, lambda _, node: node in names), next(steps, None))
 
 
 def bus_codec(plugins: Sequence[Plugin]) -> Codec:
@@ -111,5 +146,5 @@ def bus_codec(plugins: Sequence[Plugin]) -> Codec:
     types_by_plugin = {
         name: MessageTypes(**roles) for name, roles in Registry(plugins).types_by_plugin().items()
     }
-    types_by_plugin[Raft.name] = MessageTypes(peer=RAFT_MESSAGES)
+    types_by_plugin[Raft.name] = MessageTypes(peer=LOG_MESSAGES)
     return Codec(types_by_plugin)

@@ -23,6 +23,8 @@ from typing import Any, Protocol
 import msgspec
 
 from ...bus.frame import DIRECT_ROUTE
+from ...protocols.bodies.messages import MESSAGES as BODY_MESSAGES
+from ...protocols.bodies.service import BodyService
 from ...protocols.body_files import FileTask
 from ...protocols.errors import Code
 from ...protocols.log_plugin import LogPlugin
@@ -48,12 +50,13 @@ from ...protocols.plugin import (
 from ...protocols.records import Identity, Member, Record, Retained, Snapshot
 from ...protocols.replica import SESSIONS, Replica
 from ...protocols.users.messages import PLUGIN as USERS
-from .full_disk import is_postponed, refused
 from .scheduler import Scheduler
 from .version_gate import VersionGate, select
 
 ROUTES_MAX = 100_000
 """Size of the LRU cache of client routes, which notifications need."""
+
+_BODY_MESSAGES = frozenset(BODY_MESSAGES)
 
 
 class Effects(msgspec.Struct):
@@ -76,7 +79,7 @@ class Effects(msgspec.Struct):
     cluster: int | None = None
     stop: Failure | None = None
     disk_tasks: list[tuple[str, tuple[Any, ...]]] = []
-    """Asynchronous `LogPort` calls as (name, arguments)."""
+    """Asynchronous calls of `LogPort` and `BodyPort` as (name, arguments)."""
     store_tasks: list[tuple[str, GroupId, Any, Any]] = []
     """(plugin, group, task, token) for the store outside the cluster; see `Engine.stored`."""
 
@@ -91,7 +94,7 @@ class Access(Protocol):
 
 
 class Engine:
-    """The plugins of one node. `log` is Raft and `plugins` are all others.
+    """The plugins of one node. `log` is Raft, and `bodies` keeps the body files beside it.
 
     `introductions` are the message types accepted from unrecorded incarnations.
     """
@@ -101,12 +104,14 @@ class Engine:
         identity: Identity,
         plugins: Sequence[Plugin],
         log: LogPlugin,
+        bodies: BodyService,
         replicas: Mapping[GroupId, Replica],
         introductions: tuple[type[Message], ...],
         seed: int,
     ) -> None:
         self.identity = identity
         self.log = log
+        self.bodies = bodies
         self.replicas = replicas
         self.gate = VersionGate(identity.node, log, replicas)
         self.now = 0.0
@@ -128,6 +133,7 @@ class Engine:
         self._effects = Effects()
         self._scheduler = Scheduler(self._others)
         self._wanted_at = 0.0
+        self._bodies_at = FOREVER
         self._seed = seed
         self.clock: Callable[[], float] = lambda: self.now
         """Reads the current time within a turn. A driver with a real clock replaces it."""
@@ -142,6 +148,7 @@ class Engine:
     def start(self, now: float) -> Effects:
         """Start the plugins and return their first effects."""
         self.begin(now)
+        self.bodies.store.start(EnginePort(self, self.log.name, random.Random(self._seed)))
         for name, plugin in self._plugins.items():
             # One generator per plugin, so that their draws are independent.
             plugin.start(EnginePort(self, name, random.Random(f"{self._seed}/{name}")))
@@ -176,8 +183,10 @@ class Engine:
         for message in messages:
             if stranger and not isinstance(message, self._introductions):
                 self._drop("stranger")
-                continue
-            receiver.on_message(sender, message)
+            elif type(message) in _BODY_MESSAGES:
+                self.bodies.on_message(sender, message)
+            else:
+                receiver.on_message(sender, message)
 
     def on_request(self, request: Request, admitted: bool = False) -> None:
         """Deliver a client request."""
@@ -219,13 +228,8 @@ class Engine:
     def _refused(self, request: Request) -> Mapping[int, Failure]:
         """The operations that a disk or the cluster version does not allow, by position."""
         operations = request.operations
-        failure = self.log.refusal(request.group) or self.refusing
-        if (
-            failure
-            and not isinstance(operations[0], Query)
-            and (some := refused(operations, failure))
-        ):
-            return some
+        if self.refusing is not None and not isinstance(operations[0], Query):
+            return dict.fromkeys(range(len(operations)), self.refusing)
         return self.gate.failures(request.plugin, request.group, operations)
 
     def refuse(self, request: Request, failure: Failure) -> None:
@@ -234,6 +238,24 @@ class Engine:
             self.access.refuse(request, failure)
         else:
             self._effects.responses.append((request, [failure] * len(request.operations)))
+
+    def set_refusing(self, failure: Failure | None) -> None:
+        """Refuse clients' operations because the disk is slow or full, or accept them again."""
+        was_full, self.refusing = self.disk_full(), failure
+        if (is_full := self.disk_full()) != was_full:
+            self.log.set_fit(not is_full)
+            self.bodies.set_full(is_full)
+
+    def bytes_ahead(self, group: GroupId) -> tuple[int, int]:
+        """The entries that wait for a quorum, and the body files that wait for the disk, in the
+        groups that this node leads. Both are 0 unless it leads `group`."""
+        if not self._leads(group):
+            return 0, 0
+        unwritten = [name.size for name in self.bodies.store.unwritten if self._leads(name.group)]
+        return self.log.uncommitted_bytes(group), sum(unwritten)
+
+    def _leads(self, group: GroupId) -> bool:
+        return self.log.leader(group)[0] == self.identity.node
 
     def disk_full(self) -> bool:
         return self.refusing is not None and self.refusing.code is Code.DISK_FULL
@@ -252,6 +274,7 @@ class Engine:
     def durable(self, write_number: WriteNumber) -> None:
         """The records of all writes up to this one are on disk."""
         self.log.on_durable(write_number)
+        self.bodies.store.on_durable(write_number)
 
     def stored(self, plugin: str, group: GroupId, token: Any, outcome: Any) -> None:
         """Deliver the outcome of a store task. Call it once per task, within a turn."""
@@ -265,6 +288,8 @@ class Engine:
 
     def end(self) -> Effects:
         """End the turn: run due deadlines, flush the plugins and return the effects."""
+        if self._bodies_at <= self.now:
+            self.bodies.on_deadline()  # first, because it may wake a plugin
         awake = self._scheduler.awake(self.now)
         # Deadlines that became due during this turn run in the next, which starts at once.
         if self._wanted_at <= self.now:
@@ -276,7 +301,8 @@ class Engine:
             plugin.flush()
         self.log.flush()
         own = self.log.deadline()
-        self._wanted_at = self._scheduler.deadline()
+        self._bodies_at = self.bodies.deadline()
+        self._wanted_at = min(self._scheduler.deadline(), self._bodies_at)
         if own is not None and own < self._wanted_at:
             self._wanted_at = own
         effects, self._effects = self._effects, Effects()
@@ -299,6 +325,10 @@ class Engine:
         """The node's identity, counters and each plugin's status."""
         plugins = {name: plugin.status() for name, plugin in self._plugins.items()}
         plugins.pop(USERS, None)  # has nothing to report
+        log = plugins[self.log.name]
+        log["body_files_copied"] = self.bodies.repair.repaired
+        for number, group in log["groups"].items():
+            group.update(self.bodies.status(number))
         return {
             "node": self.identity.node,
             "cluster": self.identity.cluster,
@@ -324,7 +354,7 @@ class Engine:
 
 
 class EnginePort:
-    """One plugin's port. It implements `LogPort`, but only Raft uses more than `Port`."""
+    """One plugin's port. It also implements `LogPort` for Raft, and `BodyPort`."""
 
     def __init__(self, engine: Engine, plugin: str, source: random.Random) -> None:
         self.node = engine.identity.node
@@ -356,10 +386,6 @@ class EnginePort:
     def propose(self, group: GroupId, command: Command, token: Any) -> None:
         if gated := self._engine.gate.failures(self._plugin, group, command.operations):
             self.failed(self._plugin, group, token, gated[min(gated)])
-            return
-        failure = self._engine.log.refusal(group)
-        if failure is not None and is_postponed(command.operations, failure):
-            self.failed(self._plugin, group, token, failure)
             return
         self._engine.proposals += 1
         self._engine.log.propose(self._plugin, group, command, token)
@@ -457,15 +483,8 @@ class EnginePort:
     def introduced(self, member: Member) -> None:
         self._engine._effects.introduced.append(member)
 
-    def save(
-        self,
-        group: GroupId,
-        index: int,
-        term: int,
-        stream: Iterator[bytes],
-        use_reserve: bool = False,
-    ) -> None:
-        self._disk("save", group, index, term, stream, use_reserve)
+    def save(self, group: GroupId, index: int, term: int, stream: Iterator[bytes]) -> None:
+        self._disk("save", group, index, term, stream)
 
     def digest(self, group: GroupId, index: int, stream: Iterator[bytes]) -> None:
         self._disk("digest", group, index, stream)
@@ -481,12 +500,6 @@ class EnginePort:
 
     def retain(self, retained: Sequence[Retained]) -> None:
         self._disk("retain", retained)
-
-    def disk_full(self) -> bool:
-        return self._engine.disk_full()
-
-    def report_no_room(self, size: int) -> None:
-        self._disk("report_no_room", size)
 
     def drop_older(self, group: GroupId, snapshot: Snapshot) -> None:
         self._disk("drop_older", group, snapshot)

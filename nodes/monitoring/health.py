@@ -11,17 +11,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ...protocols import features
-from ...protocols.log_plugin import LogPlugin
 from ...protocols.placement.machine import Placed, PlacementTable
 from ...protocols.plugin import CONTROL, FOREVER, GroupId
-from ...protocols.raft.consensus.replication import VERIFY_EVERY_BEATS
+from ...protocols.raft.consensus.rollback import VERIFY_EVERY_BEATS
+from ...protocols.raft.consensus.state.group import Group, Role
 from ...protocols.raft.plugin import Raft
-from ...protocols.raft.state.group import Group, Role
 from ...protocols.records import VOTERS_MAX, Member
+from ..engine.engine import Engine
 from .reasons import (
     Cause,
     Reason,
     bodies_missing,
+    disk_full,
     foreign_cluster,
     group_reasons,
     unresponsive_peers,
@@ -122,9 +123,11 @@ class _Progress:
 class HealthMonitor:
     """The health of one node, for one run of its process."""
 
-    def __init__(self, raft: LogPlugin) -> None:
+    def __init__(self, engine: Engine) -> None:
+        raft = engine.log
         assert isinstance(raft, Raft)
         self._raft = raft
+        self._bodies = engine.bodies.store
         self._node = raft.identity.node
         self._progress: dict[GroupId, _Progress] = {}
         self._proven = False
@@ -147,6 +150,9 @@ class HealthMonitor:
         table = self._raft.groups[CONTROL].replica.machines["placement"]
         assert isinstance(table, PlacementTable)
         lag = self._track(now)
+        if not self._raft.turn.is_fit:
+            self._healthy_until = -FOREVER
+            return [disk_full(self._node)]  # it follows no leader, for that reason alone
         causes = [(CONTROL, self._control_cause(table, lag[CONTROL]))]
         for row, nodes in zip(table.groups.values(), table.target(), strict=True):
             cause = self._partition_cause(row, self._node in nodes, lag.get(row.group), now)
@@ -173,13 +179,11 @@ class HealthMonitor:
     def _missing_bodies(self) -> dict[GroupId, int]:
         """The bytes that each voter has yet to copy or repair. A file that no member has does not
         count, because the loss of a disk cannot make that worse."""
-        bodies, groups = self._raft.bodies, self._raft.groups
+        bodies, groups = self._bodies, self._raft.groups
         voters = [n for n in bodies.wanted if n in groups and groups[n].voting]
         return {n: size for n in voters if (size := bodies.awaited_bytes(n))}
 
     def _isolated(self, group: GroupId) -> bool:
-        if self._raft.port.disk_full():
-            return False  # the leader holds its entries back on purpose
         return self._progress[group].isolated and group not in self._raft.snapshots.incoming
 
     def _node_reasons(self, table: PlacementTable) -> Iterator[Reason]:

@@ -98,15 +98,15 @@ def describe_groups(groups: list[int]) -> str:
 
 
 def disk_full(node: str) -> Reason:
-    step = "free some space or purge a queue; the node then resumes by itself"
+    step = "free some space there, or purge a queue while a majority has room; it then resumes"
     return Reason(Cause.DISK_FULL, f"the disk of {node} is full", step)
 
 
 def full_majority(groups: list[int]) -> Reason:
     return Reason(
         Cause.UNAVAILABLE,
-        f"data is unavailable: full disks block most writes in {describe_groups(groups)}",
-        "free some space, or consume or purge queues until the nodes resume",
+        f"data is unavailable: the majority needs a full node in {describe_groups(groups)}",
+        "free some space on the full nodes, or start the nodes that are down",
         tuple(groups),
     )
 

@@ -164,7 +164,7 @@ class FairQueue:
         limits = self._limits
         if size <= limits.bulk_bytes or engine.refusing is not None:
             return False
-        uncommitted, unwritten = engine.log.bytes_ahead(request.group)
+        uncommitted, unwritten = engine.bytes_ahead(request.group)
         if request.plugin == "queue" and unwritten >= limits.unwritten_bytes:
             return True
         return uncommitted + self._bulk_bytes >= limits.uncommitted_bytes

@@ -6,8 +6,8 @@ import asyncio
 import contextlib
 import shutil
 
+from ...protocols.bodies.store import Bodies
 from ...protocols.queue.quotas import ALLOWANCE_BYTES, ALLOWANCE_DIVISOR, RESIDENT_DIVISOR, Quotas
-from ...protocols.raft.disks.bodies import Bodies
 from ...protocols.room import Room
 from ..config.configuration import NodeConfiguration
 from ..storage.log import SEGMENTS_MAX
@@ -59,7 +59,6 @@ class Housekeeping:
         self._closed = False
 
     def begin(self) -> None:
-        self._space.body_bytes = self._bodies.stored_bytes
         if self._budget.limit_bytes is not None:  # the disk may not tell its size
             self._set_room(Room(limit=self._budget.limit_bytes))
         self._on_done(self._work())
@@ -80,7 +79,9 @@ class Housekeeping:
 
     def _on_done(self, usage: Usage | None) -> None:
         if usage is not None:
-            self._set_room(self._space.on_measured(self._budget, usage))
+            self._set_room(
+                self._space.on_measured(self._budget, usage, self._bodies.stored_bytes())
+            )
         self._schedule()
 
     def _set_room(self, room: Room) -> None:

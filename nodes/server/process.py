@@ -28,7 +28,6 @@ from ...bus.zeromq import descriptors
 from ...protocols.migrations import UnsupportedVersion
 from ...protocols.plugin import Failure, Plugin
 from ...protocols.queue.plugin import QueuePlugin
-from ...protocols.raft.plugin import Raft
 from ...protocols.raft.settings import PARTITIONS, Settings
 from ...protocols.session.plugin import SessionPlugin
 from .. import identity as identities
@@ -41,7 +40,7 @@ from ..monitoring.clients import ClientTracker
 from ..monitoring.counters import Counters
 from ..monitoring.health import HealthMonitor
 from ..monitoring.history import History
-from ..monitoring.reasons import Reason, disk_full, version_mismatch
+from ..monitoring.reasons import Reason, version_mismatch
 from ..plugins import installed
 from ..ports import http_socket
 from ..storage.data_directory import open_storage
@@ -155,7 +154,7 @@ class NodeProcess:
             loop,
             self._disk_thread.execute,
             next(one for one in plugins if isinstance(one, QueuePlugin)).quotas,
-            cast(Raft, self.engine.log).bodies,
+            self.engine.bodies.store,
             self._space,
         )
         self._maintenance = DiskMaintenance(
@@ -190,7 +189,7 @@ class NodeProcess:
             before_effects=self._before_effects,
             after_effects=self._after_effects,
         )
-        self._health = HealthMonitor(self.engine.log)
+        self._health = HealthMonitor(self.engine)
         self._changes = logs.ChangeLogger(
             loop,
             dropped=self._dropped,
@@ -228,11 +227,11 @@ class NodeProcess:
             seed,
             storage.snapshots.restore,
             body_files=storage.body_files,
+            connection_age_s=self._sockets.oldest_connection_age_s,
         )
         engine.describe = self.status
         engine.clock = monotonic_s
         engine.wall_clock = time.time
-        cast(Raft, engine.log).detector.connection_age_s = self._sockets.oldest_connection_age_s
         return engine
 
     def _open_store(self) -> Store | None:
@@ -518,8 +517,6 @@ class NodeProcess:
         """The health problems that Raft's state does not show."""
         if mismatch := self._receiver.version_mismatch():
             yield version_mismatch(f"a peer of {self._node}", mismatch)
-        if self._space.failure is not None:
-            yield disk_full(self._node)
 
     def _dropped(self) -> dict[str, int]:
         return dict(self._counters.dropped + Counter(self.engine.dropped) + self._sockets.counters)

@@ -102,8 +102,7 @@ class TurnRunner:
         slow_disk = DISK_IS_SLOW if writer.backlog > BACKLOG_RECORDS else None
         refusing = self.space.failure or slow_disk
         if refusing is not engine.refusing:
-            engine.refusing = refusing
-            engine.log.on_disk_full(engine.disk_full())
+            engine.set_refusing(refusing)
         operations = self.receive(engine, now)
         if self.leaving_until is not None:
             self._transfer_leaderships(self.leaving_until)
@@ -131,7 +130,7 @@ class TurnRunner:
         if not log.transfer():
             self._redirect_until = max(self._redirect_until, min(until, now + REDIRECT_S))
         # The turn that ends a handover sends its report, which an exit would drop.
-        was_handing_over, self._handing_over = self._handing_over, log.is_handing_over()
+        was_handing_over, self._handing_over = self._handing_over, log.is_transferring()
         if was_handing_over or self._handing_over:
             self._redirect_until = min(until - TRANSFER_WAIT_S + STOP_MAX_S, now + REDIRECT_S)
         self.may_exit = now >= self._redirect_until

@@ -292,11 +292,6 @@ class FileDisk:
         stats = os.statvfs(self.directory)
         return not stats.f_blocks or size <= _writable_blocks(stats) * stats.f_frsize
 
-    def hidden_bytes(self) -> int:
-        """What this process can write beyond the free space that `df` shows."""
-        stats = os.statvfs(self.directory)
-        return (_writable_blocks(stats) - stats.f_bavail) * stats.f_frsize
-
     def _check_space(self, size: int) -> None:
         """Fail early, so that retries do not keep taking the last free blocks from others."""
         if not self.has_room(size):

@@ -394,10 +394,6 @@ class Log:
     def stored_bytes(self) -> int:
         return self._segments.bytes
 
-    @property
-    def spare_bytes(self) -> int:
-        return self._segments.spare_bytes
-
     def sync(self) -> None:
         """Make durable what a relaxed log has written. Any thread may call it. Raises OSError."""
         segment = self._segment
@@ -481,4 +477,4 @@ class Log:
 
 def _ballot(record: StateRecord) -> tuple[int, NodeId, int]:
     """The fields that must always be synced."""
-    return record.term, record.vote, record.floor
+    return record.term, record.vote, record.dropped_at

@@ -23,8 +23,7 @@ SLICE_S, REST_S = 0.002, 0.006
 share a machine, so the pause leaves CPU for clients."""
 
 TRANSFER_INTERVAL_S = 5.0
-"""The interval between leadership transfers on a full disk. The next leader's disk may be full too,
-and each election uses some of the remaining space."""
+"""The interval between attempts to transfer leaderships. The next leader's disk may hang too."""
 
 
 class DiskMaintenance:
@@ -49,6 +48,7 @@ class DiskMaintenance:
         self._execute = execute
         self._schedule = schedule
         self._results: list[tuple[str, tuple[Any, ...]]] = []
+        self._body_results: list[tuple[Callable[[Any], None], Any]] = []
         self._rests_until: float | None = None
         self._next_transfer_at = 0.0
         self.on_full = on_full
@@ -76,12 +76,12 @@ class DiskMaintenance:
 
         def on_result(result: Any) -> None:
             if isinstance(result, DiskFull):
-                self._enqueue("on_body_task", done, False)
+                self._enqueue_body_result(done, False)
                 self.on_full(result)
             elif isinstance(result, Exception):
                 self.on_failed(result)
             else:
-                self._enqueue("on_body_task", done, result)
+                self._enqueue_body_result(done, result)
 
         self._execute(job, on_result)
 
@@ -96,7 +96,11 @@ class DiskMaintenance:
         return self._rests_until
 
     def deliver(self, engine: Engine) -> None:
-        """Pass the results since the last turn to Raft."""
+        """Pass the results since the last turn to Raft and to the body files."""
+        if self._body_results:
+            body_results, self._body_results = self._body_results, []
+            for done, result in body_results:
+                done(result)
         if self._results:
             results, self._results = self._results, []
             for name, arguments in results:
@@ -137,4 +141,8 @@ class DiskMaintenance:
 
     def _enqueue(self, name: str, *arguments: Any) -> None:
         self._results.append((name, arguments))
+        self._schedule()
+
+    def _enqueue_body_result(self, done: Callable[[Any], None], result: Any) -> None:
+        self._body_results.append((done, result))
         self._schedule()

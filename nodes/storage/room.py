@@ -1,7 +1,7 @@
 """Decides how much of the disk each writer may take. Nodes and the simulator share this code.
 
 Puts and copies from other replicas stop at the limits of `divide`. Whatever is written nonetheless
-must pass `require_room`, except for the log: a purge needs the log and nothing else.
+must pass `require_room`, except for the log, which comes first.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import errno
 import os
 from typing import NamedTuple
 
-from ...protocols.room import Room, kept_for_purge
+from ...protocols.room import Room
 from .disk import MIB, Disk
 
 LOG_ROOM_BYTES = 8 * MIB
@@ -22,28 +22,23 @@ LOG_ROOM_FACTOR = 4
 
 class Budget(NamedTuple):
     """From a node's settings: the log and all snapshots at their largest, the limit that queues get
-    even within the margin, and the operator's limit, if any. The log's last `purge_bytes` are kept
-    for purges."""
+    even within the margin, and the operator's limit, if any."""
 
     log_bytes: int
     snapshot_bytes: int
     least_bytes: int
     limit_bytes: int | None = None
-    purge_bytes: int = MIB
 
 
 class Usage(NamedTuple):
-    """A disk's size and free bytes, and what this node's files take of it. `log_spare` is the part
-    of the log that is still blank. `hidden_bytes` is as in `Room`."""
+    """A disk's size and free bytes, and what this node's files take of it."""
 
     total: int
     free: int
     bodies: int
     log: int
     snapshots: int
-    log_spare: int = 0
     reserve: int = 0
-    hidden_bytes: int = 0
 
 
 def divide(budget: Budget, usage: Usage) -> Room:
@@ -58,23 +53,11 @@ def divide(budget: Budget, usage: Usage) -> Room:
         unused_margin = max(margin - usage.log - usage.snapshots, margin // 2)
         limit = max(available - unused_margin, budget.least_bytes)
     limit = min(limit, max(ceiling, budget.least_bytes))
-    free = usage.free + usage.reserve
-    exhausted = free + usage.log_spare < budget.purge_bytes
-    capacity = available - LOG_ROOM_BYTES
-    return Room(
-        limit=limit,
-        ceiling=ceiling,
-        capacity=capacity,
-        free=free,
-        exhausted=exhausted,
-        log_spare=usage.log_spare,
-        hidden_bytes=usage.hidden_bytes,
-    )
+    return Room(limit, ceiling, capacity=available - LOG_ROOM_BYTES, free=usage.free)
 
 
-def require_room(disk: Disk, size: int, written: int = 0, use_reserve: bool = False) -> None:
+def require_room(disk: Disk, size: int, written: int = 0) -> None:
     """Raise OSError unless a file that has `written` bytes may take `size` more."""
-    whole = written + size
-    kept = kept_for_purge(whole) if use_reserve else min(LOG_ROOM_BYTES, LOG_ROOM_FACTOR * whole)
+    kept = min(LOG_ROOM_BYTES, LOG_ROOM_FACTOR * (written + size))
     if not disk.has_room(size + kept):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

@@ -18,11 +18,7 @@ LAST_RESORT_DIVISOR = 64
 
 TIGHT_SEGMENTS = 8
 """A disk is tight if its free space and the reserve hold fewer segments of the first size. Segments
-then do not grow, or they would take the room that a purge has freed."""
-
-FALLBACK_DIVISOR = 3
-"""On a tight disk, only this part of a segment is preallocated. It holds the last purges if the
-disk fills up, and is otherwise replaced."""
+then do not grow, or they would take the room that lets a full node resume."""
 
 
 def segment_name(number: int) -> str:
@@ -67,14 +63,6 @@ class Segments:
     def bytes(self) -> int:
         """The size of all segments, including the preallocated one."""
         return sum(self._sizes.copy().values())  # other threads change it
-
-    @property
-    def spare_bytes(self) -> int:
-        """What can be written without creating a file."""
-        segment = self._segment
-        made = self._made
-        rest = segment.header.size - wal.position(segment.offset) if segment is not None else 0
-        return rest + (made[1] if made is not None else 0)
 
     def start_small(self) -> None:
         """Give the next segment the first size. Raises OSError."""
@@ -125,10 +113,6 @@ class Segments:
     def allocate(self, number: int, payload: int) -> None:
         """Create the file that `roll` needs. A failure leaves the log as it was."""
         with self._making:
-            is_fallback = self._made == (number, self._fallback_bytes)
-            if is_fallback and self._disk.has_room(self._size(self._smallest)):
-                self._made = None
-                self._remove(number)  # large batches would waste much of it
             self._made = (number, self._make(number, payload))
 
     def _make(self, number: int, payload: int) -> int:
@@ -163,11 +147,6 @@ class Segments:
         size = TIGHT_SEGMENTS * self._first_segment_bytes
         return not self._disk.has_room(max(0, size - self._disk.reserved_bytes()))
 
-    @property
-    def _fallback_bytes(self) -> int:
-        part = self._first_segment_bytes // FALLBACK_DIVISOR // wal.SECTOR * wal.SECTOR
-        return max(part, wal.size_for(0))
-
     def _create_exactly(self, number: int, size: int) -> int:
         self._disk.create(segment_name(number), size)
         self._sizes[number] = size
@@ -185,10 +164,7 @@ class Segments:
                 return  # a write was quicker
             number = segment.header.number + 1
             try:
-                if self._is_tight():
-                    self._made = (number, self._create_exactly(number, self._fallback_bytes))
-                else:
-                    self._made = (number, self._create(number))
+                self._made = (number, self._create(number))
             except OSError as error:
                 failure = disk_error("making a segment of the log", error)
                 if isinstance(failure, DiskFull):

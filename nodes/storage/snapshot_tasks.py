@@ -7,8 +7,6 @@ thread of its own, so the simulator can run it.
 
 from __future__ import annotations
 
-import errno
-import os
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol, TypeAlias
@@ -78,7 +76,6 @@ class _Save(_Stream):
         super().__init__(group, index, term, stream)
         self.buffer = bytearray()
         self.name = ""
-        self.use_reserve = False
         self.written = self.unsynced = 0
 
     def take(self, chunk: bytes) -> None:
@@ -114,18 +111,10 @@ class SnapshotTasks:
         self._pulled: deque[_Stream] = deque()
         self._saves: dict[GroupId, _Save] = {}
 
-    def save(
-        self,
-        group: GroupId,
-        index: int,
-        term: int,
-        stream: Iterator[bytes],
-        use_reserve: bool = False,
-    ) -> None:
+    def save(self, group: GroupId, index: int, term: int, stream: Iterator[bytes]) -> None:
         """Save a snapshot, abandoning the group's unfinished one; `on_saved` follows."""
         self._cancel_save(group)
         save = self._saves[group] = _Save(group, index, term, stream)
-        save.use_reserve = use_reserve
         self._pulled.append(save)
 
     def digest(self, group: GroupId, index: int, stream: Iterator[bytes]) -> None:
@@ -147,12 +136,6 @@ class SnapshotTasks:
             lambda: self._store.read(group, snapshot, offset, bytes_max),
             lambda data: self._receiver.on_snapshot_fetched(group, snapshot, offset, data),
         )
-
-    def report_no_room(self, size: int) -> None:
-        """Report a snapshot that was refused for its size like one that failed: `on_full`."""
-        error = DiskFull("receiving a snapshot", OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))
-        error.snapshot_bytes = size
-        self._receiver.on_full(error)
 
     def drop(self, group: GroupId) -> None:
         """Delete a group's snapshots. Its `DropRecord` must be durable."""
@@ -285,7 +268,7 @@ class SnapshotTasks:
             self._store.begin(save.name)
         save.unsynced += len(block)
         sync = save.unsynced >= SYNC_BYTES
-        self._store.append(save.name, block, sync, save.written, save.use_reserve)
+        self._store.append(save.name, block, sync, save.written)
         save.written += len(block)
         if sync:
             save.unsynced = 0

@@ -110,10 +110,8 @@ class SnapshotStore:
         """Create the temporary file."""
         self._disk.create(name, 0)
 
-    def append(
-        self, name: str, block: bytes, sync: bool, written: int = 0, use_reserve: bool = False
-    ) -> None:
-        require_room(self._disk, len(block), written, use_reserve)
+    def append(self, name: str, block: bytes, sync: bool, written: int = 0) -> None:
+        require_room(self._disk, len(block), written)
         self._disk.append(name, block)
         if sync:
             self._disk.sync(name)

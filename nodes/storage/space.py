@@ -1,9 +1,9 @@
 """Measures the disk, and tracks a full one until there is space again.
 
 A disk is full when a write fails or a small log segment would not fit. The reserve, older snapshots
-and older segments are then given up, so that the log can still take the entries that free space. It
-stays full until the reserve, the next log segment and the file that failed all fit together. A node
-that starts without room for its reserve is full too. Nodes and the simulator share this code.
+and older segments are then given up, so that the writes under way can finish. It stays full until
+the reserve, the next log segment and the file that failed all fit together. A node that starts
+without room for its reserve is full too. Nodes and the simulator share this code.
 """
 
 from __future__ import annotations
@@ -25,10 +25,6 @@ from .snapshots import SnapshotStore
 PROBES_MAX = 14
 """A file that has not failed again in this many probes is no longer needed: retries come sooner."""
 
-RECLAIM_SEGMENTS = 4
-"""While body files shrink, a node resumes only if a file of this many small segments fits. The next
-compaction and its log entry would otherwise fill the disk again."""
-
 
 class Reserve(Protocol):
     def release_reserve(self) -> object: ...
@@ -39,11 +35,9 @@ class Reserve(Protocol):
 
     def has_room(self, size: int) -> bool: ...
 
-    def hidden_bytes(self) -> int: ...
-
 
 class SpaceMonitor:
-    """`failure` is the response to most writes while the disk is full, otherwise None."""
+    """`failure` is the response to writes while the disk is full, otherwise None."""
 
     def __init__(
         self,
@@ -67,10 +61,6 @@ class SpaceMonitor:
         self._snapshot_bytes = 0
         self._probes_left = 0
         self._failed_again = False
-        self.body_bytes: Callable[[], int] = lambda: 0
-        """The size of all body files. The node sets it once it has opened them."""
-        self._least_body_bytes = 0
-        self._shrinking_probes_left = 0
 
     def measure(self, total: int, free: int) -> Usage:
         """Runs in the disk thread. The result, which lacks the bodies, must reach `on_measured`."""
@@ -78,24 +68,19 @@ class SpaceMonitor:
             total,
             free,
             bodies=0,
-            hidden_bytes=self._reserve.hidden_bytes(),
             log=self._log.stored_bytes,
             snapshots=self._snapshots.stored_bytes(),
-            log_spare=self._log.spare_bytes,
             reserve=self._reserve.reserved_bytes(),
         )
 
-    def on_measured(self, budget: Budget, usage: Usage) -> Room:
+    def on_measured(self, budget: Budget, usage: Usage, body_bytes: int) -> Room:
         least = self._log.least_segment_bytes
         # `free` leaves out the blocks that only root may use.
-        uses_hidden = usage.free < least and self._reserve.has_room(least)
-        short = usage.free < least and not uses_hidden
+        short = usage.free < least and not self._reserve.has_room(least)
         if self.failure is None and (short or not usage.reserve):
             self.on_full(_no_room())
         self._log.short_of_room = self.failure is not None or usage.free < budget.log_bytes // 2
-        room = divide(budget, usage._replace(bodies=self.body_bytes()))
-        exhausted = room.exhausted or self._log.stalled
-        return room._replace(uses_hidden=uses_hidden, exhausted=exhausted)
+        return divide(budget, usage._replace(bodies=body_bytes))
 
     def on_full(self, error: DiskFull) -> None:
         if error.snapshot_bytes:
@@ -105,8 +90,6 @@ class SpaceMonitor:
         if self.failure is None:
             self.failure = Failure(Code.DISK_FULL, f"disk full on {self._log.node}: {error}")
             self._log.short_of_room = True
-            self._least_body_bytes = self.body_bytes()
-            self._shrinking_probes_left = 0
             self._wait()
             self._on_change(self.failure)
 
@@ -118,10 +101,6 @@ class SpaceMonitor:
         self._probes_left -= 1
         if self._probes_left < 0:
             self._snapshot_bytes = 0
-        self._shrinking_probes_left -= 1
-        if (body_bytes := self.body_bytes()) < self._least_body_bytes:
-            self._least_body_bytes = body_bytes
-            self._shrinking_probes_left = PROBES_MAX
         self._failed_again = False
         self._execute(self._probe, self._on_probed)
 
@@ -140,14 +119,10 @@ class SpaceMonitor:
                 return _no_room()  # the log needs any free space first
             self._reserve.restore_reserve()
             self._log.prepare()
-            least = self._log.least_segment_bytes
-            if not self._reserve.has_room(least):
+            if not self._reserve.has_room(self._log.least_segment_bytes):
                 return _no_room()
-            size = self._snapshot_bytes
-            if self._shrinking_probes_left > 0:
-                size = max(size, RECLAIM_SEGMENTS * least)
-            if size:
-                self._snapshots.probe(size)
+            if self._snapshot_bytes:
+                self._snapshots.probe(self._snapshot_bytes)
         except OSError as error:
             return disk_error("checking for free space", error)
         except DiskError as error:

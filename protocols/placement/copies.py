@@ -94,9 +94,9 @@ class BodyChunks:
 class Copy:
     """The rest of a stream. `piece` is the number of the next one, and `latest` the one before."""
 
-    def __init__(self, name: Name, groups: Groups, now: float) -> None:
+    def __init__(self, name: Name, groups: Groups, source: BodySource, now: float) -> None:
         self.name = name
-        self.bodies = BodyChunks(groups.bodies, name[0], groups.body_files(name[0]))
+        self.bodies = BodyChunks(source, name[0], source.files(name[0]))
         self._stream = groups.state(name[0], self.bodies)
         self.piece = 0
         self.latest: StatePiece | None = None
@@ -121,8 +121,9 @@ class Copy:
 class Copies:
     """The copies in progress, one per client."""
 
-    def __init__(self, groups: Groups) -> None:
+    def __init__(self, groups: Groups, bodies: BodySource) -> None:
         self._groups = groups
+        self._bodies = bodies
         self._copies: dict[ClientId, Copy] = {}
 
     def read(self, client: ClientId, name: Name, piece: int, now: float) -> Result:
@@ -132,7 +133,7 @@ class Copies:
                 self._close(client)
             elif len(self._copies) >= COPIES_MAX:
                 return _BUSY
-            self._copies[client] = Copy(name, self._groups, now)
+            self._copies[client] = Copy(name, self._groups, self._bodies, now)
         copy = self._copies.get(client)
         if copy is None or copy.name != name:
             return _GONE
@@ -143,7 +144,7 @@ class Copies:
             return _GONE
         taken = copy.latest = copy.take(now)
         unreadable = copy.bodies.unreadable
-        if unreadable is not None and unreadable not in self._groups.body_files(name[0]):
+        if unreadable is not None and unreadable not in self._bodies.files(name[0]):
             self._close(client)  # nobody will repair it, and a new copy does not need it
             return _GONE
         if now > copy.advanced_at + UNREADABLE_S:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from ..body_files import BodySource
 from ..errors import Code
 from ..plugin import (
     CONTROL,
@@ -115,15 +116,21 @@ class PlacementPlugin(Replicated):
         self._transfer_attempts: dict[GroupId, int] = {}
 
     def attach(
-        self, groups: Groups, incarnation: int, partitions: int, required: bool, return_s: float
+        self,
+        groups: Groups,
+        bodies: BodySource,
+        incarnation: int,
+        partitions: int,
+        required: bool,
+        return_s: float,
     ) -> None:
         """Connect the plugin to Raft. If `partitions` is `required`, another count is fatal."""
         self._groups = groups
         self._incarnation = incarnation
         self._partitions, self._required = partitions, required
         self._return_s = return_s
-        self._copies = Copies(groups)
-        groups.set_promotion_policy(self._promotable)
+        self._copies = Copies(groups, bodies)
+        self._bodies = bodies
 
     def machine(self, group: GroupId) -> PlacementTable | None:
         return PlacementTable() if group == CONTROL else None
@@ -460,7 +467,7 @@ class PlacementPlugin(Replicated):
         now = self.port.now()
         for group in groups.led():
             row = table.groups.get(group)
-            complete = groups.has_bodies(group)
+            complete = self._bodies.is_complete(group)
             candidates = () if row is None else row.nodes[:1] if complete else row.nodes
             preferred = next((n for n in candidates if groups.is_fit_to_lead(group, n)), None)
             if preferred is None:
@@ -473,7 +480,7 @@ class PlacementPlugin(Replicated):
                 del self._healthy_since[group]
                 groups.transfer_leadership(group, preferred)
 
-    def _promotable(self, group: GroupId, node: NodeId) -> bool:
+    def may_promote(self, group: GroupId, node: NodeId) -> bool:
         """Whether a caught-up learner may become a voter."""
         assert self._groups is not None
         table, present = self._table(), self._groups.configuration(group)

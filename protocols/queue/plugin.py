@@ -7,7 +7,7 @@ again when the entry is applied.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import islice
 from typing import Any, ClassVar, Literal
@@ -106,20 +106,6 @@ def _concerns_losses(request: Request) -> bool:
     return len(operations) == 1 and type(operations[0]) in (ListLostBodies, GiveUpBodies)
 
 
-def _overdue_holders(
-    table: QueueTable, dispatcher: Dispatcher, time_us: int, now: float
-) -> Iterator[int]:
-    """The clients that the next expiries and recalls would take messages from."""
-    for message, store in table.shared.due.due(time_us, EXPIRIES_MAX):
-        if message in store.leased:
-            yield store.leased[message].client
-    for key, at in islice(dispatcher.registry.recalls.items(), RECALLS_MAX):
-        if at > now:
-            return
-        if (recall := dispatcher.recall(key)) is not None:
-            yield recall.client
-
-
 class QueuePlugin(ValidatingPlugin):
     """Serves the requests in `messages.py`. Until `attach` is called, bodies stay in memory."""
 
@@ -134,8 +120,6 @@ class QueuePlugin(ValidatingPlugin):
         self.quotas = Quotas(memory_bytes)
         self.spill_settings = SpillSettings()
         self.cache_bytes = memory_bytes // CACHE_DIVISOR
-        self.is_user: Callable[[int], bool] = lambda _: False
-        """Whether a client is refused while its node cannot check permissions."""
         self._dispatchers: dict[GroupId, Dispatcher] = {}
         self._disk: BodyDisk | None = None
         self._reader: BodyReader | None = None
@@ -430,11 +414,6 @@ class QueuePlugin(ValidatingPlugin):
                     if to(consumer.client):
                         consumer.credit = 0
 
-    def on_users_refused(self) -> None:
-        """Call it in each turn in which this node cannot check permissions."""
-        for dispatcher in self._dispatchers.values():
-            dispatcher.users_refused_at = self.port.now()
-
     def deadline(self) -> float | None:
         now = self.port.now()
         if self._garbage:
@@ -469,15 +448,10 @@ class QueuePlugin(ValidatingPlugin):
         if dispatcher.parked.queues or dispatcher.parked.wakeups:
             wanted = min(wanted, max(dispatcher.parked.deadline(), self._retry_at(group)))
         if group not in self._batches:
-            ends_leases = now >= dispatcher.keeps_leases_until
             own = next(iter(dispatcher.registry.recalls.values()), FOREVER)
-            if not ends_leases:
-                own = dispatcher.keeps_leases_until
             own = min(own, dispatcher.starts.due_at)
             outage_us = self.port.moment(group).outage_us
-            deadline_us = (
-                table.next_deadline_us(outage_us, leases=ends_leases) if table.queues else None
-            )
+            deadline_us = table.next_deadline_us(outage_us) if table.queues else None
             if deadline_us is not None:
                 # Log time can lag the clock; an early wake-up just reschedules.
                 left_us = deadline_us - self.port.log_time_us(group)
@@ -510,16 +484,14 @@ class QueuePlugin(ValidatingPlugin):
         table = self._table(group)
         outage_us = self.port.moment(group).outage_us
         time_us = self.port.log_time_us(group)
-        dispatcher.keep_leases(_overdue_holders(table, dispatcher, time_us, now), self.is_user)
-        ends_leases = now >= dispatcher.keeps_leases_until
-        next_us = table.next_deadline_us(outage_us, leases=ends_leases)
+        next_us = table.next_deadline_us(outage_us)
         if next_us is not None and next_us <= time_us:
-            rows = table.passed(time_us, EXPIRIES_MAX, outage_us, leases=ends_leases)
+            rows = table.passed(time_us, EXPIRIES_MAX, outage_us)
             if rows:
                 dispatcher.sender.release_unsent(rows)
                 due.append(Expire(rows))
         for key, at in list(islice(dispatcher.registry.recalls.items(), RECALLS_MAX)):
-            if at > now or not ends_leases:
+            if at > now:
                 break
             del dispatcher.registry.recalls[key]
             if (recall := dispatcher.recall(key)) is not None:

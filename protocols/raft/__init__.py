@@ -1,5 +1,4 @@
-"""Multi-group Raft. The entry point is `plugin.Raft`.
+"""Multi-group Raft. `consensus/` is the algorithm, and `plugin.Raft` runs it for all groups.
 
-Implements PreVote, CheckQuorum, leader stickiness, pipelined appends and ReadIndex. In this package
-"paper" is Ongaro & Ousterhout (2014) and "thesis" is Ongaro (2014).
+Raft knows nothing of what it replicates; `consensus/application.py` is all that it asks.
 """

@@ -10,12 +10,12 @@ from ..errors import Code
 from ..plugin import CONTROL, Command, Failure
 from ..records import COMMANDS, Entry
 from .consensus import replication
+from .consensus.state.group import Group, Role
+from .consensus.state.log import ENTRY_BYTES
+from .consensus.state.proposals import Token
 from .snapshotting import compaction
 from .snapshotting.digests import Digests
 from .snapshotting.snapshots import Snapshots
-from .state.group import Group, Role
-from .state.log import ENTRY_BYTES
-from .state.proposals import Token
 
 _NOTHING: tuple[list[Command] | None, list[Token]] = (None, [])
 
@@ -37,8 +37,7 @@ def apply_committed(group: Group, left: int, snapshots: Snapshots, digests: Dige
         changed: dict[str | None, None] = {}
         for entry in log.between(replica.applied + 1, min(group.commit, replica.applied + left)):
             left -= _apply(group, entry, digests, changed)
-            if replica.body_files.created:
-                snapshots.bodies.take_created(replica)
+            group.turn.application.data.on_applied(group)
             size = ENTRY_BYTES + len(entry.payload)
             group.growth.on_applied(size)
             group.turn.on_applied(size)
@@ -97,7 +96,7 @@ def release_reads(group: Group) -> None:
 
 
 def _must_wait(group: Group) -> bool:
-    """Whether an outage is still unrecorded, and would be deducted from the proposals' TTLs."""
+    """Whether an outage is still unrecorded, and would count against the proposals' deadlines."""
     if group.time.skipped_us:
         return True
     # Log time was read when the turn began, so it does not show a pause within the turn.

@@ -1,14 +1,13 @@
 """Creates, reconfigures and drops this node's replicas on behalf of the placement plugin.
 
 Dropping a replica loses entries that it acknowledged. Its term and vote are therefore kept, and a
-later replica of the group may not vote until it has a newer configuration (`StateRecord.floor`).
+later replica of the group may not vote until it has a newer configuration (`Group.may_vote`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
-from ..body_files import BodyFile, BodySource
 from ..plugin import CONTROL, Failure
 from ..records import (
     Configuration,
@@ -20,18 +19,17 @@ from ..records import (
     StateRecord,
 )
 from ..replica import Replicas
-from .consensus import election, membership
+from .consensus import membership, transfer
+from .consensus.state.group import Group, Role
+from .consensus.state.progress import NEVER
+from .consensus.state.turn import Turn
 from .snapshotting import compaction
 from .snapshotting.digests import Digests
 from .snapshotting.snapshots import Snapshots
-from .state.group import Group, Role
-from .state.progress import NEVER
-from .state.turn import Turn
 
 
 class HostedGroups:
-    """Implements `placement.groups.Groups`. `dormant` holds term, vote and floor of dropped
-    replicas."""
+    """Implements `placement.groups.Groups`. `dormant` holds what is kept of dropped replicas."""
 
     def __init__(
         self,
@@ -46,7 +44,6 @@ class HostedGroups:
         self._replicas = replicas
         self._snapshots = snapshots
         self._digests = digests
-        self.bodies: BodySource = snapshots.bodies
         self.dormant: dict[GroupId, GroupState] = {}
 
     # --- replicas ---
@@ -78,6 +75,7 @@ class HostedGroups:
         for number in sorted(self._groups):  # sort in place: the dict is shared
             self._groups[number] = self._groups.pop(number)
         made.touch()
+        self._turn.application.data.on_opened(made)
 
     def bootstrap(self, group: GroupId, configuration: Configuration, at_once: bool) -> None:
         """Create a replica with the group's first entry, which is the same on all initial members.
@@ -92,11 +90,14 @@ class HostedGroups:
         if at_once and made.voting:
             made.set_deadline(self._turn.port.now() + 2 * settings.heartbeat_s)
 
-    def drop(self, group: GroupId, floor: int) -> None:
-        """Drop the replica. The committed configuration at index `floor` excludes this node."""
+    def drop(self, group: GroupId, dropped_at: int) -> None:
+        """Drop the replica. The committed configuration at `dropped_at` excludes this node."""
         gone = self._groups.pop(group)
         gone.touch()
-        assert gone.configuration is None or gone.configurations[-1][0] <= floor, (group, floor)
+        assert gone.configuration is None or gone.configurations[-1].at <= dropped_at, (
+            group,
+            dropped_at,
+        )
         if gone.role is Role.LEADER:
             gone.become_follower(gone.term, None)
         elif gone.leader is not None:
@@ -104,15 +105,16 @@ class HostedGroups:
         self._snapshots.released.append(self._replicas.pop(group).release())
         self._snapshots.forget(group)
         self._digests.forget(group)
-        floor = max(floor, gone.floor)
-        self.dormant[group] = GroupState(gone.term, gone.vote, floor=floor)
+        dropped_at = max(dropped_at, gone.dropped_at)
+        self.dormant[group] = GroupState(gone.term, gone.vote, dropped_at=dropped_at)
         turn = self._turn
         turn.touched = [touched for touched in turn.touched if touched is not gone]
         turn.writing = [writing for writing in turn.writing if writing is not gone]
         turn.records += [
             DropRecord(group),
-            StateRecord(group, gone.term, gone.vote, commit=0, floor=floor),
+            StateRecord(group, gone.term, gone.vote, commit=0, dropped_at=dropped_at),
         ]
+        turn.application.data.on_dropped(group, turn.written + 1)
 
     def stop(self, failure: Failure) -> None:
         """Stop this node with a fatal error."""
@@ -120,16 +122,9 @@ class HostedGroups:
 
     # --- members --------------------------------------------------------------------------------
 
-    def state(self, group: GroupId, bodies: Iterable[bytes]) -> Iterator[bytes]:
-        """The group's applied state as a snapshot stream, with these chunks of body files."""
-        return compaction.stream(self._groups[group], bodies)
-
-    def body_files(self, group: GroupId) -> list[BodyFile]:
-        return list(self._replicas[group].body_files.live.values())
-
-    def set_promotion_policy(self, promotable: Callable[[GroupId, NodeId], bool]) -> None:
-        """Set the predicate that decides which caught-up learners become voters."""
-        self._turn.promotable = promotable
+    def state(self, group: GroupId, external: Iterable[bytes]) -> Iterator[bytes]:
+        """The group's applied state as a snapshot stream, with these chunks of external data."""
+        return compaction.stream(self._groups[group], external)
 
     def known(self) -> Mapping[NodeId, Member]:
         """The committed members of group 0. Uncommitted changes may still be undone."""
@@ -168,7 +163,7 @@ class HostedGroups:
     def configured_at(self, group: GroupId) -> int:
         """The index of that configuration, 0 without one."""
         configurations = self._groups[group].configurations
-        return configurations[-1][0] if configurations else 0
+        return configurations[-1].at if configurations else 0
 
     def stable_configuration(self, group: GroupId) -> tuple[int, Configuration] | None:
         """Index and configuration of a group we lead, or None while no change may be proposed."""
@@ -180,23 +175,20 @@ class HostedGroups:
 
     def is_healthy_voter(self, group: GroupId, node: NodeId) -> bool:
         """Whether the peer is a voter that responded recently and is nearly caught up."""
-        return election.is_healthy_voter(self._groups[group], node)
+        return self._groups[group].is_healthy_voter(node)
 
     def is_fit_to_lead(self, group: GroupId, node: NodeId) -> bool:
-        return election.is_fit_to_lead(self._groups[group], node)
-
-    def has_bodies(self, group: GroupId) -> bool:
-        return self._turn.has_bodies(group)
+        return transfer.is_fit_to_lead(self._groups[group], node)
 
     def transfer_leadership(self, group: GroupId, node: NodeId) -> bool:
         """Start a leadership transfer (thesis §3.10). Returns False if that is not possible."""
         self._groups[group].touch()
-        return election.start_transfer(self._groups[group], node)
+        return transfer.start(self._groups[group], node)
 
     def transfer_now(self, group: GroupId, node: NodeId) -> bool:
-        """Start the transfer that a handover has prepared."""
+        """Start the transfer that the application's step has prepared."""
         self._groups[group].touch()
-        return election.transfer_now(self._groups[group], node)
+        return transfer.start_now(self._groups[group], node)
 
     def is_transferring(self, group: GroupId) -> bool:
         return self._groups[group].transfer.target is not None

@@ -7,19 +7,16 @@ from __future__ import annotations
 
 from typing import Any
 
-from .disks.bodies import Bodies
+from .consensus.state.group import Group, Role
 from .snapshotting.snapshots import IncomingSnapshot
-from .state.group import Group, Role
 
 
-def status(group: Group, incoming: IncomingSnapshot | None, bodies: Bodies) -> dict[str, Any]:
+def status(group: Group, incoming: IncomingSnapshot | None) -> dict[str, Any]:
     """The group's state on this node.
 
     `log_first` is the first entry in memory. `match` and `sending` are per peer and set on the
     leader only. `sending` and `receiving` give snapshot progress as [bytes done, total].
-    `longer_logs` are the nodes for which a restarted replica reserves its vote. `missing_bodies`
-    are the bytes of the body files that it has yet to copy from other replicas. The copy waits
-    for `lacking_room` more bytes.
+    `longer_logs` are the nodes for which a restarted replica reserves its vote.
     """
     log, last, guard = group.log, group.snapshot, group.guard
     return {
@@ -37,9 +34,6 @@ def status(group: Group, incoming: IncomingSnapshot | None, bodies: Bodies) -> d
         "log_first": log.base + 1,
         "snapshot": {"index": last.index, "bytes": last.size} if last is not None else None,
         "receiving": [incoming.offset, incoming.snapshot.size] if incoming is not None else None,
-        "body_bytes": group.replica.body_files.bytes,
-        "missing_bodies": sum(file.size for file in bodies.missing(group.group)),
-        "lacking_room": bodies.lacking_room(group.group),
         "time_us": group.clock() if group.hibernating else group.time.time_us,
         "hibernating": group.hibernating,
         "members": [
@@ -73,7 +67,7 @@ def check(group: Group) -> None:
         assert group.leading.uncommitted_bytes >= 0, where
         for peer in group.peers.values():
             assert peer.match < peer.next <= log.last_index + 1, (where, peer.node)
-            assert peer.window.bytes >= 0, (where, peer.node)
+            assert peer.node_inflight.bytes >= 0, (where, peer.node)
             assert len(peer.inflight) <= group.settings.window_messages, (where, peer.node)
     else:
         assert not group.peers and not group.proposals.commands and not group.reads.count, where

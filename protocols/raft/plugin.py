@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal
 
-from ..body_files import FileName
 from ..errors import Code
 from ..log_plugin import LogPort
 from ..plugin import CONTROL, FOREVER, Command, Failure, Message, Request, Result, StateMachine
@@ -28,49 +27,45 @@ from ..records import (
 from ..replica import Replicas
 from ..versions import Versions, check_support, cluster_version
 from . import applying, inspection
-from .consensus import election, membership, replication, standby
+from .consensus import election, membership, replication, standby, transfer
+from .consensus.application import Application
 from .consensus.catch_up import Fetches
-from .disks.bodies import Bodies
-from .disks.body_repair import BodyRepair
-from .disks.full_node import FullNode
-from .disks.full_peers import FullPeers
-from .hosted_groups import HostedGroups
-from .joining.admission import Admission
-from .joining.bootstrap import Bootstrap
-from .joining.foreign import ForeignPeers
-from .joining.upgrades import Upgrades
-from .messages import (
-    MESSAGES,
+from .consensus.messages import (
     AppendAccepted,
     AppendEntries,
     AppendRejected,
-    BlocksFetched,
-    ClockReading,
-    Digested,
-    DiskReport,
-    FetchBlocks,
-    FilesInUse,
     Heartbeat,
     HeartbeatResponse,
     IncompleteResponse,
     InstallSnapshot,
-    Introduce,
-    Introduced,
-    NodeHeartbeat,
-    NodeHeartbeatResponse,
     PreVoteResponse,
-    ReadClock,
     RequestPreVote,
     RequestVote,
     SnapshotReceived,
     TimeoutNow,
     VoteResponse,
 )
+from .consensus.state.detector import ConnectionAge, FailureDetector, no_connection
+from .consensus.state.group import Group, Role
+from .consensus.state.turn import ALIGNED_MAX, Turn
+from .hosted_groups import HostedGroups
+from .joining.admission import Admission, should_route_to
+from .joining.bootstrap import Bootstrap
+from .joining.foreign import ForeignPeers
+from .joining.upgrades import Upgrades
+from .messages import (
+    MESSAGES,
+    ClockReading,
+    Digested,
+    Introduce,
+    Introduced,
+    NodeHeartbeat,
+    NodeHeartbeatResponse,
+    ReadClock,
+)
 from .settings import Settings
 from .snapshotting.digests import Digests
 from .snapshotting.snapshots import Snapshots
-from .state.group import Group, Role
-from .state.turn import ALIGNED_MAX, Turn
 from .timing.clocks import Clocks, on_read_clock
 from .timing.hibernation import FollowerHibernation, LeaderHibernation
 from .timing.timers import Timers
@@ -89,7 +84,7 @@ _HANDLERS: dict[type[Message], Callable[[Group, NodeId, Any], None]] = {
     PreVoteResponse: election.on_pre_vote_response,
     RequestVote: election.on_request_vote,
     VoteResponse: election.on_vote_response,
-    TimeoutNow: election.on_timeout_now,
+    TimeoutNow: transfer.on_timeout_now,
     SnapshotReceived: replication.on_snapshot_received,
 }
 
@@ -103,7 +98,7 @@ class Raft:
 
     `replicas` are the groups held at startup and `recovered` is the state read from the WAL.
     `configured` lists the peers from the settings, without this node if it may only join. `plugins`
-    are the installed (name, version) pairs, and `body_files` those on the disk.
+    are the installed (name, version) pairs.
     """
 
     name = "raft"
@@ -119,23 +114,22 @@ class Raft:
         recovered: Mapping[GroupId, GroupState],
         configured: Sequence[Member],
         plugins: Versions,
-        body_files: Sequence[FileName] = (),
+        application: Application,
+        connection_age_s: ConnectionAge = no_connection,
     ) -> None:
         self.identity = identity
         self.settings = settings
-        self.turn: Turn[Group] = Turn(identity, settings, [member.node for member in configured])
+        self.detector = FailureDetector(settings, connection_age_s)
+        names = [member.node for member in configured]
+        self.turn: Turn[Group] = Turn(identity, settings, names, application, self.detector)
         self.turn.restarted = any(state.held for state in recovered.values())
-        self.detector = self.turn.detector
         self.replicas = replicas
         self.groups = {
             group: Group(group, replicas[group], recovered.get(group) or GroupState(), self.turn)
             for group in sorted(replicas)
         }
         self.digests = Digests(self.turn, self.groups)
-        self.bodies = Bodies(self.turn, self.groups, body_files)
-        self.repair = BodyRepair(self.turn, self.groups, self.bodies)
-        self.turn.has_bodies = self.bodies.is_complete
-        self.snapshots = Snapshots(self.turn, replicas, self.groups, self.digests, self.bodies)
+        self.snapshots = Snapshots(self.turn, replicas, self.groups, self.digests)
         self.reclaimer = self.snapshots.reclaimer
         self.fetches = Fetches(self.turn, self.groups, self.snapshots.request)
         self.hosted = HostedGroups(self.turn, self.groups, replicas, self.snapshots, self.digests)
@@ -147,15 +141,6 @@ class Raft:
         )
         self.supported = tuple(plugins)
         self.upgrades = Upgrades(self.groups, self.supported, self._poll_versions)
-        self.full_node = FullNode(self.turn, self.groups, self.bodies, self._poll_versions)
-        self.full_peers = FullPeers(self.turn, self.groups, self.bodies, self.full_node)
-        self.turn.full_peers = self.full_peers.peers
-        self.turn.is_exhausted = self.full_peers.is_exhausted
-        self.turn.snapshot_fits = self.full_peers.snapshot_fits
-        self.turn.charge = self.full_peers.charge
-        self.turn.is_spared = self.full_peers.is_spared
-        self.snapshots.may_refuse = self.full_node.supports_reports
-        self.bodies.majority_room = self.full_peers.majority_room
         self.admission = Admission(self.groups[CONTROL], self.bootstrap.introduction)
         self.foreign = ForeignPeers()
         self.clocks = Clocks()
@@ -194,7 +179,8 @@ class Raft:
             self._joined(configuration.cluster)
         elif self.identity.cluster:
             self._joined(self.identity.cluster)
-        self.bodies.start()
+        for group in self.groups.values():
+            self.turn.application.data.on_opened(group)
         self.reclaimer.start()
 
     # --- bootstrap and joining ---
@@ -267,7 +253,7 @@ class Raft:
 
     def on_message(self, sender: NodeId, message: Message) -> None:
         if type(message) is NodeHeartbeat:
-            if self.cluster:
+            if self.cluster and self.turn.is_fit:
                 self.as_follower.on_heartbeat(sender, message)
                 if sender == self.groups[CONTROL].leader:
                     self.aligned = self.turn.align_heartbeats()
@@ -282,12 +268,9 @@ class Raft:
             self.bootstrap.on_introduced(message)
             if self.cluster and message.cluster == self.cluster:
                 self.admission.on_introduced(message)
-                self.full_node.on_versions(sender, message.supported)
-        elif type(message) is DiskReport:
-            self.full_peers.on_report(sender, message)
         elif self.bootstrap.cluster:
             group = self.groups.get(message.group)  # type: ignore[attr-defined]
-            if group is not None:
+            if group is not None and (self.turn.is_fit or group.role is Role.LEADER):
                 self._on_group_message(group, sender, message)
 
     def _on_group_message(self, group: Group, sender: NodeId, message: Message) -> None:
@@ -296,18 +279,10 @@ class Raft:
         if handler is not None:
             if group.hibernating and type(message) is RequestPreVote and group.has_recent_leader():
                 return
-            # On a full disk the leader decides, because a purge may need this replica.
-            behind = self.bodies.unwritten_bytes > self.settings.unwritten_bytes
-            if behind and _has_data(message) and not self.port.disk_full():
+            if _has_data(message) and self.turn.application.data.is_behind():
                 return  # as if it were lost; the leader sends it again
             group.touch()
             handler(group, sender, message)
-        elif type(message) is FetchBlocks:
-            self.repair.on_fetch(group, sender, message)
-        elif type(message) is BlocksFetched:
-            self.repair.on_fetched(sender, message)
-        elif type(message) is FilesInUse:
-            self.full_node.on_files_in_use(group, sender, message)
         elif type(message) is InstallSnapshot:
             group.touch()
             group.following.on_commit_heard(message.snapshot.index)
@@ -347,7 +322,7 @@ class Raft:
         control = self.groups[CONTROL]
         recorded = control.members.get(newcomer.node)
         removed = membership.removed(control, newcomer)
-        if membership.should_route_to(control, message, removed):
+        if should_route_to(control, message, removed):
             self.port.introduced(newcomer)
             if recorded is None and not removed:
                 self.bootstrap.unlisted = (newcomer.node,)
@@ -396,15 +371,12 @@ class Raft:
     def propose(self, plugin: str, group: GroupId, command: Command, token: Any) -> None:
         found = self._leading(plugin, group, token)
         if found is None:
-            if group in self.groups:
-                self.full_peers.on_refused_proposal(self.groups[group], command)
             return
         if found.transfer.target is not None:
             failure = Failure(Code.NOT_LEADER, "leadership is being transferred; retry")
             self.port.failed(plugin, group, token, failure)
         elif found.leading.uncommitted_bytes > self.settings.uncommitted_bytes:
             self.port.failed(plugin, group, token, applying.busy(self.settings.uncommitted_bytes))
-            self.full_peers.on_refused_proposal(found, command)
         elif found.time.skipped_us and len(found.proposals.commands) >= HELD_MAX:
             self.port.failed(plugin, group, token, applying.busy(HELD_MAX, "waiting proposals"))
         else:
@@ -440,16 +412,15 @@ class Raft:
         found = self.groups.get(group)
         return (found.leader, found.term) if found is not None else (None, 0)
 
-    def bytes_ahead(self, group: GroupId) -> tuple[int, int]:
+    def uncommitted_bytes(self, group: GroupId) -> int:
         held = self.groups.get(group)
         if held is None or held.role is not Role.LEADER:
-            return 0, 0
+            return 0
         uncommitted = sum([led.leading.uncommitted_bytes for led in self.turn.awake.values()])
         if held.time.skipped_us and held.proposals.commands:
             # Proposals that wait out a stall have no size yet, and one turn will encode them all.
             uncommitted += self.settings.uncommitted_bytes
-        unwritten = [name.size for name in self.bodies.unwritten if name.group in self.turn.awake]
-        return uncommitted, sum(unwritten)
+        return uncommitted
 
     def log_time_us(self, group: GroupId) -> int:
         found = self.groups.get(group)
@@ -477,24 +448,27 @@ class Raft:
             if group.role is Role.LEADER and group.voters - group.voting:
                 done = False
                 group.touch()
-                # If all nodes are stopping, each would be turned down again and again.
-                in_vain = not self.turn.accepts_transfers and election.was_turned_down(group)
-                target = election.successor(group)
-                # Each election takes some of the space that full nodes have left.
-                in_vain |= target in self.full_peers.peers and self.port.disk_full()
+                # If all nodes are stopping, each would be declined again and again.
+                in_vain = not self.turn.accepts_transfers and transfer.was_declined(group)
+                target = transfer.successor(group)
                 if target is not None and not in_vain:
-                    election.start_transfer(group, target)
+                    transfer.start(group, target)
         return done
 
     def decline_transfers(self) -> None:
         self.turn.accepts_transfers = False
 
-    def is_handing_over(self) -> bool:
+    def set_fit(self, is_fit: bool) -> None:
+        self.turn.is_fit = is_fit
+        for group in self.groups.values():
+            group.touch()  # a hibernating leader would not check its quorum
+
+    def is_transferring(self) -> bool:
         for group in self.groups.values():
             if group.role is Role.CANDIDATE or group.transfer.target is not None:
                 return True
-        handovers = self.turn.handovers
-        return handovers is not None and any(map(handovers.running, self.groups))
+        step = self.turn.application.transfer_step
+        return step is not None and any(map(step.running, self.groups))
 
     # --- time -----------------------------------------------------------------------------------
 
@@ -507,11 +481,7 @@ class Raft:
             turn.next_beat if turn.leading else FOREVER,
             self.as_follower.deadline,
             self.timers.earliest(),
-            self.bodies.deadline,
-            self.repair.deadline,
             self.reclaimer.deadline,
-            self.full_node.deadline,
-            self.full_peers.deadline,
         )
         return found if found < FOREVER else None
 
@@ -525,14 +495,8 @@ class Raft:
                 self.bootstrap.introduce()
         if now >= self.as_follower.deadline:
             self.as_follower.on_deadline()
-        if now >= self.repair.deadline:
-            self.repair.on_deadline()
         if now >= self.reclaimer.deadline:
             self.reclaimer.on_deadline()
-        if now >= self.full_peers.deadline:
-            self.full_peers.on_deadline()
-        if now >= self.full_node.deadline:
-            self.full_node.on_deadline()
         for group in self.timers.take_due(now):
             group.touch()
             if group.role is Role.LEADER:
@@ -576,8 +540,6 @@ class Raft:
                     followed = applying.apply_committed(
                         group, followed, self.snapshots, self.digests
                     )
-        if self.bodies.deadline < FOREVER:
-            self.bodies.advance()
         for group in turn.touched:
             if group.proposals.commands:
                 group.clock()
@@ -637,12 +599,6 @@ class Raft:
     def compact(self, groups: Sequence[GroupId]) -> None:
         self.snapshots.rewriter.on_pinning(groups)
 
-    def on_disk_full(self, full: bool) -> None:
-        self.full_node.set_full(full)
-
-    def refusal(self, group: GroupId) -> Failure | None:
-        return self.full_peers.refusal(group)
-
     def on_saved(self, group: GroupId, snapshot: Snapshot) -> None:
         self.snapshots.on_saved(group, snapshot)
 
@@ -659,9 +615,6 @@ class Raft:
         self, group: GroupId, snapshot: Snapshot, offset: int, data: bytes
     ) -> None:
         self.fetches.on_snapshot_fetched(group, snapshot, offset, data)
-
-    def on_body_task(self, done: Callable[[Any], None], result: Any) -> None:
-        done(result)
 
     # --- unused parts of the plugin interface ---
 
@@ -700,9 +653,8 @@ class Raft:
             "supported_versions": dict(self.supported),
             "foreign": self.foreign.confirmed(),
             "waiting_for": self.bootstrap.waiting_for(),
-            "body_files_copied": self.repair.repaired,
             "groups": {
-                number: inspection.status(group, self.snapshots.incoming.get(number), self.bodies)
+                number: inspection.status(group, self.snapshots.incoming.get(number))
                 for number, group in self.groups.items()
             },
         }

@@ -46,18 +46,14 @@ class Settings(msgspec.Struct, frozen=True):
       about three times their size in memory.
     - `snapshot_bytes`, `snapshot_operations`: growth that triggers a snapshot, provided that
       the log grew by more than the size of the last one.
-    - `save_pause_s`: delay before the next snapshot after a full disk.
-    - `reclaim_s`, `reclaim_bytes`: how often a changed group is checked for disk space to give
-      back, and the least that is worth a snapshot (`reclaim.py`).
-    - `write_pause_s`: delay before a body file is written again after a full disk.
-    - `unwritten_bytes`: body files that may wait for the disk. Beyond that, a follower accepts no
-      entries of partitions.
-    - `repair_bytes`: the size of one request for a part of a body file.
+    - `save_pause_s`: delay before the next snapshot after a failed one.
+    - `reclaim_s`, `reclaim_bytes`: how often a changed group is checked for a state that has
+      shrunk, and the least that is worth a snapshot (`reclaim.py`).
     - `piece_bytes`, `piece_window`: size and number of snapshot pieces in flight to a peer, at the
       default heartbeat.
     - `incoming_snapshots`: snapshots received concurrently.
     - `transfer_silence_s`: how long either end of a snapshot transfer waits for the other, whose
-      messages may be queued on a slow link. After the sender's term, `incoming_idle_s` applies.
+      messages may be delayed on a slow link. After the sender's term, `incoming_idle_s` applies.
     - `digest_operations`: interval of state comparisons. It is part of the replicated state,
       so nodes with different values appear to diverge.
     """
@@ -97,9 +93,6 @@ class Settings(msgspec.Struct, frozen=True):
     save_pause_s: float = 5.0
     reclaim_s: float = 2.0
     reclaim_bytes: int = MIB
-    write_pause_s: float = 0.5
-    unwritten_bytes: int = 64 * MIB
-    repair_bytes: int = MIB // 2
     piece_bytes: int = MIB // 4
     piece_window: int = 2
     incoming_snapshots: int = 2

@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from coterie.nodes.access.freshness import BACKLOG_S, STALE_S, Freshness
-from coterie.protocols.raft.messages import AppendEntries
+from coterie.protocols.raft.consensus.messages import AppendEntries
 from coterie.protocols.raft.settings import Settings
 
 from support.raft_harness import RaftCluster

@@ -32,7 +32,7 @@ from coterie.protocols.queue.messages import (
 )
 from coterie.protocols.queue.state import queue
 from coterie.protocols.queue.state import states as message_states
-from coterie.protocols.raft.state import progress
+from coterie.protocols.raft.consensus.state import progress
 from coterie.protocols.records import Snapshot
 
 from support.cache_harness import CACHE, CacheHarness, Reader

@@ -8,8 +8,8 @@ from coterie.nodes.server.turn import REDIRECT_S, STOP_MAX_S, TRANSFER_WAIT_S
 from coterie.protocols.mesi import messages as mesi
 from coterie.protocols.mesi.handover import values
 from coterie.protocols.placement.messages import TransferLeadership
+from coterie.protocols.raft.consensus.state.group import Role
 from coterie.protocols.raft.settings import Settings
-from coterie.protocols.raft.state.group import Role
 
 from support.one_partition import OnePartition
 

@@ -10,9 +10,10 @@ from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Simulation
 from coterie.nodes.admin.diagnosis import diagnose
 from coterie.nodes.monitoring.health import LAG_S, HealthMonitor
+from coterie.protocols.bodies.messages import BlocksFetched
 from coterie.protocols.body_files import Ledger
+from coterie.protocols.raft.consensus.messages import AppendEntries, Heartbeat, InstallSnapshot
 from coterie.protocols.raft.hosted_groups import HostedGroups
-from coterie.protocols.raft.messages import AppendEntries, BlocksFetched, Heartbeat, InstallSnapshot
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import NOOP, VOTERS_MAX
 

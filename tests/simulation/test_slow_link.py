@@ -8,7 +8,7 @@ from coterie.bench.verification.simulation.simulator import Simulation
 from coterie.nodes.storage.log import RETAINED_SEGMENTS, SEGMENTS_MAX
 from coterie.nodes.storage.snapshots import KEPT
 from coterie.protocols.mesi.messages import Set, Written
-from coterie.protocols.raft.messages import AppendEntries, InstallSnapshot
+from coterie.protocols.raft.consensus.messages import AppendEntries, InstallSnapshot
 from coterie.protocols.raft.settings import Settings
 
 KEYS = 20

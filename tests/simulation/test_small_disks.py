@@ -12,9 +12,9 @@ from coterie.bench.verification.simulation.simulator import Failed, Simulation
 from coterie.bench.verification.simulation.workloads.backlog import Backlog
 from coterie.nodes.access.control import AccessControl
 from coterie.protocols import features
+from coterie.protocols.bodies.repair import BodyRepair
+from coterie.protocols.bodies.store import Bodies
 from coterie.protocols.queue.quotas import Quotas
-from coterie.protocols.raft.disks.bodies import Bodies
-from coterie.protocols.raft.disks.body_repair import BodyRepair
 from coterie.protocols.raft.disks.full_peers import FullPeers
 
 pytestmark = pytest.mark.slow

@@ -8,7 +8,8 @@ from coterie.bench.verification.simulation.simulator import Simulation
 from coterie.bench.verification.simulation.violation import Violation
 from coterie.nodes.access import freshness
 from coterie.protocols.raft.consensus import replication
-from coterie.protocols.raft.messages import AppendEntries, Heartbeat, NodeHeartbeat
+from coterie.protocols.raft.consensus.messages import AppendEntries, Heartbeat
+from coterie.protocols.raft.messages import NodeHeartbeat
 
 
 @pytest.mark.parametrize("seed", [1, 2])

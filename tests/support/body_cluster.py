@@ -7,9 +7,9 @@ from typing import Any
 
 import msgspec
 
+from coterie.protocols.bodies.messages import FetchBlocks
 from coterie.protocols.body_files import BodyFile, FileName, Ledger, Survey, lacking_blocks
 from coterie.protocols.plugin import Moment, Result
-from coterie.protocols.raft.messages import FetchBlocks
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.replica import Replica
 

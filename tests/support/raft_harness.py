@@ -28,10 +28,10 @@ from coterie.protocols.plugin import (
     StateMachine,
 )
 from coterie.protocols.raft.consensus.membership import encode
+from coterie.protocols.raft.consensus.state.group import Group, Role
 from coterie.protocols.raft.messages import Introduce, Introduced
 from coterie.protocols.raft.plugin import Raft
 from coterie.protocols.raft.settings import Settings
-from coterie.protocols.raft.state.group import Group, Role
 from coterie.protocols.records import (
     COMMANDS,
     CONFIGURATION,
@@ -143,7 +143,7 @@ class Disk:
                 state = states.setdefault(record.group, GroupState(entries=[]))
                 if isinstance(record, StateRecord):
                     state.term, state.vote = record.term, record.vote
-                    state.commit, state.floor = record.commit, record.floor
+                    state.commit, state.dropped_at = record.commit, record.dropped_at
                 elif isinstance(record, DropRecord):
                     state.entries, state.snapshot, state.commit = [], None, 0
                 elif isinstance(record, SnapshotRecord):

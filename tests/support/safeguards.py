@@ -23,10 +23,10 @@ from coterie.protocols.placement import plugin as placement
 from coterie.protocols.plugin import Cancelled, Failure
 from coterie.protocols.raft import plugin
 from coterie.protocols.raft.consensus import election, membership, replication
-from coterie.protocols.raft.messages import AppendAccepted, RequestVote, VoteResponse
+from coterie.protocols.raft.consensus.messages import AppendAccepted, RequestVote, VoteResponse
+from coterie.protocols.raft.consensus.state import group, turn
+from coterie.protocols.raft.consensus.state.log import Log
 from coterie.protocols.raft.snapshotting import compaction, snapshots
-from coterie.protocols.raft.state import group, turn
-from coterie.protocols.raft.state.log import Log
 from coterie.protocols.records import Entry, Snapshot
 
 from support import (

@@ -7,8 +7,8 @@ from typing import Any
 from coterie.protocols import replica
 from coterie.protocols.lock import granting
 from coterie.protocols.raft.consensus import catch_up, election, replication
-from coterie.protocols.raft.state import group, progress, vote_guard
-from coterie.protocols.raft.state.log_clock import LogClock
+from coterie.protocols.raft.consensus.state import group, progress, vote_guard
+from coterie.protocols.raft.consensus.state.log_clock import LogClock
 from coterie.protocols.session import machine as sessions
 
 from support.safeguard_registry import Patch, safeguard

@@ -16,14 +16,13 @@ import msgpack  # type: ignore[import-untyped]
 
 from ....bus.codec import RequestFrame
 from ....bus.frame import HEADER_BYTES, Kind, Malformed
-from ....nodes.engine.assembly import assemble, bus_codec
+from ....nodes.engine.assembly import LOG_MESSAGES, assemble, bus_codec
 from ....nodes.storage import wal
 from ....nodes.storage.replay import Replay
 from ....nodes.storage.wal_reader import recover
 from ....protocols.commands import CommandCodec
 from ....protocols.lock.messages import Acquire
 from ....protocols.plugin import CONTROL, Command, Operation, Request
-from ....protocols.raft.messages import MESSAGES as RAFT_MESSAGES
 from ....protocols.raft.plugin import Raft
 from ....protocols.raft.settings import Settings
 from ....protocols.records import (
@@ -72,7 +71,7 @@ class Frames:
         self.codec = bus_codec(plugins)
         self.corpus: list[bytes] = []
         types_by_plugin = Registry(plugins).types_by_plugin()
-        for name, roles in {**types_by_plugin, Raft.name: {"peer": RAFT_MESSAGES}}.items():
+        for name, roles in {**types_by_plugin, Raft.name: {"peer": LOG_MESSAGES}}.items():
             for role, types in roles.items():
                 for message in types:
                     self.corpus += self._frames(name, role, message, source)

@@ -21,7 +21,7 @@ from rich.progress import track
 from ....clients.cli.values import Seconds
 from ....nodes.system import processor_s
 from .mix import TAKEN_DISKS
-from .paths import PATHS, is_required
+from .paths import PATHS
 from .scenario import Options
 from .simulator import KINDS, Failed, Simulation, Summary
 
@@ -124,11 +124,7 @@ def command(
         _run_one(seed, options, trace)
     elif seeds is not None:
         totals = _run_many(seeds, options, processes)
-        missed = [
-            f"\n  {path}: {text}"
-            for path, text in PATHS.items()
-            if not totals.paths[path] and is_required(path, options)
-        ]
+        missed = [f"\n  {path}: {text}" for path, text in PATHS.items() if not totals.paths[path]]
         if require_paths and missed:
             click.echo(
                 f"No run reached these paths:{''.join(missed)}\n"

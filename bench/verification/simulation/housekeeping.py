@@ -8,8 +8,8 @@ from functools import partial
 from ....nodes.server.housekeeping import PERIOD_S
 from ....nodes.storage.room import Budget, Usage
 from ....nodes.storage.space import SpaceMonitor
+from ....protocols.bodies.store import Bodies
 from ....protocols.queue.quotas import Quotas
-from ....protocols.raft.disks.bodies import Bodies
 from .storage import Storage
 from .volume import SPEEDUP
 
@@ -25,7 +25,6 @@ class Housekeeping:
     bodies: Bodies
 
     def begin(self) -> None:
-        self.space.body_bytes = self.bodies.stored_bytes
         self._on_measured(self._measure())
 
     def _measure(self) -> Usage:
@@ -33,7 +32,7 @@ class Housekeeping:
         return self.space.measure(volume.capacity, volume.free)
 
     def _on_measured(self, usage: Usage) -> None:
-        room = self.space.on_measured(self.budget, usage)
+        room = self.space.on_measured(self.budget, usage, self.bodies.stored_bytes())
         self.bodies.room = room
         self.quotas.set_room(room)
         storage = self.storage

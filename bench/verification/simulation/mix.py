@@ -19,7 +19,6 @@ from ....protocols.queue.plugin import MEMORY_BYTES
 from ....protocols.raft.settings import PEER_GRACE_S, Settings
 from ....protocols.records import CLUSTER_VERSION
 from ....protocols.topic.messages import WINDOW_BYTES
-from .volume import RESERVE_BYTES
 
 QUEUES = ("jobs", "mail", "logs")
 
@@ -234,7 +233,6 @@ def draw_small_disks(source: random.Random, segment_bytes: int, taken: str) -> S
         log_bytes=(SEGMENTS_MAX + 2) * max(segment_bytes, 4 * BACKLOG_PUT_BYTES),
         snapshot_bytes=16 * BACKLOG_PUT_BYTES,
         least_bytes=8 * BACKLOG_PUT_BYTES,
-        purge_bytes=RESERVE_BYTES * 3 // 8,
     )
     # One full disk has the most cases, because its node may or may not be needed.
     return SmallDisks(budget, TAKEN_DISKS[taken or source.choice([*TAKEN_DISKS, "one", "one"])])

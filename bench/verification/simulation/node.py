@@ -14,7 +14,6 @@ from ....nodes.access.control import AccessControl
 from ....nodes.engine.assembly import assemble, versions_of
 from ....nodes.engine.engine import Effects, Engine
 from ....nodes.monitoring.health import POLL_S, HealthMonitor
-from ....nodes.monitoring.reasons import disk_full
 from ....nodes.server.receiver import FRAMES_PER_TURN
 from ....nodes.server.turn import LEAVING_POLL_S, TurnRunner
 from ....nodes.storage.bodies import BodyStore
@@ -22,10 +21,9 @@ from ....nodes.storage.disk import DiskError, DiskFull
 from ....nodes.storage.maintenance import DiskMaintenance
 from ....nodes.storage.space import SpaceMonitor
 from ....nodes.storage.wal import CorruptLog
+from ....protocols.bodies.messages import DiskReport, FilesInUse
 from ....protocols.plugin import CONTROL, Failure, Message, Request, Result
 from ....protocols.queue.plugin import QueuePlugin
-from ....protocols.raft.messages import DiskReport, FilesInUse
-from ....protocols.raft.plugin import Raft
 from ....protocols.records import GroupId, GroupState, Identity, Member, Record, StateRecord
 from ....protocols.users.rules import INITIAL_ADMIN
 from ....protocols.versions import CLUSTER, common_versions
@@ -165,8 +163,6 @@ class SimulatedNode:
         if not self.up or self.paused:
             return [f"{self.name} does not respond"]
         reasons = self._health.check(self.now())
-        if self.disk_full:
-            reasons.append(disk_full(self.name))
         return [reason.message for reason in reasons]
 
     # Lifecycle
@@ -198,6 +194,8 @@ class SimulatedNode:
                 storage.snapshots.restore,
                 common_versions(versions_of(plugins), [((CLUSTER, self.version),)]),
                 body_files=storage.body_files,
+                body_settings=self.scenario.body_settings,
+                connection_age_s=self._connection_age_s,
             )
             engine.wall_clock = lambda: self.clock.wall_at(self.scheduler.now)
         except (CorruptLog, LogGone, DiskError) as error:
@@ -208,9 +206,8 @@ class SimulatedNode:
         storage.mark_verified()
         self.engine = engine
         self.host.connections.on_start(self.name)
-        cast(Raft, engine.log).detector.connection_age_s = self._connection_age_s
         if self.version < 4:  # a released node does not report its full disk
-            cast(Any, engine.log).full_node.set_full = lambda _: None
+            cast(Any, engine.bodies)._reports.set_full = lambda _: None
         if self.scenario.deployment.users:
             trusted = dict.fromkeys(("admin", "operator", "raw"), INITIAL_ADMIN)
             engine.access = AccessControl(
@@ -223,7 +220,7 @@ class SimulatedNode:
         self._build_process(engine)
         if (small := self.scenario.small_disks) is not None:
             quotas = next(one for one in plugins if isinstance(one, QueuePlugin)).quotas
-            bodies = cast(Raft, engine.log).bodies
+            bodies = engine.bodies.store
             Housekeeping(small.budget, storage, self._space, quotas, bodies).begin()
         self.trace.note("start", self.name, f"incarnation {storage.disk.incarnation}")
         self.last_contact, self.led_since_s = {}, {}
@@ -240,7 +237,7 @@ class SimulatedNode:
     def _build_process(self, engine: Engine) -> None:
         storage = self.storage
         assert storage.log is not None and storage.snapshots is not None
-        self._health, self._health_due = HealthMonitor(engine.log), 0.0
+        self._health, self._health_due = HealthMonitor(engine), 0.0
         self._space = SpaceMonitor(
             storage.disk,
             storage.log,

@@ -12,7 +12,6 @@ from typing import Any
 from ....nodes.engine.engine import Engine
 from .cluster import Cluster
 from .node import engines_of
-from .scenario import Options
 
 PATHS = {
     "version_upgrade": "a running replica switched to a newer cluster version",
@@ -28,12 +27,8 @@ PATHS = {
     "disk_full": "a node refused writes because its disk was full",
     "disk_limit": "a backlog grew until the size of a disk refused a put",
     "copy_waited_for_room": "a replica put off copying body files that would not fit",
-    "disk_report": "a node learned that a peer's disk was full",
-    "purge_with_full_minority": "a purge alone healed a full minority of a partition's disks",
-    "purge_with_full_majority": "a purge alone healed a partition that had no majority with room",
-    "purge_made_room": "a full node deleted the files of a purge that was waiting for it",
-    "purge_without_leader": "it did so before that purge's partition had a leader",
-    "purge_without_users": "it did so for a user, while no node could check permissions",
+    "purge_healed_disk": "a full node resumed after a purge, although nobody freed other space",
+    "space_freed": "a group waited for a full node until the operator freed space",
     "request_waited": "a request waited for its share of a turn",
     "overload_refusal": "an overloaded node refused a request",
     "held_calls": "a client held calls back because its window was full",
@@ -77,11 +72,6 @@ PATHS = {
 SAMPLE_S = 0.1
 
 
-def is_required(path: str, options: Options) -> bool:
-    """One path needs more at once than a batch of ordinary seeds is sure to draw."""
-    return path != "purge_without_users" or (options.users and options.fill_disks == "one")
-
-
 class NodePaths:
     """Samples the nodes for the paths that only they can show, and adds them to `reached`."""
 
@@ -89,15 +79,11 @@ class NodePaths:
         self._cluster = cluster
         self._reached = reached
         self._versions: dict[tuple[str, int, int], int] = {}
-        self._was_blocked = False
-        """In the last sample, no node served users and no purge had made room."""
 
     def start(self) -> None:
         scheduler = self._cluster.scheduler
-        engines = list(engines_of(self._cluster.nodes))
-        for engine in engines:
+        for engine in engines_of(self._cluster.nodes):
             self._reached.update(self._of_node(engine))
-        self._note_purge_without_users(engines)
         scheduler.at(scheduler.awake_s + SAMPLE_S, self.start)
 
     def finish(self) -> None:
@@ -112,13 +98,6 @@ class NodePaths:
             "corruption": cluster.noticed,
         }
         self._reached.update(path for path, count in counts.items() if count)
-
-    def _note_purge_without_users(self, engines: list[Any]) -> None:
-        is_stale = all(one.access is not None and not one.access.is_current() for one in engines)
-        is_purging = any(one.log.full_node.is_purging for one in engines)
-        if self._was_blocked and is_stale and is_purging:
-            self._reached.add("purge_without_users")
-        self._was_blocked = is_stale and not is_purging
 
     def _of_node(self, engine: Engine) -> Iterator[str]:
         node = self._cluster.nodes[engine.identity.node]
@@ -149,15 +128,9 @@ class NodePaths:
             uses = table.shared.files.uses if table is not None else {}
             if any(use.file.number != number for number, use in uses.items()):
                 yield "body_compaction"
-        if any(raft.bodies.lacking_room(group) for group in raft.groups):
+        if any(engine.bodies.store.lacking_room(group) for group in raft.groups):
             yield "copy_waited_for_room"
-        if raft.full_peers.peers:
-            yield "disk_report"
-        if raft.full_node.is_purging:
-            yield "purge_made_room"
-        if any(n in raft.bodies.purging and not one.leader for n, one in raft.groups.items()):
-            yield "purge_without_leader"
-        if raft.repair.repaired:
+        if engine.bodies.repair.repaired:
             yield "body_repair"
         sessions: Any = engine._plugins["session"]
         if any(request.operations[0].linger_us for request in sessions._keepalives._held):

@@ -14,6 +14,7 @@ import msgspec
 from ....bus.codec import Codec
 from ....nodes.engine.assembly import bus_codec
 from ....protocols import features
+from ....protocols.bodies.settings import BodySettings
 from ....protocols.placement.plugin import PlacementPlugin
 from ....protocols.plugin import Plugin
 from ....protocols.queue.messages import QueueSettings
@@ -120,13 +121,28 @@ class Scenario:
         self.queues = draw_queues(self.stream("queues"), self.drawn.groups)
         self.topics = draw_topics(self.stream("topics"), self.drawn.groups)
         self.queue_storage = draw_queue_storage(self.stream("queue storage"))
+        self.body_settings = BodySettings(repair_timeout_s=2 * self.settings.election_timeout_max_s)
         if self.queues and not self.deployment.production:
-            self.settings = draw_reclaiming(self.stream("reclaiming"), self.settings)
+            self._draw_reclaiming(self.stream("reclaiming"))
         self.small_disks: SmallDisks | None = None
         self._draw_small_disks()
         if options.strict:
             self._remove_hazards()
         self.codec = shared_codec(self.plugins())
+
+    def _draw_reclaiming(self, source: random.Random) -> None:
+        replace, bodies = msgspec.structs.replace, self.body_settings
+        period_s = source.choice((0.2, 2.0))
+        self.settings = replace(
+            self.settings, reclaim_s=period_s, reclaim_bytes=source.choice((0, 500))
+        )
+        self.body_settings = replace(
+            bodies,
+            review_s=period_s,
+            repair_bytes=source.choice((1, 100, 10_000)),
+            unwritten_bytes=source.choice((200, bodies.unwritten_bytes)),
+            served_reads=self.settings.fetches,
+        )
 
     def _draw_small_disks(self) -> None:
         options = self.options
@@ -139,7 +155,7 @@ class Scenario:
         # Memory and batches are small beside a real disk too. Bodies must go to files.
         replace = msgspec.structs.replace
         version = max(self.deployment.first_version, features.BODY_FILES)
-        # Users can only purge while group 0 works, which needs room too.
+        # A full node cannot check permissions.
         users = self.deployment.users or (not fixed and source.random() < SMALL_DISKS_USERS_SHARE)
         self.deployment = replace(self.deployment, first_version=version, users=users)
         self.settings = replace(
@@ -207,7 +223,7 @@ class Scenario:
                 f"listed    {self.listed_cache}",
                 f"queues    {self.queues}",
                 f"topics    {self.topics}",
-                f"bodies    {self.queue_storage}",
+                f"bodies    {self.queue_storage} {self.body_settings}",
                 f"disks     {self.small_disks}",
                 f"network   {self.conditions}",
                 f"settings  {settings}",
@@ -257,16 +273,6 @@ def draw_settings(source: random.Random, groups: int) -> Settings:
         standby_entries=4,
         follower_apply_bytes=200,
         **snapshots,
-    )
-
-
-def draw_reclaiming(source: random.Random, settings: Settings) -> Settings:
-    return msgspec.structs.replace(
-        settings,
-        reclaim_s=source.choice((0.2, 2.0)),
-        reclaim_bytes=source.choice((0, 500)),
-        repair_bytes=source.choice((1, 100, 10_000)),
-        unwritten_bytes=source.choice((200, settings.unwritten_bytes)),
     )
 
 

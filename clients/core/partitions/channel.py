@@ -6,7 +6,6 @@ from collections.abc import Sequence
 
 from ....bus.codec import ResponseFrame
 from ....protocols.plugin import Failure, Message
-from ....protocols.queue.messages import DeleteQueue, Purge
 from ..calls import AbandonedCalls, Completions
 from ..discovery import PARTITION_COUNT, Discovery
 from ..outbox import Outbox
@@ -154,9 +153,6 @@ class PartitionChannel:
             if group.pending():
                 needed.append(group.number)
                 self._check(group, now)
-                is_leaderless = group.number in self._discovery.missing
-                if is_leaderless and self._outbox.nodes.has_full_disk(now):
-                    self._announce_purges(group)
             else:
                 calls.deactivate(group)
         needed += self._plugins.send_periodic(now)
@@ -173,13 +169,6 @@ class PartitionChannel:
         if now - group.log_time_at > REFRESH_S:
             self._discovery.start(now)
         self._retries.resend_stalled(group, now)
-
-    def _announce_purges(self, group: Partition) -> None:
-        """A full node may need the room of a purge to store its vote (`full_peers.py`)."""
-        for call in (*group.unsent, *group.open.values()):
-            if isinstance(call.operation, Purge | DeleteQueue) and not call.completed:
-                for endpoint in self._outbox.nodes.distinct():
-                    self._outbox.announce(endpoint, group, call)
 
     def abort(self) -> None:
         """Stop waiting for the plugins' final requests."""

@@ -1,12 +1,12 @@
-"""Runs a node's handovers, and implements `log_plugin.Handovers`."""
+"""Runs a node's handovers, which are Raft's `TransferStep`."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
+from typing import Protocol
 
 from ... import features
-from ...log_plugin import Transfers
 from ...plugin import GroupId, NodeId, Port
 from ..home.home import Home
 from ..memory import Memory
@@ -24,6 +24,16 @@ KEEP_S = HANDOVER_MAX_S + 2.0
 """A successor discards what it was sent if it hears nothing more for this long."""
 
 
+class Transfers(Protocol):
+    """What a handover needs from Raft."""
+
+    def transfer_now(self, group: GroupId, node: NodeId) -> bool:
+        """Start a leadership transfer with no handover. False if that is not possible."""
+
+    def is_transferring(self, group: GroupId) -> bool:
+        """False once that transfer has succeeded or timed out."""
+
+
 class HandoverManager:
     port: Port
     transfers: Transfers
@@ -39,6 +49,10 @@ class HandoverManager:
         self._memory = memory
         self._attempts = 0
         self._poll_at = 0.0
+
+    def attach(self, transfers: Transfers, wake: Callable[[], object]) -> None:
+        self.transfers = transfers
+        self.wake = wake
 
     # Called by Raft
 

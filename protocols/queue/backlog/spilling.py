@@ -84,7 +84,7 @@ class Spiller:
             number = self._quiet[0]
             if number not in files.sparse:
                 self._quiet.popleft()
-            elif self._source.admit_compaction(self._group, files.uses[number].bytes):
+            elif self._source.admit_compaction(files.uses[number].bytes):
                 self._compact(self._quiet.popleft(), files.uses[number])
             else:
                 self._compact_at = now + RETRY_S
@@ -167,7 +167,7 @@ class Spiller:
             done(applied)
 
         size = sum(len(block or b"") for block in blocks)
-        if self._compacting or (size and not self._source.admit_compaction(self._group, size)):
+        if self._compacting or (size and not self._source.admit_compaction(size)):
             done(False)
         else:
             self._replace(number, self._table().shared.files.uses[number], blocks, on_compacted)

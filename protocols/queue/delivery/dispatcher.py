@@ -33,8 +33,7 @@ RETRYING_MAX = 10_000
 of memory, a queue with this many messages awaiting redelivery leases no fresh ones."""
 
 RECONNECT_GRACE_S = 3.0
-"""Time for consumers to reach a new leader, or one that has refused them, before they lose their
-messages."""
+"""Time for consumers to reach a new leader before their prefetched messages are recalled."""
 
 _MANY_CONSUMERS = Failure(
     Code.BUSY, f"this partition has its limit of {CONSUMERS_MAX} consumers; retry later"
@@ -69,10 +68,6 @@ class Dispatcher:
         self.starts = UnloggedStarts()
         self.ready = False
         """Entries of earlier terms are applied, so the table shows every lease."""
-        self.users_refused_at = port.now()
-        """When this node last could not check permissions. The last leader may not have either."""
-        self.keeps_leases_until = 0.0
-        """Until then, no lease expires or is recalled."""
         self.dirty: dict[str, None] = {}
         """Queues to check at the end of the turn."""
         self.incoming: dict[str, int] = {}
@@ -201,13 +196,6 @@ class Dispatcher:
         if all(queue.store.leased[message].begun for message in leases.values()):
             return None
         return Recall(name, client, number, max(leases))
-
-    def keep_leases(self, holders: Iterable[int], is_user: Callable[[int], bool]) -> None:
-        """The leases of these clients are about to end. A user first gets time to repeat the
-        extensions, starts and acks that were refused."""
-        until_s = self.users_refused_at + RECONNECT_GRACE_S
-        if self.keeps_leases_until <= self._port.now() < until_s and any(map(is_user, holders)):
-            self.keeps_leases_until = until_s
 
     def has_supply(self, table: QueueTable) -> bool:
         """Whether a changed queue has both consumers and messages to lease."""

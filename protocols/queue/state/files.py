@@ -81,7 +81,6 @@ class Files:
         if use is not None:
             self.ledger.remove(use.file)
             use.file, use.peak = self.ledger.create(new_number, blocks), peak or use.peak
-            self.ledger.origins[new_number] = number
             use.indexes = {}
             if not use.is_sparse:  # more may have left since the leader read the file
                 self.sparse.pop(number, None)
@@ -107,8 +106,6 @@ class Files:
 
     def restore(self, number: int, file: BodyFile, peak: int) -> None:
         self.ledger.add(file)
-        if file.number != number:
-            self.ledger.origins[file.number] = number
         self.uses[number] = FileUse(file, [0] * file.count, 0, peak)
 
     def claim(self, number: int, block: int, position: int, count: int, total: int) -> None:

@@ -91,7 +91,6 @@ def check_usage(queues: Collection[Queue], shared: Shared) -> None:
                 assert not files.is_used(row.file, row.block, row.position)
                 files.claim(row.file, row.block, row.position, 1, row.size)
     assert (totals.bytes, totals.resident) == (shared.bytes, shared.resident)
-    assert files.ledger.origins == shared.files.ledger.origins
     assert files.ledger.live == shared.files.ledger.live
     for number, use in shared.files.uses.items():
         counted = files.uses[number]

@@ -55,7 +55,7 @@ from ..messages import (
     UpdateCredit,
     WatchCondition,
 )
-from . import invariants, purging, snapshot
+from . import invariants, snapshot
 from .files import FileBuilder
 from .queue import Queue
 from .records import CONSUMERS_MAX, QUEUES_MAX, STEP, Record, SealedRow, size
@@ -265,24 +265,21 @@ class QueueTable:
         shared = self.shared
         return bool(shared.due or shared.delays or shared.ttl or shared.dedup or shared.retention)
 
-    def next_deadline_us(self, outage_us: int = 0, leases: bool = True) -> int | None:
+    def next_deadline_us(self, outage_us: int = 0) -> int | None:
         """A lower bound on the log time at which `passed` finds something, if it ever will."""
         shared = self.shared
-        times = [shared.due.next_us() if leases else None, shared.dedup.next_us()]
+        times = [shared.due.next_us(), shared.dedup.next_us()]
         for real_us in (shared.delays.next_us(), shared.ttl.next_us(), shared.retention.next_us()):
             if real_us is not None:
                 times.append(real_us - outage_us)
         return min([time for time in times if time is not None], default=None)
 
     def passed(
-        self, time_us: int, limit: int, outage_us: int = 0, leases: bool = True
+        self, time_us: int, limit: int, outage_us: int = 0
     ) -> tuple[tuple[str, int, int], ...]:
-        """Return up to `limit` passed deadlines as `Expire` rows, skipping unfreed garbage.
-
-        Without `leases`, leave out the ends of leases.
-        """
+        """Return up to `limit` passed deadlines as `Expire` rows, skipping unfreed garbage."""
         found: list[tuple[str, int, int]] = []
-        for message, store in self.shared.due.due(time_us, limit) if leases else ():
+        for message, store in self.shared.due.due(time_us, limit):
             record = store.leased.get(message)
             if record is not None and self._is_live(store):
                 found.append((store.name, message, record.due_us))
@@ -318,9 +315,6 @@ class QueueTable:
         """Free one step of purged or deleted messages."""
         if self._garbage and next(self._garbage[0], self) is self:
             self._garbage.popleft()
-
-    def files_freed_by(self, operations: Iterable[object]) -> list[int]:
-        return purging.files_freed_by(operations, self.queues, self.shared.files)
 
     def release(self) -> Iterator[None]:
         """Free a discarded table in steps."""

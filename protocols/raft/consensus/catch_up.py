@@ -9,14 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 
-from ...plugin import FOREVER
 from ...records import Entry, GroupId, Snapshot
-from ..messages import AppendEntries, InstallSnapshot
-from ..state.group import Group, Role
-from ..state.log import size, total_size
-from ..state.progress import NEVER, PROBE, QUERY, REPLICATE, STREAM, Progress, SnapshotTransfer
-from ..state.turn import ReadKey, Turn
+from .messages import AppendEntries, InstallSnapshot
 from .retention import Retention
+from .state.group import Group, Role
+from .state.log import size
+from .state.progress import NEVER, PROBE, QUERY, REPLICATE, STREAM, Progress, SnapshotTransfer
+from .state.turn import DiskRead, EntriesRead, SnapshotRead, Turn
 
 RequestSnapshot = Callable[[Group], None]
 """Asks for a new snapshot of a group, unless one is being saved."""
@@ -28,7 +27,8 @@ def has_room(group: Group, peer: Progress) -> bool:
         return peer.state is PROBE
     settings, inflight = group.settings, peer.inflight
     return not inflight or (
-        len(inflight) < settings.window_messages and peer.window.bytes < settings.window_bytes
+        len(inflight) < settings.window_messages
+        and peer.node_inflight.bytes < settings.window_bytes
     )
 
 
@@ -43,7 +43,7 @@ def send(group: Group, peer: Progress) -> None:
         known = _term_before(group, peer) is not None
         first = peer.next if known else peer.next - 1
         settings = group.settings
-        if _reserve_read(group, (group.group, first, b"")):
+        if _reserve_read(group, EntriesRead(group.group, first)):
             group.turn.port.fetch(group.group, first, settings.append_bytes)
             peer.fetching = first
 
@@ -82,17 +82,6 @@ def _send_entries(
     """Send entries read from disk. An empty result means that only a snapshot covers them."""
     if peer.next > group.log.base or first not in (peer.next, peer.next - 1):
         return  # the peer has moved on
-    if peer.node in group.turn.full_peers and not _fit_full_peer(group, peer, entries):
-        if _is_snapshot_stale(group) and not group.turn.port.disk_full():
-            _wait_for_snapshot(group, peer, request)
-            return
-        if entries and not group.turn.snapshot_fits(group, peer.node, FOREVER):
-            # Either may fit later, so no transfer begins.
-            if _is_snapshot_stale(group):
-                request(group)
-            peer.pause(group.reads.round)
-            return
-        entries = ()
     if not entries:
         _begin_snapshot(group, peer, request)
         return
@@ -113,24 +102,6 @@ def _send_entries(
         group.turn.port.send(peer.node, message)
 
 
-def _fit_full_peer(group: Group, peer: Progress, entries: Sequence[Entry]) -> bool:
-    """Whether a full peer gets these entries. Missed puts could use up its reserve, and a recent
-    snapshot leaves their bodies out. A full leader may be unable to take one."""
-    turn = group.turn
-    prefers_snapshot = bool(group.replica.body_files.live) and not turn.port.disk_full()
-    if prefers_snapshot and _is_snapshot_stale(group):
-        return False
-    if prefers_snapshot and entries:
-        missed = total_size(entries) / len(entries) * (group.commit - peer.next + 1)  # an estimate
-        if turn.snapshot_fits(group, peer.node, missed):
-            return False
-    return turn.charge(group, peer.node, entries)
-
-
-def _is_snapshot_stale(group: Group) -> bool:
-    return group.snapshot is None or group.snapshot.index < group.log.base
-
-
 def _begin_snapshot(group: Group, peer: Progress, request: RequestSnapshot) -> None:
     snapshot = group.snapshot
     if snapshot is not None and snapshot.index >= peer.next:
@@ -147,10 +118,10 @@ def _wait_for_snapshot(group: Group, peer: Progress, request: RequestSnapshot) -
 
 
 def _send_snapshot(group: Group, peer: Progress, sending: SnapshotTransfer) -> None:
+    if not sending.sent and group.snapshot is not None and group.snapshot != sending.snapshot:
+        sending = peer.sending = SnapshotTransfer(group.snapshot)  # no progress is lost
     snapshot, settings = sending.snapshot, group.settings
     if sending.state is QUERY:
-        if not sending.received and group.snapshot is not None and group.snapshot != snapshot:
-            sending = peer.sending = SnapshotTransfer(group.snapshot)  # nothing is lost yet
         sending.queried()
         _send_piece(group, peer, sending, data=b"")
         return
@@ -158,7 +129,7 @@ def _send_snapshot(group: Group, peer: Progress, sending: SnapshotTransfer) -> N
     window = settings.snapshot_window_bytes
     if sending.state is not STREAM or sending.reading != NEVER or sending.sent >= snapshot.size:
         return
-    key = (group.group, sending.sent, snapshot.digest)
+    key = SnapshotRead(group.group, sending.sent, snapshot.digest)
     if (not under_way or under_way < window) and _reserve_read(group, key):
         group.turn.port.fetch_snapshot(group.group, snapshot, sending.sent, settings.piece_bytes)
         sending.reading = sending.sent
@@ -194,7 +165,7 @@ def _on_piece(
         _wait_for_snapshot(group, peer, request)
 
 
-def _reserve_read(group: Group, key: ReadKey) -> bool:
+def _reserve_read(group: Group, key: DiskRead) -> bool:
     """Return False if the same disk read, or too many reads, are already pending."""
     pending = group.turn.disk_reads
     if key in pending or len(pending) >= group.settings.fetches:
@@ -215,7 +186,7 @@ class Fetches:
         self.retention = Retention(turn, groups)
 
     def on_fetched(self, number: GroupId, first: int, entries: Sequence[Entry]) -> None:
-        group = self._finish_read((number, first, b""))
+        group = self._finish_read(EntriesRead(number, first))
         if group is None:
             return
         usable = _committed(group, first, entries)
@@ -229,7 +200,7 @@ class Fetches:
     def on_snapshot_fetched(
         self, number: GroupId, snapshot: Snapshot, offset: int, data: bytes
     ) -> None:
-        group = self._finish_read((number, offset, snapshot.digest))
+        group = self._finish_read(SnapshotRead(number, offset, snapshot.digest))
         if group is None:
             return
         for peer in group.peers.values():
@@ -237,9 +208,9 @@ class Fetches:
             if sending is not None and (sending.snapshot, sending.reading) == (snapshot, offset):
                 _on_piece(group, peer, sending, offset, data, self.request)
 
-    def _finish_read(self, key: ReadKey) -> Group | None:
+    def _finish_read(self, key: DiskRead) -> Group | None:
         """Complete a read. Return its group if we still lead it in the term of the read."""
-        term, group = self.turn.disk_reads.pop(key), self.groups.get(key[0])
+        term, group = self.turn.disk_reads.pop(key), self.groups.get(key.group)
         if group is None or group.role is not Role.LEADER:
             return None
         group.leading.request_send()

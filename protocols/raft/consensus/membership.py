@@ -3,6 +3,18 @@
 A configuration takes effect when it is appended. At most one is uncommitted, and a leader proposes
 none before it has committed an entry of its own term (Ongaro, 2015). Consecutive configurations
 differ in one member, so their majorities overlap.
+
+A new member starts as a learner, which gets entries and has no vote. The leader promotes it once it
+has caught up (§4.2.1). A leader that removes itself leads on, without counting itself, until that
+is committed (§4.2.2).
+
+Two things differ from the thesis:
+
+- A member is a node *and* the incarnation of its disk. A node that returns with an empty disk has
+  forgotten its votes, so the leader records it as a new learner (`admitted`). Incarnation `UNSEEN`
+  reserves the place of a node that has never started.
+- A node drops its replica after its removal, and may later get a new one. That one has no vote
+  until its log has a later configuration (`Group.may_vote`).
 """
 
 from __future__ import annotations
@@ -13,11 +25,9 @@ import msgspec
 
 from ...errors import Code
 from ...plugin import CONTROL, Failure
-from ...records import CONFIGURATION, NOOP, Configuration, Entry, Member
-from ..messages import Introduce
-from ..state.group import Group, Role
-from ..state.progress import NEVER, Progress
-from .election import is_healthy_voter
+from ...records import CONFIGURATION, UNSEEN, Configuration, Entry, Member
+from .state.group import Group, Role
+from .state.progress import NEVER, Progress
 
 REMOVED_MAX = 256
 """Number of removed members that group 0 remembers."""
@@ -42,19 +52,19 @@ def reconfigure(group: Group, members: Sequence[Member]) -> Failure | None:
     present = group.configuration
     if group.role is not Role.LEADER or group.transfer.target is not None or present is None:
         return group.not_leader()
-    if group.commit < group.leading.first_of_term or group.configurations[-1][0] > group.commit:
+    if group.commit < group.leading.first_of_term or group.configurations[-1].at > group.commit:
         return Failure(Code.BUSY, "a membership change is in progress; retry when it is done")
     ordered = tuple(sorted(members, key=lambda member: member.node))
     if not 0 < _differences(present.members, ordered) <= 1:
         return Failure(Code.MALFORMED, "members change one at a time")
-    if not _keeps_bodies(group, ordered):
-        return Failure(Code.BUSY, "message bodies are still being copied; retry later")
+    if not _keeps_complete_replica(group, ordered):
+        return Failure(Code.BUSY, "a replica is still copying its data; retry later")
     removed = present.removed
     if group.group == CONTROL:
-        # Include replaced incarnations: a delayed Introduce must not displace their successor.
+        # Include replaced incarnations: a delayed message must not displace their successor.
         stay = {(member.node, member.incarnation) for member in ordered}
         gone = [(member.node, member.incarnation) for member in present.members]
-        gone = [pair for pair in gone if pair[1] and pair not in stay]
+        gone = [pair for pair in gone if pair[1] != UNSEEN and pair not in stay]
         removed = (*removed, *gone)[-REMOVED_MAX:]
     group.lead(
         CONFIGURATION, encode(msgspec.structs.replace(present, members=ordered, removed=removed))
@@ -76,38 +86,24 @@ def removed(control: Group, member: Member) -> bool:
     return known is not None and (member.node, member.incarnation) in known[1].removed
 
 
-def should_route_to(control: Group, message: Introduce, removed: bool) -> bool:
-    """Whether messages for the sender's name should go to the address it announced.
-
-    True for the recorded incarnation, and for a removed one whose name is unused. While no other
-    node leads, our configuration may be stale or missing, so any node of our cluster is believed.
-    """
-    newcomer = message.member
-    recorded = control.members.get(newcomer.node)
-    if removed:
-        return recorded is None
-    unsure = bool(message.cluster) and control.leader in (None, newcomer.node)
-    return unsure or (recorded is not None and recorded.incarnation in (0, newcomer.incarnation))
-
-
 def stable_configuration(group: Group) -> tuple[int, Configuration] | None:
     """Index and configuration of a group we lead, or None while no change may be proposed."""
     ready = group.role is Role.LEADER and group.commit >= group.leading.first_of_term
-    if not ready or group.transfer.target is not None or group.configurations[-1][0] > group.commit:
+    if not ready or group.transfer.target is not None or group.configurations[-1].at > group.commit:
         return None
     latest = group.configurations[-1]
     return latest.at, latest.configuration
 
 
-def _keeps_bodies(group: Group, members: Sequence[Member]) -> bool:
-    """A voter that is removed may have the only copy of a body file."""
+def _keeps_complete_replica(group: Group, members: Sequence[Member]) -> bool:
+    """A voter may go only if one that stays is complete, or it could take the last copy of data."""
     staying = [member.node for member in members]
     if group.node not in staying:
-        return not group.replica.body_files.live or any(
+        return any(
             peer.match >= group.commit and not peer.incomplete for peer in group.voting_peers
         )
     removes = any(m.voter and m.node not in staying for m in group.members.values())
-    return not removes or group.turn.has_bodies(group.group)
+    return not removes or group.is_complete()
 
 
 def _differences(old: Sequence[Member], new: Sequence[Member]) -> int:
@@ -135,7 +131,7 @@ def admitted(recorded: Member, newcomer: Member) -> Member:
     return Member(
         newcomer.node,
         newcomer.incarnation,
-        recorded.voter and recorded.incarnation in (0, newcomer.incarnation),
+        recorded.voter and recorded.incarnation in (UNSEEN, newcomer.incarnation),
         newcomer.client_endpoint or recorded.client_endpoint,
         newcomer.peer_endpoint or recorded.peer_endpoint,
         newcomer.publish_endpoint or recorded.publish_endpoint,
@@ -154,12 +150,12 @@ def consider_newcomer(group: Group, newcomer: Member) -> None:
 
 def consider_promotion(group: Group, peer: Progress, round_number: int) -> None:
     """Promote a learner that stayed near the end of the log for a full round (thesis §4.2.1)."""
-    if not group.turn.promotable(group.group, peer.node):
+    if peer.incomplete or not group.turn.application.may_promote(group.group, peer.node):
         return
     # The learner must have the configuration that added it. Until then it may still drop the
     # replica whose entries it acknowledged.
     close = group.log.last_index - group.settings.promotion_entries
-    if peer.match < max(close, group.configurations[-1][0]):
+    if peer.match < max(close, group.configurations[-1].at):
         peer.close_round = NEVER
     elif peer.close_round == NEVER:
         peer.close_round = group.reads.round
@@ -167,28 +163,7 @@ def consider_promotion(group: Group, peer: Progress, round_number: int) -> None:
         replace(group, msgspec.structs.replace(group.members[peer.node], voter=True))
 
 
-def consider_demotion(group: Group, peer: Progress) -> None:
-    """Make a voter that lost acknowledged entries a learner until it is refilled.
-
-    If the other voters could not commit that change, it is refilled as a voter instead.
-    """
-    if peer.match >= group.commit:
-        peer.rolled_back = False
-        return
-    healthy = group.voting + sum(is_healthy_voter(group, node) for node in group.peers)
-    # Never down to one voter. Older nodes and `recover` rely on both of two having every commit.
-    if group.voters > 2 and 2 * healthy > group.voters - 1:
-        learner = msgspec.structs.replace(group.members[peer.node], voter=False)
-        if replace(group, learner) is None:
-            peer.rolled_back, peer.close_round = False, NEVER
-
-
 def on_committed(group: Group) -> None:
     """Step down once a configuration without our vote is committed (thesis §4.2.2)."""
-    if not group.voting and group.configurations[-1][0] <= group.commit:
+    if not group.voting and group.configurations[-1].at <= group.commit:
         group.become_follower(group.term, None)
-
-
-def tick(group: Group) -> None:
-    """Append a no-op to persist the log time."""
-    group.lead(NOOP, b"")

@@ -3,6 +3,11 @@
 An entry is committed when a majority has it, or a later entry, durably in the leader's term.
 Responses from other terms or unrecorded incarnations are ignored. A follower commits only entries
 that it knows to match the leader's.
+
+Two things differ from the paper, both for speed:
+
+- A heartbeat is a message of its own, which a follower answers without waiting for its disk.
+- A follower acknowledges entries first, and applies them later in batches (`Group.adopt_commit`).
 """
 
 from __future__ import annotations
@@ -10,7 +15,9 @@ from __future__ import annotations
 from operator import attrgetter
 
 from ...plugin import CONTROL, NodeId
-from ..messages import (
+from ...records import NOOP
+from . import catch_up, membership, rollback, standby, transfer
+from .messages import (
     NO_QUORUM,
     AppendAccepted,
     AppendEntries,
@@ -20,14 +27,9 @@ from ..messages import (
     IncompleteResponse,
     SnapshotReceived,
 )
-from ..state.group import Group, Role
-from ..state.log import total_size
-from ..state.progress import PROBE, REPLICATE, Progress
-from . import catch_up, election, membership, standby
-
-VERIFY_EVERY_BEATS = 20
-"""How often a leader checks that an idle follower still has what it acknowledged."""
-
+from .state.group import Group, Role
+from .state.log import total_size
+from .state.progress import PROBE, REPLICATE, Progress
 
 _match = attrgetter("match")
 _round = attrgetter("round")
@@ -103,41 +105,6 @@ def _reject(group: Group, leader: NodeId, message: AppendEntries, term: int | No
     group.respond(leader, rejected)
 
 
-def _check_own_log(group: Group, commit: int) -> None:
-    """Detect a rollback from a heartbeat's commit index, or lift the guard once caught up."""
-    # A heartbeat commits only what we acknowledged. (A learner's may be for an earlier replica.)
-    overrun = commit > group.log.last_index and group.voting
-    group.following.count_overrun(overrun)
-    if overrun:
-        guard = group.raise_guard()
-        if not guard.rolled_back:
-            guard.rolled_back = True
-            group.turn.port.warn(
-                "rollback",
-                f"this node acknowledged entry {commit} of group {group.group}, but its log ends at"
-                f" {group.log.last_index}: its data directory is an older copy. Refilling it",
-            )
-    if group.guard is not None:
-        group.guard.on_leader()
-        log = group.log
-        caught_up = (
-            group.commit >= group.following.leader_commit
-            and log.term_at(group.commit) == group.term
-        )
-        # A few heartbeats may have been delayed since before a rollback; a lasting stream is not.
-        alive = (
-            group.following.last_contact_at - group.following.since
-            >= group.settings.election_timeout_max_s
-        )
-        longer = group.guard.holders_beyond((log.last_term, log.last_index))
-        if caught_up and alive and not longer:
-            group.lift_guard()
-    if group.following.overrun_heartbeats > 2 * VERIFY_EVERY_BEATS:
-        # Leaders of the first release never lower a voter's match index. A new term resets it.
-        group.following.count_overrun(False)
-        group.become_follower(group.term + 1, None)
-
-
 def on_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> None:
     if follow_heartbeat(group, sender, message):
         respond_to_heartbeat(group, sender, message.round)
@@ -156,15 +123,15 @@ def follow_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> bool:
     if log.last_term == group.term:
         group.raise_commit(min(message.commit, log.last_index))
     group.following.on_quorum_report(message.time_us != NO_QUORUM)
-    group.following.on_users_revision(message.users_revision)
+    group.following.on_commit_report(message.leader_commit)
     if group.following.leader_hears_quorum:
         group.time.observe(message.term, message.time_us)
-    _check_own_log(group, message.commit)
+    rollback.check_own_log(group, message.commit)
     return True
 
 
 def respond_to_heartbeat(group: Group, sender: NodeId, round_number: int) -> None:
-    kind = HeartbeatResponse if group.turn.has_bodies(group.group) else IncompleteResponse
+    kind = HeartbeatResponse if group.is_complete() else IncompleteResponse
     group.respond(sender, kind(group.group, group.term, round_number, group.incarnation))
 
 
@@ -213,7 +180,7 @@ def on_append_accepted(group: Group, sender: NodeId, message: AppendAccepted) ->
         peer.match_round = group.reads.round
         group.set_acknowledged(True)
         if sender == group.transfer.target:
-            election.send_timeout_now(group)
+            transfer.send_timeout_now(group)
 
 
 def on_append_rejected(group: Group, sender: NodeId, message: AppendRejected) -> None:
@@ -224,7 +191,7 @@ def on_append_rejected(group: Group, sender: NodeId, message: AppendRejected) ->
         if peer.voter:
             # Only the rejection of an append sent after the acknowledgement proves a loss.
             if message.round > peer.match_round:
-                _on_rollback(group, peer, message)
+                rollback.on_lost_entries(group, peer, message)
             return
         # A learner may have dropped its replica. No commit depends on it.
         peer.match = 0
@@ -236,19 +203,6 @@ def on_append_rejected(group: Group, sender: NodeId, message: AppendRejected) ->
         if group.log.term_at(ours) == message.conflict_term:
             next_index = ours + 1
     peer.probe(min(next_index, message.previous_index))
-
-
-def _on_rollback(group: Group, peer: Progress, message: AppendRejected) -> None:
-    """Discard what a voter acknowledged, including responses still in flight, and refill it."""
-    group.turn.port.warn(
-        "rollback",
-        f"{peer.node} acknowledged entry {peer.match} of group {group.group} and no longer has it:"
-        " its data directory is an older copy. Refilling it",
-    )
-    peer.match, peer.since_round, peer.rolled_back = 0, group.reads.round, True
-    peer.probe(min(message.conflict_index, message.previous_index))
-    group.leading.request_heartbeat()  # starts a round in which its responses count again
-    membership.consider_demotion(group, peer)
 
 
 def on_snapshot_received(group: Group, sender: NodeId, message: SnapshotReceived) -> None:
@@ -267,10 +221,9 @@ def on_heartbeat_response(group: Group, sender: NodeId, message: HeartbeatRespon
         peer.retry()
     peer.incomplete = type(message) is IncompleteResponse
     if not peer.voter:
-        if not peer.incomplete:
-            membership.consider_promotion(group, peer, message.round)
+        membership.consider_promotion(group, peer, message.round)
     elif peer.rolled_back:
-        membership.consider_demotion(group, peer)
+        rollback.consider_demotion(group, peer)
 
 
 def advance_commit(group: Group) -> None:
@@ -290,10 +243,10 @@ def confirmed_round(group: Group) -> int:
 
 
 def has_quorum(group: Group) -> bool:
-    """CheckQuorum (thesis §6.2): whether a majority is alive, though it may be slow."""
+    """CheckQuorum (thesis §6.2): whether a majority is alive and fit, though maybe slow."""
     is_alive = group.turn.is_alive
     alive = sum(is_alive(peer.node, peer.last_contact_beat) for peer in group.voting_peers)
-    return group.voting + alive > group.voters // 2
+    return (group.voting and group.turn.is_fit) + alive > group.voters // 2
 
 
 def hears_quorum(group: Group) -> bool:
@@ -302,7 +255,11 @@ def hears_quorum(group: Group) -> bool:
 
 
 def send(group: Group) -> None:
-    """Send the leader's appends and heartbeats for this turn, starting a round if needed."""
+    """Send the leader's appends and heartbeats for this turn.
+
+    A heartbeat or a new read starts a round (`state/reads.py`). Entries go out while we are still
+    writing them ourselves (thesis §10.2.1).
+    """
     reads, beat = group.reads, group.leading.heartbeat_due
     has_reads = bool(reads.arrived)
     if group.leading.standbys:
@@ -317,8 +274,6 @@ def send(group: Group) -> None:
             continue
         if beat or (has_reads and peer.voter and not _sendable(group, peer)):
             group.turn.port.send(peer.node, heartbeat_for(group, peer, time_us))
-        if peer.node in group.turn.full_peers and group.turn.is_spared(group, peer.node):
-            continue
         if peer.next <= group.log.base:
             catch_up.send(group, peer)
         elif peer.state is REPLICATE:
@@ -335,15 +290,15 @@ def send(group: Group) -> None:
 
 def heartbeat_for(group: Group, peer: Progress, time_us: int) -> Heartbeat:
     commit = min(group.commit, peer.match)
-    revision = _users_revision(group) if group.group == CONTROL else None
-    return Heartbeat(group.group, group.term, commit, time_us, group.reads.round, revision)
+    whole = group.commit if group.group == CONTROL and _knows_all_commits(group) else None
+    return Heartbeat(
+        group.group, group.term, commit, time_us, group.reads.round, leader_commit=whole
+    )
 
 
-def _users_revision(group: Group) -> int | None:
-    """None if an earlier or a later leader may have confirmed a change that we have not applied."""
-    if group.replica.applied < group.leading.first_of_term or not hears_quorum(group):
-        return None
-    return group.turn.users_revision()
+def _knows_all_commits(group: Group) -> bool:
+    """False if an earlier or a later leader may have committed beyond our commit index."""
+    return group.commit >= group.leading.first_of_term and hears_quorum(group)
 
 
 def _heartbeat_time_us(group: Group) -> int:
@@ -378,18 +333,16 @@ def beat(group: Group) -> None:
         return
     group.leading.request_heartbeat()
     now, settings = group.turn.port.now(), group.settings
-    if group.transfer.target is not None and not election.continue_transfer(
-        group, group.transfer.target
-    ):
-        group.transfer.end()
-    # A silent follower gets no probe, which it would take as proof that we hear it.
+    if group.transfer.target is not None:
+        transfer.on_beat(group, group.transfer.target)
+    verifies = group.turn.beat % rollback.VERIFY_EVERY_BEATS == 0
     for peer in group.peers.values():
         if peer.state is REPLICATE and not group.turn.is_alive(peer.node, peer.last_contact_beat):
             peer.suspend(group.reads.round)
-        elif group.turn.beat % VERIFY_EVERY_BEATS == 0 and peer.match == group.log.last_index:
+        elif verifies and peer.match == group.log.last_index:
+            # A silent follower gets none, because it would take one as proof that we hear it.
             peer.needs_empty_append = group.turn.is_recent(peer.last_contact_beat)
     if group.transfer.target is not None:
         return  # with another entry, the voters would refuse the target's shorter log
-    due = now - group.leading.appended_at >= settings.tick_s and group.replica.deadlines_pending()
-    if due and not group.turn.is_exhausted(group):
-        membership.tick(group)
+    if now - group.leading.appended_at >= settings.tick_s and group.replica.deadlines_pending():
+        group.lead(NOOP, b"")  # stores the log time, so that a restart does not set it back far

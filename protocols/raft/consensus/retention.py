@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from ...records import GroupId, Retained
-from ..state.group import Group
-from ..state.progress import Progress
-from ..state.turn import Turn
+from .state.group import Group
+from .state.progress import Progress
+from .state.turn import Turn
 
 
 class Retention:
@@ -24,7 +24,7 @@ class Retention:
         self._retained: list[Retained] = []
 
     def review(self) -> None:
-        """Tell the disk of any change. A dead follower and a full disk retain nothing."""
+        """Tell the disk of any change. A dead follower retains nothing."""
         turn = self._turn
         oldest_beat = turn.beat - turn.settings.transfer_silence_s / turn.settings.heartbeat_s
         retained = []
@@ -32,7 +32,7 @@ class Retention:
             ours = self._groups.get(group.group) is group and group.peers.get(peer.node) is peer
             if not ours or peer.match >= group.log.base:
                 del self.followers[peer]
-            elif peer.last_contact_beat >= oldest_beat and not turn.port.disk_full():
+            elif peer.last_contact_beat >= oldest_beat:
                 index = peer.match if peer.sending is None else peer.sending.snapshot.index
                 retained.append(Retained(group.group, index))
         if retained != self._retained:

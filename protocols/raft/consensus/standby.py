@@ -1,4 +1,6 @@
-"""Batches appends to the followers that the quorum does not need.
+"""A departure from the paper: followers that no commit waits for get their entries in batches.
+
+That saves them, and the leader, most of the work per entry.
 
 The first entry after a heartbeat goes to all followers. If it commits quickly, the slower ones
 become *standbys*, which get the following entries in one append and sync them once. They get them
@@ -6,7 +8,7 @@ with the next heartbeat or read, when the batch is full, or when an entry has wa
 its quorum. Then all followers compete again.
 
 Learners of group 0 that are not about to be promoted are *observers*. No commit waits for them, so
-they get each heartbeat's entries in one append, and their cost hardly depends on the lock rate.
+they get each heartbeat's entries in one append, whatever the rate of commits.
 
 This only delays messages, which Raft tolerates. The commit rule is unchanged.
 """
@@ -16,8 +18,9 @@ from __future__ import annotations
 from operator import attrgetter
 
 from ...plugin import FOREVER
-from ..state.group import Group
-from ..state.progress import REPLICATE
+from .messages import RequestPreVote
+from .state.group import Group
+from .state.progress import REPLICATE
 
 _match = attrgetter("match")
 
@@ -59,14 +62,14 @@ def review(group: Group, urgent: bool) -> None:
 
 def choose_observers(group: Group) -> None:
     """After a heartbeat of group 0. A learner that is catching up is not held back."""
-    last, promotable = group.log.last_index, group.turn.promotable
+    last, may_promote = group.log.last_index, group.turn.application.may_promote
     group.leading.set_observers(
         node
         for node, peer in group.peers.items()
         if not peer.voter
         and peer.next > last
         and peer.state is REPLICATE
-        and not promotable(group.group, node)
+        and not may_promote(group.group, node)
     )
 
 
@@ -74,6 +77,18 @@ def release(group: Group) -> None:
     """Send the standbys their entries at the end of this turn."""
     group.leading.release_standbys()
     group.set_deadline(FOREVER)
+
+
+def campaign_in_its_place(group: Group, request: RequestPreVote) -> None:
+    """Campaign now if the request is from a standby, to save an election timeout.
+
+    A standby hears the leader less often, so it is the first to notice a dead one. But it lacks the
+    last entries, and cannot win.
+    """
+    log = group.log
+    is_behind = request.last_term == log.last_term and request.last_index < log.last_index
+    if is_behind and group.leader is not None and group.settings.hedge_s:
+        group.set_deadline(group.turn.port.now())
 
 
 def _waited_s(group: Group) -> float:

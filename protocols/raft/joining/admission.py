@@ -10,13 +10,29 @@ from collections.abc import Callable
 
 import msgspec
 
-from ...records import Member, NodeId
+from ...records import UNSEEN, Member, NodeId
 from ..consensus import membership
+from ..consensus.state.group import Group, Role
 from ..messages import Introduce, Introduced
-from ..state.group import Group, Role
 
 CHALLENGE_TIMEOUTS = 4
 """Election timeouts within which a challenge must be answered."""
+
+
+def should_route_to(control: Group, message: Introduce, removed: bool) -> bool:
+    """Whether messages for the sender's name should go to the address it announced.
+
+    True for the recorded incarnation, and for a removed one whose name is unused. While no other
+    node leads, our configuration may be stale or missing, so any node of our cluster is believed.
+    """
+    newcomer = message.member
+    recorded = control.members.get(newcomer.node)
+    if removed:
+        return recorded is None
+    unsure = bool(message.cluster) and control.leader in (None, newcomer.node)
+    return unsure or (
+        recorded is not None and recorded.incarnation in (UNSEEN, newcomer.incarnation)
+    )
 
 
 class Admission:
@@ -35,7 +51,7 @@ class Admission:
         recorded = control.members.get(node)
         if control.role is not Role.LEADER or recorded is None or node == control.node:
             return
-        if recorded.incarnation in (0, newcomer.incarnation):
+        if recorded.incarnation in (UNSEEN, newcomer.incarnation):
             membership.consider_newcomer(control, newcomer)
             return
         port = control.turn.port

@@ -17,9 +17,9 @@ from ...plugin import FOREVER, Failure
 from ...records import VOTERS_MAX, Configuration, Identity, Member, NodeId
 from ...versions import Versions, check_support, common_versions, without_cluster_version
 from ..consensus.membership import encode
+from ..consensus.state.group import Group, Role
+from ..consensus.state.turn import Turn
 from ..messages import Introduce, Introduced
-from ..state.group import Group, Role
-from ..state.turn import Turn
 
 REMIND_EVERY_BEATS = 20
 FIRST_WARNING_S, WARN_EVERY_S = 3.0, 10.0

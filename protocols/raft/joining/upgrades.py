@@ -15,7 +15,7 @@ from ...plugin import CONTROL, GroupId, NodeId
 from ...records import CONFIGURATION, Member
 from ...versions import Versions, common_versions, is_upgrade
 from ..consensus import membership
-from ..state.group import Group, Role
+from ..consensus.state.group import Group, Role
 
 POLL_EVERY_BEATS = 10
 
@@ -35,6 +35,10 @@ class Upgrades:
     def on_report(self, member: Member, supported: Versions) -> None:
         if member.node in self._groups[CONTROL].members:
             self._reports[member.node] = (member.incarnation, supported)
+
+    def supported_by(self, node: NodeId) -> Versions:
+        """The versions in the node's last report, if any. A node without a leader asks for them."""
+        return self._reports.get(node, (0, ()))[1]
 
     def on_heartbeat(self, beat: int, awake: Iterable[Group]) -> None:
         """`awake` are the groups that this node leads. One that hibernates is up to date."""

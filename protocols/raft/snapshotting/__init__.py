@@ -1,1 +1,1 @@
-"""Taking, receiving and comparing snapshots, and giving their space back."""
+"""Taking, receiving and comparing snapshots, and compacting the log."""

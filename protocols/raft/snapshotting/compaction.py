@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from ...records import Snapshot
-from ..state.group import Group
+from ..consensus.state.group import Group
 
 
 def trim(group: Group) -> None:
@@ -15,11 +15,7 @@ def trim(group: Group) -> None:
 
 def trim_replicated(group: Group) -> None:
     """Evict what all peers have, or the logs would grow for hours and hold each value twice."""
-    turn = group.turn
-    limit = group.disk.index
-    for node, peer in group.peers.items():
-        if not (node in turn.full_peers and turn.is_spared(group, node)):
-            limit = min(limit, peer.match)
+    limit = min([group.disk.index, *(peer.match for peer in group.peers.values())])
     _trim(group, group.settings.replicated_tail_bytes, limit)
 
 
@@ -27,11 +23,11 @@ def _trim(group: Group, tail_bytes: int, limit: int) -> None:
     log = group.log
     log.trim(log.surplus(tail_bytes, min(group.replica.applied, limit)))
     configurations = group.configurations
-    while len(configurations) > 1 and configurations[1][0] <= log.base:
+    while len(configurations) > 1 and configurations[1].at <= log.base:
         del configurations[0]
 
 
-def stream(group: Group, bodies: Iterable[bytes] = ()) -> Iterator[bytes]:
+def stream(group: Group, external: Iterable[bytes] = ()) -> Iterator[bytes]:
     """Encode the applied state as a snapshot stream."""
     applied = group.replica.applied
     term = group.log.term_at(applied)
@@ -40,7 +36,7 @@ def stream(group: Group, bodies: Iterable[bytes] = ()) -> Iterator[bytes]:
     for configured in group.configurations:
         if configured.at <= applied:
             found = (configured.at, configured.payload)
-    return group.replica.snapshot(term, *found, bodies)
+    return group.replica.snapshot(term, *found, external)
 
 
 def is_due(group: Group) -> bool:

@@ -13,9 +13,9 @@ from ...errors import Code
 from ...labels import label_of
 from ...plugin import Failure
 from ...records import COMMANDS, CONFIGURATION, Entry, GroupId, NodeId
+from ..consensus.state.group import Group
+from ..consensus.state.turn import Turn
 from ..messages import Digested
-from ..state.group import Group
-from ..state.turn import Turn
 from . import compaction
 
 KEPT = 4

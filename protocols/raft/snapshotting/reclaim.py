@@ -1,8 +1,7 @@
-"""Gives disk space back when a group's state shrinks.
+"""Replaces a large snapshot when a group's state has shrunk.
 
-A snapshot is the only way to drop an older one. Growth alone would not cause one after a drain, a
-purge or an expiry, so groups that have changed are reviewed periodically. A review also removes
-the body files that are no longer in use.
+A snapshot is the only way to drop an older one, and the growth of the log alone might not cause one
+for long. So groups that have changed are reviewed periodically.
 """
 
 from __future__ import annotations
@@ -11,25 +10,10 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from ...body_files import BodyFile
 from ...plugin import FOREVER
 from ...records import GroupId, Snapshot, WriteNumber
-from ...replica import Replica
-from ..disks.bodies import Bodies
-from ..state.group import Group
-from ..state.turn import Turn
-
-
-class Capture(NamedTuple):
-    """What a snapshot holds: its operation number, `Replica.footprint` and its body files."""
-
-    number: int
-    footprint: int
-    files: Mapping[int, BodyFile]
-
-    @classmethod
-    def of(cls, replica: Replica) -> Capture:
-        return cls(replica.number, replica.footprint(), dict(replica.body_files.live))
+from ..consensus.state.group import Group
+from ..consensus.state.turn import Turn
 
 
 class Recorded(NamedTuple):
@@ -38,45 +22,40 @@ class Recorded(NamedTuple):
     write: WriteNumber
     group: GroupId
     snapshot: Snapshot
-    capture: Capture
+    footprint: int
     previous_bytes: int
 
 
 class Reclaimer:
-    """`request` asks for a snapshot of a group."""
+    """`request` asks for a snapshot of a group. Footprints are those of `Replica.footprint`."""
 
     def __init__(
-        self,
-        turn: Turn[Group],
-        groups: Mapping[GroupId, Group],
-        bodies: Bodies,
-        request: Callable[[Group], None],
+        self, turn: Turn[Group], groups: Mapping[GroupId, Group], request: Callable[[Group], None]
     ) -> None:
         self._turn = turn
         self._groups = groups
-        self._bodies = bodies
         self._request = request
         self.deadline = FOREVER
-        self.changed: dict[GroupId, int] = {}
-        """The groups to review, with the footprint at their last review."""
+        self.changed: dict[GroupId, int | None] = {}
+        """The groups to review, with the footprint at their last review, if they have had one."""
         self.recorded: deque[Recorded] = deque()
         self._saved_footprints: dict[GroupId, int] = {}
 
     def start(self) -> None:
-        """Remove the files that a crash left behind. Each state is still that of its snapshot."""
+        """Call it while each state is still that of its snapshot."""
         for number, group in self._groups.items():
-            self._prune(number, Capture.of(group.replica))
+            self._saved_footprints[number] = group.replica.footprint()
 
     def on_applied(self, number: GroupId) -> None:
         if not self.changed:
             self.deadline = self._turn.port.now() + self._turn.settings.reclaim_s
-        self.changed[number] = -1
+        self.changed[number] = None
 
-    def on_recorded(self, group: Group, capture: Capture, previous: Snapshot | None) -> None:
+    def on_recorded(self, group: Group, footprint: int, previous: Snapshot | None) -> None:
         assert group.snapshot is not None
         before = previous.size if previous is not None else 0
         self.recorded.append(
-            Recorded(group.growth.recorded_write, group.group, group.snapshot, capture, before)
+            Recorded(group.growth.recorded_write, group.group, group.snapshot, footprint, before)
         )
         if group.group not in self.changed:
             self.on_applied(group.group)
@@ -89,14 +68,10 @@ class Reclaimer:
         """Remove what the snapshots with a durable record have made obsolete."""
         turn = self._turn
         while self.recorded and self.recorded[0].write <= turn.durable:
-            _, number, snapshot, capture, previous_bytes = self.recorded.popleft()
-            self._prune(number, capture)
+            _, number, snapshot, footprint, previous_bytes = self.recorded.popleft()
+            self._saved_footprints[number] = footprint
             if previous_bytes > max(turn.settings.reclaim_bytes, 2 * snapshot.size):
                 turn.port.drop_older(number, snapshot)
-
-    def _prune(self, number: GroupId, capture: Capture) -> None:
-        self._saved_footprints[number] = capture.footprint
-        self._bodies.prune(number, capture.number, capture.files)
 
     def on_deadline(self) -> None:
         """A group stays under review until two reviews agree, because garbage is freed in steps."""
@@ -107,16 +82,15 @@ class Reclaimer:
         turn = self._turn
         self.deadline = turn.port.now() + turn.settings.reclaim_s if self.changed else FOREVER
 
-    def _review(self, group: Group, before: int) -> bool:
+    def _review(self, group: Group, before: int | None) -> bool:
         """Return whether the group has settled."""
         replica = group.replica
         last = group.snapshot
         footprint = self.changed[group.group] = replica.footprint()
-        self._bodies.remove_unused(group)
         shrunk = 2 * footprint < self._saved_footprints.get(group.group, 0)
         if shrunk and last is not None and last.size > self._turn.settings.reclaim_bytes:
             if last.index < replica.applied:
                 self._request(group)
             else:
                 self._saved_footprints[group.group] = footprint  # the snapshot left out garbage
-        return footprint == before and not replica.body_files.shrunk
+        return footprint == before

@@ -1,8 +1,7 @@
 """Frees the oldest WAL segment: each group that needs it takes a snapshot or rewrites its entries.
 
-A write that finds no room stalls the whole log, and another program may just have filled the disk.
-So rewrites go in batches that fit in the reserve, one at a time. Only a group that cannot commit
-may need a larger one, because no snapshot can replace its entries.
+A large write holds up all groups, so rewrites go in small batches, one at a time. Only a group that
+cannot commit may need a larger one, because no snapshot can replace its entries.
 """
 
 from __future__ import annotations
@@ -11,10 +10,9 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 
 from ...records import Entry, EntryRecord, GroupId, WriteNumber
-from ..disks.bodies import Bodies
-from ..state.group import Group
-from ..state.log import total_size
-from ..state.turn import Turn
+from ..consensus.state.group import Group
+from ..consensus.state.log import total_size
+from ..consensus.state.turn import Turn
 
 
 class Rewriter:
@@ -24,13 +22,11 @@ class Rewriter:
         self,
         turn: Turn[Group],
         groups: Mapping[GroupId, Group],
-        bodies: Bodies,
         request: Callable[[Group], None],
         is_saving: Callable[[GroupId], bool],
     ) -> None:
         self._turn = turn
         self._groups = groups
-        self._bodies = bodies
         self._request = request
         self._is_saving = is_saving
         self.waiting: deque[GroupId] = deque()
@@ -54,11 +50,11 @@ class Rewriter:
             self._last_write = turn.written + 1
 
     def _compact(self, group: Group) -> int:
-        """Return the bytes rewritten. On a full disk they could use up the log's last room."""
-        is_full = self._turn.port.disk_full()
+        """Return the bytes rewritten. An unfit node adds no entries to the WAL."""
+        is_fit = self._turn.is_fit
         if _is_snapshot_current(group):
-            return _rewrite(group) if not is_full and self._may_rewrite_unapplied(group) else 0
-        if not is_full and _is_cheap(group):
+            return _rewrite(group) if is_fit and self._may_rewrite_unapplied(group) else 0
+        if is_fit and _is_cheap(group):
             return _rewrite(group)
         self._request(group)
         return 0
@@ -74,13 +70,13 @@ class Rewriter:
         added = self._turn.applied_bytes - group.growth.rewritten_at
         if added < total_size(_live_entries(group)):
             return False
-        # The others may follow before the disk is measured again.
+        # The other groups may be about to do the same.
         unapplied = sum(
             other.log.bytes
             for other in self._groups.values()
             if _is_snapshot_current(other) and other.log.last_index > other.replica.applied
         )
-        return is_small or 2 * unapplied <= self._bodies.room.free
+        return is_small or self._turn.application.data.may_rewrite(unapplied)
 
 
 def _snapshot_index(group: Group) -> int:

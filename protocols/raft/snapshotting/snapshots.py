@@ -2,13 +2,14 @@
 
 One snapshot is written at a time. A group's next one waits until the WAL record of the previous one
 is durable, so the file that the WAL names always exists. A received snapshot takes effect only when
-it is completely on disk with the leader's digest. Its body files follow (`body_repair.py`).
+it is completely on disk with the leader's digest.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
 
 from ...errors import Code
 from ...plugin import FOREVER, Failure, NodeId
@@ -17,17 +18,27 @@ from ...replica import Replica, Replicas
 from ...restoring import Restoring
 from ...snapshot import DamagedSnapshot
 from ..consensus import replication
-from ..disks.bodies import Bodies
-from ..messages import AppendAccepted, InstallSnapshot, SnapshotReceived
-from ..state.group import Group, Role
-from ..state.turn import Turn
+from ..consensus.messages import AppendAccepted, InstallSnapshot, SnapshotReceived
+from ..consensus.state.group import Group, Role
+from ..consensus.state.turn import Turn
 from . import compaction
 from .digests import Digests
-from .reclaim import Capture, Reclaimer
+from .reclaim import Reclaimer
 from .rewriting import Rewriter
 
 DAMAGED_MAX = 3
 """The node stops after this many consecutive bad snapshots of one group."""
+
+
+class Capture(NamedTuple):
+    """The operation number and the footprint of a state that is being saved."""
+
+    number: int
+    footprint: int
+
+    @classmethod
+    def of(cls, replica: Replica) -> Capture:
+        return cls(replica.number, replica.footprint())
 
 
 class IncomingSnapshot:
@@ -62,7 +73,7 @@ class IncomingSnapshot:
 
 
 class Snapshots:
-    """`wanted` queues the groups to save and `saving` is the current one.
+    """`wanted` lists the groups to save and `saving` is the current one.
 
     `taken`, `installed` and `resumed` (under a new leader) are counters.
     """
@@ -73,16 +84,12 @@ class Snapshots:
         replicas: Replicas,
         groups: Mapping[GroupId, Group],
         digests: Digests,
-        bodies: Bodies,
     ) -> None:
-        self.bodies = bodies
-        self.may_refuse: Callable[[NodeId], bool] = lambda _: False
-        """Whether a leader offers its next snapshot in place of one that we have refused."""
-        self.reclaimer = Reclaimer(turn, groups, bodies, self.request)
-        self.rewriter = Rewriter(turn, groups, bodies, self.schedule, self._is_saving)
+        self.reclaimer = Reclaimer(turn, groups, self.request)
+        self.rewriter = Rewriter(turn, groups, self.schedule, self._is_saving)
         self._captures: dict[GroupId, Capture] = {}
         self._unrecorded: dict[GroupId, Snapshot] = {}
-        """Saved snapshots that wait for their body files to be written."""
+        """Saved snapshots that wait for `ExternalData.needs_entries`."""
         self.digests = digests
         self.turn = turn
         self.replicas = replicas
@@ -100,7 +107,7 @@ class Snapshots:
     # --- taking snapshots ---
 
     def schedule(self, group: Group) -> None:
-        """Queue a snapshot of the group."""
+        """Schedule a snapshot of the group."""
         self.wanted[group.group] = None
 
     def request(self, group: Group) -> None:
@@ -108,7 +115,7 @@ class Snapshots:
             self.schedule(group)
 
     def take(self, group: Group) -> None:
-        """Snapshot the group at the entry just applied if possible, otherwise queue it."""
+        """Snapshot the group at the entry just applied if possible, otherwise later."""
         group.growth.on_snapshot_taken(group.replica.number)
         if self._may_save() and self._is_recorded(group):
             self._save(group)
@@ -126,7 +133,7 @@ class Snapshots:
         self.reclaimer.forget(number)
 
     def advance(self) -> None:
-        """At the end of a turn, clean up and start the next queued snapshot."""
+        """At the end of a turn, clean up and start the next scheduled snapshot."""
         for number, incoming in list(self.incoming.items()):
             self._reconsider(number, incoming)
         if self._unrecorded:
@@ -137,7 +144,6 @@ class Snapshots:
             _, number = self._pending_drops.pop(0)
             if number not in self.groups:  # otherwise its next snapshot replaces the files
                 self.turn.port.drop(number)  # also cancels its pending disk tasks
-                self.bodies.forget(number)
                 self.saving = None if self.saving == number else self.saving
                 self.digests.dropped(number)
         if self.released and next(self.released[0], self) is self:
@@ -180,11 +186,10 @@ class Snapshots:
             incoming.written = True
             self._captures[number] = Capture.of(replica)
             stream = replica.snapshot(header.term, header.configuration_index, header.configuration)
-            port = self.turn.port
-            port.save(number, header.index, header.term, stream, use_reserve=port.disk_full())
+            self.turn.port.save(number, header.index, header.term, stream)
             return
         if not applied:
-            return  # queued for an incoming snapshot that was abandoned
+            return  # scheduled for an incoming snapshot that was abandoned
         self.saving = number
         self._captures[number] = Capture.of(group.replica)
         term = group.log.term_at(applied)
@@ -200,14 +205,15 @@ class Snapshots:
             self._record_saved()
 
     def _record_saved(self) -> None:
-        """A record lets the WAL drop the entries from which body files could be made again."""
+        """Record the saved snapshots, which lets the WAL drop the entries that they replace."""
+        data = self.turn.application.data
         for number in list(self._unrecorded):
-            if not self.bodies.needs_wal(number, self._captures[number].files):
+            if not data.needs_entries(number, self._captures[number].number):
                 group, capture = self.groups[number], self._captures.pop(number)
                 previous = group.snapshot
                 self._record(group, self._unrecorded.pop(number))
                 if group.snapshot is not previous:
-                    self.reclaimer.on_recorded(group, capture, previous)
+                    self.reclaimer.on_recorded(group, capture.footprint, previous)
 
     def _record(self, group: Group, snapshot: Snapshot) -> None:
         """Install a received snapshot, or record our own."""
@@ -221,7 +227,7 @@ class Snapshots:
             group.record_snapshot(snapshot)
 
     def on_save_failed(self, number: GroupId) -> None:
-        """Handle a full disk: retry our own snapshot after a pause, and discard a received one."""
+        """Retry our own snapshot after a pause, and discard a received one."""
         self._paused_until = self.turn.port.now() + self.turn.settings.save_pause_s
         if self.saving == number:
             self.saving = None
@@ -249,7 +255,7 @@ class Snapshots:
             # We already have all of it, and it must not replace newer entries.
             turn.send_when_durable(sender, _appended(group, snapshot.index, message.round))
             return
-        incoming = self._receiving(group, sender, message)
+        incoming = self._receiving(group, message)
         if incoming is None:
             replication.respond_to_heartbeat(group, sender, message.round)
             return
@@ -263,9 +269,6 @@ class Snapshots:
             incoming.offset = 0
         if incoming.replica is not None and not incoming.written:
             self.wanted = {group.group: None, **self.wanted}
-            # Our own snapshot comes first, and must not wait for drained files that may never fit.
-            kept = incoming.replica.body_files.live | self.bodies.stored.get(group.group, {})
-            self.bodies.prune(group.group, incoming.replica.number, kept)
         received = SnapshotReceived(
             group.group,
             group.term,
@@ -277,9 +280,7 @@ class Snapshots:
         )
         group.respond(sender, received)
 
-    def _receiving(
-        self, group: Group, sender: NodeId, message: InstallSnapshot
-    ) -> IncomingSnapshot | None:
+    def _receiving(self, group: Group, message: InstallSnapshot) -> IncomingSnapshot | None:
         """Find or start the transfer for a message. None if it is stale or must wait."""
         number, found = group.group, self.incoming.get(group.group)
         if found is not None:
@@ -297,11 +298,6 @@ class Snapshots:
         elif len(self.incoming) >= self.turn.settings.incoming_snapshots:
             return None
         self._drop(number)
-        size = message.snapshot.size
-        if not self.bodies.room.fits_snapshot(size) and self.may_refuse(sender):
-            # The leader keeps asking, and so the disk counts as full until the snapshot fits.
-            self.turn.port.report_no_room(size)
-            return None
         incoming = self.incoming[number] = IncomingSnapshot(message, self.replicas.make(number))
         return incoming
 
@@ -329,7 +325,7 @@ class Snapshots:
             self.released.append(group.replica.release())
             self.replicas[group.group] = incoming.replica
             group.install_snapshot(snapshot, incoming.replica)
-            self.bodies.find_missing(group)
+            self.turn.application.data.on_installed(group)
         elif compaction.is_newer(group, snapshot):
             group.record_snapshot(snapshot)
         if group.leader not in (None, group.node) and incoming.term == group.term:

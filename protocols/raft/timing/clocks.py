@@ -3,7 +3,7 @@
 A partition's real time is its log time plus the outages recorded by `ClockMark`s. After an
 election, a stall or an overdue transfer, the leader asks the voters for their wall clocks. Each is
 compared with its own reading in the last mark, so a constant error cancels out. The leader adds the
-time that a majority has seen pass. Proposals wait until then, or their TTLs would lose the outage.
+time that a majority has seen pass. Proposals wait until then, or it would shorten their deadlines.
 
 Time is added at no other point. If a clock is stepped or drifts while the partition runs, the
 leader only records its new epoch. Message delays are rounded so that deadlines come late.
@@ -18,8 +18,8 @@ import msgspec
 from ... import features
 from ...plugin import CONTROL
 from ...records import NOOP, ClockMark, GroupId, NodeId
+from ..consensus.state.group import Group, Role
 from ..messages import ClockReading, ReadClock
-from ..state.group import Group, Role
 
 POLL_US = 1_000_000
 """How often a leader checks the recorded epochs."""
@@ -192,7 +192,7 @@ def _last_mark(group: Group) -> ClockMark | None:
 
 
 class Clocks:
-    """The `LeaderClock`s of a node. Group 0 has none: sessions and locks use log time."""
+    """The `LeaderClock`s of a node. Group 0 has none, and uses log time alone."""
 
     def __init__(self) -> None:
         self._clocks: dict[GroupId, LeaderClock] = {}

@@ -25,11 +25,12 @@ from ...plugin import CONTROL, FOREVER
 from ...records import GroupId, NodeId
 from ...versions import Versions
 from ..consensus import replication
-from ..messages import ClockReading, Heartbeat, NodeHeartbeat, NodeHeartbeatResponse, ReadClock
-from ..state.group import Group
-from ..state.links import FollowerLink, LeaderLink, token_of
-from ..state.progress import PAUSED, REPLICATE, Progress
-from ..state.turn import Turn
+from ..consensus.messages import Heartbeat
+from ..consensus.state.group import Group
+from ..consensus.state.links import FollowerLink, LeaderLink, token_of
+from ..consensus.state.progress import PAUSED, REPLICATE, Progress
+from ..consensus.state.turn import Turn
+from ..messages import ClockReading, NodeHeartbeat, NodeHeartbeatResponse, ReadClock
 from .clocks import DRIFT_US, POLL_US, Clocks
 from .timers import Timers
 
@@ -104,7 +105,7 @@ class LeaderHibernation:
     def _is_settled(self, group: Group, peer: Progress) -> bool:
         """Whether the peer needs nothing more, or cannot be reached. A partition's learner may
         become promotable without any event in that partition."""
-        turn = self._turn
+        may_promote = self._turn.application.may_promote
         if peer.link.silent:
             # It may still hear us. It could not report a digest that differs, and would take a
             # late probe as proof that we hear it.
@@ -116,7 +117,7 @@ class LeaderHibernation:
             and peer.match == group.log.last_index
             and peer.state is REPLICATE
             and not (peer.needs_empty_append or peer.rolled_back or peer.incomplete)
-            and (peer.voter or (group.group == CONTROL and not turn.promotable(CONTROL, peer.node)))
+            and (peer.voter or (group.group == CONTROL and not may_promote(CONTROL, peer.node)))
         )
 
     def send(self, idle: Sequence[Group]) -> list[NodeId]:
@@ -282,10 +283,10 @@ class FollowerHibernation:
 
 def _is_current(group: Group, heartbeat: Heartbeat) -> bool:
     """Whether we have the leader's whole log. A restarted replica needs more heartbeats first, to
-    lift its vote guard or to prove a rollback. Only responses report missing body files."""
+    lift its vote guard or to prove a rollback. Only responses report an incomplete replica."""
     log = group.log
     whole = (log.last_term, log.last_index) == (heartbeat.term, heartbeat.commit)
-    return whole and group.guard is None and group.turn.has_bodies(group.group)
+    return whole and group.guard is None and group.is_complete()
 
 
 def _hibernate(group: Group, link: LeaderLink, heartbeat: Heartbeat) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from ...plugin import FOREVER
 from ...records import GroupId
-from ..state.group import Group
+from ..consensus.state.group import Group
 
 
 class Timers:

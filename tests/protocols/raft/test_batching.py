@@ -2,7 +2,7 @@
 
 import pytest
 
-from coterie.protocols.raft.messages import AppendEntries
+from coterie.protocols.raft.consensus.messages import AppendEntries
 from coterie.protocols.raft.settings import Settings
 
 from support.raft_harness import RaftCluster

@@ -6,11 +6,12 @@ import struct
 
 import pytest
 
+from coterie.protocols.bodies.messages import BlocksFetched, FetchBlocks
+from coterie.protocols.bodies.store import REMOVALS_MAX
 from coterie.protocols.body_files import BodyFile, FileName, Ledger, WriteFile
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import FOREVER
-from coterie.protocols.raft.disks.bodies import REMOVALS_MAX
-from coterie.protocols.raft.messages import AppendEntries, BlocksFetched, FetchBlocks
+from coterie.protocols.raft.consensus.messages import AppendEntries
 from coterie.protocols.records import Member
 from coterie.protocols.room import Room
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from coterie.protocols.errors import Code
-from coterie.protocols.raft.messages import Introduce, Introduced, RequestPreVote, RequestVote
+from coterie.protocols.raft.consensus.messages import RequestPreVote, RequestVote
+from coterie.protocols.raft.consensus.state.group import Role
+from coterie.protocols.raft.messages import Introduce, Introduced
 from coterie.protocols.raft.settings import Settings
-from coterie.protocols.raft.state.group import Role
 from coterie.protocols.records import Member
 
 from support.raft_harness import PLUGINS, Disk, RaftCluster

@@ -7,9 +7,10 @@ import pytest
 
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Command
-from coterie.protocols.raft.messages import MESSAGES, AppendAccepted, AppendEntries, Heartbeat
+from coterie.protocols.raft.consensus.messages import AppendAccepted, AppendEntries, Heartbeat
+from coterie.protocols.raft.consensus.state.log import Log, size
+from coterie.protocols.raft.messages import MESSAGES
 from coterie.protocols.raft.settings import Settings
-from coterie.protocols.raft.state.log import Log, size
 from coterie.protocols.records import NOOP, Entry, EntryRecord
 
 from support.raft_harness import Note, RaftCluster

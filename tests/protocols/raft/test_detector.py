@@ -5,10 +5,15 @@ from __future__ import annotations
 import pytest
 
 from coterie.nodes.access.freshness import STALE_S, Freshness
-from coterie.protocols.raft.messages import AppendEntries, RequestPreVote, RequestVote, VoteResponse
+from coterie.protocols.raft.consensus.messages import (
+    AppendEntries,
+    RequestPreVote,
+    RequestVote,
+    VoteResponse,
+)
+from coterie.protocols.raft.consensus.state.detector import FailureDetector
+from coterie.protocols.raft.consensus.state.group import Role
 from coterie.protocols.raft.settings import PEER_GRACE_S, Settings
-from coterie.protocols.raft.state.detector import FailureDetector
-from coterie.protocols.raft.state.group import Role
 
 from support.raft_harness import RaftCluster
 

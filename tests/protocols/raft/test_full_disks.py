@@ -7,20 +7,19 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from coterie.protocols.bodies.messages import DiskReport, FilesInUse
 from coterie.protocols.commands import Window
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import FOREVER, Command
 from coterie.protocols.raft.consensus import election
-from coterie.protocols.raft.disks.full_node import REPORT_TTL_S
-from coterie.protocols.raft.messages import (
+from coterie.protocols.raft.consensus.messages import (
     AppendEntries,
-    DiskReport,
-    FilesInUse,
     InstallSnapshot,
     RequestPreVote,
     RequestVote,
     TimeoutNow,
 )
+from coterie.protocols.raft.disks.full_node import REPORT_TTL_S
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import Snapshot
 from coterie.protocols.room import EXHAUSTED, Room

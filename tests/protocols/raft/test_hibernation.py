@@ -8,9 +8,10 @@ import msgspec
 import pytest
 
 from coterie.protocols.raft.consensus import replication
-from coterie.protocols.raft.messages import Heartbeat, NodeHeartbeat, RequestPreVote
+from coterie.protocols.raft.consensus.messages import Heartbeat, RequestPreVote
+from coterie.protocols.raft.consensus.state.group import Role
+from coterie.protocols.raft.messages import NodeHeartbeat
 from coterie.protocols.raft.settings import Settings
-from coterie.protocols.raft.state.group import Role
 from coterie.protocols.records import Member
 
 from support.raft_harness import RaftCluster
@@ -183,7 +184,7 @@ def test_a_group_without_a_quorum_steps_down_beside_one_that_has_it():
     cluster = idle(groups=2)
     cluster.crash("n3")
     cluster.advance(1.0)
-    cluster.nodes["n2"].hosted.drop(1, floor=1)
+    cluster.nodes["n2"].hosted.drop(1, dropped_at=1)
     cluster.advance(0.6)
     assert cluster.group("n1", 0).role is Role.LEADER
     assert cluster.group("n1", 1).role is not Role.LEADER

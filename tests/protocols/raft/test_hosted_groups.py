@@ -9,19 +9,18 @@ import pytest
 
 from coterie.protocols.errors import Code
 from coterie.protocols.raft.consensus.membership import consider_promotion
-from coterie.protocols.raft.messages import (
+from coterie.protocols.raft.consensus.messages import (
     AppendAccepted,
     AppendEntries,
     AppendRejected,
     Heartbeat,
-    Introduce,
-    Introduced,
     PreVoteResponse,
     RequestPreVote,
     RequestVote,
     VoteResponse,
 )
-from coterie.protocols.raft.state.group import Role
+from coterie.protocols.raft.consensus.state.group import Role
+from coterie.protocols.raft.messages import Introduce, Introduced
 from coterie.protocols.records import Configuration, DropRecord, Member
 
 from support.raft_harness import CLUSTER, RaftCluster
@@ -77,7 +76,7 @@ def test_a_replica_is_dropped_for_good(cluster: RaftCluster) -> None:
         raft = cluster.nodes["n4"]
         assert raft.hosted.held() == [0] and not raft.hosted.unknown(GROUP)
         state = raft.hosted.dormant[GROUP]
-        assert (state.term, state.floor, state.held) == (term, floor_of(cluster), False)
+        assert (state.term, state.dropped_at, state.held) == (term, floor_of(cluster), False)
         cluster.restart("n4")
 
 

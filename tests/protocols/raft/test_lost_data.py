@@ -5,7 +5,7 @@ from copy import deepcopy
 import pytest
 
 from coterie.protocols.raft.consensus import replication
-from coterie.protocols.raft.messages import (
+from coterie.protocols.raft.consensus.messages import (
     AppendAccepted,
     AppendRejected,
     Heartbeat,
@@ -14,9 +14,9 @@ from coterie.protocols.raft.messages import (
     TimeoutNow,
     VoteResponse,
 )
+from coterie.protocols.raft.consensus.state.group import Role
+from coterie.protocols.raft.consensus.state.vote_guard import VoteGuard
 from coterie.protocols.raft.settings import Settings
-from coterie.protocols.raft.state.group import Role
-from coterie.protocols.raft.state.vote_guard import VoteGuard
 
 from support.raft_harness import RaftCluster
 

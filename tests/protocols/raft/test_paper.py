@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from coterie.protocols.errors import Code
-from coterie.protocols.raft.messages import (
+from coterie.protocols.raft.consensus.messages import (
     AppendAccepted,
     AppendEntries,
     AppendRejected,
@@ -19,9 +19,9 @@ from coterie.protocols.raft.messages import (
     RequestVote,
     VoteResponse,
 )
+from coterie.protocols.raft.consensus.state.group import Role
+from coterie.protocols.raft.consensus.state.progress import REPLICATE
 from coterie.protocols.raft.settings import Settings
-from coterie.protocols.raft.state.group import Role
-from coterie.protocols.raft.state.progress import REPLICATE
 from coterie.protocols.records import COMMANDS, NOOP, Entry, EntryRecord, StateRecord
 
 from support.raft_harness import RaftCluster

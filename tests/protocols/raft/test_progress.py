@@ -2,8 +2,14 @@
 
 from unittest.mock import sentinel
 
-from coterie.protocols.raft.state.links import FollowerLink
-from coterie.protocols.raft.state.progress import PAUSED, PROBE, Progress, SnapshotTransfer, Window
+from coterie.protocols.raft.consensus.state.links import FollowerLink
+from coterie.protocols.raft.consensus.state.progress import (
+    PAUSED,
+    PROBE,
+    Progress,
+    SnapshotTransfer,
+    Window,
+)
 
 
 def test_a_probe_that_is_lost_during_a_snapshot_transfer_is_sent_again():

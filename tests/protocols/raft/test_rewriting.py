@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from coterie.protocols.raft.consensus.state.log import total_size
 from coterie.protocols.raft.settings import Settings
-from coterie.protocols.raft.state.log import total_size
 from coterie.protocols.records import EntryRecord, Snapshot
 from coterie.protocols.room import Room
 

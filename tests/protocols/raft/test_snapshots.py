@@ -10,19 +10,19 @@ import pytest
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Message
 from coterie.protocols.raft.consensus import catch_up, election
-from coterie.protocols.raft.messages import (
+from coterie.protocols.raft.consensus.messages import (
     AppendAccepted,
     AppendEntries,
-    Digested,
     Heartbeat,
     HeartbeatResponse,
     InstallSnapshot,
     SnapshotReceived,
     VoteResponse,
 )
+from coterie.protocols.raft.consensus.state.group import Role
+from coterie.protocols.raft.messages import Digested
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.raft.snapshotting.snapshots import IncomingSnapshot
-from coterie.protocols.raft.state.group import Role
 from coterie.protocols.records import (
     CONFIGURATION,
     NOOP,

@@ -13,7 +13,7 @@ from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Command
 from coterie.protocols.raft.consensus.election import campaign, successor
 from coterie.protocols.raft.consensus.membership import encode
-from coterie.protocols.raft.messages import (
+from coterie.protocols.raft.consensus.messages import (
     AppendAccepted,
     AppendEntries,
     AppendRejected,
@@ -25,8 +25,8 @@ from coterie.protocols.raft.messages import (
     TimeoutNow,
     VoteResponse,
 )
-from coterie.protocols.raft.state.group import Role
-from coterie.protocols.raft.state.progress import REPLICATE
+from coterie.protocols.raft.consensus.state.group import Role
+from coterie.protocols.raft.consensus.state.progress import REPLICATE
 from coterie.protocols.records import CONFIGURATION, Configuration, Entry, Member
 
 from support.raft_harness import Note, RaftCluster
@@ -316,7 +316,7 @@ def test_a_leaving_candidate_does_not_count_its_own_vote():
 def test_only_a_removed_voter_campaigns_without_a_vote(before, after, floor, campaigns):
     cluster = RaftCluster()
     group = cluster.group("n1")
-    group.floor = floor
+    group.dropped_at = floor
     own_member = {
         "voter": [Member("n1", group.incarnation, True)],
         "learner": [Member("n1", group.incarnation, False)],

@@ -15,9 +15,10 @@ from ..violation import Violation
 
 def _blocks(node: SimulatedNode, group: int, file: BodyFile) -> Blocks:
     assert node.engine is not None
-    raft: Any = node.engine.log
     name = FileName(group, file.number, file.size)
-    data = raft.bodies.unwritten.get(name) or node.storage.snapshot_disk.contents(file_name(name))
+    data = node.engine.bodies.store.unwritten.get(name) or node.storage.snapshot_disk.contents(
+        file_name(name)
+    )
     return file.split(0, file.count, data)
 
 
@@ -49,9 +50,8 @@ def unrepaired(nodes: Mapping[str, SimulatedNode]) -> str:
     for node in nodes.values():
         if node.engine is None:
             continue
-        raft: Any = node.engine.log
         for group, file in incomplete_files(node):
-            wanted = file.number in raft.bodies.wanted.get(group, {})
+            wanted = file.number in node.engine.bodies.store.wanted.get(group, {})
             if wanted or not node.storage.snapshot_disk.ever_damaged:
                 return f"{node.name} lacks body file {file.number} of group {group}"
     return ""

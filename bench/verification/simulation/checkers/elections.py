@@ -10,8 +10,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from .....protocols.plugin import Message
-from .....protocols.raft.messages import PreVoteResponse, TimeoutNow, VoteResponse
-from .....protocols.raft.state.turn import ALIGNED_MAX
+from .....protocols.raft.consensus.messages import PreVoteResponse, TimeoutNow, VoteResponse
+from .....protocols.raft.consensus.state.turn import ALIGNED_MAX
 from .....protocols.records import GroupId, GroupState, StateRecord
 from ..node import SimulatedNode
 from ..violation import Violation

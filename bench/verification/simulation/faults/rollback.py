@@ -12,9 +12,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from .....protocols.plugin import Message
-from .....protocols.raft.messages import PreVoteResponse, RequestPreVote, RequestVote
-from .....protocols.raft.state.group import Group
-from .....protocols.raft.state.vote_guard import Position
+from .....protocols.raft.consensus.messages import PreVoteResponse, RequestPreVote, RequestVote
+from .....protocols.raft.consensus.state.group import Group
+from .....protocols.raft.consensus.state.vote_guard import Position
 from .....protocols.records import GroupId
 from ..node import SimulatedNode
 

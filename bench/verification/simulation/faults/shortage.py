@@ -1,16 +1,12 @@
-"""Fills small disks while the members change, and then purges the backlogs.
+"""Fills small disks while the members change, and then follows the runbook.
 
-Another program may take the rest of some disks, and never gives it back. No other disk may become
-full. The run's usual convergence then shows that the purges alone have healed every node.
+Another program may take the rest of some disks. No other disk may become full. In the end the
+operator purges the backlogs, which must be enough while every group has a majority with room. Only
+if a group stays without a leader does the operator also free the other program's space.
 """
 
 from __future__ import annotations
 
-import math
-from typing import Any
-
-from .....nodes.access.freshness import STALE_S
-from .....protocols.plugin import CONTROL
 from ..mix import SmallDisks
 from ..node import SimulatedNode
 from ..violation import Violation
@@ -31,18 +27,12 @@ GREEDY_SHARE = 0.8
 """How often it also takes the reserve that a node has released, if it fills only one disk."""
 
 FAILURE_SHARE = 0.7
-"""How often a node with room fails as a purge begins, so that the purge needs a full one."""
+"""How often a node with room fails as a purge begins, so that the majority needs a full one."""
 
 FAILURE_S = 4.0
 
-LEAVING_SHARE = 0.4
-"""How often a backlog's leader is removed once the one full node has used up its reserve."""
-
-MISSING_S = 2.0
-"""That node first misses entries for this long."""
-
-STALE_AFTER_S = STALE_S + 0.3
-"""This long after group 0 has lost its leader, no node can check permissions."""
+UNAVAILABLE_S = 3.0
+"""After the other faults have stopped, the operator tolerates this much time without a leader."""
 
 
 class Shortage:
@@ -67,17 +57,10 @@ class Shortage:
         self._is_greedy = (
             disks.taken == 1 and faults.scenario.stream("greed").random() < GREEDY_SHARE
         )
-        if self._is_greedy and faults.scenario.drawn.segment_bytes < disks.budget.purge_bytes:
-            # A single node without its reserve has only its segment left. At the default size, that
-            # holds more than the room for purges.
-            faults.membership.nodes_min = 2
         self._changes = 0
         self._purge_early_s = source.choice((0.0, 1.0, 2.0))
-        is_leaving = faults.scenario.stream("leaving").random() < LEAVING_SHARE
-        self._removes_leader = self._is_greedy and is_leaving
-        self._blocks_users = self._is_greedy and not is_leaving and faults.scenario.deployment.users
-        self._has_failed_early = False
-        self._purge_at_s = math.inf
+        self._unavailable_s = 0.0
+        self._was_full = self._is_freed = False
 
     def start(self) -> None:
         for backlog in self._backlogs:
@@ -94,21 +77,11 @@ class Shortage:
             return
         self._check_disks()
         left_s = self._faults.end_s - scheduler.now
-        if self._purge_at_s < math.inf:
-            if scheduler.now >= self._purge_at_s:
-                self._purge()
-            return
+        if self._faults.healed:
+            self._free_space_if_needed()
         if left_s <= self._purge_early_s:
             self._purge()
             return
-        if (victim := self._exhausted_victim()) is not None:
-            if self._blocks_users:
-                self._block_users(victim)
-            elif self._removes_leader:
-                self._removes_leader = False
-                self._changes = CHANGES_MAX
-                self._prolong()
-                scheduler.at(scheduler.awake_s + MISSING_S, self._remove_leader)
         at_limit = any(backlog.refused for backlog in self._backlogs)
         if at_limit:
             self._reached.add("disk_limit")
@@ -137,67 +110,45 @@ class Shortage:
     def _may_take(self, node: SimulatedNode) -> bool:
         if node.engine is None or not (node.storage.volume.has_reserve or self._is_greedy):
             return False
-        raft: Any = node.engine.log
-        return bool(raft.bodies.stored_bytes() >= PURGEABLE_BYTES)
+        return node.engine.bodies.store.stored_bytes() >= PURGEABLE_BYTES
 
     def _check_disks(self) -> None:
-        if "disk_full" in self._faults.counts:
+        if self._is_freed or "disk_full" in self._faults.counts:
             return
         for node in self._nodes.values():
             if node.disk_full and not node.storage.volume.taken:
                 raise Violation(f"{node.name} has filled its own disk")
 
-    def _exhausted_victim(self) -> SimulatedNode | None:
-        victim: Any = self._nodes.get(self._victims[0]) if self._victims else None
-        is_running = victim is not None and victim.engine is not None
-        return victim if is_running and victim.engine.log.bodies.room.exhausted else None
-
-    def _prolong(self) -> None:
-        self._faults.end_s += FAILURE_S
-        self._faults.network.end_s += FAILURE_S
-
-    def _remove_leader(self) -> None:
-        """If three nodes become two, the leader's own removal waits for the full one."""
-        for node in self._nodes.values():
-            is_candidate = node.leads(self._backlogs[0].group) and not node.disk_full
-            if is_candidate and (name := self._faults.membership.remove(node.name)):
-                self._faults.count("remove_node", name)
-                return
-
-    def _block_users(self, victim: SimulatedNode) -> None:
-        """Make group 0 need the full node until its log stalls, and then need its vote."""
-        faults = self._faults
-        if not self._has_failed_early:
-            self._has_failed_early = True
-            self._prolong()
-            if with_room := [n for n in self._nodes.values() if n.up and not n.disk_full]:
-                self._fail_one_with_room(with_room)
-        elif victim.storage.stalled:
-            self._purge_at_s = faults.scheduler.now + STALE_AFTER_S
-            for node in self._nodes.values():
-                if node.leads(CONTROL) and not node.disk_full:
-                    self._kill(node, STEP_S)
-
     def _purge(self) -> None:
         for backlog in self._backlogs:
             if backlog.purging or backlog.operator.busy:
                 continue
-            nodes = self._nodes.values()
-            holders = [n for n in nodes if n.engine and backlog.group in n.engine.replicas]
-            if full := sum(node.disk_full and node.storage.volume.taken > 0 for node in holders):
-                down = sum(not node.up for node in nodes)
-                part = "majority" if 2 * full >= len(holders) + down else "minority"
-                self._reached.add(f"purge_with_full_{part}")
-                may_fail = 2 * full < len(holders) and not self._has_failed_early
-                if may_fail and self._random.random() < FAILURE_SHARE:
-                    self._fail_one_with_room(holders)
+            with_room = [node for node in self._nodes.values() if node.up and not node.disk_full]
+            may_fail = len(self._victims) == 1 and with_room and not self._faults.healed
+            if may_fail and self._random.random() < FAILURE_SHARE:
+                self._kill(self._random.choice(with_room))
+            self._was_full |= any(node.disk_full for node in self._nodes.values())
             backlog.purge()
 
-    def _fail_one_with_room(self, holders: list[SimulatedNode]) -> None:
-        node = self._random.choice([node for node in holders if not node.disk_full] or holders)
-        self._kill(node, FAILURE_S)
-
-    def _kill(self, node: SimulatedNode, down_s: float) -> None:
+    def _kill(self, node: SimulatedNode) -> None:
         self._faults.count("kill", node.name)
         node.crash(power=False)
-        self._faults.cluster.restart(node, down_s)
+        self._faults.cluster.restart(node, FAILURE_S)
+
+    def _free_space_if_needed(self) -> None:
+        nodes = self._nodes.values()
+        if self._is_freed:
+            return
+        if not any(node.disk_full and node.storage.volume.taken for node in nodes):
+            if self._was_full and self._victims:
+                self._reached.add("purge_healed_disk")
+            return
+        groups = range(self._faults.scenario.drawn.groups)
+        if not all(any(node.leads(group) for node in nodes) for group in groups):
+            self._unavailable_s += STEP_S
+        if self._unavailable_s >= UNAVAILABLE_S:
+            self._is_freed = True
+            self._reached.add("space_freed")
+            self._faults.cluster.trace.note("operator", "runbook", "frees space")
+            for node in nodes:
+                node.storage.volume.taken = 0

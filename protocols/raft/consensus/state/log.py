@@ -10,7 +10,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from operator import attrgetter
 
-from ...records import Entry
+from ....records import Entry
 
 ENTRY_BYTES = 32
 """Approximate overhead of an entry in a frame and on disk."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ...plugin import FOREVER
+from ....plugin import FOREVER
 from .links import LeaderLink
 
 
@@ -14,8 +14,8 @@ class FollowerState:
         """How late our election timers have fired since the leader's last message."""
         self.leader_hears_quorum = True
         """As of its last heartbeat."""
-        self.users_revision: int | None = None
-        """From its last heartbeat."""
+        self.reported_commit: int | None = None
+        """`Heartbeat.leader_commit` of its last heartbeat."""
         self.leader_commit = 0
         """The highest commit index heard, even beyond our log."""
         self.missed = range(0)
@@ -30,7 +30,7 @@ class FollowerState:
         """Stands in for the leader's heartbeats while the group hibernates."""
         self._contact_at = -FOREVER
         self._append_at = -FOREVER
-        self._users_at = -FOREVER
+        self._reported_at = -FOREVER
 
     @property
     def last_contact_at(self) -> float:
@@ -45,10 +45,10 @@ class FollowerState:
         return self._append_at if link is None else max(self._append_at, link.current_at)
 
     @property
-    def users_confirmed_at(self) -> float:
-        """When the leader last showed that `users_revision` is current."""
+    def commit_reported_at(self) -> float:
+        """When the leader last showed that `reported_commit` is current."""
         link = self.link
-        return self._users_at if link is None else max(self._users_at, link.current_at)
+        return self._reported_at if link is None else max(self._reported_at, link.current_at)
 
     def on_new_leader(self, now: float) -> None:
         self.since = now
@@ -71,13 +71,13 @@ class FollowerState:
     def on_quorum_report(self, leader_hears_quorum: bool) -> None:
         self.leader_hears_quorum = leader_hears_quorum
 
-    def on_users_revision(self, revision: int | None) -> None:
+    def on_commit_report(self, commit: int | None) -> None:
         """Call it after `on_contact`."""
-        self.users_revision = revision
-        self._users_at = self._contact_at
+        self.reported_commit = commit
+        self._reported_at = self._contact_at
 
     def on_missed(self, first: int, last: int) -> None:
-        """A majority has stored these entries without us, and so has their body files."""
+        """A majority has stored these entries without us."""
         start = self.missed.start if self.missed.stop == first else first
         self.missed = range(start, last + 1)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from ...records import WriteNumber
+from ....records import WriteNumber
 
 
 class Durability:

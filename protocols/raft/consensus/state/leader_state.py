@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ...records import NodeId
+from ....records import NodeId
 from .progress import Progress
 
 

@@ -1,10 +1,7 @@
-"""Tells a slow peer from a dead one.
+"""Tells a slow peer from a dead one, for the rule in `consensus/grace.py`.
 
-When a process ends, its kernel closes its connections, and the election timeout applies. A peer
-that is silent on an open connection may only be busy, and gets `Settings.peer_grace_s`.
-
-The grace only delays elections and a leader's stepping down. No commit, read or lease relies on it,
-so nodes may have different values, and a wrong view of a connection costs only time.
+Nothing but the timing of elections depends on it. So nodes may have different values of
+`Settings.peer_grace_s`, and a wrong view of a connection costs only time.
 """
 
 from __future__ import annotations
@@ -12,16 +9,22 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from ...records import NodeId
-from ..settings import Settings
+from ....records import NodeId
+from ...settings import Settings
+
+ConnectionAge = Callable[[NodeId], float | None]
+"""Gives the age of our oldest connection with a peer in seconds, or None without one."""
+
+
+def no_connection(node: NodeId) -> None:
+    """The `ConnectionAge` of a node without sockets. No peer gets grace."""
 
 
 class FailureDetector:
     """Judges the peers of one node. It has no timer and sends nothing."""
 
-    def __init__(self, settings: Settings) -> None:
-        self.connection_age_s: Callable[[NodeId], float | None] = lambda _: None
-        """The age of our oldest connection with a peer, or None. The driver replaces it."""
+    def __init__(self, settings: Settings, connection_age_s: ConnectionAge) -> None:
+        self.connection_age_s = connection_age_s
         self._grace_s = settings.peer_grace_s
         self._grace_beats = math.ceil(settings.peer_grace_s / settings.heartbeat_s)
         self._silence_beats = settings.silence_beats

@@ -1,7 +1,7 @@
 """The Raft state of one group and its role transitions (paper figure 2 and §5).
 
 Terms and the commit index never decrease, a node votes once per term, and a leader only appends to
-its log. The message handlers are in `election.py`, `replication.py` and `membership.py`.
+its log. The message handlers are in the parent package.
 """
 
 from __future__ import annotations
@@ -12,11 +12,12 @@ from typing import NamedTuple
 
 import msgspec
 
-from ...errors import Code
-from ...plugin import CONTROL, FOREVER, Failure, GroupId, Message
-from ...records import (
+from ....errors import Code
+from ....plugin import CONTROL, FOREVER, Failure, GroupId, Message
+from ....records import (
     CONFIGURATION,
     NOOP,
+    UNSEEN,
     Configuration,
     DropRecord,
     Entry,
@@ -27,9 +28,11 @@ from ...records import (
     Snapshot,
     SnapshotRecord,
     StateRecord,
+    WriteNumber,
 )
-from ...replica import Replica
-from ...snapshot import Header
+from ....replica import Replica
+from ....snapshot import Header
+from ..messages import RequestPreVote
 from .durability import Durability
 from .follower_state import FollowerState
 from .growth import Growth
@@ -42,11 +45,12 @@ from .proposals import Proposals, Token
 from .reads import Reads
 from .transfer import Transfer
 from .turn import Turn
-from .vote_guard import VoteGuard
+from .vote_guard import Position, VoteGuard
 
 LEADER_LOST = Failure(
     Code.LEADER_LOST, "leadership was lost before commit; retry with the same sequence number"
 )
+NO_VOTE: NodeId = ""
 LEAVING_DOUBLINGS = 3
 """Of a leaving node's election timeout, which then outlasts a restarted voter's grace."""
 _decode_configuration = msgspec.msgpack.Decoder(Configuration).decode
@@ -88,8 +92,9 @@ class Group:
         base, base_term = (self.snapshot.index, self.snapshot.term) if self.snapshot else (0, 0)
         self.log = Log(state.entries, base, base_term)
         self.term = max(state.term, self.log.last_term)
-        self.vote: NodeId = state.vote if self.term == state.term else ""
-        self.floor = state.floor
+        self.vote: NodeId = state.vote if self.term == state.term else NO_VOTE
+        self.dropped_at = state.dropped_at
+        """See `may_vote`."""
         self.disk = Durability(self.log.last_index)
         # Volatile.
         self.role = Role.FOLLOWER
@@ -99,7 +104,7 @@ class Group:
         """A match index or our own durable index has risen in this turn."""
         self.touched = False
         self.hibernating = False
-        """See `hibernation.py`."""
+        """See `links.py`."""
         time_us = state.entries[-1].time_us if state.entries else replica.time_us
         self.time = LogClock(time_us, self.settings, counts_outages=group != CONTROL)
         self.growth = Growth(replica.number)
@@ -118,7 +123,9 @@ class Group:
         """The last compacted one and all later ones. The latest is in effect (thesis §4.1)."""
         self.members: dict[NodeId, Member] = {}
         self.voting = False
+        """Whether this replica is a voter."""
         self.voters = 0
+        """The number of voters."""
         # On a leader.
         self.peers: dict[NodeId, Progress] = {}
         self.voting_peers: list[Progress] = []
@@ -204,7 +211,7 @@ class Group:
         return time.time_us
 
     def _transfer_is_overdue(self) -> bool:
-        """The wait for a slow target is an outage: nobody can renew, and nothing can expire."""
+        """The wait for a slow target is an outage, because no entry can be appended."""
         transfer = self.transfer
         return transfer.target is not None and not self.turn.is_recent(transfer.began_beat)
 
@@ -243,7 +250,7 @@ class Group:
         return self.turn.port.now() < contact_at + self.settings.election_timeout_min_s
 
     def leader_has_grace(self) -> bool:
-        """On a follower, whether the leader may be only slow (`detector.py`)."""
+        """On a follower, whether the leader may be only slow (`consensus/grace.py`)."""
         if self.leader is None:
             return False
         now = self.turn.port.now()
@@ -252,17 +259,13 @@ class Group:
         paused_s = self.following.paused_s + max(0.0, now - due_at)
         return self.turn.detector.leader_has_grace(self.leader, now - contact_at, paused_s)
 
-    def wait_for_leader(self) -> None:
-        """Restart an election timer that has expired within the leader's grace."""
-        self.following.on_late_timer(max(0.0, self.turn.port.now() - self.deadline))
-        self.reset_election_timer()
-
     def on_leader_contact(self, now: float) -> None:
         self.following.on_contact(now)
         self.deadline = now + self.timeout_s
 
-    def vote_for(self, node: NodeId) -> None:
+    def vote_for(self, node: NodeId, transfer: bool = False) -> None:
         self.vote = node
+        self.transfer.voted_at = self.turn.port.now() if transfer else None
         self.disk.on_state_changed()
 
     def count_vote(self, node: NodeId) -> bool:
@@ -285,13 +288,13 @@ class Group:
 
     @property
     def may_vote(self) -> bool:
-        """False until the log has a configuration above `StateRecord.floor`.
+        """False until the log has a configuration after the one that removed an earlier replica.
 
-        A replica that is being refilled lacks entries that its dropped predecessor acknowledged.
+        This node dropped that replica, so it lacks entries that it has acknowledged.
         """
-        if not self.floor:
+        if not self.dropped_at:
             return True
-        return bool(self.configurations) and self.configurations[-1][0] > self.floor
+        return bool(self.configurations) and self.configurations[-1].at > self.dropped_at
 
     @property
     def is_leaving(self) -> bool:
@@ -303,13 +306,46 @@ class Group:
             member.voter and (member.node, member.incarnation) == (self.node, self.incarnation)
             for member in previous.configuration.members
         )
-        return was_voter and previous.at > self.floor and latest.at > self.commit
+        return was_voter and previous.at > self.dropped_at and latest.at > self.commit
 
     @property
     def may_campaign(self) -> bool:
         """Voters that lack our removal may need our vote, which their shorter logs cannot get. So
         a node that is leaving campaigns too, without counting itself (thesis §4.2.2)."""
         return self.voting or self.is_leaving
+
+    def advertised_log(self) -> Position:
+        """The last term and index that our vote requests show.
+
+        A node that is leaving shows the index before its removal. Voters that have the removal can
+        elect one of themselves, and their vote guards must not wait for this node. The term is the
+        real one, so every voter that lacks the removal and is behind can support it.
+        """
+        index = self.configurations[-1].at - 1 if self.is_leaving else self.log.last_index
+        return self.log.last_term, index
+
+    def pre_vote_request(self) -> RequestPreVote:
+        last_term, last_index = self.advertised_log()
+        return RequestPreVote(self.group, self.term + 1, last_index, last_term)
+
+    def other_voters(self) -> list[NodeId]:
+        """The other voters whose incarnation is recorded."""
+        return [
+            member.node
+            for member in self.members.values()
+            if member.voter and member.incarnation != UNSEEN and member.node != self.node
+        ]
+
+    def is_healthy_voter(self, node: NodeId) -> bool:
+        """Whether a peer of this leader votes, responded recently and is nearly caught up."""
+        peer = self.peers.get(node)
+        if peer is None or not peer.voter or peer.rolled_back:
+            return False
+        is_close = peer.match >= self.log.last_index - self.settings.promotion_entries
+        return is_close and self.turn.is_recent(peer.last_contact_beat)
+
+    def is_complete(self) -> bool:
+        return self.turn.application.data.is_complete(self.group)
 
     def adopt_configuration(self) -> None:
         """Use the latest configuration in the log, committed or not (thesis §4.1)."""
@@ -336,14 +372,14 @@ class Group:
             member is not None
             and member.voter
             and member.incarnation == incarnation
-            and incarnation != 0
+            and incarnation != UNSEEN
         )
 
     def track_peers(self) -> None:
         """Keep one `Progress` for every other member whose incarnation is recorded."""
         peers: dict[NodeId, Progress] = {}
         for node, member in self.members.items():
-            if node == self.node or member.incarnation == 0:
+            if node == self.node or member.incarnation == UNSEEN:
                 continue
             peer = self.peers.get(node)
             if peer is None or peer.incarnation != member.incarnation:
@@ -354,7 +390,7 @@ class Group:
                     member.voter,
                     next_index=self.log.last_index + 1,
                     beat=turn.beat,
-                    window=turn.window(node),
+                    node_inflight=turn.inflight(node),
                     link=turn.link(node),
                 )
                 # Ignore responses from an earlier replica on that node.
@@ -389,7 +425,7 @@ class Group:
         risen = term > self.term
         if risen:
             self.term = term
-            self.vote_for("")
+            self.vote_for(NO_VOTE)
         self.role = Role.FOLLOWER
         self._elections = 0 if leader is not None else self._elections + risen
         self.reset_election_timer()
@@ -419,10 +455,10 @@ class Group:
         self.reset_election_timer()
         self.forget_leader()
 
-    def become_candidate(self) -> None:
+    def become_candidate(self, transfer: bool) -> None:
         """Start a new term and vote for ourselves (paper §5.2)."""
         self.term += 1
-        self.vote_for(self.node)
+        self.vote_for(self.node, transfer)
         self.role = Role.CANDIDATE
         self._elections += 1
         self.votes = {}
@@ -441,7 +477,7 @@ class Group:
         self.deadline = FOREVER
         self.peers = {}
         self.track_peers()
-        self.transfer.on_new_term()
+        self.transfer.on_elected()
         self.turn.start_heartbeats()
         self.turn.awake[self.group] = self
         first = self.lead(NOOP, b"")
@@ -515,8 +551,8 @@ class Group:
         assert index > self.commit, f"group {self.group}: {index} is committed"
         self.log.truncate(index)
         self.disk.truncate(index - 1)
-        if self.configurations and self.configurations[-1][0] >= index:
-            while self.configurations and self.configurations[-1][0] >= index:
+        if self.configurations and self.configurations[-1].at >= index:
+            while self.configurations and self.configurations[-1].at >= index:
                 self.configurations.pop()
             self.reconfigured()
 
@@ -570,7 +606,21 @@ class Group:
 
     def state_record(self) -> StateRecord:
         commit = min(self.commit, self.disk.index)
-        return StateRecord(self.group, self.term, self.vote, commit, self.floor)
+        return StateRecord(self.group, self.term, self.vote, commit, self.dropped_at)
+
+    def store_commit(self) -> WriteNumber:
+        """Record the commit index with this turn's write, and return the number of that write."""
+        self.touch()
+        self.disk.store_commit()
+        return self.turn.written + 1
+
+    def is_applied_durable(self) -> bool:
+        """Whether every applied entry is on our own disk. The others may commit without us."""
+        return self.disk.index >= self.replica.applied
+
+    def may_have_committed(self, index: int) -> bool:
+        """Whether our copy of a recent entry may have counted towards its commit."""
+        return self.voting and index not in self.following.missed
 
     def on_durable(self, write_number: int) -> None:
         if self.disk.on_durable(write_number):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ...records import WriteNumber
+from ....records import WriteNumber
 
 
 class Growth:

@@ -1,8 +1,8 @@
-"""The state of a leadership transfer (thesis §3.10). `election.py` has the rules."""
+"""The state of a leadership transfer (thesis §3.10). `consensus/transfer.py` has the rules."""
 
 from __future__ import annotations
 
-from ...records import NodeId
+from ....records import NodeId
 
 
 class Transfer:
@@ -13,8 +13,8 @@ class Transfer:
         self.began_beat = 0
         self.ignored_beats = 0
         """Heartbeats that the target acknowledged with a complete log, and did not campaign."""
-        self.vote = (-1, 0.0)
-        """The term and time of our last vote for the target of a transfer."""
+        self.voted_at: float | None = None
+        """When we gave this term's vote, if it went to the target of a transfer."""
         self._round = 0
 
     def begin(self, target: NodeId, beat: int, round_number: int) -> None:
@@ -33,9 +33,6 @@ class Transfer:
     def end(self) -> None:
         self.target = None
 
-    def on_new_term(self) -> None:
+    def on_elected(self) -> None:
         self.target = None
         self.last_target = None
-
-    def on_vote(self, term: int, now: float) -> None:
-        self.vote = (term, now)

@@ -9,11 +9,12 @@ from __future__ import annotations
 from collections import deque
 from enum import Enum
 
-from ...records import NodeId, Snapshot
-from ...transitions import Transition
+from ....records import NodeId, Snapshot
+from ....transitions import Transition
 from .links import FollowerLink
 
 NEVER = -1
+"""In place of a round, an index or an offset: there is none."""
 
 
 class ProgressState(Enum):
@@ -62,7 +63,7 @@ SENDING_TRANSITIONS = (
 )
 
 
-class Window:
+class BytesInFlight:
     """Bytes of entries in flight to one node, over all groups."""
 
     __slots__ = ("bytes",)
@@ -110,7 +111,7 @@ class Progress:
       and falls only if the peer has lost entries.
     - `next`: the next index to send. Always above `match`.
     - `inflight`: (last index, bytes) of each unacknowledged append, oldest first. Empty unless the
-      state is REPLICATE. Its bytes are counted in `window`.
+      state is REPLICATE. Its bytes are counted in `node_inflight`.
     - `suspended`: what was in flight when the peer came to count as dead. Empty unless PAUSED.
     - `needs_empty_append`: an append without entries is due, to find out whether any were lost.
     - `round`: the highest round that the peer echoed. It never falls.
@@ -121,7 +122,7 @@ class Progress:
     - `close_round`: the round since which a learner has been nearly caught up, or NEVER.
     - `responded_beat`: our heartbeat count at its last response for this group.
     - `hibernating`: the group is in `link.groups`, whose responses count for it.
-    - `incomplete`: by its last response to a heartbeat, the peer lacks body files.
+    - `incomplete`: by its last response to a heartbeat, its replica is not complete.
     - `rolled_back`: the peer lost acknowledged entries and is neither demoted nor refilled yet.
     - `fetching`: the index being read from disk for the peer, or NEVER.
     - `known`: (index, term) of the last entry or snapshot sent from disk, which saves a read.
@@ -143,6 +144,7 @@ class Progress:
         "needs_empty_append",
         "next",
         "node",
+        "node_inflight",
         "responded_beat",
         "rolled_back",
         "round",
@@ -151,7 +153,6 @@ class Progress:
         "state",
         "suspended",
         "voter",
-        "window",
     )
 
     def __init__(
@@ -161,7 +162,7 @@ class Progress:
         voter: bool,
         next_index: int,
         beat: int,
-        window: Window,
+        node_inflight: BytesInFlight,
         link: FollowerLink,
     ) -> None:
         self.node = node
@@ -182,7 +183,7 @@ class Progress:
         self.responded_beat = beat
         self.link = link
         self.hibernating = False
-        self.window = window
+        self.node_inflight = node_inflight
         self.fetching = NEVER
         self.known: tuple[int, int] = (0, 0)
         self.sending: SnapshotTransfer | None = None
@@ -202,7 +203,7 @@ class Progress:
         elif count:
             self.next = last_index + 1
             self.inflight.append((last_index, count))
-            self.window.bytes += count
+            self.node_inflight.bytes += count
 
     def appended(self, index: int) -> bool:
         """Record an acknowledgement. Returns True if `match` rose."""
@@ -221,7 +222,7 @@ class Progress:
             self.next = self.match + 1
         inflight = self.inflight
         while inflight and inflight[0][0] <= index:
-            self.window.bytes -= inflight.popleft()[1]
+            self.node_inflight.bytes -= inflight.popleft()[1]
         return risen
 
     def retry(self) -> None:
@@ -265,5 +266,5 @@ class Progress:
 
     def forget(self) -> None:
         """Release this peer's share of the window."""
-        self.window.bytes -= sum(count for _, count in self.inflight)
+        self.node_inflight.bytes -= sum(count for _, count in self.inflight)
         self.inflight.clear()

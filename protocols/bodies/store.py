@@ -4,7 +4,7 @@
   snapshot that refers to it is recorded.
 - A file is removed once a committed entry has ended its use. That needs no snapshot, because
   entries are applied without bodies: a restarted node misses the file only until that entry.
-- A file that is missing or damaged is `wanted`, and copied from peers (`body_repair.py`).
+- A file that is missing or damaged is `wanted`, and copied from peers (`repair.py`).
 
 One write or removal is in flight at a time, so that reads do not queue behind many. Writes and
 removals take turns.
@@ -19,25 +19,19 @@ from itertools import islice
 
 import msgspec
 
-from ...body_files import (
-    UNLIMITED,
-    BodyFile,
-    FileName,
-    OnBlocks,
-    ReadFile,
-    ReadRanges,
-    RemoveFiles,
-    WriteFile,
-)
-from ...plugin import FOREVER
-from ...records import GroupId, WriteNumber
-from ...replica import Replica
-from ...room import Room
-from ..state.group import Group
-from ..state.turn import Turn
+from ..body_files import BodyFile, FileName, OnBlocks, ReadFile, ReadRanges, RemoveFiles, WriteFile
+from ..plugin import FOREVER
+from ..raft.consensus.application import GroupView
+from ..records import GroupId, WriteNumber
+from ..room import Room
+from .port import BodyPort
+from .settings import BodySettings
 
 REMOVALS_MAX = 8
 """Files removed by one disk task."""
+
+REWRITE_ROOM_FACTOR = 2
+"""The free space that a large rewrite in the WAL needs, in multiples of its size."""
 
 COMPACTION_BYTES_PER_S = 16 << 20
 
@@ -59,82 +53,133 @@ class Wanted(msgspec.Struct, gc=False):
 
 
 class Bodies:
-    """Implements `BodySource`. `found` are the files on disk at start-up."""
+    """Implements `BodySource` and Raft's `ExternalData`. `found` are the files on disk at start."""
 
-    def __init__(self, turn: Turn[Group], groups: dict[GroupId, Group], found: Iterable[FileName]):
-        self._turn = turn
-        self._groups = groups
+    port: BodyPort
+
+    def __init__(self, settings: BodySettings, found: Iterable[FileName]) -> None:
+        self.settings = settings
+        self.groups: dict[GroupId, GroupView] = {}
         self.stored: dict[GroupId, dict[int, int]] = {}
         """The size of each file on disk, by group and number."""
         for name in found:
             self.stored.setdefault(name.group, {})[name.number] = name.size
         self.wanted: dict[GroupId, dict[int, Wanted]] = {}
         """By group and number. The last are repaired first."""
+        self.wanted_at = FOREVER
+        """When a file was last added to them. The repair resets it."""
         self.unwritten: dict[FileName, bytes] = {}
         self.unwritten_bytes = 0
         self.room = Room()
         """The node keeps it current."""
-        self.majority_room: Callable[[Group], int] = lambda _: UNLIMITED
-        self.purging: Container[GroupId] = ()
-        """The groups whose files made room for a purge that may not commit (`full_node.py`)."""
+        self._is_full = False
         self._compact_at = 0.0
         self._peak_bytes = 0
-        self._only_in_wal: dict[FileName, int] = {}
-        """The index of the entry that created each unwritten file, unless it is a peer's copy."""
-        self.on_wanted: Callable[[], None] = lambda: None
+        """The most that all files have taken of this disk."""
+        self._only_in_wal: dict[FileName, None] = {}
+        """The unwritten files that an entry created, as opposed to copies from peers."""
         self._obsolete: dict[FileName, None] = {}
-        self._commit_write: WriteNumber = 0
-        """Removals wait for this write, or `wal verify` would miss their files."""
+        self._removals_after: WriteNumber = 0
+        """The write that records why the obsolete files are no longer needed."""
+        self._durable: WriteNumber = 0
         self._pins: Counter[FileName] = Counter()
         self._busy = self._wrote_last = False
         self._paused_until = 0.0
+        self._review_at = FOREVER
         self._from_memory: deque[Callable[[], None]] = deque()
         self.deadline = FOREVER
 
-    def start(self) -> None:
-        for number in [number for number in self.stored if number not in self._groups]:
-            self.forget(number)
-        for group in self._groups.values():
-            self.find_missing(group)
+    def start(self, port: BodyPort) -> None:
+        """Call it before Raft starts. A crash may have left the files of a dropped replica."""
+        self.port = port
+        for number in [number for number in self.stored if number not in port.groups()]:
+            self._remove_all(number)
 
-    def advance(self) -> None:
-        """Complete the reads from memory, and resume writing after a full disk."""
+    def set_full(self, is_full: bool) -> None:
+        self._is_full = is_full
+        self._start_task()
+
+    def on_durable(self, write_number: WriteNumber) -> None:
+        self._durable = write_number
+        if self._obsolete:
+            self._start_task()
+
+    def on_deadline(self) -> None:
+        """Complete the reads from memory, review the files, and retry a write."""
         while self._from_memory:
             self._from_memory.popleft()()
-        self.deadline = FOREVER
+        if self.port.now() >= self._review_at:
+            self._review_at = FOREVER
+            self._remove_unused()
+        self.deadline = self._review_at
+        if self.unwritten or any(self.stored.values()):
+            self._schedule_review()
         self._start_task()
+
+    def _schedule_review(self) -> None:
+        self._review_at = min(self._review_at, self.port.now() + self.settings.review_s)
+        self.deadline = min(self.deadline, self._review_at)
+
+    # --- called by Raft ---
+
+    def on_opened(self, group: GroupView) -> None:
+        self.groups[group.group] = group
+        if self.stored.get(group.group):
+            self.prune(group.group, group.replica.number, group.replica.body_files.live)
+            self._schedule_review()
+        self._find_missing(group)
+
+    def on_applied(self, group: GroupView) -> None:
+        """Store the files that the entry created. After a restart they may be there already."""
+        number, ledger = group.group, group.replica.body_files
+        if not ledger.created:
+            return
+        self._remove_unused()
+        # The commit may rely on our copy. Any other can wait until there is room for it.
+        is_relied_on = group.may_have_committed(group.replica.applied)
+        for file, data in ledger.take_created():
+            stored = self.stored.get(number, {}).get(file.number) == file.size
+            if stored or file.number not in ledger.live:
+                continue
+            if is_relied_on or self._room_left(number) >= file.size:
+                self._only_in_wal[_name(number, file)] = None
+                self.write(number, file, data)
+            else:
+                self._want(number, file)
+
+    def on_installed(self, group: GroupView) -> None:
+        group.replica.body_files.shrunk = True  # the files of the state that it replaced
+        self._schedule_review()
+        self._find_missing(group)
+
+    def on_dropped(self, group: GroupId, write_number: WriteNumber) -> None:
+        del self.groups[group]
+        self.wanted.pop(group, None)
+        self._removals_after = write_number
+        self._remove_all(group)
+
+    def is_complete(self, group: GroupId) -> bool:
+        return group not in self.wanted or not any(self.missing(group))
+
+    def is_behind(self) -> bool:
+        return self.unwritten_bytes > self.settings.unwritten_bytes
+
+    def needs_entries(self, group: GroupId, number: int) -> bool:
+        return any(name.group == group and name.number <= number for name in self._only_in_wal)
+
+    def may_rewrite(self, size: int) -> bool:
+        return REWRITE_ROOM_FACTOR * size <= self.room.free
 
     # --- writing and removing ---
 
-    def take_created(self, replica: Replica) -> None:
-        """Store the files of the entry just applied. After a restart they may be there already."""
-        for group in self._groups.values():
-            self.remove_unused(group)
-        number = replica.group
-        held = self._groups[number]
-        relied_on = held.voting and replica.applied not in held.following.missed
-        for file, data in replica.body_files.take_created():
-            stored = self.stored.get(number, {}).get(file.number) == file.size
-            if stored or file.number not in replica.body_files.live:
-                continue
-            if relied_on or self._room_left(number) >= file.size:
-                self._only_in_wal[_name(number, file)] = replica.applied
-                self.write(number, file, data)
-                # After a restart we must know our files without a leader, to free a full peer's.
-                held.disk.store_commit()
-            else:  # No commit relies on a learner, or on a voter that is catching up.
-                self.wanted.setdefault(number, {})[file.number] = Wanted(file)
-                self.on_wanted()
-
-    def remove_unused(self, group: Group) -> None:
-        """Remove the files that the applied state has dropped, once our own log shows that."""
-        replica = group.replica
-        if replica.body_files.shrunk and group.disk.index >= replica.applied:
-            replica.body_files.shrunk = False
-            group.disk.store_commit()
-            group.touch()
-            self._commit_write = self._turn.written + 1
-            self.prune(group.group, replica.number, replica.body_files.live)
+    def _remove_unused(self) -> None:
+        """Remove the files that the applied states have dropped, once our own log shows that."""
+        for number, group in self.groups.items():
+            ledger = group.replica.body_files
+            if ledger.shrunk and group.is_applied_durable():
+                ledger.shrunk = False
+                self._removals_after = group.store_commit()
+                self.prune(number, group.replica.number, ledger.live)
 
     def write(self, group: GroupId, file: BodyFile, data: bytes) -> None:
         name = _name(group, file)
@@ -142,17 +187,8 @@ class Bodies:
         if name not in self.unwritten:
             self.unwritten[name] = data
             self.unwritten_bytes += len(data)
+            self._schedule_review()
             self._start_task()
-
-    def needs_wal(self, group: GroupId, numbers: Container[int]) -> bool:
-        """Whether only the WAL could restore one of these files after a crash."""
-        return any(name.group == group and name.number in numbers for name in self._only_in_wal)
-
-    def is_durable(self, group: Group, file: BodyFile) -> bool:
-        """Whether we would have the file after a crash, from the disk or from its entry."""
-        if file.number in self.stored.get(group.group, {}):
-            return True
-        return self._only_in_wal.get(_name(group.group, file), FOREVER) <= group.disk.index
 
     def sizes(self, group: GroupId) -> dict[int, int]:
         """The size of each of the group's files by number, written or not."""
@@ -168,9 +204,7 @@ class Bodies:
                 self._obsolete[FileName(group, number, size)] = None
         self._start_task()
 
-    def forget(self, group: GroupId) -> None:
-        """Remove the files of a dropped replica. Its `DropRecord` must be durable."""
-        self.wanted.pop(group, None)
+    def _remove_all(self, group: GroupId) -> None:
         self.prune(group, max(self.sizes(group), default=0), ())
 
     def pin(self, group: GroupId, files: Iterable[BodyFile]) -> Callable[[], None]:
@@ -184,15 +218,14 @@ class Bodies:
         return unpin
 
     def _start_task(self) -> None:
-        port = self._turn.port
+        port = self.port
         if self._busy:
             return
         for name in [n for n in self.unwritten if n in self._obsolete and n not in self._pins]:
             self._free(name)
         names = list(islice((n for n in self._obsolete if n not in self._pins), REMOVALS_MAX))
-        if names and self._turn.durable < self._commit_write and not port.disk_full():
+        if self._durable < self._removals_after and not self._is_full:  # a full log may be stalled
             names = []
-            self.deadline = min(self.deadline, port.now() + self._turn.settings.heartbeat_s)
         writable = self.unwritten and port.now() >= self._paused_until
         if writable and not (names and self._wrote_last):
             self._busy = self._wrote_last = True
@@ -212,7 +245,7 @@ class Bodies:
 
     def _on_written(self, name: FileName, written: bool) -> None:
         if not written:
-            self._paused_until = self._turn.port.now() + self._turn.settings.write_pause_s
+            self._paused_until = self.port.now() + self.settings.write_pause_s
             self.unwritten[name] = self.unwritten.pop(name)  # a smaller file may fit
         else:
             self._free(name)
@@ -227,19 +260,16 @@ class Bodies:
 
     # --- room ---
 
-    def admit_compaction(self, group: GroupId, size: int) -> bool:
-        """An entry that does not fit would block the log, and with it every purge."""
-        now = self._turn.port.now()
-        free = min(self.room.free, self.majority_room(self._groups[group]))
+    def admit_compaction(self, size: int) -> bool:
+        """The entry and the new file take room before the old file frees any."""
+        now, free = self.port.now(), self.room.free
         if now < self._compact_at or free <= COMPACTION_ROOM_FACTOR * size:
             return False
         self._compact_at = now + size / min(COMPACTION_BYTES_PER_S, free / COMPACTION_FILL_S)
         return True
 
     def may_copy(self, group: GroupId) -> bool:
-        if group in self.purging:
-            return False
-        held = self._groups.get(group)
+        held = self.groups.get(group)
         ample = held is None or held.replica.body_files.bytes <= self._room_left(group)
         return ample or not self.lacking_room(group)
 
@@ -255,10 +285,14 @@ class Bodies:
         return max(0, needed - self._room_left(group)) if needed else 0
 
     def _room_left(self, group: GroupId) -> int:
-        """The limit was applied to a voter's messages when they were put. It may also take
-        back room that it has freed, or a compaction on a tight disk would cost it its copy."""
+        """The bytes that a replica may still add to this node's files.
+
+        A learner must stay within the queues' limit. A voter may exceed it, because its messages
+        were admitted when they were put. It may always return to what it once stored, or it could
+        not copy the successor of a compacted file that it deleted while its disk was full.
+        """
         room = self.room
-        if self._groups[group].voting:
+        if self.groups[group].voting:
             most = max(room.ceiling, min(self._peak_bytes, room.capacity))
         else:
             most = min(room.ceiling, room.limit)
@@ -271,9 +305,9 @@ class Bodies:
         on_read = partial(self._on_read, group, file, first, stop, done)
         if name in self.unwritten:
             self._from_memory.append(partial(on_read, self.unwritten[name][start:end]))
-            self.deadline = self._turn.port.now()
+            self.deadline = self.port.now()
         else:
-            self._turn.port.body_task(ReadFile(name, start, end - start), on_read)
+            self.port.body_task(ReadFile(name, start, end - start), on_read)
 
     def read_ranges(
         self,
@@ -282,7 +316,7 @@ class Bodies:
         ranges: Sequence[tuple[int, int]],
         done: Callable[[list[bytes]], None],
     ) -> None:
-        self._turn.port.body_task(ReadRanges(_name(group, file), ranges), done)
+        self.port.body_task(ReadRanges(_name(group, file), ranges), done)
 
     def _on_read(
         self,
@@ -298,36 +332,41 @@ class Bodies:
         if bad and self.is_live(group, file) and _name(group, file) not in self.unwritten:
             wanted = self.wanted.setdefault(group, {})
             if file.number not in wanted:
-                self._turn.port.warn(
+                self.port.warn(
                     "damaged body file",
                     f"body file {file.number} of group {group} is"
                     f" {'missing' if blocks is None else 'damaged'}; copying it from another"
                     " replica. Check this node's disk",
                 )
-                self._groups[group].touch()  # a hibernating leader would not hear of it
+                self.groups[group].touch()  # a hibernating leader would not hear of it
             wanted[file.number] = wanted.pop(file.number, Wanted(file))
-            self.on_wanted()
+            self.wanted_at = self.port.now()
         done(blocks)
 
     # --- missing files ---
 
+    def files(self, group: GroupId) -> list[BodyFile]:
+        return list(self.groups[group].replica.body_files.live.values())
+
     def is_live(self, group: GroupId, file: BodyFile) -> bool:
-        held = self._groups.get(group)
+        held = self.groups.get(group)
         return held is not None and held.replica.body_files.live.get(file.number) == file
 
     def is_unwritten(self, group: GroupId, file: BodyFile) -> bool:
         return _name(group, file) in self.unwritten
 
-    def find_missing(self, group: Group) -> None:
+    def _want(self, group: GroupId, file: BodyFile) -> None:
+        self.wanted.setdefault(group, {}).setdefault(file.number, Wanted(file)).nowhere = False
+        self.wanted_at = self.port.now()
+
+    def _find_missing(self, group: GroupView) -> None:
         """Want the files of a state that was loaded from a snapshot, unless they are here."""
         number, sizes = group.group, self.sizes(group.group)
         for _, file in sorted(group.replica.body_files.live.items()):
             if sizes.get(file.number) != file.size:
                 if self.is_unwritten(number, file):  # left by a dropped replica
                     self._obsolete.pop(_name(number, file), None)
-                wanted = self.wanted.setdefault(number, {})
-                wanted.setdefault(file.number, Wanted(file)).nowhere = False
-                self.on_wanted()
+                self._want(number, file)
 
     def missing(self, group: GroupId) -> Iterable[BodyFile]:
         """The files that the group's state needs, and that are known to be missing or damaged."""
@@ -338,11 +377,6 @@ class Bodies:
         """The size of the missing and damaged files that another member may have a part of."""
         files = self.missing(group)
         return sum(one.size for one in files if not self.wanted[group][one.number].nowhere)
-
-    def is_complete(self, group: GroupId) -> bool:
-        if group in self.purging:
-            return False
-        return group not in self.wanted or not any(self.missing(group))
 
     def stored_bytes(self) -> int:
         return sum(sum(sizes.values()) for sizes in self.stored.values())

@@ -4,8 +4,7 @@ Such a replica has forgotten votes and acknowledgements, and cannot tell. Its vo
 leader that lacks committed entries. So until a leader has caught it up, it first learns the logs
 of the other voters from their vote requests, and supports only the most up-to-date one.
 
-It gives up only on voters that are unreachable, or silent because a full disk holds up their own
-vote. Otherwise a bare majority could never restart.
+It gives up only on voters that are unreachable. Otherwise a bare majority could never restart.
 
 - For a voter that it has not heard from, it waits for a grace period.
 - For a voter that showed a longer log, it waits until that voter has been silent for as many of
@@ -19,8 +18,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from ...records import NodeId
-from ..settings import Settings
+from ....records import NodeId
+from ...settings import Settings
 
 Position = tuple[int, int]
 """(term, index) of a log's last entry. Greater is more up to date."""

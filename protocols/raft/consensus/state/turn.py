@@ -7,20 +7,19 @@ write number per turn is enough.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
-from typing import Generic, TypeVar
+from collections.abc import Sequence
+from typing import Generic, NamedTuple, TypeVar
 
-from ...log_plugin import Handovers, LogPort
-from ...plugin import Message
-from ...records import Entry, GroupId, Identity, NodeId, Record, WriteNumber
-from ..settings import Settings
+from ....log_plugin import LogPort
+from ....plugin import Message
+from ....records import GroupId, Identity, NodeId, Record, WriteNumber
+from ...settings import Settings
+from ..application import Application
 from .detector import FailureDetector
-from .full_peer import FullPeer
 from .links import FollowerLink
-from .progress import Window
+from .progress import BytesInFlight
 
 G = TypeVar("G")
-ReadKey = tuple[GroupId, int, bytes]
 Response = tuple[NodeId, Message]
 
 ALIGNED_MIN, ALIGNED_MAX = 0.8, 1.1
@@ -28,6 +27,20 @@ ALIGNED_MIN, ALIGNED_MAX = 0.8, 1.1
 
 HELD_TURNS_MAX = 16_384
 """While the disk stalls, older responses are dropped, as the network might drop them."""
+
+
+class EntriesRead(NamedTuple):
+    group: GroupId
+    first: int
+
+
+class SnapshotRead(NamedTuple):
+    group: GroupId
+    offset: int
+    digest: bytes
+
+
+DiskRead = EntriesRead | SnapshotRead
 
 
 class Turn(Generic[G]):
@@ -44,41 +57,41 @@ class Turn(Generic[G]):
     - `restarted`: the node started with data on its disk.
     - `accepts_transfers`: false once this node is about to exit.
     - `unsettled`: a configuration changed or a leader was lost.
-    - `disk_reads`: the term of each pending read, by (group, index or offset, snapshot digest).
-    - `promotable`: whether a caught-up learner of a group may become a voter.
-    - `has_bodies`: whether this node has all body files of a group, as far as it knows.
-    - `users_revision`: the revision of this node's copy of the users, if it checks permissions.
-    - `full_peers`, `is_spared`, `is_exhausted`, `snapshot_fits`, `charge`: see `full_peers.py`.
+    - `disk_reads`: the term in which each pending read began.
     """
 
     port: LogPort
-    handovers: Handovers | None = None
 
     def __init__(
-        self, identity: Identity, settings: Settings, configured: Sequence[NodeId]
+        self,
+        identity: Identity,
+        settings: Settings,
+        configured: Sequence[NodeId],
+        application: Application,
+        detector: FailureDetector,
     ) -> None:
         self.identity = identity
         self.configured = tuple(configured)
         self.settings = settings
-        self.detector = FailureDetector(settings)
+        self.application = application
+        self.detector = detector
+        self.is_fit = True
+        """False while the application says that this node must not store more entries.
+
+        The node then ignores the messages of groups that it does not lead, so to their leaders it
+        is a follower that does not respond. It starts no term, and as a leader it steps down unless
+        the other voters are a majority. It still requests pre-votes, which vote guards need.
+        """
         self.records: list[Record] = []
         self.responses: list[Response] = []
         self.touched: list[G] = []
         self.writing: list[G] = []
-        self.promotable: Callable[[GroupId, NodeId], bool] = lambda _, node: node in self.configured
-        self.has_bodies: Callable[[GroupId], bool] = lambda _: True
-        self.users_revision: Callable[[], int | None] = lambda: None
-        self.full_peers: Mapping[NodeId, FullPeer] = {}
-        self.is_spared: Callable[[G, NodeId], bool] = lambda *_: False
-        self.is_exhausted: Callable[[G], bool] = lambda _: False
-        self.snapshot_fits: Callable[[G, NodeId, float], bool] = lambda *_: True
-        self.charge: Callable[[G, NodeId, Sequence[Entry]], bool] = lambda *_: True
         self.held: deque[tuple[WriteNumber, list[Response]]] = deque(maxlen=HELD_TURNS_MAX)
         self.written: WriteNumber = 0
         self.durable: WriteNumber = 0
         self.applied_bytes = 0
-        self.windows: dict[NodeId, Window] = {}
-        self.disk_reads: dict[ReadKey, int] = {}
+        self._inflight: dict[NodeId, BytesInFlight] = {}
+        self.disk_reads: dict[DiskRead, int] = {}
         self.restarted = False
         self.accepts_transfers = True
         self.leading = 0
@@ -99,10 +112,10 @@ class Turn(Generic[G]):
     def on_applied(self, size: int) -> None:
         self.applied_bytes += size
 
-    def window(self, node: NodeId) -> Window:
-        found = self.windows.get(node)
+    def inflight(self, node: NodeId) -> BytesInFlight:
+        found = self._inflight.get(node)
         if found is None:
-            found = self.windows[node] = Window()
+            found = self._inflight[node] = BytesInFlight()
         return found
 
     def link(self, node: NodeId) -> FollowerLink:

@@ -5,26 +5,24 @@ blocks of the local copy, and requests the rest from each member in turn. So a f
 even if every copy of it is damaged, as long as each block survives somewhere.
 
 Nothing is given up here. Failed repairs are retried in turn, at a rate that does not grow with
-their number. A file is retried at once if it appears on this disk (`body_probes.py`), if a peer
+their number. A file is retried at once if it appears on this disk (`probes.py`), if a peer
 announces that it has repaired it, or if a silent peer responds again.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 
 import msgspec
 
-from ...body_files import Blocks, BodyFile, Survey, lacking_blocks
-from ...plugin import FOREVER
-from ...records import GroupId, NodeId
-from ..messages import BlocksFetched, FetchBlocks
-from ..state.group import Group
-from ..state.turn import Turn
-from .bodies import Bodies, Wanted
-from .body_probes import BodyProbes
+from ..body_files import Blocks, BodyFile, Survey, lacking_blocks
+from ..plugin import FOREVER
+from ..records import GroupId, NodeId
+from .messages import BlocksFetched, FetchBlocks
+from .probes import BodyProbes
+from .store import Bodies, Wanted
 
 SERVED_BYTES_MAX = 4 << 20
 
@@ -34,6 +32,9 @@ nodes ignore it, as a response that they do not expect."""
 
 WARNING_ATTEMPTS = 2
 """Failed attempts before a warning. A read error may be transient."""
+
+DISK_WAIT_S = 0.05
+"""How often a repair that waits for earlier copies to be written checks again."""
 
 PATIENCE_MAX = 32
 """The most by which late responses multiply the timeout of a request."""
@@ -63,12 +64,11 @@ class Attempt(msgspec.Struct, gc=False):
 class BodyRepair:
     """Implements `RepairSource`."""
 
-    def __init__(self, turn: Turn[Group], groups: Mapping[GroupId, Group], bodies: Bodies) -> None:
-        self._turn = turn
-        self._groups = groups
+    def __init__(self, bodies: Bodies) -> None:
         self._bodies = bodies
-        bodies.on_wanted = self._on_wanted
-        self._probes = BodyProbes(bodies, lambda: turn.port.now(), self._retry_now)
+        self._groups = bodies.groups
+        self._timeout_s = bodies.settings.repair_timeout_s
+        self._probes = BodyProbes(bodies, self._retry_now)
         self._surveys: deque[tuple[GroupId, BodyFile, Callable[[Survey], None]]] = deque()
         self._retry_at = 0.0
         """No retry begins before this time."""
@@ -82,12 +82,9 @@ class BodyRepair:
         self._serving = 0
 
     @property
-    def _timeout_s(self) -> float:
-        return 2 * self._turn.settings.election_timeout_max_s
-
-    @property
     def deadline(self) -> float:
-        return min(self._due_at, self._probes.deadline)
+        wanted_at = self._bodies.wanted_at if self._attempt is None else FOREVER
+        return min(self._due_at, wanted_at, self._probes.deadline)
 
     def is_wanted(self, group: GroupId, file: BodyFile) -> bool:
         bodies = self._bodies
@@ -125,35 +122,33 @@ class BodyRepair:
         self._on_wanted()
 
     def _on_wanted(self) -> None:
-        if self._attempt is None:
-            self._due_at = self._turn.port.now()
+        self._bodies.wanted_at = self._bodies.port.now()
 
     def on_deadline(self) -> None:
-        now = self._turn.port.now()
+        now = self._bodies.port.now()
         if now >= self._probes.deadline:
             self._probes.on_deadline()
-        if now < self._due_at:
-            return
         attempt = self._attempt
         if attempt is None:
-            self._begin()
-        else:
+            if now >= min(self._due_at, self._bodies.wanted_at):
+                self._begin()
+        elif now >= self._due_at:
             self._silent.add(attempt.peers[0])
             attempt.unheard[attempt.peers[0]] = None
             self._request(attempt, attempt.wanted.file.count)
 
     def _begin(self) -> None:
-        bodies, now = self._bodies, self._turn.port.now()
-        self._due_at = FOREVER
+        bodies, now = self._bodies, self._bodies.port.now()
+        self._due_at = bodies.wanted_at = FOREVER
         while self._surveys:
             number, file, done = self._surveys.popleft()
             if number in self._groups:
                 wanted = bodies.wanted.get(number, {}).get(file.number, Wanted(file))
                 self._start(Attempt(number, wanted, self._peers(number), done=done))
                 return
-            done(Survey([None] * file.count, (self._turn.port.node,)))
-        if bodies.unwritten_bytes > self._turn.settings.unwritten_bytes // 4:
-            self._due_at = now + self._turn.settings.heartbeat_s
+            done(Survey([None] * file.count, (self._bodies.port.node,)))
+        if bodies.unwritten_bytes > bodies.settings.unwritten_bytes // 4:
+            self._due_at = now + DISK_WAIT_S
             return
         found = self._next(now)
         if found is None:
@@ -179,7 +174,7 @@ class BodyRepair:
         self._attempt = attempt
         self._due_at = FOREVER
         file = attempt.wanted.file
-        attempt.wanted.retry_at = self._turn.port.now() + self._timeout_s
+        attempt.wanted.retry_at = self._bodies.port.now() + self._timeout_s
         self._bodies.read(attempt.group, file, 0, file.count, partial(self._on_own_copy, attempt))
 
     def _next(self, now: float) -> tuple[GroupId, Wanted] | None:
@@ -229,7 +224,7 @@ class BodyRepair:
 
     def _request(self, attempt: Attempt, start: int) -> None:
         """Request the next blocks that are lacking from `start` on, or turn to the next peer."""
-        file, blocks, port = attempt.wanted.file, attempt.blocks, self._turn.port
+        file, blocks, port = attempt.wanted.file, attempt.blocks, self._bodies.port
         if None not in blocks[start:]:
             del attempt.peers[:1]
             start = 0
@@ -237,7 +232,7 @@ class BodyRepair:
             self._finish(attempt)
             return
         first = attempt.first = blocks.index(None, start)
-        stop = file.stop(first, self._turn.settings.repair_bytes)
+        stop = file.stop(first, self._bodies.settings.repair_bytes)
         port.send(attempt.peers[0], FetchBlocks(attempt.group, file, first, stop))
         self._due_at = port.now() + self._patience * self._timeout_s
 
@@ -266,7 +261,7 @@ class BodyRepair:
         self._request(attempt, first + (len(message.blocks) or file.count))
 
     def _finish(self, attempt: Attempt) -> None:
-        wanted, now = attempt.wanted, self._turn.port.now()
+        wanted, now = attempt.wanted, self._bodies.port.now()
         self._attempt, self._due_at = None, now
         if self._bodies.is_live(attempt.group, wanted.file):
             wanted.nowhere = not attempt.exists and (wanted.nowhere or not attempt.unheard)
@@ -284,11 +279,11 @@ class BodyRepair:
         if attempt.wanted.attempts:
             announcement = BlocksFetched(attempt.group, file.number, REPAIRED, (), False)
             for peer in self._peers(attempt.group):
-                self._turn.port.send(peer, announcement)
+                self._bodies.port.send(peer, announcement)
 
     def _on_failed(self, attempt: Attempt) -> None:
         wanted = attempt.wanted
-        self._retry_at = self._turn.port.now() + self._timeout_s
+        self._retry_at = self._bodies.port.now() + self._timeout_s
         self._probes.watch(attempt.group, wanted.file, lacking_blocks(attempt.blocks))
         wanted.attempts += 1
         if wanted.attempts == WARNING_ATTEMPTS:
@@ -300,7 +295,7 @@ class BodyRepair:
             advice = "Start the members that are down, or replace their data directories"
         else:
             advice = "Put it back, or give up its messages with 'coterie queue lost --give-up'"
-        self._turn.port.warn(
+        self._bodies.port.warn(
             "body file unavailable",
             f"no member that responds can repair bodies/{attempt.group}-{file.number}-{file.size}"
             f".bodies. Its messages wait, and so do moves of group {attempt.group}. {advice}",
@@ -308,9 +303,15 @@ class BodyRepair:
 
     # --- serving peers ---
 
-    def on_fetch(self, group: Group, sender: NodeId, request: FetchBlocks) -> None:
+    def on_fetch(self, sender: NodeId, request: FetchBlocks) -> None:
+        group = self._groups.get(request.group)
+        if group is None:
+            return
         file, first, stop = request.file, request.first, request.stop
-        if self._serving >= self._turn.settings.fetches or not 0 <= first < stop <= file.count:
+        if (
+            self._serving >= self._bodies.settings.served_reads
+            or not 0 <= first < stop <= file.count
+        ):
             return
         offsets = [file.offset(block) for block in range(first, stop + 1)]
         if offsets != sorted(offsets) or offsets[-1] - offsets[0] > SERVED_BYTES_MAX:
@@ -319,8 +320,8 @@ class BodyRepair:
 
         def respond(blocks: Blocks | None) -> None:
             self._serving -= 1
-            response = BlocksFetched(group.group, file.number, first, tuple(blocks or ()), behind)
-            self._turn.port.send(sender, response)
+            response = BlocksFetched(request.group, file.number, first, tuple(blocks or ()), behind)
+            self._bodies.port.send(sender, response)
 
         self._serving += 1
         self._bodies.read(group.group, file, first, stop, respond)

@@ -1,16 +1,21 @@
-"""A group's log time, and on a partition's leader the outages that it has missed (`clocks.py`)."""
+"""A departure from the paper: every entry carries a time, so that replicas agree on what is due.
+
+*Log time* follows the leader's monotonic clock, and stands still while there is no running leader.
+The leader of a partition also counts the time that was skipped, which `raft/timing/clocks.py`
+confirms and records in a *mark*.
+"""
 
 from __future__ import annotations
 
-from ...plugin import FOREVER
-from ..settings import Settings
+from ....plugin import FOREVER
+from ...settings import Settings
 
 OUTAGE_MAX_US = 1 << 52
 """What a new leader may have skipped: more than a century."""
 
 
 class LogClock:
-    """Only partitions count outages, because sessions and locks use log time."""
+    """Only partitions count outages. Group 0 uses log time alone."""
 
     def __init__(self, time_us: int, settings: Settings, counts_outages: bool) -> None:
         self.time_us = time_us

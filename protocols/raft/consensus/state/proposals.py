@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ...plugin import Command
+from ....plugin import Command
 
 Token = tuple[str, Any]
 """(plugin, token) of a proposal."""

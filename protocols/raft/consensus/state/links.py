@@ -1,14 +1,16 @@
-"""The groups that hibernate between two nodes, and the state that they share.
+"""A departure from the paper: idle groups share one heartbeat per pair of nodes.
 
-A hibernating group reads its last contact and its log time from its link, so a node heartbeat
-updates one object however many groups there are. The protocol is in `hibernation.py`.
+With a heartbeat per group, an idle node's cost would grow with its groups. So a group whose
+followers have everything *hibernates*, until any event wakes it (`Group.touch`). It reads its last
+contact and its log time from the link between the two nodes. No commit or read relies on a link.
+The messages are sent by `raft/timing/hibernation.py`.
 """
 
 from __future__ import annotations
 
 from hashlib import blake2b
 
-from ...records import GroupId
+from ....records import GroupId
 
 
 def token_of(group: GroupId, term: int, round_number: int) -> int:

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from ...body_files import BodyFile
-from ...plugin import FOREVER
-from ...records import GroupId
-from .bodies import Bodies, Wanted
+from ..body_files import BodyFile
+from ..plugin import FOREVER
+from ..records import GroupId
+from .store import Bodies, Wanted
 
 PAUSE_S = 1.0
 """Between two passes over the files."""
@@ -24,11 +24,8 @@ READS_MAX = 16
 class BodyProbes:
     """`on_found` gets a file whose lacking block has appeared."""
 
-    def __init__(
-        self, bodies: Bodies, now: Callable[[], float], on_found: Callable[[GroupId, Wanted], None]
-    ) -> None:
+    def __init__(self, bodies: Bodies, on_found: Callable[[GroupId, Wanted], None]) -> None:
         self._bodies = bodies
-        self._now = now
         self._on_found = on_found
         self.deadline = FOREVER
         self._lacking: dict[tuple[GroupId, int], int] = {}
@@ -50,7 +47,7 @@ class BodyProbes:
             return
         self._lacking[group, file.number] = block
         if not self._reads:
-            self.deadline = min(self.deadline, self._now() + PAUSE_S)
+            self.deadline = min(self.deadline, self._bodies.port.now() + PAUSE_S)
 
     def on_deadline(self) -> None:
         self.deadline = FOREVER
@@ -72,7 +69,7 @@ class BodyProbes:
             self._reads += 1
             self._bodies.read_ranges(group, wanted.file, [(start, length)], done)
         if self._lacking and not self._reads:
-            self.deadline = self._now() + PAUSE_S
+            self.deadline = self._bodies.port.now() + PAUSE_S
 
     def _on_read(self, group: GroupId, wanted: Wanted, block: int, pieces: list[bytes]) -> None:
         self._reads -= 1

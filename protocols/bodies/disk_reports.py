@@ -1,0 +1,54 @@
+"""Lets a node whose disk is full delete the body files that are no longer in use.
+
+A full node takes no entries, so it would never learn of the purge or the acks that free its space.
+It therefore asks the other members which files their state uses, and deletes the rest. A replica
+applies only committed entries, so any one response is enough.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from .. import features
+from ..plugin import FOREVER
+from ..records import NodeId
+from ..versions import Versions, cluster_version
+from .messages import DiskReport, FilesInUse
+from .store import Bodies
+
+REPORT_S = 0.5
+
+
+class DiskReports:
+    """`supported_by` gives the versions of a peer. An older one would drop the whole frame."""
+
+    def __init__(self, bodies: Bodies, supported_by: Callable[[NodeId], Versions]) -> None:
+        self._bodies = bodies
+        self._supported_by = supported_by
+        self.deadline = FOREVER
+
+    # --- on the full node ---
+
+    def set_full(self, is_full: bool) -> None:
+        self.deadline = self._bodies.port.now() if is_full else FOREVER
+
+    def on_deadline(self) -> None:
+        bodies, port = self._bodies, self._bodies.port
+        self.deadline = port.now() + REPORT_S
+        report = DiskReport(full=True, groups=tuple(n for n in bodies.groups if bodies.sizes(n)))
+        for member in port.members():
+            supports = cluster_version(self._supported_by(member.node)) >= features.DISK_REPORTS
+            if supports and member.node != port.node:
+                port.send(member.node, report)
+
+    def on_files_in_use(self, message: FilesInUse) -> None:
+        if not message.purging:
+            self._bodies.prune(message.group, message.number, dict.fromkeys(message.files))
+
+    # --- on its peers ---
+
+    def on_report(self, sender: NodeId, report: DiskReport) -> None:
+        for number in report.groups:
+            if (group := self._bodies.groups.get(number)) is not None:
+                files = tuple(group.replica.body_files.live)
+                self._bodies.port.send(sender, FilesInUse(number, group.replica.number, files))

@@ -1,1 +1,0 @@
-"""Body files, their repair, and full disks."""
