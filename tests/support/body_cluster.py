@@ -8,6 +8,8 @@ from typing import Any
 import msgspec
 
 from coterie.protocols.bodies.messages import FetchBlocks
+from coterie.protocols.bodies.settings import BodySettings
+from coterie.protocols.bodies.store import Bodies
 from coterie.protocols.body_files import BodyFile, FileName, Ledger, Survey, lacking_blocks
 from coterie.protocols.plugin import Moment, Result
 from coterie.protocols.raft.settings import Settings
@@ -18,8 +20,9 @@ from support.raft_harness import Note, Noted, Notes, Packet, RaftCluster
 GROUP = 1
 BLOCK, BLOCKS = 1000, 4
 FILE = BLOCK * BLOCKS
-SETTINGS = Settings(reclaim_bytes=FILE // 2, repair_bytes=2 * BLOCK, unwritten_bytes=40 * FILE)
-REVIEWS_S = 4 * SETTINGS.reclaim_s
+SETTINGS = Settings(reclaim_bytes=FILE // 2)
+BODY_SETTINGS = BodySettings(repair_bytes=2 * BLOCK, unwritten_bytes=40 * FILE)
+REVIEWS_S = 4 * max(SETTINGS.reclaim_s, BODY_SETTINGS.review_s)
 
 
 class Filing(Notes):
@@ -33,7 +36,6 @@ class Filing(Notes):
         if verb == "replace":
             self.ledger.remove(self.ledger.live[int(number)])
             self.ledger.create(moment.number, [b"rest"])
-            self.ledger.origins[moment.number] = int(number)
         elif verb == "create":
             blocks = [bytes([moment.number, block]) * (BLOCK // 2) for block in range(BLOCKS)]
             self.ledger.create(moment.number, blocks)
@@ -44,10 +46,6 @@ class Filing(Notes):
         else:
             self.texts.append(operation.text)
         return Noted(moment.number)
-
-    def files_freed_by(self, operations: Iterable[Note]) -> list[int]:
-        texts = (operation.text.partition(" ") for operation in operations)
-        return [int(number) for verb, _, number in texts if verb == "remove"]
 
     def snapshot(self) -> Iterable[bytes]:
         return [msgspec.msgpack.encode((self.texts, list(self.ledger.live.values())))]
@@ -62,17 +60,27 @@ class Cluster(RaftCluster):
     """n1 leads both groups."""
 
     def __init__(self, nodes: int = 3, **options: Any) -> None:
-        super().__init__(nodes, groups=2, settings=SETTINGS, machine=Filing, **options)
-        self.nodes["n1"].turn.promotable = lambda *_: False
+        super().__init__(
+            nodes,
+            groups=2,
+            settings=SETTINGS,
+            body_settings=BODY_SETTINGS,
+            machine=Filing,
+            **options,
+        )
+        self.turn_off_promotion()
         for group in (0, GROUP):
             self.set_deadline("n1", self.time, group)
         self.advance(0.01)
         assert self.leaders(GROUP) == ["n1"]
 
+    def store(self, name: str) -> Bodies:
+        return self.bodies[name].store
+
     def survey(self, number: int) -> tuple[tuple[int, ...], tuple[str, ...]]:
         """The blocks that n1 finds nowhere, and the members that it has not heard."""
         surveys: list[Survey] = []
-        self.nodes["n1"].repair.survey(GROUP, self.file(number), surveys.append)
+        self.bodies["n1"].repair.survey(GROUP, self.file(number), surveys.append)
         self.advance(3)
         [survey] = surveys
         return lacking_blocks(survey.blocks), survey.unheard
@@ -105,7 +113,7 @@ class Cluster(RaftCluster):
 
     def read_file(self, name: str, number: int) -> Any:
         results: list[Any] = []
-        self.nodes[name].bodies.read(GROUP, self.file(number), 0, BLOCKS, results.append)
+        self.store(name).read(GROUP, self.file(number), 0, BLOCKS, results.append)
         self.flush(name)
         return results[0]
 
@@ -123,7 +131,6 @@ class Cluster(RaftCluster):
 
     def restart_and_elect(self, name: str) -> None:
         self.restart(name)
-        self.nodes[name].turn.promotable = lambda *_: False
         self.time += SETTINGS.election_timeout_max_s
         for other in self.nodes:
             for group in (0, GROUP):

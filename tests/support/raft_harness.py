@@ -1,4 +1,4 @@
-"""A cluster of real Raft plugins whose clock, network and disks the test controls.
+"""A cluster of real Raft plugins and body stores whose clock, network and disks the test controls.
 
 Messages wait in `cluster.wire` until they are delivered or dropped. A crash loses unsynced writes.
 """
@@ -9,14 +9,21 @@ import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from hashlib import blake2b
 from typing import Any
 
 import msgspec
 
+from coterie.protocols import versions
+from coterie.protocols.bodies.messages import MESSAGES as BODY_MESSAGES
+from coterie.protocols.bodies.service import BodyService
+from coterie.protocols.bodies.settings import BodySettings
+from coterie.protocols.bodies.store import Bodies
 from coterie.protocols.body_files import FileName, FileTask, ReadFile, ReadRanges, WriteFile
 from coterie.protocols.commands import CommandCodec, Window
 from coterie.protocols.plugin import (
+    FOREVER,
     Command,
     Failure,
     Message,
@@ -27,6 +34,7 @@ from coterie.protocols.plugin import (
     Result,
     StateMachine,
 )
+from coterie.protocols.raft.consensus.application import Application, TransferStep
 from coterie.protocols.raft.consensus.membership import encode
 from coterie.protocols.raft.consensus.state.group import Group, Role
 from coterie.protocols.raft.messages import Introduce, Introduced
@@ -164,7 +172,7 @@ class Disk:
 
 
 class Port(FakePort):
-    """A `LogPort` that records effects."""
+    """A `LogPort` and `BodyPort` that records effects."""
 
     def __init__(self, cluster: RaftCluster, node: str) -> None:
         self.cluster = cluster
@@ -179,7 +187,6 @@ class Port(FakePort):
         self.warnings: list[tuple[str, str]] = []
         self.reached: list[Member] = []
         self.writes = 0
-        self.reserve_saves = 0
 
     @property
     def disk(self) -> Disk:
@@ -210,7 +217,7 @@ class Port(FakePort):
         return self.cluster.nodes[self.node].log_time_us(group)
 
     def members(self) -> Sequence[Member]:
-        return ()
+        return list(self.cluster.group(self.node).members.values())
 
     def persist(self, records: Sequence[Record]) -> int:
         self.disk.records.append(list(records))
@@ -223,11 +230,8 @@ class Port(FakePort):
     tasks: list[tuple[str, tuple[Any, ...]]]
     """What the disk was asked for beside writes, and has not answered."""
 
-    def save(
-        self, group: int, index: int, term: int, stream: Iterator[bytes], use_reserve: bool = False
-    ) -> None:
+    def save(self, group: int, index: int, term: int, stream: Iterator[bytes]) -> None:
         self.note(f"saves a snapshot of {index}/{term}")
-        self.reserve_saves += use_reserve
         self.tasks.append(("save", (group, index, term, stream)))
 
     def digest(self, group: int, index: int, stream: Iterator[bytes]) -> None:
@@ -245,16 +249,6 @@ class Port(FakePort):
 
     def retain(self, retained: Sequence[Retained]) -> None:
         """This disk compacts only when a test says so."""
-
-    full = False
-
-    def disk_full(self) -> bool:
-        return self.full
-
-    refused_snapshots = 0
-
-    def report_no_room(self, size: int) -> None:
-        self.refused_snapshots += 1
 
     def drop_older(self, group: int, snapshot: Snapshot) -> None:
         self.tasks.append(("drop_older", (group, snapshot)))
@@ -372,10 +366,17 @@ class RaftCluster:
         batched: bool = False,
         cluster_version: int = 0,
         machine: Callable[[], Notes] = Notes,
+        body_settings: BodySettings | None = None,
+        transfer_step: TransferStep | None = None,
     ) -> None:
         """Without a `cluster_version`, there are no clock marks and no hibernation."""
         self.cluster_version = cluster_version
         self.machine = machine
+        self.body_settings = body_settings or BodySettings()
+        self.transfer_step = transfer_step
+        self.promotes = True
+        self.supported: dict[str, int] = {}
+        """The nodes that support another version than `cluster_version`."""
         self.wall_errors_us: dict[str, int] = {}
         self.seed = seed
         self.time = 1000.0
@@ -390,6 +391,7 @@ class RaftCluster:
         self.wire: list[Packet] = []
         self.disks: dict[str, Disk] = {}
         self.nodes: dict[str, Raft] = {}
+        self.bodies: dict[str, BodyService] = {}
         self.ports: dict[str, Port] = {}
         self.incarnations: dict[str, int] = {}
         self.plugins: dict[str, tuple[tuple[str, int], ...]] = {}
@@ -439,17 +441,36 @@ class RaftCluster:
             snapshot = recovered[group].snapshot if group in recovered else None
             if snapshot is not None:
                 restore(replica, [disk.snapshots[group, snapshot]])
+        store = Bodies(self.body_settings, disk.bodies)
+        application = Application(store, self._may_promote, self.transfer_step)
         raft = Raft(
             identity, self.settings, replicas, recovered, self.configured,
-            self.plugins.get(name, PLUGINS), list(disk.bodies),
+            self.plugins.get(name, PLUGINS), application,
         )  # fmt: skip
         port = self.ports[name] = Port(self, name)
         port.pending, port.tasks = [], []
         port.writes = 0
         self.nodes[name] = raft
+        self.bodies[name] = BodyService(store, partial(self._supported_by, raft))
+        store.start(port)
         raft.start(port)
         self.flush(name)
         return raft
+
+    def _may_promote(self, group: int, node: str) -> bool:
+        return self.promotes and any(member.node == node for member in self.configured)
+
+    def _supported_by(self, raft: Raft, node: str) -> versions.Versions:
+        """As in a real node, a peer's version is known only once it has introduced itself."""
+        if not raft.upgrades.supported_by(node):
+            return ()
+        return ((versions.CLUSTER, self.supported.get(node, self.cluster_version)),)
+
+    def set_full(self, name: str, is_full: bool = True) -> None:
+        """Report a full disk, or room again, as `Engine.set_refusing` does."""
+        self.nodes[name].set_fit(not is_full)
+        self.bodies[name].set_full(is_full)
+        self.flush(name)
 
     def crash(self, name: str) -> None:
         """The process ends; what was not durable is gone."""
@@ -498,7 +519,10 @@ class RaftCluster:
         if name == self.in_turn:
             return
         raft, port = self.nodes[name], self.ports[name]
+        bodies = self.bodies[name]
         for _ in range(100):
+            if bodies.deadline() <= self.time:
+                bodies.on_deadline()
             raft.flush()
             if self.autosync:
                 self.sync(name, flush=False)
@@ -529,6 +553,7 @@ class RaftCluster:
             self.disks[name].synced = len(self.disks[name].records)
             number, port.pending = port.pending[-1], []
             self.nodes[name].on_durable(number)
+            self.bodies[name].store.on_durable(number)
             if flush:
                 self.flush(name)
 
@@ -593,7 +618,7 @@ class RaftCluster:
         else:
             for name in task.names:
                 disk.bodies.pop(name, None)
-        raft.on_body_task(done, result)
+        done(result)
 
     def compact(self, name: str, group: int = 0) -> Snapshot:
         """Have a node snapshot a group, and forget all its entries up to there."""
@@ -634,7 +659,8 @@ class RaftCluster:
         raft = self.nodes.get(to)
         if raft is None:
             return
-        raft.on_message(sender, message)
+        receiver = self.bodies[to] if type(message) in BODY_MESSAGES else raft
+        receiver.on_message(sender, message)
         self.flush(to)
 
     def deliver(self, number: int | None = None, **only: Any) -> int:
@@ -684,11 +710,7 @@ class RaftCluster:
         """Move time, waking whoever has a deadline on the way, in its order."""
         end = self.time + seconds
         for _ in range(100_000):
-            due = [
-                (at, name)
-                for name, raft in self.nodes.items()
-                if (at := raft.deadline()) is not None and at <= end
-            ]
+            due = [(at, name) for name in self.nodes if (at := self._deadline(name)) <= end]
             if not due:
                 break
             at, name = min(due)
@@ -698,6 +720,9 @@ class RaftCluster:
             if deliver:
                 self.settle()
         self.time = end
+
+    def _deadline(self, name: str) -> float:
+        return min(self.nodes[name].deadline() or FOREVER, self.bodies[name].deadline())
 
     def set_deadline(self, name: str, at: float, group: int = 0) -> None:
         """Move the election timer of one replica."""
@@ -752,8 +777,7 @@ class RaftCluster:
 
     def turn_off_promotion(self) -> None:
         """Learners stay learners, as nodes that no settings name do."""
-        for raft in self.nodes.values():
-            raft.turn.configured = ()
+        self.promotes = False
 
     def notes_time(self, name: str, group: int = 0) -> int:
         return self.group(name, group).replica.time_us

@@ -117,7 +117,7 @@ def settlements_are_retried(patch: Patch) -> None:
 @safeguard(
     "bit_flip",
     groups=2,
-    test="protocols/raft/test_bodies.py::test_a_file_is_pieced_together_from_damaged_copies",
+    test="protocols/bodies/test_repair.py::test_a_file_is_pieced_together_from_damaged_copies",
 )
 def bodies_are_checked(patch: Patch) -> None:
     """A damaged body is delivered."""
@@ -127,8 +127,8 @@ def bodies_are_checked(patch: Patch) -> None:
 @safeguard(
     "replace_disk",
     groups=2,
-    test="protocols/raft/test_bodies.py::test_a_learner_is_promoted_only_with_all_files_on_its_disk",
+    test="protocols/bodies/test_repair.py::test_a_learner_is_promoted_only_with_all_files_on_its_disk",
 )
 def bodies_follow_the_snapshot(patch: Patch) -> None:
     """A replica installs a snapshot and never fetches its body files."""
-    patch.setattr(Bodies, "find_missing", lambda *_: None)
+    patch.setattr(Bodies, "_find_missing", lambda *_: None)
