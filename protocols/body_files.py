@@ -175,10 +175,6 @@ class BodySource(Protocol):
         """The files that the group's applied state refers to."""
         ...
 
-    def is_complete(self, group: GroupId) -> bool:
-        """Whether this node has all files of a group, as far as it knows."""
-        ...
-
     def pin(self, group: GroupId, files: Iterable[BodyFile]) -> Callable[[], None]:
         """Keep these files on disk until the returned function is called."""
         ...

@@ -1,8 +1,8 @@
 """Reads that any node can serve, with sticky routing and hedging.
 
 A read with a `home` is tried there first. All others go to one node, so that its cache stays warm.
-A read has no side effects, so a slow one is also sent to another node, and an unresponsive node is
-replaced. Each read completes once, within `timeout_s` of being sent.
+A read has no side effects, so a slow one is also sent to another node, and a node that is silent or
+refuses reads is replaced. Each read completes once, within `timeout_s` of being sent.
 
 Reads wait for room in their node's window. Their cost is estimated from recent values.
 """
@@ -188,6 +188,8 @@ class NodeReads:
             elif type(result) is Failure and result.code in NODE_READ.codes and not call.node:
                 if result.code is not Code.BUSY:
                     self.homes.forget(endpoint)
+                    if endpoint == self._node and not call.home:
+                        self._node, self._last_contact_at = self._other_node(endpoint), now
                 elif STORE_FAULT in result.detail:
                     call.cause = result.text
                     self._lanes[

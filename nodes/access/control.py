@@ -115,6 +115,10 @@ class AccessControl:
         """Whether this node fell behind only just now, as in a transfer or a short pause."""
         return 0 <= self._engine.clock() - self._freshness.until < CATCH_UP_S
 
+    def is_cut_off(self) -> bool:
+        """Whether this node has been behind for longer than a failover of group 0 explains."""
+        return self._engine.now >= self._freshness.until + CATCH_UP_S
+
     def is_user(self, key: str) -> bool | None:
         """None if this node cannot tell yet."""
         return key in self.users.by_key or (False if self.is_current() else None)

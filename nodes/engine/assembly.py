@@ -96,7 +96,7 @@ def assemble(
     supported = supported or versions_of(plugins)
     timeout_s = 2 * settings.election_timeout_max_s
     store = Bodies(body_settings or BodySettings(repair_timeout_s=timeout_s), body_files)
-    application = _application(plugins, store, configured)
+    application = _application(plugins, store, configured, lambda: engine.can_serve())
     raft = Raft(
         identity,
         settings,
@@ -108,7 +108,9 @@ def assemble(
         connection_age_s,
     )
     bodies = BodyService(store, raft.upgrades.supported_by)
-    engine = Engine(identity, plugins, raft, bodies, replicas, (Introduce, Introduced), seed)
+    engine: Engine = Engine(
+        identity, plugins, raft, bodies, replicas, (Introduce, Introduced), seed
+    )
     for plugin in plugins:
         if isinstance(plugin, PlacementPlugin):
             plugin.attach(
@@ -132,13 +134,18 @@ def assemble(
 
 
 def _application(
-    plugins: Sequence[Plugin], store: Bodies, configured: Sequence[Member]
+    plugins: Sequence[Plugin],
+    store: Bodies,
+    configured: Sequence[Member],
+    can_serve: Callable[[], bool],
 ) -> Application:
     """Without the placement plugin, the configured nodes are the voters."""
     names = [member.node for member in configured]
     policies = (one.may_promote for one in plugins if isinstance(one, PlacementPlugin))
     steps = (one.handovers for one in plugins if isinstance(one, MesiPlugin))
-    return Application(store, next(policies, lambda _, node: node in names), next(steps, None))
+    return Application(
+        store, next(policies, lambda _, node: node in names), next(steps, None), can_serve
+    )
 
 
 def bus_codec(plugins: Sequence[Plugin]) -> Codec:

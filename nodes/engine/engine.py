@@ -91,6 +91,7 @@ class Access(Protocol):
     def refuse(self, request: Request, failure: Failure) -> None: ...
     def notification(self, client: ClientId, notification: Notification) -> Notification | None: ...
     def finish(self, effects: Effects) -> None: ...
+    def is_cut_off(self) -> bool: ...
 
 
 class Engine:
@@ -253,6 +254,10 @@ class Engine:
             return 0, 0
         unwritten = [name.size for name in self.bodies.store.unwritten if self._leads(name.group)]
         return self.log.uncommitted_bytes(group), sum(unwritten)
+
+    def can_serve(self) -> bool:
+        """False if this node would have to refuse every user."""
+        return self.access is None or not self.access.is_cut_off()
 
     def _leads(self, group: GroupId) -> bool:
         return self.log.leader(group)[0] == self.identity.node

@@ -553,16 +553,21 @@ class DecideSettings(Internal, frozen=True, tag=48):
 
 
 class RunStep(Message, frozen=True, tag=49):
-    """From the home of partition 1 to the home of `group`, which logs the step."""
+    """From the home of partition 1 to the home of `group`, which logs the step.
+
+    With `forward_to`, here and in the next two messages, the receiver only passes it to that node.
+    """
 
     group: int
     step: PrepareSettings | DecideSettings
+    forward_to: str = ""
 
 
 class StepDone(Message, frozen=True, tag=50):
     group: int
     step: PrepareSettings | DecideSettings
     result: Settings | Failure
+    forward_to: str = ""
 
 
 class RequestDecision(Message, frozen=True, tag=51):
@@ -570,6 +575,7 @@ class RequestDecision(Message, frozen=True, tag=51):
     Each comes with the settings that were final before a restore, if any."""
 
     caches: tuple[tuple[str, Settings], ...]
+    forward_to: str = ""
 
 
 @since(3)

@@ -70,18 +70,15 @@ from .messages import (
     ReadMany,
     Redirect,
     RenewLeases,
-    RequestDecision,
-    RunStep,
     Set,
     Size,
-    StepDone,
     topic,
 )
 from .reads import CacherReads, HomeReads
 from .renewals import Renewals
 from .replies import Replies, part
 from .routes import Routes
-from .settings_coordinator import SettingsCoordinator
+from .settings_coordinator import SettingsCoordinator, SettingsMessage
 from .status import retire, summary
 from .validation import validate
 
@@ -310,8 +307,8 @@ class MesiPlugin:
             own = message.cacher == self.cacher.name
             if own and self._routes.redirected(message.group, sender, message.home, now):
                 self.cacher.led(message.group)
-        elif kind in (RunStep, StepDone, RequestDecision):
-            self._settings.on_message(sender, message)
+        elif isinstance(message, SettingsMessage):
+            self._settings.on_message(message)
         elif isinstance(message, NodeRenewal):
             if isinstance(message.body, RenewLeases):
                 respond = partial(self._send_renewal, sender, message.cacher)

@@ -14,9 +14,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, islice
 
+from msgspec.structs import replace
+
 from .. import features
 from ..errors import Code
-from ..plugin import Failure, GroupId, Message, NodeId, Port, Request, Result
+from ..plugin import Failure, GroupId, NodeId, Port, Request, Result
 from .home.backend import Write
 from .home.home import Home
 from .messages import (
@@ -32,6 +34,8 @@ from .replies import Replies
 from .settings import DURABLE, NO_SETTINGS, requested
 
 COORDINATOR: GroupId = 1
+
+SettingsMessage = RunStep | StepDone | RequestDecision
 
 RESEND_S = 0.25
 PHASE_S = 2.0
@@ -84,7 +88,7 @@ class SettingsCoordinator:
         self._replies = replies
         self._transactions: dict[str, Transaction] = {}
         self._started = 0
-        self._to_self: list[Message] = []
+        self._to_self: list[SettingsMessage] = []
         self._resend_at = self._request_at = 0.0
         self._repair_at: float | None = None
 
@@ -107,10 +111,12 @@ class SettingsCoordinator:
         elif not self._begin(home, cache, requested(write.operation), write):
             self._replies.add(request, position, UNDECIDED)
 
-    def on_message(self, sender: NodeId, message: Message) -> None:
-        if isinstance(message, RunStep):
+    def on_message(self, message: SettingsMessage) -> None:
+        if message.forward_to:
+            self._port.send(message.forward_to, replace(message, forward_to=""))
+        elif isinstance(message, RunStep):
             if (home := self._homes.get(message.group)) is not None:
-                home.backend.participant.run(message.step, partial(self._respond, sender, message))
+                home.backend.participant.run(message.step, partial(self._respond, message))
         elif (home := self._homes.get(COORDINATOR)) is None or not self._is_in_force(home):
             return
         elif isinstance(message, StepDone):
@@ -206,21 +212,26 @@ class SettingsCoordinator:
             for group in transaction.waiting:
                 self._send_to_home(group, RunStep(group, transaction.step))
 
-    def _respond(self, to: NodeId, request: RunStep, result: Result | None) -> None:
+    def _respond(self, request: RunStep, result: Result | None) -> None:
         if isinstance(result, Settings | Failure):
-            self._send(to, StepDone(request.group, request.step, result))
+            self._send_to_home(COORDINATOR, StepDone(request.group, request.step, result))
 
-    def _send_to_home(self, group: GroupId, message: Message) -> None:
+    def _send_to_home(self, group: GroupId, message: SettingsMessage) -> None:
         """A node without a replica of the group does not know its leader, and sends to all."""
         leader, _ = self._port.leader(group)
         for node in [leader] if leader else [member.node for member in self._port.members()]:
             self._send(node, message)
 
-    def _send(self, to: NodeId, message: Message) -> None:
-        if to == self._port.node:
+    def _send(self, to: NodeId, message: SettingsMessage) -> None:
+        """A copy goes through a third node, because two leaders may be on a cut link's two ends."""
+        port = self._port
+        if to == port.node:
             self._to_self.append(message)
-        else:
-            self._port.send(to, message)
+            return
+        port.send(to, message)
+        others = [member.node for member in port.members() if member.node not in (to, port.node)]
+        if others:
+            port.send(others[0], replace(message, forward_to=to))
 
     # Time
 
@@ -241,7 +252,7 @@ class SettingsCoordinator:
     def on_deadline(self) -> None:
         messages, self._to_self = self._to_self, []
         for message in messages:
-            self.on_message(self._port.node, message)
+            self.on_message(message)
         now = self._port.now()
         if self._transactions and now >= self._resend_at:
             self._resend_at = now + RESEND_S

@@ -68,7 +68,7 @@ BOOTSTRAP_WAIT_S = 2.0
 """How long the creation of partitions waits for an absent configured node."""
 
 REPAIR_WAIT_S = 0.5
-"""How long a leader that lacks message bodies keeps a partition, if another voter has them."""
+"""How long an incomplete leader keeps a partition, if another voter is complete."""
 
 TRANSFER_ATTEMPTS = 3
 """Leadership transfers that a leaving leader tries before it removes itself."""
@@ -130,7 +130,6 @@ class PlacementPlugin(Replicated):
         self._partitions, self._required = partitions, required
         self._return_s = return_s
         self._copies = Copies(groups, bodies)
-        self._bodies = bodies
 
     def machine(self, group: GroupId) -> PlacementTable | None:
         return PlacementTable() if group == CONTROL else None
@@ -292,12 +291,14 @@ class PlacementPlugin(Replicated):
     def _reconcile(self, groups: Groups) -> bool:
         """Take this node's next steps and return whether work remains.
 
-        Does nothing while the local table may be stale, since that could undo finished moves.
+        Changes no members while the table may be stale, since that could undo finished moves.
         """
         table = self._table()
         if self._required and table.found is not None and len(table.groups) != self._partitions:
             groups.stop(_other_count(len(table.groups), self._partitions))
             return False
+        if table.found is not None:
+            self._return_leaderships(groups, table)
         if not groups.current():
             return True
         busy = False
@@ -306,8 +307,6 @@ class PlacementPlugin(Replicated):
                 busy |= self._keep_copy(groups, table, row)
         for group in groups.led():
             busy |= self._lead(groups, table, group)
-        if table.found is not None:
-            self._return_leaderships(groups, table)
         return busy
 
     def _keep_copy(self, groups: Groups, table: PlacementTable, row: Placed) -> bool:
@@ -461,13 +460,13 @@ class PlacementPlugin(Replicated):
     def _return_leaderships(self, groups: Groups, table: PlacementTable) -> None:
         """Return partitions to preferred leaders that have been healthy for a while.
 
-        At most one per second, to avoid a burst of elections after a restart. A partition whose
-        bodies this node lacks goes sooner, to any voter that has them.
+        At most one per second, to avoid a burst of elections after a restart. A leader that lacks
+        body files, or cannot check permissions, gives way sooner and to any fit voter.
         """
         now = self.port.now()
         for group in groups.led():
             row = table.groups.get(group)
-            complete = self._bodies.is_complete(group)
+            complete = groups.is_complete(group)
             candidates = () if row is None else row.nodes[:1] if complete else row.nodes
             preferred = next((n for n in candidates if groups.is_fit_to_lead(group, n)), None)
             if preferred is None:

@@ -180,6 +180,9 @@ class HostedGroups:
     def is_fit_to_lead(self, group: GroupId, node: NodeId) -> bool:
         return transfer.is_fit_to_lead(self._groups[group], node)
 
+    def is_complete(self, group: GroupId) -> bool:
+        return self._groups[group].is_complete()
+
     def transfer_leadership(self, group: GroupId, node: NodeId) -> bool:
         """Start a leadership transfer (thesis §3.10). Returns False if that is not possible."""
         self._groups[group].touch()

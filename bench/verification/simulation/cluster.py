@@ -58,6 +58,8 @@ class Cluster:
         self.store: SimulatedStore | None = None
         if scenario.caches.external:
             self.store = SimulatedStore(scenario.stream("store"), scheduler, trace)
+        self.stays_full: SimulatedNode | None = None
+        """Its disk gets no space back before `heal`."""
         for name in scenario.names:
             self.add(name)
 
@@ -162,6 +164,8 @@ class Cluster:
 
     def on_full(self, node: SimulatedNode) -> None:
         """Free space after a while."""
+        if node is self.stays_full:
+            return
         self.scheduler.at(self.scheduler.now + self.random.random() * FULL_MAX_S, self._clear, node)
 
     def _clear(self, node: SimulatedNode) -> None:

@@ -20,6 +20,7 @@ from rich.progress import track
 
 from ....clients.cli.values import Seconds
 from ....nodes.system import processor_s
+from .faults.single import SINGLE_FAULTS
 from .mix import TAKEN_DISKS
 from .paths import PATHS
 from .scenario import Options
@@ -72,6 +73,11 @@ def _faults(context: click.Context, parameter: click.Parameter, value: str) -> s
     type=click.Choice(list(TAKEN_DISKS)),
     help="Fill small disks in every run. Another program takes the rest of this many.",
 )
+@click.option(
+    "--one-fault",
+    type=click.Choice([*SINGLE_FAULTS, "any"]),
+    help="Only this fault, for the whole run. The cluster must serve meanwhile.",
+)
 @click.option("--strict", is_flag=True, help="Only routine events; any error or loss fails a run.")
 @click.option("--one-dead", is_flag=True, help="As --strict, with one of at least five nodes dead.")
 @click.option("--users", is_flag=True, help="Enforce permissions in every run, not only in some.")
@@ -89,6 +95,7 @@ def command(
     faults: str,
     replace_disks: bool,
     fill_disks: str | None,
+    one_fault: str | None,
     strict: bool,
     one_dead: bool,
     users: bool,
@@ -116,8 +123,19 @@ def command(
         raise click.UsageError("a strict run needs 3 nodes, and no --faults or --replace-disks")
     if fill_disks and (strict or replace_disks or groups == 1):
         raise click.UsageError("--fill-disks needs 2 groups, and no --strict or --replace-disks")
+    if one_fault and (strict or faults or replace_disks or fill_disks or nodes < 3):
+        raise click.UsageError("--one-fault needs 3 nodes, and no other option that adds faults")
     options = Options(
-        seconds, nodes, groups, faults, replace_disks, users, strict, one_dead, fill_disks or ""
+        seconds,
+        nodes,
+        groups,
+        faults,
+        replace_disks,
+        users,
+        strict,
+        one_dead,
+        fill_disks or "",
+        one_fault or "",
     )
     gc.set_threshold(*GC_THRESHOLDS)
     if seed is not None:

@@ -158,9 +158,6 @@ class SimulatedDisk:
     def reserved_bytes(self) -> int:
         return self._reserve if self.volume is None else self.volume.reserved_bytes()
 
-    def hidden_bytes(self) -> int:
-        return 0
-
     def release_reserve(self) -> None:
         """Free the space reserved for a full disk."""
         if self.volume is not None:

@@ -61,6 +61,13 @@ class Options(msgspec.Struct, frozen=True):
     """A strict run begins with the death of a node."""
     fill_disks: str = ""
     """A key of `TAKEN_DISKS`, which gives every run small disks."""
+    one_fault: str = ""
+    """The only fault of the run, which lasts: a key of `SINGLE_FAULTS`, or "any"."""
+
+    @property
+    def is_calm(self) -> bool:
+        """Whether settings are the defaults, and the network and the disks are sound."""
+        return self.strict or bool(self.one_fault)
 
     def arguments(self) -> str:
         """The non-default options as arguments of `coterie simulate`."""
@@ -108,7 +115,7 @@ class Scenario:
             if options.groups
             else draw_deployment(self.stream("deployment"), options.users)
         )
-        if options.strict:
+        if options.is_calm:
             self.drawn.groups = options.groups or STRICT_GROUPS
             self.deployment = Deployment(users=options.users, production=True)
         if options.fill_disks:
@@ -126,7 +133,7 @@ class Scenario:
             self._draw_reclaiming(self.stream("reclaiming"))
         self.small_disks: SmallDisks | None = None
         self._draw_small_disks()
-        if options.strict:
+        if options.is_calm:
             self._remove_hazards()
         self.codec = shared_codec(self.plugins())
 

@@ -23,6 +23,7 @@ from .faults.replacement import DiskReplacer
 from .faults.rollback import waits_for_lost_log
 from .faults.routine import Routine
 from .faults.shortage import Shortage
+from .faults.single import SingleFault
 from .membership import Membership, Operator
 from .network import Network
 from .paths import NodePaths
@@ -168,6 +169,8 @@ class Simulation:
             self.users.start()
         if self.scenario.options.strict:
             Routine(self.faults).start()
+        elif self.scenario.options.one_fault:
+            SingleFault(self.faults).start()
         else:
             self.scheduler.at(0.5 + source.random(), self.faults.start)
         if self.shortage is not None:

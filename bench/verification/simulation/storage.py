@@ -82,7 +82,7 @@ class Storage:
         self._mount()
         self.sync_s = self.scenario.drawn.sync_s
         self.slow_until_s = 0.0
-        self.stall_share = 0.0 if scenario.options.strict else 0.01
+        self.stall_share = 0.0 if scenario.options.is_calm else 0.01
         """The share of syncs that stall although the disk is not slow."""
         self.in_flight: list[Record] = []
         self._empty = True

@@ -48,7 +48,8 @@ class ExternalData(Protocol):
     def is_complete(self, group: GroupId) -> bool:
         """Whether this node has all the data that the replica refers to.
 
-        An incomplete replica is not promoted, and no voter is removed in reliance on it.
+        An incomplete replica is not promoted, is the last choice for a transfer, and is not relied
+        on when another voter is removed.
         """
 
     def is_behind(self) -> bool:
@@ -74,8 +75,12 @@ class TransferStep(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Application:
-    """`may_promote` tells whether a learner of a group that has caught up should become a voter."""
+    """The collaborators of one node's Raft."""
 
     data: ExternalData
     may_promote: Callable[[GroupId, NodeId], bool]
+    """Whether a learner of a group that has caught up should become a voter."""
     transfer_step: TransferStep | None = None
+    can_serve: Callable[[], bool] = lambda: True
+    """False while the node lacks something else that a leader needs. Its replicas then count as
+    incomplete, so they still store entries and vote."""

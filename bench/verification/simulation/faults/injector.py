@@ -64,7 +64,7 @@ class Faults:
 
     def _transfer(self) -> None:
         if not self.scheduler.asleep:
-            self._kinds["transfer"][0](self, self._victim())
+            self._kinds["transfer"][0](self, self.victim())
 
     def describe(self) -> str:
         weights = {kind: weight for kind, weight in self.weights.items() if weight}
@@ -86,10 +86,10 @@ class Faults:
             return
         if not self.scheduler.asleep:
             kind = self.random.choices(list(self.weights), list(self.weights.values()))[0]
-            self._kinds[kind][0](self, self._victim())
+            self._kinds[kind][0](self, self.victim())
         self._next()
 
-    def _victim(self) -> SimulatedNode:
+    def victim(self) -> SimulatedNode:
         """Pick a node, preferring the leader half of the time."""
         nodes = list(self.cluster.nodes.values())
         leaders = [node for node in nodes if node.leads()]

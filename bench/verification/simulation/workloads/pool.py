@@ -160,6 +160,10 @@ class ClientPool:
     def longest_timeout_s(self) -> float:
         return max(client.timeout_s for client in self._living())
 
+    def timed_out_since(self, since_s: float) -> str:
+        """Name a client that has had a call time out since then, or return ""."""
+        return next((client.name for client in self._living() if client.timed_out_s >= since_s), "")
+
     def note_outage(self, began_s: float) -> None:
         """An outage ends now. It was a long one if a call that began in it timed out."""
         if any(client.timed_out_s >= began_s + client.timeout_s for client in self._living()):

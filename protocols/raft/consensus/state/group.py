@@ -345,7 +345,8 @@ class Group:
         return is_close and self.turn.is_recent(peer.last_contact_beat)
 
     def is_complete(self) -> bool:
-        return self.turn.application.data.is_complete(self.group)
+        application = self.turn.application
+        return application.data.is_complete(self.group) and application.can_serve()
 
     def adopt_configuration(self) -> None:
         """Use the latest configuration in the log, committed or not (thesis §4.1)."""
