@@ -109,7 +109,7 @@ def test_follower_progress_follows_its_table():
         voter=True,
         next_index=5,
         beat=0,
-        window=progress.Window(),
+        node_inflight=progress.BytesInFlight(),
         link=progress.FollowerLink(0),
     )
     recorder.follow(lambda: {"peer": peer.state})
@@ -131,7 +131,7 @@ def test_follower_progress_follows_its_table():
             events[name]()
         assert peer.match < peer.next
         assert peer.state is progress.REPLICATE or not peer.inflight
-        assert peer.window.bytes == sum(size for _, size in peer.inflight)
+        assert peer.node_inflight.bytes == sum(size for _, size in peer.inflight)
     assert recorder.seen == listed(progress.PROGRESS_TRANSITIONS)
 
 

@@ -397,6 +397,8 @@ class RaftCluster:
         self.plugins: dict[str, tuple[tuple[str, int], ...]] = {}
         self.trace: list[str] = []
         self.autosync = True
+        self.stalled: set[str] = set()
+        """The nodes whose WAL syncs nothing."""
         self.in_turn = ""
         self.cut: Callable[[Packet], bool] = lambda packet: False
         self.names = [f"n{number}" for number in range(1, nodes + 1)]
@@ -549,7 +551,7 @@ class RaftCluster:
     def sync(self, name: str, *, flush: bool = True) -> None:
         """All writes of a node become durable."""
         port = self.ports[name]
-        if port.pending:
+        if port.pending and name not in self.stalled:
             self.disks[name].synced = len(self.disks[name].records)
             number, port.pending = port.pending[-1], []
             self.nodes[name].on_durable(number)

@@ -34,11 +34,19 @@ from support import (
     safeguards_disk,
     safeguards_queue,
     safeguards_raft,
+    safeguards_space,
     safeguards_topic,
 )
 from support.safeguard_registry import SAFEGUARDS, Patch, safeguard
 
-PARTS = (safeguards_cache, safeguards_disk, safeguards_queue, safeguards_raft, safeguards_topic)
+PARTS = (
+    safeguards_cache,
+    safeguards_disk,
+    safeguards_queue,
+    safeguards_raft,
+    safeguards_space,
+    safeguards_topic,
+)
 """Importing them registers their safeguards."""
 
 

@@ -112,7 +112,7 @@ def test_a_learner_of_group_0_gets_one_append_per_heartbeat():
 
 def test_a_learner_that_may_be_promoted_is_not_held_back():
     cluster = with_learner()
-    cluster.nodes["n1"].hosted.set_promotion_policy(lambda group, node: True)
+    cluster.promotes = True
     cluster.beat("n1")
     cluster.drop()
     cluster.propose("n1", "a")

@@ -102,7 +102,7 @@ def test_all_groups_share_one_window_of_bytes() -> None:
     assert 60 * KIB < under_way < 84 * KIB
     cluster.settle()
     assert len(cluster.ports["n1"].applied_results) == 100
-    assert cluster.nodes["n1"].turn.windows["n2"].bytes == 0
+    assert cluster.nodes["n1"].turn.inflight("n2").bytes == 0
 
 
 def test_a_frame_of_entries_is_bounded() -> None:

@@ -13,7 +13,7 @@ def test_proposals_that_wait_out_a_stall_hold_back_bulk():
     cluster.time += 0.14
     cluster.propose(leader, "held", group=1)
     assert cluster.group(leader, 1).proposals.commands
-    assert raft.bytes_ahead(1)[0] >= Limits().uncommitted_bytes
+    assert raft.uncommitted_bytes(1) >= Limits().uncommitted_bytes
     cluster.advance(1.0)
     assert cluster.texts(leader, 1) == ["held"]
-    assert raft.bytes_ahead(1) == (0, 0)
+    assert raft.uncommitted_bytes(1) == 0

@@ -5,13 +5,14 @@ from __future__ import annotations
 import pytest
 
 from coterie.nodes.access.freshness import STALE_S, Freshness
+from coterie.protocols.raft.consensus import replication
 from coterie.protocols.raft.consensus.messages import (
     AppendEntries,
     RequestPreVote,
     RequestVote,
     VoteResponse,
 )
-from coterie.protocols.raft.consensus.state.detector import FailureDetector
+from coterie.protocols.raft.consensus.state.detector import FailureDetector, no_connection
 from coterie.protocols.raft.consensus.state.group import Role
 from coterie.protocols.raft.settings import PEER_GRACE_S, Settings
 
@@ -150,7 +151,7 @@ def test_a_delayed_pre_vote_request_of_the_leader_does_not_end_its_grace(cluster
 
 
 def test_a_follower_without_grace_cannot_depose_a_slow_leader(cluster):
-    cluster.nodes["n3"].turn.detector = FailureDetector(Settings(peer_grace_s=0))
+    cluster.nodes["n3"].turn.detector = FailureDetector(Settings(peer_grace_s=0), no_connection)
     cluster.isolate("n1")
     cluster.advance(0.9)
     assert cluster.group("n3").role is Role.PRE_CANDIDATE
@@ -202,7 +203,13 @@ def test_the_grace_does_not_extend_a_cut_off_leaders_trust_in_its_users(cluster)
     assert cut_at + STALE_S <= freshness.until <= cut_at + TIMEOUT_S + BEAT_S + STALE_S
 
 
-def test_the_grace_does_not_extend_an_unheard_followers_trust_in_its_users():
+def report_no_commit(monkeypatch):
+    """Leaders of earlier releases leave `leader_commit` out of their heartbeats."""
+    monkeypatch.setattr(replication, "_knows_all_commits", lambda _: False)
+
+
+def test_the_grace_does_not_extend_an_unheard_followers_trust_in_its_users(monkeypatch):
+    report_no_commit(monkeypatch)
     cluster = ConnectedCluster(cluster_version=3)
     freshness = Freshness("n2")
     cut_at = cluster.time
@@ -216,7 +223,12 @@ def test_the_grace_does_not_extend_an_unheard_followers_trust_in_its_users():
 @pytest.mark.parametrize("version", [0, 2, 3])
 @pytest.mark.parametrize("grace_s", [0.0, PEER_GRACE_S, 5.0])
 @pytest.mark.parametrize("writes", [False, True])
-def test_the_grace_does_not_extend_a_minoritys_trust_in_its_users(version, grace_s, writes):
+@pytest.mark.parametrize("reports_commit", [False, True])
+def test_the_grace_does_not_extend_a_minoritys_trust_in_its_users(
+    monkeypatch, version, grace_s, writes, reports_commit
+):
+    if not reports_commit:
+        report_no_commit(monkeypatch)
     cluster = ConnectedCluster(5, cluster_version=version, settings=Settings(peer_grace_s=grace_s))
     freshness = Freshness("n2")
     cut_at = cluster.time

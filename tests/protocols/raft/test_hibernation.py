@@ -7,7 +7,7 @@ import copy
 import msgspec
 import pytest
 
-from coterie.protocols.raft.consensus import replication
+from coterie.protocols.raft.consensus import rollback
 from coterie.protocols.raft.consensus.messages import Heartbeat, RequestPreVote
 from coterie.protocols.raft.consensus.state.group import Role
 from coterie.protocols.raft.messages import NodeHeartbeat
@@ -156,7 +156,7 @@ def test_a_learner_that_lost_entries_does_not_hibernate_without_them():
     cluster.crash("n4")
     cluster.disks["n4"] = older
     cluster.boot("n4")
-    cluster.advance(2 * replication.VERIFY_EVERY_BEATS * SETTINGS.heartbeat_s)
+    cluster.advance(2 * rollback.VERIFY_EVERY_BEATS * SETTINGS.heartbeat_s)
     assert cluster.texts("n4") == ["a"]
 
 
@@ -249,7 +249,7 @@ def test_a_rollback_is_found_and_repaired_without_a_write():
     cluster.crash("n3")
     cluster.disks["n3"] = older
     cluster.boot("n3")
-    cluster.advance(2 * replication.VERIFY_EVERY_BEATS * SETTINGS.heartbeat_s)
+    cluster.advance(2 * rollback.VERIFY_EVERY_BEATS * SETTINGS.heartbeat_s)
     assert "rollback" in dict(cluster.ports["n1"].warnings)
     assert cluster.texts("n3", 1) == ["a"]
 
@@ -261,7 +261,7 @@ def test_a_learner_of_a_partition_is_promoted_once_the_policy_allows_it():
     assert cluster.nodes["n1"].reconfigure(1, members) is None
     cluster.flush("n1")
     cluster.advance(1.0)
-    cluster.nodes["n1"].hosted.set_promotion_policy(lambda group, node: True)
+    cluster.promotes = True
     cluster.advance(0.3)
     assert cluster.group("n3", 1).voting
 

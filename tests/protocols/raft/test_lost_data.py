@@ -4,7 +4,7 @@ from copy import deepcopy
 
 import pytest
 
-from coterie.protocols.raft.consensus import replication
+from coterie.protocols.raft.consensus import rollback
 from coterie.protocols.raft.consensus.messages import (
     AppendAccepted,
     AppendRejected,
@@ -174,7 +174,7 @@ def test_a_restarted_majority_still_elects(absent, seconds):
 
 
 def test_a_leader_that_ignores_the_rollback_is_replaced(monkeypatch):
-    monkeypatch.setattr(replication, "_on_rollback", lambda *_: None)
+    monkeypatch.setattr(rollback, "on_lost_entries", lambda *_: None)
     cluster, disks = started()
     commit(cluster, "a")
     roll_back(cluster, "n3", disks)

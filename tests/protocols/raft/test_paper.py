@@ -684,9 +684,9 @@ def test_a_silent_peer_is_forgotten_until_it_responds() -> None:
         cluster.propose("n1", text)
     cluster.settle()
     peer = cluster.group("n1").peers["n3"]
-    assert len(peer.inflight) == 3 and peer.window.bytes > 0
+    assert len(peer.inflight) == 3 and peer.node_inflight.bytes > 0
     cluster.advance(1.0)
-    assert not peer.inflight and peer.window.bytes == 0 and peer.state is not REPLICATE
+    assert not peer.inflight and peer.node_inflight.bytes == 0 and peer.state is not REPLICATE
     for text in "def":
         cluster.propose("n1", text)
         assert len(cluster.on_wire(to="n3", kind=AppendEntries)) == 0

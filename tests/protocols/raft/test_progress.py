@@ -6,9 +6,9 @@ from coterie.protocols.raft.consensus.state.links import FollowerLink
 from coterie.protocols.raft.consensus.state.progress import (
     PAUSED,
     PROBE,
+    BytesInFlight,
     Progress,
     SnapshotTransfer,
-    Window,
 )
 
 
@@ -19,7 +19,7 @@ def test_a_probe_that_is_lost_during_a_snapshot_transfer_is_sent_again():
         voter=True,
         next_index=1,
         beat=0,
-        window=Window(),
+        node_inflight=BytesInFlight(),
         link=FollowerLink(0),
     )
     peer.sending = SnapshotTransfer(sentinel.snapshot)

@@ -62,12 +62,12 @@ def test_many_groups_are_rewritten_one_small_batch_at_a_time(cluster, commit):
     assert count == len(GROUPS)
 
 
-def test_waiting_groups_take_snapshots_once_the_disk_is_full(cluster):
+def test_waiting_groups_take_snapshots_once_the_node_is_unfit(cluster):
     for number in GROUPS:
         append(cluster, number, BATCH // 2)
     cluster.autosync = False
     first_batch = rewritten(cluster, GROUPS)
-    cluster.ports["n1"].full = True
+    cluster.nodes["n1"].set_fit(False)
     cluster.autosync = True
     assert not rewritten(cluster)
     assert cluster.nodes["n1"].snapshots.taken == len(GROUPS) - len(first_batch)
@@ -93,7 +93,7 @@ def test_large_uncommitted_tails_need_room_for_all_of_them(cluster):
     append(cluster, 3, 6 * BATCH)
     for number in (1, 2):
         append(cluster, number, 5 * BATCH, commit=False)
-    bodies = cluster.nodes["n1"].bodies
+    bodies = cluster.bodies["n1"].store
     bodies.room = Room(free=15 * BATCH)
     assert not rewritten(cluster, [1, 2])
     bodies.room = Room(free=25 * BATCH)

@@ -35,7 +35,7 @@ from coterie.protocols.records import (
 )
 from coterie.protocols.snapshot import Header
 
-from support.raft_harness import RaftCluster
+from support.raft_harness import Packet, RaftCluster
 
 SMALL = Settings(tail_bytes=0, piece_bytes=32, piece_window=2, append_bytes=200)
 
@@ -582,6 +582,32 @@ def test_a_snapshot_that_was_removed_is_replaced_by_the_newest(cluster: RaftClus
     beats(cluster, 12)
     same(cluster)
     assert cluster.group("n3").snapshot == second
+
+
+@pytest.mark.parametrize("has_progress", [False, True])
+def test_a_transfer_switches_to_a_newer_snapshot_only_at_offset_0(
+    cluster: RaftCluster, has_progress: bool
+) -> None:
+    """The newer one may be far smaller, and the older one may never fit on the follower's disk."""
+    older = cluster.compact("n1")
+    heal(cluster)
+
+    def is_held_up(packet: Packet) -> bool:
+        message = packet.message
+        is_piece = type(message) is InstallSnapshot and bool(message.data)
+        return is_piece and (message.offset > 0 or not has_progress)
+
+    cluster.cut = is_held_up
+    beats(cluster, 4)
+    incoming = cluster.nodes["n3"].snapshots.incoming
+    assert incoming[0].snapshot == older and bool(incoming[0].offset) is has_progress
+    fill(cluster, 3)
+    newer = cluster.compact("n1")
+    beats(cluster, 4)
+    assert incoming[0].snapshot == (older if has_progress else newer)
+    heal(cluster)
+    beats(cluster, 8)
+    same(cluster)
 
 
 def test_a_leader_without_a_snapshot_takes_one_first(cluster: RaftCluster) -> None:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Command
-from coterie.protocols.raft.consensus.election import campaign, successor
+from coterie.protocols.raft.consensus.election import campaign
 from coterie.protocols.raft.consensus.membership import encode
 from coterie.protocols.raft.consensus.messages import (
     AppendAccepted,
@@ -27,6 +27,7 @@ from coterie.protocols.raft.consensus.messages import (
 )
 from coterie.protocols.raft.consensus.state.group import Role
 from coterie.protocols.raft.consensus.state.progress import REPLICATE
+from coterie.protocols.raft.consensus.transfer import successor
 from coterie.protocols.records import CONFIGURATION, Configuration, Entry, Member
 
 from support.raft_harness import Note, RaftCluster
