@@ -1,6 +1,6 @@
-"""A follower trusts its users for as long as the leader's heartbeats confirm their revision."""
+"""A follower trusts its users for as long as it keeps up with the leader's commit index."""
 
-from functools import partial
+from collections import deque
 
 import pytest
 
@@ -26,14 +26,6 @@ class Cluster(RaftCluster):
         self.freshness = Freshness(watched)
         assert self.watch(1.0)[-1]
 
-    def boot(self, name):
-        raft = super().boot(name)
-        raft.turn.users_revision = partial(self.revision, name)
-        return raft
-
-    def revision(self, name):
-        return self.texts(name).count("user")
-
     def watch(self, seconds, note=None):
         """Whether the watched node serves users, after each heartbeat."""
         samples = []
@@ -54,12 +46,30 @@ def is_from_n2(packet):
     return packet.sender == "n2"
 
 
-def test_a_follower_that_gets_no_entries_serves_users_until_they_change():
-    """As on a full disk, where users must still be able to purge."""
+def test_a_follower_that_gets_no_entries_serves_users_while_nothing_is_committed():
     cluster = Cluster()
     cluster.cut = is_append_to_n2
-    assert all(cluster.watch(5.0, "lock"))
+    assert all(cluster.watch(5.0))
+
+
+@pytest.mark.parametrize("is_lost", [is_append_to_n2, is_from_n2])
+def test_a_follower_that_lacks_any_commit_stops_within_a_second(is_lost):
+    cluster = Cluster()
+    cluster.cut = is_lost
+    cluster.watch(1.0)
+    cluster.watch(STALE_S, "lock")
     assert "lock" not in cluster.texts("n2")
+    assert not any(cluster.watch(3.0))
+
+
+@pytest.mark.parametrize("note", [None, "lock"], ids=["idle", "busy"])
+def test_an_unfit_follower_stops_within_a_second(note):
+    cluster = Cluster()
+    cluster.set_full("n2")
+    cluster.watch(STALE_S + BEAT_S, note)
+    assert not any(cluster.watch(3.0, note))
+    cluster.set_full("n2", False)
+    assert cluster.watch(1.0, note)[-1]
 
 
 @pytest.mark.parametrize("is_lost", [is_append_to_n2, is_from_n2])
@@ -72,7 +82,7 @@ def test_a_follower_that_misses_a_change_stops_within_a_second(is_lost, note, be
     cluster.cut = lambda packet: is_lost(packet) or is_append_to_n2(packet)
     cluster.propose("n1", "user")
     cluster.settle()
-    assert cluster.revision("n1") == 1
+    assert "user" in cluster.texts("n1")
     cluster.watch(STALE_S, note)
     assert not any(cluster.watch(4.0, note))
     cluster.cut = lambda packet: False
@@ -111,37 +121,33 @@ def test_messages_that_were_sent_during_a_long_pause_confirm_nothing(name, pause
 
 def test_a_follower_that_is_always_a_change_behind_serves_users():
     cluster = Cluster()
-    cluster.nodes["n2"].turn.users_revision = lambda: max(0, cluster.revision("n2") - 2)
-    assert all(cluster.watch(3.0, "user"))
+    delayed = deque()
+    cluster.cut = lambda packet: is_append_to_n2(packet) and not delayed.append(packet)
+    cluster.watch(2 * BEAT_S, "user")
+    for _ in range(60):
+        assert cluster.watch(BEAT_S, "user") == [True]
+        assert cluster.group("n2").replica.applied < cluster.group("n2").following.reported_commit
+        while len(delayed) > 2:
+            cluster.hand("n1", "n2", delayed.popleft().message)
 
 
-def test_an_entry_that_a_follower_awaited_under_an_earlier_release_does_not_hold_it_up():
-    cluster = Cluster()
-    cluster.cut = is_append_to_n2
-    cluster.nodes["n1"].turn.users_revision = lambda: None
-    cluster.group("n2").following.on_commit_heard(1_000)
-    assert not cluster.watch(2.0, "lock")[-1]
-    cluster.nodes["n1"].turn.users_revision = lambda: 0
-    assert all(cluster.watch(2.0, "lock"))
-
-
-def test_a_new_leader_states_no_revision_before_it_has_applied_the_earlier_entries():
+def test_a_new_leader_reports_no_commit_before_it_has_committed_in_its_term():
     cluster = Cluster()
     cluster.cut = lambda packet: type(packet.message) is AppendEntries
     cluster.nodes["n1"].transfer_leadership(0, "n3")
     cluster.flush("n1")
     cluster.advance(2 * BEAT_S)
     assert cluster.group("n2").leader == "n3"
-    assert cluster.group("n2").following.users_revision is None
+    assert cluster.group("n2").following.reported_commit is None
     cluster.cut = lambda packet: False
     cluster.advance(4 * BEAT_S)
-    assert cluster.group("n2").following.users_revision == 0
+    assert cluster.group("n2").following.reported_commit == cluster.group("n3").commit
 
 
-def test_a_leader_that_hears_no_majority_states_no_revision():
+def test_a_leader_that_hears_no_majority_reports_no_commit():
     cluster = Cluster()
     cluster.nodes["n1"].detector.connection_age_s = lambda _: 100.0
     cluster.cut = lambda packet: packet.to == "n1"
     cluster.watch(TIMEOUT_S + 2 * BEAT_S, "lock")
     assert cluster.leaders() == ["n1"]
-    assert cluster.group("n2").following.users_revision is None
+    assert cluster.group("n2").following.reported_commit is None

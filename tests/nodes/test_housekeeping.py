@@ -61,7 +61,7 @@ class Node:
         self.disk.reserved_bytes.return_value = reserve
         self.space = SpaceMonitor(
             self.disk,
-            Mock(stored_bytes=0, spare_bytes=0, least_segment_bytes=4 * MIB),
+            Mock(stored_bytes=0, least_segment_bytes=4 * MIB),
             Mock(stored_bytes=lambda: 0),
             execute=self.execute,
             call_later=Mock(),

@@ -182,34 +182,10 @@ def test_a_node_that_may_have_missed_a_removal_renews_no_cache_lease(node):
     assert node.access.admit(frame) is None
 
 
-def with_full_peer(node, ahead, users=()):
-    report = Mock(removed_at=node.access.users.removed_at + ahead, users=users)
-    node.engine.log.full_peers = Mock(peers={"full": Mock(report=report)})
-    return node.engine.log.full_peers
-
-
-@pytest.mark.parametrize(("user", "frees"), [("ann", True), ("bob", False)])
-def test_it_frees_nothing_for_a_user_whose_removal_the_full_node_knows(node, user, frees):
-    full = Node()
-    full.remove("bob")
-    reported = full.engine.log.full_node
-    full_peers = with_full_peer(node, ahead=reported.removed_at(), users=reported.users())
-    node.access._freshness.until = 0.0
-    purge = Request("queue", 7, 0, 1, 0, 0, [1], [queue.Purge("open")], user)
-    assert node.access.admit(purge) is None
-    assert full_peers.make_room.called is frees
-
-
 @pytest.mark.parametrize("kind", [queue.Purge, queue.DeleteQueue])
-def test_it_refuses_a_purge_but_lets_a_full_node_make_room_for_a_permitted_one(node, kind):
-    full_peers = with_full_peer(node, ahead=0)
-    operations = [kind("secret"), kind("open"), queue.Declare("open", queue.QueueSettings())]
+def test_a_node_that_may_have_missed_a_removal_refuses_a_purge(node, kind):
     node.access._freshness.until = 0.0
-    assert node.access.admit(Request("queue", 7, 0, 1, 0, 0, [1, 2, 3], operations, "ann")) is None
-    group, command = full_peers.make_room.call_args.args
-    assert group.group == 1
-    assert command.client == scopes.scoped(node.id("ann"), 7)
-    assert command.operations == [kind("open")]
+    assert node.access.admit(Request("queue", 7, 0, 1, 0, 0, [1], [kind("open")], "ann")) is None
 
 
 def test_a_node_that_may_have_missed_a_removal_relays_nothing_to_users(node):
@@ -526,19 +502,3 @@ def test_a_listing_waits_for_a_node_that_is_only_briefly_behind(behind_s):
 def test_a_single_node_serves_users_at_once_after_a_pause(node):
     node.turn(step_s=5.0)
     assert node.access.is_current()
-
-
-@pytest.mark.parametrize("user", ["ann", "admin"])
-def test_a_lease_outlasts_the_time_in_which_its_user_is_refused(node, monkeypatch, user):
-    node.put("open")
-    node.call(user, queue.UpdateCredit((queue.ConsumerCredit("open", 1, 0, 1, 1, True),)))
-    leased = node.engine.replicas[1].machines["queue"].queues["open"].store.leased
-    assert leased
-    with monkeypatch.context() as patch:
-        patch.setattr(node.access._freshness, "update", lambda *_: None)
-        node.access._freshness.until = node.engine.now
-        node.run(10)
-    node.run(2)
-    assert bool(leased) is (user == "ann")
-    node.run(2)
-    assert not leased

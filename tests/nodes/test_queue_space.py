@@ -92,11 +92,11 @@ def test_a_copy_that_waits_for_room_says_so_with_the_figures(nodes):
     assert refill.note == str(problem)
 
 
-def test_a_full_majority_is_told_to_purge_and_not_to_recover(nodes):
+def test_a_full_majority_is_told_to_free_space_and_not_to_recover(nodes):
     for _, _, report in nodes[:2]:
         report["process"]["disk_full"] = True
     (error,) = observed(nodes).diagnosis.errors
-    assert "purge" in error.next_step and "recover" not in error.next_step
+    assert "free some space" in error.next_step and "recover" not in error.next_step
 
 
 def test_nodes_of_an_older_release_report_no_disk_space(nodes):

@@ -28,18 +28,18 @@ class Leader:
     """`Groups` and `BodySource` for one group. A read completes only in `finish_reads`."""
 
     def __init__(self, *files):
-        self.bodies, self.ledger = self, Ledger()
+        self.ledger = Ledger()
         self.blocks = dict(enumerate(files, 1))
         for number, blocks in self.blocks.items():
             self.ledger.create(number, blocks)
         self.reads, self.pins, self.damaged = [], 0, False
-        self.copies = Copies(self)
+        self.copies = Copies(self, self)
 
     def state(self, group, bodies):
         yield from bodies
         yield from ITEMS
 
-    def body_files(self, group):
+    def files(self, group):
         return list(self.ledger.live.values())
 
     def pin(self, group, files):

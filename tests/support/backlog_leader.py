@@ -63,7 +63,7 @@ class Leader(Harness):
         self.bytes_read += sum(map(len, pieces))
         self.row_reads.append(lambda: done(pieces))
 
-    def admit_compaction(self, group, size):
+    def admit_compaction(self, size):
         return True
 
     def is_wanted(self, group: int, file: BodyFile) -> bool:

@@ -1,5 +1,8 @@
 """A long-lived client follows nodes that are replaced or moved."""
 
+import pytest
+from msgspec.structs import replace
+
 from coterie.clients.core.nodes import ENDPOINTS_MAX, Nodes
 from coterie.protocols.records import Member
 from coterie.protocols.session.messages import Located
@@ -50,7 +53,42 @@ def test_one_full_follower_is_blamed_only_together_with_a_silent_node():
     members = tuple(Member(name, 1, True, name.upper()) for name in "abc")
     nodes.on_located("A", Located(7, "a", "b", 1, 0, members, disk_full=True), 0.0)
     nodes.on_located("B", Located(7, "b", "b", 1, 0, members), 0.0)
-    text = "disk full on a; free some space there, and check c, which did not respond"
+    text = "disk full on a; free some space there, or start c, which did not respond"
     assert nodes.disk_full(0.0) == text
     nodes.on_located("C", Located(7, "c", "b", 1, 0, members), 0.0)
     assert nodes.disk_full(0.0) is None
+
+
+def blame(**states):
+    """The error text after each node has responded with these fields."""
+    nodes = Nodes(["A", "B", "C"])
+    members = tuple(Member(name, 1, True, name.upper()) for name in "abc")
+    for name, fields in states.items():
+        nodes.on_located(name.upper(), replace(Located(7, name, "b", 1, 0, members), **fields), 0.0)
+    return nodes.disk_full(0.0)
+
+
+FULL = {"disk_full": True, "leader": ""}
+"""A full node follows no leader."""
+
+
+def test_one_full_node_is_not_blamed_while_the_others_respond_and_have_a_leader():
+    assert blame(a=FULL, b={}, c={}) is None
+
+
+@pytest.mark.parametrize(
+    ("states", "blamed"),
+    [
+        ({"b": {"leader": ""}, "c": {"leader": ""}}, "a"),
+        ({"a": {"disk_full": True, "led": ((1, 1, 0),)}}, "a"),
+        ({"c": FULL}, "a, c"),
+    ],
+    ids=["no_leader", "it_leads", "two_full"],
+)
+def test_full_nodes_are_blamed_if_the_others_cannot_do_without_them(states, blamed):
+    text = blame(**{"a": FULL, "b": {}, "c": {}, **states})
+    assert text == f"disk full on {blamed}; free some space there"
+
+
+def test_a_missing_leader_alone_is_no_full_disk():
+    assert blame(a={"leader": ""}, b={"leader": ""}) is None

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from coterie.bench.verification.simulation.counter import AddHere, GetHere, ValueHere
 from coterie.bus.codec import RequestFrame
@@ -18,7 +17,6 @@ from coterie.protocols.errors import Code
 from coterie.protocols.lock.messages import Inspect
 from coterie.protocols.placement.ring import partition_of
 from coterie.protocols.plugin import Failure
-from coterie.protocols.queue.messages import DeleteQueue, Purge
 from coterie.protocols.session.messages import Locate, OpenSession
 
 from support.client_harness import ENDPOINTS, CoreClient
@@ -32,7 +30,6 @@ from support.partition_harness import (
     RecordingPlugin,
     TallyClient,
 )
-from support.queue_harness import QueueClient, QueueCluster
 
 
 @pytest.fixture
@@ -839,50 +836,3 @@ def test_a_client_whose_cluster_is_gone_closes_in_time(cluster: PartitionedClust
     assert client.core.closed and client.core.deadline() is None
     assert [type(result) for result in ended] == [CoterieError]
     assert PingedTally.name == "tally"
-
-
-@pytest.mark.parametrize("disk_full", [False, True])
-@pytest.mark.parametrize("operation", [Purge("jobs"), DeleteQueue("jobs")])
-def test_a_purge_is_announced_while_a_full_disk_may_hold_up_the_election(
-    monkeypatch, operation, disk_full
-) -> None:
-    cluster = QueueCluster()
-    user = QueueClient(cluster)
-    user.put("jobs", b"kept")
-    group = user.core.group_of("jobs")
-    cluster.kill(cluster.leaders[group])
-    located = cluster._located
-    monkeypatch.setattr(cluster, "_located", lambda at: replace(located(at), disk_full=disk_full))
-    call = Call("queue", operation, key="jobs")
-    user.core.submit(call, user.now)
-    user.exchange()
-    user.pass_time(3.0)
-    announced = requests_of(cluster, type(operation))
-    assert len({endpoint for endpoint, _ in announced}) == (2 if disk_full else 0)
-    assert not call.completed
-
-    survivor = next(endpoint for endpoint in ENDPOINTS if endpoint not in cluster.dead)
-    cluster.lead(group, survivor)
-    for _, request in announced:
-        [result] = cluster._at_partition(survivor, "queue", request)
-        assert result.code is Code.STALE_REQUEST
-    assert cluster.stats("jobs").ready == 1
-    user.pass_time(2.0)
-    assert call.completed and not isinstance(call.result, Failure | CoterieError)
-
-
-def test_a_purge_is_announced_although_all_nodes_respond_and_only_one_is_full(monkeypatch) -> None:
-    """A partition has two voters while the third leaves, and then needs the vote of both."""
-    cluster = QueueCluster()
-    user = QueueClient(cluster)
-    user.put("jobs", b"kept")
-    full = cluster.leaders[user.core.group_of("jobs")]
-    for group in [group for group, leader in cluster.leaders.items() if leader == full]:
-        cluster.lead(group, None)
-    located = cluster._located
-    monkeypatch.setattr(cluster, "_located", lambda at: replace(located(at), disk_full=at == full))
-    user.core.submit(Call("queue", Purge("jobs"), key="jobs"), user.now)
-    user.exchange()
-    user.pass_time(3.0)
-    assert user.core.nodes.disk_full(user.now) is None
-    assert {endpoint for endpoint, _ in requests_of(cluster, Purge)} == set(ENDPOINTS)

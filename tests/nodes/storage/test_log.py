@@ -315,40 +315,7 @@ def test_relaxed_loses_no_segment_but_the_last() -> None:
     assert reopened.unclean
 
 
-@pytest.mark.parametrize(("free", "next_bytes"), [(5 * 6144, 6144), (0, 2048)])
-def test_a_tight_disk_gets_a_fallback_that_is_replaced_if_there_is_room(free, next_bytes) -> None:
-    disk = MemoryDisk()
-    log = Log(disk, node="node1", incarnation=7, segment_bytes=1 << 16, first_segment_bytes=6144)
-    log.open()
-    disk.has_room = lambda size: size <= 7 * 6144
-    index = 0
-    while not log.wants_segment:
-        index += 1
-        log.write(log.encode([entry(index)]))
-    log.prepare()
-    assert log.stored_bytes == 6144 + 2048
-    disk.has_room = lambda size: size <= free
-    while log.stored_bytes == 6144 + 2048 and not log.wants_segment:
-        index += 1
-        log.write(log.encode([entry(index)]))
-    assert log.stored_bytes == 6144 + next_bytes
-    assert indexes(make(disk).open()) == list(range(1, index + 1))
-
-
-def test_room_that_appears_during_a_roll_does_not_cost_the_fallback() -> None:
-    """By then the log could not repeat the step if another program took that room."""
-    disk = MemoryDisk()
-    segments = Segments(disk, 1 << 16, 6144)
-    first = segments.roll("node1", 7, None, 0)
-    first.append(wal.RECORDS, 0, bytes(3500))
-    disk.has_room = lambda size: False
-    segments.prepare()
-    segments.allocate(2, 100)
-    disk.has_room = lambda size: True
-    assert segments.roll("node1", 7, first, 100).header.size == 2048
-
-
-@pytest.mark.parametrize(("reserved", "next_bytes"), [(0, 2048), (4 * 6144, 2 * 6144)])
+@pytest.mark.parametrize(("reserved", "next_bytes"), [(0, 6144), (4 * 6144, 2 * 6144)])
 def test_the_reserve_counts_as_room_whether_or_not_it_is_released(reserved, next_bytes) -> None:
     disk = MemoryDisk()
     segments = Segments(disk, 1 << 16, 6144)

@@ -39,7 +39,6 @@ def test_root_has_no_room_in_the_blocks_that_ext4_keeps(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(os, "statvfs", lambda path: stats)
     assert disk.has_room(4 * KIB) and not disk.has_room(8 * KIB)
-    assert disk.hidden_bytes() == 4 * KIB
 
 
 def test_the_log_uses_room_that_is_less_than_a_segment(disk):

@@ -136,28 +136,19 @@ def test_a_recreated_replicas_snapshot_stays_while_the_log_names_the_dropped_one
     assert file_name(1, received) in disk.names()
 
 
-@pytest.mark.parametrize(
-    ("use_reserve", "room_mib", "fits"), [(False, 8, False), (True, 6, True), (True, 5, False)]
-)
-def test_a_snapshot_that_uses_the_reserve_leaves_room_for_a_purge(use_reserve, room_mib, fits):
+@pytest.mark.parametrize(("room_mib", "fits"), [(8, False), (12, True)])
+def test_a_snapshot_leaves_room_for_the_log(room_mib, fits):
     size = 4 << 20
     disk = MemoryDisk()
     disk.has_room = lambda more: more + sum(map(len, disk.files.values())) <= room_mib << 20
     receiver = Mock()
     log = Mock(snapshot=lambda group: None)
     tasks = SnapshotTasks(SnapshotStore(disk), log, receiver, lambda job, done: done(job()), float)
-    tasks.save(1, 7, 2, iter([bytes(BLOCK_BYTES)] * (size // BLOCK_BYTES)), use_reserve)
+    tasks.save(1, 7, 2, iter([bytes(BLOCK_BYTES)] * (size // BLOCK_BYTES)))
     while tasks.work(0.0):
         pass
     assert receiver.on_saved.called == fits
     assert receiver.on_full.called != fits
-
-
-def test_a_refused_snapshot_counts_as_one_that_found_no_room():
-    receiver = Mock()
-    SnapshotTasks(Mock(), Mock(), receiver, Mock(), float).report_no_room(5_000)
-    [error] = receiver.on_full.call_args.args
-    assert type(error) is DiskFull and error.snapshot_bytes == 5_000
 
 
 def test_the_start_refuses_to_go_on_without_what_the_log_names() -> None:

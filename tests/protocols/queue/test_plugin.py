@@ -588,59 +588,6 @@ def test_messages_prefetched_by_a_silent_consumer_are_recalled(env: Harness) -> 
     assert env.table.queues["q"].store.waiting == {}
 
 
-def pass_turns(env: Harness, seconds: int, refusing: bool = False) -> None:
-    for _ in range(seconds):
-        env.pass_time(1)
-        if refusing:
-            env.plugin.on_users_refused()
-        env.rest()
-
-
-@pytest.mark.parametrize("begun", [True, False], ids=["expiry", "recall"])
-@pytest.mark.parametrize("is_user", [True, False])
-def test_a_lease_does_not_end_while_its_worker_is_refused(env, begun, is_user) -> None:
-    env.plugin.is_user = lambda _: is_user
-    env.request(put(b"a"))
-    come(env, waiting=int(begun), begun=begun)
-    queue = env.table.queues["q"]
-    pass_turns(env, 40 if begun else 10, refusing=True)
-    env.request(put(b"b", ttl_us=SECOND))
-    pass_turns(env, 2)
-    assert queue.expired == 1
-    assert bool(queue.store.leased) is is_user
-    assert not is_user or env.plugin.deadline() <= env.port.clock + 1.001
-    pass_turns(env, 2)
-    assert not queue.store.leased
-
-
-@pytest.mark.parametrize("is_user", [True, False])
-def test_a_new_leader_lets_users_extend_their_overdue_leases(env, is_user) -> None:
-    env.plugin.is_user = lambda _: is_user
-    env.request(put(b"a"))
-    come(env)
-    env.pass_time(40)
-    env.elect()
-    pass_turns(env, 2)
-    assert bool(env.table.queues["q"].store.leased) is is_user
-    pass_turns(env, 2)
-    assert not env.table.queues["q"].store.leased
-
-
-@pytest.mark.parametrize("refusing", [True, False])
-def test_a_users_lease_holds_up_no_other_before_it_is_due(env, refusing) -> None:
-    """The other worker is a user too, unless users are refused."""
-    env.plugin.is_user = lambda client: client == 7 or not refusing
-    pass_turns(env, 4)
-    env.request(Declare("short", QueueSettings(visibility_us=SECOND)))
-    env.request(put(b"a"), put(b"b", name="short"))
-    come(env, client=7)
-    pass_turns(env, 5, refusing)  # its consumer falls silent, but has nothing to recall
-    come(env, client=8, queue="short")
-    assert env.table.queues["short"].store.leased
-    pass_turns(env, 2, refusing)
-    assert not env.table.queues["short"].store.leased
-
-
 def test_a_refused_recall_is_repeated(env: Harness) -> None:
     env.request(put(b"begun", b"prefetched"))
     come(env, 1, credit=2, waiting=1, begun=False)

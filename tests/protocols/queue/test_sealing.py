@@ -126,21 +126,6 @@ class Replicas:
         self.apply(self.random.choice(operations))
         self.apply(Declare(name, self.settings()))
 
-    def predict_freed_files(self) -> int:
-        """Check the prediction for some purges, and return how many files it named."""
-        purges = [Purge(name, dead) for name in (*NAMES, "none") for dead in (False, True)]
-        operations = self.random.choices([*purges, *map(DeleteQueue, NAMES)], k=3)
-        twin = self.leader.twin()
-        predicted = twin.table.files_freed_by(operations)
-        assert set(self.leader.table.files_freed_by(operations)) <= set(predicted)
-        before = set(twin.table.shared.files.ledger.live)
-        for operation in operations:
-            twin.apply(operation)
-        while twin.table.has_garbage:
-            twin.table.free()
-        assert sorted(predicted) == sorted(before - set(twin.table.shared.files.ledger.live))
-        return len(predicted)
-
     def seal(self, name: str) -> None:
         pick = self.random.choice
         self.apply_to_files(self.leader.sealing(pick([1, 100, 1_000]), pick([100, 10_000])))
@@ -191,16 +176,6 @@ def test_sealing_changes_no_outcome(seed: int, monkeypatch: pytest.MonkeyPatch) 
         while table.has_garbage:
             table.free()
         assert (table.shared.memory, table.shared.files.ledger.live) == (0, {})
-
-
-@pytest.mark.parametrize("seed", range(3))
-def test_the_files_that_purges_free_are_predicted_exactly(seed: int) -> None:
-    replicas = Replicas(seed)
-    predicted = 0
-    for _ in range(200):
-        replicas.step()
-        predicted += replicas.predict_freed_files()
-    assert predicted > 20
 
 
 def acknowledge(partition: Partition, count: int) -> None:
