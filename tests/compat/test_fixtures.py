@@ -188,11 +188,17 @@ RENAMED_FIELDS = {
     "there": "met",
     "told": "last_sent",
     "unheard": "outcome_unseen",
+    "users_revision": "reserved",
     "wants": "line_requests",
     "what": "condition",
     "whole": "atomic",
 }
 """Fields are encoded by position, so their names are not on the wire."""
+
+DROPPED_FIELDS = {
+    ("raft", "DiskReport"): ["exhausted", "log_spare", "hidden", "removed_at", "users"],
+}
+"""The last fields of a peer message. We ignore them, and their release has a default for each."""
 
 
 def test_every_message_type_keeps_its_encoding(release):
@@ -202,6 +208,12 @@ def test_every_message_type_keeps_its_encoding(release):
         values = msgspec.structs.astuple(envelope)
         (message,) = envelope.operations if frame[3] == Kind.REQUEST else values[-1]
         assert (found, label_of(type(message))) == (plugin, RENAMED_TYPES.get((plugin, name), name))
+        released = (
+            None if frame[3] == Kind.REQUEST else msgspec.msgpack.decode(frame[HEADER_BYTES:])
+        )
+        if dropped := DROPPED_FIELDS.get((plugin, name)):
+            assert fields[-len(dropped) :] == dropped
+            del fields[-len(dropped) :], released[-1][0][-len(dropped) :]
         present = message.__struct_fields__  # a newer type may reuse a name that another gave up
         assert extends(present, [f if f in present else RENAMED_FIELDS.get(f) for f in fields]), (
             name
@@ -210,7 +222,7 @@ def test_every_message_type_keeps_its_encoding(release):
             assert codec.encode_request(plugin, cluster, *values) == [frame], name
         else:
             encoded = msgspec.msgpack.decode(msgspec.msgpack.encode(envelope))
-            assert extends(encoded, msgspec.msgpack.decode(frame[HEADER_BYTES:])), name
+            assert extends(encoded, released), name
 
 
 def test_bundles_keep_their_encoding(release):
