@@ -201,6 +201,38 @@ def test_a_sleep_is_detected(source: str, waits_for_time: bool) -> None:
     assert bool(sleeps(module("t", source))) == waits_for_time
 
 
+APPLICATION_WORDS = re.compile(
+    r"\b(queue[sd]?|cach(e[sdr]?|ing)|users?|body|bodies|purg(e[sd]?|ing)"
+    r"|hand(s|ed|ing)? ?overs?|full disks?|disks? (\w+ )?full|disk space)\b"
+)
+
+
+def application_words(source: str) -> list[str]:
+    """In prose and in names, also across a line break."""
+    words = re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", source)
+    return [found[0] for found in APPLICATION_WORDS.finditer(" ".join(words).lower())]
+
+
+def test_raft_has_no_word_for_what_it_replicates() -> None:
+    files = [*(ROOT / "protocols/raft").rglob("*.py"), ROOT / "protocols/log_plugin.py"]
+    found = {str(path.relative_to(ROOT)): application_words(path.read_text()) for path in files}
+    assert len(found) > 1
+    assert {path: words for path, words in found.items() if words} == {}
+
+
+@pytest.mark.parametrize(
+    ("source", "words"),
+    [
+        ("port.disk_full() or Code.DISK_FULL", ["disk full", "disk full"]),
+        ("# after a full\n# disk", ["full disk"]),
+        ("class BodyFile: users_revision = is_handing_over", ["body", "users", "handing over"]),
+        ("nobody fills a deque with a full batch", []),
+    ],
+)
+def test_an_application_word_is_detected(source: str, words: list[str]) -> None:
+    assert application_words(source) == words
+
+
 def test_a_module_under_two_names_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     assert loaded_twice() == {}
     monkeypatch.setitem(sys.modules, "bench", importlib.import_module("coterie.bench"))
