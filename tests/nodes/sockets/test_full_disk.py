@@ -1,4 +1,7 @@
-"""Real nodes outlast a disk that takes no more writes."""
+"""Real nodes outlast a limit that `df` does not show, such as a quota.
+
+test_small_disks.py fills real file systems.
+"""
 
 import resource
 
@@ -28,22 +31,21 @@ def limit_files(cluster, size):
 @pytest.mark.slow
 @pytest.mark.skipif(not hasattr(resource, "prlimit"), reason="needs prlimit (Linux)")
 def test_callers_get_disk_full_and_the_nodes_resume():
-    with new_cluster(3) as cluster, cluster.client(timeout=30) as client:
+    text = "disk full on node1, node2, node3; free some space there"
+    with new_cluster(3) as cluster, cluster.client() as client:
         jobs = client.queue("jobs")
         jobs.put(bytes(200_000))
         await_health(cluster, "healthy")
         limit_files(cluster, 100_000)
-        with cluster.client(timeout=2) as late:
-            with pytest.raises(coterie.CoterieError, match="disk full on node"):
-                late.cache("c")["key"] = b"value"
-            await_health(cluster, "disk full")
-            lock = late.lock("a", timeout=1)
-            with pytest.raises(coterie.CoterieError, match="disk full on node"), lock:
-                pass
-            reply = http_request(cluster.http[0], "POST", "/lock/a", {"timeout": 1})
-            assert "disk full on node" in reply.json["message"]
-            limit_files(cluster, resource.RLIM_INFINITY)
-            await_health(cluster, "healthy")
+        with pytest.raises(coterie.CoterieError, match="disk full on node"):
+            client.cache("c")["key"] = b"value"
+        await_health(cluster, "disk full")
+        with pytest.raises(coterie.CoterieError, match=text), client.lock("a", timeout=1):
+            pass
+        reply = http_request(cluster.http[0], "POST", "/lock/a", {"timeout": 1})
+        assert text in reply.json["message"]
+        limit_files(cluster, resource.RLIM_INFINITY)
+        await_health(cluster, "healthy")
         jobs.put(b"after")
-        assert [jobs.get(timeout=30).body for _ in range(2)] == [bytes(200_000), b"after"]
+        assert [jobs.get(timeout=5).body for _ in range(2)] == [bytes(200_000), b"after"]
         assert len(list(cluster.data_dir.glob("*/log/reserve"))) == 3
