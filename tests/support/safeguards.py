@@ -388,8 +388,8 @@ def an_old_snapshot_does_not_touch_a_newer_log(patch: Patch) -> None:
 def snapshots_are_never_mixed(patch: Patch) -> None:
     """Pieces of any snapshot of the group are put together."""
 
-    def receiving(self: Any, group: Any, sender: Any, message: Any) -> Any:
-        return self.incoming.get(group.group) or original(self, group, sender, message)
+    def receiving(self: Any, group: Any, message: Any) -> Any:
+        return self.incoming.get(group.group) or original(self, group, message)
 
     original = snapshots.Snapshots._receiving
     patch.setattr(snapshots.Snapshots, "_receiving", receiving)

@@ -161,6 +161,8 @@ def test_an_unfit_node_shows_its_log_to_vote_guards():
     older = cluster.disks["n2"].synced
     assert cluster.write("committed")
     cluster.set_full("n1")
+    cluster.advance(0.5)
+    assert cluster.leaders(1) == []
     cluster.disks["n2"].synced = older
     for name in ("n2", "n3"):
         cluster.restart(name)
