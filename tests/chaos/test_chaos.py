@@ -63,6 +63,17 @@ def test_histories_recorded_under_faults_are_valid(tmp_path: Path) -> None:
         assert f"left out: cut: {why}" in output
 
 
+def test_a_cluster_that_does_not_serve_during_a_single_fault_fails_the_run(tmp_path):
+    changes = (
+        "from coterie.bench.verification.chaos import faults, single\n"
+        "single.FAULTS['kill'], single.SERVICE_S = faults.kill_all, 1.0"
+    )
+    options = ("--clients", 1, "--seed", 1, "--workload", "fence", "--faults", "kill")
+    ran = coterie("chaos", *QUICK, *options, cwd=tmp_path, deadline_s=DEADLINE_S, changes=changes)
+    assert ran.returncode == 70, ran.stdout + ran.stderr
+    assert "no service during a single fault (kill all) after 1 s" in ran.stdout
+
+
 def test_a_cut_drops_packets(tmp_path):
     """On its own: among other faults, a short one may hit only the links of nodes that are down."""
     if why := missing():
@@ -72,7 +83,7 @@ def test_a_cut_drops_packets(tmp_path):
         "--faults", "cut",
     )  # fmt: skip
     assert code == 0, f"{report}\n{output}"
-    assert report["packets"]["cut"] > 0
+    assert report["packets"]["cut"] > 0 and list(report["served_s_max"]) == ["cut"]
 
 
 def test_a_disk_that_loses_synced_writes_is_detected(tmp_path: Path) -> None:

@@ -1,7 +1,8 @@
 """The `coterie chaos` command.
 
 It exits 0 if all histories are valid and the cluster converged, 1 if a history is invalid or a
-strict run saw a violation, and 70 if a process crashed or the cluster did not recover.
+strict run saw a violation, and 70 if a process crashed, or the cluster did not serve during a
+single fault or did not recover.
 """
 
 from __future__ import annotations

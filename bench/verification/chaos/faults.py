@@ -191,6 +191,16 @@ def replace_disks(testbed: Testbed, source: random.Random) -> Iterator[float]:
             testbed.events["disks replaced"] += 1
 
 
+@_on_a_node
+def wipe(testbed: Testbed, source: random.Random, index: int) -> Iterator[float]:
+    """Restart a node on an empty disk. The fault lasts while the others refill it."""
+    testbed.cluster.kill(index)
+    testbed.cluster.wipe(index)
+    testbed.restart(index)
+    testbed.note(f"{testbed.cluster.name(index)} has lost its disk")
+    yield source.uniform(1.0, 4.0)
+
+
 def rollback(testbed: Testbed, source: random.Random) -> Iterator[float]:
     """Restart a node from an older copy of its directory, as after restoring a VM snapshot."""
     cluster = testbed.cluster
@@ -233,7 +243,7 @@ def _await_replicated(cluster: ChaosCluster, without: int) -> None:
 
 @_on_a_node
 def full(testbed: Testbed, source: random.Random, index: int) -> Iterator[float]:
-    """Fill one node's disk. The node must keep running."""
+    """Fill one node's disk, and then free it, as the runbook says. The node must keep running."""
     testbed.note(f"fill the disk of {testbed.cluster.name(index)}")
     before = testbed.cluster.count_in_log(index, FULL)
     testbed.cluster.fill(index)
@@ -252,6 +262,22 @@ def cut(testbed: Testbed, source: random.Random) -> Iterator[float]:
 
 def cut_one_way(testbed: Testbed, source: random.Random) -> Iterator[float]:
     yield from _link(testbed, source, Link(cut=True), both=False)
+
+
+@_on_a_node
+def cut_link(testbed: Testbed, source: random.Random, index: int) -> Iterator[float]:
+    """Cut the link between two nodes. Both still reach all others."""
+    network, one = testbed.network, testbed.cluster.name(index)
+    assert network is not None
+    other = source.choice([name for name in _nodes(testbed) if name != one])
+    try:
+        testbed.note(f"cut the link between {one} and {other}")
+        network.set([one], [other], Link(cut=True))
+        network.set([other], [one], Link(cut=True))
+        yield source.uniform(4.0, 10.0)
+    finally:
+        testbed.note("all links work")
+        network.heal()
 
 
 def cut_clients(testbed: Testbed, source: random.Random) -> Iterator[float]:

@@ -10,7 +10,7 @@ from functools import partial
 
 from .cluster import Sandbox
 from .faults import KINDS
-from .testbed import Broken, Testbed
+from .testbed import Testbed
 
 QUIET_S = (0.3, 2.5)
 """The range of the pause between two faults of a lane."""
@@ -116,14 +116,7 @@ class Nemesis:
             raise self._errors[0]
         if self._testbed.network is not None:
             self._testbed.network.heal()
-        cluster = self._testbed.cluster
-        for index in cluster.indexes:
-            if not cluster.running(index):
-                ended = f"{cluster.name(index)} ended by itself with {cluster.exit_code(index)}"
-                raise Broken(f"{ended}:\n{cluster.log_tail(index)}")
-        self._testbed.await_converged()
-        self._testbed.await_healthy(*cluster.indexes)
-        self._testbed.await_serving()
+        self._testbed.await_recovered()
 
     def _thread(self, lane: str, work: Callable[[random.Random], None]) -> threading.Thread:
         def run() -> None:

@@ -19,9 +19,9 @@ def row(head: str, counts: Mapping[str, int]) -> list[str]:
 
 
 class Report(msgspec.Struct):
-    """Totals of all rounds. `result` is "linearizable", "violated" or "broken" (a process failed or
-    the cluster did not recover). `lacking` lists the faults that could not run, and
-    `not_reached` those whose turn did not come."""
+    """Totals of all rounds. `result` is "linearizable", "violated" or "broken" (a process failed,
+    or the cluster did not serve during a single fault or did not recover). `lacking` lists the
+    faults that could not run, and `not_reached` those whose turn did not come."""
 
     nodes: int
     seed: int
@@ -41,6 +41,8 @@ class Report(msgspec.Struct):
     undecided: int = 0
     configurations: int = 0
     went_on_s_max: float = 0.0
+    served_s_max: dict[str, float] = {}
+    """The slowest probe during each kind of single fault."""
     failures: list[str] = []
     lacking: dict[str, str] = {}
     on_disk: str = ""
@@ -90,6 +92,7 @@ class Report(msgspec.Struct):
         )
 
     def text(self) -> str:
+        served = ", ".join(f"{kind} within {s:.1f} s" for kind, s in self.served_s_max.items())
         lines = [
             f"{self.result}: {self.nodes} nodes, {self.seconds / 60:.1f} minutes, "
             f"{self.rounds} rounds, seed {self.seed}, disk: {self.on_disk}",
@@ -106,6 +109,7 @@ class Report(msgspec.Struct):
             *row("packets", self.packets),
             f"{'histories':<12}{self.keys} checked, {self.undecided} undecided, "
             f"{self.configurations} configurations",
+            f"{'one fault':<12}{f'served during {served}' if served else 'not checked'}",
             f"{'recovery':<12}all clients made progress within {self.went_on_s_max:.1f} s",
             *(f"{'left out':<12}{kind}: {why}" for kind, why in self.lacking.items()),
             *(f"{'VIOLATED':<12}{failure}" for failure in self.failures),

@@ -7,6 +7,7 @@ Failing histories are kept with their diagrams.
 from __future__ import annotations
 
 import contextlib
+import random
 import shutil
 import tempfile
 import time
@@ -19,7 +20,7 @@ from redis import RedisError
 from ....clients.errors import Unavailable
 from ....protocols.versions import CLUSTER_VERSION
 from ...harness.clusters import as_user
-from . import workloads
+from . import single, workloads
 from .client_pool import ClientDied, ClientPool
 from .cluster import RUNNER, ChaosCluster, Sandbox
 from .mix import Mix
@@ -197,6 +198,8 @@ class Run:
                     for part in range(self._mix.clients):
                         clients.start(name, part)
                 self._await(clients, "before the faults", START_S)
+                if not owed:
+                    self._hold_single_fault(testbed, seed)
                 nemesis = Nemesis(testbed, self._decks, seed, owed)
                 nemesis.inject(seconds)
                 self._count(testbed)
@@ -215,6 +218,17 @@ class Run:
                 self._await_version(testbed)
             finally:
                 clients.close()
+
+    def _hold_single_fault(self, testbed: Testbed, seed: str) -> None:
+        """The rounds take turns through the chosen faults that the cluster must serve through."""
+        cluster, report = testbed.cluster, self.report
+        kinds = [kind for kind in single.FAULTS if kind in self._kinds]
+        runs_old_release = self._mix.release and cluster.old
+        if not kinds or len(cluster.indexes) < single.NODES_MIN or runs_old_release:
+            return
+        kind = kinds[(report.seed + report.rounds) % len(kinds)]
+        took_s = single.hold(testbed, kind, random.Random(f"{seed}/single"))
+        report.served_s_max[kind] = max(took_s, report.served_s_max.get(kind, 0.0))
 
     def _await(self, clients: ClientPool, when: str, timeout_s: float) -> None:
         timeout_s += PROGRESS_DELAYS * self._mix.delay_s

@@ -118,6 +118,17 @@ class Testbed:
         with ThreadPoolExecutor(max(len(down), 1)) as pool:
             list(pool.map(self.restart, down))
 
+    def await_recovered(self) -> None:
+        """Wait until all nodes are healthy and all partitions serve. No fault may be in force."""
+        cluster = self.cluster
+        for index in cluster.indexes:
+            if not cluster.running(index):
+                ended = f"{cluster.name(index)} ended by itself with {cluster.exit_code(index)}"
+                raise Broken(f"{ended}:\n{cluster.log_tail(index)}")
+        self.await_converged()
+        self.await_healthy(*cluster.indexes)
+        self.await_serving()
+
     def await_converged(self) -> None:
         wait_until("no convergence", self.cluster.unconverged)
 
