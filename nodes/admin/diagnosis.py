@@ -174,7 +174,8 @@ def _queue_limits(reports: Mapping[str, Report]) -> list[Reason]:
         limits = {}
         for name, report in reports.items():
             queue = report.get("queue", {})
-            if limit := queue.get(f"{key}_max"):
+            # A full disk has a reason of its own, and no higher limit would help.
+            if (limit := queue.get(f"{key}_max")) and not report["process"]["disk_full"]:
                 used = queue[key]
                 if setting == DISK:  # Bodies that are still in memory count against it too.
                     used += min(

@@ -106,7 +106,7 @@ def full_majority(groups: list[int]) -> Reason:
     return Reason(
         Cause.UNAVAILABLE,
         f"data is unavailable: the majority needs a full node in {describe_groups(groups)}",
-        "free some space on the full nodes, or start the nodes that are down",
+        "free some space on the full nodes, or start any node that is down",
         tuple(groups),
     )
 

@@ -53,7 +53,7 @@ class DiskFull(DiskError):
     """The disk is full. `room` is the number of bytes the log can still take."""
 
     code = Code.DISK_FULL
-    advice = "Free some space on the disk of the data directory, or purge a queue"
+    advice = "Free some space on the disk of the data directory"
     snapshot_bytes = 0
     """The size that a snapshot had reached when it failed."""
 

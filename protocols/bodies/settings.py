@@ -9,7 +9,7 @@ MIB = 1 << 20
 
 class BodySettings(msgspec.Struct, frozen=True):
     review_s: float = 2.0
-    """How often a node that has files looks for those that are no longer in use."""
+    """How soon after a change a node looks for files that are no longer in use."""
     write_pause_s: float = 0.5
     """The delay before a file is written again after a full disk."""
     unwritten_bytes: int = 64 * MIB

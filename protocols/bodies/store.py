@@ -86,6 +86,8 @@ class Bodies:
         self._busy = self._wrote_last = False
         self._paused_until = 0.0
         self._review_at = FOREVER
+        self._reviewed_footprint: int | None = None
+        """Of all replicas, at the last review. None if an entry has been applied since."""
         self._from_memory: deque[Callable[[], None]] = deque()
         self.deadline = FOREVER
 
@@ -109,16 +111,25 @@ class Bodies:
         while self._from_memory:
             self._from_memory.popleft()()
         if self.port.now() >= self._review_at:
-            self._review_at = FOREVER
-            self._remove_unused()
+            self._review()
         self.deadline = self._review_at
-        if self.unwritten or any(self.stored.values()):
-            self._schedule_review()
         self._start_task()
 
+    def _review(self) -> None:
+        """Reviews go on until two agree, because a state frees its garbage in steps."""
+        self._review_at = FOREVER
+        self._remove_unused()
+        replicas = [group.replica for group in self.groups.values()]
+        footprint = sum(replica.footprint() + replica.body_files.bytes for replica in replicas)
+        if footprint != self._reviewed_footprint or any(one.body_files.shrunk for one in replicas):
+            self._schedule_review()
+        self._reviewed_footprint = footprint
+
     def _schedule_review(self) -> None:
-        self._review_at = min(self._review_at, self.port.now() + self.settings.review_s)
-        self.deadline = min(self.deadline, self._review_at)
+        self._reviewed_footprint = None
+        if self._review_at == FOREVER:
+            self._review_at = self.port.now() + self.settings.review_s
+            self.deadline = min(self.deadline, self._review_at)
 
     # --- called by Raft ---
 
@@ -126,12 +137,13 @@ class Bodies:
         self.groups[group.group] = group
         if self.stored.get(group.group):
             self.prune(group.group, group.replica.number, group.replica.body_files.live)
-            self._schedule_review()
         self._find_missing(group)
 
     def on_applied(self, group: GroupView) -> None:
         """Store the files that the entry created. After a restart they may be there already."""
         number, ledger = group.group, group.replica.body_files
+        if ledger.live or ledger.shrunk:
+            self._schedule_review()
         if not ledger.created:
             return
         self._remove_unused()
@@ -187,7 +199,6 @@ class Bodies:
         if name not in self.unwritten:
             self.unwritten[name] = data
             self.unwritten_bytes += len(data)
-            self._schedule_review()
             self._start_task()
 
     def sizes(self, group: GroupId) -> dict[int, int]:

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 import coterie
+from coterie.nodes.engine.assembly import LOG_MESSAGES
 from coterie.protocols.coordination.messages import MESSAGES as COORDINATION
 from coterie.protocols.lock.messages import MESSAGES as LOCK
 from coterie.protocols.mesi.messages import MESSAGES as MESI
@@ -26,7 +27,6 @@ from coterie.protocols.plugin import (
     Result,
 )
 from coterie.protocols.queue.messages import MESSAGES as QUEUE
-from coterie.protocols.raft.messages import MESSAGES as RAFT
 from coterie.protocols.session.messages import MESSAGES as SESSION
 from coterie.protocols.topic.messages import MESSAGES as TOPIC
 from coterie.protocols.users.messages import MESSAGES as USERS
@@ -56,7 +56,7 @@ def built(messages: tuple[type[Message], ...]) -> list[tuple[int, str, str, str]
 @pytest.mark.parametrize(
     ("section", "messages"),
     [
-        ("raft", RAFT),
+        ("raft", LOG_MESSAGES),
         ("session", SESSION),
         ("lock", LOCK),
         ("mesi", MESI),

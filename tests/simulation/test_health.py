@@ -1,5 +1,6 @@
 """Node health and the diagnosis of `coterie status`, on simulated clusters."""
 
+import dataclasses
 import json
 
 import msgspec
@@ -10,7 +11,6 @@ from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Simulation
 from coterie.nodes.admin.diagnosis import diagnose
 from coterie.nodes.monitoring.health import LAG_S, HealthMonitor
-from coterie.protocols.bodies.messages import BlocksFetched
 from coterie.protocols.body_files import Ledger
 from coterie.protocols.raft.consensus.messages import AppendEntries, Heartbeat, InstallSnapshot
 from coterie.protocols.raft.hosted_groups import HostedGroups
@@ -40,8 +40,8 @@ class Cluster:
         return self.nodes[name].engine.log
 
     def reasons(self, name):
-        raft = self.raft(name)
-        return self.monitors.setdefault(raft, HealthMonitor(raft)).check(self.nodes[name].now())
+        engine = self.nodes[name].engine
+        return self.monitors.setdefault(engine, HealthMonitor(engine)).check(self.nodes[name].now())
 
     def health(self, name):
         return {reason.code: reason.groups for reason in self.reasons(name)}
@@ -81,20 +81,18 @@ class Cluster:
         file = Ledger().create(1, [data])
         for name in self.nodes:
             raft = self.raft(name)
+            store = self.nodes[name].engine.bodies.store
             raft.replicas[0].body_files.add(file)
             if name in holders:
-                raft.bodies.write(0, file, data)
-            raft.bodies.find_missing(raft.groups[0])
+                store.write(0, file, data)
+            store.on_opened(raft.groups[0])
         return file
 
     def withhold_bodies(self, name):
-        raft = self.raft(name)
+        self.repair(name).on_fetched = lambda *_: None
 
-        def on_message(sender, message):
-            if type(message) is not BlocksFetched:
-                type(raft).on_message(raft, sender, message)
-
-        raft.on_message = on_message
+    def repair(self, name):
+        return self.nodes[name].engine.bodies.repair
 
     def stall_moves(self, monkeypatch):
         """Stop each move when both the old and the new replica vote."""
@@ -210,10 +208,13 @@ def test_a_promotion_counts_only_when_it_is_committed(group):
     leader = cluster.raft(cluster.leader(group))
     name = cluster.others(cluster.leader(group))[0]
     cluster.wipe(name)
-    leader.turn.promotable = lambda number, node: number != group
+    application = leader.turn.application
+    leader.turn.application = dataclasses.replace(
+        application, may_promote=lambda number, _: number != group
+    )
     cluster.run(3)
     assert cluster.health(name) == {"not_voter": (group,)}
-    leader.turn.promotable = lambda number, node: True
+    leader.turn.application = application
     for node in cluster.nodes:
         cluster.raft(node).on_durable = lambda write_number: None
     cluster.run(1, unhealthy=[name])
@@ -303,9 +304,9 @@ def test_a_voter_is_unhealthy_until_it_has_the_bodies_of_its_snapshot(leads):
     assert cluster.health(name) == {"bodies_missing": (0,)}
     [problem] = diagnose(cluster.reports(), True).problems
     assert problem.code == "bodies_missing"
-    cluster.starve(name)
+    del cluster.repair(name).on_fetched
     cluster.until_healthy()
-    assert cluster.raft(name).repair.repaired == 1
+    assert cluster.repair(name).repaired == 1
 
 
 def test_damage_that_a_read_finds_is_unhealthy_until_it_is_repaired():
@@ -315,13 +316,13 @@ def test_damage_that_a_read_finds_is_unhealthy_until_it_is_repaired():
     file = cluster.add_body_file(cluster.nodes)
     cluster.run(1)
     assert cluster.nodes[name].storage.snapshot_disk.lose_file().endswith(".bodies")
-    cluster.raft(name).bodies.read(0, file, 0, 1, lambda blocks: None)
-    cluster.until(lambda: not cluster.raft(name).bodies.is_complete(0))
+    cluster.nodes[name].engine.bodies.store.read(0, file, 0, 1, lambda blocks: None)
+    cluster.until(lambda: not cluster.nodes[name].engine.bodies.store.is_complete(0))
     cluster.run(LAG_S + 1, healthy=cluster.others(name), unhealthy=[name])
     assert cluster.diagnose() == ({"bodies_missing": (0,)}, 0)
-    cluster.starve(name)
+    del cluster.repair(name).on_fetched
     cluster.until_healthy()
-    assert cluster.raft(name).repair.repaired == 1
+    assert cluster.repair(name).repaired == 1
 
 
 def test_a_damaged_file_on_one_disk_is_unhealthy():
@@ -329,7 +330,7 @@ def test_a_damaged_file_on_one_disk_is_unhealthy():
     file = cluster.add_body_file(holders=())
     cluster.until_healthy()
     name = cluster.leader(0)
-    cluster.raft(name).bodies.write(0, file, b"bodice")
+    cluster.nodes[name].engine.bodies.store.write(0, file, b"bodice")
     cluster.until(lambda: all(cluster.health(other) for other in cluster.others(name)))
 
 
@@ -339,7 +340,7 @@ def test_a_learner_may_lack_bodies():
     cluster.withhold_bodies(name)
     cluster.add_body_file(cluster.others(name))
     cluster.run(LAG_S + 1, healthy=[name])
-    assert not cluster.raft(name).bodies.is_complete(0)
+    assert not cluster.nodes[name].engine.bodies.store.is_complete(0)
 
 
 def test_a_file_that_no_member_has_leaves_the_nodes_healthy():
@@ -476,7 +477,7 @@ def test_periodic_checks_are_skipped_only_while_all_groups_hibernate():
     cluster = Cluster()
     cluster.run(2)
     survivor = cluster.others(cluster.leader(0))[0]
-    monitor = cluster.monitors[cluster.raft(survivor)]
+    monitor = cluster.monitors[cluster.nodes[survivor].engine]
     results = [poll() for _ in range(15)]
     assert not any(results) and 1 <= results.count([]) <= 3
     for name in cluster.others(survivor):

@@ -10,12 +10,11 @@ from coterie.bench.verification.simulation.network import Conditions
 from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Failed, Simulation
 from coterie.bench.verification.simulation.workloads.backlog import Backlog
-from coterie.nodes.access.control import AccessControl
 from coterie.protocols import features
+from coterie.protocols.bodies.disk_reports import DiskReports
 from coterie.protocols.bodies.repair import BodyRepair
 from coterie.protocols.bodies.store import Bodies
 from coterie.protocols.queue.quotas import Quotas
-from coterie.protocols.raft.disks.full_peers import FullPeers
 
 pytestmark = pytest.mark.slow
 
@@ -26,7 +25,6 @@ MIB = 1 << 20
 def only_scripted_changes_and_failures(monkeypatch):
     monkeypatch.setattr(shortage, "FAILURE_SHARE", 0.0)
     monkeypatch.setattr(shortage, "GREEDY_SHARE", 0.0)
-    monkeypatch.setattr(shortage, "LEAVING_SHARE", 0.0)
     monkeypatch.setattr(shortage, "CHANGES_MAX", 0)
 
 
@@ -46,79 +44,40 @@ def resize(sim, **mebibytes):
         sim.nodes[name].storage.volume.capacity = round(size * MIB)
 
 
-@pytest.mark.parametrize(
-    ("taken", "count", "part"),
-    [("one", 1, "minority"), ("two", 2, "majority"), ("all", 3, "majority")],
-)
-def test_a_purge_alone_heals_disks_that_another_program_has_filled(taken, count, part):
-    sim = scripted(taken)
-    assert f"purge_with_full_{part}" in sim.run().paths
-    assert sum(node.storage.volume.taken > 0 for node in sim.nodes.values()) == count
+@pytest.mark.parametrize("greedy_share", [0.0, 1.0])
+def test_a_purge_alone_heals_one_disk_that_another_program_has_filled(monkeypatch, greedy_share):
+    monkeypatch.setattr(shortage, "GREEDY_SHARE", greedy_share)
+    sim = scripted("one")
+    assert "purge_healed_disk" in sim.run().paths
+    assert sum(node.storage.volume.taken > 0 for node in sim.nodes.values()) == 1
     assert all(node.life == 1 for node in sim.nodes.values())
+    monkeypatch.setattr(DiskReports, "on_files_in_use", lambda *_: None)
+    with pytest.raises(Failed, match="no convergence"):
+        scripted("one").run()
 
 
-def test_a_purge_makes_room_on_a_full_node_that_replaces_a_failed_one(monkeypatch):
+@pytest.mark.parametrize("seed", range(1, 5))
+def test_starting_the_failed_node_lets_a_purge_heal_the_full_one(monkeypatch, seed):
     monkeypatch.setattr(shortage, "FAILURE_SHARE", 1.0)
-
-    def paths(seed):
-        sim = scripted("one", seed=seed)
-        sim.shortage._purge_early_s = 2.0  # the failed node restarts when the faults end
-        return sim.run().paths
-
-    # A purge that fits into the reserve can commit between two reports.
-    assert any("purge_made_room" in paths(seed) for seed in range(1, 9))
-
-
-def test_a_purge_makes_room_for_the_vote_of_a_node_that_lost_its_reserve(monkeypatch):
     monkeypatch.setattr(shortage, "GREEDY_SHARE", 1.0)
-    monkeypatch.setattr(shortage, "FAILURE_SHARE", 1.0)
-
-    def paths(seed):
-        sim = Simulation(seed, Options(10.0, groups=2, fill_disks="one"))  # clients stall the log
-        sim.shortage._purge_early_s = 2.0
-        return sim.run().paths
-
-    # About one seed in six stalls the log before an election.
-    assert any("purge_without_leader" in paths(seed) for seed in range(1, 41))
+    sim = scripted("one", seed=seed)
+    sim.shortage._purge_early_s = 2.0  # the failed node restarts when the faults end
+    summary = sim.run()
+    assert summary.faults["kill"] == 1
+    assert "purge_healed_disk" in summary.paths and "space_freed" not in summary.paths
 
 
-def test_a_users_purge_makes_room_for_the_vote_that_group_0_needs(monkeypatch):
-    monkeypatch.setattr(shortage, "GREEDY_SHARE", 1.0)
-
-    def is_reached(seed):
-        options = Options(users=True, fill_disks="one")
-        return "purge_without_users" in Simulation(seed, options).run().paths
-
-    # About one seed in ten stalls the log in time.
-    seed = next(filter(is_reached, range(1, 61)), None)
-    assert seed is not None
-    monkeypatch.setattr(AccessControl, "_make_room_for_purges", lambda *_: None)
-    assert not is_reached(seed)
-
-
-def test_a_leader_whose_removal_waits_for_a_full_node_steps_down_for_the_purge(monkeypatch):
-    monkeypatch.setattr(shortage, "GREEDY_SHARE", 1.0)
-    monkeypatch.setattr(shortage, "LEAVING_SHARE", 1.0)
-    options = Options(groups=2, fill_disks="one")
-
-    def is_stuck_without_it(seed):
-        with monkeypatch.context() as patch:
-            patch.setattr(FullPeers, "_step_down", lambda *_: None)
-            try:
-                Simulation(seed, options).run()
-            except Failed as failed:
-                return "is not purged" in failed.cause
-        return False
-
-    # In about one seed in twenty, the full node has no room for what it missed.
-    seed = next(filter(is_stuck_without_it, range(1, 101)), None)
-    assert seed is not None
-    Simulation(seed, options).run()
+@pytest.mark.parametrize("taken", ["two", "all"])
+def test_freeing_space_heals_a_majority_of_full_disks(monkeypatch, taken):
+    monkeypatch.setattr(shortage.Shortage, "_may_take", lambda _, node: node.up)
+    sim = scripted(taken)
+    assert "space_freed" in sim.run().paths
+    assert all(node.life == 1 for node in sim.nodes.values())
 
 
 def test_a_run_without_the_purge_ends_unhealthy(monkeypatch):
     monkeypatch.setattr(Backlog, "purge", lambda self: setattr(self, "unfinished", ""))
-    sim = scripted("all")
+    sim = scripted("one")
     with pytest.raises(Failed, match="no convergence"):
         sim.run()
     nodes = sim.nodes.items()
@@ -178,7 +137,7 @@ def with_an_old_node():
 
 
 def test_an_old_node_gets_no_disk_reports(monkeypatch):
-    assert "disk_report" in with_an_old_node().run().paths
+    assert "disk_full" in with_an_old_node().run().paths
     monkeypatch.setattr(features, "DISK_REPORTS", 3)
     with pytest.raises(Failed, match="node1 is too old"):
         with_an_old_node().run()
@@ -194,11 +153,11 @@ def test_a_leader_without_its_bodies_leads_again_only_when_it_has_them(monkeypat
             scheduler.run_until(scheduler.now + 0.01)
 
     def lose_a_file(node):
-        raft = node.engine.log
-        file = next(iter(raft.replicas[1].body_files.live.values()))
+        store = node.engine.bodies.store
+        file = store.files(1)[0]
         node.storage.snapshot_disk.remove(f"1-{file.number}-{file.size}.bodies")
-        raft.bodies.read(1, file, 0, 1, lambda _: None)
-        until(lambda: not raft.bodies.is_complete(1))
+        store.read(1, file, 0, 1, lambda _: None)
+        until(lambda: not store.is_complete(1))
 
     for node in sim.nodes.values():
         node.start()
@@ -217,4 +176,4 @@ def test_a_leader_without_its_bodies_leads_again_only_when_it_has_them(monkeypat
         assert preferred.engine.log.leader(1) == (complete.name, term + 1)
 
     until(partial(preferred.leads, 1))
-    assert preferred.engine.log.bodies.is_complete(1)
+    assert preferred.engine.bodies.store.is_complete(1)

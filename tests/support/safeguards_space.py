@@ -44,18 +44,7 @@ def an_unfit_follower_takes_no_entries(patch: Patch) -> None:
 @safeguard(fill_disks="all", test=UNFIT + "test_an_unfit_node_starts_no_term")
 def an_unfit_node_starts_no_term(patch: Patch) -> None:
     """A full sole voter stores one term after another."""
-    _ignore_fitness(patch, election, "_count_pre_vote")
-
-
-@safeguard(
-    "rollback_disk",
-    fill_disks="one",
-    test=UNFIT + "test_an_unfit_node_shows_its_log_to_vote_guards",
-)
-def an_unfit_node_requests_pre_votes(patch: Patch) -> None:
-    """A rolled-back voter never hears of the committed entries that only a full node has."""
-    may_campaign = Group.may_campaign.fget
-    patch.setattr(Group, "may_campaign", property(lambda it: it.turn.is_fit and may_campaign(it)))
+    _ignore_fitness(patch, election, "on_election_timeout")
 
 
 @safeguard(

@@ -18,12 +18,16 @@ from .state.group import NO_VOTE, Group, Role
 
 
 def on_election_timeout(group: Group) -> None:
-    """Start a pre-vote. A learner only forgets its leader."""
+    """Start a pre-vote. A learner, or a node that is unfit, only forgets its leader."""
     if grace.postpone_election(group):
         return
     if not group.may_campaign:
         group.set_deadline(FOREVER)
         group.forget_leader()
+        return
+    if not group.turn.is_fit:
+        group.forget_leader()
+        group.become_follower(group.term, None)
         return
     group.become_pre_candidate()
     if group.voting:
@@ -63,13 +67,8 @@ def on_pre_vote_response(group: Group, sender: NodeId, message: PreVoteResponse)
 
 
 def _count_pre_vote(group: Group, node: NodeId) -> None:
-    has_majority = group.count_vote(node)
     log = group.log
-    if (
-        has_majority
-        and group.turn.is_fit
-        and rollback.may_support(group, log.last_term, log.last_index)
-    ):
+    if group.count_vote(node) and rollback.may_support(group, log.last_term, log.last_index):
         campaign(group, transfer=False)
 
 

@@ -433,3 +433,17 @@ def test_a_query_for_one_node_waits_for_a_slow_node_and_not_for_a_silent_one() -
     assert reader.done == [silent] and isinstance(silent.result, Unavailable)
     reader.pass_time(1.0)
     assert reader.done == [silent, slow]
+
+
+@pytest.mark.parametrize(("code", "stays"), [(Code.NOT_LEADER, False), (Code.BUSY, True)])
+def test_a_node_that_cannot_serve_reads_is_left_for_another(code, stays):
+    """A node with a full disk refuses users for as long as it is full."""
+    reader = Reader()
+    reader.read("a")
+    [(node, sequences, _)] = reader.flush()
+    reader.respond(node, sequences, Failure(code))
+    reader.pass_time(0.06)
+    [_, (retried_at, again, _)] = reader.requested
+    assert again == sequences and (retried_at == node) is stays
+    reader.read("b")
+    assert reader.flush()[0][0] == retried_at

@@ -78,8 +78,10 @@ def test_a_gradual_drain_frees_a_disk_that_is_too_full_for_the_last_file(cluster
     assert cluster.files("n2") == [] and not cluster.store("n2").unwritten_bytes
 
 
-def test_a_received_snapshot_replaces_one_that_waits_for_space(cluster: Cluster) -> None:
-    """The follower misses the drain, so its own state still needs the file that does not fit."""
+def test_a_received_snapshot_replaces_one_that_waits_for_space() -> None:
+    """The follower misses the drain, so its own state still needs the file that does not fit.
+    That write makes its disk full, and its peers then tell it that the file is unused."""
+    cluster = Cluster(cluster_version=4)
     cluster.disks["n2"].body_room = 2 * FILE
     numbers = cluster.create(3)
     cluster.nodes["n2"].compact([GROUP])
@@ -88,7 +90,10 @@ def test_a_received_snapshot_replaces_one_that_waits_for_space(cluster: Cluster)
     cluster.remove(*numbers)
     cluster.compact("n1", GROUP)
     cluster.restart_and_elect("n1")
+    cluster.set_full("n2")
     cluster.cut = lambda _: False
+    cluster.advance(REVIEWS_S)
+    cluster.set_full("n2", False)
     cluster.apply("later")
     cluster.advance(REVIEWS_S)
     assert cluster.texts("n2", GROUP) == ["later"]

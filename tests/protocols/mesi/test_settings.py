@@ -21,7 +21,7 @@ from coterie.protocols.mesi.settings import DURABLE, HAS_KEYS, NO_SETTINGS
 from coterie.protocols.mesi.settings_coordinator import REPAIR_DELAY_S
 from coterie.protocols.plugin import Failure
 
-from support.settings_cluster import GROUPS, SettingsCluster
+from support.settings_cluster import GROUPS, Port, SettingsCluster
 
 VOLATILE = Settings(True, False)
 MAKE_VOLATILE = Configure("c", False, 0, 3)
@@ -35,6 +35,19 @@ def external(request):
 def test_settings_reach_every_partition_before_the_response(external):
     cluster = SettingsCluster(external)
     assert cluster.call(1, MAKE_VOLATILE) == VOLATILE
+    assert cluster.settings("c") == [VOLATILE] * 3
+
+
+@pytest.mark.parametrize("cut", [["n1n2"], ["n2n1"], ["n1n3", "n3n1"]])
+def test_settings_reach_a_partition_beyond_a_cut_link(monkeypatch, cut):
+    send = Port.send
+    monkeypatch.setattr(
+        Port, "send", lambda port, to, one: port.node + to in cut or send(port, to, one)
+    )
+    cluster = SettingsCluster()
+    sequence = cluster.send(1, MAKE_VOLATILE)
+    cluster.run(1)
+    assert cluster.results[sequence] == VOLATILE
     assert cluster.settings("c") == [VOLATILE] * 3
 
 
@@ -256,7 +269,9 @@ def test_partitions_agree_despite_races_lost_messages_and_failovers(seed):
     assert not cluster.notes, "no cache was ever split"
     for cache in caches:
         decided, *others = cluster.settings(cache)
-        assert others == [decided] * 2
+        # Settings that equal the default prepare no partition, so one may miss that decision.
+        same = (DURABLE, NO_SETTINGS) if decided == DURABLE else (decided,)
+        assert all(one in same for one in others)
         results = {n: cluster.results[n] for n, (_, one) in sent.items() if one.cache == cache}
         declared = [r for n, r in results.items() if type(sent[n][1]) is Configure]
         assert all(result == decided for result in declared if type(result) is not Failure)

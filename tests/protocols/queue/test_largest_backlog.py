@@ -12,7 +12,7 @@ from support.queue_partition import SECOND, Partition
 from support.releases import ROOT
 
 INDEX_BYTES = MEMORY_BYTES - MEMORY_BYTES // RESIDENT_DIVISOR - reserve_of(MEMORY_BYTES)
-MANUAL = (ROOT / "docs" / "space.md").read_text()
+MANUAL = (ROOT / "docs" / "sizing.md").read_text()
 
 
 def largest_backlog(size, batch, count, row=lambda number: {}, dead=False):

@@ -6,7 +6,6 @@ from coterie.protocols.bodies.messages import DiskReport
 from coterie.protocols.raft.consensus.messages import (
     AppendEntries,
     InstallSnapshot,
-    RequestPreVote,
     RequestVote,
     TimeoutNow,
 )
@@ -69,7 +68,7 @@ def test_an_unfit_follower_stores_nothing_and_sends_no_response(version):
     assert all(cluster.write("a") for _ in range(50))
     assert cluster.ports["n2"].writes == writes
     sent = {type(packet.message) for packet in packets if packet.sender == "n2"}
-    assert sent <= {RequestPreVote, Introduce, Introduced, DiskReport}
+    assert sent <= {Introduce, Introduced, DiskReport}
     assert cluster.leader_terms(1) == [("n1", term)]
 
 
@@ -154,23 +153,22 @@ def test_an_unfit_node_starts_no_term(nodes):
     assert cluster.group("n1").term == 1 and cluster.ports["n1"].writes == 0
 
 
-def test_an_unfit_node_shows_its_log_to_vote_guards():
-    """It has the only copy of a committed entry, because n2 returns with an older disk."""
+@pytest.mark.parametrize("restarted", [["n3"], ["n1", "n2", "n3"]])
+def test_restarted_voters_do_not_wait_for_the_longer_log_of_an_unfit_node(restarted):
+    """It cannot win, so they would wait for as long as it showed that log."""
     cluster = Cluster(guarded=True)
     cluster.crash("n3")
-    older = cluster.disks["n2"].synced
-    assert cluster.write("committed")
+    cluster.cut = lambda packet: type(packet.message) is AppendEntries
+    assert not cluster.write("only on n1")
     cluster.set_full("n1")
-    cluster.advance(0.5)
-    assert cluster.leaders(1) == []
-    cluster.disks["n2"].synced = older
-    for name in ("n2", "n3"):
-        cluster.restart(name)
-    cluster.advance(2 * cluster.settings.longer_log_wait_s)
-    assert cluster.leaders(1) == []
-    cluster.set_full("n1", False)
     cluster.advance(3.0)
-    assert cluster.texts("n3", 1) == ["committed"]
+    cluster.cut = lambda _: False
+    for name in restarted:
+        cluster.restart(name)
+    cluster.set_full("n1")
+    cluster.advance(3.0)
+    [leader] = cluster.leaders(1)
+    assert leader != "n1" and cluster.write("a", leader)
 
 
 # --- as a leader ---

@@ -78,9 +78,9 @@ class Turn(Generic[G]):
         self.is_fit = True
         """False while the application says that this node must not store more entries.
 
-        The node then ignores the messages of groups that it does not lead, so to their leaders it
-        is a follower that does not respond. It starts no term, and as a leader it steps down unless
-        the other voters are a majority. It still requests pre-votes, which vote guards need.
+        The node then ignores the messages of groups that it does not lead, and does not campaign.
+        So to the others it is a node that is down. As a leader it steps down, unless the other
+        voters are a majority and so can take over.
         """
         self.records: list[Record] = []
         self.responses: list[Response] = []
