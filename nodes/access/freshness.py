@@ -84,7 +84,7 @@ class Freshness:
         if not informed or group.log.term_at(group.commit) != group.term:
             return None
         as_of = now if leads else _heard_as_of(group, self._unheard_at)
-        return _Goal(as_of, commit=max(group.commit, group.following.leader_commit))
+        return _Goal(as_of, commit=max(group.commit, group.following.highest_commit))
 
     def _check_goal(self, group: Group) -> None:
         goal = self._goal

@@ -242,7 +242,7 @@ class HealthMonitor:
 
 
 def _last_known(group: Group) -> int:
-    return max(group.log.last_index, group.following.leader_commit)
+    return max(group.log.last_index, group.following.highest_commit)
 
 
 def _stored(group: Group) -> int:

@@ -5,8 +5,10 @@ The chapters, in reading order:
 - `state/group.py`, `messages.py`: the state and the RPCs of figure 2.
 - `election.py`: leader election, with pre-votes.
 - `replication.py`: log replication and the commit rule. `state/progress.py` has the flow control.
-- `catch_up.py`: followers that need entries from disk, or a snapshot.
-- `membership.py`: changes of one member at a time, and learners.
+- `catch_up.py`: followers that need entries from disk, or a snapshot. The receiving side
+  is in `raft/snapshotting/`.
+- `membership.py`: changes of one member at a time, and learners. The application decides which
+  members to add and remove, through `raft/hosted_groups.py`.
 - `transfer.py`: leadership transfer.
 - `state/reads.py`: linearizable reads.
 
@@ -21,6 +23,7 @@ Group 0 is `CONTROL`. Every node replicates it, and its members are those of the
 Departures from the paper and the thesis, each with the place that gives its rule and its reason:
 
 - `grace.py`: a silent peer whose connection is open gets longer than an election timeout.
+- `Group.reset_election_timer`: the timeout doubles while elections fail.
 - `rollback.py`: a node may restart from an older copy of its disk.
 - `standby.py`: followers that no commit waits for get their entries in batches.
 - `membership.py`: a member is a node with one particular disk, and a node may drop a replica.

@@ -8,13 +8,14 @@ A new member starts as a learner, which gets entries and has no vote. The leader
 has caught up (§4.2.1). A leader that removes itself leads on, without counting itself, until that
 is committed (§4.2.2).
 
-Two things differ from the thesis:
+Three things differ from the thesis:
 
 - A member is a node *and* the incarnation of its disk. A node that returns with an empty disk has
   forgotten its votes, so the leader records it as a new learner (`admitted`). Incarnation `UNSEEN`
   reserves the place of a node that has never started.
 - A node drops its replica after its removal, and may later get a new one. That one has no vote
   until its log has a later configuration (`Group.may_vote`).
+- A leaving node's vote requests leave out its own removal (`Group.advertised_log`).
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Log replication, heartbeats and the commit rule (paper §5.3, §5.4).
 
-An entry is committed when a majority has it, or a later entry, durably in the leader's term.
+An entry of the leader's own term is committed once a majority has it on disk. That commits all
+earlier entries too.
+
 Responses from other terms or unrecorded incarnations are ignored. A follower commits only entries
 that it knows to match the leader's.
 

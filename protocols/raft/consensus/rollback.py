@@ -1,12 +1,14 @@
 """A departure from the paper: a node may restart from an older copy of its disk.
 
 The paper assumes that stable storage never goes back. A restored virtual machine does, and has then
-forgotten votes and acknowledgements. Three rules limit the harm:
+forgotten votes and acknowledgements. Four rules limit the harm:
 
 1. Every restarted replica has a `VoteGuard` until a leader has caught it up. Meanwhile it supports
-   only the longest log that it has seen in a vote request (`state/vote_guard.py`).
+   only the longest log that it has seen in a vote request (`state/vote_guard.py`). The target
+   of a transfer is exempt, because its leader has checked that it has the whole log.
 2. A leader that finds a voter without entries that it acknowledged forgets what that voter had.
 3. That voter is a learner until it is refilled.
+4. If the leader does not notice the loss, the voter raises the term to depose it.
 """
 
 from __future__ import annotations
@@ -91,7 +93,7 @@ def check_own_log(group: Group, commit: int) -> None:
 def _is_caught_up(group: Group, guard: VoteGuard) -> bool:
     log, following = group.log, group.following
     has_commits = (
-        group.commit >= following.leader_commit and log.term_at(group.commit) == group.term
+        group.commit >= following.highest_commit and log.term_at(group.commit) == group.term
     )
     # A few heartbeats may have been delayed since before a rollback; a lasting stream is not.
     followed_s = following.last_contact_at - following.since

@@ -80,7 +80,7 @@ def release(group: Group) -> None:
 
 
 def campaign_in_its_place(group: Group, request: RequestPreVote) -> None:
-    """Campaign now if the request is from a standby, to save an election timeout.
+    """Campaign now if the candidate has our last term but a shorter log, as a standby would.
 
     A standby hears the leader less often, so it is the first to notice a dead one. But it lacks the
     last entries, and cannot win.

@@ -16,7 +16,7 @@ class FollowerState:
         """As of its last heartbeat."""
         self.reported_commit: int | None = None
         """`Heartbeat.leader_commit` of its last heartbeat."""
-        self.leader_commit = 0
+        self.highest_commit = 0
         """The highest commit index heard, even beyond our log."""
         self.missed = range(0)
         """The latest entries that were committed before we received them."""
@@ -61,12 +61,12 @@ class FollowerState:
         self.paused_s += late_s
 
     def on_commit_heard(self, commit: int) -> None:
-        self.leader_commit = max(self.leader_commit, commit)
+        self.highest_commit = max(self.highest_commit, commit)
 
     def on_append(self, commit: int) -> None:
         """Call it after `on_contact`."""
         self._append_at = self._contact_at
-        self.leader_commit = max(self.leader_commit, commit)
+        self.highest_commit = max(self.highest_commit, commit)
 
     def on_quorum_report(self, leader_hears_quorum: bool) -> None:
         self.leader_hears_quorum = leader_hears_quorum

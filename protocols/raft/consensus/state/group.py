@@ -298,7 +298,7 @@ class Group:
 
     @property
     def is_leaving(self) -> bool:
-        """Whether our log removes us as a voter, and we do not know that to be committed."""
+        """Whether we were a voter, and an entry that may be uncommitted removes us as a member."""
         if self.node in self.members or len(self.configurations) < 2:
             return False
         previous, latest = self.configurations[-2:]
@@ -363,6 +363,7 @@ class Group:
         self.votes = {}
         self.adopt_configuration()
         self.turn.unsettled = True
+        # Start the timer of a new voter, or reconsider that of a node without a vote.
         if self.role is not Role.LEADER and (self.deadline == FOREVER) is self.voting:
             self.reset_election_timer()
 
@@ -586,7 +587,7 @@ class Group:
             log.trim(snapshot.index)
         else:
             log.reset(snapshot.index, snapshot.term)
-            self.turn.records.append(DropRecord(self.group))
+            self.turn.records.append(DropRecord(self.group))  # keeps the term and the vote
             self.disk.truncate(0)
         self.record_snapshot(snapshot)
         self.disk.on_entries_recorded()

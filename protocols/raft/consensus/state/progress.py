@@ -1,7 +1,7 @@
 """The leader's view of each follower's log, and flow control.
 
 `Progress.state` limits the appends in flight. While `Progress.sending` is set, a snapshot takes the
-place of entries that the leader no longer has. Only the methods here change either state.
+place of entries that the leader no longer has. `catch_up.py` starts and replaces such transfers.
 """
 
 from __future__ import annotations

@@ -79,8 +79,9 @@ class Turn(Generic[G]):
         """False while the application says that this node must not store more entries.
 
         The node then ignores the messages of groups that it does not lead, and does not campaign.
-        So to the others it is a node that is down. As a leader it steps down, unless the other
-        voters are a majority and so can take over.
+        So to the others it is a node that is down. As a leader it does not count itself in
+        CheckQuorum. It leads on only while the other voters are a majority, so that the
+        application can transfer its leaderships to them.
         """
         self.records: list[Record] = []
         self.responses: list[Response] = []
