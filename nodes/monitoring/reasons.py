@@ -98,7 +98,7 @@ def describe_groups(groups: list[int]) -> str:
 
 
 def disk_full(node: str) -> Reason:
-    step = "free some space there, or purge a queue while a majority has room; it then resumes"
+    step = "free some space there, or purge a backlog on its disk while a majority has room"
     return Reason(Cause.DISK_FULL, f"the disk of {node} is full", step)
 
 
