@@ -68,7 +68,7 @@ class StateRecord(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2)
     the commit of the entry that ended the file's use. A restart applies up to `commit` without a
     leader, so neither the node nor `coterie wal verify` takes that file for lost.
 
-    `dropped_at` is the index of the configuration under which this node dropped an earlier replica.
+    `floor` is the index of the configuration under which this node dropped an earlier replica.
     The entries it acknowledged are gone, so it must not vote under any configuration up to there.
     """
 
@@ -76,7 +76,7 @@ class StateRecord(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2)
     term: int
     vote: NodeId
     commit: int
-    dropped_at: int = 0
+    floor: int = 0
 
 
 class Snapshot(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -122,7 +122,7 @@ class GroupState(msgspec.Struct, gc=False):
     commit: int = 0
     entries: list[Entry] = []
     snapshot: Snapshot | None = None
-    dropped_at: int = 0
+    floor: int = 0
 
     @property
     def held(self) -> bool:

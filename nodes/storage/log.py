@@ -477,4 +477,4 @@ class Log:
 
 def _ballot(record: StateRecord) -> tuple[int, NodeId, int]:
     """The fields that must always be synced."""
-    return record.term, record.vote, record.dropped_at
+    return record.term, record.vote, record.floor

@@ -78,7 +78,7 @@ class _Group:
         if isinstance(record, StateRecord):
             if record.term < state.term:
                 return f"term {record.term} after term {state.term}"
-            state.term, state.vote, state.dropped_at = record.term, record.vote, record.dropped_at
+            state.term, state.vote, state.floor = record.term, record.vote, record.floor
             state.commit = max(record.commit, self.compacted)
         elif isinstance(record, SnapshotRecord):
             return self._compact(record)

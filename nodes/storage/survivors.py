@@ -109,7 +109,7 @@ class Survivor:
         except OSError as error:
             self.problems.append(f"{log.name} cannot be read to its end ({error.strerror})")
         for group, state in replay.complete_groups().items():
-            self.dropped_at[group] = max(state.dropped_at, self.dropped_at.get(group, 0))
+            self.dropped_at[group] = max(state.floor, self.dropped_at.get(group, 0))
             if state.held:
                 copy = Copy(self, group, snapshots, state.snapshot, state.entries, state.commit)
                 self.copies.append(copy)

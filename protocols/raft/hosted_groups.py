@@ -106,13 +106,13 @@ class HostedGroups:
         self._snapshots.forget(group)
         self._digests.forget(group)
         dropped_at = max(dropped_at, gone.dropped_at)
-        self.dormant[group] = GroupState(gone.term, gone.vote, dropped_at=dropped_at)
+        self.dormant[group] = GroupState(gone.term, gone.vote, floor=dropped_at)
         turn = self._turn
         turn.touched = [touched for touched in turn.touched if touched is not gone]
         turn.writing = [writing for writing in turn.writing if writing is not gone]
         turn.records += [
             DropRecord(group),
-            StateRecord(group, gone.term, gone.vote, commit=0, dropped_at=dropped_at),
+            StateRecord(group, gone.term, gone.vote, commit=0, floor=dropped_at),
         ]
         turn.application.data.on_dropped(group, turn.written + 1)
 

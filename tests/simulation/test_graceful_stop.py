@@ -203,7 +203,7 @@ def test_a_stop_waits_for_the_slow_target_of_a_group_without_a_handover(monkeypa
 def test_a_stop_ends_in_time_whatever_is_in_progress(monkeypatch):
     sim, old = with_values(monkeypatch, 0)
     life = old.life
-    monkeypatch.setattr(type(old.engine.log), "is_handing_over", lambda _: True)
+    monkeypatch.setattr(type(old.engine.log), "is_transferring", lambda _: True)
     old.leave()
     sim.wait_for(lambda: old.life > life, within_s=5.6)
 

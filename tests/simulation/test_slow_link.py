@@ -7,7 +7,9 @@ from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Simulation
 from coterie.nodes.storage.log import RETAINED_SEGMENTS, SEGMENTS_MAX
 from coterie.nodes.storage.snapshots import KEPT
+from coterie.protocols.errors import Code
 from coterie.protocols.mesi.messages import Set, Written
+from coterie.protocols.plugin import Failure
 from coterie.protocols.raft.consensus.messages import AppendEntries, InstallSnapshot
 from coterie.protocols.raft.settings import Settings
 
@@ -135,8 +137,10 @@ def test_a_dead_follower_retains_nothing():
 def test_a_full_disk_retains_nothing():
     link = SlowLink(VALUE_BYTES)
     link.write_until(lambda: link.segments() > 3 * SEGMENTS_MAX)
-    link.leader.engine.log.port.disk_full = lambda: True
-    link.write_until(link.is_compact, 10)
+    assert link.leader.storage.log.retained
+    link.leader._space.failure = Failure(Code.DISK_FULL)
+    link.run(3)
+    assert not link.leader.leads(1) and not link.leader.storage.log.retained
 
 
 def test_a_transfer_that_waits_for_its_turn_moves_to_the_newest_snapshot():

@@ -65,8 +65,8 @@ def test_a_node_that_gets_only_heartbeats_serves_no_removed_user():
 
 @pytest.fixture
 def earlier_leader(monkeypatch):
-    """Its heartbeats have no revision of the users."""
-    monkeypatch.setattr(replication, "_users_revision", lambda _: None)
+    """Its heartbeats have no `leader_commit`."""
+    monkeypatch.setattr(replication, "_knows_all_commits", lambda _: False)
 
 
 @pytest.mark.usefixtures("earlier_leader")

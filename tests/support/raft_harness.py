@@ -151,7 +151,7 @@ class Disk:
                 state = states.setdefault(record.group, GroupState(entries=[]))
                 if isinstance(record, StateRecord):
                     state.term, state.vote = record.term, record.vote
-                    state.commit, state.dropped_at = record.commit, record.dropped_at
+                    state.commit, state.floor = record.commit, record.floor
                 elif isinstance(record, DropRecord):
                     state.entries, state.snapshot, state.commit = [], None, 0
                 elif isinstance(record, SnapshotRecord):

@@ -89,7 +89,7 @@ class Group:
         state = self.state
         if isinstance(record, StateRecord):
             state.term, state.vote, state.commit = record.term, record.vote, record.commit
-            state.dropped_at = record.dropped_at
+            state.floor = record.floor
         elif isinstance(record, EntryRecord):
             index = record.entry.index
             state.entries = [*state.entries[: index - self.base - 1], record.entry]

@@ -76,7 +76,7 @@ def test_a_replica_is_dropped_for_good(cluster: RaftCluster) -> None:
         raft = cluster.nodes["n4"]
         assert raft.hosted.held() == [0] and not raft.hosted.unknown(GROUP)
         state = raft.hosted.dormant[GROUP]
-        assert (state.term, state.dropped_at, state.held) == (term, floor_of(cluster), False)
+        assert (state.term, state.floor, state.held) == (term, floor_of(cluster), False)
         cluster.restart("n4")
 
 

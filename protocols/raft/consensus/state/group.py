@@ -93,7 +93,7 @@ class Group:
         self.log = Log(state.entries, base, base_term)
         self.term = max(state.term, self.log.last_term)
         self.vote: NodeId = state.vote if self.term == state.term else NO_VOTE
-        self.dropped_at = state.dropped_at
+        self.dropped_at = state.floor
         """See `may_vote`."""
         self.disk = Durability(self.log.last_index)
         # Volatile.
