@@ -52,11 +52,9 @@ class BodyService:
     def status(self, group: GroupId) -> dict[str, int]:
         """The bytes of a replica's files, of those that it has yet to copy, and of the room that
         this copy waits for."""
-        store = self.store
+        store, held = self.store, self.store.groups.get(group)
         return {
-            "body_bytes": store.groups[group].replica.body_files.bytes
-            if group in store.groups
-            else 0,
+            "body_bytes": held.replica.body_files.bytes if held is not None else 0,
             "missing_bodies": sum(file.size for file in store.missing(group)),
             "lacking_room": store.lacking_room(group),
         }
