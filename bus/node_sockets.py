@@ -46,7 +46,7 @@ from .relay.forwarding import QUEUED_MESSAGES, Forwarder
 from .relay.messages import HELLO, LINK_ROUTE_END
 from .relay.relayed import RelayedClients
 from .routes import SUFFIX_BYTES, name_of, suffix_for
-from .security.authenticator import CLIENTS, NODES, Authenticator, Members
+from .security.authenticator import CLIENTS, NODES, PUBLISH, Authenticator, Members
 from .security.credentials import Credentials
 from .security.keys import KEY_LENGTH, Keys, KeySource
 from .traffic import Traffic
@@ -114,7 +114,7 @@ class NodeSockets(SocketSet):
             for kind, endpoint, queue, limit, wrap, domain in (
                 (zmq.ROUTER, clients, 1000, CLIENT_FRAME_BYTES, router, CLIENTS),
                 (zmq.ROUTER, peers, QUEUED_MESSAGES, PEER_FRAME_BYTES, router, NODES),
-                (zmq.XPUB, publish, 10_000, SUBSCRIPTION_BYTES, publisher, NODES),
+                (zmq.XPUB, publish, 10_000, SUBSCRIPTION_BYTES, publisher, PUBLISH),
             ):
                 create = partial(self._listening_socket, kind, endpoint, queue, limit, domain)
                 bound.append(Listener(self, endpoint, create, wrap))
@@ -163,7 +163,8 @@ class NodeSockets(SocketSet):
         before, self.access.members = self.access.members, members
         if before is None:
             return
-        valid = {*before.names, *(self._keys.current.cluster if before.shared else ())}
+        had_cluster_key = before.shared or before.awaits_list
+        valid = {*before.names, *(self._keys.current.cluster if had_cluster_key else ())}
         if revoked := {key for key in valid if self.access.node_of(key) is None}:
             for holders in self._holders:
                 holders.disconnect(revoked)
@@ -219,7 +220,7 @@ class NodeSockets(SocketSet):
         self, kind: int, endpoint: str, queue: int, limit: int, domain: bytes
     ) -> RawSocket:
         raw = new_socket(self._context, kind, endpoint, max_bytes=limit, send_queue=queue)
-        self._set_thread(raw, peer_frames=(kind, domain) == (zmq.ROUTER, NODES))
+        self._set_thread(raw, peer_frames=domain == NODES)
         self.access.secure(raw, domain)
         if kind == zmq.ROUTER:
             raw.set(zmq.ROUTER_MANDATORY, 1)

@@ -117,6 +117,10 @@ class LogPlugin(Plugin, Protocol):
         """Group 0's latest configuration as this node knows it."""
         ...
 
+    def is_stranger(self, node: NodeId, incarnation: int) -> bool:
+        """Whether only introductions may be accepted from this sender."""
+        ...
+
     def recorded_incarnation(self, node: NodeId) -> int | None:
         """A member's incarnation: 0 if not yet seen, None if the node is not a known member."""
         ...

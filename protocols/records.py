@@ -159,7 +159,8 @@ class Configuration(msgspec.Struct, array_like=True, frozen=True, gc=False):
     initial_plugins: tuple[tuple[str, int], ...] = ()
     """In group 0 after an upgrade: the `plugins` that the cluster was created with."""
     keys: tuple[tuple[NodeId, str], ...] = ()
-    """In group 0: the public key of each member that has its own, sorted by node."""
+    """In group 0: the public key of each member that has its own, sorted by node. "" reserves the
+    place of a member that must announce one, and may not use the cluster key for that."""
 
 
 class Identity(msgspec.Struct, frozen=True, gc=False):

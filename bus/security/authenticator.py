@@ -16,8 +16,8 @@ from zmq.utils import z85
 from ..zeromq.options import RawContext, RawSocket
 from .keys import KeySource
 
-CLIENTS, NODES = b"clients", b"nodes"
-"""The ZAP domains: who may use a socket."""
+CLIENTS, NODES, PUBLISH = b"clients", b"nodes", b"publish"
+"""The ZAP domains of the client, peer and PUB ports."""
 
 REQUESTS_PER_TURN = 64
 
@@ -29,6 +29,8 @@ class Members(Protocol):
     def names(self) -> Mapping[str, str]: ...
     @property
     def shared(self) -> bool: ...
+    @property
+    def awaits_list(self) -> bool: ...
     def may_act_as(self, key: str, node: str) -> bool: ...
 
 
@@ -106,6 +108,8 @@ class Authenticator:
             known = True
         elif domain == CLIENTS:
             known = public in self._keys.current.admins or self.is_user(public)
+        elif domain == NODES and self.members is not None and self.members.awaits_list:
+            known = self._keys.current.is_cluster_key(public) or None  # for introductions
         else:
             known = False if self.is_current() else None
         if known is None:

@@ -6,6 +6,7 @@ node's ZMTP greeting, fetched on a separate connection, tells these cases apart.
 no descriptor to spare closes that connection too.
 
 A node connects with its own key. If that is not known there, its next attempt uses the cluster key.
+A new node with a copy of a member's file tries that member's key in between.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import zmq
 from ..timers import monotonic
 from ..zeromq.monitor import HandshakeFailure
 from ..zeromq.options import HANDSHAKE_S, RawContext, RawSocket, new_socket
-from .keys import KeyFileError, KeySource
+from .keys import KeyFileError, Keys, KeySource, public_key
 
 DENIALS = 3
 """Denials in a row that make a refusal. A follower may not yet know a user who was just added."""
@@ -50,9 +51,11 @@ class Credentials:
         self._context = context
         self._reload = reload
         self._server_keys: dict[str, str] = {}
-        self._with_cluster_key: set[str] = set()
-        """The endpoints at which the latest attempt did not use the node's own key."""
-        self._refused_own_key: set[str] = set()
+        self.may_borrow = False
+        """Only a new node tries its lender's key. A removed one would never see a denial."""
+        self._choices: dict[str, int] = {}
+        """Which of `_key_pairs` the latest attempt at an endpoint used."""
+        self._refused: set[str] = set()
         self._began: dict[str, float] = {}
         self._failures: dict[str, _Failures] = {}
 
@@ -60,11 +63,18 @@ class Credentials:
         """Set the keys of a socket that will connect to `endpoint`. Thread-safe."""
         if self.keys is not None:
             keys, server = self.keys.current, self._server_keys.get(endpoint, "")
-            own = keys.own_secret and endpoint not in self._with_cluster_key
-            raw.set_string(zmq.CURVE_SECRETKEY, keys.own_secret if own else keys.secret)
-            raw.set_string(zmq.CURVE_PUBLICKEY, keys.own_public if own else keys.public)
+            pairs = self._key_pairs(keys)
+            secret, public = pairs[self._choices.get(endpoint, 0) % len(pairs)]
+            raw.set_string(zmq.CURVE_SECRETKEY, secret)
+            raw.set_string(zmq.CURVE_PUBLICKEY, public)
             known = keys.is_cluster_key(server)
             raw.set_string(zmq.CURVE_SERVERKEY, server if known else keys.cluster[0])
+
+    def _key_pairs(self, keys: Keys) -> list[tuple[str, str]]:
+        pairs = [(keys.own_secret, keys.own_public)] if keys.own_secret else []
+        if keys.lender_secret and self.may_borrow:
+            pairs.append((keys.lender_secret, public_key(keys.lender_secret)))
+        return [*pairs, (keys.secret, keys.public)]
 
     def begin(self, raw: RawSocket, endpoint: str) -> None:
         """As `secure`, for an attempt whose outcome goes to `reset` or `on_failure`."""
@@ -72,11 +82,10 @@ class Credentials:
             with contextlib.suppress(KeyFileError):
                 self.keys.reload(serving=False)
         self._began[endpoint] = monotonic()
-        if endpoint in self._refused_own_key:
-            self._refused_own_key.remove(endpoint)
-            self._with_cluster_key.add(endpoint)
-        else:
-            self._with_cluster_key.discard(endpoint)
+        choice = self._choices.pop(endpoint, 0)
+        if endpoint in self._refused:
+            self._refused.remove(endpoint)
+            self._choices[endpoint] = choice + 1
         self.secure(raw, endpoint)
 
     def reset(self, endpoint: str) -> None:
@@ -92,8 +101,8 @@ class Credentials:
 
     def on_failure(self, endpoint: str, failure: HandshakeFailure) -> None:
         failures = self._failures.setdefault(endpoint, _Failures())
-        if failure.zap_status and endpoint not in self._with_cluster_key:
-            self._refused_own_key.add(endpoint)
+        if failure.zap_status:
+            self._refused.add(endpoint)
         if failure.zap_status == 400:
             failures.denied += 1
             if failures.denied >= DENIALS:

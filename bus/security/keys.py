@@ -37,6 +37,8 @@ class Keys:
     """Where a client connects if it is given no endpoints."""
     own_secret: str = field(default="", repr=False)
     """In a node's file, the key of that node alone. Files of earlier releases have none."""
+    lender_secret: str = field(default="", repr=False)
+    """In a node that runs on a copy of another node's file, that node's key. Never in a file."""
 
     @functools.cached_property
     def public(self) -> str:
@@ -56,7 +58,8 @@ class Keys:
         if not self.own_secret or self.name == name:
             return self
         derived = hmac.digest(self.own_secret.encode(), name.encode(), "sha256")
-        return replace(self, name=name, own_secret=z85.encode(derived).decode())
+        own = z85.encode(derived).decode()
+        return replace(self, name=name, own_secret=own, lender_secret=self.own_secret)
 
     def is_cluster_key(self, public: str) -> bool:
         return public in self.cluster

@@ -38,6 +38,13 @@ def problems(reports: Reports) -> Iterator[Reason]:
                 f"{name} has a copy of {keys['owner']}'s key file, which its removal cannot revoke",
                 f"remove {name}, delete the copy, and add it with a key from 'coterie keys add'",
             )
+        if not keys["admits_cluster_key"] and any(_outlived(keys, one) for one in loaded.values()):
+            yield Reason(
+                Cause.KEYS,
+                f"{name} knows no other member's key: all were replaced while it was away",
+                f"start {name} empty, with the members as its peers; see 'A node knows no member'"
+                " in docs/runbook.md",
+            )
     steps: dict[tuple[str, ...], list[str]] = {}
     for name, keys in loaded.items():
         steps.setdefault((*keys["cluster"], "", *keys["admins"]), []).append(name)
@@ -55,6 +62,12 @@ def problems(reports: Reports) -> Iterator[Reason]:
             "give each member a key with 'coterie keys add' and start it; the cluster version"
             " must be 5 or more",
         )
+
+
+def _outlived(keys: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
+    """Whether a node is all that its list has in common with the later list of another."""
+    common = {*keys["members"]} & {*other["members"]}
+    return common == {keys["own"]} and other["own"] in {*other["members"]} - common
 
 
 def _loaded(reports: Reports) -> dict[str, Any]:

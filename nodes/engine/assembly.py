@@ -120,7 +120,6 @@ def assemble(
                 settings.partitions,
                 settings.partitions_required,
                 settings.return_s,
-                lambda: bool(raft.keys.own),
             )
         elif isinstance(plugin, SessionPlugin):
             plugin.supported = raft.supported

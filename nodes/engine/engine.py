@@ -181,7 +181,7 @@ class Engine:
         stranger = (
             foreign
             or to_incarnation not in (0, self.identity.incarnation)
-            or self.log.recorded_incarnation(sender) not in (None, 0, incarnation)
+            or self.log.is_stranger(sender, incarnation)
         )
         if receiver is not self.log:
             self._scheduler.wake(plugin)

@@ -50,7 +50,8 @@ class KeyWatcher:
         if trusted is not before and self._file is not None:
             self._trusted = trusted
             self._sockets.trust(trusted)
-            peers.forget({*before.names.values()} - {*trusted.names.values()})
+            if not trusted.awaits_list:
+                peers.forget({*before.names.values()} - {*trusted.names.values()})
 
     def status(self) -> dict[str, Any] | None:
         """The public keys that this node has loaded."""
@@ -62,6 +63,7 @@ class KeyWatcher:
             "owner": self._file.owner,
             "cluster": list(keys.cluster),
             "admins": list(keys.admins),
+            "members": list(self._trusted.names),
             "admits_cluster_key": self._trusted.shared,
             "failure": self._file.failure,
         }
@@ -73,6 +75,7 @@ class KeyWatcher:
         for reason in refusals - self._refusals:
             logs.log(logs.warning, "refused by a peer", reason=reason)
         self._refusals = refusals
+        self._sockets.credentials.may_borrow = not self._raft.keys.was_listed()
         self._check_removal()
         try:
             if keys := self._sockets.reload_keys():

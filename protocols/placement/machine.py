@@ -176,7 +176,7 @@ class PlacementTable:
             return Failure(Code.MALFORMED, "a node has three endpoints: clients, peers, PUB")
         present = self.nodes.get(operation.node)
         if present is not None:
-            return self._add_again(present, endpoints)
+            return self._add_again(present, endpoints, operation.key)
         for other in self.nodes.values():
             if other.peer_endpoint == operation.peer_endpoint:
                 text = f"{other.node} has that address already; choose other ports"
@@ -187,8 +187,7 @@ class PlacementTable:
         self.nodes = dict(sorted({**self.nodes, row.node: row}.items()))
         return _CHANGED
 
-    @staticmethod
-    def _add_again(present: Node, endpoints: tuple[str, str, str]) -> Result:
+    def _add_again(self, present: Node, endpoints: tuple[str, str, str], key: str) -> Result:
         name = present.node
         if present.state == "leaving":
             text = f"{name} is leaving; wait until it is gone, then add it with an empty directory"
@@ -199,6 +198,8 @@ class PlacementTable:
             if present.state == "joining":
                 text += f", or if it never started there: coterie member remove {name}"
             return Failure(Code.SETTINGS_DIFFER, text, (name, *ours))
+        if key and not present.key:
+            self.nodes = {**self.nodes, name: msgspec.structs.replace(present, key=key)}
         return _CHANGED
 
     def _remove(self, operation: RemoveMember) -> Result:

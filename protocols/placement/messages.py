@@ -24,8 +24,8 @@ class AddMember(Operation, frozen=True, tag=0):
 
     Fails with MALFORMED for a bad name or endpoint or too many nodes, SETTINGS_DIFFER if the name
     has other endpoints or is leaving, and BUSY during bootstrap. Send it with `not_after_us`, so
-    that a delayed duplicate cannot add a removed node again. `key` is the node's public key; a
-    cluster whose members all have their own requires it.
+    that a delayed duplicate cannot add a removed node again. `key` is the node's public key.
+    Without one, the node needs a copy of a member's key file.
     """
 
     node: str

@@ -130,17 +130,12 @@ class PlacementPlugin(Replicated):
         partitions: int,
         required: bool,
         return_s: float,
-        has_key: Callable[[], bool],
     ) -> None:
-        """Connect the plugin to Raft. If `partitions` is `required`, another count is fatal.
-
-        `has_key` tells whether this node has a key of its own.
-        """
+        """Connect the plugin to Raft. If `partitions` is `required`, another count is fatal."""
         self._groups = groups
         self._incarnation = incarnation
         self._partitions, self._required = partitions, required
         self._return_s = return_s
-        self._has_key = has_key
         self._copies = Copies(groups, bodies)
 
     def machine(self, group: GroupId) -> PlacementTable | None:
@@ -203,10 +198,11 @@ class PlacementPlugin(Replicated):
         if present is None or not self._leads(CONTROL):
             return None
         rows = self._table().nodes.values()
-        keys = {row.node: row.key for row in rows} | dict(present.keys)
-        required = self._has_key() and len(present.keys) == len(present.members)
+        keys = {row.node: row.key for row in rows} | {
+            node: key for node, key in present.keys if key
+        }
         additions = (one for one in operations if isinstance(one, AddMember))
-        return next(filter(None, (check_key(one, keys, required) for one in additions)), None)
+        return next(filter(None, (check_key(one, keys) for one in additions)), None)
 
     def _reachable(self, operation: object) -> bool:
         """Reject malformed endpoints: every client would try to connect to them."""
@@ -386,7 +382,8 @@ class PlacementPlugin(Replicated):
             if table.found is None:
                 self._bootstrap(members)
                 return True
-            step = next_control_step(us, members, table.nodes, table.groups.values())
+            reserved = [node for node, key in configuration.keys if not key]
+            step = next_control_step(us, members, table.nodes, table.groups.values(), reserved)
         elif group in table.groups:
             if index > table.groups[group].index:
                 # Group 0 removes a node once no reported group needs it. So report each member

@@ -81,11 +81,18 @@ def next_step(
 
 
 def next_control_step(
-    us: NodeId, present: Sequence[Member], nodes: Mapping[NodeId, Node], groups: Collection[Placed]
+    us: NodeId,
+    present: Sequence[Member],
+    nodes: Mapping[NodeId, Node],
+    groups: Collection[Placed],
+    reserved: Collection[NodeId] = (),
 ) -> Step:
-    """The next step for group 0, which a node leaves only after all its partitions."""
+    """The next step for group 0, which a node leaves only after all its partitions. `reserved` are
+    the members that were added without a key, and have none yet."""
     here = {member.node: member for member in present}
     for row in nodes.values():
+        if row.key and row.node in reserved:
+            return Reconfigure(tuple(present), {row.node: row.key})
         if row.state == "joining" and row.node not in here:
             newcomer = Member(
                 row.node,

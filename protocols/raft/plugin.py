@@ -249,6 +249,10 @@ class Raft:
         if self.cluster:
             self._introduce_until_recorded()
 
+    def is_stranger(self, node: NodeId, incarnation: int) -> bool:
+        recorded = self.recorded_incarnation(node)
+        return recorded not in (None, 0, incarnation) or self.keys.trusted.awaits_list
+
     def recorded_incarnation(self, node: NodeId) -> int | None:
         """The incarnation whose frames the engine accepts from `node`; 0 or None accepts any.
 
@@ -273,7 +277,8 @@ class Raft:
         elif type(message) is NodeHeartbeatResponse:
             self.as_leader.on_response(sender, message)
         elif isinstance(message, Introduce | Introduced):
-            if message.member.node == sender:  # whose key was checked
+            # The sockets have checked the sender's key.
+            if message.member.node == sender and self.keys.believes(message, self.cluster):
                 self._on_introduction(message)
         elif self.bootstrap.cluster:
             group = self.groups.get(message.group)  # type: ignore[attr-defined]

@@ -231,7 +231,7 @@ def test_each_node_derives_another_key_from_a_copied_file(path):
 def test_status_names_a_missed_step_a_lost_file_and_a_valid_cluster_key():
     def found(**changes):
         same = {"own": "k", "cluster": ["c"], "admins": ["a"], "failure": ""}
-        same["admits_cluster_key"] = False
+        same |= {"admits_cluster_key": False, "members": ["k", "other"]}
         n1, n2 = same | {"owner": "n1"}, same | {"owner": "n2"} | changes
         processes = {"n1": {"keys": n1}, "n2": {"keys": n2}, "old": {}}
         reports = {name: {"process": process} for name, process in processes.items()}
@@ -242,3 +242,6 @@ def test_status_names_a_missed_step_a_lost_file_and_a_valid_cluster_key():
     assert "n2 runs on the keys that it loaded earlier: gone" in found(failure="gone")
     assert "n2 has a copy of n1's" in found(owner="n1")
     assert "still opens every port" in found(own="", admits_cluster_key=True)
+    replaced = found(own="new", members=["k", "new"])
+    assert "n1 knows no other member's key" in replaced and "n2 knows" not in replaced
+    assert not found(own="new", members=["k", "other", "new"]) and not found(members=[])

@@ -658,8 +658,9 @@ class RaftCluster:
         def stranger(packet: Packet) -> bool:
             if isinstance(packet.message, Introduce | Introduced):
                 return False
-            recorded = self.nodes[packet.to].recorded_incarnation(packet.sender)
-            return recorded not in (None, 0, self.incarnations[packet.sender])
+            return self.nodes[packet.to].is_stranger(
+                packet.sender, self.incarnations[packet.sender]
+            )
 
         self.cut = lambda packet: packet.to in self.nodes and stranger(packet)
 

@@ -43,8 +43,7 @@ class Operator(RawClient):
     def add(self, node: str) -> None:
         def done(result: Result) -> None:
             if isinstance(result, Failure):
-                lacked_key = not key and "--public-key" in result.text
-                if result.code is not Code.STALE_REQUEST and not lacked_key:
+                if result.code is not Code.STALE_REQUEST:
                     raise Violation(f"{node} may not join: {result.text}")
                 self.add(node)
 

@@ -1,7 +1,8 @@
 """Gives each node a key of its own, and drops the frames that a node's sockets would not admit.
 
-A sender tries its own key and then the cluster key, so a frame arrives if either would do. In the
-end, every node must admit exactly the members' keys.
+A sender tries its own key and then the cluster key, so a frame arrives if either would do. A node
+that was added without a key also tries a member's. In the end, every node must admit exactly the
+members' keys.
 """
 
 from __future__ import annotations
@@ -49,7 +50,10 @@ class NodeKeys:
             self._scheduler.at(self._scheduler.now + self._random.random(), self._move)
 
     def for_addition(self, name: str) -> str:
-        """The key for an `AddMember`. Earlier cluster versions take none."""
+        """The key for an `AddMember`. Earlier cluster versions take none, and scripts for earlier
+        releases give none."""
+        if self._random.random() < 0.3:
+            return ""
         replicas = (engine.replicas[CONTROL] for engine in engines_of(self._cluster.nodes))
         moments = (replica.moment for replica in replicas if replica.applied)
         node = self._cluster.nodes.get(name) or self._cluster.removed[name]
@@ -62,13 +66,20 @@ class NodeKeys:
         if source is None or target is None or target.engine is None:
             return False
         trusted = _raft(target).keys.trusted
-        if trusted.may_act_as(source.key, sender) or trusted.may_act_as("", sender):
+        if any(trusted.may_act_as(key, sender) for key in self._keys_of(source)):
             return False
         self.refused += 1
         if sender not in cluster.wanted and self._denied.get(sender) != source.life:
             self._denied[sender] = source.life
             self._scheduler.at(self._scheduler.now + DENIED_S, self._exit, source, source.life)
         return True
+
+    def _keys_of(self, node: SimulatedNode) -> list[str]:
+        """The operator gives a new node the file of a member that stays."""
+        cluster = self._cluster
+        is_new = node.name in cluster.wanted and node.up and not _raft(node).keys.was_listed()
+        lent = [cluster.nodes[name].key for name in cluster.wanted] if is_new else []
+        return [node.key, *lent, ""]
 
     def _exit(self, node: SimulatedNode, life: int) -> None:
         self._denied.pop(node.name, None)
@@ -86,7 +97,7 @@ class NodeKeys:
         expected = {node.key: node.name for node in members}
         for node in members:
             trusted = _raft(node).keys.trusted
-            if trusted.shared or trusted.names != expected:
+            if trusted.shared or trusted.reserved or trusted.names != expected:
                 return f"{node.name} admits {trusted}, not {expected}"
         return ""
 

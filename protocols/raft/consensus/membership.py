@@ -76,6 +76,8 @@ def reconfigure(
         gone = [pair for pair in gone if pair[1] != UNSEEN and pair not in stay]
         removed = (*removed, *gone)[-REMOVED_MAX:]
     known = {**dict(present.keys), **(new_keys or {})}
+    if len(present.keys) == len(present.members):  # A complete list stays complete.
+        known = {member.node: "" for member in ordered} | known
     keys = tuple((member.node, known[member.node]) for member in ordered if member.node in known)
     changed = msgspec.structs.replace(present, members=ordered, removed=removed, keys=keys)
     group.lead(CONFIGURATION, encode(changed))

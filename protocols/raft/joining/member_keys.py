@@ -4,9 +4,14 @@ Group 0's configuration lists a key for each member, so a key is valid for as lo
 member without one uses the cluster key that all nodes share, and announces its own to the leader.
 That is how a new or restored cluster, and one from before cluster version 5, gets its list.
 
+Once every member is listed, the cluster key never counts again. A node that is then added without a
+key gets a *reserved* place, and announces its key over a connection with any member's key.
+
 A node that was away may not know the leader's key, and then cannot catch up. So introductions carry
-the committed list, and a node uses the latest one that it has seen. An empty node has no list and
-admits the cluster key.
+the committed list, and a node uses the latest one that it has seen.
+
+An empty node has no list, and cannot tell a member from a removed node that has the cluster key. So
+it believes only a response that echoes its random incarnation, which it sent to its peers alone.
 """
 
 from __future__ import annotations
@@ -19,20 +24,26 @@ from ...records import Configuration, Member, NodeId
 from ...versions import cluster_version
 from ..consensus import membership
 from ..consensus.state.group import Group, Role
-from ..messages import ListedKeys
+from ..messages import Introduce, Introduced, ListedKeys
+
+NO_KEYS = ListedKeys(0, (), complete=False)
 
 
 class Trusted(NamedTuple):
     """`names` has the node of each key. While `shared`, the cluster key stands for any node that is
-    not `listed`."""
+    not `listed`. While a node `awaits_list`, that key is good for introductions alone."""
 
     names: Mapping[str, NodeId]
     listed: Collection[NodeId]
     shared: bool
+    reserved: Collection[NodeId] = ()
+    awaits_list: bool = False
 
     def may_act_as(self, key: str, node: NodeId) -> bool:
         """`key` is "" for the cluster key."""
-        return self.names.get(key) == node if key else self.shared and node not in self.listed
+        if not key:
+            return self.awaits_list or (self.shared and node not in self.listed)
+        return key in self.names and (self.names[key] == node or node in self.reserved)
 
 
 class MemberKeys:
@@ -49,9 +60,19 @@ class MemberKeys:
         self._stored_at = 0
         self._update_trusted()
 
+    def believes(self, message: Introduce | Introduced, cluster: int) -> bool:
+        """`cluster` is ours, or 0. Empty nodes still exchange introductions, to bootstrap: those
+        change no address, and a consent echoes the incarnation too."""
+        if not self.trusted.awaits_list:
+            return True
+        if isinstance(message, Introduce):
+            return not cluster
+        return not message.cluster or message.requester == self._control.turn.identity.incarnation
+
     def on_list(self, heard: ListedKeys | None) -> None:
         """Take the list from an introduction by a node of our cluster."""
-        if heard is not None and (self._heard is None or heard.index > self._heard.index):
+        heard = heard or NO_KEYS
+        if self._heard is None or heard.index > self._heard.index:
             self._heard = heard
 
     def on_announced(self, member: Member, key: str) -> None:
@@ -98,10 +119,10 @@ class MemberKeys:
     def _update_trusted(self) -> None:
         control = self._control
         if not control.configurations:
-            inputs: object = self._heard
+            inputs: object = (self.own, self._heard)
         else:
             latest = control.configurations[-1]
-            inputs = (self._heard, latest, latest.at <= control.commit)
+            inputs = (self.own, self._heard, latest, latest.at <= control.commit)
         if inputs == self._inputs:
             return
         self._inputs = inputs
@@ -112,13 +133,19 @@ class MemberKeys:
         lists = [_list_of(one.at, one.configuration) for one in recent]
         if self._heard is not None and (not lists or lists[0].index < self._heard.index):
             lists = [self._heard, *(one for one in lists if one.index > self._heard.index)]
-        names = {key: node for one in lists for node, key in one.keys}
         # The early entries of a log that is being refilled may list only nodes that are long gone.
         if self._heard is None and not any(self._is_recorded(one.configuration) for one in recent):
-            trusted, self.committed = Trusted(names, (), shared=True), None
+            trusted = Trusted({}, (), shared=not self.own, awaits_list=bool(self.own))
+            self.committed = None
         else:
             first = lists[0]
-            trusted = Trusted(names, [node for node, _ in first.keys], not first.complete)
+            pairs = [pair for one in lists for pair in one.keys]
+            trusted = Trusted(
+                names={key: node for node, key in pairs if key},
+                listed=[node for node, _ in first.keys],
+                shared=not first.complete,
+                reserved=[node for node, key in pairs if not key],
+            )
             self.committed = first if first.keys else None
         if trusted != self.trusted:
             self.trusted = trusted

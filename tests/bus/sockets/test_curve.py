@@ -418,6 +418,17 @@ async def test_only_the_keys_of_members_open_a_port(rig):
 
 
 @with_rig
+async def test_a_node_without_a_list_opens_only_its_peer_port_and_only_until_it_has_one(rig):
+    rig.node.trust(Trusted({}, (), shared=False, awaits_list=True))
+    ports = "clients", "peers", "publish"
+    tried = [(key, port) for key in (NODE, own(B)) for port in ports]
+    assert [one for one in tried if await rig.connect(*one)] == [(NODE, "peers")]
+    assert rig.node.access.node_of(NODE.public) is None  # so it has no role, and cannot relay
+    rig.node.trust(trusting(A))
+    await eventually(lambda: not rig.node.connections()["peers"], "the disconnection")
+
+
+@with_rig
 async def test_a_revoked_key_loses_its_open_connections(rig):
     rig.node.trust(trusting(A, B))
     user, staying, removed = [await rig.connect(key) for key in (USER, own(A), own(B))]

@@ -218,7 +218,6 @@ def test_members_change_while_a_node_is_down_and_a_removed_key_opens_nothing(sta
 
     nodes = {name: start_first(name) for name in ("node1", "node2", "node3")}
     wait()
-    assert "keys add node4" in run("member", "add", "node4", address(), "--keys", ADMIN, code=64)
 
     nodes["node2"].kill()
     start(*add_member("node4"), "--keys", "cluster/node4/node.key")
@@ -292,3 +291,35 @@ def test_a_script_that_gives_every_node_the_same_file_still_works(start):
     until(lambda: "node3 has a copy of node1's" in key_problems(), "the warning")
     wait()
     assert "still opens" not in key_problems()
+
+
+@pytest.mark.slow
+def test_a_script_that_adds_a_node_without_a_key_still_works(start):
+    peers = f"node1={address()}"
+    run("init", "--peers", peers, "--out", "cluster")
+    start("--config", "cluster/node1/coterie.toml")
+    wait()
+    node1, copy = keys.load("cluster/node1/node.key"), ("--keys", "cluster/node1/node.key")
+    keys.save("shared.key", Keys("old", node1.secret, node1.cluster, endpoints=node1.endpoints))
+
+    where = address()  # As on Kubernetes, it starts first and has no --join.
+    node2 = start("--name", "node2", "--peers", f"{peers},node2={where}", *copy)
+    run("member", "add", "node2", where, "--wait", "--timeout", 60, *copy)
+
+    where = address()
+    run("member", "add", "node3", where, "--keys", ADMIN)
+    run("user", "ls", "--keys", "shared.key", code=77)
+    start("--name", "node3", "--join", node1.endpoints[0], "--bind", where, *copy)
+    wait()
+
+    where, key = address(), run("keys", "add", "node4", "cluster").split()[-1]
+    run("member", "add", "node4", where, "--keys", ADMIN)  # The key was forgotten.
+    start(
+        "--name", "node4", "--peers", f"{peers},node4={where}", "--keys", "cluster/node4/node.key"
+    )
+    until(lambda: f"--public-key '{key}'" in Path("output").read_text(), "the advice")
+    run("member", "add", "node4", where, "--public-key", key, "--keys", ADMIN)
+    wait()
+
+    run("member", "remove", "node2", "--wait", "--timeout", 60, "--keys", ADMIN)
+    assert node2.wait(60) == 76

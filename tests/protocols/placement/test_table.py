@@ -273,6 +273,11 @@ def test_group_0_adds_joining_nodes_and_removes_drained_ones() -> None:
     assert next_control_step("a", present, joining, [group]) == Reconfigure(
         (*present, member("d", 0, False))
     )
+    keyed = {**nodes, "c": Node("c", "joining", "c:1", "c:2", "c:3", key="k")}
+    assert isinstance(next_control_step("a", present, keyed, [group]), Settled)
+    assert next_control_step("a", present, keyed, [group], reserved=["c"]) == Reconfigure(
+        tuple(present), {"c": "k"}
+    )
     leaving = {
         **nodes,
         "a": Node("a", "leaving", "", "", ""),

@@ -1,9 +1,10 @@
 """Which keys a node admits, while members come and go. The wire drops what sockets would refuse."""
 
 import msgspec
+import pytest
 
 from coterie.protocols.raft.consensus.membership import encode
-from coterie.protocols.raft.messages import Introduce, Introduced
+from coterie.protocols.raft.messages import Introduce, Introduced, ListedKeys
 from coterie.protocols.records import Configuration, Member
 from coterie.protocols.versions import CLUSTER
 
@@ -14,7 +15,7 @@ class KeyedCluster(RaftCluster):
     """The nodes in `keyed` have the key "key of NAME"."""
 
     def __init__(self, keyed=("n1", "n2", "n3"), version=5):
-        self.keyed, self.version = set(keyed), version
+        self.keyed, self.version, self.lent = set(keyed), version, {}
         super().__init__(bootstrapped=False)
         self.lost = lambda packet: False
         self.cut = lambda packet: self.lost(packet) or not self.admits(packet.to, packet.sender)
@@ -29,7 +30,8 @@ class KeyedCluster(RaftCluster):
 
     def admits(self, to, sender):
         trusted = self.nodes[to].keys.trusted if to in self.nodes else None
-        return not trusted or any(trusted.may_act_as(key, sender) for key in (self.key(sender), ""))
+        tried = self.key(sender), self.lent.get(sender, ""), ""
+        return not trusted or any(trusted.may_act_as(key, sender) for key in tried)
 
     def give_key(self, name):
         self.keyed.add(name)
@@ -46,13 +48,14 @@ class KeyedCluster(RaftCluster):
         (leader,) = self.leaders()
         return list(self.group(leader).members.values())
 
-    def add(self, name):
+    def add(self, name, with_key=True):
         self.keyed.add(name)
         self.names.append(name)
         self.configured.append(Member(name, 0, True))
         self.incarnations[name], self.disks[name] = 100 + len(self.names), Disk()
         self.boot(name)
-        self.change([*self.members(), Member(name, 0, False)], {name: self.key(name)})
+        keys = {name: self.key(name)} if with_key else None
+        self.change([*self.members(), Member(name, 0, False)], keys)
 
     def lead(self, name):
         (leader,) = self.leaders()
@@ -148,6 +151,24 @@ def test_a_node_that_was_down_learns_of_a_new_leader_from_an_old_member():
     assert cluster.nodes["n3"].leader(0)[0] == "n4"
 
 
+def test_a_node_that_outlived_all_members_it_knew_admits_no_stranger_and_returns_empty():
+    cluster = KeyedCluster()
+    cluster.lead("n2")
+    cluster.crash("n1")
+    for name in "n4", "n5":
+        cluster.add(name)
+    cluster.lead("n4")
+    for name in "n2", "n3":
+        cluster.change([member for member in cluster.members() if member.node != name])
+        cluster.crash(name)
+    cluster.boot("n1")
+    cluster.advance(3.0)
+    assert cluster.admitted("n1") == FIRST and cluster.nodes["n1"].leader(0)[0] is None
+    cluster.wipe("n1", 999)
+    cluster.advance(5.0)
+    assert cluster.admitted("n1") == {"n1", "n4", "n5"}
+
+
 def test_an_empty_node_is_refilled_although_all_other_first_members_are_gone():
     cluster = KeyedCluster()
     for name in "n4", "n5":
@@ -157,15 +178,52 @@ def test_an_empty_node_is_refilled_although_all_other_first_members_are_gone():
         cluster.change([member for member in cluster.members() if member.node != name])
         cluster.crash(name)
     cluster.wipe("n1", 999)
-    assert cluster.admitted("n1") == {"shared"} and not cluster.nodes["n1"].keys.was_listed()
+    assert not cluster.admitted("n1") and not cluster.nodes["n1"].keys.was_listed()
     cluster.advance(5.0)
     assert cluster.admitted("n1") == {"n1", "n4", "n5"}
     assert cluster.group("n1").members["n1"] == Member("n1", 999, True)
 
 
-def test_a_node_that_restarts_early_in_its_refill_still_admits_the_cluster_key():
+def test_a_node_that_is_added_without_a_key_needs_a_members():
     cluster = KeyedCluster()
+    cluster.add("n4", with_key=False)
+    assert [cluster.admitted(name) for name in FIRST] == [FIRST] * 3
+    trusted = cluster.nodes["n1"].keys.trusted
+    assert not any(trusted.may_act_as(key, "n4") for key in ("", "key of n4"))
+    assert not trusted.may_act_as("key of n2", "n3")
+    cluster.lent["n4"] = "key of n2"
+    cluster.advance(3.0)
+    assert [cluster.admitted(name) for name in cluster.names] == [{*FIRST, "n4"}] * 4
+    assert not cluster.nodes["n1"].keys.trusted.may_act_as("key of n2", "n4")
+
+
+def test_a_node_is_added_with_the_cluster_key_while_members_share_it():
+    cluster = KeyedCluster(keyed=("n1",))
+    cluster.add("n4", with_key=False)
+    assert cluster.admitted("n2") == {"n1", "n4", "shared"}
+
+
+@pytest.mark.parametrize("has_cluster", [False, True])
+def test_a_node_without_a_list_believes_only_a_response_to_itself(has_cluster):
+    cluster = KeyedCluster()
+    cluster.lead("n2")
+    cluster.lost = lambda packet: "n1" in (packet.sender, packet.to)
     cluster.crash("n1")
-    cluster.incarnations["n1"] = 999  # its log has only what came before it was recorded
-    cluster.boot("n1")
-    assert "shared" in cluster.admitted("n1")
+    cluster.incarnations["n1"] = 999  # With its disk, it restarts early in a refill.
+    raft = cluster.boot("n1") if has_cluster else cluster.wipe("n1", 999)
+    ours, member = cluster.nodes["n2"].cluster, Member("n3", 103, True)
+    stale = ListedKeys(1_000, (("n3", "removed key"),), complete=True)
+    cluster.hand("n3", "n1", Introduce(ours, member, PLUGINS, keys=stale))
+    cluster.hand("n3", "n1", Introduced(ours, member, raft.supported, requester=101, keys=stale))
+    assert bool(raft.cluster) == has_cluster and not cluster.admitted("n1")
+    assert raft.is_stranger("n3", 103)
+    cluster.lost = lambda packet: False
+    cluster.advance(3.0)
+    assert cluster.admitted("n1") == FIRST and not raft.is_stranger("n3", 103)
+
+
+def test_an_empty_node_learns_that_its_cluster_lists_no_keys():
+    cluster = KeyedCluster(version=4)
+    cluster.wipe("n1", 999)
+    cluster.advance(5.0)
+    assert cluster.group("n1").members["n1"] == Member("n1", 999, True)
