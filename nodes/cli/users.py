@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 import json
 import secrets
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 import click
 from msgspec.structs import replace
 
-from ...clients.cli.common import Failed, WrongUsage
+from ...clients.cli.common import Failed, NotInTime, WrongUsage
 from ...clients.config import key_files as keys
 from ...clients.config import parsing
 from ...clients.errors import CoterieError, Indeterminate, Unavailable
@@ -22,6 +22,9 @@ from ..admin.administration import Administration
 from ..admin.status import aligned
 from .common import endpoints_option, json_option
 from .members import administration
+
+ATTEMPTS = 20
+"""Of a change that loses races with other admins' changes."""
 
 allow_option = click.option(
     "--allow",
@@ -100,10 +103,16 @@ class _Credentials:
             click.echo(self._token)
 
 
+def _attempts() -> Iterator[int]:
+    """Raises `NotInTime` after the last one."""
+    yield from range(ATTEMPTS)
+    raise NotInTime("the users keep changing; see what 'coterie user ls' shows, and try again")
+
+
 def _add(cluster: Administration, operation: AddUser, key_file: Path | None) -> None:
     """Delete the new key file if the user was certainly not added."""
     try:
-        while True:
+        for _ in _attempts():
             with contextlib.suppress(Indeterminate):  # raced with a removal
                 return cluster.change_users(operation)
             operation = AddUser(operation.user, cluster.users().revision)
@@ -180,12 +189,13 @@ def _require_updates(cluster: Administration) -> None:
 
 
 def _update(cluster: Administration, name: str, change: Callable[[User], User]) -> User:
-    while True:
+    for _ in _attempts():
         revision = cluster.users().revision  # first, so that it is not newer than the user
         new = change(_find(cluster, name))
         with contextlib.suppress(Indeterminate):  # raced with another change
             cluster.change_users(UpdateUser(new, revision))
-            return new
+            break
+    return new
 
 
 @user.command("ls")
