@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 import os
 import sys
 import threading
+from contextlib import nullcontext
 from types import SimpleNamespace
 from unittest.mock import MagicMock
 
@@ -13,7 +15,15 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from coterie import DirtyLost, Empty, LockLost, SessionExpired, StaleLease, Unavailable
+from coterie import (
+    DirtyLost,
+    Empty,
+    Indeterminate,
+    LockLost,
+    SessionExpired,
+    StaleLease,
+    Unavailable,
+)
 from coterie.bench.verification.chaos import command
 from coterie.bench.verification.chaos.strict import checks, growth
 from coterie.bench.verification.chaos.strict.activities import Activities
@@ -27,6 +37,7 @@ from coterie.bench.verification.chaos.strict.sizes import REAL, SMALL
 from coterie.bench.verification.chaos.strict.worker import Worker
 
 ASSIGNMENT = Assignment(name="worker1", worker=0, sizes=SMALL, seed=1, keys="", token="")
+CACHES = ("counters", "durable", "volatile", "write-back")
 TIMELINE = [(0.0, "start"), (1.0, "stop node2"), (float("inf"), "start node2")]
 
 
@@ -96,7 +107,7 @@ def test_an_error_in_a_nodes_log_is_a_violation_once():
 def test_a_turn_must_find_the_previous_turns_values(kinds, cache, value, expected):
     values = {"counters": b"6", "durable": b"6", "volatile": b"6", "write-back": b"6", cache: value}
     client = MagicMock()
-    client.cache().incr.return_value = 7
+    client.cache().incr.return_value, client.cache().get.return_value = 7, b"6"
     caches = {name: MagicMock(**{"get.return_value": one}) for name, one in values.items()}
     assert kinds(checks.take_turn, client, caches, 0) == expected
 
@@ -108,6 +119,94 @@ def test_a_turn_must_find_the_previous_turns_values(kinds, cache, value, expecte
     caller = HttpCaller(ASSIGNMENT, Activities("visitors"))
     caller._request = respond
     assert kinds(caller._take_turn) == expected
+
+
+class Store(dict):
+    """All caches in one. The call number `fails` times out, before or after it takes effect."""
+
+    def __init__(self, fails, is_applied):
+        super().__init__(dict.fromkeys(itertools.product(CACHES, ["slot/0"]), b"0"))
+        self.calls, self.fails, self.is_applied = 0, fails, is_applied
+
+    def set(self, name, key, value):
+        self.calls += 1
+        if self.calls != self.fails or self.is_applied:
+            self[name, key] = value
+        if self.calls == self.fails:
+            raise Indeterminate("timed out")
+        return int(value) if value.isdigit() else 0
+
+    def cache(self, name):
+        return SimpleNamespace(
+            get=lambda key: self.get((name, key)),
+            set=lambda key, value: self.set(name, key, value),
+            incr=lambda key: self.set(name, key, b"%d" % (int(self[name, key]) + 1)),
+        )
+
+    def lock(self, key, timeout):
+        return nullcontext()
+
+    def take_turn(self):
+        checks.take_turn(self, {name: self.cache(name) for name in CACHES[1:]}, 0)
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+@pytest.mark.parametrize("fails", range(1, 7))
+def test_a_timeout_in_a_turn_is_no_wrong_value(kinds, fails, is_applied):
+    store = Store(fails, is_applied)
+    assert kinds(store.take_turn) == ["error"]
+    assert kinds(store.take_turn) in ([], ["error"])
+    assert kinds(store.take_turn) == []
+    store["durable", "slot/0"] = b"0"
+    assert kinds(store.take_turn) == ["wrong value"]
+
+
+@pytest.mark.parametrize(("counter", "kind"), [(b"0", "wrong value"), (b"2", "error")])
+def test_a_counter_must_count_each_turn_once(kinds, counter, kind):
+    store = Store(0, True)
+    store.take_turn()
+    store["counters", "slot/0"] = counter
+    assert kinds(store.take_turn) == [kind]
+
+
+class NoAnswer(Empty, Unavailable):
+    pass
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+@pytest.mark.parametrize("fails", ["put", "get", "ack"])
+def test_a_timeout_is_no_lost_message(kinds, fails, is_applied):
+    bodies, failing, numbered = [], [fails], Numbered("q")
+
+    def call(name, effect):
+        if name not in failing:
+            return effect()
+        failing.clear()
+        if is_applied:
+            effect()
+        raise NoAnswer("timed out") if name == "get" else Indeterminate("timed out")
+
+    def get(timeout):
+        body = call("get", lambda: bodies.pop(0))
+        return SimpleNamespace(body=body, deliveries=1, ack=lambda: call("ack", list))
+
+    queue = SimpleNamespace(put=lambda body: call("put", lambda: bodies.append(body)), get=get)
+    client = SimpleNamespace(queue=lambda name: queue)
+    bodies.append(numbered.next_body())
+    found = [kinds(checks.pass_message, client, numbered) for _ in range(4)]
+    assert found == [["error"], [], [], []]
+    del bodies[0]
+    assert kinds(checks.pass_message, client, numbered) == ["lost message"]
+
+
+@pytest.mark.parametrize(("ready", "kind"), [(1, "error"), (0, "lost message")])
+def test_a_job_is_lost_only_if_it_was_put_and_is_gone(kinds, monkeypatch, ready, kind):
+    monkeypatch.setattr(checks, "WAIT_S", 0)
+    client = MagicMock()
+    client.queue().put.side_effect = [Indeterminate("timed out"), None]
+    client.queue().stats.return_value = {"ready": ready, "leased": 0}
+    worker = Worker(client, ASSIGNMENT, Activities("worker1"))
+    assert [kinds(worker._put_job) for _ in range(3)] == [["error"], [], [kind]]
 
 
 def test_one_missing_line_in_a_batch_is_a_volatile_miss(kinds):

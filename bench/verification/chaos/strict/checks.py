@@ -1,16 +1,18 @@
 """Calls whose results are known in advance, so that a long run needs no history.
 
 Each raises `Violated`, or the client's own error, and leaves the data such that the next call can
-succeed.
+succeed. A call that failed may still take effect. It is reported once, as an error, and later
+checks accept both outcomes, so that a timeout does not count as a lost message or a wrong value.
 """
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from .....clients.cache.cache import Cache
-from .....clients.errors import DirtyLost, Empty, LockLost, SessionExpired, StaleLease
+from .....clients.errors import DirtyLost, Empty, LockLost, SessionExpired, StaleLease, Unavailable
 from .....clients.sync import Client
 
 ERROR = "error"
@@ -27,6 +29,11 @@ WAIT_S = 30.0
 
 SLOTS = 24
 """Clients take turns at this many locks, each of which guards a key in every kind of cache."""
+
+UNFINISHED_MAX = 16
+"""A slot remembers this many unfinished turns."""
+
+OVERWRITTEN = b"overwritten"
 
 COUNTERS = "counters"
 DURABLE = "durable"
@@ -65,6 +72,10 @@ def slot_key(slot: int) -> str:
     return f"slot/{slot}"
 
 
+def record_key(key: str) -> str:
+    return f"{key}/finished"
+
+
 def line_key(line: int) -> str:
     return f"line/{line}"
 
@@ -81,18 +92,41 @@ def open_caches(client: Client, durable_lines: int, volatile_lines: int) -> dict
     }
 
 
+class Turn:
+    """A turn ends by writing its `record`: its number, and those of earlier turns that did not get
+    that far. Any of their writes may have been applied, even late."""
+
+    def __init__(self, key: str, number: int, previous_record: bytes | None) -> None:
+        self._key, self._number = key, number
+        self._previous, *earlier = map(int, (previous_record or b"0").split())
+        self._unfinished = [*earlier, *range(self._previous + 1, number)][-UNFINISHED_MAX:]
+        self.value = b"%d" % number
+        self.record = b" ".join(b"%d" % one for one in (number, *self._unfinished))
+
+    def check(self, values: Mapping[str, bytes | None]) -> None:
+        """`values` is what each cache had when the turn began."""
+        possible = [b"%d" % one for one in self._unfinished]
+        for name, value in values.items():
+            if value not in possible and not (possible and value == OVERWRITTEN):
+                expect_value(name, self._key, value, b"%d" % self._previous)
+        if self._number != self._previous + 1:
+            kind = ERROR if self._unfinished else WRONG_VALUE
+            text = f"turn {self._number} of {self._key} began, but {self._previous} finished last"
+            raise Violated(kind, text)
+
+
 def take_turn(client: Client, caches: dict[str, Cache], slot: int) -> None:
     """Under the slot's lock, each cache must have what the previous holder wrote."""
-    key = slot_key(slot)
+    key, counters = slot_key(slot), client.cache(COUNTERS)
     with client.lock(key, timeout=WAIT_S):
-        turn = client.cache(COUNTERS).incr(key)
+        turn = Turn(key, counters.incr(key), counters.get(record_key(key)))
         values = {name: cache.get(key) for name, cache in caches.items()}
         # This makes the client the line's owner, so that the next write stays dirty.
-        caches[WRITE_BACK].set(key, b"overwritten")
+        caches[WRITE_BACK].set(key, OVERWRITTEN)
         for cache in caches.values():
-            cache.set(key, b"%d" % turn)
-    for name, value in values.items():
-        expect_value(name, key, value, b"%d" % (turn - 1))
+            cache.set(key, turn.value)
+        counters.set(record_key(key), turn.record)
+    turn.check(values)
 
 
 def read_lines(name: str, cache: Cache, keys: Sequence[str]) -> None:
@@ -111,6 +145,8 @@ class Numbered:
         self.sent = 0
         self.received = 0
         self._body_bytes = body_bytes
+        self._doubtful: set[int] = set()
+        """Messages that may come late or never, because a call failed. At most one per error."""
 
     def _body(self, number: int) -> bytes:
         head = b"%d " % number
@@ -120,15 +156,41 @@ class Numbered:
         self.sent += 1
         return self._body(self.sent)
 
+    @contextlib.contextmanager
+    def putting(self) -> Iterator[bytes]:
+        """Gives the body to put."""
+        body = self.next_body()
+        try:
+            yield body
+        except Exception:
+            self._doubtful.add(self.sent)
+            raise
+
+    @contextlib.contextmanager
+    def receiving(self) -> Iterator[None]:
+        """A failed call may have leased a message, which later ones then overtake."""
+        try:
+            yield
+        except Exception:
+            self._doubtful.update(self.due()[:1])
+            raise
+
+    def due(self) -> list[int]:
+        """The messages that must still come."""
+        return [n for n in range(self.received + 1, self.sent + 1) if n not in self._doubtful]
+
     def check(self, body: bytes, deliveries: int) -> None:
         number = int(body.partition(b" ")[0])
         expected = self.received + 1
+        skipped = [n for n in range(expected, number) if n not in self._doubtful]
+        is_repeated = number < expected and number not in self._doubtful
+        self._doubtful.discard(number)
         self.received = max(self.received, number)
         what = f"message {number} of {self.queue}"
-        if deliveries != 1 or number < expected:
+        if deliveries != 1 or is_repeated:
             raise Violated(REDELIVERY, f"{what} came in delivery {deliveries}; {expected} was due")
-        if number > expected:
-            raise Violated(LOST_MESSAGE, f"{what} came, but {expected} was due")
+        if skipped:
+            raise Violated(LOST_MESSAGE, f"{what} came, but {skipped[0]} was due")
         if body != self._body(number):
             raise Violated(WRONG_VALUE, f"{what} has another body")
 
@@ -136,10 +198,16 @@ class Numbered:
 def pass_message(client: Client, numbered: Numbered) -> None:
     """Put a message and take the oldest, so that the queue keeps its length."""
     queue = client.queue(numbered.queue)
-    queue.put(numbered.next_body())
+    with numbered.putting() as body:
+        queue.put(body)
     try:
-        message = queue.get(timeout=WAIT_S)
+        with numbered.receiving():
+            message = queue.get(timeout=WAIT_S)
+    except Unavailable:  # It is an `Empty` too, but no leader has said so.
+        raise
     except Empty:
         raise Violated(LOST_MESSAGE, f"{numbered.queue} delivered none in {WAIT_S:g} s") from None
-    message.ack()
-    numbered.check(message.body, message.deliveries)
+    try:
+        numbered.check(message.body, message.deliveries)
+    finally:
+        message.ack()

@@ -56,29 +56,35 @@ class HttpCaller:
     def _take_turn(self) -> None:
         """As `checks.take_turn`."""
         key = checks.slot_key(self._random.randrange(checks.SLOTS))
-        names = (COUNTERS, DURABLE, VOLATILE, WRITE_BACK)
+        counter, record = (f"/cache/{COUNTERS}/{one}" for one in (key, checks.record_key(key)))
+        names = (DURABLE, VOLATILE, WRITE_BACK)
         session = self._json("POST", "/session")["session"]
         try:
             grant = self._json("POST", f"/lock/{key}", {"session": session, "timeout": WAIT_S})
             values = {name: self._request("GET", f"/cache/{name}/{key}") for name in names}
-            previous = values[COUNTERS] or b""
-            for name in names:
-                self._request("PUT", f"/cache/{name}/{key}", b"%d" % (int(previous) + 1))
+            number = int(self._request("GET", counter) or b"") + 1
+            turn = checks.Turn(key, number, self._request("GET", record))
+            for path in (counter, *(f"/cache/{name}/{key}" for name in names)):
+                self._request("PUT", path, turn.value)
+            self._request("PUT", record, turn.record)
             self._request("DELETE", f"/lock/{key}?session={session}&token={grant['token']}")
         finally:
             self._request("DELETE", f"/session/{session}")
-        for name, value in values.items():
-            checks.expect_value(name, key, value, previous)
+        turn.check(values)
 
     def _pass_message(self) -> None:
         path = f"/queue/{self._messages.queue}"
-        self._request("POST", path, self._messages.next_body())
-        messages = self._json("POST", f"{path}/receive", {"timeout": WAIT_S})["messages"]
+        with self._messages.putting() as body:
+            self._request("POST", path, body)
+        with self._messages.receiving():
+            messages = self._json("POST", f"{path}/receive", {"timeout": WAIT_S})["messages"]
         if not messages:
             raise Violated(checks.LOST_MESSAGE, f"{path} delivered none in {WAIT_S:g} s")
         (message,) = messages
-        self._request("POST", f"{path}/{message['id']}/ack", {"token": message["token"]})
-        self._messages.check(message["body"].encode(), message["deliveries"])
+        try:
+            self._messages.check(message["body"].encode(), message["deliveries"])
+        finally:
+            self._request("POST", f"{path}/{message['id']}/ack", {"token": message["token"]})
 
     def _look(self) -> None:
         page = self._json("GET", self._random.choice(PAGES))

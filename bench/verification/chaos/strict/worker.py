@@ -121,15 +121,20 @@ class Worker:
 
     def _put_job(self) -> None:
         self._await_jobs()
-        self._client.queue(self._jobs.queue).put(self._jobs.next_body())
+        with self._jobs.putting() as body:
+            self._client.queue(self._jobs.queue).put(body)
 
     def _await_jobs(self) -> None:
         deadline = time.monotonic() + checks.WAIT_S
-        while self._jobs.received < self._jobs.sent:
-            if time.monotonic() > deadline:
-                self._jobs.received = self._jobs.sent
-                raise Violated(checks.LOST_MESSAGE, f"job {self._jobs.sent} did not run")
+        while self._jobs.due() and time.monotonic() < deadline:
             time.sleep(0.05)
+        if not self._jobs.due():
+            return
+        stats = self._client.queue(self._jobs.queue).stats()
+        if stats["ready"] or stats["leased"] or not self._jobs.due():
+            raise Violated(checks.ERROR, f"job {self._jobs.sent} waited for {checks.WAIT_S:g} s")
+        self._jobs.received = self._jobs.sent
+        raise Violated(checks.LOST_MESSAGE, f"job {self._jobs.sent} did not run")
 
     def _run_job(self, message: Message) -> None:
         with self._activities.checking("jobs"):
