@@ -13,7 +13,12 @@ from typing import Any
 from ....nodes.engine.engine import Engine
 from ....protocols.errors import Code
 from ....protocols.placement.machine import PlacementTable
-from ....protocols.placement.messages import AddMember, RemoveMember, TransferLeadership
+from ....protocols.placement.messages import (
+    AddMember,
+    RemoveMember,
+    ReportBackup,
+    TransferLeadership,
+)
 from ....protocols.plugin import CONTROL, Failure, Result
 from ....protocols.records import VOTERS_MAX
 from .checkers.bodies import incomplete_files
@@ -70,6 +75,15 @@ class Operator(RawClient):
     def transfer_leadership(self, group: int, node: str) -> None:
         """Request a leadership transfer. A refusal is ignored."""
         self.request("placement", group, TransferLeadership(node), lambda result: None)
+
+    def report_backup(self) -> None:
+        """As a scheduled backup does. Earlier cluster versions refuse it."""
+
+        def done(result: Result) -> None:
+            if isinstance(result, Failure) and result.code is not Code.UNSUPPORTED:
+                raise Violation(f"a backup cannot be reported: {result.text}")
+
+        self.request("placement", CONTROL, ReportBackup(int(self.scheduler.now) + 1), done)
 
 
 class Membership:

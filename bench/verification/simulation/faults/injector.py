@@ -56,11 +56,19 @@ class Faults:
 
     def start(self) -> None:
         self._next()
+        source = self.scenario.stream("backups")
+        if not self.scenario.options.faults and source.random() < 0.3:
+            self.later(source.random() * self.end_s, self._report_backup)
         source = self.scenario.stream("moves")
         if self.scenario.caches.enabled and not self.scenario.options.faults:
             # Transfers among the faults are too rare to meet the cache's own rare states.
             for _ in range(source.choice((0, 0, 3, 10))):
                 self.later(source.uniform(2.0, max(2.0, self.end_s)), self._transfer)
+
+    def _report_backup(self) -> None:
+        if not self.membership.operator.busy and not self.scheduler.asleep:
+            self.membership.operator.report_backup()
+            self.count("report_backup", "")
 
     def _transfer(self) -> None:
         if not self.scheduler.asleep:
