@@ -24,7 +24,6 @@ from functools import partial
 import zmq
 
 from .bundle import bundle
-from .connections.key_holders import KeyHolders
 from .connections.loop_socket import (
     LoopSocket,
     NotLoopback,
@@ -130,13 +129,7 @@ class NodeSockets(SocketSet):
         for listener, kept in zip(bound, (FOR_CLIENTS, FOR_PEERS, FOR_CLIENTS), strict=True):
             self.connection_limit.guard(listener, kept)
         self._client_router.authenticated = self._peer_router.authenticated = keys is not None
-        self._holders = [KeyHolders(listener.socket) for listener in bound]
-        self._client_holders, peer_holders, _ = self._holders
-        self._incoming = IncomingPeers(
-            self._peer_router,
-            self._routing_id,
-            lambda route, descriptor: peer_holders.on_message(descriptor, self.key_of(route)),
-        )
+        self._incoming = IncomingPeers(self._peer_router, self._routing_id)
         self._clients = RouteTable(bound[0], self._on_client_opened, self._on_client_closed)
         self._relayed = RelayedClients(
             lambda link, message: self._peer_router.send_to(link[self._routing_id], message),
@@ -166,8 +159,19 @@ class NodeSockets(SocketSet):
         had_cluster_key = before.shared or before.awaits_list
         valid = {*before.names, *(self._keys.current.cluster if had_cluster_key else ())}
         if revoked := {key for key in valid if self.access.node_of(key) is None}:
-            for holders in self._holders:
-                holders.disconnect(revoked)
+            self._disconnect(revoked)
+
+    def _disconnect(self, revoked: set[str]) -> None:
+        """libzmq checks a key only in the handshake, and shows it only with a message. So a
+        connection that has sent none is closed too."""
+        tables = (self._clients.descriptors, self._incoming.descriptors, dict[bytes, int])
+        for listener, routes in zip(self._listeners, tables, strict=True):
+            monitor = listener.socket.monitor
+            monitor.update()
+            kept = {one for route, one in routes().items() if self.key_of(route) not in revoked}
+            for descriptor, number in list(monitor.connections().items()):
+                if descriptor not in kept:
+                    monitor.disconnect(descriptor, number)
 
     def is_from(self, route: bytes, node: str) -> bool:
         """Whether a peer's connection may send the frames of `node`. If not, it is closed: a node
@@ -194,7 +198,6 @@ class NodeSockets(SocketSet):
     def _on_client_opened(self, route: bytes, descriptor: int, address: str) -> None:
         self._relayed.forget(route)  # libzmq has reconnected, and a balancer chose this node
         self._send_limit.on_route(route, descriptor)
-        self._client_holders.on_message(descriptor, self.key_of(route))
         self._on_opened(route, address)
 
     def _on_client_closed(self, route: bytes) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from .reconnect import Listener
 
@@ -29,6 +29,10 @@ class RouteTable:
 
     def is_open(self, route: bytes) -> bool:
         return route in self._open
+
+    def descriptors(self) -> Mapping[bytes, int]:
+        """The descriptor of each open route."""
+        return self._open
 
     def address_of(self, route: bytes) -> str:
         return self._known.get(route, (0, ""))[1]

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import secrets
-from collections.abc import Callable
 from time import monotonic
 from typing import NamedTuple
 
@@ -42,18 +41,11 @@ class _Connection(NamedTuple):
 
 
 class IncomingPeers:
-    """`routing_id` is the part of a route before its key. `on_first_frame` takes a route and its
-    descriptor."""
+    """`routing_id` is the part of a route before its key."""
 
-    def __init__(
-        self,
-        router: LoopSocket,
-        routing_id: slice,
-        on_first_frame: Callable[[bytes, int], None],
-    ) -> None:
+    def __init__(self, router: LoopSocket, routing_id: slice) -> None:
         self._router = router
         self._routing_id = routing_id
-        self._on_first_frame = on_first_frame
         self._connections: dict[bytes, _Connection] = {}
         router.known_routes = self._connections
         router.on_new_route = self._on_new_route
@@ -67,7 +59,6 @@ class IncomingPeers:
         self._connections[route] = _Connection(
             route[self._routing_id], descriptor, number, monotonic()
         )
-        self._on_first_frame(route, descriptor)
 
     def disconnect(self, route: bytes) -> None:
         connection = self._connections.get(route)
@@ -77,6 +68,10 @@ class IncomingPeers:
     def _is_open(self, connection: _Connection) -> bool:
         number = self._router.monitor.connection(connection.descriptor)
         return number is not None and number == connection.number
+
+    def descriptors(self) -> dict[bytes, int]:
+        """The descriptor of each open route."""
+        return {r: one.descriptor for r, one in self._connections.items() if self._is_open(one)}
 
     def descriptor(self, route: bytes) -> int | None:
         """None if the route's connection has closed."""

@@ -65,7 +65,7 @@ TICK_S = 0.05
 CATCH_UP_S = 3.0
 
 ADMINS_MAX = 1_000
-"""Connections whose admin actions can be attributed."""
+"""Users whose admin actions can be attributed."""
 
 UNKNOWN_USER = Failure(
     Code.PERMISSION_DENIED,
@@ -100,9 +100,8 @@ class AccessControl:
         self._key_of = key_of
         self._trusted = trusted
         self._address_of = address_of
-        self._admins: dict[tuple[Any, int], tuple[str, str]] = {}
-        """Names and addresses by route and user. An action is logged with its outcome, and by then
-        its connection may be closed or its user removed."""
+        self._admins: dict[int, str] = {}
+        """Names by id. An action is logged with its outcome, and its user may be gone by then."""
         self._queues = next(plugin for plugin in plugins if isinstance(plugin, QueuePlugin))
         self._sessions = next(plugin for plugin in plugins if isinstance(plugin, SessionPlugin))
         self._topics = next(plugin for plugin in plugins if isinstance(plugin, TopicPlugin))
@@ -185,7 +184,7 @@ class AccessControl:
             request = self._permitted(rights, request)
             request.readable = partial(rights.allows, rule_kind(request.plugin), READ)
         if not self._audited.isdisjoint(map(type, request.operations)):
-            self._remember_admin(request.route, user)
+            self._remember_admin(user)
         if not _REWRITTEN.isdisjoint(map(type, request.operations)):
             request.operations = [self._scope(rights, o) for o in request.operations]
         request.client = scopes.scoped(user.id, request.client)
@@ -195,9 +194,8 @@ class AccessControl:
             request.session = 0  # only group 0 can verify it
         return request
 
-    def _remember_admin(self, route: Any, user: User) -> None:
-        self._admins.pop((route, user.id), None)
-        self._admins[route, user.id] = (user.name, self._address_of(route))
+    def _remember_admin(self, user: User) -> None:
+        self._admins[user.id] = self._admins.pop(user.id, user.name)
         if len(self._admins) > ADMINS_MAX:
             del self._admins[next(iter(self._admins))]
 
@@ -341,8 +339,7 @@ class AccessControl:
         return [self._redact(rights, one) for one in results]
 
     def _audit_actions(self, user: int, request: Request, results: Sequence[Result]) -> None:
-        fallback = (self.rights_of(user) or _REMOVED).user.name, ""
-        name, address = self._admins.get((request.route, user), fallback)
+        name, address = self._admins.get(user, _REMOVED.user.name), self._address_of(request.route)
         for operation, result in zip(request.operations, results, strict=True):
             if type(operation) in self._audited:
                 self.audit.admin_action(name, address, request.group, operation, result)
