@@ -11,20 +11,19 @@ KEYS = {"a": "key of a", "b": "key of b"}
 
 
 @pytest.mark.parametrize(
-    ("node", "key", "required", "refusal"),
+    ("node", "key", "refusal"),
     [
-        ("c", "key of c", True, ""),
-        ("c", "", False, ""),
-        ("a", "", True, ""),
-        ("a", "key of a", True, ""),
-        ("c", "", True, "coterie keys add c"),
-        ("c", "key of a", True, "a has that key"),
-        ("a", "key of c", True, "a has another key"),
-        ("c", "x" * 41, True, "40 characters"),
+        ("c", "key of c", ""),
+        ("c", "", ""),
+        ("a", "", ""),
+        ("a", "key of a", ""),
+        ("c", "key of a", "a has that key"),
+        ("a", "key of c", "a has another key"),
+        ("c", "x" * 41, "40 characters"),
     ],
 )
-def test_a_new_node_needs_a_new_key(node, key, required, refusal):
-    failure = check_key(AddMember(node, "", "", "", key), KEYS, required)
+def test_a_new_node_needs_a_new_key(node, key, refusal):
+    failure = check_key(AddMember(node, "", "", "", key), KEYS)
     assert refusal in failure.text if refusal else failure is None
 
 
