@@ -23,3 +23,7 @@ def test_every_node_ends_with_the_keys_of_the_members(seed, monkeypatch):
     monkeypatch.setattr(scenario, "draw_deployment", with_keys)
     summary = simulate(seed, Options(faults=FAULTS))
     assert summary.faults.keys() & {"add_node", "remove_node"}
+
+
+def test_the_random_mix_reports_a_backup():
+    assert any("report_backup" in simulate(seed, Options(4.0)).faults for seed in (2, 4, 16, 17))

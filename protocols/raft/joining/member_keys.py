@@ -40,9 +40,9 @@ class Trusted(NamedTuple):
     awaits_list: bool = False
 
     def may_act_as(self, key: str, node: NodeId) -> bool:
-        """`key` is "" for the cluster key."""
-        if not key:
-            return self.awaits_list or (self.shared and node not in self.listed)
+        """`key` has passed the handshake. It is "" for the cluster key, which all nodes have."""
+        if self.awaits_list or (self.shared and node not in self.listed):
+            return True
         return key in self.names and (self.names[key] == node or node in self.reserved)
 
 

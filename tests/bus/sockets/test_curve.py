@@ -471,6 +471,7 @@ async def test_a_node_uses_the_cluster_key_until_its_own_is_listed(rig):
         while (second := await route()) == first:
             pass
     assert rig.node.access.node_of(rig.node.key_of(second)) == "a"
+    rig.node.trust(trusting(A, B, shared=True))
     assert rig.node.is_from(second, "a") and not rig.node.is_from(second, "b")
 
 

@@ -203,6 +203,13 @@ def test_a_node_is_added_with_the_cluster_key_while_members_share_it():
     assert cluster.admitted("n2") == {"n1", "n4", "shared"}
 
 
+def test_a_borrowed_key_does_what_the_cluster_key_would():
+    """A node that got through with it never tries the cluster key."""
+    cluster = KeyedCluster(keyed=("n1",))
+    assert cluster.nodes["n1"].keys.trusted.may_act_as("key of n1", "n2")
+    assert cluster.wipe("n1", 999).keys.trusted.may_act_as("key of n1", "n2")
+
+
 @pytest.mark.parametrize("has_cluster", [False, True])
 def test_a_node_without_a_list_believes_only_a_response_to_itself(has_cluster):
     cluster = KeyedCluster()
