@@ -78,8 +78,10 @@ class NodeSockets(SocketSet):
         name: str = "",
         insecure: bool = False,
         keys: KeySource | None = None,
+        on_peer_lost: Callable[[str], None] = lambda node: None,
     ) -> None:
-        """Bind the three endpoints (`tcp://host:port`, port `*` for any free one).
+        """Bind the three endpoints (`tcp://host:port`, port `*` for any free one). `on_peer_lost`
+        is called when a connection to a peer ends or fails.
 
         Raises `BindFailed` (`NotLoopback` without `keys` or `insecure`); then nothing is bound.
         """
@@ -88,6 +90,7 @@ class NodeSockets(SocketSet):
             if keys is None and not insecure and not is_loopback(endpoint):
                 raise NotLoopback(endpoint)
         self._peers: dict[str, PeerLink] = {}
+        self._on_peer_lost = on_peer_lost
         self._clients_traffic, self._peers_traffic = Traffic(), Traffic()
         self._published_traffic = Traffic()
         self._send_limit = SendLimit(self.counters, self._send_direct)
@@ -176,7 +179,7 @@ class NodeSockets(SocketSet):
     def is_from(self, route: bytes, node: str) -> bool:
         """Whether a peer's connection may send the frames of `node`. If not, it is closed: a node
         that still uses the cluster key then connects with its own."""
-        if self.access.may_act_as(self.key_of(route), node):
+        if self._keys is None or self.access.may_act_as(self.key_of(route), node):
             return True
         self._incoming.disconnect(route)
         return False
@@ -363,7 +366,8 @@ class NodeSockets(SocketSet):
                 (zmq.SUB, publish, 10_000, partial(LoopSocket, self, prefixed=True)),
             ):
                 create = partial(self._peer_socket, node, kind, endpoint, queue)
-                connectors.append(Connector(self, endpoint, create, wrap, PEER_RETRY_MAX_S))
+                watch = partial(self._on_peer_attempt, node) if kind == zmq.DEALER else None
+                connectors.append(Connector(self, endpoint, create, wrap, PEER_RETRY_MAX_S, watch))
         except zmq.ZMQError as error:
             for connector in connectors:
                 connector.socket.close()
@@ -373,6 +377,10 @@ class NodeSockets(SocketSet):
         self._peers[node] = PeerLink(self, *connectors)
         self._forwarder.add_member(node, peers, self._clients)
         return True
+
+    def _on_peer_attempt(self, node: str, _endpoint: str, connected: bool) -> None:
+        if not connected:
+            self._on_peer_lost(node)
 
     def _peer_socket(self, node: str, kind: int, endpoint: str, queue: int) -> RawSocket:
         raw = new_socket(

@@ -129,6 +129,10 @@ class LogPlugin(Plugin, Protocol):
         """A peer frame was dropped because it carries another cluster's id."""
         ...
 
+    def on_disconnected(self, node: NodeId) -> None:
+        """Our connection to a peer has closed. A turn must follow."""
+        ...
+
     def transfer(self) -> bool:
         """Hand all leaderships over (SIGTERM). True once this node leads no group."""
         ...

@@ -71,9 +71,6 @@ SWITCH_S = 0.0005
 TIMER_S = 0.001
 """The resolution of the loop's timers."""
 
-TIMER_KEPT_S = 0.02
-"""An older timer is moved with its deadline, which is cheaper than waking an idle node."""
-
 
 class NodeProcess:
     """One running node. Create it on its loop; `run` returns when it has stopped."""
@@ -85,7 +82,6 @@ class NodeProcess:
         self._stopped: asyncio.Future[int] = loop.create_future()
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = float("inf")
-        self._timer_kept_until = 0.0
         self._turn_scheduled = False
         self._counters = Counters()
         self._history = History(loop, self._counters)
@@ -113,6 +109,7 @@ class NodeProcess:
                 publish=configuration.bind.publish,
                 insecure=configuration.insecure,
                 keys=configuration.keys,
+                on_peer_lost=self._on_peer_lost,
             )
             undo.callback(self._sockets.close)
             self._sockets.connection_limit.on_change = self._on_connection_limit
@@ -395,12 +392,11 @@ class NodeProcess:
         if at <= now:
             self._schedule()
             return
-        # Keep an earlier timer: most deadlines move again before it fires.
-        if at == self._timer_at or (at > self._timer_at and now < self._timer_kept_until):
+        if at == self._timer_at:
             return
         if self._timer is not None:
             self._timer.cancel()
-        self._timer_at, self._timer_kept_until = at, now + TIMER_KEPT_S
+        self._timer_at = at
         # uvloop rounds to the nearest millisecond, and would spin through the rest of a wait.
         self._timer = self._loop.call_later(max(TIMER_S, at - now), self._on_timer)
 
@@ -466,6 +462,10 @@ class NodeProcess:
             )
         else:
             logs.log(logs.info, "accepting connections")
+
+    def _on_peer_lost(self, node: str) -> None:
+        self.engine.log.on_disconnected(node)
+        self._schedule()
 
     def _retry_peers(self) -> None:
         if not self._stopped.done():

@@ -113,9 +113,13 @@ class NodeHeartbeat(Message, frozen=True, tag=17):
 
 
 class NodeHeartbeatResponse(Message, frozen=True, tag=18):
-    """Whether the digests were equal. If not, both nodes wake the groups."""
+    """Whether the digests were equal. If not, both nodes wake the groups.
+
+    `allows_rest`: the follower does not need every heartbeat (`Settings.rest_beats`).
+    """
 
     matched: bool
+    allows_rest: bool = False
 
 
 MESSAGES: tuple[type[Message], ...] = (

@@ -90,10 +90,6 @@ _HANDLERS: dict[type[Message], Callable[[Group, NodeId, Any], None]] = {
 }
 
 
-def _has_data(message: Message) -> bool:
-    return type(message) is AppendEntries and message.group != CONTROL and bool(message.entries)
-
-
 class Raft:
     """All Raft groups of one node.
 
@@ -291,7 +287,8 @@ class Raft:
         if handler is not None:
             if group.hibernating and type(message) is RequestPreVote and group.has_recent_leader():
                 return
-            if _has_data(message) and self.turn.application.data.is_behind():
+            has_data = type(message) is AppendEntries and message.entries and group.group != CONTROL
+            if has_data and self.turn.application.data.is_behind():
                 return  # as if it were lost; the leader sends it again
             group.touch()
             handler(group, sender, message)
@@ -320,6 +317,9 @@ class Raft:
                 " the wrong one and move their data directories away, or correct --peers",
             )
         self._introduce_until_recorded()
+
+    def on_disconnected(self, node: NodeId) -> None:
+        self.as_follower.on_disconnected(node)
 
     def _on_introduction(self, message: Introduce | Introduced) -> None:
         self.bootstrap.observe(message.member, message.cluster)
@@ -367,7 +367,8 @@ class Raft:
             cluster, self.joining, self.joining_write = self.joining, 0, None
             self.port.joined(cluster)
             self._joined(cluster)
-        self._send_responses(responses)
+        if responses:
+            self._send_responses(responses)
 
     def awaits_disk(self) -> bool:
         turn = self.turn
@@ -532,16 +533,17 @@ class Raft:
     def _beat(self, now: float) -> None:
         """Run the periodic checks of the groups that this node leads, unless they hibernate."""
         turn, now_us = self.turn, int(now * 1e6)
-        turn.beat += 1
+        turn.count_beat()
         # An aligned node's timer must not race the next heartbeat of group 0's leader.
         turn.next_beat = now + self.settings.heartbeat_s * (ALIGNED_MAX if self.aligned else 1)
         self.as_leader.before_beat(now_us)
         for group in list(turn.awake.values()):
             group.touch()
-            group.clock()  # before `beat_us` hides a stall
+            group.clock()  # before `rest_end_us` hides a stall
             replication.beat(group)
             self.clocks.on_heartbeat(group)
-        turn.beat_us, self.beating, self.aligned = now_us, True, False
+        turn.beat_us = turn.rest_end_us = now_us
+        self.beating, self.aligned = True, False
         self.upgrades.on_heartbeat(turn.beat, turn.awake.values())
         self.bootstrap.remind(self.groups[CONTROL])
 
@@ -603,21 +605,26 @@ class Raft:
     def _write(self) -> None:
         """Submit the turn's records as one write and hold the responses that depend on it."""
         turn = self.turn
-        states = [group.state_record() for group in turn.touched if group.disk.needs_state_record]
+        states = []
+        for group in turn.touched:
+            if group.disk.needs_state_record:
+                states.append(group.state_record())
         if states:
             turn.records[:0] = states
-        if turn.records:
-            responses = turn.write()
+        elif not (turn.records or turn.responses):
+            return
+        has_records = bool(turn.records)
+        responses = turn.write()
+        if has_records:
             for group in turn.touched:
-                if group.disk.needs_state_record or group.disk.has_new_entries:
+                if group.disk.has_new_entries or group.disk.needs_state_record:
                     group.disk.on_submitted(turn.written, group.log.last_index)
                     if group.disk.writes and group not in turn.writing:
                         turn.writing.append(group)
             if self.joining and self.joining_write is None:
                 self.joining_write = turn.written
-        else:
-            responses = turn.write()
-        self._send_responses(responses)
+        if responses:
+            self._send_responses(responses)
 
     # --- disk callbacks ---
 

@@ -107,11 +107,23 @@ class Settings(msgspec.Struct, frozen=True):
 
     @property
     def time_step_us(self) -> int:
-        """The most that log time advances in one turn.
+        """The most that log time advances in one turn, beside a rest.
 
         An idle leader has one turn per heartbeat and must still keep up with the clock.
         """
         return max(100_000, int(self.heartbeat_s * 2e6))
+
+    @property
+    def rest_beats(self) -> int:
+        """The heartbeats that a node skips while all its groups hibernate.
+
+        Without a grace, a follower relies on each of them. With one, the limit is that a silent
+        leader is still noticed within the election timeout.
+        """
+        if self.peer_grace_s <= self.election_timeout_max_s:
+            return 0
+        beats = int(self.election_timeout_min_s / self.heartbeat_s + 1e-6)
+        return max(0, min(beats, self.silence_beats // 2) - 1)
 
     @property
     def snapshot_window_bytes(self) -> int:

@@ -486,6 +486,8 @@ class RaftCluster:
         disk = self.disks[name]
         del disk.records[disk.synced :]
         del self.nodes[name]
+        for raft in self.nodes.values():
+            raft.on_disconnected(name)
 
     def restart(self, name: str) -> Raft:
         if name in self.nodes:

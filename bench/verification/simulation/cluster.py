@@ -41,7 +41,10 @@ class Cluster:
         self.trace = trace
         self.random = scenario.stream("repair")
         self.connections = Connections(
-            scheduler, scenario.stream("connections"), scenario.deployment.reset_share
+            scheduler,
+            scenario.stream("connections"),
+            scenario.deployment.reset_share,
+            self._on_closed,
         )
         network.on_cut = self.connections.on_cut
         network.on_heal = self.connections.heal
@@ -62,6 +65,10 @@ class Cluster:
         """Its disk gets no space back before `heal`."""
         for name in scenario.names:
             self.add(name)
+
+    def _on_closed(self, name: str, peer: str) -> None:
+        if name in self.nodes:
+            self.nodes[name].on_disconnected(peer)
 
     def add(self, name: str) -> SimulatedNode:
         """Provide a machine with empty disks. It is not started."""

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import math
 import random
+from collections.abc import Callable
 
 from .scheduler import Scheduler
 
@@ -22,9 +23,17 @@ HALF_OPEN_S = 3.0
 
 
 class Connections:
-    """`reset_share` of the cuts close their connection at once."""
+    """`reset_share` of the cuts close their connection at once. `on_closed` gets a node and the
+    peer that its connection led to."""
 
-    def __init__(self, scheduler: Scheduler, source: random.Random, reset_share: float) -> None:
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        source: random.Random,
+        reset_share: float,
+        on_closed: Callable[[str, str], None],
+    ) -> None:
+        self._on_closed = on_closed
         self._scheduler = scheduler
         self._random = source
         self._reset_share = reset_share
@@ -39,12 +48,15 @@ class Connections:
 
     def on_end(self, node: str, *, power: bool) -> None:
         self._closes_s[node] = self._scheduler.now + (HALF_OPEN_S if power else 0.0)
+        for other in self._started_s:
+            self._scheduler.at(self._closes_s[node], self._on_closed, other, node)
 
     def on_cut(self, sender: str, to: str, until: float) -> None:
         reset = self._random.random() < self._reset_share
         closes_s = self._scheduler.now + (0.0 if reset else HALF_OPEN_S)
         if closes_s < until:
             self._outages[sender, to] = (closes_s, until)
+            self._scheduler.at(closes_s, self._on_closed, sender, to)
 
     def heal(self) -> None:
         self._outages.clear()

@@ -13,7 +13,7 @@ from ....bus.codec import PeerFrame
 from ....nodes.access.control import AccessControl
 from ....nodes.engine.assembly import assemble, versions_of
 from ....nodes.engine.engine import Effects, Engine
-from ....nodes.monitoring.health import POLL_S, HealthMonitor
+from ....nodes.monitoring.health import HEALTHY_POLL_S, POLL_S, HealthMonitor
 from ....nodes.server.receiver import FRAMES_PER_TURN
 from ....nodes.server.turn import LEAVING_POLL_S, TurnRunner
 from ....nodes.storage.bodies import BodyStore
@@ -253,6 +253,11 @@ class SimulatedNode:
             cast(Raft, self.engine.log).use_key(self._usable_key())
             self._schedule_now()
 
+    def on_disconnected(self, peer: str) -> None:
+        if self.engine is not None:
+            self.engine.log.on_disconnected(peer)
+            self._schedule_now()
+
     def _connection_age_s(self, peer: str) -> float | None:
         age_s = self.host.connections.age_s(self.name, peer)
         if age_s is not None:
@@ -438,8 +443,8 @@ class SimulatedNode:
         except ProcessEnded:
             return
         if engine.now >= self._health_due:
-            self._health_due = engine.now + POLL_S
-            self._health.check(engine.now)
+            is_healthy = not self._health.check(engine.now)
+            self._health_due = engine.now + (HEALTHY_POLL_S if is_healthy else POLL_S)
         if self._sockets.has_work(engine):
             self._schedule_now()
         if self._turns.leaving_until is not None:

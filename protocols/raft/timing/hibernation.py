@@ -13,6 +13,9 @@ of a link wake, and run their usual checks, when:
 - a voter's wall clock no longer fits the clock marks;
 - the leader stalls, or the cluster's versions change.
 
+A node whose groups all hibernate *rests*: it skips two of three heartbeats. Its followers then wait
+longer before they wake, unless their connection to it closes.
+
 Commits and reads never rely on a node heartbeat. They need responses in the group's own term.
 """
 
@@ -34,7 +37,7 @@ from ..messages import ClockReading, NodeHeartbeat, NodeHeartbeatResponse, ReadC
 from .clocks import DRIFT_US, POLL_US, Clocks
 from .timers import Timers
 
-_MATCHED, _MISMATCHED = NodeHeartbeatResponse(matched=True), NodeHeartbeatResponse(matched=False)
+_MISMATCHED = NodeHeartbeatResponse(matched=False)
 
 
 class LeaderHibernation:
@@ -53,7 +56,7 @@ class LeaderHibernation:
     def before_beat(self, now_us: int) -> None:
         """Wake the groups that have something to check in this heartbeat."""
         turn, versions = self._turn, self._groups[CONTROL].replica.versions
-        if now_us - turn.beat_us > turn.time_step_us or versions != self._versions:
+        if now_us - turn.rest_end_us > turn.time_step_us or versions != self._versions:
             self._versions = versions
             self._wake(turn.own_link)
         for node, link in turn.links.items():
@@ -133,6 +136,7 @@ class LeaderHibernation:
                 self._hibernate(group, last_heartbeats)
         # Most responses can wait for the follower's own heartbeat.
         overdue = turn.beat - turn.silence_beats // 3
+        rests = self._rest()
         receivers = []
         for node, link in turn.links.items():
             if link.groups.tokens:
@@ -140,7 +144,7 @@ class LeaderHibernation:
                     digests[node],
                     turn.beat_us,
                     current=not link.silent and turn.is_recent(link.responded_beat),
-                    urgent=link.confirmed_beat <= overdue,
+                    urgent=not rests and link.confirmed_beat <= overdue,
                     hibernating=tuple(last_heartbeats.get(node, ())),
                 )
                 port.send(node, heartbeat)
@@ -148,6 +152,19 @@ class LeaderHibernation:
         if turn.beat_us >= self._clocks_read_us + POLL_US:
             self._read_clocks()
         return receivers
+
+    def _rest(self) -> bool:
+        """Skip the next heartbeats, unless a follower could come to count as silent meanwhile."""
+        turn = self._turn
+        if turn.awake or turn.rest_end_us != turn.beat_us:
+            return False
+        skipped = turn.settings.rest_beats
+        for link in turn.links.values():
+            is_current = turn.is_recent(link.confirmed_beat - skipped - 1)
+            if link.groups.tokens and not (link.allows_rest and is_current):
+                return False
+        turn.rest()
+        return True
 
     def _hibernate(self, group: Group, last_heartbeats: dict[NodeId, list[Heartbeat]]) -> None:
         turn, number, time_us = self._turn, group.group, group.clock()
@@ -176,8 +193,10 @@ class LeaderHibernation:
         if link is None:
             return
         link.responded_beat = self._turn.beat
+        link.allows_rest = message.allows_rest
         if message.matched and not link.silent:
             link.confirmed_beat = self._turn.beat
+            self._rest()
             return
         # The follower's election timers are running, so do not wait for the next heartbeat.
         for group in self._wake(link):
@@ -216,17 +235,21 @@ class FollowerHibernation:
         self._turn = turn
         self._groups = groups
         self._links: dict[NodeId, LeaderLink] = {}
-        self._unanswered: dict[NodeId, None] = {}
-        """The leaders whose response leaves with our own next heartbeat."""
+        self._rest_s = turn.settings.rest_beats * turn.settings.heartbeat_s
+        self._unanswered: dict[NodeId, NodeHeartbeatResponse] = {}
+        """The responses that leave with our own next heartbeat."""
         self.deadline = FOREVER
-        """When the first leader will have been silent for the shortest election timeout."""
+        """When the first leader will have been silent for a rest and an election timeout."""
 
     def on_heartbeat(self, sender: NodeId, message: NodeHeartbeat) -> None:
         turn, now = self._turn, self._turn.port.now()
         link = self._links.get(sender) or LeaderLink()
         matched = message.digest == link.groups.digest
+        has_rested = now - link.contact_at > self._rest_s > 0
         if matched:
             link.contact_at, link.clock_us = now, message.clock_us
+            has_grace = self._rest_s and turn.detector.connection_age_s(sender) is not None
+            link.rest_s = self._rest_s if has_grace else 0.0
             link.current_at = now if message.current else link.current_at
         else:
             self._wake(link)
@@ -251,30 +274,37 @@ class FollowerHibernation:
             self._unanswered.pop(sender, None)
             turn.port.send(sender, _MISMATCHED)
             return
-        if message.urgent:
-            turn.port.send(sender, _MATCHED)
+        response = NodeHeartbeatResponse(matched=True, allows_rest=link.rest_s > 0)
+        if message.urgent or (has_rested and sender not in turn.links):
+            turn.port.send(sender, response)
         if sender in turn.links:  # even then, or every second heartbeat would stay urgent
-            self._unanswered[sender] = None
+            self._unanswered[sender] = response
 
     def respond(self, receivers: Sequence[NodeId]) -> None:
         """Add the pending responses to the frames of our own heartbeat."""
-        for node in self._unanswered:
+        for node, response in self._unanswered.items():
             if node in receivers:
-                self._turn.port.send(node, _MATCHED)
+                self._turn.port.send(node, response)
         self._unanswered.clear()
+
+    def on_disconnected(self, node: NodeId) -> None:
+        """A leader that may have died gets no time to rest."""
+        if (link := self._links.get(node)) is not None:
+            link.rest_s = 0.0
+            self._set_deadline()
 
     def on_deadline(self) -> None:
         """Give the groups of silent leaders their own election timers back."""
         now, timeout_s = self._turn.port.now(), self._turn.settings.election_timeout_min_s
         for node, link in list(self._links.items()):
-            if now >= link.contact_at + timeout_s:
+            if now >= link.contact_at + link.rest_s + timeout_s:
                 self._wake(link)
                 del self._links[node]
         self._set_deadline()
 
     def _set_deadline(self) -> None:
-        contact_at = min([link.contact_at for link in self._links.values()], default=FOREVER)
-        self.deadline = contact_at + self._turn.settings.election_timeout_min_s
+        times = [link.contact_at + link.rest_s for link in self._links.values()]
+        self.deadline = min(times, default=FOREVER) + self._turn.settings.election_timeout_min_s
 
     def _wake(self, link: LeaderLink) -> None:
         for number in list(link.groups.tokens):

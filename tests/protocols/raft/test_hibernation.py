@@ -17,11 +17,22 @@ from coterie.protocols.records import Member
 from support.raft_harness import RaftCluster
 
 SETTINGS = Settings()
+REST_S = SETTINGS.rest_beats * SETTINGS.heartbeat_s
 
 
-def idle(groups: int = 3, nodes: int = 3, **options) -> RaftCluster:
+class ConnectedCluster(RaftCluster):
+    """A running node has open connections, and so it gets a grace and may rest."""
+
+    def boot(self, name, *more, **options):
+        raft = super().boot(name, *more, **options)
+        raft.detector.connection_age_s = lambda node: 100.0 if node in self.nodes else None
+        return raft
+
+
+def idle(groups: int = 3, nodes: int = 3, *, rests: bool = False, **options) -> RaftCluster:
     """n1 leads every group, and all of them hibernate."""
-    cluster = RaftCluster(nodes, groups=groups, cluster_version=3, batched=True, **options)
+    kind = ConnectedCluster if rests else RaftCluster
+    cluster = kind(nodes, groups=groups, cluster_version=3, batched=True, **options)
     cluster.turn_off_promotion()
     for number in range(groups):
         cluster.set_deadline("n1", cluster.time, number)
@@ -160,8 +171,9 @@ def test_a_learner_that_lost_entries_does_not_hibernate_without_them():
     assert cluster.texts("n4") == ["a"]
 
 
-def test_followers_keep_their_own_election_timeouts():
-    cluster = idle(groups=8)
+@pytest.mark.parametrize("rests", [False, True])
+def test_followers_keep_their_own_election_timeouts(rests):
+    cluster = idle(groups=8, rests=rests)
     cluster.beat("n1")
     cluster.settle()
     cluster.crash("n1")
@@ -266,8 +278,9 @@ def test_a_learner_of_a_partition_is_promoted_once_the_policy_allows_it():
     assert cluster.group("n3", 1).voting
 
 
-def test_log_time_runs_on_and_survives_a_failover():
-    cluster = idle()
+@pytest.mark.parametrize(("rests", "lost_us"), [(False, 51_000), (True, 151_000)])
+def test_log_time_runs_on_and_survives_a_failover(rests, lost_us):
+    cluster = idle(rests=rests)
     began_us = cluster.nodes["n1"].log_time_us(0)
     cluster.advance(10.0)
     reached_us = cluster.nodes["n1"].log_time_us(0)
@@ -275,7 +288,7 @@ def test_log_time_runs_on_and_survives_a_failover():
     cluster.crash("n1")
     cluster.advance(0.4)
     (leader,) = cluster.leaders()
-    assert reached_us - 51_000 <= cluster.group(leader).log.entries[-1].time_us <= reached_us
+    assert reached_us - lost_us <= cluster.group(leader).log.entries[-1].time_us <= reached_us
 
 
 def test_log_time_is_stored_while_a_deadline_is_pending():
@@ -295,14 +308,17 @@ def test_a_stall_stops_log_time_and_is_recorded_as_an_outage():
     began_us = raft.log_time_us(0)
     cluster.time += 2.0
     cluster.advance(0.0)
-    assert raft.log_time_us(0) - began_us == SETTINGS.time_step_us
-    assert cluster.group("n1", 1).replica.moment.outage_us == pytest.approx(1.9e6, abs=10)
+    counted_us = SETTINGS.time_step_us + REST_S * 1e6  # a node without peers rests
+    assert raft.log_time_us(0) - began_us == pytest.approx(counted_us, abs=10)
+    outage_us = cluster.group("n1", 1).replica.moment.outage_us
+    assert outage_us == pytest.approx(2e6 - counted_us, abs=10)
 
 
 @pytest.mark.parametrize("name", ["n1", "n3"])
 @pytest.mark.parametrize("step_us", [-50_000, 3_600_000_000])
-def test_a_stepped_wall_clock_gets_a_new_epoch(name, step_us):
-    cluster = idle()
+@pytest.mark.parametrize("rests", [False, True])
+def test_a_stepped_wall_clock_gets_a_new_epoch(name, step_us, rests):
+    cluster = idle(rests=rests)
     replica, voter = cluster.group("n1", 1).replica, cluster.incarnations[name]
     before_us = dict(replica.clock_mark.epochs)[voter]
     cluster.wall_errors_us[name] = step_us
@@ -318,3 +334,84 @@ def test_a_hibernating_peer_counts_as_live_until_it_falls_silent():
     cluster.advance(1.0)
     assert hosted.live() == ["n1", "n2"]
     assert [hosted.is_healthy_voter(1, name) for name in ("n2", "n3")] == [True, False]
+
+
+# --- rests ---
+
+
+def heartbeats(cluster: RaftCluster, seconds: float, sender: str = "n1") -> int:
+    packets = traffic(cluster, seconds)
+    return sum(
+        type(packet.message) is NodeHeartbeat and (packet.sender, packet.to) == (sender, "n3")
+        for packet in packets
+    )
+
+
+def test_an_idle_leader_skips_two_of_three_heartbeats_but_counts_them():
+    cluster = idle(rests=True)
+    turn = cluster.nodes["n1"].turn
+    beat = turn.beat
+    assert heartbeats(cluster, 3.0) == 20
+    assert turn.beat - beat == 60 and awake(cluster) == []
+
+
+def test_resting_nodes_fall_into_step_and_send_no_separate_responses():
+    cluster = idle(rests=True)
+    for number, name in ((1, "n2"), (2, "n3")):
+        cluster.advance(0.063)
+        cluster.nodes["n1"].transfer_leadership(number, name)
+        cluster.flush("n1")
+    cluster.advance(1.5)
+    assert len({raft.turn.beat_us for raft in cluster.nodes.values()}) == 1
+    assert not any(getattr(packet.message, "urgent", False) for packet in traffic(cluster, 3.0))
+    assert heartbeats(cluster, 3.0, "n2") == 20
+
+
+@pytest.mark.parametrize("name", ["n1", "n2"])
+def test_a_node_without_a_grace_sends_and_gets_every_heartbeat(name):
+    cluster = idle(rests=True)
+    cluster.settings = msgspec.structs.replace(cluster.settings, peer_grace_s=0)
+    cluster.restart(name)
+    cluster.advance(1.5)
+    for number in range(3):
+        cluster.nodes[cluster.leaders(number)[0]].transfer_leadership(number, "n1")
+        cluster.flush(cluster.leaders(number)[0])
+    cluster.advance(1.5)
+    assert heartbeats(cluster, 3.0) == 60 and awake(cluster) == []
+
+
+def test_a_woken_group_has_its_next_heartbeat_within_the_usual_interval():
+    cluster = idle(rests=True)
+    cluster.beat("n1")
+    cluster.settle()
+    cluster.advance(0.01)
+    cluster.propose("n1", "a", group=1)
+    cluster.settle()
+    cluster.advance(SETTINGS.heartbeat_s + 1e-6)
+    assert cluster.texts("n2", 1) == cluster.texts("n3", 1) == ["a"]
+
+
+@pytest.mark.parametrize("after_s", [0.0, 0.07, 0.14])
+def test_a_rest_delays_no_election_after_a_kill(after_s):
+    cluster = idle(groups=8, rests=True)
+    cluster.beat("n1")
+    cluster.settle()
+    cluster.advance(after_s)
+    timeouts = [min(cluster.group(n, g).timeout_s for n in ("n2", "n3")) for g in range(8)]
+    cluster.crash("n1")
+    cluster.advance(min(timeouts) - after_s + 1e-6)
+    assert cluster.leaders(timeouts.index(min(timeouts)))
+
+
+@pytest.mark.parametrize(
+    ("settings", "beats"),
+    [
+        (Settings(), 2),
+        (Settings(peer_grace_s=0.3), 0),
+        (Settings(heartbeat_s=0.075), 1),
+        (Settings(election_timeout_max_s=0.16), 1),
+        (Settings(election_timeout_max_s=1.0), 2),
+    ],
+)
+def test_a_rest_fits_within_the_election_timeouts(settings, beats):
+    assert settings.rest_beats == beats

@@ -192,6 +192,7 @@ class Group:
             self.deadline = FOREVER
             self.turn.own_link.groups.remove(self.group)
             self.turn.awake[self.group] = self
+            self.turn.end_rest()
         self.hibernating = False
 
     # --- time -----------------------------------------------------------------------------------
@@ -205,7 +206,7 @@ class Group:
                 if self._transfer_is_overdue():
                     time.stand_still(now_us)
                 else:
-                    time.advance(now_us, self.turn.beat_us)
+                    time.advance(now_us, self.turn.rest_end_us)
         elif (link := self.following.link) is not None:
             time.observe(self.term, link.clock_us + time.offset_us)
         return time.time_us

@@ -43,16 +43,24 @@ class FollowerLink:
     - `responded_beat`: when it last responded, for any group.
     - `silent`: it counted as dead when `groups` began to hibernate. They count on their other
       voters, and may have entries that it lacks.
+    - `allows_rest`: as in its last response.
     - `offsets_us`: the least and the most by which the groups' clock marks expect its wall clock to
       be ahead of our monotonic clock. It may still include groups that have woken.
     """
 
-    __slots__ = ("confirmed_beat", "groups", "offsets_us", "responded_beat", "silent")
+    __slots__ = (
+        "allows_rest",
+        "confirmed_beat",
+        "groups",
+        "offsets_us",
+        "responded_beat",
+        "silent",
+    )
 
     def __init__(self, beat: int) -> None:
         self.groups = HibernatingGroups()
         self.confirmed_beat = self.responded_beat = beat
-        self.silent = False
+        self.silent = self.allows_rest = False
         self.offsets_us: tuple[int, int] | None = None
 
     def expect_offset(self, offset_us: int) -> None:
@@ -66,11 +74,13 @@ class LeaderLink:
     - `contact_at`: when that heartbeat arrived.
     - `clock_us`: the leader's monotonic clock in it.
     - `current_at`: when such a heartbeat last showed that we have every entry of `groups`.
+    - `rest_s`: how much later than usual the next one may come.
     """
 
-    __slots__ = ("clock_us", "contact_at", "current_at", "groups")
+    __slots__ = ("clock_us", "contact_at", "current_at", "groups", "rest_s")
 
     def __init__(self) -> None:
         self.groups = HibernatingGroups()
         self.contact_at = self.current_at = float("-inf")
         self.clock_us = 0
+        self.rest_s = 0.0

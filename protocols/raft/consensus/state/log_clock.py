@@ -66,11 +66,11 @@ class LogClock:
         self.clock_us = now_us
         self._skip(OUTAGE_MAX_US)
 
-    def advance(self, now_us: int, beat_us: int) -> None:
-        """Move with the clock, by at most `step_us` after the last heartbeat or the last call."""
+    def advance(self, now_us: int, rest_end_us: int) -> None:
+        """Move with the clock, by at most `step_us` after `Turn.rest_end_us` or the last call."""
         step_us = now_us - self.clock_us
         if step_us > self.step_us:
-            stalled_us = now_us - max(self.clock_us, beat_us)
+            stalled_us = now_us - max(self.clock_us, rest_end_us)
             skipped_us = max(0, stalled_us - self.step_us)
             self._skip(skipped_us)
             step_us -= skipped_us

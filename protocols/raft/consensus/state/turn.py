@@ -52,6 +52,7 @@ class Turn(Generic[G]):
     - `applied_bytes`: the size of the entries that all groups have applied since the start.
     - `beat`, `next_beat`: the heartbeat count and the time of the next heartbeat.
     - `beat_us`: the time of the last heartbeat.
+    - `rest_end_us`: the same, or the end of the rest that followed it. An interval starts there.
     - `leading`: the number of groups this node leads. Each is in `awake` or in `own_link`.
     - `links`: the nodes that follow this one, or once did.
     - `restarted`: the node started with data on its disk.
@@ -99,8 +100,8 @@ class Turn(Generic[G]):
         self.unsettled = False
         self.beat = settings.silence_beats + 1
         self.next_beat = 0.0
-        self.beat_us = 0
-        self._active_at = self._resumed_until = 0.0
+        self.beat_us = self.rest_end_us = 0
+        self._active_at = self._resumed_until = self._followed_at = 0.0
         self.silence_beats, self.time_step_us = settings.silence_beats, settings.time_step_us
         self.awake: dict[GroupId, G] = {}
         self.own_link = FollowerLink(self.beat)
@@ -138,16 +139,39 @@ class Turn(Generic[G]):
         if self.leading == 0:
             self.next_beat = self.port.now() + self.settings.heartbeat_s
         self.leading += 1
+        self.end_rest()
+
+    def count_beat(self) -> None:
+        """Count this heartbeat, and those that a rest has skipped."""
+        interval_s = self.settings.heartbeat_s
+        rested_until = min(self.rest_end_us / 1e6, self.port.now() - interval_s)
+        self.beat += 1 + max(0, round((rested_until - self.beat_us / 1e6) / interval_s))
+
+    def rest(self) -> None:
+        """Skip the heartbeats that would follow the last one."""
+        rest_s = self.settings.rest_beats * self.settings.heartbeat_s
+        self.rest_end_us += int(rest_s * 1e6)
+        self.next_beat += rest_s
+
+    def end_rest(self) -> None:
+        """A group is awake, so a heartbeat is due within the usual interval."""
+        left_us = self.rest_end_us - int(self.port.now() * 1e6)
+        if left_us > 0:
+            self.rest_end_us -= left_us
+            self.next_beat = min(self.next_beat, self.port.now() + self.settings.heartbeat_s)
 
     def align_heartbeats(self) -> bool:
         """Follow the heartbeat of group 0's leader. Returns whether ours should leave right now.
 
         An idle node then wakes about once per heartbeat, and not once per peer. Our own timer
-        becomes a little slower, so that it drifts into step and stays there.
+        becomes a little slower, so that it drifts into step and stays there. A node that rests
+        waits for the leader's next heartbeat if that should come in time.
         """
-        last_at, interval_s = self.beat_us / 1e6, self.settings.heartbeat_s
-        self.next_beat = max(self.next_beat, last_at + ALIGNED_MAX * interval_s)
-        return self.leading > 0 and self.port.now() >= last_at + ALIGNED_MIN * interval_s
+        now, interval_s = self.port.now(), self.settings.heartbeat_s
+        expected_at, self._followed_at = 2 * now - self._followed_at, now
+        self.next_beat = max(self.next_beat, self.rest_end_us / 1e6 + ALIGNED_MAX * interval_s)
+        is_due = now >= self.beat_us / 1e6 + ALIGNED_MIN * interval_s
+        return self.leading > 0 and is_due and expected_at > self.next_beat
 
     def note_activity(self) -> None:
         """Call it in every turn. A node that follows a leader has one per heartbeat."""
