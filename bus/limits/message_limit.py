@@ -23,10 +23,11 @@ CHECK_S, RECHECK_S, CHECK_PER_CONNECTION_S = 0.035, 0.005, 0.000_5
 """Time between checks, and the same while a check is `urgent`. It grows with the connections that
 were checked, as the cost does."""
 
-TURN_WAIT_S = 0.025
-"""How long a check that is due waits for a turn. With `CHECK_S`, it spans a heartbeat interval."""
+TURN_WAIT_S = 0.125
+"""How long a check that is due waits for a turn. With `CHECK_S`, it spans the interval of an idle
+node's heartbeats."""
 
-READING_CPU_S = 0.002
+READING_CPU_S = 0.02
 
 CONNECTIONS_PER_CHECK = 100
 """Besides the watched ones. A thousand at once would block the loop for a heartbeat interval."""
@@ -109,7 +110,8 @@ class LimitChecks:
     """Checks the limits of a node's sockets, at little cost while libzmq has little to do.
 
     A check rides on a turn of the node if one comes in time, which saves waking the loop. It is
-    skipped until the process's other threads have used enough CPU time to read a few MiB.
+    skipped until the process's other threads have used enough CPU time to read some tens of
+    MiB.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, limits: Sequence[MessageLimit]) -> None:

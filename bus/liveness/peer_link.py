@@ -33,7 +33,10 @@ class PeerLink:
         self.endpoints = (dealer.endpoint, subscriber.endpoint)
         self.age_s = dealer.age_s
         self._owner, self._dealer, self._connectors = owner, dealer.socket, (dealer, subscriber)
-        self._watchdog = Watchdog(owner.loop, dealer.socket, self._on_silent, response_bytes_max=0)
+        # Each acknowledgement comes before the first check, so a working link has none.
+        self._watchdog = Watchdog(
+            owner.loop, dealer.socket, self._on_silent, response_bytes_max=0, check_s=1.25 * ACK_S
+        )
         self._acknowledges = False
         """Whether the peer is known to be of a release that acknowledges."""
         self._confirmed = False
@@ -51,6 +54,7 @@ class PeerLink:
             return False
         self._acknowledges = self._confirmed = True
         self._watchdog.on_received()
+        self._watchdog.close()
         return True
 
     def _on_silent(self) -> None:

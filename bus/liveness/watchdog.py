@@ -33,7 +33,10 @@ TRANSIT_MAX_S = 60.0
 
 class Watchdog:
     """Calls `on_silent` if nothing is received for `SILENCE_S` after a send. Before that it calls
-    `probe`, which should send a request that is sure to get a response. `patience` scales both."""
+    `probe`, which should send a request that is sure to get a response. `patience` scales both.
+
+    `check_s` is the resolution of these times, by default `CHECK_S`.
+    """
 
     def __init__(
         self,
@@ -43,10 +46,13 @@ class Watchdog:
         probe: Callable[[], None] = lambda: None,
         response_bytes_max: int = PEER_FRAME_BYTES,
         patience: float = 1.0,
+        check_s: float | None = None,
     ) -> None:
         self._loop, self._socket, self._on_silent, self._probe = loop, socket, on_silent, probe
         self._probe_s, self._silence_s = patience * PROBE_S, patience * SILENCE_S
         self._silence_max_s = SILENCE_S + response_bytes_max / SLOWEST_BYTES_PER_S
+        self._check_s = check_s or CHECK_S
+        self._counts_bytes = response_bytes_max > 0
         self._timer: Timer | None = None
         self._waiting = False
         """Whether something was sent after the last frame was received."""
@@ -65,14 +71,16 @@ class Watchdog:
         if not self._waiting:
             self._waiting, self._monitor = True, self._socket.monitor
             if self._timer is None:
-                self._timer = call_later(self._loop, CHECK_S, self._check)
+                self._timer = call_later(self._loop, self._check_s, self._check)
 
     def on_received(self) -> None:
         self._waiting, self._checks = False, 0
 
     def close(self) -> None:
+        """Stop the timer, until the next send after `on_received`."""
         if self._timer is not None:
             self._timer.cancel()
+            self._timer = None
 
     def _extend(self, seconds: float) -> None:
         now = monotonic()
@@ -89,18 +97,19 @@ class Watchdog:
         if not self._checks and monotonic() >= self._in_transit_until:
             self._extension_s = 0.0
         self._checks = 0 if self._has_input() else self._checks + 1
-        if self._checks * CHECK_S >= self._silence_s + self._extension_s:
+        if self._checks * self._check_s >= self._silence_s + self._extension_s:
             if not self._bytes_read:
                 self._silence_s = min(2 * self._silence_s, self._silence_max_s)
             self.on_received()
             self._on_silent()
             return
-        self._timer = call_later(self._loop, CHECK_S, self._check)
-        if self._checks == round(self._probe_s / CHECK_S):
+        self._timer = call_later(self._loop, self._check_s, self._check)
+        if self._checks == round(self._probe_s / self._check_s):
             self._probe()
 
     def _has_input(self) -> bool:
         """Whether a message waits to be read, or a part of one has arrived."""
         before = self._bytes_read
-        self._bytes_read = sum(map(bytes_read, self._socket.monitor.connections()))
+        if self._counts_bytes:
+            self._bytes_read = sum(map(bytes_read, self._socket.monitor.connections()))
         return self._socket.poll_outside_turn() or self._bytes_read != before

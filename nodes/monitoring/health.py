@@ -28,8 +28,9 @@ from .reasons import (
     unresponsive_peers,
 )
 
-POLL_S = 0.25
-"""How often to call `check`. Rarer calls shorten the allowances."""
+POLL_S, HEALTHY_POLL_S = 0.25, 1.0
+"""How often to call `check`, and how often while it finds nothing. Rarer calls shorten the
+allowances."""
 
 ELECTION_TIMEOUTS = 8
 """A group may be leaderless for this many election timeouts: enough for three split votes."""

@@ -19,7 +19,7 @@ from typing import Any
 from ...protocols.plugin import CONTROL
 from ...protocols.records import Configuration
 from ..config.parsers import LogFormat
-from .health import POLL_S
+from .health import HEALTHY_POLL_S, POLL_S
 from .log_output import BackgroundHandler
 from .reasons import Reason
 
@@ -135,7 +135,8 @@ class ChangeLogger:
 
     def begin(self) -> None:
         """Poll until `end`."""
-        self._timer = self._loop.call_later(POLL_S, self._on_timer)
+        delay_s = HEALTHY_POLL_S if self._causes == [] else POLL_S
+        self._timer = self._loop.call_later(delay_s, self._on_timer)
 
     def end(self) -> None:
         if self._timer is not None:
