@@ -16,7 +16,8 @@ from ...protocols.versions import CLUSTER
 from .outbox import Outbox
 from .policy import LEADER_WATCH, LONG_AGO
 
-RENEW_S = WATCH_S / 3
+RENEW_S, ACTIVE_S = WATCH_S / 2, WATCH_S * 0.9
+"""After a request: when a keepalive repeats it, and until when the client relies on it."""
 
 
 class _Subscription(msgspec.Struct):
@@ -87,7 +88,7 @@ class LeaderWatch:
                 other.attempts = 0
                 other.due_at = min(other.due_at, other.sent_at + LEADER_WATCH.delay_s)
         one.accepted, one.attempts, one.due_at = True, 0, one.sent_at + RENEW_S
-        self._active_until = max(self._active_until, one.sent_at + 2 * RENEW_S)
+        self._active_until = max(self._active_until, one.sent_at + ACTIVE_S)
         return True
 
     def on_connected(self, endpoint: str, now: float) -> None:

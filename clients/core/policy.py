@@ -6,6 +6,7 @@ resends them together when its `RetryTimer` expires.
 
 from __future__ import annotations
 
+import math
 import random
 from typing import NamedTuple
 
@@ -14,9 +15,12 @@ from ...protocols.errors import Code
 KEEPALIVE_S = 0.333
 """Interval of keepalives and of the checks for stalled requests."""
 
-QUIET_SESSION_S, QUIET_CONSUMER_S = 2.0, 4.0
-"""Intervals of keepalives while nothing changes and the nodes push what does (`leader_watch.py`).
-They bound the delay after a notification that was lost on a live connection."""
+QUIET_S = 3.0
+"""The interval of keepalives while nothing changes, and the nodes push what does
+(`leader_watch.py`). It bounds the delay after a notification that was lost on a live connection."""
+
+QUIET_MAX_S = 24.0
+"""The longest such interval. It is below `LOG_TIME_AGE_S`."""
 
 KEEPALIVES_MAX = 512
 """Unanswered keepalives to remember."""
@@ -44,6 +48,18 @@ LONG_AGO = float("-inf")
 
 DOUBLINGS_MAX = 32
 """Reaches every `max_s`, and keeps the power from overflowing."""
+
+
+def next_keepalive(sent_at: float, within_s: float) -> float:
+    """When to renew what was last renewed at `sent_at`, and must be again `within_s` later.
+
+    Every interval is `QUIET_S` times a power of two, and ends on its multiple. So all that a client
+    renews at a node leaves in one message. The clients of a host share a clock, so theirs also
+    arrive together, and share the node's turns and log entries.
+    """
+    doublings = math.floor(math.log2(min(within_s, QUIET_MAX_S) / QUIET_S))
+    interval_s = math.ldexp(QUIET_S, doublings)
+    return (sent_at // interval_s + 1) * interval_s
 
 
 class RetryPolicy(NamedTuple):

@@ -13,14 +13,16 @@ from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Simulation
 from coterie.bench.verification.simulation.users import APP, GUEST
 from coterie.bus.frame import Kind
+from coterie.clients.core.policy import QUIET_S
 from coterie.clients.core.queues.plugin import QueueClientPlugin
 from coterie.clients.core.queues.records import PutRequest, Receiver, Subscription
+from coterie.clients.core.topics.plugin import TopicClientPlugin
+from coterie.clients.core.topics.records import Subscriber, SubscribeRequest
 from coterie.protocols.errors import Code
 from coterie.protocols.lock.messages import Acquire, ForceRelease, Granted, Release, Upgrade
 from coterie.protocols.queue.delivery.parking import WAKE_S
 from coterie.protocols.queue.messages import PARKED_TTL_S, QueueSettings, Row
 from coterie.protocols.raft.settings import Settings
-from coterie.protocols.session.batching import LINGER_MAX_S
 from coterie.protocols.users.messages import PLUGIN, AddUser, RemoveUser
 
 SOON_S = 0.03
@@ -118,9 +120,9 @@ def test_quiet_clients_send_few_requests_and_share_entries():
     control = fleet.leader(0).engine
     applied, reads = control.replicas[0].applied, control.reads
     fleet.requests.clear()
-    fleet.wait(5.25)
+    fleet.wait(6.0)
     assert fleet.requests.keys() == {"KeepAliveRequest", "ParkConsumers"}
-    assert fleet.requests["KeepAliveRequest"] <= 20 * 4 and fleet.requests["ParkConsumers"] <= 40
+    assert fleet.requests["KeepAliveRequest"] <= 20 * 2 and fleet.requests["ParkConsumers"] <= 20
     assert control.replicas[0].applied - applied <= 25 and control.reads == reads
     assert sum(call.completed for call in calls) == 10 and fleet.consumers() == 20
 
@@ -319,11 +321,74 @@ def test_a_consumer_is_parked_after_a_burst_that_made_it_prefetch():
     fleet.until(lambda: receiver.completed, 0.5)
 
 
-def test_quiet_sessions_renew_on_multiples_of_the_linger():
+def test_quiet_sessions_renew_at_the_same_instants():
     fleet = Fleet()
     for number in range(5):
         fleet.worker().call(Acquire(f"lock{number}"))
         fleet.wait(0.11)
     fleet.wait(5)
     for worker in fleet.workers.values():
-        assert (worker.core.session.confirmed_at + 0.001) % LINGER_MAX_S < 0.01
+        assert (worker.core.session.confirmed_at + 0.001) % QUIET_S < 0.01
+
+
+def test_a_client_renews_its_session_consumers_and_topics_in_one_turn():
+    fleet = Fleet(version=4)
+    worker = fleet.worker()
+    topics = TopicClientPlugin(worker.core)
+    worker.core.add_plugin(topics)
+    worker.call(Acquire("a"))
+    fleet.wait(0.7)
+    worker.get()
+    fleet.wait(0.7)
+    topics.submit(SubscribeRequest(subscriber=Subscriber("news", 10, 1_000)), worker.now())
+    worker.turn()
+    fleet.wait(7)
+    fleet.requests.clear()
+    turns, flush = [], worker.core.flush
+    worker.core.flush = lambda now: (frames := flush(now), frames and turns.append(now))[0]
+    fleet.wait(4 * QUIET_S)
+    assert fleet.requests == {"KeepAliveRequest": 4, "UpdateFeed": 4, "ParkConsumers": 2}
+    assert len(turns) == 4
+
+
+@pytest.mark.parametrize(
+    ("ttl_s", "waits", "keepalives"), [(3, False, 32), (60, False, 2), (60, True, 8)]
+)
+def test_a_session_is_renewed_as_rarely_as_its_ttl_and_its_waits_allow(ttl_s, waits, keepalives):
+    fleet = Fleet()
+    worker = fleet.worker()
+    worker.core._sessions._ttl_s = ttl_s
+    calls = [worker.call(Acquire("a", wait=True)) for _ in range(1 + waits)]
+    fleet.wait(4)
+    fleet.requests.clear()
+    fleet.wait(24)
+    assert fleet.requests["KeepAliveRequest"] == keepalives
+    assert not calls[0].session.lost
+
+
+def test_quiet_clients_add_little_to_the_load_of_a_slow_leader():
+    fleet = Fleet()
+    worker = fleet.worker()
+    worker.call(Acquire("a")), worker.get()
+    fleet.wait(7)
+    for name in fleet.nodes:
+        fleet.nodes[name].pause(fleet.scheduler.now + 100)
+    fleet.requests.clear()
+    fleet.until(lambda: worker.core._sessions.keepalive_at > worker.core.session.confirmed_at, 4)
+    fleet.wait(2.4)
+    for node in fleet.nodes.values():
+        node.resume()
+    fleet.wait(0.5)
+    assert fleet.requests["KeepAliveRequest"] == 2 and fleet.requests["Locate"] == 3
+    assert fleet.requests.total() <= 6 and not worker.core.session.lost
+
+
+def test_a_parked_consumer_whose_renewal_is_lost_polls_again():
+    fleet, (worker,), (receiver,) = parked(1)
+    fleet.wait(worker.core.deadline() - worker.now() - 0.05)
+    for name in fleet.nodes:
+        fleet.network.cut(worker.name, name, fleet.scheduler.now + 0.1)
+    fleet.wait(QUIET_S + 0.1)
+    assert fleet.requests == {"UpdateCredit": 1, "Locate": 3}
+    fleet.worker().put()
+    fleet.until(lambda: receiver.completed, 0.5)

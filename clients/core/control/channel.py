@@ -47,7 +47,7 @@ class ControlChannel:
     """Owns the keepalive timer and judges whether the leader is responsive.
 
     The timer runs every `KEEPALIVE_S`, except in a *quiet* session: one that only holds or waits,
-    and to which the nodes push every change. Then it runs when a renewal is due.
+    and to which the nodes push every change. Then it runs when a keepalive is due.
     """
 
     def __init__(
@@ -201,7 +201,7 @@ class ControlChannel:
                 self._discovery.stop()
                 self._resynchronize(now)
             self._on_leaders(endpoint, result.led, result.partitions, now)
-            if (until := self._quiet_until(now)) is not None:
+            if (until := self._quiet_until(now)) is not None and until > now:
                 self._tick_at = until
         elif not isinstance(result, Failure):
             return
@@ -209,6 +209,7 @@ class ControlChannel:
             self._sessions.lose(sent.session, now)
         elif result.code in SESSION_KEEPALIVE.codes:
             self._redirect(endpoint, result, now)
+            self._sessions.repeat_soon()
             if self._tick_at != NEVER:  # do not delay the renewal by a whole interval
                 self._tick_at = min(self._tick_at, now + SESSION_KEEPALIVE.delay(self._random))
 
@@ -258,7 +259,7 @@ class ControlChannel:
             self._suspected = False
             self._discovery.stop()
             self._resynchronize(now)
-        elif not self._suspected:
+        elif not self._suspected or self._quiet_until(now) is not None:
             self._discovery.stop()
         elif now - self._retries.resent_at >= KEEPALIVE_S:
             self.wake(now)
@@ -317,7 +318,10 @@ class ControlChannel:
             or self._sessions.keepalive_at > self._last_contact_at
         ):
             self._suspected = True
-            self._discovery.start(now)
+            if quiet_until is None:
+                self._discovery.start(now)
+            else:  # in case the new leader's notification was lost
+                self._discovery.probe(now)
         self._calls.park_old_waits()
         if self._nodes.leader is not None:
             self._tick_at += self._sessions.send_keepalive(now, quiet=quiet_until is not None)
@@ -328,8 +332,6 @@ class ControlChannel:
         """When the next keepalive is due, or None unless the session is quiet."""
         session = self._calls.session
         if session is None or not self._watch.is_active(now) or self._nodes.leader is None:
-            return None
-        if self._suspected or not self._sessions.answered:
             return None
         if self._changed and (session.waits or session.watched):
             return None

@@ -27,20 +27,25 @@ from ..policy import (
     LOG_TIME_AGE_S,
     LONG_AGO,
     NOT_AFTER_US,
-    QUIET_SESSION_S,
+    QUIET_S,
+    next_keepalive,
 )
 from ..records import WAITING, Call, Keepalive, Session, remember
 from .calls import ControlCalls
 
 LOST_AFTER = 0.95
 
-QUIET_RENEWAL, LINGER = 0.175, 0.025
-"""Fractions of the ttl: a quiet session's time between renewals, and how long the leader may hold
-one back for others to share its log entry. At the default ttl they add up to 2 s."""
+RENEWAL, QUIET_RENEWAL, LINGER = 1 / 6, 1 / 3, 0.025
+"""Fractions of the ttl: the age at which any keepalive renews a session, the most time between a
+quiet session's renewals, and how long the leader may hold one back to share its log entry."""
+
+REPEAT = 1 / 8
+"""Of the ttl: how long a quiet session waits for a response. A new leader announces itself, so
+earlier repeats would only add to the load of a slow one."""
 
 
-def _linger_s(session: Session) -> float:
-    return min(LINGER * session.ttl_s, LINGER_MAX_S)
+def _renew_at(session: Session) -> float:
+    return next_keepalive(session.confirmed_at, QUIET_RENEWAL * session.ttl_s)
 
 
 class SessionManager:
@@ -63,6 +68,8 @@ class SessionManager:
         self._keepalives: dict[int, Keepalive] = {}
         self._unanswered: dict[int, Keepalive] = {}
         """Those of the last `send_keepalive` that have not reported everything."""
+        self._repeat_at = LONG_AGO
+        """When a quiet session repeats them."""
         self._closing = False
 
     def open(self, now: float) -> None:
@@ -130,26 +137,29 @@ class SessionManager:
         session = self._calls.session
         if session is None or self._nodes.leader is None:
             return 0.0
-        linger_s = _linger_s(session) if quiet else 0.0
-        renews = renew or now + linger_s - session.confirmed_at > session.ttl_s / 6
+        linger_s = min(LINGER * session.ttl_s, LINGER_MAX_S) if quiet else 0.0
+        renews = renew or now >= min(
+            _renew_at(session), session.confirmed_at + RENEWAL * session.ttl_s
+        )
         self._unanswered = self._outbox.keepalive(session, renews, linger_s, now)
         for sequence, keepalive in self._unanswered.items():
             remember(self._keepalives, sequence, keepalive, KEEPALIVES_MAX)
         self.keepalive_at = now
+        self._repeat_at = now + min(REPEAT * session.ttl_s, QUIET_S)
         return linger_s
 
     def quiet_until(self, session: Session) -> float:
-        """When the next keepalive is due if nothing needs polling. It is rounded down, so that the
-        clients of a host, which share a clock, wake the leader together."""
-        poll_at = max(self.keepalive_at, session.confirmed_at) + QUIET_SESSION_S
-        renew_at = session.confirmed_at + QUIET_RENEWAL * session.ttl_s
-        due_at, step_s = min(poll_at, renew_at), _linger_s(session)
-        rounded = int(due_at / step_s + 1e-3) * step_s  # an exact multiple must stay as it is
-        return max(rounded, self.keepalive_at + KEEPALIVE_S)
+        """When a quiet session's next keepalive is due."""
+        if self._unanswered:
+            return self._repeat_at
+        due_at = _renew_at(session)
+        if session.waits or session.watched:
+            due_at = min(due_at, next_keepalive(self.keepalive_at, QUIET_S))
+        return max(due_at, self.keepalive_at + KEEPALIVE_S)
 
-    @property
-    def answered(self) -> bool:
-        return not self._unanswered
+    def repeat_soon(self) -> None:
+        """The last keepalive was refused, or its response was incomplete."""
+        self._repeat_at = LONG_AGO
 
     def pop_keepalive(self, sequence: int) -> Keepalive | None:
         return self._keepalives.pop(sequence, None)
@@ -162,7 +172,9 @@ class SessionManager:
         if session is not calls.session:
             return False
         self._nodes.observe_response(keepalive.sent_at + keepalive.linger_s, now)
-        if not response.failures:  # one response has room for only some of them
+        if response.failures:  # one response has room for only some of them
+            self.repeat_soon()
+        else:
             self._unanswered.pop(sequence, None)
         if not response.alive:
             self.lose(session, now)

@@ -4,7 +4,8 @@ A leader remembers a stream's credit for one second and one term, so every keepa
 Lost deliveries are requested again, duplicates are dropped, and unwanted ones are released.
 
 A stream that has waited in vain for a second is *parked*: the leader wakes it when there are
-messages, so it needs a keepalive only every few seconds.
+messages, so it needs a keepalive only every few seconds. It polls again if one of those has no
+response for `QUIET_S`.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from collections.abc import Iterator
 
 from ....protocols.plugin import GroupId
 from ....protocols.queue.messages import (
+    PARKED_TTL_S,
     ConsumerCredit,
     CreditUpdated,
     Delivered,
@@ -20,7 +22,7 @@ from ....protocols.queue.messages import (
     ParkConsumers,
     UpdateCredit,
 )
-from ..policy import LONG_AGO, NEVER, QUIET_CONSUMER_S
+from ..policy import LONG_AGO, NEVER, QUIET_S, next_keepalive
 from ..records import remember
 from .automatic import AutomaticSettlements
 from .prefetch import ROUND_TRIP_MAX_S
@@ -42,8 +44,8 @@ LOST_S = 0.1
 PARK_AFTER_S = 0.9
 """A stream that has not changed for this long is parked by its next keepalive."""
 
-EARLY_S = 1.5
-"""Parked streams send their keepalive this early if the client has a turn anyway."""
+REFRESH_S = PARKED_TTL_S * 2 / 3
+"""Parked streams are renewed within this time. A late renewal loses nothing."""
 
 ROWS_MAX = 1_000
 KEEPALIVES_MAX = 256
@@ -69,12 +71,12 @@ class FlowControl:
         self._watch = registry.core.watch
         self._watch.poll_handlers.append(self.refresh)
         self.refresh_at = NEVER
-        """When the parked streams need their next keepalive. They share it."""
+        """The earliest `Stream.refresh_at` of those that are asleep."""
 
     def flush(self, now: float) -> None:
         """Serve the receivers of each changed stream, then update its credit."""
-        if now + EARLY_S >= self.refresh_at:
-            self.refresh(now)
+        if now >= self.refresh_at:
+            self._refresh_due(now)
         for stream in self._streams.take_changed():
             self._receivers.dispatch(stream, now)
             self._update_credit(stream, now)
@@ -142,6 +144,8 @@ class FlowControl:
         park = self._may_park(streams, now)
         for stream in streams:
             stream.parked = park
+            if park and stream.park_at == LONG_AGO:  # a renewal
+                self._sleep(stream, now + QUIET_S)
             if park:
                 stream.park_at = now + PARK_AFTER_S
         return (ParkConsumers if park else UpdateCredit)(tuple(rows))
@@ -157,6 +161,23 @@ class FlowControl:
         self.refresh_at = NEVER
         for stream in list(self._streams.asleep.values()):
             self._park_again(stream)
+
+    def _refresh_due(self, now: float) -> None:
+        for stream in list(self._streams.asleep.values()):
+            if now >= stream.refresh_at:
+                self._park_again(stream)
+                if stream.heard_at < stream.granted_at:  # the last renewal had no response
+                    stream.park_at = now + PARK_AFTER_S
+        self._set_refresh_at()
+
+    def _sleep(self, stream: Stream, until: float) -> None:
+        self._streams.sleep(stream)
+        stream.refresh_at = until
+        self.refresh_at = min(self.refresh_at, until)
+
+    def _set_refresh_at(self) -> None:
+        times = [stream.refresh_at for stream in self._streams.asleep.values()]
+        self.refresh_at = min(times, default=NEVER)
 
     def _park_again(self, stream: Stream) -> None:
         self._streams.wake(stream)
@@ -185,6 +206,9 @@ class FlowControl:
         streams = self._keepalives.pop((group, sent_at), [])
         for stream, last_sent in zip(streams, result.last_sent, strict=False):
             stream.heard_at = max(stream.heard_at, sent_at)
+            is_latest_park = stream.parked and stream.park_at == sent_at + PARK_AFTER_S
+            if is_latest_park and stream.number in self._streams.asleep:
+                self._streams.wake(stream)  # the response decides whether it sleeps on
             if last_sent < 0:
                 self._receivers.discard_prefetched(stream.queue)
                 stream.queue.declared = False
@@ -198,6 +222,10 @@ class FlowControl:
                 continue
             self._timeouts.on_caught_up(stream, sent_at, result.exhausted, now)
             self._on_caught_up(stream, sent_at)
+            if is_latest_park and _only_waits(stream):
+                self._sleep(stream, next_keepalive(sent_at, REFRESH_S))
+        if streams and streams[0].parked:
+            self._set_refresh_at()
 
     def on_denied(self, group: GroupId, sent_at: float) -> None:
         """The user was removed. Declaring the queues again reports that to the receivers."""
@@ -224,9 +252,6 @@ class FlowControl:
         if stream.lingers and sent_at > stream.granted_at:  # or else more may have been leased
             stream.lingers = False
             self._streams.mark_changed(stream)
-        if stream.parked and stream.park_at == sent_at + PARK_AFTER_S and _only_waits(stream):
-            self._streams.sleep(stream)
-            self.refresh_at = min(self.refresh_at, sent_at + QUIET_CONSUMER_S)
 
     def on_leader(self, group: GroupId) -> None:
         """Ask a new leader, which has no delivery state, to resend this client's leases."""

@@ -303,6 +303,7 @@ class Stream(msgspec.Struct, eq=False):
     - `resend`: ask the leader to repeat the deliveries after `known_token`.
     - `parked`: the last update asked the leader to wake it, in place of delivering.
     - `park_at`: from when it may ask for that, if nothing changes.
+    - `refresh_at`: while it is asleep, when it needs its next keepalive.
     """
 
     queue: QueueState
@@ -330,6 +331,7 @@ class Stream(msgspec.Struct, eq=False):
     resend: bool = False
     parked: bool = False
     park_at: float = NEVER
+    refresh_at: float = NEVER
 
     def __repr__(self) -> str:
         return f"<Stream {self.number} of {self.queue!r}>"

@@ -9,14 +9,14 @@ from ....protocols.topic.messages import FEED_S, PLUGIN, Publish, Relayed
 from ...errors import CLOSED, CoterieError
 from ..calls import Deadlines
 from ..core import DEADLINES_MIN, Core
-from ..policy import NEVER
+from ..policy import NEVER, next_keepalive
 from ..records import Call
 from .feed import Feed
 from .publisher import Publisher
 from .records import PublishRequest, SubscribeRequest, UnsubscribeRequest, WaitRequest
 
 RENEW_S = FEED_S / 3
-"""All feeds are renewed together. In between, the nodes announce new leaders."""
+"""All feeds are renewed within this time. In between, the nodes announce new leaders."""
 
 ACKNOWLEDGE_BYTES = 1 << 20
 """A feed is also renewed after so much, which keeps the leader's window open."""
@@ -97,7 +97,7 @@ class TopicClientPlugin:
                 if group not in self._feeds:
                     self._feeds[group] = Feed(core, group, self._on_ready, self._acknowledge_bytes)
                 self._feeds[group].subscribe(request)
-                self._renew_at = min(self._renew_at, now + RENEW_S)
+                self._renew_at = min(self._renew_at, next_keepalive(now, RENEW_S))
 
     def _probe(self, now: float) -> None:
         """Publish nothing, so that the core finds the partitions or says why it cannot."""
@@ -126,7 +126,7 @@ class TopicClientPlugin:
 
     def _renew(self, now: float) -> None:
         active = [feed for feed in self._feeds.values() if not feed.is_idle]
-        self._renew_at = now + RENEW_S if active else NEVER
+        self._renew_at = next_keepalive(now, RENEW_S) if active else NEVER
         for feed in active:
             feed.renew()
 

@@ -5,6 +5,7 @@ from itertools import chain
 import pytest
 
 from coterie.clients.core.calls import Completions
+from coterie.clients.core.policy import QUIET_S
 from coterie.clients.core.topics import feed as client_feed
 from coterie.clients.core.topics.plugin import RENEW_S, TopicClientPlugin
 from coterie.clients.core.topics.records import (
@@ -281,8 +282,8 @@ def test_idle_subscriptions_share_one_renewal_that_wakes_no_group(leader, reader
     for number in range(50):
         reader.subscribe(f"t{number}")
     reads = leader.reads
-    assert reader.topics.deadline() == RENEW_S
-    reader.topics.on_deadline(RENEW_S)
+    assert reader.topics.deadline() == QUIET_S
+    reader.topics.on_deadline(QUIET_S)
     call = reader.next_call()
     assert not reader.calls and not call.operation.add
     assert leader.ask(reader.client, call.operation).epoch and leader.reads == reads
