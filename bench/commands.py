@@ -7,6 +7,7 @@ from .compare.command import compare
 from .harness.processes import WorkerFailed
 from .workloads.cache import cache
 from .workloads.cost import cost
+from .workloads.crowd import crowd
 from .workloads.failover import failover
 from .workloads.fleet import fleet
 from .workloads.http import http
@@ -32,6 +33,7 @@ class Benchmarks(click.Group):
         cache,
         compare,
         cost,
+        crowd,
         failover,
         fleet,
         http,

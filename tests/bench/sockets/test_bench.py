@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import resource
 import signal
 import subprocess
 import sys
@@ -11,8 +12,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 
 import coterie
+from coterie.bench.workloads.crowd import crowd
 from coterie.bench.workloads.failover import Gaps
 
 from support.processes import DEADLINE_S, alive, until
@@ -248,6 +251,22 @@ def test_it_kills_the_leader_under_a_fleet() -> None:
     result = timed("fleet", "--clients", "2", "--processes", "1", "--read-period", "0.1", "--kill")
     assert (result["lost_locks"], result["stale_reads"]) == (0, 0)
     assert result["elections"] > 0 and result["slowest_read_ms"] > 0
+
+
+def test_it_kills_the_leader_under_a_crowd() -> None:
+    result = timed("crowd", "--clients", "50")
+    assert (result["lost_locks"], result["failed_waits"], result["elections_before_kill"]) == (
+        0,
+        0,
+        0,
+    )
+    assert 0 < result["least_left_s"] < 9.5 and result["quiet"]["busiest_cores"] > 0
+
+
+def test_a_crowd_must_fit_in_the_limit_of_open_files(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (1_000, 1_000))
+    run = CliRunner().invoke(crowd, ["--clients", "900"])
+    assert run.exit_code == 64 and "ulimit -n" in run.output
 
 
 def test_it_kills_no_node_of_a_running_cluster(cluster: coterie.LocalCluster) -> None:

@@ -1,0 +1,102 @@
+"""`coterie bench crowd`: thousands of quiet clients, and a failover under them."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import resource
+import time
+
+import click
+import msgspec
+
+from ...clients.cli.common import Failed, WrongUsage
+from ..harness import options
+from ..harness.clusters import NODES, read_counters, temporary_cluster
+from ..harness.figures import report
+from ..harness.processes import Worker, expect_all
+from . import crowd_load
+from .crowd_load import CrowdLoad
+from .fleet import Phase, observe, signal, terms
+from .fleet_load import SESSION_TTL_S
+
+PROCESS_CLIENTS = 5_000
+
+SPARE_DESCRIPTORS = 0.25
+"""The part of the limit that is left to a node's own needs."""
+
+
+class Crowd(msgspec.Struct):
+    """`least_left_s`: how close any client came to giving up its session, at any time."""
+
+    clients: int
+    idle: Phase
+    quiet: Phase
+    elections_before_kill: int
+    lost_locks: int
+    failed_waits: int
+    least_left_s: float
+
+
+@click.command()
+@options.integer("--clients", 10_000, 1, 100_000, "Clients, each with its own connections.")
+@options.seconds
+@options.as_json
+def crowd(clients: int, seconds: float, as_json: bool) -> None:
+    """Run many quiet clients on a temporary cluster, and kill the leader under them.
+
+    Each client holds a lock and waits on an empty queue. It runs the library's core on plain TCP
+    connections, so that two cores can carry 10,000. Exits 1 if a client loses its lock or its wait.
+    """
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    usable = math.inf if limit == resource.RLIM_INFINITY else limit * (1 - SPARE_DESCRIPTORS)
+    if clients > usable:
+        raise WrongUsage(
+            f"the limit of {limit} open files is too low for {clients} clients; "
+            "raise it with 'ulimit -n', or lower --clients"
+        )
+    found = measure(clients, math.ceil(clients / min(PROCESS_CLIENTS, usable / NODES)), seconds)
+    report(found, describe(found), as_json)
+    if found.lost_locks or found.failed_waits:
+        raise Failed("clients lost their locks or waits; check the machine's load")
+
+
+def measure(clients: int, processes: int, seconds: float) -> Crowd:
+    with temporary_cluster("fsync") as cluster, contextlib.ExitStack() as stack:
+        load = CrowdLoad(endpoints=cluster.endpoints, seconds=seconds, tasks=clients, name="crowd")
+        before = read_counters(load.endpoints)
+        idle = observe(load)
+        workers = [
+            stack.enter_context(Worker(crowd_load.run, one)) for one in load.split(processes)
+        ]
+        list(expect_all(workers, "ready"))
+        signal(workers)
+        quiet = observe(load)
+        signal(workers)
+        elections = terms(read_counters(load.endpoints)) - terms(before)
+        cluster.kill(cluster.leader())
+        time.sleep(1.5 * SESSION_TTL_S)  # a session that is not renewed expires
+        results = [worker.finish() for worker in workers]
+    quiet.clients_cores = round(sum(result.quiet_cores for result in results), 4)
+    return Crowd(
+        clients=clients,
+        idle=idle,
+        quiet=quiet,
+        elections_before_kill=elections,
+        lost_locks=sum(result.lost_locks for result in results),
+        failed_waits=sum(result.failed_waits for result in results),
+        least_left_s=round(min(result.least_left_s for result in results), 2),
+    )
+
+
+def describe(found: Crowd) -> str:
+    quiet = found.quiet
+    memory_kib = (quiet.memory_bytes - found.idle.memory_bytes) / found.clients / 1024
+    return (
+        f"{found.clients} quiet clients: the nodes use {quiet.nodes_cores:.3f} cores "
+        f"(the busiest {quiet.busiest_cores:.3f}), the clients {quiet.clients_cores:.3f}\n"
+        f"per client: {memory_kib:.0f} KiB in each node\n"
+        f"elections before the kill: {found.elections_before_kill}\n"
+        f"lost locks: {found.lost_locks}, failed waits: {found.failed_waits}; "
+        f"the closest session had {found.least_left_s:g} s left"
+    )
