@@ -103,8 +103,6 @@ def bind(raw: RawSocket, endpoint: str) -> str:
 
 def messages(frames: Sequence[bytes]) -> Sequence[Sequence[bytes]]:
     """Group the frames for one receiver into messages."""
-    if len(frames) == 1:
-        return [frames]
     found: list[list[bytes]] = []
     room = -1
     for frame in frames:
@@ -244,6 +242,8 @@ class LoopSocket:
 
     def send(self, *frames: bytes) -> bool:
         """Send now, or keep them in the outbox if there is one; False if any was dropped."""
+        if len(frames) == 1:
+            return self._send_or_keep(frames)
         return all(map(self._send_or_keep, messages(frames)))
 
     def _send_or_keep(self, frames: Sequence[bytes]) -> bool:

@@ -70,7 +70,9 @@ class BulkOutput:
         return self._dropped
 
     def _filter(self, field: str, batches: dict[tuple[Any, str], list[Any]]) -> None:
-        for key in [key for key in batches if key[1] == PLUGIN]:
+        for key in list(batches):
+            if key[1] != PLUGIN:
+                continue
             kept = [one for one in batches[key] if self._passes(key[0], field, key, one, (one,))]
             if kept:
                 batches[key] = kept

@@ -139,8 +139,8 @@ class TurnRunner:
         engine, writer = self.engine, self.writer
         self.before_effects(effects)
         writer.notify = engine.log.awaits_disk()
-        if writer.notify:
-            self.on_durable(writer.durable)
+        if writer.notify and writer.durable > self._durable:
+            self.schedule()
         # Submitting the write before sending gives 16 % more throughput at 128 tasks.
         if effects.records:
             writer.submit(effects.write_number, effects.records)

@@ -134,8 +134,9 @@ class Quotas:
             memory = disk = 0
             for group, table in self.tables():
                 shared = table.shared
-                memory += shared.memory
                 disk += shared.files.ledger.bytes + shared.resident
+                if shared.bytes:
+                    memory += shared.memory
                 if shared.resident > self.resident_max:
                     memory -= self._excess(group, table)
             self._used = {MEMORY: memory, DISK: disk}
