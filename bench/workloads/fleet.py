@@ -21,6 +21,7 @@ from ..harness.clusters import (
     temporary_cluster,
 )
 from ..harness.figures import report
+from ..harness.loops import Load
 from ..harness.processes import Worker, expect_all
 from . import fleet_load
 from .fleet_load import KEYS, NEW_VALUE, OLD_VALUE, SESSION_TTL_S, FleetLoad
@@ -146,7 +147,7 @@ def signal(workers: Sequence[Worker]) -> None:
         worker.signal()
 
 
-def observe(load: FleetLoad) -> Phase:
+def observe(load: Load) -> Phase:
     time.sleep(min(SETTLE_S, load.seconds))
     before, began = read_counters(load.endpoints), time.monotonic()
     time.sleep(load.seconds)
