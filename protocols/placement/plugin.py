@@ -383,7 +383,11 @@ class PlacementPlugin(Replicated):
                 self._bootstrap(members)
                 return True
             reserved = [node for node, key in configuration.keys if not key]
-            step = next_control_step(us, members, table.nodes, table.groups.values(), reserved)
+            listed = configuration.keys if len(configuration.keys) == len(members) else ()
+            live = groups.live()
+            away = [node for node, _ in listed if node not in live]
+            rows = table.groups.values()
+            step = next_control_step(us, members, table.nodes, rows, reserved, away)
         elif group in table.groups:
             if index > table.groups[group].index:
                 # Group 0 removes a node once no reported group needs it. So report each member

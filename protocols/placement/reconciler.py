@@ -86,9 +86,11 @@ def next_control_step(
     nodes: Mapping[NodeId, Node],
     groups: Collection[Placed],
     reserved: Collection[NodeId] = (),
+    away: Collection[NodeId] = (),
 ) -> Step:
     """The next step for group 0, which a node leaves only after all its partitions. `reserved` are
-    the members that were added without a key, and have none yet."""
+    the members that were added without a key, and have none yet. `away` are the silent members
+    that admit only the keys that they know."""
     here = {member.node: member for member in present}
     for row in nodes.values():
         if row.key and row.node in reserved:
@@ -108,6 +110,7 @@ def next_control_step(
         for member in present
         if (member.node not in nodes or nodes[member.node].state == "leaving")
         and not any(row.concerns(member.node) for row in groups)
+        and not any(_strands(member.node, other, present, nodes) for other in away)
     ]
     for node in leaving:
         if node != us:
@@ -116,6 +119,20 @@ def next_control_step(
         successors = [member.node for member in present if member.voter and member.node != us]
         return Leave(tuple(successors))
     return Settled()
+
+
+def _strands(
+    leaving: NodeId, away: NodeId, present: Sequence[Member], nodes: Mapping[NodeId, Node]
+) -> bool:
+    """Whether `away` might know no member's key once `leaving` is gone.
+
+    We cannot tell which additions it has missed. But if it knows any other member, it knows the
+    oldest, so one of that age has to stay.
+    """
+    added = {m.node: nodes[m.node].added for m in present if m.incarnation and m.node in nodes}
+    if leaving not in added or away not in added or nodes[away].state == "leaving":
+        return False
+    return all(at > added[leaving] for node, at in added.items() if node not in (leaving, away))
 
 
 def may_vote(present: Configuration, node: NodeId, nodes: Mapping[NodeId, Node]) -> bool:

@@ -328,3 +328,25 @@ def test_malformed_endpoints_are_refused(endpoint: str, good: bool, place: int) 
     endpoints[place] = endpoint
     plugin.on_request(Request("placement", 1, 0, CONTROL, 0, 0, [1], [AddMember("n", *endpoints)]))
     assert bool(port.proposals) is good
+
+
+@pytest.mark.parametrize(
+    ("added", "leaving", "away", "goes"),
+    [
+        ((0, 0, 7, 8), "a", "b", False),  # b may know only a
+        ((0, 0, 7, 8), "a", "", True),
+        ((0, 0, 0, 8), "a", "b", True),  # b knows c
+        ((0, 0, 7, 8), "c", "b", True),
+        ((5, 0, 7, 8), "a", "b", False),  # a came after b, and is still the oldest other member
+        ((0, 0, 7, 8), "a", "a", True),
+        ((0, 0, 7, 8), "ab", "ab", True),  # two dead nodes
+    ],
+)
+def test_a_silent_member_keeps_a_member_that_it_knows(added, leaving, away, goes) -> None:
+    nodes = {
+        n: Node(n, "leaving" if n in leaving else "member", "", "", "", at)
+        for n, at in zip("abcd", added, strict=True)
+    }
+    step = next_control_step("d", [member(n) for n in "abcd"], nodes, [], away=list(away))
+    rest = tuple(member(n) for n in "abcd" if n != leaving[0])
+    assert step == (Reconfigure(rest) if goes else Settled())
