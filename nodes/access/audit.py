@@ -11,12 +11,12 @@ from typing import Any, TypeAlias
 
 from ...protocols.errors import Code
 from ...protocols.labels import label_of
-from ...protocols.placement.messages import ReadState
+from ...protocols.placement.messages import ReadState, ReportBackup
 from ...protocols.plugin import Failure, Query, Result
 from ...protocols.users.messages import AddUser, UpdateUser
 
 LINES_PER_S = 20
-"""Denials, and again connections, per user and second. Further ones are only counted."""
+"""Denials, connections and lines of backups, each per user and second. The rest is counted."""
 
 RECONNECT_S = 60.0
 """A user's connections from one address get one line in this time."""
@@ -72,6 +72,8 @@ class Audit:
         code = result.code if isinstance(result, Failure) else None
         if code in (Code.NOT_LEADER, Code.UNKNOWN_GROUP):
             return
+        if isinstance(request, ReadState | ReportBackup) and not self._has_room("admin", user):
+            return
         subject = request.user if isinstance(request, AddUser | UpdateUser) else request
         action = label_of(type(request))
         fields = {"user": user, "action": action, "group": group}
@@ -79,6 +81,8 @@ class Audit:
             if value := getattr(subject, field, None):
                 label = "target" if field in ("name", "node") else field
                 fields[label] = ",".join(value) if isinstance(value, tuple) else value
+        if token_hash := getattr(subject, "token_hash", b""):
+            fields["token_id"] = token_hash[:4].hex()  # shows that a token was replaced
         outcome = code.name.lower() if code else "ok"
         self._log("admin", {**fields, "outcome": outcome, "address": address})
 

@@ -76,6 +76,8 @@ OUT_OF_DATE = Failure(
 )
 
 _UNREPLICATED = {rights.user.id: rights for rights in (NODE, INITIAL_ADMIN)}
+_IN_KEY_FILES = tuple(_UNREPLICATED.values())
+"""No log entry revokes these, so a node need not be current to accept them."""
 _REMOVED = Rights(User("(removed)"))
 _REWRITTEN = frozenset((KeepAliveRequest, Settle))
 
@@ -100,8 +102,8 @@ class AccessControl:
         self._key_of = key_of
         self._trusted = trusted
         self._address_of = address_of
-        self._admins: dict[int, str] = {}
-        """Names by id. An action is logged with its outcome, and its user may be gone by then."""
+        self._admins: dict[tuple[int, str], str] = {}
+        """Names by id and key. An action is logged with its outcome, when its user may be gone."""
         self._queues = next(plugin for plugin in plugins if isinstance(plugin, QueuePlugin))
         self._sessions = next(plugin for plugin in plugins if isinstance(plugin, SessionPlugin))
         self._topics = next(plugin for plugin in plugins if isinstance(plugin, TopicPlugin))
@@ -165,9 +167,11 @@ class AccessControl:
 
     def _rights_of_sender(self, key: str, client: ClientId) -> Rights | None:
         rights = self._rights_of_key(key)
-        if rights is NODE and client >= scopes.DELEGATED:
-            return self.users.by_id.get(scopes.delegator(client))
-        return rights
+        if rights is None or rights.user.id != scopes.NODE or client < scopes.DELEGATED:
+            return rights
+        # A leaving node's gateway still serves users, but must not lend it the admin role.
+        caller = self.users.by_id.get(scopes.delegator(client))
+        return rights if caller and caller.user.admin and not rights.user.admin else caller
 
     def admit(self, request: Request) -> Request | None:
         """Return the permitted part of a request, scoped to its user, and refuse the rest."""
@@ -177,14 +181,14 @@ class AccessControl:
         if rights is None:
             return self._admit_unknown(request, key, current)
         user = rights.user
-        if not current and user.id >= scopes.FIRST_USER and not self._is_harmless(request):
+        if not current and rights not in _IN_KEY_FILES and not self._is_harmless(request):
             self.refuse(request, OUT_OF_DATE)
             return None
         if not user.admin:
             request = self._permitted(rights, request)
             request.readable = partial(rights.allows, rule_kind(request.plugin), READ)
         if not self._audited.isdisjoint(map(type, request.operations)):
-            self._remember_admin(user)
+            self._remember_admin(user, key)
         if not _REWRITTEN.isdisjoint(map(type, request.operations)):
             request.operations = [self._scope(rights, o) for o in request.operations]
         request.client = scopes.scoped(user.id, request.client)
@@ -194,8 +198,8 @@ class AccessControl:
             request.session = 0  # only group 0 can verify it
         return request
 
-    def _remember_admin(self, user: User) -> None:
-        self._admins[user.id] = self._admins.pop(user.id, user.name)
+    def _remember_admin(self, user: User, key: str) -> None:
+        self._admins[user.id, key] = self._admins.pop((user.id, key), user.name)
         if len(self._admins) > ADMINS_MAX:
             del self._admins[next(iter(self._admins))]
 
@@ -278,6 +282,8 @@ class AccessControl:
 
     def _rights_of_receiver(self, user: int, route: Any) -> Rights | None:
         """None if the user was removed, or the route has a key that was replaced."""
+        if user == scopes.NODE:
+            return self._rights_of_key(self._key_of(route))
         may_be_replaced = user >= scopes.FIRST_USER and self.users.removed_at
         if may_be_replaced and self._rights_of_key(self._key_of(route)) is None:
             return None
@@ -339,7 +345,8 @@ class AccessControl:
         return [self._redact(rights, one) for one in results]
 
     def _audit_actions(self, user: int, request: Request, results: Sequence[Result]) -> None:
-        name, address = self._admins.get(user, _REMOVED.user.name), self._address_of(request.route)
+        name = self._admins.get((user, self._key_of(request.route)), _REMOVED.user.name)
+        address = self._address_of(request.route)
         for operation, result in zip(request.operations, results, strict=True):
             if type(operation) in self._audited:
                 self.audit.admin_action(name, address, request.group, operation, result)

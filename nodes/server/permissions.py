@@ -7,8 +7,9 @@ from typing import Any
 
 from ...bus.node_sockets import NodeSockets
 from ...clients.config.key_files import KeyFile
-from ...protocols.plugin import Plugin
-from ...protocols.users.rules import INITIAL_ADMIN, NODE, Rights
+from ...protocols.placement.machine import PlacementTable
+from ...protocols.plugin import CONTROL, Plugin
+from ...protocols.users.rules import INITIAL_ADMIN, NODE, Rights, node_rights
 from ..access.control import AccessControl
 from ..engine.engine import Engine
 from ..monitoring import logs
@@ -26,8 +27,9 @@ def enforce(
         return None
 
     def trusted(key: str) -> Rights | None:
-        if sockets.access.node_of(key) is not None:
-            return NODE
+        node = sockets.access.node_of(key)
+        if node is not None:
+            return node_rights(node, _is_leaving(engine, node)) if node else NODE
         return INITIAL_ADMIN if key in keys.current.admins else None
 
     engine.access = access = AccessControl(
@@ -35,6 +37,12 @@ def enforce(
     )
     sockets.access.is_user, sockets.access.is_current = access.is_user, access.is_current
     return access
+
+
+def _is_leaving(engine: Engine, node: str) -> bool:
+    table = engine.replicas[CONTROL].machines["placement"]
+    assert isinstance(table, PlacementTable)
+    return node in table.nodes and table.nodes[node].state == "leaving"
 
 
 def _log(event: str, fields: dict[str, Any]) -> None:

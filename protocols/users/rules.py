@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fnmatch
+import functools
 import hashlib
 import re
 from collections.abc import Callable
@@ -82,3 +83,9 @@ class Rights:
 NODE = Rights(User("node", admin=True, id=scopes.NODE))
 INITIAL_ADMIN = Rights(User("admin", admin=True, id=scopes.INITIAL_ADMIN))
 """The holders of the key files that `coterie init` writes. They are not replicated."""
+
+
+@functools.lru_cache(maxsize=256)
+def node_rights(node: str, leaving: bool) -> Rights:
+    """The rights of a node's own key. Leaving needs no role and no rule."""
+    return Rights(User(f"node:{node}", admin=not leaving, id=scopes.NODE))

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from coterie.bench.verification.simulation import counter
 from coterie.nodes.access.audit import LINES_PER_S, RECONNECT_S
-from coterie.nodes.access.control import CATCH_UP_S, AccessControl
+from coterie.nodes.access.control import CATCH_UP_S, OUT_OF_DATE, AccessControl
 from coterie.nodes.access.redaction import REDACTIONS
 from coterie.nodes.engine.assembly import assemble, replicas_of
 from coterie.nodes.gateway import permissions as http
@@ -17,6 +17,7 @@ from coterie.nodes.gateway import routing
 from coterie.nodes.gateway import users as http_users
 from coterie.nodes.gateway.errors import HttpError
 from coterie.nodes.gateway.server import Gateway, GatewayOptions
+from coterie.nodes.server import permissions
 from coterie.nodes.server.fair_queue import REFUSED
 from coterie.protocols import scopes
 from coterie.protocols.coordination import messages as coordination
@@ -44,7 +45,7 @@ from coterie.protocols.users.permissions import (
     PERMISSIONS,
     SAVE_BACKUP,
 )
-from coterie.protocols.users.rules import INITIAL_ADMIN, NODE, Rights, parse_rule
+from coterie.protocols.users.rules import INITIAL_ADMIN, NODE, Rights, node_rights, parse_rule
 
 REQUESTS = [m for p in builtin() for m in p.messages if issubclass(m, Operation | Query)]
 OPEN = ("lock:open*:write", "queue:open*:write", "cache:open*:write")
@@ -54,18 +55,19 @@ class Node:
     """Every user has the client id 7 unless a test gives another."""
 
     def __init__(self, extra=None):
-        plugins = [*builtin(), extra or counter.Counter()]
+        self.plugins = plugins = [*builtin(), extra or counter.Counter()]
         self.owner = {m: p.name for p in plugins for m in p.messages} | {Cancel: "lock"}
         members = [Member("n", 0, True)]
         self.engine = assemble(Identity(0, "n", 1), plugins, Settings(partitions=1), members, {}, 1)
         self.log, self.results, self.notifications, self.sessions = [], {}, {}, {}
         self.addresses = {"admin": "10.0.0.1", "ann": "10.0.0.2"}
-        trusted = {"admin": INITIAL_ADMIN, "node": NODE}.get
+        self.trusted = {"admin": INITIAL_ADMIN, "node": NODE}
+        self.trusted |= {name: node_rights(name, leaving=False) for name in ("n1", "n2")}
         self.engine.access = self.access = AccessControl(
             self.engine,
             plugins,
             str,
-            trusted,
+            self.trusted.get,
             lambda *line: self.log.append(line),
             self.addresses.get,
         )
@@ -645,3 +647,56 @@ def test_a_listing_waits_for_a_node_that_is_only_briefly_behind(behind_s):
 def test_a_single_node_serves_users_at_once_after_a_pause(node):
     node.turn(step_s=5.0)
     assert node.access.is_current()
+
+
+def test_a_node_loses_its_role_when_its_removal_commits(node):
+    sockets = Mock(key_of=str, **{"access.node_of": {"admin": "", "key": "m"}.get})
+    permissions.enforce(node.engine, node.plugins, sockets, Mock(), lambda route: "")
+    node.run(1)
+    where = ["tcp://127.0.0.1:1"] * 3
+    assert node.call("admin", placement.AddMember("m", *where), session=0) == placement.Changed()
+    assert isinstance(node.call("key", users.ListUsers("")), users.UserList)
+    plugin = next(one for one in node.plugins if one.name == "placement")
+    plugin._reconcile = lambda groups: False  # the removal has to wait
+    assert node.call("admin", placement.RemoveMember("m"), session=0) == placement.Changed()
+    assert node.call("key", users.ListUsers("")).code is Code.PERMISSION_DENIED
+
+
+def test_a_leaving_node_serves_only_users_without_the_admin_role(node):
+    node.update("bob", admin=True)
+    node.call("admin", lock.Acquire("secret"))
+    ann, bob = (scopes.delegated(node.id(name), 7) for name in ("ann", "bob"))
+    assert isinstance(node.call("n1", users.ListUsers(""), client=bob), users.UserList)
+    assert "secret" in repr(node.call("n1", lock.ListLocks()))
+    node.trusted["n1"] = node_rights("n1", leaving=True)
+    assert node.call("n1", users.ListUsers(""), client=bob).code is Code.PERMISSION_DENIED
+    assert node.call("n1", mesi.Size("open")).code is Code.PERMISSION_DENIED
+    assert not isinstance(node.call("n1", mesi.Size("open"), client=ann), Failure)
+    assert "secret" not in repr(node.call("n1", lock.ListLocks()))
+    assert node.call("n1", session.ListSessions()).sessions == ()
+
+
+def test_a_node_that_is_behind_gives_no_role_to_a_key_that_may_be_revoked(node):
+    node.access._freshness = Mock(until=0.0)
+    assert node.call("n1", mesi.Size("open")) == OUT_OF_DATE
+    for key in ("admin", "node"):
+        assert not isinstance(node.call(key, mesi.Size("open")), Failure)
+
+
+def test_the_audit_log_tells_nodes_and_tokens_apart(node):
+    node.log.clear()
+    for key in ("n1", "n2"):
+        node.call(key, lock.ForceRelease("open"))
+    assert [fields["user"] for _, fields in node.log] == ["node:n1", "node:n2"]
+    node.log.clear()
+    for token in (b"a", b"b"):
+        node.update("ann", token_hash=token * 32)
+    assert [fields["token_id"] for _, fields in node.log] == ["61616161", "62626262"]
+
+
+def test_backups_are_logged_at_a_bounded_rate(node):
+    node.log.clear()
+    for request in [placement.ReadState(1, 0), placement.ReportBackup(1)] * 50:
+        node.access.audit.admin_action("backup", "", 0, request, placement.Changed())
+    node.run(1.1)
+    assert node.log[LINES_PER_S:] == [("admin", {"user": "backup", "not_logged": 80})]
