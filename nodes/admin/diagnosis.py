@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from ...protocols.plugin import CONTROL, GroupId
 from ...protocols.queue.quotas import DISK, MEMORY, RESIDENT_DIVISOR, reserve_of
@@ -64,11 +65,15 @@ class Diagnosis(NamedTuple):
 
 
 def diagnose(
-    nodes: Sequence[Node], quorum: bool, earlier: Sequence[Node] = (), slow: Collection[str] = ()
+    nodes: Sequence[Node],
+    quorum: bool,
+    earlier: Sequence[Node] = (),
+    slow: Collection[str] = (),
+    cluster_keys: Sequence[str] = (),
 ) -> Diagnosis:
     """`quorum`: whether group 0 served a read. A replica must have applied what was committed in
     the `earlier` sample, if there is one; under load it always trails the current one. `slow` are
-    the endpoints that accept connections and do not respond."""
+    the endpoints that accept connections and do not respond. `cluster_keys` are the caller's."""
     slow_nodes = [name for name, endpoint, report in nodes if not report and endpoint in slow]
     responses = [report for _, _, report in nodes if report]
     if slow_nodes and not responses:
@@ -102,33 +107,72 @@ def diagnose(
     problems += _withheld_votes(reports, leaderless)
     explained = {problem.code for problem in problems}
     down = {group for problem in problems for group in problem.groups}
+    newest = max(reports.values(), key=_applied)
+    wrong_keys = loaded_keys.wrong_keys(reports, newest["node"])
+    problems += wrong_keys.values()
     for name in members:
         if name in slow_nodes:
             message = f"{name} does not answer in time, but accepts connections"
             problems.append(Reason(Cause.UNREACHABLE, message, SLOW_STEP))
         elif all(report["node"] != name for report in responses):
             step = f"start it, or if it is gone for good: coterie member remove {name}"
+            if cluster_keys:  # A node that missed two steps of a rotation looks the same.
+                step = f"if it runs, give it its latest node.key. Otherwise {step}"
             problems.append(Reason(Cause.UNREACHABLE, f"{name} does not answer", step))
+    problems += _removals(newest, reports)
     for name, report in reports.items():
         if name in members or not members:
             problems += [
-                reason
+                replace(reason, next_step=wrong_keys.get(name, reason).next_step)
                 for reason in _node_problems(report, groups)
                 if reason.code not in explained
                 and not (reason.groups and down.issuperset(reason.groups))
             ]
-    if members and (others := ", ".join(name for name in reports if name not in members)):
+    outside = [name for name in reports if members and name not in members]
+    # Only a node that was a member has the cluster's id.
+    if removed := ", ".join(name for name in outside if reports[name]["cluster"]):
+        step = "stop them, and disable their services"
+        problems.append(Reason(Cause.NOT_MEMBER, f"{removed} were removed, but still run", step))
+    if others := ", ".join(name for name in outside if not reports[name]["cluster"]):
         message = f"{others} answer but are not members, and store nothing"
         problems.append(Reason(Cause.NOT_MEMBER, message, "run: coterie member add NODE HOST:PORT"))
     for report in reports.values():
         problems += msgspec.convert(report["process"].get("overrides", []), list[Reason])
-    problems += loaded_keys.problems({n: r for n, r in reports.items() if n in members})
+    problems += loaded_keys.problems(
+        {n: r for n, r in reports.items() if n in members}, cluster_keys
+    )
     return Diagnosis(
         problems + _missing_bodies(reports) + _queue_limits(reports) + _store_problems(reports),
         0 if down or not partitions else max(0, min(g.ready() - g.majority for g in groups)),
         sum(group.ready() for group in groups),
         sum(len(group.expected) for group in groups),
     )
+
+
+def _applied(report: Report) -> int:
+    return int(report["raft"]["groups"].get(str(CONTROL), {}).get("applied", 0))
+
+
+def removal_obstacle(states: Mapping[str, str], responding: Collection[str]) -> str:
+    """Names the silent members that stay, if any. A partition may have to move to one, or it may
+    know no member but the one that leaves. `states` has each node's state."""
+    down = ", ".join(n for n, state in states.items() if state == "member" and n not in responding)
+    return f"the removal may wait until you start or remove {down}" if down else ""
+
+
+def _removals(newest: Report, responding: Collection[str]) -> list[Reason]:
+    """A removal in progress is a problem if it is held up, or has a key to revoke."""
+    states = newest["placement"]["nodes"]
+    obstacle, has_keys = removal_obstacle(states, responding), newest["process"].get("keys")
+    return [
+        Reason(
+            Cause.KEYS if has_keys else Cause.UNREACHABLE,
+            f"{name} is leaving" + (", and its key is not revoked yet" if has_keys else ""),
+            obstacle or f"coterie member remove {name} --wait",
+        )
+        for name, state in states.items()
+        if state == "leaving" and (obstacle or has_keys)
+    ]
 
 
 def _withheld_votes(reports: Mapping[str, Report], leaderless: Sequence[GroupId]) -> list[Reason]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from ..monitoring.reasons import Cause, Reason
@@ -26,7 +26,23 @@ def rows(reports: Reports) -> list[tuple[str, ...]]:
     ]
 
 
-def problems(reports: Reports) -> Iterator[Reason]:
+def wrong_keys(reports: Reports, newest: str) -> dict[str, Reason]:
+    """The members whose own key is not the one that the node `newest` lists for them."""
+    loaded = _loaded(reports)
+    listed = loaded[newest]["members"] if newest in loaded else {}
+    return {
+        name: Reason(
+            Cause.KEYS,
+            f"the members refuse {name}, which does not run with its listed key {key[:SHOWN]}",
+            f"restart {name} with its own node.key; if that is lost, remove and add the node",
+        )
+        for key, name in listed.items()
+        if name in loaded and loaded[name]["own"] != key
+    }
+
+
+def problems(reports: Reports, ours: Sequence[str] = ()) -> Iterator[Reason]:
+    """`ours` are the cluster keys in the caller's file, which a rotation changes first."""
     loaded = _loaded(reports)
     for name, keys in loaded.items():
         if keys["failure"]:
@@ -48,11 +64,14 @@ def problems(reports: Reports) -> Iterator[Reason]:
     steps: dict[tuple[str, ...], list[str]] = {}
     for name, keys in loaded.items():
         steps.setdefault((*keys["cluster"], "", *keys["admins"]), []).append(name)
-    if len(steps) > 1:
-        parties = "; ".join(", ".join(names) for names in steps.values())
-        step = "copy each node's latest node.key to it before the next step of 'keys rotate'"
+    parties = [", ".join(names) for names in steps.values()]
+    if loaded and ours and all(keys["cluster"] != [*ours] for keys in loaded.values()):
+        parties.append("this command")
+    if len(parties) > 1:
         yield Reason(
-            Cause.KEYS, f"the nodes are at different steps of a key rotation ({parties})", step
+            Cause.KEYS,
+            f"the key files are at different steps of a rotation ({'; '.join(parties)})",
+            "copy the latest files to where they are used before the next step of 'keys rotate'",
         )
     own = [name for name, keys in loaded.items() if keys["own"]]
     if own and any(keys["admits_cluster_key"] for keys in loaded.values()):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import math
 import random
@@ -18,6 +19,7 @@ from ...bus.connections.reconnect import RETRY_MIN_S
 from ...bus.frame import PEER_FRAME_BYTES, Kind, Malformed, VersionMismatch
 from ...bus.routes import suffix_for
 from ...bus.security.credentials import Credentials
+from ...bus.security.keys import KeyFileError
 from ...bus.timers import monotonic
 from ...bus.zeromq import resolver
 from ...bus.zeromq.descriptors import new_context
@@ -69,7 +71,7 @@ class NodeProbe:
 
     def __init__(self, keys: KeyPath | None = None) -> None:
         """`keys` is as for `Client`."""
-        key_file = find(keys)
+        self._key_file = key_file = find(keys)
         self._context: zmq.Context[Any] = new_context()
         self._credentials = Credentials(self._context, key_file)
         self._ways = Ways(self._context, self._credentials.secure)
@@ -101,6 +103,14 @@ class NodeProbe:
 
     def __exit__(self, *exception: object) -> None:
         self.close()
+
+    def cluster_keys(self) -> Sequence[str]:
+        """The cluster keys that the key file trusts now. Connections keep the ones they had."""
+        if self._key_file is None:
+            return ()
+        with contextlib.suppress(KeyFileError):
+            self._key_file.reload(serving=False)
+        return self._key_file.current.cluster
 
     def close(self) -> None:
         """Close all connections. Idempotent."""

@@ -139,7 +139,7 @@ class Observer:
             leader = self._serving(nodes, leader, max(READ_WAIT_S, wait_s))
         if trust_followers and not leader:
             leader = _followed(nodes)
-        diagnosis = diagnose(nodes, leader != "", self._baseline, slow)
+        diagnosis = diagnose(nodes, leader != "", self._baseline, slow, probe.cluster_keys())
         if mismatches := [version_mismatch(*item) for item in probe.mismatches.items()]:
             others = diagnosis.problems if responding else ()
             diagnosis = diagnosis._replace(problems=[*mismatches, *others])

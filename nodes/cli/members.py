@@ -10,7 +10,7 @@ import contextlib
 import json
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import click
@@ -23,7 +23,7 @@ from ...clients.errors import Busy, CorruptLog, CoterieError, PermissionDenied, 
 from ...protocols.placement.messages import MemberRow, Ring
 from ...protocols.plugin import CONTROL
 from ..admin.administration import Administration
-from ..admin.diagnosis import Diagnosis
+from ..admin.diagnosis import Diagnosis, Report, removal_obstacle
 from ..admin.probe import rounds
 from ..admin.refill import Refill
 from ..admin.status import Observer, aligned, tolerance
@@ -144,7 +144,7 @@ def add(
     with administration(endpoints) as cluster:
         where = parse_address(address)
         parse_name(name)
-        cluster.add(name, *where, _node_key(public_key.strip()))
+        cluster.add(name, *where, _node_key(cluster, public_key.strip()))
         row = cluster.member(name)
         if wait:
             _await(cluster, name, "is joining", lambda now: _has_joined(now, name), timeout)
@@ -165,13 +165,21 @@ def add(
         click.echo(f"{name} is a member; its partitions move: coterie status")
 
 
-def _node_key(public: str) -> str:
+def _node_key(cluster: Administration, public: str) -> str:
     if public and not key_files.is_key(public):
         raise WrongUsage("--public-key: give the 40 characters from 'coterie keys add', in quotes")
     ours = key_files.find(None)
-    if ours is not None and public in (*ours.current.cluster, ours.current.public):
-        raise WrongUsage("--public-key: a node needs a key of its own; see 'coterie keys add'")
+    if public and ours is not None:
+        admins = [key for keys in _loaded(cluster.described()) for key in keys["admins"]]
+        users = [user.key for user in cluster.users().users]
+        if public in (*ours.current.cluster, ours.current.public, *admins, *users):
+            raise WrongUsage("--public-key: a node needs a key of its own; see 'coterie keys add'")
     return public
+
+
+def _loaded(reports: Mapping[str, Report]) -> list[Report]:
+    """The keys that each node has loaded."""
+    return [keys for one in reports.values() if (keys := one["process"].get("keys"))]
 
 
 @member.command()
@@ -181,7 +189,8 @@ def _node_key(public: str) -> str:
 @timeout_option
 @json_option
 def remove(name: str, endpoints: str, wait: bool, timeout: float | None, as_json: bool) -> None:
-    """Remove NODE permanently. Its partitions move away, then its key is revoked and it exits.
+    """Remove NODE permanently. Its key loses the admin role at once. Its partitions move away,
+    then its key is revoked and it exits.
 
     A dead node is removed in the same way. A removal that would cost any group its quorum is
     refused with exit code 69.
@@ -194,7 +203,8 @@ def remove(name: str, endpoints: str, wait: bool, timeout: float | None, as_json
         cluster.remove(name)
         if wait:
             _await(cluster, name, "is leaving", lambda now: _row(now, name) is None, timeout)
-        row = cluster.member(name)
+        members, reports = cluster.members(), cluster.described()
+    row = next((one for one in members if one.node == name), None)
     if as_json:
         click.echo(json.dumps({"node": name, "removed": row is None}))
     elif row is None:
@@ -203,7 +213,21 @@ def remove(name: str, endpoints: str, wait: bool, timeout: float | None, as_json
             "its StatefulSet down, and only then delete its data"
         )
     else:
-        click.echo(f"{name} is leaving and its partitions are moving; see: coterie status")
+        notes = _removal_notes(members, reports)
+        click.echo(f"{name} is leaving and its partitions are moving; {notes}see: coterie status")
+    if any(keys["admits_cluster_key"] for keys in _loaded(reports)):
+        click.echo(
+            f"warning: {name}'s key file keeps working, because the nodes still share a key; see"
+            " 'Move from a shared key' in docs/security.md",
+            err=True,
+        )
+
+
+def _removal_notes(members: Iterable[MemberRow], reports: Mapping[str, Report]) -> str:
+    """What an unfinished removal has not done and waits for, to precede further advice."""
+    obstacle = removal_obstacle({row.node: row.state for row in members}, reports)
+    key = "its key is not revoked yet" if _loaded(reports) else ""
+    return "".join(f"{note}; " for note in (key, obstacle) if note)
 
 
 @member.command("wait")
@@ -304,6 +328,7 @@ class Progress(NamedTuple):
     members: tuple[MemberRow, ...]
     ring: Ring
     refill: Refill
+    reports: Mapping[str, Report]
 
 
 def _row(progress: Progress, name: str) -> MemberRow | None:
@@ -329,13 +354,13 @@ def _await(
     with count_bar(f"{name} {verb}") as show:
         while True:
             try:
-                now = Progress(cluster.members(), cluster.ring(), refill)
+                now = Progress(cluster.members(), cluster.ring(), refill, cluster.described())
             except Unavailable:
                 # The change goes on after an election, so use the time that was given.
                 if timeout is None or time.monotonic() >= deadline:
                     raise
                 continue
-            if refill.update(cluster.described().values()):
+            if refill.update(now.reports.values()):
                 deadline = _deadline(timeout)
             total = max(total, now.ring.remaining)
             show(total - now.ring.remaining, total, "" if done(now) else _pending(now, name))
@@ -349,10 +374,12 @@ def _await(
 def _pending(progress: Progress, name: str) -> str:
     """Why the change is not complete yet."""
     row = _row(progress, name)
-    if row is not None and not row.incarnation:
+    leaving = row is not None and row.state == "leaving"
+    if row is not None and not row.incarnation and not leaving:
         return "it has not connected yet; is it running?"
+    notes = _removal_notes(progress.members, progress.reports) if leaving else ""
     moving = f"{progress.ring.remaining} groups are still moving; see: coterie member ls"
-    return progress.refill.note or moving
+    return notes + (progress.refill.note or moving)
 
 
 def _cells(row: MemberRow) -> tuple[str, ...]:

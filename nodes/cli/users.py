@@ -148,7 +148,10 @@ def grant(name: str, allow: tuple[str, ...], endpoints: str) -> None:
 def revoke(name: str, texts: tuple[str, ...], endpoints: str) -> None:
     """Take rules from a user, also on its open connections. Give them as `user ls` shows them."""
     with administration(endpoints) as cluster:
-        rules, present = _rules(texts), _find(cluster, name).rules
+        found = _find(cluster, name)
+        if found.admin:
+            raise Failed(f"{name} is an admin, which needs no rules; remove it and add it again")
+        rules, present = _rules(texts), found.rules
         if unknown := [rule for rule in rules if rule not in present]:
             raise Failed(f"{name} has no rule {unknown[0]}; it has {' '.join(present) or 'none'}")
         _require_updates(cluster)
@@ -172,11 +175,17 @@ def rotate(name: str, out: str | None, with_token: bool, endpoints: str, as_json
     """Replace a user's key, token or both. The old one stops working, and the rules stay."""
     with administration(endpoints) as cluster:
         credentials = _Credentials(name, out, with_token)
-        _find(cluster, name)
+        old = _find(cluster, name)
         _require_updates(cluster)
         credentials.save()
         new = _update(cluster, name, credentials.given_to)
-    credentials.report(new, f"replaced the credential of {name}", as_json)
+    changes = (("key", old.key, new.key), ("token", old.token_hash, new.token_hash))
+    done = [
+        f"{'kept its' if before == after else 'replaced its' if before else 'added a'} {kind}"
+        for kind, before, after in changes
+        if after
+    ]
+    credentials.report(new, f"{name}: {', '.join(done)}", as_json)
 
 
 def _require_updates(cluster: Administration) -> None:

@@ -63,7 +63,7 @@ class KeyWatcher:
             "owner": self._file.owner,
             "cluster": list(keys.cluster),
             "admins": list(keys.admins),
-            "members": list(self._trusted.names),
+            "members": dict(self._trusted.names),
             "admits_cluster_key": self._trusted.shared,
             "failure": self._file.failure,
         }

@@ -229,16 +229,17 @@ def test_each_node_derives_another_key_from_a_copied_file(path):
 
 
 def test_status_names_a_missed_step_a_lost_file_and_a_valid_cluster_key():
-    def found(**changes):
+    def found(ours=("c",), **changes):
         same = {"own": "k", "cluster": ["c"], "admins": ["a"], "failure": ""}
         same |= {"admits_cluster_key": False, "members": ["k", "other"]}
         n1, n2 = same | {"owner": "n1"}, same | {"owner": "n2"} | changes
         processes = {"n1": {"keys": n1}, "n2": {"keys": n2}, "old": {}}
         reports = {name: {"process": process} for name, process in processes.items()}
-        return " ".join(problem.message for problem in loaded_keys.problems(reports))
+        return " ".join(problem.message for problem in loaded_keys.problems(reports, ours))
 
     assert not found(own="other")
     assert "(n1; n2)" in found(cluster=["c", "new"]) and "(n1; n2)" in found(admins=["a", "new"])
+    assert "(n1, n2; this command)" in found(ours=("c", "new"), own="other")
     assert "n2 runs on the keys that it loaded earlier: gone" in found(failure="gone")
     assert "n2 has a copy of n1's" in found(owner="n1")
     assert "still opens every port" in found(own="", admits_cluster_key=True)

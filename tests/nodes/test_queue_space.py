@@ -24,7 +24,7 @@ def node(name):
     report = {
         "node": name,
         "cluster": 1,
-        "placement": {"partitions": 1},
+        "placement": {"partitions": 1, "nodes": {}},
         "raft": {"groups": {"0": dict(group), "1": dict(group)}},
         "process": {"health": [], "disk_full": False},
         "queue": {

@@ -1,4 +1,4 @@
-"""The `user` commands, against a cluster whose users keep changing."""
+"""The `user` commands, against a mock cluster."""
 
 from contextlib import nullcontext
 from unittest.mock import MagicMock
@@ -24,3 +24,20 @@ def test_a_change_that_keeps_losing_races_gives_up(monkeypatch, tmp_path, comman
     result = CliRunner().invoke(cli, f"user {command}", env={"COTERIE_KEYS": str(admin)})
     assert result.exit_code == code, result.output
     assert cluster.change_users.call_count == users.ATTEMPTS
+
+
+@pytest.mark.parametrize(
+    ("present", "command", "code", "output"),
+    [
+        (User("web", key="k"), "rotate web --token", 0, "web: kept its key, added a token"),
+        (User("web", token_hash=b"t"), "rotate web --token", 0, "web: replaced its token"),
+        (User("web", ("lock:*:read",), admin=True), "revoke web lock:*:read", 1, "is an admin"),
+    ],
+)
+def test_a_command_claims_only_what_it_did(monkeypatch, tmp_path, present, command, code, output):
+    cluster = MagicMock(**{"cluster_version.return_value": 5})
+    cluster.users().users = [present]
+    monkeypatch.setattr(users, "administration", lambda endpoints: nullcontext(cluster))
+    key_files.save(admin := tmp_path / "admin.key", key_files.new_cluster()[1])
+    result = CliRunner().invoke(cli, f"user {command}", env={"COTERIE_KEYS": str(admin)})
+    assert result.exit_code == code and output in result.output

@@ -576,3 +576,45 @@ def test_a_reason_from_a_newer_release_is_shown():
     nodes = Cluster().reports()
     nodes[0][2]["process"]["health"] = [{"code": "new", "message": "a", "next_step": "b", "x": 1}]
     assert "a; b" in map(str, diagnose(nodes, quorum=True).problems)
+
+
+def with_keys(nodes):
+    listed = {f"key of {name}": name for name, _, _ in nodes}
+    for name, _, report in nodes:
+        if report:
+            report["process"]["keys"] = {
+                "own": f"key of {name}", "owner": name, "members": listed, "cluster": ["c"],
+                "admins": [], "admits_cluster_key": False, "failure": "",
+            }  # fmt: skip
+    return nodes
+
+
+@pytest.mark.parametrize("own", ["", "key of node1"])
+def test_a_member_with_a_wrong_key_is_named_and_the_network_is_not_blamed(own):
+    nodes = with_keys(Cluster().reports())
+    assert not diagnose(nodes, quorum=True).problems
+    process = nodes[2][2]["process"]
+    process["keys"]["own"] = own
+    process["health"] = [{"code": "no_leader", "message": "a", "next_step": "check its network"}]
+    found = diagnose(nodes, quorum=True)
+    assert "the members refuse node3" in found.problems[0].message and found.pending
+    assert all("restart node3 with its own node.key" in p.next_step for p in found.problems)
+
+
+def test_a_removal_names_the_key_and_the_node_that_it_may_wait_for():
+    nodes = with_keys(Cluster().reports())
+    for _, _, report in nodes:
+        report["placement"]["nodes"]["node1"] = "leaving"
+    problems = diagnose([*nodes[:2], ("node3", "node3", None)], quorum=True).problems
+    assert (
+        "node1 is leaving, and its key is not revoked yet; the removal may wait until you start or"
+        " remove node3"
+    ) in map(str, problems)
+
+
+@pytest.mark.parametrize("was_member", [False, True])
+def test_only_a_node_that_was_never_a_member_is_to_be_added(was_member):
+    nodes = Cluster().reports()
+    report = nodes[0][2] | {"node": "node9"} | ({} if was_member else {"cluster": 0})
+    (problem,) = diagnose([*nodes, ("node9", "node9", report)], quorum=True).problems
+    assert ("were removed" if was_member else "member add") in str(problem)
