@@ -248,6 +248,8 @@ class AccessControl:
         needs = f"the rule {str(rule)!r}" if kind else "the admin role"
         self.audit.denied(user, self._address_of(route), label_of(request), f"needs {needs}")
         advice = "see 'coterie user grant'" if kind else "use an admin's key"
+        if rights.user.id == scopes.NODE:
+            advice = "that node is being removed, so use another key, or another node for HTTP"
         return Failure(Code.PERMISSION_DENIED, f"user {user!r} needs {needs}; {advice}", (name,))
 
     def _scope(self, rights: Rights, operation: Any) -> Any:

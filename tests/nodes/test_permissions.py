@@ -670,7 +670,7 @@ def test_a_leaving_node_serves_only_users_without_the_admin_role(node):
     assert "secret" in repr(node.call("n1", lock.ListLocks()))
     node.trusted["n1"] = node_rights("n1", leaving=True)
     assert node.call("n1", users.ListUsers(""), client=bob).code is Code.PERMISSION_DENIED
-    assert node.call("n1", mesi.Size("open")).code is Code.PERMISSION_DENIED
+    assert "is being removed" in node.call("n1", mesi.Size("open")).text
     assert not isinstance(node.call("n1", mesi.Size("open"), client=ann), Failure)
     assert "secret" not in repr(node.call("n1", lock.ListLocks()))
     assert node.call("n1", session.ListSessions()).sessions == ()
