@@ -50,6 +50,13 @@ def test_manifests_match_the_kubernetes_schemas():
         validate({**DOCUMENTS["Service"], "spec": {"clusterIp": "None"}}, "1.32", strict=True)
 
 
+def test_the_secret_keeps_the_entry_that_earlier_manifests_mount(tmp_path):
+    (tmp_path / "cluster" / "coterie-0").mkdir(parents=True)
+    script = 'kubectl() { echo "$@"; }\n' + STORE_KEYS + "store_keys"
+    printed = subprocess.check_output(["sh", "-c", script], cwd=tmp_path, text=True)
+    assert re.findall(r"--from-file=(.*?)=", printed) == ["node.key", "coterie-0.key"]
+
+
 def test_pods_start_and_resolve_before_they_are_ready():
     assert DOCUMENTS["StatefulSet"]["spec"]["podManagementPolicy"] == "Parallel"
     assert DOCUMENTS["Service"]["spec"]["publishNotReadyAddresses"]
