@@ -129,11 +129,11 @@ def diagnose(
                 and not (reason.groups and down.issuperset(reason.groups))
             ]
     outside = [name for name in reports if members and name not in members]
-    # Only a node that was a member has the cluster's id.
-    if removed := ", ".join(name for name in outside if reports[name]["cluster"]):
+    # Only a node that was a member has applied entries.
+    if removed := ", ".join(name for name in outside if _applied(reports[name])):
         step = "stop them, and disable their services"
         problems.append(Reason(Cause.NOT_MEMBER, f"{removed} were removed, but still run", step))
-    if others := ", ".join(name for name in outside if not reports[name]["cluster"]):
+    if others := ", ".join(name for name in outside if not _applied(reports[name])):
         message = f"{others} answer but are not members, and store nothing"
         problems.append(Reason(Cause.NOT_MEMBER, message, "run: coterie member add NODE HOST:PORT"))
     for report in reports.values():

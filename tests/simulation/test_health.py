@@ -1,5 +1,6 @@
 """Node health and the diagnosis of `coterie status`, on simulated clusters."""
 
+import copy
 import dataclasses
 import json
 
@@ -615,6 +616,8 @@ def test_a_removal_names_the_key_and_the_node_that_it_may_wait_for():
 @pytest.mark.parametrize("was_member", [False, True])
 def test_only_a_node_that_was_never_a_member_is_to_be_added(was_member):
     nodes = Cluster().reports()
-    report = nodes[0][2] | {"node": "node9"} | ({} if was_member else {"cluster": 0})
+    report = copy.deepcopy(nodes[0][2]) | {"node": "node9"}
+    if not was_member:  # It still gets the cluster's id from its peers.
+        report["raft"]["groups"]["0"]["applied"] = 0
     (problem,) = diagnose([*nodes, ("node9", "node9", report)], quorum=True).problems
     assert ("were removed" if was_member else "member add") in str(problem)
