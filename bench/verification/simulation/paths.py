@@ -24,6 +24,7 @@ PATHS = {
     "rollback": "a node was found to have restarted from an older disk",
     "hibernation": "a follower's group hibernated",
     "hibernation_without_peer": "a group hibernated while one of its followers was silent",
+    "rest": "a node with followers skipped heartbeats",
     "torn_write": "a node lost power in the middle of a write",
     "corruption": "a node refused its damaged disk",
     "disk_full": "a node refused writes because its disk was full",
@@ -115,6 +116,8 @@ class NodePaths:
             yield "hibernation"
         if any(link.silent and link.groups.tokens for link in raft.turn.links.values()):
             yield "hibernation_without_peer"
+        if raft.turn.links and raft.turn.rest_end_us > raft.turn.beat_us:
+            yield "rest"
         for group, replica in engine.replicas.items():
             version, key = replica.moment.cluster_version, (node.name, node.life, group)
             if replica.applied and self._versions.setdefault(key, version) < version:
