@@ -61,6 +61,7 @@ class Rig:
     def __init__(self, stack):
         self.stack, self.loop = stack, asyncio.get_running_loop()
         self.requests, self.responses, self.published, self.probes = [], [], [], []
+        self.lost = []
         self.respond = lambda request: request
 
     async def proxy(self, target):
@@ -84,7 +85,8 @@ class Rig:
                 if response := self.respond(request):
                     node.send_client(route, response)
 
-        return self.start(NodeSockets, turn, clients=FREE, peers=FREE, publish=FREE)
+        endpoints = {"clients": FREE, "peers": FREE, "publish": FREE}
+        return self.start(NodeSockets, turn, on_peer_lost=self.lost.append, **endpoints)
 
     async def client_and_node(self):
         def turn(client):
@@ -204,6 +206,27 @@ async def test_a_node_replaces_stuck_connections_to_a_peer(rig):
         await rig.acknowledged(sender._peers["receiver"])
         rig.dealer.stick(), rig.sub.stick()
         await rig.works(receiver, rig.requests, frame)
+
+
+@with_rig
+async def test_an_acknowledgement_stops_the_timer_of_a_peer_link(rig):
+    sender, _ = await rig.peers()
+    link = sender._peers["receiver"]
+    await rig.acknowledged(link)
+    rig.send(b"heartbeat")
+    assert link._watchdog._timer is not None
+    link._on_frame(peer_link.ACK)
+    assert link._watchdog._timer is None
+
+
+@with_rig
+async def test_a_node_learns_at_once_that_a_peer_has_closed(rig):
+    sender, receiver = rig.node(), rig.node()
+    sender.connect_peer("receiver", receiver.peers_endpoint, receiver.publish_endpoint)
+    await eventually(lambda: sender.peer_connection_age_s("receiver"), "a connection")
+    assert rig.lost == []
+    receiver.close()
+    await eventually(lambda: rig.lost[:1] == ["receiver"], "the report")
 
 
 @with_rig
