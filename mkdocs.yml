@@ -9,49 +9,45 @@ exclude_docs: |
   hooks.py
   __pycache__/
 nav:
-  - index.md
-  - Guides:
+  - Build with it:
+      - index.md
+      - clients.md
       - locks.md
       - queues.md
       - topics.md
       - cache.md
-      - clients.md
-      - plugins.md
-  - Integrations:
+      - pytest.md
+  - Frameworks:
       - celery.md
       - django.md
       - channels.md
       - flask.md
       - rate-limits.md
-      - pytest.md
       - from-redis.md
-  - Running a cluster:
+  - Run it:
       - deployment.md
-      - sizing.md
-      - space.md
-      - configuration.md
-      - security.md
-      - permissions.md
-      - redis-store.md
-  - Operating a cluster:
-      - operations.md
       - runbook.md
+      - operations.md
       - membership.md
-      - dashboard.md
+      - security.md
       - monitoring.md
+      - configuration.md
+      - sizing.md
+      - redis-store.md
+  - Change it:
+      - testing.md
+      - plugins.md
+      - cache-internals.md
+      - queue-internals.md
+      - protocol.md
   - Reference:
       - api.md
       - reference.md
       - commands.md
       - http.md
-      - compatibility.md
       - guarantees.md
+      - compatibility.md
       - benchmarks.md
-  - Internals:
-      - cache-internals.md
-      - queue-internals.md
-      - client-internals.md
-      - protocol.md
 validation:
   omitted_files: warn
   anchors: warn

@@ -60,7 +60,7 @@ def test_the_reference_lists_every_public_name():
 
 
 def test_every_simulator_fault_is_listed():
-    text = (ROOT / "docs" / "guarantees.md").read_text()
+    text = (ROOT / "docs" / "testing.md").read_text()
     table = text.split("| Target | Faults |")[1].split("\n\n")[0]
     assert set(re.findall(r"`(\w+)`", table)) == set(KINDS)
 
