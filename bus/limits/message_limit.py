@@ -23,11 +23,12 @@ CHECK_S, RECHECK_S, CHECK_PER_CONNECTION_S = 0.035, 0.005, 0.000_5
 """Time between checks, and the same while a check is `urgent`. It grows with the connections that
 were checked, as the cost does."""
 
+PAUSE_MAX_S = 0.2
+"""The longest time between two passes over all active connections."""
+
 TURN_WAIT_S = 0.125
 """How long a check that is due waits for a turn. With `CHECK_S`, it spans the interval of an idle
 node's heartbeats."""
-
-READING_CPU_S = 0.02
 
 CONNECTIONS_PER_CHECK = 100
 """Besides the watched ones. A thousand at once would block the loop for a heartbeat interval."""
@@ -109,16 +110,19 @@ class MessageLimit:
 class LimitChecks:
     """Checks the limits of a node's sockets, at little cost while libzmq has little to do.
 
-    A check rides on a turn of the node if one comes in time, which saves waking the loop. It is
-    skipped until the process's other threads have used enough CPU time to read some tens of
-    MiB.
+    A check rides on a turn of the node if one comes in time, which saves waking the loop. The
+    pause before it must also have passed in the CPU time of the process's other threads. An
+    endless message keeps libzmq busy, so that does not delay its end.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, limits: Sequence[MessageLimit]) -> None:
         self._loop = loop
         self._limits = limits
         self._due_at = 0.0
-        self._checked_cpu_s = 0.0
+        self._due_cpu_s = 0.0
+        self._urgent = False
+        self._checked = 0
+        """The connections that were checked since the last check that was not urgent."""
         self._timer = loop.call_later(CHECK_S, self._check)
 
     def on_turn(self) -> None:
@@ -128,15 +132,17 @@ class LimitChecks:
     def _check(self) -> None:
         delay_s = CHECK_S
         cpu_s = time.process_time() - time.thread_time()
-        urgent = any(limit.urgent for limit in self._limits)
-        if urgent or cpu_s >= self._checked_cpu_s + READING_CPU_S:
-            self._checked_cpu_s = cpu_s
+        if self._urgent or cpu_s >= self._due_cpu_s:
             checked = max([limit.check() for limit in self._limits])
-            urgent = any(limit.urgent for limit in self._limits)
-            delay_s = (RECHECK_S if urgent else CHECK_S) + checked * CHECK_PER_CONNECTION_S
+            self._checked = checked + (self._checked if self._urgent else 0)
+            self._urgent = any(limit.urgent for limit in self._limits)
+            pause_s = min(CHECK_S + self._checked * CHECK_PER_CONNECTION_S, PAUSE_MAX_S)
+            self._due_cpu_s = cpu_s + pause_s
+            delay_s = (RECHECK_S if self._urgent else CHECK_S) + checked * CHECK_PER_CONNECTION_S
         self._due_at = time.monotonic() + delay_s
         self._timer.cancel()
-        self._timer = self._loop.call_later(delay_s + (0 if urgent else TURN_WAIT_S), self._check)
+        wait_s = 0 if self._urgent else TURN_WAIT_S
+        self._timer = self._loop.call_later(delay_s + wait_s, self._check)
 
     def close(self) -> None:
         self._timer.cancel()
