@@ -45,7 +45,7 @@ class KeyWatcher:
         sockets.trust(self._trusted)
 
     def follow(self, peers: PeerLinks) -> None:
-        """Called at the end of every turn."""
+        """Call it at the end of a turn in which the keys may have changed."""
         before, trusted = self._trusted, self._raft.keys.trusted
         if trusted is not before and self._file is not None:
             self._trusted = trusted

@@ -34,7 +34,7 @@ class PeerLinks:
         self._node = node
         self._configured = {m.node: (m.peer_endpoint, m.publish_endpoint) for m in configured}
         self.linked: dict[NodeId, tuple[str, str]] = {}
-        self._unlinked: dict[NodeId, tuple[str, str]] = {}
+        self.unlinked: dict[NodeId, tuple[str, str]] = {}
         """Peers not connected for lack of file descriptors; retried every turn."""
         self._alternatives: dict[NodeId, tuple[str, str]] = {}
         self._removed: list[NodeId] = []
@@ -46,10 +46,10 @@ class PeerLinks:
         self._link(self._configured)
 
     def follow(self, configuration: Configuration | None) -> None:
-        """Called at the end of every turn with the configuration as it is now."""
+        """Call it when the configuration may have changed, and while some peers are `unlinked`."""
         if configuration is self._followed or configuration is None:
-            if self._unlinked:
-                self._link(self._unlinked | self.linked)
+            if self.unlinked:
+                self._link(self.unlinked | self.linked)
             return
         self._followed = configuration
         needed = {self._node, *(member.node for member in configuration.members)}
@@ -82,7 +82,7 @@ class PeerLinks:
         those that have two."""
         silent = [node for node in self.linked if self._sockets.peer_connection_age_s(node) is None]
         self.isolated = 0 < len(silent) == len(self.linked)
-        wanted = self._unlinked | self.linked
+        wanted = self.unlinked | self.linked
         for node in silent:
             if node in self._removed:
                 del wanted[node]
@@ -93,7 +93,7 @@ class PeerLinks:
 
     def forget(self, nodes: Collection[NodeId]) -> None:
         """Drop these peers at once, because their keys were revoked."""
-        wanted = self._unlinked | self.linked
+        wanted = self.unlinked | self.linked
         self._link({node: at for node, at in wanted.items() if node not in nodes})
 
     def on_introduction(self, member: Member) -> None:
@@ -101,17 +101,17 @@ class PeerLinks:
         endpoints = (member.peer_endpoint, member.publish_endpoint)
         if all(endpoints):
             self._alternatives.pop(member.node, None)
-            self._link({**self._unlinked, **self.linked, member.node: endpoints})
+            self._link({**self.unlinked, **self.linked, member.node: endpoints})
 
     def _link(self, wanted: dict[NodeId, tuple[str, str]]) -> None:
         for node in [node for node in self.linked if node not in wanted]:
             self._sockets.disconnect_peer(node)
             del self.linked[node]
-        self._unlinked = {}
+        self.unlinked = {}
         for node, endpoints in wanted.items():
             if node != self._node and self.linked.get(node) != endpoints:
                 if self._sockets.connect_peer(node, *endpoints):
                     self.linked[node] = endpoints
                 else:
                     self.linked.pop(node, None)
-                    self._unlinked[node] = endpoints
+                    self.unlinked[node] = endpoints

@@ -147,6 +147,7 @@ class NodeProcess:
             self._codec, self._sockets, self._counters, monotonic_s, self._requests.charge
         )
         assert isinstance(self.engine.log, Raft)
+        self._member_keys, self._followed_changes = self.engine.log.keys, 0
         self._key_watcher = KeyWatcher(
             self._sockets,
             configuration.keys,
@@ -420,8 +421,10 @@ class NodeProcess:
             logs.log(logs.info, "note", text=note)
         for event, reason in effects.warnings:
             logs.log(logs.warning, event, reason=reason)
-        self._peers.follow(self.engine.log.configuration())
-        self._key_watcher.follow(self._peers)
+        if self._followed_changes != self._member_keys.changes or self._peers.unlinked:
+            self._followed_changes = self._member_keys.changes
+            self._peers.follow(self.engine.log.configuration())
+            self._key_watcher.follow(self._peers)
         for member in effects.introduced:
             self._peers.on_introduction(member)
 

@@ -242,6 +242,7 @@ class Raft:
     def use_key(self, key: str) -> None:
         """This node got a key of its own while it runs. A turn must follow."""
         self.keys.own = key
+        self.keys.update()
         if self.cluster:
             self._introduce_until_recorded()
 
@@ -334,6 +335,7 @@ class Raft:
                 self.admission.on_introduced(message)
         if self.cluster and message.cluster == self.cluster:
             self.keys.on_list(message.keys)
+            self.keys.update()
 
     def _on_introduce(self, message: Introduce) -> None:
         ours, newcomer = self.cluster, message.member
@@ -573,7 +575,8 @@ class Raft:
             if group.proposals.commands:
                 applying.append_proposals(group)
         self.snapshots.advance()
-        self.keys.update()
+        if self.groups[CONTROL].touched:
+            self.keys.update()
         if turn.touched or turn.records or turn.responses:
             self._write()
         idle = self.as_leader.select() if self.beating else ()

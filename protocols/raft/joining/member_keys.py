@@ -47,7 +47,10 @@ class Trusted(NamedTuple):
 
 
 class MemberKeys:
-    """`own` is this node's public key, if it has one. `trusted` is replaced when it changes."""
+    """`own` is this node's public key, if it has one. `trusted` is replaced when it changes.
+
+    `changes` rises when that or group 0's configuration may have changed.
+    """
 
     def __init__(self, control: Group) -> None:
         self.own = control.turn.identity.key
@@ -57,7 +60,7 @@ class MemberKeys:
         self._control = control
         self._heard: ListedKeys | None = None
         self._inputs: object = None
-        self._stored_at = 0
+        self._stored_at = self.changes = 0
         self._update_trusted()
 
     def believes(self, message: Introduce | Introduced, cluster: int) -> bool:
@@ -106,7 +109,7 @@ class MemberKeys:
         )
 
     def update(self) -> None:
-        """Called in every turn, before its write."""
+        """Call it before a turn's write, if group 0, `own` or the heard list has changed."""
         self._update_trusted()
         control = self._control
         if self.trusted.names and control.configurations and control.turn.is_fit:
@@ -126,6 +129,7 @@ class MemberKeys:
         if inputs == self._inputs:
             return
         self._inputs = inputs
+        self.changes += 1
         # Only the last configuration can be uncommitted. Until it commits, the keys of both count.
         recent = control.configurations[-2:]
         if recent and recent[-1].at <= control.commit:

@@ -380,15 +380,31 @@ def test_a_node_without_a_grace_sends_and_gets_every_heartbeat(name):
     assert heartbeats(cluster, 3.0) == 60 and awake(cluster) == []
 
 
-def test_a_woken_group_has_its_next_heartbeat_within_the_usual_interval():
+def test_occasional_writes_commit_at_once_and_cause_no_further_heartbeats():
     cluster = idle(rests=True)
     cluster.beat("n1")
+    turn, beats = cluster.nodes["n1"].turn, set()
+    for number in range(30):
+        cluster.propose("n1", str(number), group=1)
+        cluster.settle()
+        assert len(cluster.texts("n1", 1)) == number + 1
+        cluster.advance(0.1)
+        beats.add(turn.beat_us)
+    cluster.advance(0.2)
+    assert len(beats) <= 22 and len(cluster.texts("n3", 1)) == 30 and awake(cluster) == []
+
+
+def test_a_new_leadership_ends_a_rest():
+    cluster = idle(rests=True)
+    cluster.nodes["n1"].transfer_leadership(1, "n2")
+    cluster.flush("n1")
+    cluster.advance(1.0)
+    cluster.beat("n1")
+    cluster.nodes["n2"].transfer_leadership(1, "n1")
+    cluster.flush("n2")
     cluster.settle()
-    cluster.advance(0.01)
-    cluster.propose("n1", "a", group=1)
-    cluster.settle()
-    cluster.advance(SETTINGS.heartbeat_s + 1e-6)
-    assert cluster.texts("n2", 1) == cluster.texts("n3", 1) == ["a"]
+    assert cluster.leaders(1) == ["n1"]
+    assert cluster.nodes["n1"].turn.next_beat <= cluster.time + SETTINGS.heartbeat_s * 1.1
 
 
 @pytest.mark.parametrize("after_s", [0.0, 0.07, 0.14])

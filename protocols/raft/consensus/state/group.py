@@ -192,7 +192,6 @@ class Group:
             self.deadline = FOREVER
             self.turn.own_link.groups.remove(self.group)
             self.turn.awake[self.group] = self
-            self.turn.end_rest()
         self.hibernating = False
 
     # --- time -----------------------------------------------------------------------------------

@@ -136,10 +136,12 @@ class Turn(Generic[G]):
 
     def start_heartbeats(self) -> None:
         """Count a new leadership. All groups share one heartbeat timer."""
-        if self.leading == 0:
-            self.next_beat = self.port.now() + self.settings.heartbeat_s
+        now = self.port.now()
+        due_at = now + self.settings.heartbeat_s
+        # A rest ends, because the new followers have not allowed it.
+        self.next_beat = min(self.next_beat, due_at) if self.leading else due_at
+        self.rest_end_us = min(self.rest_end_us, int(now * 1e6))
         self.leading += 1
-        self.end_rest()
 
     def count_beat(self) -> None:
         """Count this heartbeat, and those that a rest has skipped."""
@@ -152,13 +154,6 @@ class Turn(Generic[G]):
         rest_s = self.settings.rest_beats * self.settings.heartbeat_s
         self.rest_end_us += int(rest_s * 1e6)
         self.next_beat += rest_s
-
-    def end_rest(self) -> None:
-        """A group is awake, so a heartbeat is due within the usual interval."""
-        left_us = self.rest_end_us - int(self.port.now() * 1e6)
-        if left_us > 0:
-            self.rest_end_us -= left_us
-            self.next_beat = min(self.next_beat, self.port.now() + self.settings.heartbeat_s)
 
     def align_heartbeats(self) -> bool:
         """Follow the heartbeat of group 0's leader. Returns whether ours should leave right now.
