@@ -11,7 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import NamedTuple
+
+import msgspec
 
 from ..plugin import GroupId, Port
 from .home.home import Home
@@ -21,10 +22,10 @@ MISSED_MAX = 4_000
 """Invalidations per response. Leases that would add more are refused."""
 
 SHORTEN_MAX_S = 0.2
-"""With this, occasional readers cause a third as many read rounds."""
+"""With this, readers cause a third as many read rounds."""
 
 
-class Renewal(NamedTuple):
+class Renewal(msgspec.Struct):
     cacher: str
     request: RenewLeases
     respond: Callable[[LeasesRenewed], None]
@@ -75,17 +76,22 @@ class Renewals:
         batch.running -= 1
         if not batch.running:
             now = self._port.clock()
-            for cacher, request, respond in batch.renewals:
-                respond(_renew(batch, cacher, request, now))
+            homes = {n: one for n, one in batch.confirmed.items() if one.renews_leases()}
+            for one in batch.renewals:
+                one.respond(_renew(homes, one.cacher, one.request, now, batch.shortened_us))
 
 
-def _renew(batch: Batch, cacher: str, request: RenewLeases, now: float) -> LeasesRenewed:
+def _renew(
+    homes: Mapping[GroupId, Home], cacher: str, request: RenewLeases, now: float, shortened_us: int
+) -> LeasesRenewed:
+    """Only an existing session is renewed. The response carries what it has missed."""
     leases: list[tuple[int, int, int, Owed]] = []
     refused, room = [], MISSED_MAX
     for group in request.groups:
-        home = batch.confirmed.get(group)
-        holder = home.renew_session(cacher, room, now) if home is not None else None
-        if home is None or holder is None:
+        home = homes.get(group)
+        holder = home.directory.holders.get(cacher) if home is not None else None
+        fits = holder is not None and len(holder.missed) <= room
+        if not (home and holder and fits and home.directory.renew_lease(holder, now)):
             refused.append(group)
             continue
         missed: Owed = ()
@@ -93,4 +99,4 @@ def _renew(batch: Batch, cacher: str, request: RenewLeases, now: float) -> Lease
             missed = tuple((*name, floor) for name, (_, floor) in holder.missed.items())
             room -= len(missed)
         leases.append((group, home.term, holder.session, missed))
-    return LeasesRenewed(request.number, tuple(leases), tuple(refused), batch.shortened_us)
+    return LeasesRenewed(request.number, tuple(leases), tuple(refused), shortened_us)

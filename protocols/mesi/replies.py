@@ -24,6 +24,9 @@ class Replies:
         if self._gathered:
             gathered, self._gathered = self._gathered, {}
             for request, (positions, results) in gathered.items():
+                if len(request.operations) == 1 == len(positions):
+                    port.reply(request, results)
+                    continue
                 completed = part(request, positions)
                 if isinstance(completed.operations[0], Query):
                     results = run_queries(results, lambda result: result)

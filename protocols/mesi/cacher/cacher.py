@@ -53,8 +53,8 @@ RETRY_S, RETRY_MAX_S = 0.1, 0.8
 """First and longest delay before an unanswered fetch is resent. This wait and the one above are
 longer for a home that responds slowly."""
 
-SAMPLE_S = 0.1
-"""Minimum interval between verifications of sampled hits, which bounds their cost."""
+SAMPLE_S = 60.0
+"""The least time between verifications of sampled hits, each of which costs the homes a fetch."""
 
 SCAN_FREELY_MAX, SCAN_PAUSE_S = 500, 20e-6
 """A timeout scan costs about 1 µs per fetch. Above this many, wait this long per fetch between
@@ -448,12 +448,11 @@ class Cacher:
         if not self.renewer.by_node:
             return []
         due, self.renewer.by_node = self.renewer.by_node, {}
-        renewals = []
-        for node, groups in due.items():
-            # A reader waits, so the cache is read only now and then.
-            may_shorten = any(group in self.fetches.parked for group in groups)
-            renewals.append((node, RenewLeases(self._next_number(now), tuple(groups), may_shorten)))
-        return renewals
+        may_shorten = not self.dirty.modified  # an owner needs all the time that it can get
+        return [
+            (node, RenewLeases(self._next_number(now), tuple(groups), may_shorten))
+            for node, groups in due.items()
+        ]
 
     def _line_requests(
         self, group: int, flights: list[InFlightFetch], renew: bool, now: float

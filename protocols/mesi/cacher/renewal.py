@@ -4,7 +4,9 @@ Leases are renewed while lines are read or dirty. An idle cacher lets them expir
 lines. The next read then renews the leases of its line's node.
 
 Checks for use fall on multiples of their interval. The clients of a host share a clock, so their
-renewals arrive together, and share a node's turns and read rounds.
+renewals arrive together, and share a node's turns and read rounds. A read causes a renewal at the
+second check after it, unless a lease ends sooner. So one renewal per read is enough for a reader
+that sleeps for a second.
 
 One `RenewLeases` serves all homes on a node. A lease that it could not renew is requested with a
 `LineRequests`, whose sender also searches for the group's leader.
@@ -24,7 +26,10 @@ from .dirty import DirtyLines
 from .lines import LineTable
 
 RENEW_S = LEASE_S / 3
-"""Interval of the checks for use. They end with the first one after the last lease."""
+"""Interval of the checks for use. They end soon after the last lease."""
+
+ENDING_S = 0.15
+"""A lease with less time left does not wait for the second check."""
 
 RECENT_S = 0.1
 """A lease that was requested within this time is not requested again."""
@@ -43,8 +48,10 @@ class Renewer:
         self._by_group: dict[int, None] = {}
         self._hits = 0
         """As of the last check."""
-        self._used_until = -FOREVER
-        """The last miss counts as a use in the checks until then."""
+        self._was_read = False
+        """Between the last two checks."""
+        self._has_missed = False
+        """Since the last check, there was a miss that counts as a read."""
         self._missed_at = -FOREVER
         self._leases = leases
         self._lines = lines
@@ -87,8 +94,7 @@ class Renewer:
         period_s = now - self._missed_at
         if period_s > RENEW_S:  # otherwise it is part of the same read
             self._missed_at = now
-            if period_s < LEASE_S + RECENT_S:
-                self._used_until = now + RECENT_S + RENEW_S
+            self._has_missed = period_s < LEASE_S + RENEW_S
 
     def _add(self, node: str, lease: Lease, now: float) -> None:
         lease.sent_at = now
@@ -103,15 +109,18 @@ class Renewer:
 
     def _check(self, now: float) -> None:
         hits = self._lines.hits()
-        was_read = hits != self._hits or now < self._used_until
-        self._hits = hits
+        is_read = hits != self._hits or self._has_missed
+        is_ending = any(now <= one.until < now + ENDING_S for one in self._leases.values())
+        was_read = self._was_read or (is_read and is_ending)
+        self._was_read = is_read and not is_ending
+        self._hits, self._has_missed = hits, False
         dirty = bool(self._dirty.modified or self._dirty.pending)
         used = dirty or was_read
         last_end = -FOREVER
         for group, lease in self._leases.items():
             last_end = max(last_end, lease.until)
             recent = now < max(lease.sent_at, lease.until - LEASE_S) + RECENT_S
-            lapsed = now >= lease.until + RENEW_S
+            lapsed = now >= lease.until + 2 * RENEW_S
             if not used or recent or lapsed or not (dirty or lease.lines > 0):
                 continue
             answered = lease.sent_at == -FOREVER
@@ -120,7 +129,7 @@ class Renewer:
                 self._add(node, lease, now)
             elif now < lease.until:
                 self._by_group[group] = None
-        self.check_at = _next_check(now) if now < last_end else FOREVER
+        self.check_at = _next_check(now) if self._was_read or now < last_end else FOREVER
 
 
 def _next_check(now: float) -> float:

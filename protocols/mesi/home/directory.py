@@ -146,7 +146,7 @@ class Directory:
 
     def renew_lease(self, holder: Holder, now: float) -> bool:
         """As `extend_lease`, but only a response with all of `holder.missed` may report it."""
-        if holder.is_overdue(now):
+        if holder.owes and holder.is_overdue(now):
             return False
         holder.until = max(holder.until, now + HOME_LEASE_S)
         return True

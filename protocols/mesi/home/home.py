@@ -314,13 +314,8 @@ class Home:
         """Leases must run out while the home is suspended or handing over."""
         return self.serving and self.outbox.leasing and not self.closed
 
-    def renew_session(self, cacher: str, missed_max: int, now: float) -> Holder | None:
-        """Extend an existing session's lease, for a response that carries `Holder.missed`."""
-        holder = self.directory.holders.get(cacher)
-        if holder is None or len(holder.missed) > missed_max:
-            return None
-        usable = self.grants_leases() and self.backend.ready
-        return holder if usable and self.directory.renew_lease(holder, now) else None
+    def renews_leases(self) -> bool:
+        return self.grants_leases() and self.backend.ready
 
     def _renew(
         self, cacher: str, route: Route, capacity: int, number: int, now: float

@@ -468,7 +468,8 @@ def test_a_read_round_that_ends_during_a_suspension_extends_no_lease():
     harness = CacheHarness(("a",), external=True)
     harness.read("a")
     harness.run()
-    harness.tick(0.4)
+    harness.tick(0.35)
+    harness.tick(0.35)
     while harness.ports[1].tasks:
         harness.execute()
     harness.deliver()  # the renewal

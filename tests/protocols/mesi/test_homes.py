@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from coterie.protocols.checking import BAD_NAME
-from coterie.protocols.mesi.cacher.cacher import SAMPLE_S
 from coterie.protocols.mesi.eviction import SAMPLE_EVERY
 from coterie.protocols.mesi.home.home import ReadRound
 from coterie.protocols.mesi.home.invalidation import RESEND_S, UNICAST_MAX
@@ -114,7 +113,8 @@ def test_a_new_home_waits_for_earlier_leases() -> None:
     harness.read("a")
 
 
-def test_sampling_is_rate_limited() -> None:
+def test_sampling_is_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coterie.protocols.mesi.cacher.cacher.SAMPLE_S", 0.1)  # within a lease
     harness = sharing(1)
     one = harness.readers["r0"]
 
@@ -127,7 +127,7 @@ def test_sampling_is_rate_limited() -> None:
 
     assert compared() == 1
     assert compared() == 1, "too soon"
-    harness.now += SAMPLE_S
+    harness.now += 0.1
     assert compared() == 2
 
 

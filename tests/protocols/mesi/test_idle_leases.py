@@ -286,7 +286,8 @@ class Spread:
 def test_one_message_per_node_renews_all_leases():
     spread = Spread()
     assert spread.lru.hit((CACHE, "1"))
-    by_group, by_node = spread.turn(RENEW_S)
+    assert spread.turn(RENEW_S) == ([], {})
+    by_group, by_node = spread.turn(2 * RENEW_S)
     assert not by_group and [len(one.groups) for one in by_node.values()] == [32] * 3
 
 
@@ -301,14 +302,17 @@ def test_an_expired_line_is_revalidated_only_at_its_node():
 def test_leases_that_a_node_does_not_renew_are_requested_from_their_groups():
     spread = Spread()
     spread.lru.hit((CACHE, "1"))
-    _, by_node = spread.turn(RENEW_S)
+    spread.turn(RENEW_S)
+    spread.lru.hit((CACHE, "1"))
+    _, by_node = spread.turn(2 * RENEW_S)
     for node in "n0", "n1":
         number, groups = by_node[node].number, by_node[node].groups
         leases = tuple((group, 1, 1, ()) for group in groups if group != 1)
         spread.cacher.renewed(LeasesRenewed(number, leases, (1,) if node == "n1" else ()))
-    assert [group for group, _ in spread.turn(RENEW_S)[0]] == [1]
-    spread.lru.hit((CACHE, "1"))
-    by_group, by_node = spread.turn(2.1 * RENEW_S)
+    assert [group for group, _ in spread.turn(2 * RENEW_S)[0]] == [1]
+    for lease in spread.cacher.leases.values():
+        lease.until += 0.1  # so that the unanswered ones last until the next check
+    by_group, by_node = spread.turn(3 * RENEW_S)
     assert {group for group, _ in by_group} == {1, *range(2, 97, 3)}
     assert set(by_node) == {"n0", "n1"}
 
@@ -332,6 +336,13 @@ def read_at(times):
     return hits, renewed_at
 
 
+@pytest.mark.parametrize("period_s", [0.3, 0.5, 0.7, 0.9, 1.02])
+def test_a_reader_that_sleeps_for_up_to_a_second_between_reads_hits(period_s):
+    for phase in range(20):
+        hits, renewed_at = read_at(10.02 + phase / 20 + n * period_s for n in range(12))
+        assert all(hits[3:]) and len(renewed_at) <= len(hits) + 2
+
+
 def test_clients_that_read_each_second_hit_and_renew_at_the_same_instants():
     instants = set()
     for phase in range(20):
@@ -345,7 +356,7 @@ def test_clients_that_read_each_second_hit_and_renew_at_the_same_instants():
 def test_an_occasional_reader_renews_once_per_read(period_s):
     for start in (10.02 + phase / 15 for phase in range(5)):
         hits, renewed_at = read_at([start - 1.01, *(start + n * period_s for n in range(8))])
-        assert not any(hits) and len(renewed_at) == len(hits) + 1
+        assert not hits[-1] and len(renewed_at) == len(hits) + 1
 
 
 def slow_exchange(harness, seconds):
