@@ -18,6 +18,7 @@ member, which must not count a vote that was granted to someone else.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from functools import partial
 
@@ -48,6 +49,7 @@ from .routes import SUFFIX_BYTES, name_of, suffix_for
 from .security.authenticator import CLIENTS, NODES, PUBLISH, Authenticator, Members
 from .security.credentials import Credentials
 from .security.keys import KEY_LENGTH, Keys, KeySource
+from .timers import monotonic
 from .traffic import Traffic
 from .zeromq.descriptors import FOR_CLIENTS, FOR_PEERS
 from .zeromq.options import RawContext, RawSocket, new_socket
@@ -55,6 +57,9 @@ from .zeromq.options import RawContext, RawSocket, new_socket
 IO_THREADS = 2
 """Peer frames get their own ZeroMQ thread. Otherwise heartbeats would wait behind a publication to
 a thousand clients, or behind their handshakes."""
+
+RELAYING_S = 0.25
+"""How long a node counts as a relay after it has forwarded a request."""
 
 SUBSCRIPTION_BYTES = 1024
 """A longer subscription disconnects its sender."""
@@ -91,6 +96,7 @@ class NodeSockets(SocketSet):
                 raise NotLoopback(endpoint)
         self._peers: dict[str, PeerLink] = {}
         self._on_peer_lost = on_peer_lost
+        self._forwarded_at = -math.inf
         self._clients_traffic, self._peers_traffic = Traffic(), Traffic()
         self._published_traffic = Traffic()
         self._send_limit = SendLimit(self.counters, self._send_direct)
@@ -273,11 +279,17 @@ class NodeSockets(SocketSet):
             suffix = route[self._routing_id][-SUFFIX_BYTES:]
             if link := self._forwarder.links.get(suffix):
                 link.forward(route, frame)
+                self._forwarded_at = monotonic()
             elif frame != HELLO:
                 requests.append((route, frame))
             elif suffix == suffix_for(self._name):
                 self.send_client(route, HELLO)
         return requests
+
+    def pause_clients(self, seconds: float) -> None:
+        """Read no requests for this long, unless some are being relayed."""
+        if monotonic() >= self._forwarded_at + RELAYING_S:
+            self._client_router.pause(seconds)
 
     def receive_published(self, limit: int) -> list[tuple[str, bytes, bytes]]:
         """Up to `limit` (node, topic, frame) published by peers, from all of them in turn."""

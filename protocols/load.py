@@ -84,3 +84,13 @@ def is_urgent(operation: Any) -> bool:
     if kind is topic.UpdateFeed:
         return not operation.add
     return kind in _URGENT
+
+
+def is_renewal(operation: Any) -> bool:
+    """Whether it only keeps something alive."""
+    kind = type(operation)
+    if kind is session.KeepAliveRequest:
+        return bool(operation.linger_us)
+    if kind is topic.UpdateFeed:
+        return not (operation.add or operation.remove)
+    return kind in (mesi.RenewLeases, queue.ParkConsumers, session.WatchLeaders)

@@ -146,6 +146,7 @@ class LoopSocket:
         """Frames of this message so far."""
         self._outbox: deque[Sequence[bytes]] = deque()
         self._outbox_messages = outbox
+        self._pause: asyncio.TimerHandle | None = None
         self._descriptor = int(self.raw.get(zmq.FD))
         owner.loop.add_reader(self._descriptor, self._on_descriptor)
         owner.add(self)
@@ -183,6 +184,18 @@ class LoopSocket:
         self._owner.loop.remove_reader(self._descriptor)
         self.readable = self.needs_poll = self._writable = False
         return True
+
+    def pause(self, seconds: float) -> None:
+        """Leave new input unread for this long. The socket must have no outbox."""
+        if self._pause is None and not self.readable:
+            self._owner.loop.remove_reader(self._descriptor)
+            self._pause = self._owner.loop.call_later(seconds, self._resume)
+            self.needs_poll = False
+
+    def _resume(self) -> None:
+        self._pause = None
+        self._owner.loop.add_reader(self._descriptor, self._on_descriptor)
+        self._on_descriptor()
 
     def _on_descriptor(self) -> None:
         if self.poll():
@@ -347,8 +360,9 @@ class LoopSocket:
             self._touched()
 
     def _touched(self) -> None:
-        self.needs_poll = True
-        self._owner.touch()
+        if self._pause is None:  # its end polls
+            self.needs_poll = True
+            self._owner.touch()
 
     def _failed(self, error: zmq.ZMQError) -> None:
         """The context is gone or the socket broken: count it and listen no more."""
@@ -360,6 +374,8 @@ class LoopSocket:
     def close(self, linger_ms: int = 0) -> None:
         """Leave the loop and close; what is queued is sent for at most `linger_ms`."""
         self.on_close()
+        if self._pause is not None:
+            self._pause.cancel()
         self._owner.remove(self)
         self._owner.loop.remove_reader(self._descriptor)
         self._outbox.clear()

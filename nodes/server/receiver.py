@@ -2,6 +2,9 @@
 
 Each turn takes a bounded amount. Clients' requests pass through a `FairQueue`.
 Malformed frames are dropped and counted.
+
+A turn costs several times as much as a renewal. So a node that gets nothing but a stream of
+renewals lets them gather between its turns.
 """
 
 from __future__ import annotations
@@ -12,7 +15,8 @@ from typing import Protocol
 from ...bus.codec import Codec, PeerFrame, PublishFrame, RequestFrame
 from ...bus.frame import Kind, Malformed, VersionMismatch, version_notice
 from ...bus.publications import Gaps
-from ...protocols.plugin import Request
+from ...protocols.load import is_renewal
+from ...protocols.plugin import FOREVER, Request
 from ..engine.engine import Engine
 from ..monitoring.counters import Counters
 from .fair_queue import FairQueue, Limits
@@ -21,6 +25,10 @@ FRAMES_PER_TURN = 256
 RECEIVING_S = 0.010
 CLIENT_BATCH = 32
 """The limits of a turn are checked after this many client frames."""
+
+GATHER_SHARE, GATHER_MIN_S, GATHER_MAX_S = 0.1, 0.002, 0.025
+"""Renewals gather for this share of the time since the last other request, within these limits.
+So the next caller is delayed by at most a tenth of that time."""
 
 MISMATCH_S = 5.0
 """How long a peer frame of another wire version is reported."""
@@ -37,6 +45,7 @@ class Sockets(Protocol):
     def is_from(self, route: bytes, node: str) -> bool: ...
     def receive_published(self, limit: int) -> list[tuple[str, bytes, bytes]]: ...
     def receive_clients(self, limit: int) -> list[tuple[bytes, bytes]]: ...
+    def pause_clients(self, seconds: float) -> None: ...
     def send_client(self, route: bytes, /, *frames: bytes) -> object: ...
 
 
@@ -63,6 +72,8 @@ class Receiver:
         self._counters = counters
         self._clock = clock
         self._gaps = Gaps()
+        self._request_at = self._busy_at = -FOREVER
+        """When the last request came, and the last one that was no renewal."""
         self._mismatch: tuple[float, str] = (0.0, "")
 
     def receive(self, engine: Engine, began: float) -> int:
@@ -72,7 +83,17 @@ class Receiver:
         self.requests.begin_turn()
         operations = self.receive_clients(engine, began)
         self.requests.serve(engine)
+        if operations:
+            self._gather_renewals(began)
         return operations
+
+    def _gather_renewals(self, now: float) -> None:
+        """Only a stream of them pauses the socket, and not one client's occasional renewal."""
+        gap_s, self._request_at = now - self._request_at, now
+        gather_s = min(GATHER_SHARE * (now - self._busy_at), GATHER_MAX_S)
+        if gather_s >= GATHER_MIN_S and gap_s < gather_s:
+            self._sockets.pause_clients(gather_s)
+            self._request_at += gather_s
 
     def version_mismatch(self) -> str:
         """Describe a recent peer frame of another wire version, if there was one."""
@@ -176,7 +197,11 @@ class Receiver:
             envelope.principals,
             began,
         )
-        self.requests.add(engine, request, len(frame))
+        if count == 1 and is_renewal(envelope.operations[0]):
+            engine.on_request(request)  # it never waits
+        else:
+            self._busy_at = began
+            self.requests.add(engine, request, len(frame))
         return count
 
     def _drop(self, cause: str) -> None:

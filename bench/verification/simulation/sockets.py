@@ -152,6 +152,9 @@ class SimulatedSockets:
 
     receive_peers = receive_clients
 
+    def pause_clients(self, seconds: float) -> None:
+        """A slow network does the same."""
+
     def is_from(self, route: Any, node: str) -> bool:
         """A sender's name is its route. `NodeKeys` has checked its key."""
         return bool(route == node)

@@ -165,6 +165,28 @@ async def responds(caller: Caller, endpoint: str, frame: bytes = b"are you there
     await eventually(responded, f"an answer from {endpoint}")
 
 
+def test_requests_that_come_during_a_pause_share_one_turn_after_it() -> None:
+    async def test() -> None:
+        node, caller = Node(), Caller()
+        async with closing(caller, node):
+            endpoint = node.sockets.clients_endpoint
+            caller.sockets.connect(endpoint)
+            await responds(caller, endpoint)
+            await settled(node)
+            turns, paused_at = node.turns, node.loop.time()
+            node.sockets.pause_clients(0.3)
+            [route] = node.routes
+            for frame in b"1", b"2", b"3":
+                assert caller.sockets.send(endpoint, frame)
+                node.sockets.send_client(route, b"pushed")
+                await asyncio.sleep(0.001)
+            await eventually(lambda: (endpoint, b"3") in caller.received, "the last answer")
+            assert node.loop.time() >= paused_at + 0.3 and node.turns == turns + 1
+            await responds(caller, endpoint)
+
+    run(test)
+
+
 def test_first_frame_needs_no_retry() -> None:
     async def test() -> None:
         node, caller = Node(), Caller()

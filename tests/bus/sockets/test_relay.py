@@ -328,3 +328,11 @@ async def test_a_relay_whose_key_is_revoked_loses_its_queued_frames(rig):
     rig.far.paused = False
     rig.far.turn()
     assert not rig.far.requests and rig.far.sockets.counters["wrong_key"] == 1
+
+
+@with_rig
+async def test_a_relay_does_not_pause(rig):
+    client, _ = await rig.relayed_client()
+    rig.near.sockets.pause_clients(3600)
+    client.send(rig.hidden, b"second")
+    assert (await rig.far.request())[1] == b"second"
