@@ -24,27 +24,20 @@ class Dealer(asyncio.Protocol):
 
     _transport: asyncio.Transport
 
-    def __init__(
-        self, routing_id: bytes, on_part: Callable[[bytes], None], on_closed: Callable[[], None]
-    ) -> None:
+    def __init__(self, routing_id: bytes, on_part: Callable[[bytes], None]) -> None:
         self._routing_id = routing_id
         self._on_part = on_part
-        self._on_closed = on_closed
         self._input = b""
         self._is_greeted = False
         self._ready: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     @classmethod
     async def connect(
-        cls,
-        endpoint: str,
-        routing_id: bytes,
-        on_part: Callable[[bytes], None],
-        on_closed: Callable[[], None],
+        cls, endpoint: str, routing_id: bytes, on_part: Callable[[bytes], None]
     ) -> Dealer:
         """Return after the handshake. Raises OSError."""
         host, _, port = endpoint.removeprefix("tcp://").rpartition(":")
-        dealer = cls(routing_id, on_part, on_closed)
+        dealer = cls(routing_id, on_part)
         await asyncio.get_running_loop().create_connection(lambda: dealer, host, int(port))
         await dealer._ready
         return dealer
@@ -60,9 +53,7 @@ class Dealer(asyncio.Protocol):
         self._transport.write(_GREETING)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if self._ready.done():
-            self._on_closed()
-        else:
+        if not self._ready.done():
             self._ready.set_exception(ConnectionError("a node closed a new connection"))
 
     def data_received(self, data: bytes) -> None:

@@ -27,7 +27,8 @@ SPARE_DESCRIPTORS = 0.25
 
 
 class Crowd(msgspec.Struct):
-    """`least_left_s`: how close any client came to giving up its session, at any time."""
+    """`failed_waits` are consumers that the queue does not have in the end. `least_left_s` is how
+    close any client came to giving up its session."""
 
     clients: int
     idle: Phase
@@ -45,8 +46,8 @@ class Crowd(msgspec.Struct):
 def crowd(clients: int, seconds: float, as_json: bool) -> None:
     """Run many quiet clients on a temporary cluster, and kill the leader under them.
 
-    Each client holds a lock and waits on an empty queue. It runs the library's core on plain TCP
-    connections, so that two cores can carry 10,000. Exits 1 if a client loses its lock or its wait.
+    Each client holds a lock and waits on an empty queue. It sends what the library would, with
+    less code, so that two cores can carry 10,000. Exits 1 if a client loses its lock or its wait.
     """
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     usable = math.inf if limit == resource.RLIM_INFINITY else limit * (1 - SPARE_DESCRIPTORS)
@@ -64,6 +65,8 @@ def crowd(clients: int, seconds: float, as_json: bool) -> None:
 def measure(clients: int, processes: int, seconds: float) -> Crowd:
     with temporary_cluster("fsync") as cluster, contextlib.ExitStack() as stack:
         load = CrowdLoad(endpoints=cluster.endpoints, seconds=seconds, tasks=clients, name="crowd")
+        queue = stack.enter_context(cluster.client()).queue(load.name)
+        queue.configure()
         before = read_counters(load.endpoints)
         idle = observe(load)
         workers = [
@@ -76,6 +79,7 @@ def measure(clients: int, processes: int, seconds: float) -> Crowd:
         elections = terms(read_counters(load.endpoints)) - terms(before)
         cluster.kill(cluster.leader())
         time.sleep(1.5 * SESSION_TTL_S)  # a session that is not renewed expires
+        consumers = queue.stats()["consumers"]
         results = [worker.finish() for worker in workers]
     quiet.clients_cores = round(sum(result.quiet_cores for result in results), 4)
     return Crowd(
@@ -84,7 +88,7 @@ def measure(clients: int, processes: int, seconds: float) -> Crowd:
         quiet=quiet,
         elections_before_kill=elections,
         lost_locks=sum(result.lost_locks for result in results),
-        failed_waits=sum(result.failed_waits for result in results),
+        failed_waits=clients - consumers,
         least_left_s=round(min(result.least_left_s for result in results), 2),
     )
 

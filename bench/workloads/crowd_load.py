@@ -1,7 +1,7 @@
 """A client process of `coterie bench crowd`.
 
-Each client is the library's own core, with its own clock and TCP connections. Only the runtime is
-left out: ZeroMQ's sockets and monitors would cost more than the nodes do.
+A `LightClient` sends what a quiet client of the library sends, and at the same times. It has no
+other feature, and so costs a tenth as much.
 """
 
 from __future__ import annotations
@@ -18,25 +18,38 @@ import msgspec
 import uvloop
 
 from ...bus.bundle import unbundle
+from ...bus.codec import NotificationFrame, ResponseFrame
 from ...bus.routes import named_route
-from ...clients.core.core import Call, Core
-from ...clients.core.policy import NEVER, QUIET_MAX_S
-from ...clients.core.queues.plugin import QueueClientPlugin
-from ...clients.core.queues.records import Receiver
+from ...clients.core.control.sessions import LOST_AFTER, QUIET_RENEWAL, REPEAT
+from ...clients.core.core import KINDS
+from ...clients.core.leader_watch import RENEW_S
+from ...clients.core.policy import NOT_AFTER_US, QUIET_MAX_S, next_keepalive
+from ...clients.core.queues.flow_control import REFRESH_S
 from ...clients.runtime.wire_codec import codec_for
 from ...nodes.system import raise_descriptor_limit
 from ...protocols.lock.messages import Acquire, Granted
+from ...protocols.placement.ring import partition_of
+from ...protocols.plugin import CONTROL, GroupId, Message
+from ...protocols.queue.messages import ConsumerCredit, ParkConsumers
+from ...protocols.scopes import DELEGATED
+from ...protocols.session import messages as session
+from ...protocols.session.batching import LINGER_MAX_S
 from ..harness.loops import Load
 from ..harness.worker import Parent
 from ..harness.zmtp import Dealer
 from .fleet_load import SESSION_TTL_S, Stopwatch
 
-JOINING = 16
+JOINING = 64
 """Clients of one process that connect at the same time."""
+
+RESPONSE_S = 30.0
+"""A client that is starting waits this long for each response."""
+
+OnResult = Callable[[Message], None]
 
 
 class CrowdLoad(Load, frozen=True, kw_only=True):
-    """`tasks` is the number of clients. `name` is that of the queue."""
+    """`tasks` is the number of clients. `name` is that of the queue, which must exist."""
 
     name: str
 
@@ -46,7 +59,6 @@ class CrowdResult(msgspec.Struct):
 
     quiet_cores: float
     lost_locks: int
-    failed_waits: int
     least_left_s: float
 
 
@@ -54,76 +66,163 @@ class LightClient:
     """Holds a lock and waits on an empty queue. A connection that closes stays closed."""
 
     def __init__(self, load: CrowdLoad, number: int) -> None:
-        source = random.Random()
+        self._load = load
+        self._name = f"{load.name}/{number}"
+        self._id = random.randrange(1, DELEGATED)
+        self._offset_s = random.uniform(0, QUIET_MAX_S)  # as if it had a host of its own
+        self._codec = codec_for([])
         self._loop = asyncio.get_running_loop()
-        self._name = f"bench crowd {number}"
-        self._offset_s = source.uniform(0, QUIET_MAX_S)  # as if it had a host of its own
         self._dealers: dict[str, Dealer] = {}
+        self._outgoing: dict[Dealer, list[bytes]] = {}
+        self._handlers: dict[int, OnResult] = {}
+        self._leaders: dict[GroupId, tuple[int, Dealer]] = {}
+        """The term and connection of the leaders of group 0 and of the queue's partition."""
+        self._cluster = self._sequence = self._session = self._partition = self._log_time_us = 0
+        self._confirmed_at = self._renewed_at = self._parked_at = self._watched_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
-        self._timer_at = NEVER
-        self._on_completed: Callable[[], None] = lambda: None
-        self.core = Core(
-            load.endpoints, codec_for([]), source, name=self._name, session_ttl=SESSION_TTL_S
-        )
-        self._queues = QueueClientPlugin(self.core)
-        self.core.add_plugin(self._queues)
-        self.acquire = Call("lock", Acquire(f"{load.name}/{number}"), waits=True)
-        self.receiver = Receiver(key=load.name, waits=True)
-        self.least_left_s = SESSION_TTL_S
+        self._least_left_s = SESSION_TTL_S
 
-    def now(self) -> float:
-        return time.monotonic() + self._offset_s
+    def least_left_s(self) -> float:
+        """0 or less if the session was lost."""
+        left_s = self._confirmed_at + LOST_AFTER * SESSION_TTL_S - self._now()
+        return min(self._least_left_s, left_s)
 
     async def start(self) -> None:
-        for endpoint in self.core.nodes.configured:
+        for endpoint in self._load.endpoints:
             on_part = partial(self._on_part, endpoint)
-            on_closed = partial(self.core.on_disconnected, endpoint)
             self._dealers[endpoint] = await Dealer.connect(
-                endpoint, named_route(self._name), on_part, on_closed
+                endpoint, named_route(self._name), on_part
             )
-        completed = asyncio.Event()
-        self._on_completed = completed.set
-        self.core.submit(self.acquire, self.now())
-        self._flush()
-        await completed.wait()
-        self._queues.submit(self.receiver, self.now())
-        self._flush()
+        for dealer in self._dealers.values():
+            self._on_located(dealer, await self._call(dealer, "session", session.WatchLeaders()))
+        self._watched_at = self._confirmed_at = self._renewed_at = self._now()
+        leader = self._leaders[CONTROL][1]
+        opening = session.OpenSession(1, int(SESSION_TTL_S * 1e6), self._name)
+        opened = await self._call(leader, "session", opening)
+        if not isinstance(opened, session.SessionOpened):
+            raise RuntimeError(f"{self._name} got no session: {opened}")
+        self._session = opened.session
+        granted = await self._call(leader, "lock", Acquire(self._name))
+        if not isinstance(granted, Granted):
+            raise RuntimeError(f"{self._name} got no lock: {granted}")
+        self._park(self._now())
+        self._on_timer()
 
-    def holds_lock(self) -> bool:
-        session = self.acquire.session
-        is_granted = type(self.acquire.result) is Granted
-        return is_granted and session is not None and not session.is_lost(self.now())
+    def _now(self) -> float:
+        return time.monotonic() + self._offset_s
 
-    def _on_part(self, endpoint: str, part: bytes) -> None:
-        now = self.now()
-        if (session := self.core.session) is not None:
-            self.least_left_s = min(self.least_left_s, session.lost_at - now)
-        for frame in unbundle(part):
-            self.core.receive(endpoint, frame, now)
-        self._flush()
+    # Requests
+
+    async def _call(self, dealer: Dealer, plugin: str, operation: Message) -> Message:
+        result: asyncio.Future[Message] = self._loop.create_future()
+        self._request(dealer, plugin, CONTROL, operation, result.set_result)
+        self._send()
+        return await asyncio.wait_for(result, RESPONSE_S)
+
+    def _request(
+        self, dealer: Dealer, plugin: str, group: GroupId, operation: Message, on_result: OnResult
+    ) -> None:
+        self._sequence += 1
+        self._handlers[self._sequence] = on_result
+        opens = type(operation) is session.OpenSession
+        frames = self._codec.encode_request(
+            plugin,
+            self._cluster,
+            self._id,
+            self._session if group == CONTROL else 0,
+            group,
+            done_below=self._sequence,
+            not_after_us=self._log_time_us + NOT_AFTER_US if opens else 0,
+            sequences=[self._sequence],
+            operations=[operation],
+        )
+        self._outgoing.setdefault(dealer, []).extend(frames)
+
+    def _send(self) -> None:
+        for dealer, frames in self._outgoing.items():
+            dealer.send(frames)
+        self._outgoing.clear()
+
+    def _ask_all(self, query: Message) -> None:
+        for dealer in self._dealers.values():
+            self._request(dealer, "session", CONTROL, query, partial(self._on_located, dealer))
+
+    def _renew(self, now: float, linger_s: float) -> None:
+        self._renewed_at = now
+        keepalive = session.KeepAliveRequest(keep_alive=True, linger_us=int(linger_s * 1e6))
+        on_result = partial(self._on_renewed, now)
+        self._request(self._leaders[CONTROL][1], "session", CONTROL, keepalive, on_result)
+
+    def _park(self, now: float) -> None:
+        self._parked_at = now
+        credit = ConsumerCredit(self._load.name, 1, known=0, credit=1, waiting=1, begun=False)
+        leader = self._leaders[self._partition][1]
+        self._request(leader, "queue", self._partition, ParkConsumers((credit,)), lambda _: None)
+
+    # Events
 
     def _on_timer(self) -> None:
-        self._timer_at = NEVER
-        self.core.on_deadline(self.now())
-        self._flush()
+        now = self._now()
+        if now >= self._renewal_due_at():
+            if self._renewed_at > self._confirmed_at:
+                self._ask_all(session.Locate())
+            self._renew(now, LINGER_MAX_S)
+        if now >= next_keepalive(self._parked_at, REFRESH_S):
+            self._park(now)
+        if now >= self._watched_at + RENEW_S:
+            self._watched_at = now
+            self._ask_all(session.WatchLeaders())
+        self._send()
+        self._timer = None
+        self._set_timer()
 
-    def _flush(self) -> None:
-        core, now = self.core, self.now()
-        outgoing: dict[str, list[bytes]] = {}
-        for endpoint, frame in core.flush(now):
-            outgoing.setdefault(endpoint, []).append(frame)
-        for endpoint, frames in outgoing.items():
-            if endpoint in self._dealers:
-                self._dealers[endpoint].send(frames)
-        if core.take_completed():
-            self._on_completed()
-        at = core.deadline()
-        if at is not None and at != self._timer_at:
-            if self._timer is not None:
-                self._timer.cancel()
-            self._timer_at = at
-            # The loop rounds to milliseconds, and an early timer would only be set again.
-            self._timer = self._loop.call_later(max(0.0, at - now) + 0.001, self._on_timer)
+    def _renewal_due_at(self) -> float:
+        if self._renewed_at > self._confirmed_at:
+            return self._renewed_at + REPEAT * SESSION_TTL_S
+        return next_keepalive(self._confirmed_at, QUIET_RENEWAL * SESSION_TTL_S)
+
+    def _set_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        due_at = min(self._renewal_due_at(), next_keepalive(self._parked_at, REFRESH_S))
+        # The loop rounds to milliseconds, and an early timer would only be set again.
+        self._timer = self._loop.call_later(max(0.0, due_at - self._now()) + 0.001, self._on_timer)
+
+    def _on_part(self, endpoint: str, part: bytes) -> None:
+        for frame in unbundle(part):
+            envelope = self._codec.decode(frame, self._cluster, KINDS, first_contact=True)[2]
+            if isinstance(envelope, ResponseFrame):
+                for sequence, result in zip(envelope.sequences, envelope.results, strict=True):
+                    self._handlers.pop(sequence)(result)
+            elif isinstance(envelope, NotificationFrame):
+                for pushed in envelope.notifications:
+                    self._on_located(self._dealers[endpoint], pushed.located)
+        self._send()
+
+    def _on_renewed(self, sent_at: float, result: Message) -> None:
+        if isinstance(result, session.KeepAliveResponse) and result.kept_alive:
+            self._least_left_s = self.least_left_s()
+            self._confirmed_at = max(self._confirmed_at, sent_at)
+            self._set_timer()
+
+    def _on_located(self, dealer: Dealer, located: Message) -> None:
+        if not isinstance(located, session.Located):
+            return
+        self._cluster = located.cluster
+        self._log_time_us = max(self._log_time_us, located.log_time_us)
+        self._partition = self._partition or partition_of(self._load.name, located.partitions)
+        for group, term, _ in located.led:
+            if group in (CONTROL, self._partition) and term > self._leaders.get(group, (0,))[0]:
+                self._leaders[group] = (term, dealer)
+                if self._timer is not None:
+                    self._on_new_leader(group)
+
+    def _on_new_leader(self, group: GroupId) -> None:
+        if group == CONTROL:
+            self._renew(self._now(), linger_s=0.0)
+        else:
+            self._park(self._now())
+        self._set_timer()
 
 
 def run(load: CrowdLoad, parent: Parent) -> CrowdResult:
@@ -146,9 +245,5 @@ async def _run(load: CrowdLoad, parent: Parent) -> CrowdResult:
     await asyncio.to_thread(parent.wait)
     quiet_cores = stopwatch.cores()
     await asyncio.to_thread(parent.wait)
-    return CrowdResult(
-        quiet_cores=quiet_cores,
-        lost_locks=sum(not client.holds_lock() for client in clients),
-        failed_waits=sum(client.receiver.completed for client in clients),
-        least_left_s=min(client.least_left_s for client in clients),
-    )
+    left_s = [client.least_left_s() for client in clients]
+    return CrowdResult(quiet_cores, sum(one <= 0 for one in left_s), min(left_s))
