@@ -84,7 +84,8 @@ _REWRITTEN = frozenset((KeepAliveRequest, Settle))
 
 class AccessControl:
     """`key_of` gives the authenticated public key of a route. `trusted` recognizes the keys that
-    the node's key file lists. `address_of` gives the IP address of a route."""
+    the node's key file lists. `address_of` gives the IP address of a route. `is_leaving` tells
+    whether this node's own key has lost its role."""
 
     def __init__(
         self,
@@ -94,9 +95,11 @@ class AccessControl:
         trusted: Callable[[str], Rights | None],
         log: Log,
         address_of: Callable[[Any], str] = lambda route: "",
+        is_leaving: Callable[[], bool] = lambda: False,
     ) -> None:
         assert isinstance(engine.log, Raft)
         self.audit = Audit(log)
+        self.is_leaving = is_leaving
         self._engine = engine
         self._raft = engine.log
         self._key_of = key_of
@@ -249,7 +252,7 @@ class AccessControl:
         self.audit.denied(user, self._address_of(route), label_of(request), f"needs {needs}")
         advice = "see 'coterie user grant'" if kind else "use an admin's key"
         if rights.user.id == scopes.NODE:
-            advice = "that node is being removed, so use another key, or another node for HTTP"
+            advice = "that node is being removed, so use another key"
         return Failure(Code.PERMISSION_DENIED, f"user {user!r} needs {needs}; {advice}", (name,))
 
     def _scope(self, rights: Rights, operation: Any) -> Any:

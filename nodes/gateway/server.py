@@ -297,6 +297,8 @@ class Gateway:
                 raise HttpError(403, "PermissionDenied", "this route needs the admin role")
             if needed == FILTERED and rights is not NODE and not access.is_current():
                 raise HttpError(503, "Unavailable", OUT_OF_DATE.text)
+            if route is not None and self._needs_our_role(route, rights) and access.is_leaving():
+                raise HttpError(503, "Unavailable", "this node is being removed; use another one")
         except HttpError as error:
             if access is not None and error.status != 503:
                 # The route's template, because the path may hold a session's secret id.
@@ -305,6 +307,14 @@ class Gateway:
                 access.audit.denied(rights.user.name, request.remote or "", action, str(reason))
             raise
         return rights
+
+    def _needs_our_role(self, route: Route, rights: Rights) -> bool:
+        """Listings are read with this node's admin role, and admins act with it. A session needs
+        none, so its owner can always keep or close it."""
+        if PERMISSIONS.get(route.path) == FILTERED:
+            return True
+        proxied = route.path in self._proxied and not route.path.startswith("/session")
+        return proxied and rights.user.admin
 
     def _response(
         self, content: object, status: int, headers: Mapping[str, str]

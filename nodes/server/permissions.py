@@ -32,8 +32,12 @@ def enforce(
             return node_rights(node, _is_leaving(engine, node)) if node else NODE
         return INITIAL_ADMIN if key in keys.current.admins else None
 
+    def is_leaving() -> bool:
+        own = trusted(keys.current.own_public)
+        return own is not None and not own.user.admin
+
     engine.access = access = AccessControl(
-        engine, plugins, sockets.key_of, trusted, _log, address_of
+        engine, plugins, sockets.key_of, trusted, _log, address_of, is_leaving
     )
     sockets.access.is_user, sockets.access.is_current = access.is_user, access.is_current
     return access

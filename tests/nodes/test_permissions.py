@@ -13,7 +13,7 @@ from coterie.nodes.access.control import CATCH_UP_S, OUT_OF_DATE, AccessControl
 from coterie.nodes.access.redaction import REDACTIONS
 from coterie.nodes.engine.assembly import assemble, replicas_of
 from coterie.nodes.gateway import permissions as http
-from coterie.nodes.gateway import routing
+from coterie.nodes.gateway import routing, server
 from coterie.nodes.gateway import users as http_users
 from coterie.nodes.gateway.errors import HttpError
 from coterie.nodes.gateway.server import Gateway, GatewayOptions
@@ -660,6 +660,40 @@ def test_a_node_loses_its_role_when_its_removal_commits(node):
     plugin._reconcile = lambda groups: False  # the removal has to wait
     assert node.call("admin", placement.RemoveMember("m"), session=0) == placement.Changed()
     assert node.call("key", users.ListUsers("")).code is Code.PERMISSION_DENIED
+
+
+@pytest.mark.parametrize(
+    ("path", "refused"),
+    [
+        ("/api/queues", {"ann", "node"}),
+        ("/queue/{name}", {"node"}),
+        ("/lock", {"node"}),
+        ("/session/{id}", set()),
+        ("/metrics", set()),
+    ],
+)
+def test_a_leaving_node_sends_http_callers_elsewhere_if_they_need_its_role(
+    node, monkeypatch, path, refused
+):
+    callers = {"ann": node.access.rights_of(node.id("ann")), "node": NODE}
+    sockets = Mock(key_of=str, **{"access.node_of": {"key": "m"}.get})
+    keys = Mock(**{"current.own_public": "key"})
+    access = permissions.enforce(node.engine, node.plugins, sockets, keys, lambda route: "")
+    node.run(1)
+    gateway = Gateway(GatewayOptions("m", ["tcp://127.0.0.1:1"]), dict, access)
+    route = next(one for one in gateway._routes if one.path == path)
+    request = Mock(remote="", **{"headers.getall.return_value": ()})
+    monkeypatch.setattr(server, "check_origin", Mock())
+    for leaving in (False, True):
+        monkeypatch.setattr(permissions, "_is_leaving", Mock(return_value=leaving))
+        for name, rights in callers.items():
+            monkeypatch.setattr(server, "authenticate", Mock(return_value=rights))
+            if leaving and name in refused:
+                with pytest.raises(HttpError, match="being removed") as raised:
+                    gateway._authorize(request, route)
+                assert raised.value.status == 503
+            else:
+                assert gateway._authorize(request, route) is rights
 
 
 def test_a_leaving_node_serves_only_users_without_the_admin_role(node):
