@@ -280,6 +280,8 @@ class Administration:
         if failure is not None and failure.code is Code.BUSY:
             refused = failure.detail[:1] == ("quorum",)
             raise Unavailable(failure.text) if refused else error_of(failure)
+        if self._probe.is_denied():
+            raise PermissionDenied("the cluster no longer accepts this key; use another one")
         where = ", ".join(self._given)
         text = f"no leader of group {group} for {self._wait_s:g} s at {where}"
         if silent := [one for one in self._probe.silent if one not in self._given]:

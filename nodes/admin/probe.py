@@ -112,6 +112,10 @@ class NodeProbe:
             self._key_file.reload(serving=False)
         return self._key_file.current.cluster
 
+    def is_denied(self) -> bool:
+        """Whether a node that is current with group 0 keeps refusing the key."""
+        return self._credentials.is_denied()
+
     def close(self) -> None:
         """Close all connections. Idempotent."""
         for endpoint in list(self._sockets):

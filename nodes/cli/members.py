@@ -201,9 +201,14 @@ def remove(name: str, endpoints: str, wait: bool, timeout: float | None, as_json
             known = ", ".join(row.node for row in cluster.members())
             raise WrongUsage(f"no node {name!r}; there are {known}")
         cluster.remove(name)
-        if wait:
-            _await(cluster, name, "is leaving", lambda now: _row(now, name) is None, timeout)
-        members, reports = cluster.members(), cluster.described()
+        try:
+            if wait:
+                _await(cluster, name, "is leaving", lambda now: _row(now, name) is None, timeout)
+            members, reports = cluster.members(), cluster.described()
+        except PermissionDenied:
+            if not _has_key_of(name):
+                raise
+            members, reports = (), {}  # The last step of the removal has revoked our key.
     row = next((one for one in members if one.node == name), None)
     if as_json:
         click.echo(json.dumps({"node": name, "removed": row is None}))
@@ -221,6 +226,11 @@ def remove(name: str, endpoints: str, wait: bool, timeout: float | None, as_json
             " 'Move from a shared key' in docs/security.md",
             err=True,
         )
+
+
+def _has_key_of(name: str) -> bool:
+    ours = key_files.find(None)
+    return ours is not None and bool(ours.current.own_secret) and ours.current.name == name
 
 
 def _removal_notes(members: Iterable[MemberRow], reports: Mapping[str, Report]) -> str:

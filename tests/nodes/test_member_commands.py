@@ -1,6 +1,7 @@
 """What `member add` and `member remove` say about keys, against a mock cluster."""
 
 from contextlib import nullcontext
+from dataclasses import replace
 from unittest.mock import MagicMock
 
 import pytest
@@ -8,6 +9,8 @@ from click.testing import CliRunner
 
 from coterie.__main__ import cli
 from coterie.clients.config import key_files
+from coterie.clients.errors import PermissionDenied, Unavailable
+from coterie.nodes.admin import administration
 from coterie.nodes.cli import members
 from coterie.protocols.placement.messages import MemberRow, Ring
 from coterie.protocols.users.messages import User
@@ -51,3 +54,23 @@ def test_a_removal_says_that_it_revokes_no_shared_key(run):
 def test_a_node_cannot_have_the_key_of_a_user_or_an_admin(run):
     for key, code in ((WEB, 64), (OTHER_ADMIN, 64), (NEW, 0)):
         assert run("add", "d", "127.0.0.1:7004", f"--public-key={key}").exit_code == code
+
+
+@pytest.mark.parametrize(("denied", "error"), [(True, PermissionDenied), (False, Unavailable)])
+def test_a_revoked_key_is_not_reported_as_a_lost_quorum(monkeypatch, denied, error):
+    probe = MagicMock(silent=[], **{"is_denied.return_value": denied})
+    monkeypatch.setattr(administration, "NodeProbe", lambda keys: probe)
+    monkeypatch.setattr(administration, "find_members", lambda *arguments: {})
+    monkeypatch.setattr(administration, "find_leader", lambda *arguments: None)
+    with pytest.raises(error):
+        administration.Administration(["tcp://127.0.0.1:1"], wait_s=0).members()
+
+
+@pytest.mark.parametrize("name", ["a", "b"])
+def test_a_removal_with_the_nodes_own_key_ends_when_that_is_revoked(monkeypatch, name):
+    keys = replace(ADMIN, name="a", own_secret=ADMIN.issue("a").secret)
+    monkeypatch.setattr(members.key_files, "find", lambda path: MagicMock(current=keys))
+    cluster = MagicMock(**{"members.side_effect": PermissionDenied("revoked")})
+    monkeypatch.setattr(members, "administration", lambda endpoints: nullcontext(cluster))
+    result = CliRunner().invoke(cli, ["member", "remove", name, "--wait"])
+    assert (result.exit_code == 0) == ("is no longer a member" in result.output) == (name == "a")
