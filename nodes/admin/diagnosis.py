@@ -132,7 +132,7 @@ def diagnose(
     # Only a node that was a member has applied entries.
     if removed := ", ".join(name for name in outside if _applied(reports[name])):
         step = "stop them, and disable their services"
-        problems.append(Reason(Cause.NOT_MEMBER, f"{removed} were removed, but still run", step))
+        problems.append(Reason(Cause.NOT_MEMBER, f"removed, but still running: {removed}", step))
     if others := ", ".join(name for name in outside if not _applied(reports[name])):
         message = f"{others} answer but are not members, and store nothing"
         problems.append(Reason(Cause.NOT_MEMBER, message, "run: coterie member add NODE HOST:PORT"))

@@ -179,7 +179,7 @@ def test_requests_that_come_during_a_pause_share_one_turn_after_it() -> None:
             for frame in b"1", b"2", b"3":
                 assert caller.sockets.send(endpoint, frame)
                 node.sockets.send_client(route, b"pushed")
-                await asyncio.sleep(0.001)
+                await asyncio.sleep(0)
             await eventually(lambda: (endpoint, b"3") in caller.received, "the last answer")
             assert node.loop.time() >= paused_at + 0.3 and node.turns == turns + 1
             await responds(caller, endpoint)
