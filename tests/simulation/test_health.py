@@ -620,4 +620,4 @@ def test_only_a_node_that_was_never_a_member_is_to_be_added(was_member):
     if not was_member:  # It still gets the cluster's id from its peers.
         report["raft"]["groups"]["0"]["applied"] = 0
     (problem,) = diagnose([*nodes, ("node9", "node9", report)], quorum=True).problems
-    assert ("were removed" if was_member else "member add") in str(problem)
+    assert ("removed, but still running" if was_member else "member add") in str(problem)
