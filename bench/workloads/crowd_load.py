@@ -42,6 +42,9 @@ from .fleet_load import SESSION_TTL_S, Stopwatch
 JOINING = 64
 """Clients of one process that connect at the same time."""
 
+TICK_S = 0.02
+"""The resolution of the clients' timers."""
+
 RESPONSE_S = 30.0
 """A client that is starting waits this long for each response."""
 
@@ -62,11 +65,32 @@ class CrowdResult(msgspec.Struct):
     least_left_s: float
 
 
+class Timers:
+    """One timer of the loop serves all callbacks of a tick."""
+
+    def __init__(self) -> None:
+        self._by_tick: dict[int, list[Callable[[], None]]] = {}
+
+    def add(self, at: float, callback: Callable[[], None]) -> None:
+        tick = int(at / TICK_S) + 1
+        if tick not in self._by_tick:
+            self._by_tick[tick] = []
+            # The loop rounds to milliseconds, and may be early by one.
+            delay_s = tick * TICK_S - time.monotonic() + 0.001
+            asyncio.get_running_loop().call_later(delay_s, self._fire, tick)
+        self._by_tick[tick].append(callback)
+
+    def _fire(self, tick: int) -> None:
+        for callback in self._by_tick.pop(tick):
+            callback()
+
+
 class LightClient:
     """Holds a lock and waits on an empty queue. A connection that closes stays closed."""
 
-    def __init__(self, load: CrowdLoad, number: int) -> None:
+    def __init__(self, load: CrowdLoad, number: int, timers: Timers) -> None:
         self._load = load
+        self._timers = timers
         self._name = f"{load.name}/{number}"
         self._id = random.randrange(1, DELEGATED)
         self._offset_s = random.uniform(0, QUIET_MAX_S)  # as if it had a host of its own
@@ -79,7 +103,7 @@ class LightClient:
         """The term and connection of the leaders of group 0 and of the queue's partition."""
         self._cluster = self._sequence = self._session = self._partition = self._log_time_us = 0
         self._confirmed_at = self._renewed_at = self._parked_at = self._watched_at = 0.0
-        self._timer: asyncio.TimerHandle | None = None
+        self._is_started = False
         self._least_left_s = SESSION_TTL_S
 
     def least_left_s(self) -> float:
@@ -105,6 +129,7 @@ class LightClient:
         granted = await self._call(leader, "lock", Acquire(self._name))
         if not isinstance(granted, Granted):
             raise RuntimeError(f"{self._name} got no lock: {granted}")
+        self._is_started = True
         self._park(self._now())
         self._on_timer()
 
@@ -173,20 +198,14 @@ class LightClient:
             self._watched_at = now
             self._ask_all(session.WatchLeaders())
         self._send()
-        self._timer = None
-        self._set_timer()
+        # It is never cancelled. If the renewal has its response by then, it is set again.
+        due_at = min(self._renewal_due_at(), next_keepalive(self._parked_at, REFRESH_S))
+        self._timers.add(due_at - self._offset_s, self._on_timer)
 
     def _renewal_due_at(self) -> float:
         if self._renewed_at > self._confirmed_at:
             return self._renewed_at + REPEAT * SESSION_TTL_S
         return next_keepalive(self._confirmed_at, QUIET_RENEWAL * SESSION_TTL_S)
-
-    def _set_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        due_at = min(self._renewal_due_at(), next_keepalive(self._parked_at, REFRESH_S))
-        # The loop rounds to milliseconds, and an early timer would only be set again.
-        self._timer = self._loop.call_later(max(0.0, due_at - self._now()) + 0.001, self._on_timer)
 
     def _on_part(self, endpoint: str, part: bytes) -> None:
         for frame in unbundle(part):
@@ -203,7 +222,6 @@ class LightClient:
         if isinstance(result, session.KeepAliveResponse) and result.kept_alive:
             self._least_left_s = self.least_left_s()
             self._confirmed_at = max(self._confirmed_at, sent_at)
-            self._set_timer()
 
     def _on_located(self, dealer: Dealer, located: Message) -> None:
         if not isinstance(located, session.Located):
@@ -214,7 +232,7 @@ class LightClient:
         for group, term, _ in located.led:
             if group in (CONTROL, self._partition) and term > self._leaders.get(group, (0,))[0]:
                 self._leaders[group] = (term, dealer)
-                if self._timer is not None:
+                if self._is_started:
                     self._on_new_leader(group)
 
     def _on_new_leader(self, group: GroupId) -> None:
@@ -222,7 +240,6 @@ class LightClient:
             self._renew(self._now(), linger_s=0.0)
         else:
             self._park(self._now())
-        self._set_timer()
 
 
 def run(load: CrowdLoad, parent: Parent) -> CrowdResult:
@@ -233,7 +250,8 @@ def run(load: CrowdLoad, parent: Parent) -> CrowdResult:
 
 
 async def _run(load: CrowdLoad, parent: Parent) -> CrowdResult:
-    clients = [LightClient(load, number) for number in load.numbers]
+    timers = Timers()
+    clients = [LightClient(load, number, timers) for number in load.numbers]
 
     async def start_each(part: list[LightClient]) -> None:
         for client in part:
