@@ -17,7 +17,7 @@ from .bundle import unbundle
 from .connections.loop_socket import LoopSocket, SocketSet, has_port
 from .connections.reconnect import Connector, out_of_descriptors
 from .frame import PEER_FRAME_BYTES
-from .liveness.watchdog import Watchdog
+from .liveness.watchdog import SILENCE_S, Watchdog
 from .relay.fallback import Directory, Fallback, NoRelays
 from .routes import named_route
 from .security.credentials import Credentials
@@ -25,6 +25,10 @@ from .security.keys import KeySource
 from .timers import call_later
 from .zeromq import descriptors
 from .zeromq.options import RawContext, RawSocket, new_socket
+
+SILENT_SHARE, PATIENCE_MIN = 0.35, 0.5
+"""The watchdog waits this share of the session's TTL, with a patience between the minimum and 1.
+A quiet session renews after a third of its TTL, and also needs time to find a relay."""
 
 OUTBOX_MESSAGES = 16
 """Messages that wait for a connection, for each endpoint."""
@@ -74,8 +78,9 @@ class ClientSockets(SocketSet):
         self._publishers: dict[str, LoopSocket] = {}
         self._subscribers: dict[str, Connector] = {}
         """What keeps each of `_publishers` connected."""
+        self._directory = directory or NoRelays()
         self._fallback = Fallback(
-            self, self._links, directory or NoRelays(), self._new_dealer, probe, self._on_relayed
+            self, self._links, self._directory, self._new_dealer, probe, self._on_relayed
         )
         self.relay_of = self._fallback.relay_of
         self._invalid: set[str] = set()
@@ -106,7 +111,9 @@ class ClientSockets(SocketSet):
             raise ValueError(f"cannot connect to {endpoint!r}: {error}") from error
         self._links[endpoint] = link = connector.socket
         on_silent, probe = partial(self._on_silent, connector), partial(self._probe, endpoint)
-        self._watchdogs[endpoint] = Watchdog(self.loop, link, on_silent, probe)
+        patience = SILENT_SHARE * self._directory.session_ttl_s() / SILENCE_S
+        patience = min(max(patience, PATIENCE_MIN), 1.0)
+        self._watchdogs[endpoint] = Watchdog(self.loop, link, on_silent, probe, patience=patience)
         self._fallback.on_first_dial(endpoint)
 
     def connect_relayed(self, endpoint: str) -> None:

@@ -299,12 +299,14 @@ class Core:
 
     def on_connected(self, endpoint: str, now: float) -> None:
         self.nodes.reconnected_at[endpoint] = now
+        self.nodes.disconnected.pop(endpoint, None)
         self.watch.on_connected(endpoint, now)
 
     def on_disconnected(self, endpoint: str) -> None:
         """The node may have moved or been replaced. Only a session's keepalives report that, so
         other clients ask for the members while they still know one."""
         self._routes.on_disconnected(endpoint)
+        self._control.on_disconnected(endpoint)
         if self.session is None and not self.closing:
             self.probe()
 

@@ -62,6 +62,8 @@ class Nodes:
         """The longest recent response time of discovery and of the session's own requests."""
         self._observed_at = LONG_AGO
         self.responded_at: dict[str, float] = {}
+        self.disconnected: dict[str | None, None] = {}
+        """The endpoints whose connection has closed, until they have a new one."""
         self.reconnected_at: dict[str | None, float] = {}
         """When each connection last opened. Frames sent before may be lost."""
         self.located: dict[str, tuple[float, Located]] = {}
@@ -128,6 +130,7 @@ class Nodes:
             self.endpoints.remove(endpoint)
             self.responded_at.pop(endpoint, None)
             self.reconnected_at.pop(endpoint, None)
+            self.disconnected.pop(endpoint, None)
             self.located.pop(endpoint, None)
             self.supported.pop(endpoint, None)
             self._taken.pop(endpoint, None)

@@ -13,6 +13,7 @@ from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Simulation
 from coterie.bench.verification.simulation.users import APP, GUEST
 from coterie.bus.frame import Kind
+from coterie.bus.relay.fallback import UNSENT_MAX
 from coterie.clients.core.policy import QUIET_S
 from coterie.clients.core.queues.plugin import QueueClientPlugin
 from coterie.clients.core.queues.records import PutRequest, Receiver, Subscription
@@ -392,3 +393,21 @@ def test_a_parked_consumer_whose_renewal_is_lost_polls_again():
     assert fleet.requests == {"UpdateCredit": 1, "Locate": 3}
     fleet.worker().put()
     fleet.until(lambda: receiver.completed, 0.5)
+
+
+@pytest.mark.parametrize("closed_after_s", [0.0, QUIET_S + 4])
+def test_a_quiet_client_that_is_cut_off_from_its_leader_sends_enough_to_get_a_relay(closed_after_s):
+    fleet = Fleet()
+    worker, leader = fleet.worker(), fleet.leader(0).name
+    worker.call(Acquire("a"))
+    fleet.wait(4)
+    session = worker.core.session
+    before = session.confirmed_at
+    fleet.until(lambda: session.confirmed_at > before, 4)
+    fleet.network.cut(worker.name, leader, fleet.scheduler.now + 100)
+    fleet.wait(closed_after_s)
+    worker.core.on_disconnected(leader)
+    worker.turn()
+    fleet.requests.clear()
+    fleet.until(lambda: fleet.requests["Locate"] >= 2 * UNSENT_MAX, 9 - closed_after_s)
+    assert not session.lost

@@ -246,6 +246,17 @@ class ControlChannel:
         if pushed.poll:
             self._watch.poll(now)
 
+    def on_disconnected(self, endpoint: str) -> None:
+        if endpoint in self._nodes.endpoints:
+            self._nodes.disconnected[endpoint] = None
+        if self._is_cut_off() and self._tick_at != NEVER:
+            self._tick_at = LONG_AGO
+
+    def _is_cut_off(self) -> bool:
+        """The leader is not just slow, and no other has announced itself. The search for it also
+        makes the driver try a relay."""
+        return self._suspected and self._nodes.leader in self._nodes.disconnected
+
     def _on_located(self, endpoint: str, located: Located, now: float) -> None:
         self._follow_leader(endpoint, located, now)
         self._on_leaders(endpoint, located.led, located.partitions, now)
@@ -318,7 +329,7 @@ class ControlChannel:
             or self._sessions.keepalive_at > self._last_contact_at
         ):
             self._suspected = True
-            if quiet_until is None:
+            if quiet_until is None or self._is_cut_off():
                 self._discovery.start(now)
             else:  # in case the new leader's notification was lost
                 self._discovery.probe(now)
@@ -333,7 +344,7 @@ class ControlChannel:
         session = self._calls.session
         if session is None or not self._watch.is_active(now) or self._nodes.leader is None:
             return None
-        if self._changed and (session.waits or session.watched):
+        if self._is_cut_off() or (self._changed and (session.waits or session.watched)):
             return None
         return self._sessions.quiet_until(session) if self._calls.only_waits() else None
 

@@ -8,9 +8,11 @@ import pytest
 import zmq
 
 import coterie
+from coterie.bus import client_sockets
 from coterie.bus.client_sockets import ClientSockets
 from coterie.bus.liveness import incoming_peers, peer_link, watchdog
 from coterie.bus.node_sockets import NodeSockets
+from coterie.bus.relay.fallback import NoRelays
 
 from support.clusters import new_cluster
 from support.processes import eventually
@@ -286,3 +288,23 @@ async def test_a_sync_client_recovers_its_direct_and_its_main_connection(rig):
             assert driver._connections.sockets.counters["silent_connection"]
 
     await asyncio.to_thread(use)
+
+
+@pytest.mark.parametrize(("ttl_limits", "share"), [(0.2, 0.5), (2, 0.7), (12, 1)])
+def test_a_clients_patience_follows_its_sessions_ttl(ttl_limits, share, monkeypatch):
+    patience = []
+    monkeypatch.setattr(client_sockets, "SILENCE_S", LIMIT_S)
+
+    def record(*arguments, **options):
+        patience.append(options["patience"])
+        return watchdog.Watchdog(*arguments, **options)
+
+    async def test(rig):
+        directory = NoRelays()
+        directory.session_ttl_s = lambda: ttl_limits * LIMIT_S
+        client = rig.start(ClientSockets, lambda _: None, directory=directory)
+        client.connect(rig.node().clients_endpoint)
+
+    monkeypatch.setattr(client_sockets, "Watchdog", record)
+    with_rig(test)()
+    assert patience == [pytest.approx(share)]
