@@ -156,9 +156,9 @@ class LeaderHibernation:
     def _rest(self) -> bool:
         """Skip the next heartbeats, unless a follower could come to count as silent meanwhile."""
         turn = self._turn
-        if turn.awake or turn.rest_end_us != turn.beat_us:
-            return False
         skipped = turn.settings.rest_beats
+        if not skipped or turn.awake or turn.rest_end_us != turn.beat_us:
+            return False
         for link in turn.links.values():
             is_current = turn.is_recent(link.confirmed_beat - skipped - 1)
             if link.groups.tokens and not (link.allows_rest and is_current):

@@ -394,6 +394,29 @@ def test_occasional_writes_commit_at_once_and_cause_no_further_heartbeats():
     assert len(beats) <= 22 and len(cluster.texts("n3", 1)) == 30 and awake(cluster) == []
 
 
+def test_a_follower_does_not_take_its_leaders_rest_for_a_pause_of_its_own():
+    cluster = idle(groups=8, rests=True)
+    cluster.cut = lambda packet: "n1" in (packet.sender, packet.to)
+    cluster.advance(0.6)
+    assert max(cluster.group("n2", number).following.paused_s for number in range(8)) < 0.025
+
+
+def test_a_leader_that_cannot_rest_asks_for_responses_in_time():
+    cluster = idle(rests=True)
+    cluster.settings = msgspec.structs.replace(cluster.settings, peer_grace_s=0)
+    cluster.restart("n1")
+    cluster.advance(1.5)
+    for number in range(3):
+        cluster.nodes[cluster.leaders(number)[0]].transfer_leadership(number, "n1")
+        cluster.flush(cluster.leaders(number)[0])
+    cluster.advance(1.5)
+    cluster.nodes["n2"].turn.links.clear()  # as if it had never led
+    turn = cluster.nodes["n1"].turn
+    for _ in range(100):
+        cluster.advance(0.01)
+        assert turn.beat - turn.links["n2"].confirmed_beat <= turn.silence_beats // 2
+
+
 def test_a_new_leadership_ends_a_rest():
     cluster = idle(rests=True)
     cluster.nodes["n1"].transfer_leadership(1, "n2")

@@ -182,7 +182,7 @@ class Group:
         if link is not None:
             self.clock()
             self.following.wake()
-            self.deadline = self.following.last_contact_at + self.timeout_s
+            self.deadline = self.following.last_contact_at + link.rest_s + self.timeout_s
             link.groups.remove(self.group)
         else:
             for peer in self.peers.values():
@@ -255,7 +255,8 @@ class Group:
             return False
         now = self.turn.port.now()
         contact_at = self.following.last_contact_at
-        due_at = contact_at + self.timeout_s if self.hibernating else self.deadline
+        link = self.following.link
+        due_at = self.deadline if link is None else contact_at + link.rest_s + self.timeout_s
         paused_s = self.following.paused_s + max(0.0, now - due_at)
         return self.turn.detector.leader_has_grace(self.leader, now - contact_at, paused_s)
 
