@@ -17,7 +17,7 @@ from typing import Any
 
 from ...errors import Code
 from ...plugin import FOREVER, Failure, Result
-from ..eviction import CAUSES, LEASE, Eviction, Lease, Line, LruCache
+from ..eviction import CAUSES, LEASE, SAMPLES_MAX, Eviction, Lease, Line, LruCache
 from ..messages import (
     BOUNDED,
     EXCLUSIVE,
@@ -53,8 +53,9 @@ RETRY_S, RETRY_MAX_S = 0.1, 0.8
 """First and longest delay before an unanswered fetch is resent. This wait and the one above are
 longer for a home that responds slowly."""
 
-SAMPLE_S = 60.0
-"""The least time between verifications of sampled hits, each of which costs the homes a fetch."""
+SAMPLE_S, FEW_SAMPLES_S = 0.1, 60.0
+"""The least time between verifications of sampled hits, each of which costs the homes a fetch. A
+batch that is not full waits for the longer time."""
 
 SCAN_FREELY_MAX, SCAN_PAUSE_S = 500, 20e-6
 """A timeout scan costs about 1 µs per fetch. Above this many, wait this long per fetch between
@@ -397,8 +398,9 @@ class Cacher:
     # Samples
 
     def _take_samples(self, now: float) -> None:
+        least = 1 if now >= self._sample_at + FEW_SAMPLES_S else SAMPLES_MAX
         for lru in self.lines.by_cache.values():
-            if lru.samples:
+            if len(lru.samples) >= least:
                 self._sample_at = now + SAMPLE_S
                 samples, lru.samples = lru.samples, []
                 for name, line in samples:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from coterie.protocols.checking import BAD_NAME
-from coterie.protocols.mesi.eviction import SAMPLE_EVERY
+from coterie.protocols.mesi.cacher.cacher import SAMPLE_S
+from coterie.protocols.mesi.eviction import SAMPLE_EVERY, SAMPLES_MAX
 from coterie.protocols.mesi.home.home import ReadRound
 from coterie.protocols.mesi.home.invalidation import RESEND_S, UNICAST_MAX
 from coterie.protocols.mesi.messages import LINEARIZABLE, LineRequests, NearRequest
@@ -113,13 +114,12 @@ def test_a_new_home_waits_for_earlier_leases() -> None:
     harness.read("a")
 
 
-def test_sampling_is_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.protocols.mesi.cacher.cacher.SAMPLE_S", 0.1)  # within a lease
+def test_sampling_is_rate_limited() -> None:
     harness = sharing(1)
     one = harness.readers["r0"]
 
-    def compared() -> int:
-        for _ in range(SAMPLE_EVERY):
+    def compared(samples: int = 1) -> int:
+        for _ in range(samples * SAMPLE_EVERY):
             assert one.lru.hit((CACHE, "k")) is not None
         harness.turn_of(one)
         harness.run()
@@ -127,8 +127,10 @@ def test_sampling_is_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
 
     assert compared() == 1
     assert compared() == 1, "too soon"
-    harness.now += 0.1
-    assert compared() == 2
+    harness.now += SAMPLE_S
+    assert compared() == 1, "too few"
+    assert compared(SAMPLES_MAX) == 2, "one fetch serves the samples of a key"
+    assert compared(SAMPLES_MAX) == 2, "too soon"
 
 
 @pytest.mark.parametrize("name", [("c", ""), ("c", "x" * 256), ("", "k"), ("c", "a\nb")])
