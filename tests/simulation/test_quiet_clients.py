@@ -411,3 +411,13 @@ def test_a_quiet_client_that_is_cut_off_from_its_leader_sends_enough_to_get_a_re
     fleet.requests.clear()
     fleet.until(lambda: fleet.requests["Locate"] >= 2 * UNSENT_MAX, 9 - closed_after_s)
     assert not session.lost
+
+
+def test_a_parked_consumer_soon_repeats_a_lost_request_to_a_new_leader():
+    fleet, (worker,), (receiver,) = parked(1)
+    old = fleet.leader(1)
+    old.crash(power=False)
+    fleet.until(lambda: fleet.leader(1) not in (None, old), 3)
+    fleet.network.cut(worker.name, fleet.leader(1).name, fleet.scheduler.now + 0.05)
+    fleet.worker().put()
+    fleet.until(lambda: receiver.completed, 0.7)

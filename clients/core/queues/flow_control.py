@@ -144,7 +144,7 @@ class FlowControl:
         park = self._may_park(streams, now)
         for stream in streams:
             stream.parked = park
-            if park and stream.park_at == LONG_AGO:  # a renewal
+            if park and stream.park_at == LONG_AGO and now >= stream.refresh_at:  # a renewal
                 self._sleep(stream, now + QUIET_S)
             if park:
                 stream.park_at = now + PARK_AFTER_S
