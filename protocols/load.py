@@ -87,10 +87,12 @@ def is_urgent(operation: Any) -> bool:
 
 
 def is_renewal(operation: Any) -> bool:
-    """Whether it only keeps something alive."""
+    """Whether it only keeps something alive, and no caller waits for it."""
     kind = type(operation)
     if kind is session.KeepAliveRequest:
         return bool(operation.linger_us)
     if kind is topic.UpdateFeed:
         return not (operation.add or operation.remove)
-    return kind in (mesi.RenewLeases, queue.ParkConsumers, session.WatchLeaders)
+    if kind is mesi.RenewLeases:
+        return not operation.may_shorten
+    return kind in (queue.ParkConsumers, session.WatchLeaders)

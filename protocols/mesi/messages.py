@@ -600,8 +600,8 @@ Owed: TypeAlias = tuple[tuple[str, str, int], ...]
 @since(3)
 class RenewLeases(Query, frozen=True, tag=54):
     """Renew a cacher's leases, expired or not, with the homes of `groups` on one node. The frame
-    goes to group 0. `number` is as in `LineRequests`. With `may_shorten`, slightly shorter leases
-    will do."""
+    goes to group 0. `number` is as in `LineRequests`. `may_shorten` says that a reader waits, and
+    prefers a slightly shorter lease to a read round."""
 
     number: int
     groups: Annotated[tuple[int, ...], Meta(max_length=1_000)]

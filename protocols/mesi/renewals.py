@@ -60,7 +60,10 @@ class Renewals:
         groups = {group: None for one in batch.renewals for group in one.request.groups}
         homes = [h for group in groups if (h := self._homes.get(group)) and h.grants_leases()]
         late_s = clock - min([home.until for home in homes], default=clock)
-        if 0 <= late_s < SHORTEN_MAX_S and all(one.request.may_shorten for one in batch.renewals):
+        # The owner of a dirty line needs all the time that it can get.
+        has_owners = any(home.directory.owners for home in homes)
+        may_shorten = not has_owners or all(one.request.may_shorten for one in batch.renewals)
+        if 0 <= late_s < SHORTEN_MAX_S and may_shorten:
             batch.shortened_us = int(late_s * 1.02e6) + 1
         for home in homes:
             if clock < home.until or batch.shortened_us:

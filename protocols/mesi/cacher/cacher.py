@@ -450,11 +450,11 @@ class Cacher:
         if not self.renewer.by_node:
             return []
         due, self.renewer.by_node = self.renewer.by_node, {}
-        may_shorten = not self.dirty.modified  # an owner needs all the time that it can get
-        return [
-            (node, RenewLeases(self._next_number(now), tuple(groups), may_shorten))
-            for node, groups in due.items()
-        ]
+        renewals = []
+        for node, groups in due.items():
+            is_awaited = any(group in self.fetches.parked for group in groups)
+            renewals.append((node, RenewLeases(self._next_number(now), tuple(groups), is_awaited)))
+        return renewals
 
     def _line_requests(
         self, group: int, flights: list[InFlightFetch], renew: bool, now: float

@@ -8,13 +8,14 @@ from coterie.nodes.engine.assembly import bus_codec
 from coterie.nodes.monitoring.counters import Counters
 from coterie.nodes.plugins import installed
 from coterie.nodes.server.receiver import GATHER_MAX_S, Receiver
+from coterie.protocols.mesi.messages import RenewLeases
 from coterie.protocols.session.messages import KeepAliveRequest
 
 RENEWAL = KeepAliveRequest(keep_alive=True, linger_us=250_000)
 POLL = KeepAliveRequest(keep_alive=True)
 
 
-def pauses(*arrivals):
+def pauses(*arrivals, plugin="session"):
     """Take a turn for each (time, request), and return how long the socket was paused."""
     codec, waiting, paused, served = bus_codec(installed(external=False)), [], [], []
     sockets = SimpleNamespace(
@@ -28,7 +29,7 @@ def pauses(*arrivals):
     )
     receiver = Receiver(codec, sockets, Counters(), float)
     for at, request in arrivals:
-        waiting.append((b"a", codec.encode_request("session", 7, 1, 1, 0, 0, 0, [1], [request])[0]))
+        waiting.append((b"a", codec.encode_request(plugin, 7, 1, 1, 0, 0, 0, [1], [request])[0]))
         receiver.receive(engine, at)
     assert len(served) == len(arrivals)
     return paused
@@ -47,3 +48,9 @@ def test_one_clients_renewals_delay_nothing():
 def test_a_caller_is_delayed_by_at_most_a_tenth_of_the_time_since_the_last(idle_s, expected):
     found = pauses((0.0, POLL), (idle_s - 0.0001, RENEWAL), (idle_s, RENEWAL))
     assert found == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(("is_awaited", "expected"), [(False, [GATHER_MAX_S]), (True, [])])
+def test_a_lease_renewal_gathers_unless_a_reader_waits_for_it(is_awaited, expected):
+    renewal = RenewLeases(1, (1,), is_awaited)
+    assert pauses((0.0, renewal), (0.001, renewal), plugin="mesi") == expected
