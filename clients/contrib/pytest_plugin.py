@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
+from typing import Any
 
 import pytest
 
@@ -13,6 +14,21 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers", "coterie_cluster(nodes=1, **options): arguments for the test's LocalCluster"
     )
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_fixture_setup(request: pytest.FixtureRequest) -> Generator[None, Any, None]:
+    """Point the environment to `coterie_cluster` while it lives, also if a suite overrides it."""
+    outcome = yield
+    if request.fixturename != "coterie_cluster" or outcome.excinfo is not None:
+        return
+    if isinstance(cluster := outcome.get_result(), coterie.LocalCluster):
+        patch = pytest.MonkeyPatch()
+        request.addfinalizer(patch.undo)
+        patch.setenv("COTERIE_ENDPOINTS", ",".join(cluster.endpoints))
+        patch.delenv("COTERIE_KEYS", raising=False)
+        if cluster.keys:
+            patch.setenv("COTERIE_KEYS", cluster.keys)
 
 
 @pytest.fixture
@@ -26,9 +42,6 @@ def coterie_cluster(
         options.setdefault("nodes", 1)
     monkeypatch.delenv("COTERIE_KEYS", raising=False)
     with coterie.LocalCluster(*args, **options) as cluster:
-        monkeypatch.setenv("COTERIE_ENDPOINTS", ",".join(cluster.endpoints))
-        if cluster.keys:
-            monkeypatch.setenv("COTERIE_KEYS", cluster.keys)
         yield cluster
 
 

@@ -22,6 +22,29 @@ def test_environment(coterie_cluster, coterie_client):
     with coterie.Client() as own, own.lock("l"):
         assert coterie_client.lock("l").locked()
 """
+SHARED = """
+import os
+import coterie, pytest
+
+@pytest.fixture(scope="class")
+def coterie_cluster():
+    with coterie.LocalCluster(1) as cluster:
+        yield cluster
+
+@pytest.fixture(scope="class")
+def endpoints(coterie_cluster):
+    return os.environ["COTERIE_ENDPOINTS"]
+
+class TestShared:
+    @pytest.mark.parametrize("number", [1, 2])
+    def test_environment(self, coterie_cluster, endpoints, number):
+        assert endpoints == os.environ["COTERIE_ENDPOINTS"] == ",".join(coterie_cluster.endpoints)
+        with coterie.Client() as own:
+            assert own.cache("c").incr("n") == number
+
+def test_restored():
+    assert "COTERIE_ENDPOINTS" not in os.environ and os.environ["COTERIE_KEYS"] == "missing.key"
+"""
 UNUSED = """
 import sys
 
@@ -32,8 +55,12 @@ def test_light():
 
 @pytest.mark.parametrize(
     ("source", "options"),
-    [(UNUSED, ""), pytest.param(SUITE, "-p xdist.plugin -n 2", marks=pytest.mark.slow)],
-    ids=["unused", "xdist"],
+    [
+        (UNUSED, ""),
+        pytest.param(SUITE, "-p xdist.plugin -n 2", marks=pytest.mark.slow),
+        pytest.param(SHARED, "", marks=pytest.mark.slow),
+    ],
+    ids=["unused", "xdist", "shared"],
 )
 def test_a_suite_passes(root, tmp_path, source, options):
     config = configparser.ConfigParser()
