@@ -67,7 +67,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
         self.channel_capacity = self.compile_capacities(channel_capacity or {})
         self.group_expiry = _duration("group_expiry", group_expiry)
         endpoints, namespace, options = parse_hosts(hosts)
-        self.prefix = namespace + prefix
+        self.prefix = namespace + prefix or "_"  # a name cannot be empty
         check_name(self.prefix, "prefix")
         if len(self.prefix.encode()) > PREFIX_BYTES_MAX:
             raise ValueError(f"prefix has more than {PREFIX_BYTES_MAX} bytes; shorten it")

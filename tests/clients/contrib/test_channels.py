@@ -263,6 +263,16 @@ def test_an_option_that_cannot_be_honoured_is_refused_by_name(options):
         ChannelLayer(**options)
 
 
+def test_an_empty_prefix_works(current_cluster):
+    @run
+    async def _():
+        web, sender = (ChannelLayer(current_cluster.endpoints, prefix="") for _ in range(2))
+        channel = await web.new_channel()
+        await web.group_add("g", channel)
+        await sender.group_send("g", HELLO)
+        assert await web.receive(channel) == HELLO
+
+
 def test_hosts_formats_and_wrong_calls(cluster, name):
     @run
     async def _():
