@@ -135,10 +135,11 @@ class Results:
 
 
 class AsyncMemoizer:
-    """Memoizes one function, which may be a plain one, for tasks."""
+    """Memoizes one function for tasks. A plain one runs in a thread, since it may block."""
 
     def __init__(self, function: Callable[..., Any], results: Results) -> None:
         self._function = function
+        self._may_block = not _is_async(function)
         self._results = results
         self._flights: dict[object, asyncio.Future[Any]] = {}
         self.invalidate = results.invalidate
@@ -183,7 +184,10 @@ class AsyncMemoizer:
 
     async def _compute(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         async def compute() -> Any:
-            result = self._function(*args, **kwargs)
+            if self._may_block:
+                result = await asyncio.to_thread(self._function, *args, **kwargs)
+            else:
+                result = self._function(*args, **kwargs)
             if inspect.isawaitable(result):
                 result = await result
             return await self._results.store(name, result)
@@ -203,6 +207,12 @@ class AsyncMemoizer:
             if found is ABSENT:
                 raise
         return found
+
+
+def _is_async(function: Callable[..., Any]) -> bool:
+    """Whether it is a coroutine function, or wraps one."""
+    found = inspect.unwrap(function, stop=inspect.iscoroutinefunction)
+    return any(map(inspect.iscoroutinefunction, (found, type(found).__call__)))
 
 
 def _retrieve_exception(flight: asyncio.Future[Any]) -> None:

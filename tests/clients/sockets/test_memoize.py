@@ -243,6 +243,29 @@ def test_async_invalidate_matches_any_spelling_of_the_call(cluster, cache):
     asyncio.run(main())
 
 
+def test_an_async_cache_runs_only_a_plain_function_in_a_thread(cluster, cache):
+    def plain():
+        return threading.get_ident()
+
+    async def coroutine():
+        return threading.get_ident()
+
+    @functools.wraps(coroutine)
+    def wrapper():
+        return asyncio.create_task(coroutine())
+
+    def returns_awaitable():
+        return coroutine()
+
+    async def main():
+        async with cluster.async_client() as client:
+            memoize = client.cache(cache.name).memoize()
+            return [await memoize(one)() for one in (plain, coroutine, wrapper, returns_awaitable)]
+
+    on_the_loop = [thread == threading.get_ident() for thread in asyncio.run(main())]
+    assert on_the_loop == [False, True, True, True]
+
+
 def test_misuse_is_refused(cache):
     with pytest.raises(TypeError, match="parentheses"):
         cache.memoize(echo)
