@@ -10,6 +10,7 @@ import dataclasses
 import ipaddress
 import json
 import re
+import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
 from datetime import date, time, timedelta, timezone
@@ -178,7 +179,7 @@ def _state(value: Any) -> object:
     kind = type(value)
     if isinstance(value, Enum):
         return value.name or value.value  # an empty flag has no name
-    if isinstance(value, PurePath) or kind in IP_TYPES:
+    if isinstance(value, PurePath) or kind in IP_TYPES or is_pydantic(kind, "AnyUrl"):
         return str(value)
     if kind in (range, bytearray, timezone) or (kind is ZoneInfo and value.key):
         return repr(value)
@@ -196,6 +197,8 @@ def _state(value: Any) -> object:
         return vars(value)
     if dataclasses.is_dataclass(kind):
         return attributes(value)
+    if is_pydantic(kind, "BaseModel"):
+        return value.__getstate__()  # a dump would mask secrets, and omit excluded fields
     if isinstance(value, type) and "<locals>" not in value.__qualname__:
         return qualified_name(value)
     raise TypeError(f"no stable key can be built from {value!r:.100}; use numbers, text or bytes")
@@ -209,6 +212,11 @@ def qualified_name(named: Any) -> str:
 
 def is_named_tuple(kind: type) -> bool:
     return issubclass(kind, tuple) and hasattr(kind, "_fields")
+
+
+def is_pydantic(kind: type, base: str, module: str = "pydantic") -> bool:
+    """Whether it derives from that class. Never imports pydantic."""
+    return issubclass(kind, getattr(sys.modules.get(module), base, ()))
 
 
 def attributes(instance: Any) -> dict[str, Any]:

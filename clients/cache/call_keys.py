@@ -20,7 +20,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from ...protocols.checking import NAME_BYTES_MAX
-from ..codecs import key, qualified_name
+from ..codecs import is_pydantic, key, qualified_name
 
 _SYNCHRONIZATION = ("_thread", "threading", "asyncio.locks", "multiprocessing.synchronize")
 
@@ -134,7 +134,7 @@ def _is_transparent(value: object) -> bool:
 
 
 def _is_constant(value: Any) -> bool:
-    if not isinstance(value, Hashable):
+    if not isinstance(value, Hashable) or is_pydantic(type(value), "BaseModel"):
         return False
     if dataclasses.is_dataclass(value) and not value.__dataclass_params__.frozen:  # type: ignore[union-attr]
         return False

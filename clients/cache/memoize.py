@@ -14,6 +14,7 @@ import inspect
 import os
 import threading
 import warnings
+from base64 import b64decode, b64encode
 from collections.abc import Callable
 from hashlib import blake2b
 from typing import Any, Protocol, TypeVar
@@ -35,7 +36,8 @@ R = TypeVar("R")
 
 ABSENT = object()
 EXTENDED = "+"
-"""Ends the key of a result that is not plain MessagePack, which older clients would misread."""
+"""Ends the key of a result that plain MessagePack or the cache's codec cannot encode. Older
+clients would misread it. In a cache with a codec, such a result is base64 text."""
 
 
 class Memoized(Protocol[R_co]):
@@ -95,28 +97,39 @@ class Results:
     async def load(self, name: str, latest: bool = False) -> Any:
         """Return the stored result, or `ABSENT`."""
         get = self._cache._get_latest if latest else self._cache.get
-        if self._loads is not None:
-            return await get(name, ABSENT)
         for mark in self._marks:
-            data = await get(name + mark, None)
-            if data is not None:
+            value = await get(name + mark, ABSENT)
+            if value is not ABSENT:
                 self._marks = (EXTENDED, "") if mark else ("", EXTENDED)
                 try:
-                    return self._codec.loads(data, bool(mark))
+                    return self._decode(value, bool(mark))
                 except (LookupError, TypeError, ValueError, AttributeError):
                     continue  # its class has changed or is not loaded, so compute it again
         return ABSENT
 
+    def _decode(self, value: Any, extended: bool) -> Any:
+        if self._loads is None:
+            return self._codec.loads(value, extended)
+        return self._codec.loads(b64decode(value), True) if extended else value
+
+    def _encode(self, result: Any) -> tuple[Any, bool]:
+        """Return the value to store, as a `get` returns it, and whether it is `EXTENDED`."""
+        if self._loads is None:
+            return self._codec.dumps(result)
+        try:
+            return self._loads(self._cache._encoder.dumps(result)), False
+        except TypeError:
+            return b64encode(self._codec.dumps(result)[0]).decode(), True
+
     async def store(self, name: str, result: Any) -> Any:
         """Store a result and return its decoded copy, so that a miss returns what a hit will."""
         try:
-            if self._loads is not None:
-                value, copy = result, self._loads(self._cache._encoder.dumps(result))
-            else:
-                value, extended = self._codec.dumps(result)
-                copy = self._codec.loads(value, extended)
-                name += EXTENDED if extended else ""
-            await self._cache.set(name, value, ttl=self._ttl)
+            value, extended = self._encode(result)
+            copy = self._decode(value, extended)
+            if extended:
+                await self._cache.set(name + EXTENDED, value, ttl=self._ttl)
+            else:  # a custom codec need not encode what it has decoded
+                await self._cache.set(name, result if self._loads else value, ttl=self._ttl)
         except Exception as error:  # a custom codec may raise anything
             text = f"the result of {self.keys.function_name} was returned but not cached: {error}"
             warnings.warn(text, RuntimeWarning, stacklevel=1)

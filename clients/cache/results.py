@@ -2,7 +2,7 @@
 
 A value that plain MessagePack cannot represent becomes an array of an extension, which holds the
 name of its type, and its state. Decoding imports nothing. It builds only the types listed here,
-and enums, named tuples and dataclasses that the program has already loaded.
+and the enums, named tuples, dataclasses and pydantic types that the program has already loaded.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from zoneinfo import ZoneInfo
 
 import msgpack  # type: ignore[import-untyped]
 
-from ..codecs import IP_TYPES, attributes, is_named_tuple, real_type
+from ..codecs import IP_TYPES, attributes, is_named_tuple, is_pydantic, real_type
 
 _EXTENSION = 67
 _FACTORIES = (None, list, set, dict, int, float, str, Counter, Decimal, deque)
@@ -82,6 +82,8 @@ class ResultCodec:
         return msgpack.unpackb(data, strict_map_key=False, list_hook=hook)
 
     def _reduce(self, value: Any) -> list[Any]:
+        if is_pydantic(type(value), "TzInfo", "pydantic_core"):
+            value = timezone(value.utcoffset(None))
         kind = real_type(type(value))
         if kind in _CONVERSIONS:
             name, state = kind.__name__, _CONVERSIONS[kind][0](value)
@@ -93,6 +95,10 @@ class ResultCodec:
                 state = value._asdict()
             elif dataclasses.is_dataclass(kind):
                 state = attributes(value)
+            elif is_pydantic(kind, "BaseModel"):
+                state = value.__getstate__()
+            elif is_pydantic(kind, "AnyUrl"):
+                state = str(value)
             else:
                 raise TypeError(f"{kind.__name__} is not a supported type; give the cache a codec")
             self._classes[name] = kind
@@ -105,8 +111,10 @@ class ResultCodec:
         if name in _BUILDERS:
             return _BUILDERS[name](state)
         kind: Any = self._classes.get(name) or _loaded_class(name)
-        if issubclass(kind, Enum):
+        if issubclass(kind, Enum) or is_pydantic(kind, "AnyUrl"):
             return kind(state)
+        if is_pydantic(kind, "BaseModel"):
+            return _model(kind, state)
         if is_named_tuple(kind):
             return kind._make(state[field] for field in kind._fields)
         if any(field.name not in state for field in dataclasses.fields(kind)):
@@ -115,6 +123,14 @@ class ResultCodec:
         for attribute, item in state.items():
             object.__setattr__(value, attribute, item)
         return value
+
+
+def _model(kind: Any, state: Any) -> Any:
+    model = object.__new__(kind)  # its validators already ran on this state
+    model.__setstate__(state)
+    if not kind.model_fields.keys() <= vars(model).keys():
+        raise TypeError(f"{kind.__name__} has new fields")
+    return model
 
 
 def _loaded_class(name: str) -> Any:

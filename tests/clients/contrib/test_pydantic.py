@@ -1,0 +1,86 @@
+"""Memoization of pydantic models and dataclasses, with and without a codec."""
+
+import dataclasses
+import datetime
+import uuid
+from typing import Generic, TypeVar
+
+import pytest
+from pydantic import BaseModel, ConfigDict, Field, HttpUrl, RootModel, SecretStr, field_validator
+
+import coterie
+from coterie.clients.cache.results import ResultCodec
+
+from support.fixtures import module_client  # noqa: F401
+
+T = TypeVar("T")
+
+
+class Price(BaseModel):
+    model_config = ConfigDict(extra="allow")
+    cents: int = Field(alias="Cents")
+    cost: int = Field(0, exclude=True)
+    at: datetime.datetime | None = None
+    source: HttpUrl | None = None
+
+    @field_validator("cents")
+    @classmethod
+    def add_tax(cls, cents):
+        return cents + 10
+
+
+class Page(BaseModel, Generic[T]):
+    items: list[T]
+
+
+class Login(BaseModel):
+    password: SecretStr
+
+
+@dataclasses.dataclass
+class Order:
+    prices: tuple
+
+
+PRICE = Price(Cents=100, at="2030-01-01T00:00:00+02:00", source="https://example.com/a", note="x")
+VALUES = [
+    Price(Cents=1),
+    Price(Cents=1, cost=0),
+    Price(Cents=1, cost=5),
+    PRICE,
+    {"all": [PRICE, None]},
+    Page[Price](items=[PRICE]),
+    RootModel[list[int]]([1]),
+    Order((PRICE,)),
+]
+
+
+@pytest.mark.parametrize("codec", [None, "json", "msgpack"])
+def test_models_as_arguments_and_results(client, codec):
+    calls, cache = [], client.cache(f"models/{uuid.uuid4()}", codec=codec)
+
+    @cache.memoize(key=lambda value: value)
+    def echo(value):
+        calls.append(value)
+        return value
+
+    for _ in range(2):
+        results = [echo(value) for value in VALUES]
+        assert results == VALUES and list(map(type, results)) == list(map(type, VALUES))
+        assert [one.model_fields_set for one in results[:2]] == [{"cents"}, {"cents", "cost"}]
+    assert len(calls) == len(VALUES) == len(list(cache.items()))
+    assert echo.invalidate(PRICE) and not echo.invalidate(PRICE)
+
+
+def test_a_secret_enters_no_key_and_no_result():
+    login = Login(password="a")
+    for refuses in (coterie.key, ResultCodec().dumps):
+        with pytest.raises(TypeError):
+            refuses(login)
+
+
+def test_another_process_decodes_a_model_unless_it_has_a_new_field():
+    data, _ = ResultCodec().dumps(PRICE)
+    assert ResultCodec().loads(data, True) == PRICE
+    with pytest.raises(TypeError, match="new fields"):
+        ResultCodec().loads(data.replace(b"cost", b"gone"), True)
