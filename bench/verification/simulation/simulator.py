@@ -242,13 +242,14 @@ class Simulation:
         leaders = [engine.log.leader(CONTROL) for engine in engines]
         if leaders[0][0] is None or any(leader != leaders[0] for leader in leaders):
             return f"group 0 has no leader on whom all agree: {leaders}"
+        if missing := unrepaired(self.nodes):  # before the lag that its redeliveries cause
+            return missing
         applied = [engine.replicas[CONTROL].applied for engine in engines]
         if min(applied) != max(applied):
             return f"group 0: applied {applied}"
         return (
             self.clients.raw_unfinished()
             or self.membership.unplaced()
-            or unrepaired(self.nodes)  # before the lag that its redeliveries cause
             or self.membership.lagging()
             or self.upgrade.unfinished()
             or (self.keys.unfinished() if self.keys else "")
