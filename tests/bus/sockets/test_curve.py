@@ -87,8 +87,8 @@ class Rig:
         """Wait until the message limits have been checked."""
         for _ in range(times):
             checks = self.node.limit_checks
-            checks._checked_cpu_s = -1.0
-            await eventually(lambda checks=checks: checks._checked_cpu_s != -1.0, "a check")
+            checks._due_cpu_s = -1.0
+            await eventually(lambda checks=checks: checks._due_cpu_s != -1.0, "a check")
 
     async def assert_serves(self, raw):
         raw.send(b"request")
