@@ -81,7 +81,7 @@ def test_heartbeats_alone_do_not_end_an_outage_at_once():
     engine.log.on_message = lambda sender, m: type(m) in heartbeats and deliver(sender, m)
     run.scheduler.run_until(5.3)
     assert engine.log.leader(0)[0] and not engine.access.is_current()
-    run.scheduler.run_until(6)
+    run.scheduler.run_until(5.2 + freshness.REJOIN_S)  # without appends, that lasts until about 6
     assert engine.access.is_current()
 
 
