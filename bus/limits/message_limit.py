@@ -112,7 +112,7 @@ class LimitChecks:
 
     A check rides on a turn of the node if one comes in time, which saves waking the loop. The
     pause before it must also have passed in the CPU time of the process's other threads. An
-    endless message keeps libzmq busy, so that does not delay its end.
+    endless message keeps libzmq busy, so that time passes quickly.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, limits: Sequence[MessageLimit]) -> None:
