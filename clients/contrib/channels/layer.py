@@ -11,10 +11,9 @@ import secrets
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, TypeVar, cast
 
-from channels.exceptions import ChannelFull, MessageTooLarge  # type: ignore[import-untyped]
+from channels.exceptions import ChannelFull  # type: ignore[import-untyped]
 from channels.layers import BaseChannelLayer  # type: ignore[import-untyped]
 
-from ....protocols.topic.messages import BODY_BYTES_MAX
 from ...aio import AsyncClient
 from ...arguments import check_name, check_seconds
 from ...config.key_files import KeyPath
@@ -24,13 +23,11 @@ from ...runtime.handle import Handle
 from ..connection import open_connection
 from .mailboxes import Mailboxes
 from .named import NamedChannels
-from .options import encoder_for, parse_hosts
+from .options import parse_hosts
 from .process import Process, owner_of
+from .serializer import Serializer
 
 T = TypeVar("T")
-
-MESSAGE_BYTES_MAX = BODY_BYTES_MAX - 1_024
-"""Leaves room for the envelope."""
 
 PREFIX_BYTES_MAX = 128
 """Leaves room in a name for a channel or group."""
@@ -71,7 +68,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
         check_name(self.prefix, "prefix")
         if len(self.prefix.encode()) > PREFIX_BYTES_MAX:
             raise ValueError(f"prefix has more than {PREFIX_BYTES_MAX} bytes; shorten it")
-        self._encoder = encoder_for(serializer_format)
+        self._serializer = Serializer(serializer_format)
         given = {"keys": keys, "timeout": timeout}
         options |= {name: value for name, value in given.items() if value is not None}
         self._channel = open_connection(endpoints, options).client._channel
@@ -121,17 +118,10 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
 
     def serialize(self, message: Any) -> bytes:
         """Encode a message. Raises `MessageTooLarge`."""
-        data = self._encoder.encode(message)
-        if len(data) > MESSAGE_BYTES_MAX:
-            raise MessageTooLarge(
-                f"the message has {len(data)} bytes; the limit is {MESSAGE_BYTES_MAX}. "
-                "Store it elsewhere and send a reference"
-            )
-        return data
+        return self._serializer.dumps(message)
 
     def deserialize(self, data: bytes) -> Any:
-        assert self._encoder.loads is not None
-        return self._encoder.loads(data)
+        return self._serializer.loads(data)
 
     async def new_channel(self, prefix: str = "specific") -> str:
         """Return the name of a new channel that only this process can receive from."""

@@ -1,4 +1,4 @@
-"""The layer's connection and message format, from options in the style of channels_redis."""
+"""The layer's connection, from options in the style of channels_redis."""
 
 from __future__ import annotations
 
@@ -6,10 +6,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from ...codecs import Encoder, encoder_of
 from ..urls import parse_url
-
-FORMATS = ("msgpack", "json")
 
 
 def parse_hosts(hosts: str | Sequence[Any] | None) -> tuple[str | None, str, dict[str, Any]]:
@@ -39,9 +36,3 @@ def parse_hosts(hosts: str | Sequence[Any] | None) -> tuple[str | None, str, dic
         else:  # The value may hold a password.
             raise ValueError("hosts: give coterie://HOST:PORT, tcp://HOST:PORT or (HOST, PORT)")
     return ",".join(endpoints) or os.environ.get("COTERIE_ENDPOINTS") or None, namespace, options
-
-
-def encoder_for(serializer_format: str) -> Encoder:
-    if serializer_format not in FORMATS:
-        raise ValueError(f"serializer_format must be one of {FORMATS}, not {serializer_format!r}")
-    return encoder_of("json" if serializer_format == "json" else "msgpack")

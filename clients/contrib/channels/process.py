@@ -18,6 +18,7 @@ from typing import Any, Literal
 import msgspec
 
 from ....bus.timers import Timer, call_later
+from ...core.records import remember
 from ...errors import CoterieError
 from ...runtime.clock import now
 from ...runtime.driver import Driver
@@ -25,7 +26,12 @@ from .mailboxes import Mailboxes
 from .topics import OrderedTopics
 
 REPLY_S = 0.5
-"""How long a request to another process waits for its reply. That process may have just died."""
+"""How long a request to another process waits for its reply. That process may have just died, and
+the cluster lists it for some seconds more. So later requests do not wait that long again, until it
+has been heard from."""
+
+SILENT_MAX = 1_024
+"""Processes whose silence is remembered."""
 
 MEMBERSHIP_ATTEMPTS = 4
 """Unlike a message, a change to a group may be repeated. These outlast a failover."""
@@ -71,6 +77,8 @@ class Process:
         """By topic: the task that keeps it, and None or an error once it has subscribed."""
         self._numbers = itertools.count(1)
         self._replies: dict[int, asyncio.Future[str]] = {}
+        self._silent: dict[str, int] = {}
+        """By process, the most attempts that one request has made since its last message."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._sweep: Timer | None = None
 
@@ -84,15 +92,21 @@ class Process:
     ) -> bool:
         """Have a channel's process act on it. Return False if the channel is full."""
         request = Envelope(kind, self.id, next(self._numbers), channel, group, data)
-        if owner_of(channel) == self.id:
+        owner = owner_of(channel)
+        if owner == self.id:
             return await self._run(request)
         await self._subscribe(f"process.{self.id}")
         reply = self._replies[request.number] = asyncio.get_running_loop().create_future()
+        attempts = 1 if kind == "send" else MEMBERSHIP_ATTEMPTS
         try:
-            for _ in range(1 if kind == "send" else MEMBERSHIP_ATTEMPTS):
-                if reply.done() or not await self._publish(f"process.{owner_of(channel)}", request):
+            for attempt in range(1, attempts + 1):
+                is_listed = await self._publish(f"process.{owner}", request)
+                if not is_listed or self._silent.get(owner, 0) >= attempts:
                     break
                 await asyncio.wait([reply], timeout=REPLY_S)
+                if reply.done():
+                    break
+                remember(self._silent, owner, max(attempt, self._silent.get(owner, 0)), SILENT_MAX)
         finally:
             del self._replies[request.number]
         return not reply.done() or reply.result() != "full"
@@ -219,6 +233,7 @@ class Process:
             self._on_envelope(envelope)
 
     def _on_envelope(self, envelope: Envelope) -> None:
+        self._silent.pop(envelope.sender, None)
         if envelope.kind == "group":
             self._fan_out(envelope.group, envelope.data)
         elif envelope.kind == "flush":

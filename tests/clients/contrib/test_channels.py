@@ -2,8 +2,12 @@
 
 import asyncio
 import itertools
+import json
 import multiprocessing
+import random
 import re
+import signal
+import string
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -14,11 +18,13 @@ from channels.exceptions import ChannelFull, MessageTooLarge
 
 import coterie
 from coterie.clients.contrib.channels import ChannelLayer, named, process
+from coterie.clients.contrib.channels.serializer import Serializer
 from coterie.clients.queues.message import AsyncMessage
 
 from support.processes import eventually, line, until, user_program
 
 HELLO = {"type": "hello", "bytes": b"\xff", "list": [1, None, 2.5]}
+MIB = 1 << 20
 
 
 @pytest.fixture
@@ -296,14 +302,62 @@ def test_hosts_formats_and_wrong_calls(cluster, name):
                 await call
 
 
+def json_size(message):
+    return len(json.dumps(message, ensure_ascii=False, separators=(",", ":")).encode())
+
+
+def largest_message(content):
+    """Exactly 1 MiB as JSON, and hard to compress."""
+    source = random.Random(1)
+    if content == "floats":
+        value = [source.randrange(10_000, 100_000) / 10_000 for _ in range(149_000)]
+    else:
+        ranges = [(0x5D, 0x80), (0x23, 0x5C), (0x80, 0x800), (0x800, 0xD800), (0x10000, 0x110000)]
+        picks = source.choices(ranges, [37, 57, 30, 14, 5], k=690_000)
+        value = "".join(chr(source.randrange(*one)) for one in picks)
+    message = {"value": value, "padding": ""}
+    message["padding"] = "".join(source.choices(string.printable[:62], k=MIB - json_size(message)))
+    assert json_size(message) == MIB
+    return message
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("serializer_format", ["msgpack", "json"])
+@pytest.mark.parametrize("content", ["floats", "text"])
+def test_a_message_may_have_1_mib_as_json(layer, serializer_format, content):
+    message = largest_message(content)
+
+    @run
+    async def _():
+        web, task = (layer(serializer_format=serializer_format) for _ in range(2))
+        channel = await web.new_channel()
+        await web.group_add("g", channel)
+        await task.group_send("g", message)
+        for target in (channel, "work"):
+            await task.send(target, message)
+        for target in (channel, channel, "work"):
+            assert await web.receive(target) == message
+        with pytest.raises(MessageTooLarge):
+            await task.send(channel, message | {"a": 1})
+
+
+def test_a_large_message_is_never_changed():
+    serializer, floats = Serializer("msgpack"), [0.5] * 120_000
+    message = HELLO | {"floats": floats}
+    assert serializer.loads(serializer.dumps(message)) == message
+    for without_json_form in ({1: floats}, {b"key": floats}, {"floats": floats, "x": {"\0": 1}}):
+        with pytest.raises(MessageTooLarge):
+            serializer.dumps(without_json_form)
+
+
 MEMBER = """
 from coterie.clients.contrib.channels import ChannelLayer
 async def main():
-    layer = ChannelLayer(prefix={name!r})
+    layer = ChannelLayer(prefix={name!r}, capacity=1)
     channel = await layer.new_channel()
     await layer.group_add("g", channel)
     print(channel, flush=True)
-    await layer.receive(channel)
+    await asyncio.Event().wait()
 asyncio.run(main())
 """
 
@@ -318,6 +372,34 @@ def test_a_killed_process_leaves_no_membership(cluster, layer, name):
             member.kill()
     async_to_sync(layer().send)(channel, HELLO)
     until(lambda: async_to_sync(processes_in)(layer(), "g") == 0, "the membership's end")
+
+
+@pytest.mark.slow
+def test_only_the_first_call_waits_for_a_silent_process(cluster, layer, name):
+    async def seconds(*calls):
+        started = time.monotonic()
+        for call in calls:
+            await call
+        return time.monotonic() - started
+
+    async def check():
+        sender = layer()
+        member.send_signal(signal.SIGSTOP)
+        assert await seconds(sender.send(channel, HELLO)) >= process.REPLY_S
+        assert await seconds(*(sender.send(channel, HELLO) for _ in range(10))) < 2
+        assert await seconds(sender.group_add("h", channel)) >= 4 * process.REPLY_S
+        assert await seconds(*(sender.group_discard("h", channel) for _ in range(10))) < 2
+        member.send_signal(signal.SIGCONT)
+        await eventually(lambda: not sender._process._silent, "a reply")
+        with pytest.raises(ChannelFull):
+            await sender.send(channel, HELLO)
+
+    with user_program(cluster.endpoints, MEMBER.format(name=name)) as member:
+        try:
+            channel = line(member)
+            run(check)
+        finally:
+            member.kill()
 
 
 @pytest.mark.slow
