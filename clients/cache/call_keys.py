@@ -2,7 +2,8 @@
 
 A key covers the function's name, its arguments, and what it captured: its instance, closure and
 defaults. Immutable captures count by value. Any other object gets a random token, so only
-functions that captured the very same object share results.
+functions that captured the very same object share results. Such a default counts only in calls
+that use it: FastAPI passes every argument, and its `Query()` and `Depends()` are defaults.
 """
 
 from __future__ import annotations
@@ -41,12 +42,15 @@ _tokens: WeakValueDictionary[int, _Token] = WeakValueDictionary()
 class _Identity:
     """Names a function together with its captures. `complete` is false if one is unassigned."""
 
-    def __init__(self, function: Any, use_tokens: bool) -> None:
+    def __init__(self, function: Any, use_tokens: bool, with_defaults: bool = True) -> None:
         self.tokens: list[_Token] = []
         self.complete = True
         self._use_tokens = use_tokens
         self._seen: list[object] = []
-        self.name = self._function(function)
+        if with_defaults:
+            self.name = self._function(function)
+        else:  # not yet seen, so a recursive call still brings the defaults in
+            self.name = self._named(_display_name(function), self._closure(function))
 
     def _function(self, function: Any) -> str:
         for position, seen in enumerate(self._seen):
@@ -63,16 +67,17 @@ class _Identity:
         elif _is_transparent(function):
             return self._function(function.__wrapped__)
         elif isinstance(function, FunctionType):
-            captured = self._captures(function)
+            captured = _defaults(function) + self._closure(function)
         elif not _is_global_class(function):
             return name + key(self._object(function))
+        return self._named(name, captured)
+
+    def _named(self, name: str, captured: list[tuple[str, Any]]) -> str:
         parts = [(variable, self._value(value)) for variable, value in captured]
         return name + key(*parts) if parts else name
 
-    def _captures(self, function: FunctionType) -> list[tuple[str, Any]]:
-        code, captured = function.__code__, list((function.__kwdefaults__ or {}).items())
-        if function.__defaults__:
-            captured.append(("*", function.__defaults__))
+    def _closure(self, function: FunctionType) -> list[tuple[str, Any]]:
+        code, captured = function.__code__, list[tuple[str, Any]]()
         if code.co_flags & inspect.CO_NESTED or code.co_name == "<lambda>":
             captured.append(("@", code.co_firstlineno))  # two branches may define the same name
         if code.co_name == "<lambda>":
@@ -115,6 +120,13 @@ class _Identity:
             return ["object"]
         self.tokens.append(_tokens.setdefault(id(value), _Token(value)))
         return ["object", self.tokens[-1].text]
+
+
+def _defaults(function: FunctionType) -> list[tuple[str, Any]]:
+    captured = list((function.__kwdefaults__ or {}).items())
+    if function.__defaults__:
+        captured.append(("*", function.__defaults__))
+    return captured
 
 
 def _display_name(function: Any) -> str:
@@ -170,7 +182,7 @@ class CallKeys:
             raise TypeError("cannot memoize a lambda: results are keyed by function name; use def")
         self._function = function
         self._custom = custom
-        self._identity = self._identify()
+        self._identify()
         try:
             self._signature = inspect.signature(function, follow_wrapped=False)
         except ValueError:  # some built-in functions have none
@@ -182,16 +194,23 @@ class CallKeys:
         ]
         self._arity = len(parameters) if positional and not self._opaque_defaults else -1
 
-    def _identify(self) -> _Identity:
-        identity = _Identity(self._function, use_tokens=self._custom is None)
+    def _identify(self) -> None:
+        function = self._function
+        self._identity = _Identity(function, use_tokens=self._custom is None)
+        self._without_defaults = self._identity
+        if self._identity.tokens and isinstance(function, FunctionType):
+            self._without_defaults = _Identity(function, use_tokens=True, with_defaults=False)
+        self._warn_if_unshared(self._without_defaults)
+
+    def _warn_if_unshared(self, identity: _Identity) -> None:
         if identity.tokens:
             _warn_once(self.function_name, type(identity.tokens[0].target).__name__)
-        return identity
 
     def of(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
         """Return a call's key. Raises TypeError for unsupported arguments."""
         if not self._identity.complete:
-            self._identity = self._identify()
+            self._identify()
+        identity = self._without_defaults
         if self._custom is not None:
             args, kwargs = (), {"": self._custom(*args, **kwargs)}
         elif kwargs or len(args) != self._arity:  # f(1) and f(x=1) are the same call
@@ -200,9 +219,11 @@ class CallKeys:
             for parameter in self._opaque_defaults:  # the identity covers these
                 if bound.arguments[parameter.name] is parameter.default:
                     bound.arguments[parameter.name] = _Argument.DEFAULT
+                    identity = self._identity
+                    self._warn_if_unshared(identity)
             args, kwargs = bound.args, bound.kwargs
         try:
-            name = self._identity.name + key(*args, **kwargs)
+            name = identity.name + key(*args, **kwargs)
         except TypeError as error:
             raise TypeError(
                 f"cannot memoize this call of {self.function_name}: {error}. Say what identifies "

@@ -125,6 +125,24 @@ def test_equal_immutable_captures_share_results(cluster):
     assert key("a") == key("a") != key("b")
 
 
+def test_a_mutable_default_counts_only_in_calls_that_use_it(caplog):
+    def keys(recursive):
+        def plain(n, tenant=Tenant("a")):  # noqa: B008
+            return n
+
+        def nested(n, tenant=Tenant("a")):  # noqa: B008
+            return nested(0) if n else tenant.name
+
+        return CallKeys(nested if recursive else plain, None)
+
+    ours, theirs = keys(False), keys(False)
+    assert ours.of((1, "b"), {}) == theirs.of((), {"n": 1, "tenant": "b"}) != ours.of((1, "c"), {})
+    assert not caplog.records
+    assert ours.of((1,), {}) == ours.of((1,), {}) != theirs.of((1,), {})
+    assert "plain captures a Tenant" in caplog.text
+    assert keys(True).of((1, "b"), {}) != keys(True).of((1, "b"), {})
+
+
 VALUES = [
     (1, [2, (3,)]), {1, 2}, frozenset([3]), {(1, 2): 3}, 2**64, -(2**70), 1 + 2j, range(1, 9, 2),
     Decimal("9.90"), Fraction(1, 3), uuid.UUID(int=1), pathlib.Path("/a"), datetime.date.max,
