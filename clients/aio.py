@@ -56,7 +56,7 @@ class AsyncClient:
 
     It has the arguments and methods of `Client`; those that contact the cluster are awaited. It
     connects on the first awaited call. Blocking the loop for longer than `session_ttl` loses the
-    client's locks. Use `async with`, or call `close`.
+    client's locks. Use `async with`, or call `close`. Entering a closed client reopens it.
 
     ```python
     async with coterie.AsyncClient("tcp://127.0.0.1:7001") as client:
@@ -329,6 +329,10 @@ class AsyncClient:
         self._driver.state(WriteBacks).raise_lost()
 
     async def __aenter__(self) -> AsyncClient:
+        if self._driver.closed:
+            await self._driver.close()  # it may have been cancelled, or be under way
+            self._connected_by = 0.0
+        self._channel.enter()
         return self
 
     async def __aexit__(

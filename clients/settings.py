@@ -25,6 +25,7 @@ class Settings(msgspec.Struct, frozen=True):
     session_ttl: float
     timeout: float
     keys: KeyFile | None = None
+    has_default_endpoints: bool = False
 
 
 def settings(
@@ -35,7 +36,7 @@ def settings(
     keys: KeyPath | None,
 ) -> Settings:
     """Check the arguments of a client. Raises ValueError or TypeError."""
-    key_file = find(keys)
+    key_file, is_default = find(keys), endpoints is None
     if endpoints is None and key_file is not None and not os.environ.get("COTERIE_ENDPOINTS"):
         endpoints = key_file.endpoints() or None
     session_ttl, timeout = to_seconds(session_ttl), to_seconds(timeout)
@@ -47,7 +48,9 @@ def settings(
         raise TypeError(f"name must be a string, not {name!r}")
     if name and (not name.isprintable() or len(name.encode()) > NAME_BYTES_MAX):
         raise ValueError(f"name must be printable and at most {NAME_BYTES_MAX} bytes long")
-    return Settings(_endpoints(endpoints), name, float(session_ttl), float(timeout), key_file)
+    return Settings(
+        _endpoints(endpoints), name, float(session_ttl), float(timeout), key_file, is_default
+    )
 
 
 def _endpoints(given: str | Sequence[str] | None) -> tuple[str, ...]:

@@ -39,8 +39,8 @@ class Client:
     """A thread-safe, blocking cluster client.
 
     It connects on first use, and a background thread keeps its session alive. Use `with`, or call
-    `close`. After a fork or unpickling, the copy connects by itself and holds nothing.
-    Methods that take a name raise `BadName` for an invalid one.
+    `close`. Entering a closed client reopens it. After a fork or unpickling, the copy connects by
+    itself and holds nothing. Methods that take a name raise `BadName` for an invalid one.
 
     ```python
     with coterie.Client("tcp://127.0.0.1:7001") as client:
@@ -267,6 +267,7 @@ class Client:
         self._driver.state(WriteBacks).raise_lost()
 
     def __enter__(self) -> Client:
+        self._channel.enter()
         return self
 
     @guarded(recover=lambda client: client._thread.stop())

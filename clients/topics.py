@@ -127,8 +127,8 @@ class AsyncSubscription:
             raise CoterieError(NOT_ACTIVE)
         if core is None or core.client != subscriber.client:
             raise CoterieError(
-                "the subscription ended with a fork, or because the cluster was replaced or "
-                "refused the keys; subscribe again"
+                "the subscription ended with a fork or a close, or because the cluster was "
+                "replaced or refused the keys; subscribe again"
             )
         with self._taking:
             taken = subscriber.take()

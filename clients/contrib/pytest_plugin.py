@@ -23,12 +23,15 @@ def pytest_fixture_setup(request: pytest.FixtureRequest) -> Generator[None, Any,
     if request.fixturename != "coterie_cluster" or outcome.excinfo is not None:
         return
     if isinstance(cluster := outcome.get_result(), coterie.LocalCluster):
+        from ..runtime.handle import Handle
+
         patch = pytest.MonkeyPatch()
         request.addfinalizer(patch.undo)
         patch.setenv("COTERIE_ENDPOINTS", ",".join(cluster.endpoints))
         patch.delenv("COTERIE_KEYS", raising=False)
         if cluster.keys:
             patch.setenv("COTERIE_KEYS", cluster.keys)
+        patch.setattr(Handle, "test_cluster", cluster.async_client()._driver.settings)
 
 
 @pytest.fixture

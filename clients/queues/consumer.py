@@ -35,12 +35,17 @@ class AsyncMessages:
     def __init__(self, inbox: Inbox, subscription: Subscription) -> None:
         self._inbox = inbox
         self._subscription = subscription
+        channel = inbox.channel
+        self._ends_after = channel.driver.reopenings + (1 if channel.closed else 0)
+        """A handler may be busy from its client's close until after the client has reopened."""
 
     def __aiter__(self) -> AsyncMessages:
         return self
 
     async def __anext__(self) -> AsyncMessage:
         sub = self._subscription
+        if self._inbox.channel.driver.reopenings > self._ends_after:
+            raise StopAsyncIteration
         while True:
             receiver = Receiver(key=sub.name, defaults=sub.defaults, subscription=sub, waits=True)
             try:

@@ -68,6 +68,7 @@ class Driver:
         self.read_at: tuple[str, ...] = ()
         """Endpoints for cache reads. Empty means any configured endpoint."""
         self.closed = False
+        self.reopenings = 0
         self.is_sync = False
         self.eager = False
         """Flush without another loop iteration. For callers that are threads and not tasks."""
@@ -337,22 +338,34 @@ class Driver:
         if self.context is not None:
             self.attach()
         self.closed = True
-        if self.core is None or self.context is None:
+        core = self.core
+        if core is None or self.context is None:
             return
         grace_s = self.closer.grace(grace_s)
-        self.core.close(now(), grace_s)
+        core.close(now(), grace_s)
         self.flush_soon()
-        await self.until(lambda: self.context is None, grace_s + 1.0)
-        self.states.on_closed()
+        await self.until(lambda: self.context is None or self.core is not core, grace_s + 1.0)
+        if self.core is core:  # or another task has reopened the client
+            self.states.on_closed()
+
+    def reopen(self) -> None:
+        """Start over once `close` has returned. The next call connects."""
+        self.teardown()  # in case that has timed out
+        self._start_over()
+        self.reopenings += 1
+        self.closed = False
 
     def after_fork(self) -> None:
-        """Start over in a forked child. What the parent holds counts as lost here."""
+        if self.core is not None:
+            forks.inherited.append(vars(self).copy())
+        self._start_over()
+
+    def _start_over(self) -> None:
+        """Become a client that has never connected. What the old session held counts as lost."""
         lifecycle.unregister(self.closer)
         core, caches = self.core, self.cache_plugin  # a finalizer may run this method meanwhile
-        if core is not None:
-            forks.inherited.append(vars(self).copy())
-            if core.session is not None:
-                core.session.lost = True
+        if core is not None and core.session is not None:
+            core.session.lost = True
         if caches is not None:
             caches.forget()
         self._reset()

@@ -5,7 +5,9 @@ from __future__ import annotations
 import secrets
 import sys
 import warnings
-from typing import Any
+from typing import Any, ClassVar
+
+from msgspec.structs import replace
 
 from ..settings import Settings
 from . import forks
@@ -23,8 +25,12 @@ class Handle:
     """A `Channel` shared by a client and its named objects. The loop and its thread do not refer to
     it, so it is collected with the last of them."""
 
+    test_cluster: ClassVar[Settings | None] = None
+    """Set by the pytest fixture, because a module-level client has read the environment before."""
+
     def __init__(self, settings: Settings, blocking: bool) -> None:
         self._id = secrets.token_bytes(16)
+        self._settings = settings
         self.driver = Driver(settings)
         self.thread = LoopThread(self.driver) if blocking else None
         channel: Channel = self.thread or self.driver
@@ -39,6 +45,17 @@ class Handle:
     @property
     def closed(self) -> bool:
         return (self.thread or self.driver).closed
+
+    def enter(self) -> None:
+        """Begin a `with` block, which reopens a closed client."""
+        forks.check()
+        if self.closed:
+            (self.thread or self.driver).reopen()
+        if self.driver.core is None:
+            own, test = self._settings, self.test_cluster
+            if test is not None and own.has_default_endpoints:
+                own = replace(own, endpoints=test.endpoints, keys=test.keys)
+            self.driver.settings = own
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _copy, (self._id, self.driver.settings, self.thread is not None)

@@ -262,6 +262,15 @@ class LoopThread:
             if self._thread is not None:
                 self._thread.join(grace_s + 2.0)
 
+    def reopen(self) -> None:
+        """Start over after `close`. The client stays closed if its thread does not end."""
+        self.close()  # it may have been interrupted, or be under way on another thread
+        with self._mutex:
+            if self._closed and self._thread_id is None:
+                self.driver.reopen()
+                self._reset()
+                self._closed = False
+
     def _disconnect(self) -> None:
         if not self._closed:
             self.close()

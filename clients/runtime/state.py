@@ -12,7 +12,7 @@ class ClientState:
     """What the driver needs to know of such state. `Driver.state` creates one of each subclass."""
 
     def after_fork(self) -> None:
-        """Give up, in a forked child, what belongs to the parent."""
+        """Give up what belongs to the earlier session, in a forked child or a reopened client."""
 
     def on_coordination(self, operation: Message) -> None:
         """Note a request that is submitted to the coordination plugin."""

@@ -11,6 +11,9 @@ from support.processes import clean_environment
 SUITE = """
 import coterie, pytest
 
+imported = coterie.Client(keys="")
+addressed = coterie.Client("tcp://127.0.0.1:1", keys="")
+
 @pytest.mark.parametrize("number", [3, 2, 1])
 def test_isolated(coterie_client, number):
     assert coterie_client.cache("c", max_bytes=number << 20).incr("n") == 1
@@ -21,6 +24,15 @@ def test_environment(coterie_cluster, coterie_client):
     assert coterie_cluster.keys
     with coterie.Client() as own, own.lock("l"):
         assert coterie_client.lock("l").locked()
+
+@pytest.mark.coterie_cluster(keys=True)
+@pytest.mark.parametrize("life", [1, 2, 3])
+def test_imported(coterie_cluster, coterie_client, life):
+    with imported, addressed:
+        # Before any call, which could otherwise reach a developer's own cluster.
+        assert imported._driver.settings.endpoints == tuple(coterie_cluster.endpoints)
+        assert addressed._driver.settings.endpoints == ("tcp://127.0.0.1:1",)
+        assert imported.cache("c").incr("n") == 1 and coterie_client.cache("c")["n"] == b"1"
 """
 SHARED = """
 import os

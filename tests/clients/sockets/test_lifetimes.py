@@ -13,6 +13,7 @@ import pytest
 import zmq
 
 import coterie
+from coterie.clients.runtime import forks
 from coterie.clients.runtime.context import SharedContext
 
 from support.client_sockets import all_closed, sockets_of
@@ -183,6 +184,75 @@ def test_an_async_client_moves_from_loop_to_loop(cluster, client, name):
     stopped.close()
     asyncio.run(moving.close())
     assert not client.lock(name).locked()
+
+
+def test_entering_a_closed_client_reopens_it_with_its_objects(cluster, client, name):
+    own = cluster.client()
+    lock, rlock, queue = own.lock(name), own.rlock(f"{name}/r"), own.queue(name)
+    cache, topic, grants = own.cache(name, near=10, write_back=True), own.topic(name), []
+    for life in (b"1", b"2", b"3"):
+        client.cache(name)["k"] = life
+        with own, topic.subscribe() as messages:
+            assert cache["k"] == cache["k"] == life
+            assert all(grant.lost for grant in grants)
+            assert lock.acquire(timeout=DEADLINE_S) and rlock.acquire(timeout=DEADLINE_S)
+            grants.append(own.lock(f"{name}/g").__enter__())
+            queue.put(life), topic.publish(life)
+            with queue.get(timeout=DEADLINE_S) as message:
+                assert message.body == messages.get(timeout=DEADLINE_S).body == life
+            cache["dirty"] = b"first"
+            cache["dirty"] = life
+        assert not client.lock(name).locked() and client.cache(name)["dirty"] == life
+        with pytest.raises(coterie.CoterieError, match="the client is closed"):
+            cache.get("k")
+
+
+def test_an_async_client_reopens_on_each_loop_and_leaks_nothing(cluster, client, name):
+    own = cluster.async_client()
+    cache, inherited = own.cache(name, near=10), len(forks.inherited)
+
+    @cache.memoize()
+    async def double(number):
+        return 2 * number
+
+    async def live(number):
+        async with own, own.lock(name):
+            assert await double(number) == 2 * number
+            assert await cache.get("k") == await cache.get("k") == b"%d" % number
+            sockets = sockets_of(own._driver)
+        with pytest.raises(coterie.CoterieError, match="the client is closed"):
+            await double(number)
+        return sockets
+
+    for number in range(3):
+        client.cache(name)["k"] = b"%d" % number
+        assert all_closed(asyncio.run(live(number)))
+    assert len(forks.inherited) == inherited
+
+
+def test_iteration_does_not_outlive_a_close(cluster, name):
+    with cluster.client() as own:
+        queue = own.queue(name)
+        queue.put_many([b"1", b"2"])
+        earlier = iter(queue)
+        next(earlier).ack()
+    later = iter(queue)
+    with own:
+        assert next(earlier, None) is None
+        assert next(later).body == b"2"
+
+
+def test_reopening_waits_for_a_close_that_is_under_way(cluster, name):
+    async def main():
+        own = cluster.async_client()
+        await own.lock(name).acquire()
+        closing = asyncio.create_task(own.close())
+        await asyncio.sleep(0)
+        async with own:
+            assert await own.lock(name).acquire(blocking=False)
+            await closing
+
+    asyncio.run(main())
 
 
 def test_a_quiet_client_reconnects_to_all_nodes_on_a_new_loop(cluster, name):
