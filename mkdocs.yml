@@ -21,6 +21,7 @@ nav:
       - celery.md
       - django.md
       - channels.md
+      - fastapi.md
       - flask.md
       - rate-limits.md
       - from-redis.md

@@ -1,0 +1,76 @@
+"""A FastAPI service that builds reports in the background."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+from fastapi import Depends, FastAPI, HTTPException, Query, Request, WebSocket
+from fastapi.responses import JSONResponse
+from pydantic import BaseModel
+
+import coterie
+
+client = coterie.AsyncClient()  # reads COTERIE_ENDPOINTS, and connects on first use
+jobs = client.queue("report-jobs", codec="json")
+finished = client.topic("finished-reports", codec="json")
+reports = client.cache("reports", near=1_000)
+hits = client.cache("report-hits")
+
+
+@asynccontextmanager
+async def lifespan(app):
+    async with client, jobs.consume(build, concurrency=4):
+        yield
+
+
+app = FastAPI(lifespan=lifespan)
+
+
+class Report(BaseModel):
+    customer: int
+    total: int
+
+
+@app.get("/reports/{customer}")
+@reports.memoize(ttl=3600)
+async def report(customer: int, year: int = Query(2030, ge=2000)) -> Report:
+    await asyncio.sleep(0.5)  # stands for a slow query
+    return Report(customer=customer, total=customer * year)
+
+
+async def rate_limit(request: Request):
+    if await hits.incr(request.client.host, ttl=60) > 5:
+        raise HTTPException(429, "at most 5 requests a minute")
+
+
+@app.post("/reports/{customer}", status_code=202, dependencies=[Depends(rate_limit)])
+async def rebuild(customer: int, year: int = Query(2030, ge=2000)):
+    return {"job": await jobs.put({"customer": customer, "year": year})}
+
+
+async def build(message):
+    await report.invalidate(**message.body)
+    result = await report(**message.body)
+    await finished.publish(result.model_dump())
+
+
+@app.websocket("/events")
+async def events(socket: WebSocket):
+    async def forward():
+        async for message in messages:
+            await socket.send_json(message.body)
+
+    async with finished.subscribe() as messages:
+        await socket.accept()
+        forwarding = asyncio.create_task(forward())
+        try:
+            async for _ in socket.iter_text():  # ends when either side closes
+                pass
+        finally:
+            forwarding.cancel()
+
+
+@app.exception_handler(coterie.Unavailable)
+@app.exception_handler(coterie.Indeterminate)
+@app.exception_handler(coterie.Busy)
+async def outage(request, error):
+    return JSONResponse({"detail": "try again later"}, 503)

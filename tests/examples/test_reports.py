@@ -1,0 +1,97 @@
+"""examples/reports: its own tests, its page, and two uvicorn processes."""
+
+import json
+import re
+import shutil
+import socket
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import pytest
+from websockets.sync.client import connect
+
+from support.clusters import new_cluster
+from support.http_client import http_request
+from support.processes import DEADLINE_S, clean_environment, until
+
+
+def test_the_guide_shows_the_whole_example(root):
+    *service, tests = re.findall(
+        r"```python\n(.*?)```", (root / "docs/fastapi.md").read_text(), re.DOTALL
+    )
+    example = root / "examples/reports"
+    assert "\n\n".join(service) == (example / "service.py").read_text().split("\n\n", 1)[1]
+    assert tests == (example / "test_service.py").read_text()
+
+
+@pytest.mark.slow
+def test_its_tests_pass(root, tmp_path):
+    shutil.copytree(root / "examples/reports", tmp_path, dirs_exist_ok=True)
+    with socket.socket() as unused:  # stands for the developer's own cluster
+        unused.bind(("127.0.0.1", 0))
+        endpoint = "tcp://{}:{}".format(*unused.getsockname())
+        run = subprocess.run(
+            [sys.executable, "-m", "pytest", "-p", "coterie.clients.contrib.pytest_plugin"],
+            cwd=tmp_path,
+            env=clean_environment(PYTEST_DISABLE_PLUGIN_AUTOLOAD="1", COTERIE_ENDPOINTS=endpoint),
+            capture_output=True,
+            text=True,
+            timeout=120,
+        )
+    assert "2 passed" in run.stdout and run.returncode == 0, run.stdout + run.stderr
+
+
+@pytest.mark.slow
+def test_two_servers_share_everything_and_stop_cleanly(root, tmp_path):
+    def serve(log):
+        listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        process = subprocess.Popen(
+            [sys.executable, "-m", "uvicorn", "service:app", "--fd", str(listener.fileno())],
+            cwd=root / "examples/reports",
+            env=clean_environment(COTERIE_ENDPOINTS=",".join(cluster.endpoints)),
+            pass_fds=[listener.fileno()],
+            stderr=stack.enter_context(log.open("w")),
+        )
+        stack.callback(process.wait)
+        stack.callback(process.kill)
+        return process, listener.getsockname()
+
+    def request(address, method, path):
+        return http_request("http://{}:{}".format(*address), method, path)
+
+    def listen(address):
+        sock = socket.create_connection(address)  # never through a proxy
+        url = "ws://{}:{}/events".format(*address)
+        return stack.enter_context(connect(url, sock=sock, open_timeout=DEADLINE_S))
+
+    logs = [tmp_path / "first.log", tmp_path / "second.log"]
+    with new_cluster(3) as cluster, cluster.client() as client, ExitStack() as stack:
+        processes, addresses = zip(*map(serve, logs), strict=True)
+        for address in addresses:
+            assert request(address, "GET", "/reports/2").json == {"customer": 2, "total": 4060}
+            assert request(address, "GET", "/reports/2?year=1").status == 422
+        assert client.cache("reports").size() == 1
+
+        listeners = [listen(address) for address in addresses]
+        assert request(addresses[0], "POST", "/reports/3").status == 202
+        for listener in listeners:
+            assert json.loads(listener.recv(DEADLINE_S)) == {"customer": 3, "total": 6090}
+
+        cluster.kill(cluster.leader())
+        statuses = [request(addresses[n % 2], "POST", "/reports/4").status for n in range(5)]
+        assert statuses == [202] * 4 + [429]
+
+        jobs = client.queue("report-jobs")
+        until(lambda: jobs.stats()["acked"] > 1, "the jobs to run")
+        for process in processes:
+            process.terminate()
+        for process in processes:
+            process.wait(DEADLINE_S)
+        stats = jobs.stats()
+        assert (stats["acked"] + stats["ready"], stats["leased"]) == (5, 0)
+        assert client.locks() == []
+    for log in logs:
+        lines = log.read_text().splitlines()
+        assert all(line.startswith("INFO:") for line in lines), lines
+        assert "Application shutdown complete" in lines[-2]
