@@ -52,7 +52,7 @@ from .security.keys import KEY_LENGTH, Keys, KeySource
 from .timers import monotonic
 from .traffic import Traffic
 from .zeromq.descriptors import FOR_CLIENTS, FOR_PEERS
-from .zeromq.options import RawContext, RawSocket, new_socket
+from .zeromq.options import CLIENT_IDLE_S, RawContext, RawSocket, new_socket
 
 IO_THREADS = 2
 """Peer frames get their own ZeroMQ thread. Otherwise heartbeats would wait behind a publication to
@@ -231,7 +231,10 @@ class NodeSockets(SocketSet):
     def _listening_socket(
         self, kind: int, endpoint: str, queue: int, limit: int, domain: bytes
     ) -> RawSocket:
-        raw = new_socket(self._context, kind, endpoint, max_bytes=limit, send_queue=queue)
+        idle_s = 1 if domain == NODES else CLIENT_IDLE_S
+        raw = new_socket(
+            self._context, kind, endpoint, max_bytes=limit, send_queue=queue, idle_s=idle_s
+        )
         self._set_thread(raw, peer_frames=domain == NODES)
         self.access.secure(raw, domain)
         if kind == zmq.ROUTER:

@@ -42,9 +42,13 @@ class Dealer(asyncio.Protocol):
         await dealer._ready
         return dealer
 
+    @property
+    def is_closed(self) -> bool:
+        return self._transport.is_closing()
+
     def send(self, parts: Sequence[bytes]) -> None:
         """Send one message."""
-        if not self._transport.is_closing():
+        if not self.is_closed:
             message = [_encode(part, _MORE) for part in parts[:-1]]
             self._transport.write(b"".join((*message, _encode(parts[-1], 0))))
 

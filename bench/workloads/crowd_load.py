@@ -20,17 +20,17 @@ import uvloop
 from ...bus.bundle import unbundle
 from ...bus.codec import NotificationFrame, ResponseFrame
 from ...bus.routes import named_route
-from ...clients.core.control.sessions import LOST_AFTER, QUIET_RENEWAL, REPEAT
+from ...clients.core.control.sessions import LOST_AFTER, QUIET_RENEWAL, REPEAT, REPEAT_DISCONNECTED
 from ...clients.core.core import KINDS
 from ...clients.core.leader_watch import RENEW_S
-from ...clients.core.policy import NOT_AFTER_US, QUIET_MAX_S, next_keepalive
-from ...clients.core.queues.flow_control import REFRESH_S
+from ...clients.core.policy import LEADER_SEARCH, NOT_AFTER_US, QUIET_MAX_S, next_keepalive
+from ...clients.core.queues.flow_control import REFRESH
 from ...clients.runtime.wire_codec import codec_for
 from ...nodes.system import raise_descriptor_limit
 from ...protocols.lock.messages import Acquire, Granted
 from ...protocols.placement.ring import partition_of
 from ...protocols.plugin import CONTROL, GroupId, Message
-from ...protocols.queue.messages import ConsumerCredit, ParkConsumers
+from ...protocols.queue.messages import PARKED_TTL_S, ConsumerCredit, CreditUpdated, ParkConsumers
 from ...protocols.scopes import DELEGATED
 from ...protocols.session import messages as session
 from ...protocols.session.batching import LINGER_MAX_S
@@ -39,7 +39,7 @@ from ..harness.worker import Parent
 from ..harness.zmtp import Dealer
 from .fleet_load import SESSION_TTL_S, Stopwatch
 
-JOINING = 64
+JOINING = 32
 """Clients of one process that connect at the same time."""
 
 TICK_S = 0.02
@@ -97,13 +97,15 @@ class LightClient:
         self._codec = codec_for([])
         self._loop = asyncio.get_running_loop()
         self._dealers: dict[str, Dealer] = {}
+        self._by_node: dict[str, Dealer] = {}
         self._outgoing: dict[Dealer, list[bytes]] = {}
         self._handlers: dict[int, OnResult] = {}
         self._leaders: dict[GroupId, tuple[int, Dealer]] = {}
         """The term and connection of the leaders of group 0 and of the queue's partition."""
         self._cluster = self._sequence = self._session = self._partition = self._log_time_us = 0
         self._confirmed_at = self._renewed_at = self._parked_at = self._watched_at = 0.0
-        self._is_started = False
+        self._parked_s = PARKED_TTL_S
+        self._is_started = self._is_searching = False
         self._least_left_s = SESSION_TTL_S
 
     def least_left_s(self) -> float:
@@ -182,30 +184,39 @@ class LightClient:
         self._parked_at = now
         credit = ConsumerCredit(self._load.name, 1, known=0, credit=1, waiting=1, begun=False)
         leader = self._leaders[self._partition][1]
-        self._request(leader, "queue", self._partition, ParkConsumers((credit,)), lambda _: None)
+        self._request(leader, "queue", self._partition, ParkConsumers((credit,)), self._on_parked)
 
     # Events
 
     def _on_timer(self) -> None:
         now = self._now()
+        if self.least_left_s() <= 0:
+            return
         if now >= self._renewal_due_at():
             if self._renewed_at > self._confirmed_at:
+                self._is_searching = self._leaders[CONTROL][1].is_closed
                 self._ask_all(session.Locate())
             self._renew(now, LINGER_MAX_S)
-        if now >= next_keepalive(self._parked_at, REFRESH_S):
+        if now >= self._park_due_at():
             self._park(now)
         if now >= self._watched_at + RENEW_S:
             self._watched_at = now
             self._ask_all(session.WatchLeaders())
         self._send()
         # It is never cancelled. If the renewal has its response by then, it is set again.
-        due_at = min(self._renewal_due_at(), next_keepalive(self._parked_at, REFRESH_S))
+        due_at = min(self._renewal_due_at(), self._park_due_at())
         self._timers.add(due_at - self._offset_s, self._on_timer)
 
     def _renewal_due_at(self) -> float:
+        if self._is_searching:
+            return self._renewed_at + LEADER_SEARCH.delay_s
         if self._renewed_at > self._confirmed_at:
-            return self._renewed_at + REPEAT * SESSION_TTL_S
+            share = REPEAT_DISCONNECTED if self._leaders[CONTROL][1].is_closed else REPEAT
+            return self._renewed_at + share * SESSION_TTL_S
         return next_keepalive(self._confirmed_at, QUIET_RENEWAL * SESSION_TTL_S)
+
+    def _park_due_at(self) -> float:
+        return next_keepalive(self._parked_at, REFRESH * self._parked_s)
 
     def _on_part(self, endpoint: str, part: bytes) -> None:
         for frame in unbundle(part):
@@ -223,23 +234,34 @@ class LightClient:
             self._least_left_s = self.least_left_s()
             self._confirmed_at = max(self._confirmed_at, sent_at)
 
+    def _on_parked(self, result: Message) -> None:
+        if isinstance(result, CreditUpdated):
+            self._parked_s = result.parked_s
+
     def _on_located(self, dealer: Dealer, located: Message) -> None:
         if not isinstance(located, session.Located):
             return
         self._cluster = located.cluster
         self._log_time_us = max(self._log_time_us, located.log_time_us)
         self._partition = self._partition or partition_of(self._load.name, located.partitions)
+        self._by_node[located.node] = dealer
+        if located.leader in self._by_node:
+            self._follow(CONTROL, located.term, self._by_node[located.leader])
         for group, term, _ in located.led:
-            if group in (CONTROL, self._partition) and term > self._leaders.get(group, (0,))[0]:
-                self._leaders[group] = (term, dealer)
-                if self._is_started:
-                    self._on_new_leader(group)
+            if group == self._partition:
+                self._follow(group, term, dealer)
 
-    def _on_new_leader(self, group: GroupId) -> None:
-        if group == CONTROL:
-            self._renew(self._now(), linger_s=0.0)
-        else:
+    def _follow(self, group: GroupId, term: int, leader: Dealer) -> None:
+        if term <= self._leaders.get(group, (0,))[0]:
+            return
+        self._leaders[group] = (term, leader)
+        if not self._is_started:
+            return
+        if group != CONTROL:
             self._park(self._now())
+        elif self._renewed_at > self._confirmed_at:
+            self._is_searching = False
+            self._renew(self._now(), linger_s=0.0)
 
 
 def run(load: CrowdLoad, parent: Parent) -> CrowdResult:

@@ -152,6 +152,8 @@ def observe(load: Load) -> Phase:
     before, began = read_counters(load.endpoints), time.monotonic()
     time.sleep(load.seconds)
     after, elapsed_s = read_counters(load.endpoints), time.monotonic() - began
+    if before.nodes.keys() != after.nodes.keys():
+        raise Failed("a node did not report its CPU time; check the machine's load")
     used_s, memory = after.cpu_since(before).values(), after.of_processes("memory_bytes")
     return Phase(
         nodes_cores=round(sum(used_s) / elapsed_s, 4),

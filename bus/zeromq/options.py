@@ -20,6 +20,10 @@ RawSocket: TypeAlias = "zmq.Socket[Any]"
 
 HANDSHAKE_S = 3
 
+CLIENT_IDLE_S = 30
+"""How long a node leaves a client's idle connection without a TCP keepalive probe. A dead one does
+no more harm than a paused client, and probing thousands every second takes much of a core."""
+
 
 def new_socket(
     context: RawContext,
@@ -29,16 +33,18 @@ def new_socket(
     max_bytes: int,
     send_queue: int = 1000,
     receive_queue: int = 1000,
+    idle_s: int = 1,
 ) -> RawSocket:
-    """An unconnected socket for an endpoint, with every option set. Queues count messages."""
+    """An unconnected socket for an endpoint, with every option set. Queues count messages.
+    TCP keepalive begins after `idle_s`."""
     raw: RawSocket = context.socket(kind)
     for option, value in (
         (zmq.LINGER, 0),  # the default would block close forever
         (zmq.MAXMSGSIZE, max_bytes),  # a larger frame disconnects its sender
         (zmq.SNDHWM, send_queue),
         (zmq.RCVHWM, receive_queue),
-        (zmq.TCP_KEEPALIVE, 1),  # half-open connections after a power cut: idle ones end in 3 s
-        (zmq.TCP_KEEPALIVE_IDLE, 1),
+        (zmq.TCP_KEEPALIVE, 1),  # half-open connections after a power cut: idle ones end
+        (zmq.TCP_KEEPALIVE_IDLE, idle_s),
         (zmq.TCP_KEEPALIVE_INTVL, 1),
         (zmq.TCP_KEEPALIVE_CNT, 2),
         (zmq.TCP_MAXRT, 3000),  # likewise with unacknowledged data (Linux)

@@ -31,8 +31,8 @@ ACK, NACK, RELEASE, REJECTED, EXTEND, BEGIN = 0, 1, 2, 3, 4, 5
 DONE, STALE = 0, 1
 """How a settlement ended. STALE: the message was leased again since, or is gone."""
 
-PARKED_TTL_S = 9.0
-"""How long a `ParkConsumers` lasts."""
+PARKED_TTL_S = 9
+"""How long a `ParkConsumers` lasts at least."""
 
 ROOM, DRAINED = 1, 2
 """What a `WatchCondition` waits for: room for more; nothing ready, delayed or leased."""
@@ -186,11 +186,13 @@ class CreditUpdated(Result, frozen=True, tag=8):
 
     `promised` names the consumers with a waiting receiver whose lease has yet to commit.
     `exhausted` names those for which the queue has no message left. Older nodes omit both.
+    `parked_s` is how long the leader remembers the consumers, if they were parked.
     """
 
     last_sent: tuple[int, ...]
     promised: tuple[int, ...] | None = None
     exhausted: tuple[int, ...] | None = None
+    parked_s: int = PARKED_TTL_S
 
 
 class Delivery(Message, frozen=True):
@@ -395,7 +397,7 @@ class SettleOwn(Settle, frozen=True, tag=26):
 @since(3)
 class ParkConsumers(UpdateCredit, frozen=True, tag=27):
     """An `UpdateCredit` of consumers that have waited in vain for a while. The leader leases them
-    nothing, and sends `MessagesReady` instead. It remembers them for `PARKED_TTL_S`."""
+    nothing, and sends `MessagesReady` instead."""
 
 
 class MessagesReady(Notification, frozen=True, tag=28):

@@ -284,13 +284,16 @@ class QueuePlugin(ValidatingPlugin):
             return fault
         table = self._table(group)
         if isinstance(query, UpdateCredit):
-            sequence, park = request.sequences[-1], type(query) is ParkConsumers
-            rows = [dispatcher.update_credit(client, sequence, r, park=park) for r in query.rows]
+            sequence, ttl_s = request.sequences[-1], dispatcher.parked.ttl_s()
+            parked_s = ttl_s if type(query) is ParkConsumers else 0
+            rows = [
+                dispatcher.update_credit(client, sequence, r, parked_s=parked_s) for r in query.rows
+            ]
             refused = next((row for row in rows if isinstance(row, Failure)), None)
             promised = tuple(r.consumer for r in query.rows if dispatcher.is_promised(client, r))
             exhausted = tuple(r.consumer for r in query.rows if dispatcher.is_exhausted(client, r))
             last_sent = tuple(row for row in rows if isinstance(row, int))
-            return refused or CreditUpdated(last_sent, promised, exhausted)
+            return refused or CreditUpdated(last_sent, promised, exhausted, ttl_s)
         if type(query) is GetStats:
             time_us = self.port.real_time_us(group)
             found = table.stats(query, time_us, dispatcher.consumers, request.readable)

@@ -21,6 +21,7 @@ from coterie.clients.core.topics.plugin import TopicClientPlugin
 from coterie.clients.core.topics.records import Subscriber, SubscribeRequest
 from coterie.protocols.errors import Code
 from coterie.protocols.lock.messages import Acquire, ForceRelease, Granted, Release, Upgrade
+from coterie.protocols.queue.delivery import parking
 from coterie.protocols.queue.delivery.parking import WAKE_S
 from coterie.protocols.queue.messages import PARKED_TTL_S, QueueSettings, Row
 from coterie.protocols.raft.settings import Settings
@@ -377,11 +378,69 @@ def test_quiet_clients_add_little_to_the_load_of_a_slow_leader():
     fleet.requests.clear()
     fleet.until(lambda: worker.core._sessions.keepalive_at > worker.core.session.confirmed_at, 4)
     fleet.wait(2.4)
+    assert fleet.requests["KeepAliveRequest"] == 1 and not fleet.requests["Locate"]
+    fleet.wait(0.2)
     for node in fleet.nodes.values():
         node.resume()
-    fleet.wait(0.5)
+    fleet.wait(0.3)
     assert fleet.requests["KeepAliveRequest"] == 2 and fleet.requests["Locate"] == 3
     assert fleet.requests.total() <= 6 and not worker.core.session.lost
+
+
+@pytest.mark.parametrize(("waits", "keepalives"), [(False, 0), (True, 1)])
+def test_only_a_client_with_something_to_poll_contacts_a_new_leader(waits, keepalives):
+    fleet = Fleet()
+    worker = fleet.worker()
+    for _ in range(1 + waits):
+        worker.call(Acquire("a", wait=True))
+    fleet.settle()
+    fleet.requests.clear()
+    successor = next(name for name in fleet.nodes if name != fleet.leader(0).name)
+    move_leadership(fleet, 0, successor)
+    fleet.wait(SOON_S)
+    assert worker.core.nodes.leader == successor
+    assert fleet.requests["KeepAliveRequest"] == keepalives
+    fleet.wait(12)
+    assert not worker.core.session.lost
+
+
+def test_a_keepalive_that_a_dead_leader_got_is_repeated_to_the_next_at_once():
+    fleet = Fleet()
+    worker = fleet.worker()
+    worker.call(Acquire("a"))
+    fleet.settle()
+    session, old = worker.core.session, fleet.leader(0)
+    before = session.confirmed_at
+    fleet.wait(worker.core.deadline() - worker.now() - 0.02)
+    old.crash(power=False)
+    fleet.until(lambda: fleet.leader(0) not in (None, old), 2)
+    fleet.until(lambda: session.confirmed_at > before, 0.1)
+
+
+def test_a_client_whose_connection_closes_during_a_keepalive_soon_searches():
+    fleet = Fleet()
+    worker, leader = fleet.worker(), fleet.leader(0).name
+    worker.call(Acquire("a"))
+    fleet.settle()
+    fleet.network.cut(worker.name, leader, fleet.scheduler.now + 100)
+    fleet.wait(worker.core.deadline() - worker.now() + 0.8)
+    fleet.requests.clear()
+    worker.core.on_disconnected(leader)
+    worker.turn()
+    fleet.until(lambda: fleet.requests["Locate"], 0.5)
+
+
+def test_a_crowd_of_parked_consumers_renews_less_often_and_is_remembered(monkeypatch):
+    monkeypatch.setattr(parking, "CROWD", 1)
+    fleet, workers, receivers = parked(5)
+    fleet.wait(12)
+    fleet.requests.clear()
+    for _ in range(48):
+        fleet.wait(1)
+        assert fleet.consumers() == 5
+    assert fleet.requests == {"ParkConsumers": 5 * 2}
+    workers[0].put(5)
+    fleet.until(lambda: all(receiver.completed for receiver in receivers), WAKE_S + SOON_S)
 
 
 def test_a_parked_consumer_whose_renewal_is_lost_polls_again():

@@ -249,8 +249,9 @@ class ControlChannel:
     def on_disconnected(self, endpoint: str) -> None:
         if endpoint in self._nodes.endpoints:
             self._nodes.disconnected[endpoint] = None
-        if self._is_cut_off() and self._tick_at != NEVER:
-            self._tick_at = LONG_AGO
+        if self._tick_at != NEVER:
+            due_at = LONG_AGO if self._is_cut_off() else self._sessions.repeat_at()
+            self._tick_at = min(self._tick_at, due_at)
 
     def _is_cut_off(self) -> bool:
         """The leader is not just slow, and no other has announced itself. The search for it also
@@ -283,8 +284,10 @@ class ControlChannel:
             self._discovery.start(now)
 
     def _resynchronize(self, now: float) -> None:
+        """A session that only holds grants, and has missed no response, has nothing to ask."""
         self.wake(now)
-        self._sessions.send_keepalive(now)
+        if self._quiet_until(now) is None or self._sessions.repeat_at() != NEVER:
+            self._sessions.send_keepalive(now)
         self._retries.resend_all(now)
 
     def _poll(self, now: float) -> None:

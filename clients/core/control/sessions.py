@@ -26,6 +26,7 @@ from ..policy import (
     KEEPALIVES_MAX,
     LOG_TIME_AGE_S,
     LONG_AGO,
+    NEVER,
     NOT_AFTER_US,
     QUIET_S,
     next_keepalive,
@@ -39,9 +40,10 @@ RENEWAL, QUIET_RENEWAL, LINGER = 1 / 6, 1 / 3, 0.025
 """Fractions of the ttl: the age at which any keepalive renews a session, the most time between a
 quiet session's renewals, and how long the leader may hold one back to share its log entry."""
 
-REPEAT = 1 / 8
-"""Of the ttl: how long a quiet session waits for a response. A new leader announces itself, so
-earlier repeats would only add to the load of a slow one."""
+REPEAT, REPEAT_DISCONNECTED = 1 / 4, 1 / 8
+"""Of the ttl: how long a quiet session waits for a response, with and without a connection to the
+leader. A new leader announces itself, so earlier repeats would only add to the load of a slow
+one."""
 
 
 def _renew_at(session: Session) -> float:
@@ -68,8 +70,7 @@ class SessionManager:
         self._keepalives: dict[int, Keepalive] = {}
         self._unanswered: dict[int, Keepalive] = {}
         """Those of the last `send_keepalive` that have not reported everything."""
-        self._repeat_at = LONG_AGO
-        """When a quiet session repeats them."""
+        self._waiting_since = LONG_AGO
         self._closing = False
 
     def open(self, now: float) -> None:
@@ -144,14 +145,21 @@ class SessionManager:
         self._unanswered = self._outbox.keepalive(session, renews, linger_s, now)
         for sequence, keepalive in self._unanswered.items():
             remember(self._keepalives, sequence, keepalive, KEEPALIVES_MAX)
-        self.keepalive_at = now
-        self._repeat_at = now + min(REPEAT * session.ttl_s, QUIET_S)
+        self.keepalive_at = self._waiting_since = now
         return linger_s
+
+    def repeat_at(self) -> float:
+        """When a quiet session repeats its last keepalive, or `NEVER` if that has its response."""
+        session = self._calls.session
+        if session is None or not self._unanswered:
+            return NEVER
+        share = REPEAT_DISCONNECTED if self._nodes.leader in self._nodes.disconnected else REPEAT
+        return self._waiting_since + min(share * session.ttl_s, QUIET_S)
 
     def quiet_until(self, session: Session) -> float:
         """When a quiet session's next keepalive is due."""
         if self._unanswered:
-            return self._repeat_at
+            return self.repeat_at()
         due_at = _renew_at(session)
         if session.waits or session.watched:
             due_at = min(due_at, next_keepalive(self.keepalive_at, QUIET_S))
@@ -159,7 +167,7 @@ class SessionManager:
 
     def repeat_soon(self) -> None:
         """The last keepalive was refused, or its response was incomplete."""
-        self._repeat_at = LONG_AGO
+        self._waiting_since = LONG_AGO
 
     def pop_keepalive(self, sequence: int) -> Keepalive | None:
         return self._keepalives.pop(sequence, None)

@@ -14,7 +14,6 @@ from collections.abc import Iterator
 
 from ....protocols.plugin import GroupId
 from ....protocols.queue.messages import (
-    PARKED_TTL_S,
     ConsumerCredit,
     CreditUpdated,
     Delivered,
@@ -44,8 +43,8 @@ LOST_S = 0.1
 PARK_AFTER_S = 0.9
 """A stream that has not changed for this long is parked by its next keepalive."""
 
-REFRESH_S = PARKED_TTL_S * 2 / 3
-"""Parked streams are renewed within this time. A late renewal loses nothing."""
+REFRESH = 2 / 3
+"""Parked streams are renewed within this part of their TTL. A late renewal loses nothing."""
 
 ROWS_MAX = 1_000
 KEEPALIVES_MAX = 256
@@ -223,7 +222,7 @@ class FlowControl:
             self._timeouts.on_caught_up(stream, sent_at, result.exhausted, now)
             self._on_caught_up(stream, sent_at)
             if is_latest_park and _only_waits(stream):
-                self._sleep(stream, next_keepalive(sent_at, REFRESH_S))
+                self._sleep(stream, next_keepalive(sent_at, REFRESH * result.parked_s))
         if streams and streams[0].parked:
             self._set_refresh_at()
 

@@ -91,9 +91,10 @@ class Dispatcher:
         return len(self.registry.queues.get(name, ())) + self.parked.count(name)
 
     def update_credit(
-        self, client: int, sequence: int, request: ConsumerCredit, *, park: bool = False
+        self, client: int, sequence: int, request: ConsumerCredit, *, parked_s: int = 0
     ) -> int | Failure:
-        """Update a consumer. Return the highest token sent to it, or -1 if there is no queue."""
+        """Update a consumer. Return the highest token sent to it, or -1 if there is no queue.
+        With `parked_s`, park it for that long."""
         queue = self._table().queues.get(request.queue)
         key = (request.queue, client, request.consumer)
         consumer = self.registry.find(key)
@@ -105,15 +106,15 @@ class Dispatcher:
         newest_of_client = self.registry.note_sequence(client, sequence)
         overtaken = not self.registry.note_sequence(key, sequence)
         # An unknown consumer may have closed under an earlier leader.
-        registers = consumer is None and request.credit > 0 and not park
+        registers = consumer is None and request.credit > 0 and not parked_s
         if overtaken or (registers and not newest_of_client):
             # An overtaken request changes nothing. Its consumer may have used that credit or closed
             # since, and would not notice a lost delivery.
             if consumer is None:
                 return self._depart(queue, None, client, request)
             return self._last_sent(queue, consumer)
-        if park and request.credit:
-            return self._park(queue, consumer, client, request)
+        if parked_s and request.credit:
+            return self._park(queue, consumer, client, request, parked_s)
         if consumer is None:
             self.parked.remove(key)
             self.dirty[request.queue] = None  # a wake-up may have waited for it
@@ -160,14 +161,19 @@ class Dispatcher:
         return is_blocked or (self._supply(queue) <= 0 and not has_suspect)
 
     def _park(
-        self, queue: Queue, consumer: Consumer | None, client: int, request: ConsumerCredit
+        self,
+        queue: Queue,
+        consumer: Consumer | None,
+        client: int,
+        request: ConsumerCredit,
+        ttl_s: int,
     ) -> int | Failure:
         key = (request.queue, client, request.consumer)
         if len(self.parked) >= CONSUMERS_MAX and key not in self.parked:
             return _MANY_CONSUMERS
         if consumer is not None:
             self.registry.unregister(consumer)
-        self.parked.park(key, self._port.now())
+        self.parked.park(key, self._port.now() + ttl_s)
         self.dirty[request.queue] = None
         return self._depart(queue, consumer, client, request)
 

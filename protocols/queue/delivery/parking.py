@@ -19,6 +19,10 @@ from .consumers import Key
 WAKE_S = 0.05
 """How long messages are held for woken consumers."""
 
+CROWD, TTL_MAX_S = 250, 4 * PARKED_TTL_S
+"""With more parked consumers than this, their TTL grows in proportion. That bounds the cost of
+their renewals, which only make up for lost notifications."""
+
 
 class Wakeup(msgspec.Struct):
     """The woken consumers of a queue that have not responded, and how long to wait for them."""
@@ -37,7 +41,7 @@ class ParkedConsumers:
         self.wakeups: dict[str, Wakeup] = {}
         """By queue, ordered by `until_s`."""
         self._until: OrderedDict[Key, float] = OrderedDict()
-        """Ordered by expiry."""
+        """Ordered by renewal. A consumer is not forgotten before those ahead of it."""
 
     def __len__(self) -> int:
         return len(self._until)
@@ -49,11 +53,14 @@ class ParkedConsumers:
         wakeup = self.wakeups.get(queue)
         return len(self.queues.get(queue, ())) + (len(wakeup.pending) if wakeup else 0)
 
-    def park(self, key: Key, now: float) -> None:
+    def ttl_s(self) -> int:
+        return min(max(PARKED_TTL_S * len(self._until) // CROWD, PARKED_TTL_S), TTL_MAX_S)
+
+    def park(self, key: Key, until_s: float) -> None:
         """Add a consumer, or renew it in its place."""
         self._on_response(key)
         self.queues.setdefault(key[0], {})[key] = None
-        self._until[key] = now + PARKED_TTL_S
+        self._until[key] = until_s
         self._until.move_to_end(key)
 
     def remove(self, key: Key) -> None:
