@@ -94,7 +94,7 @@ class CleanUpSession(Internal, frozen=True, tag=9):
 
 @since(3, "linger_us")
 class KeepAliveRequest(Query, frozen=True, tag=10):
-    """The keepalive and poll that a client sends every 333 ms, or every 2 s while it is quiet.
+    """The keepalive and poll that a client sends every 333 ms, or rarely while it is quiet.
 
     `keep_alive` renews the request's session. `waits` lists up to 1,000 open waits as (plugin,
     operation number). `principals`, if given, names the client whose session owns each wait (0: the

@@ -36,6 +36,7 @@ from coterie.bus.connections.loop_socket import (
 from coterie.bus.frame import CLIENT_FRAME_BYTES
 from coterie.bus.limits import message_limit, publish_limit
 from coterie.bus.node_sockets import IO_THREADS, NodeSockets
+from coterie.bus.zeromq.descriptors import borrowed
 from coterie.protocols.raft.settings import Settings
 
 from support.processes import DEADLINE_S, eventually
@@ -917,5 +918,25 @@ def test_context_ended_too_early_is_no_exception_in_the_loop() -> None:
             assert caller.sockets.receive(1) == []
             assert caller.sockets.counters["socket_ENOTSOCK"] >= 1
             caller.close()
+
+    run(test)
+
+
+@pytest.mark.skipif(not hasattr(socket, "TCP_KEEPIDLE"), reason="needs TCP_KEEPIDLE")
+def test_a_node_probes_idle_peers_every_second_and_idle_clients_rarely() -> None:
+    async def test() -> None:
+        node, caller = Node(), Caller()
+        async with closing(caller, node):
+            sockets = node.sockets
+            caller.sockets.connect(sockets.clients_endpoint)
+            caller.sockets.connect(sockets.peers_endpoint)
+            idle_s = []
+            for listener in sockets._listeners[:2]:
+                connections = listener.socket.monitor.connections()
+                await responds(caller, sockets.clients_endpoint)
+                await eventually(lambda connections=connections: connections, "a connection")
+                with borrowed(next(iter(connections))) as tcp:
+                    idle_s.append(tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE))
+            assert idle_s == [30, 1]
 
     run(test)
