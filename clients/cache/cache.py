@@ -544,12 +544,27 @@ class AsyncCache(Named):
             await self._let_timers_run()
         if self._near_is_closed():
             await self._open_near()
-        found = [self._lookup(key) for key in keys]
-        missed = [one for one in found if not isinstance(one, Line)]
+        renewed = await self._renew_leases(keys)
+        found = [renewed.get(key) or self._lookup(key) for key in keys]
+        missed = [one for one in found if isinstance(one, Call)]
         fetched = iter(await request_all(self._channel, missed))
         return [
-            one if isinstance(one, Line) else expect(next(fetched), mesi.Entry) for one in found
+            expect(next(fetched), mesi.Entry) if isinstance(one, Call) else one for one in found
         ]
+
+    async def _renew_leases(self, keys: list[str]) -> dict[str, mesi.Entry]:
+        """Read one key of each expired lease. That renews it, and makes the other keys hits."""
+        if self._lru is None or self._bounded:
+            return {}
+        lines, at = self._lru.lines, now()
+        expired = {
+            line.lease.group: key
+            for key in keys
+            if (line := lines.get((self.name, key))) and line.lease.until <= at
+        }
+        calls = [near_read((self.name, key), False) for key in expired.values()]
+        entries = [expect(one, mesi.Entry) for one in await request_all(self._channel, calls)]
+        return dict(zip(expired.values(), entries, strict=True))
 
     def _read_call(self, key: str) -> Call:
         plugin = self._channel.driver.cache_plugin

@@ -47,7 +47,8 @@ from .renewal import NodeOf, Renewer
 from .response_times import ResponseTimes
 
 REVALIDATE_S = 0.25
-"""Readers of lines whose lease has expired wait this long for its renewal, and then fetch them."""
+"""A renewal that readers wait for has this long from when it is sent. Then their lines are fetched,
+which costs far more."""
 
 RETRY_S, RETRY_MAX_S = 0.1, 0.8
 """First and longest delay before an unanswered fetch is resent. This wait and the one above are
@@ -124,7 +125,7 @@ class Cacher:
         self._timeout_s = timeout_s
         self._before = before
         self._scan_at = FOREVER
-        self._sample_at = -FOREVER
+        self._sample_at = clock()
         self._unpark_at = FOREVER
         self._sweep_at = FOREVER
 
@@ -163,8 +164,6 @@ class Cacher:
             flight = self.fetches.start(name, BOUNDED if bounded else LINEARIZABLE)
             if revalidate and flight is not None:
                 self.fetches.park(flight)
-                wait_s = REVALIDATE_S + self.response_times.allowance_s(flight.group, now)
-                self._unpark_at = min(self._unpark_at, now + wait_s)
         else:
             self.counts["coalesced"] += 1
         if flight is None or len(flight.waiters) >= WAITERS_MAX:
@@ -434,6 +433,9 @@ class Cacher:
             self._sweep_at = now + SWEEP_PAUSE_S if self.lines.unswept else FOREVER
         if now >= self._sample_at:
             self._take_samples(now)
+        if self.fetches.parked and self._unpark_at == FOREVER:
+            slow_s = max(self.response_times.allowance_s(one, now) for one in self.fetches.parked)
+            self._unpark_at = now + REVALIDATE_S + slow_s
         groups: dict[int, list[InFlightFetch]] = {group: [] for group in self.invalidator.acks}
         if self.fetches.unsent or self.fetches.held:
             self.fetches.take_unsent(groups)

@@ -193,6 +193,21 @@ def test_an_idle_near_cache_revalidates_its_lines(clients: list[coterie.Client])
     until(revalidates, "a revalidation")  # An election may come in between.
 
 
+def test_get_many_waits_once_for_each_expired_lease(clients: list[coterie.Client]) -> None:
+    near = clients[0].cache("many", near=300)
+    values = {f"k{number}": b"0" for number in range(300)}
+    clients[1].cache("many").set_many(values)
+
+    def mostly_hits() -> bool:
+        near.get_many(values)
+        until(lambda: not any(near.stats()["near"]["lines"].values()), "the leases to expire")
+        before = near.stats()["near"]["hits"]
+        assert near.get_many(values) == values
+        return near.stats()["near"]["hits"] - before > 250
+
+    until(mostly_hits, "hits after the renewal")  # An election may come in between.
+
+
 def test_a_listing_and_a_ttl_survive_a_failover(
     own: coterie.LocalCluster, clients: list[coterie.Client]
 ) -> None:

@@ -75,6 +75,7 @@ def test_a_truncated_load_is_continued(
 
 def test_a_failed_sample_reaches_no_reader(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coterie.protocols.mesi.eviction.SAMPLE_EVERY", 1)
+    monkeypatch.setattr("coterie.protocols.mesi.cacher.cacher.FEW_SAMPLES_S", 0)
     harness = CacheHarness(("a",), external=True)
     for _ in range(2):  # the second is a hit
         harness.read("a")

@@ -114,7 +114,7 @@ def test_a_new_home_waits_for_earlier_leases() -> None:
     harness.read("a")
 
 
-def test_sampling_is_rate_limited() -> None:
+def test_sampling_is_rate_limited(monkeypatch) -> None:
     harness = sharing(1)
     one = harness.readers["r0"]
 
@@ -125,12 +125,15 @@ def test_sampling_is_rate_limited() -> None:
         harness.run()
         return one.cacher.counts["sampled"]
 
-    assert compared() == 1
-    assert compared() == 1, "too soon"
+    assert compared() == 0, "too few"
+    assert compared(SAMPLES_MAX) == 1, "one fetch serves the samples of a key"
+    assert compared(SAMPLES_MAX) == 1, "too soon"
     harness.now += SAMPLE_S
-    assert compared() == 1, "too few"
-    assert compared(SAMPLES_MAX) == 2, "one fetch serves the samples of a key"
-    assert compared(SAMPLES_MAX) == 2, "too soon"
+    assert compared() == 2
+    harness.now += 2 * SAMPLE_S
+    assert compared() == 2, "too few"
+    monkeypatch.setattr("coterie.protocols.mesi.cacher.cacher.FEW_SAMPLES_S", SAMPLE_S / 2)
+    assert compared() == 3, "they have waited long enough"
 
 
 @pytest.mark.parametrize("name", [("c", ""), ("c", "x" * 256), ("", "k"), ("c", "a\nb")])

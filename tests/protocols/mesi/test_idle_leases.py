@@ -144,6 +144,18 @@ def test_missed_invalidations_outlast_a_lost_response():
     assert harness.read("a", "k") is None
 
 
+def test_a_busy_process_does_not_count_the_time_before_it_sent_a_renewal():
+    harness = lapsed()
+    cacher = harness.readers["a"].cacher
+    cacher.read((CACHE, "l"), "reader", harness.now)
+    late = harness.now + 2 * REVALIDATE_S
+    cacher.on_deadline(late)
+    assert not any(request.fetches for _, request in cacher.flush(late))
+    assert len(cacher.take_renewals(late)) == 1
+    cacher.on_deadline(late + REVALIDATE_S)
+    assert any(request.fetches for _, request in cacher.flush(late + REVALIDATE_S))
+
+
 def test_an_older_client_gets_no_lease_before_it_has_dropped_what_it_missed():
     harness = lapsed(by_node=False)
     write(harness, 10)
