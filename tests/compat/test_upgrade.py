@@ -9,8 +9,10 @@ from collections import defaultdict
 from functools import partial
 
 import pytest
+from celery import Celery
 
 import coterie
+from coterie.clients.contrib.celery.cluster import cluster_at
 from coterie.nodes.admin.status import collect, rows, summary
 from coterie.protocols.versions import CLUSTER_VERSION
 
@@ -32,6 +34,7 @@ from support.releases import (
     finish,
     readme_example,
 )
+from support.results import result_after_reads
 
 pytestmark = pytest.mark.slow
 
@@ -127,6 +130,17 @@ def test_an_old_node_refuses_to_delete_dead_letters(old, tmp_path):
                 with pytest.raises(coterie.Unsupported, match="cluster version 4"):
                     call()
             assert jobs.qsize() == 1
+
+
+@pytest.mark.parametrize("release", ["9fbc5f7"], indirect=True)
+def test_celery_polls_for_results_on_a_cluster_without_topics(old, tmp_path, caplog):
+    caplog.set_level("INFO", "coterie.celery")
+    with contextlib.closing(Nodes(tmp_path, 1)) as nodes:
+        nodes.start(0, old)
+        url = nodes.endpoints[0].replace("tcp", "coterie")
+        with cluster_at(url).client:
+            assert result_after_reads(Celery(backend=url, set_as_current=False), 3) == "SUCCESS"
+            until(lambda: "cluster version 4" in caplog.text, "the refusal is logged")
 
 
 @pytest.mark.parametrize("release", ["b7ca848", "95bde2d", "9fbc5f7"], indirect=True)

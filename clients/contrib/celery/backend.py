@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Iterable
 from contextvars import ContextVar
 from datetime import timedelta
@@ -19,7 +18,7 @@ from kombu.utils.encoding import bytes_to_str, ensure_bytes
 from ....bus.timers import monotonic
 from ...errors import TRANSIENT_ERRORS, TooLarge
 from .chords import Chord
-from .cluster import cluster_at
+from .cluster import cluster_at, stored_name
 from .options import require_encryption
 from .retries import Retries, WorkerStopping
 from .store import CHUNK_BYTES, Store
@@ -53,6 +52,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         self.failure_expires = (
             self.expires if failure_expires is None else self.prepare_expires(failure_expires)
         )
+        self._cluster = cluster
         self._lease_s = cluster.lease
         self._retries = Retries.for_backend(app.conf)
         self._store = Store(cache, self._retries)
@@ -129,20 +129,25 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         self._ensure_not_eager()
         deadline = monotonic() + (math.inf if timeout is None else timeout)
         reported = repr({"status": states.PENDING, "result": None})
-        while True:
-            meta = self.get_task_meta(task_id)
-            if on_message and repr(meta) != reported:  # exceptions are never equal
-                reported = repr(meta)
-                on_message(meta)
-            # Also after a failure: `get` raises a failed parent's exception from here, which must
-            # come before the `ChordError` that it caused.
-            if on_interval and meta["status"] != states.SUCCESS:
-                on_interval()
-            if meta["status"] in states.READY_STATES:
-                return meta
-            if (left := deadline - monotonic()) <= 0:
-                raise exceptions.TimeoutError("The operation timed out.")
-            time.sleep(min(interval or POLL_S, POLL_S, left))
+        with self._cluster.announcements.listening(self._topic(task_id)) as pause:
+            while True:
+                meta = self.get_task_meta(task_id)
+                if on_message and repr(meta) != reported:  # exceptions are never equal
+                    reported = repr(meta)
+                    on_message(meta)
+                # Also after a failure: `get` raises a failed parent's exception from here, which
+                # must come before the `ChordError` that it caused.
+                if on_interval and meta["status"] != states.SUCCESS:
+                    on_interval()
+                if meta["status"] in states.READY_STATES:
+                    return meta
+                self._cluster.outbox.raise_failure()  # The task may never have been queued.
+                if (left := deadline - monotonic()) <= 0:
+                    raise exceptions.TimeoutError("The operation timed out.")
+                pause(min(interval or POLL_S, POLL_S, left))
+
+    def _topic(self, task_id: str) -> str:
+        return stored_name(f"celery.results.{bytes_to_str(task_id)}", self._cluster.prefix)
 
     def _get_task_meta_for(self, task_id: str) -> Any:
         # If this read fails before a redelivered task starts, Celery fails the task unrun.
@@ -172,10 +177,19 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         request: Any = None,
         **_: Any,
     ) -> Any:
-        """Store a task's state unless it has succeeded. The first state takes one call."""
         if self._custom_set:
-            store = super()._store_result
-            return self._retries.call(store, task_id, result, state, traceback, request)
+            self._retries.call(super()._store_result, task_id, result, state, traceback, request)
+        else:
+            self._store_state(task_id, result, state, traceback, request)
+        if state in states.READY_STATES:
+            task_name = getattr(request, "task", None)
+            self._cluster.announcements.announce(self._topic(task_id), task_name)
+        return result
+
+    def _store_state(
+        self, task_id: str, result: Any, state: str, traceback: str | None, request: Any
+    ) -> None:
+        """Store a task's state unless it has succeeded. The first state takes one call."""
         meta = self._get_result_meta(result, state, traceback, request)
         key = self.get_key_for_task(task_id)
         value = ensure_bytes(self.encode({**meta, "task_id": bytes_to_str(task_id)}))
@@ -190,7 +204,6 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             if old is None or old["status"] != states.SUCCESS:
                 write = self._store.set_large if large else self._store.set
                 write(key, value, ttl)
-        return result
 
     def mark_as_failure(self, task_id: str, exc: Any, *args: Any, **options: Any) -> Any:
         if isinstance(exc, WorkerStopping):  # before 5.7, Celery takes it for the task's error

@@ -13,8 +13,10 @@ from ...queues.queue import Queue
 from ...sync import Client
 from ..names import valid_name
 from ..urls import parse_url
+from .announcements import Announcements
 from .clock import Stopwatch
 from .outage import Outage
+from .outbox import Outbox
 
 MAX_DELIVERIES = 20
 """Only a requeue or an expired lease uses one up. Retries are new messages, an ETA is a delay, and
@@ -55,6 +57,8 @@ class Cluster:
         topology = self.cache("topology")
         self.outage = Outage(self.client._channel, topology.name)
         self.stopwatch = Stopwatch(topology, self.outage)
+        self.outbox = Outbox(self.client._channel, self.outage)
+        self.announcements = Announcements(self.client._channel)
         self.unprefixed = self
 
     def with_keyprefix(self, keyprefix: str) -> Cluster:
@@ -74,9 +78,10 @@ class Cluster:
         queue._check_settings(())  # `configure` applies the URL, and an operator may override it
         return queue
 
-    def configure(self, queue: Queue) -> None:
-        """Apply the URL to a queue that may exist. An operator's limit outranks the default."""
-        limit = self._max_deliveries
+    def configure(self, queue: Queue, declared_limit: int | None = None) -> None:
+        """Apply the URL to a queue that may exist. Its delivery limit is the declared one, or else
+        the URL's, an operator's or the default."""
+        limit = declared_limit or self._max_deliveries
         if limit is None and queue.stats()["settings"]["max_deliveries"] == RELEASED_MAX_DELIVERIES:
             limit = MAX_DELIVERIES
         queue.configure(visibility=self.lease, **{"max_deliveries": limit} if limit else {})

@@ -40,6 +40,9 @@ class TransportOptions:
             raise ValueError(
                 f"adopt_unprefixed must be True or False, not {self.adopt_unprefixed!r}"
             )
+        self.confirm_publish = options.get("confirm_publish", True)
+        if self.confirm_publish not in (True, False):
+            raise ValueError(f"confirm_publish must be True or False, not {self.confirm_publish!r}")
         strategy = options.get("queue_order_strategy") or "round_robin"
         if strategy not in QUEUE_RANKS:
             raise ValueError(

@@ -4,7 +4,8 @@ Publishers route from a near cache, so routing costs no request. Each value is a
 
     exchanges          exchange -> type
     bindings/EXCHANGE  queue -> routing keys
-    queues             queue -> {"ttl": of its messages, "expires": of a temporary queue}
+    queues             queue -> {"ttl": of its messages, "expires": of a temporary queue}, and if
+                       they were declared, "max_priority" and "max_deliveries"
     owners/QUEUE       connection id -> true; expires unless an owner renews it
 
 The cache also holds `stopwatch` (clock.py) and `adopted/QUEUE` (unprefixed.py).
@@ -22,6 +23,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ...errors import CoterieError
+from .arguments import QueueArguments
 from .cluster import Cluster, stored_name, update
 
 logger = logging.getLogger("coterie.celery")
@@ -74,8 +76,13 @@ class Topology:
         self._cache.delete(_bindings_key(exchange))
         self._edit("exchanges", exchange, lambda _: None)
 
-    def declare_queue(self, queue: str, ttl: float | None, expires: float | None) -> None:
-        settings = {"ttl": ttl, "expires": expires}
+    def declare_queue(self, queue: str, arguments: QueueArguments, expires: float | None) -> None:
+        limits = {
+            "max_priority": arguments.max_priority,
+            "max_deliveries": arguments.max_deliveries,
+        }
+        settings = {"ttl": arguments.ttl, "expires": expires}
+        settings |= {name: limit for name, limit in limits.items() if limit is not None}
         with self._lock:
             if expires is None:
                 self._edit("queues", queue, lambda _: settings)

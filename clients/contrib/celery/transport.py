@@ -10,6 +10,7 @@ import logging
 import os
 import time
 from collections import deque
+from collections.abc import Callable, Iterator
 from datetime import datetime
 from importlib.metadata import version
 from typing import Any
@@ -21,11 +22,15 @@ from ....bus.timers import monotonic
 from ....protocols.queue.messages import ACK, NACK, REJECTED
 from ...errors import TRANSIENT_ERRORS, Empty, Full, PermissionDenied, Unavailable
 from ...queues.message import Message
+from ...queues.queue import Queue
+from ...queues.requests import make_row
+from .arguments import QueueArguments
 from .clock import Origin, convert_deadlines
 from .cluster import Cluster, cluster_at
 from .delivery import Settlements, Subscription, Wakeup, Window
 from .options import PRIORITY_MAX, TransportOptions, require_encryption
 from .outage import JUST_FAILED
+from .outbox import Outgoing
 from .retries import in_worker
 from .retry_guard import RetryGuard
 from .topology import Topology
@@ -36,7 +41,6 @@ logger = logging.getLogger("coterie.celery")
 DELAY_MAX_S = 365 * 86_400
 TURN_S = 0.005
 """Deliver for this long before the event loop gets to run its timers and acks."""
-WARN_EVERY_S = 60.0
 
 
 def _delay(headers: dict[str, Any]) -> float:
@@ -54,7 +58,7 @@ def _is_transient(message: Any) -> bool:
 
 
 def _is_expendable(message: Any) -> bool:
-    """Whether this is an event or a control reply, whose sender can do nothing about a refusal."""
+    """Whether this is an event or a control reply, whose sender can do nothing about its loss."""
     return _is_transient(message) and set(message["headers"]) in ({"hostname"}, {"ticket", "clock"})
 
 
@@ -78,7 +82,7 @@ class Channel(virtual.Channel):
         self._auto_delete: set[str] = set()
         self._transient_exchanges: set[str] = set()
         self._adoptions: dict[str, Adoption] = {}
-        self._warn_at = 0.0
+        self._used_outbox = False
 
     def exchange_declare(
         self,
@@ -86,6 +90,7 @@ class Channel(virtual.Channel):
         type: str = "direct",
         durable: bool = False,
         *_: Any,
+        arguments: Any = None,
         passive: bool = False,
         **__: Any,
     ) -> None:
@@ -95,6 +100,11 @@ class Channel(virtual.Channel):
                 super().exchange_declare(exchange, passive=True)  # raises NOT_FOUND
         elif kind not in self.exchange_types:
             raise ValueError(f"the exchange type must be direct, topic or fanout, not {kind!r}")
+        elif (arguments or {}).get("alternate-exchange") is not None:
+            raise ValueError(
+                f"the argument alternate-exchange of the exchange {exchange!r} is not supported by "
+                "coterie; the transport option deadletter_queue takes messages without a route"
+            )
         else:
             if not durable:
                 self._transient_exchanges.add(exchange)
@@ -112,6 +122,14 @@ class Channel(virtual.Channel):
     def get_table(self, exchange: str) -> list[Any]:
         row, bindings = self.typeof(exchange).prepare_bind, self._topology.bindings(exchange)
         return [row(queue, exchange, key, None) for queue in bindings for key in bindings[queue]]
+
+    def get_exchanges(self) -> list[str]:
+        return list(self._topology.exchanges())
+
+    def list_bindings(self) -> Iterator[tuple[str, str, str]]:
+        for exchange in self.get_exchanges():
+            for key, _, queue in self.get_table(exchange):
+                yield queue, exchange, key
 
     def queue_bind(
         self, queue: str, exchange: str = "", routing_key: str = "", *_: Any, **__: Any
@@ -131,13 +149,25 @@ class Channel(virtual.Channel):
     def _new_queue(self, queue: str, **options: Any) -> None:
         if not options:  # a passive declaration
             return
-        arguments = options.get("arguments") or {}
-        ttl, expires = arguments.get("x-message-ttl"), None
+        arguments, expires = QueueArguments(queue, options.get("arguments")), None
         if options.get("auto_delete") or options.get("exclusive"):
             self._auto_delete.add(queue)
-        if queue in self._auto_delete or "x-expires" in arguments:
-            expires = max(self._cluster.lease, arguments.get("x-expires", 0) / 1000)
-        self._topology.declare_queue(queue, None if ttl is None else ttl / 1000, expires)
+        if queue in self._auto_delete or arguments.expires is not None:
+            expires = max(self._cluster.lease, arguments.expires or 0)
+        self._topology.declare_queue(queue, arguments, expires)
+        if arguments.settings:  # Read first: kombu declares a temporary queue at each publish.
+            stored = self._cluster.queue(queue)
+            if not arguments.settings.items() <= stored.stats()["settings"].items():
+                stored.configure(**arguments.settings)
+
+    def _declared(self, queue: str, setting: str) -> Any:
+        return self._topology.queues().get(queue, {}).get(setting)
+
+    def _flushed(self, queue: str) -> Queue:
+        """Return the queue once it has what this process has published to it."""
+        stored = self._cluster.queue(queue)
+        self._cluster.outbox.flush(stored.name)
+        return stored
 
     def queue_declare(self, queue: str = "", passive: bool = False, **options: Any) -> Any:
         options = {} if passive else {"arguments": None, **options}
@@ -149,6 +179,7 @@ class Channel(virtual.Channel):
     ) -> None:
         if not (if_empty and self._size(queue)):
             self._settlements.wait()
+            self._flushed(queue)
             with self._guard():
                 self._topology.delete_queue(queue)
 
@@ -156,22 +187,18 @@ class Channel(virtual.Channel):
         return queue in self._topology.queues() or self._size(queue) > 0
 
     def _size(self, queue: str) -> int:
+        stored = self._flushed(queue)
         with self._guard():
-            return self._cluster.queue(queue).qsize()
+            return stored.qsize()
 
     def _purge(self, queue: str) -> int:
+        stored = self._flushed(queue)
         with self._guard():
-            return self._cluster.queue(queue).purge()
+            return stored.purge()
 
     def basic_publish(self, message: Any, exchange: str, routing_key: str, **_: Any) -> None:
         try:
             self._publish(message, exchange, routing_key)
-        except Full as error:
-            if not _is_expendable(message):
-                raise
-            if (now := monotonic()) >= self._warn_at:
-                self._warn_at = now + WARN_EVERY_S
-                logger.warning("Dropping events and control replies: %s", error)
         except TRANSIENT_ERRORS:
             # Celery would retry a heartbeat without limit, and ignore SIGTERM meanwhile.
             if routing_key != "worker.heartbeat" or not _is_transient(message):
@@ -183,6 +210,12 @@ class Channel(virtual.Channel):
         # A worker sends events for each task, from the thread that also handles its shutdown.
         if transient and self._cluster.outage.ongoing and in_worker():
             raise Unavailable(JUST_FAILED)
+        put: Callable[[str, Any], None] = self._put
+        if _is_expendable(message):
+            put = self._put_later
+        elif not self.connection.confirms:
+            self._cluster.outbox.raise_failure()
+            put = self._put_later
         self._inplace_augment_message(message, exchange, routing_key)
         message[MARK] = True
         if "task" in headers and (headers.get("eta") or headers.get("expires")):
@@ -194,27 +227,42 @@ class Channel(virtual.Channel):
             for queue in self._lookup(exchange, routing_key):
                 if queue is not None:  # no exchange and no routing key
                     try:
-                        self._put(queue, message)
+                        put(queue, message)
                     except Full as error:  # one stalled consumer must not cut off the others
                         refusal = error
         if refusal is not None:
             raise refusal
 
     def _put(self, queue: str, message: Any, **_: Any) -> None:
+        self._cluster.queue(queue).put(**self._put_arguments(queue, message))
+
+    def _put_later(self, queue: str, message: Any) -> None:
+        row, headers = make_row(**self._put_arguments(queue, message)), message["headers"]
+        task_id = headers.get("id") if "task" in headers else None
+        self._used_outbox = True
+        expendable = _is_expendable(message)
+        outgoing = Outgoing(row, task_id, expendable, gathers=expendable and "hostname" in headers)
+        self._cluster.outbox.add(self._cluster.queue(queue), outgoing)
+
+    def _put_arguments(self, queue: str, message: Any) -> dict[str, Any]:
         headers, limits = message["headers"], []
+        declared = self._topology.queues().get(queue, {})
         delay = _delay(headers) if "task" in headers else 0.0
-        if (ttl := self._topology.queues().get(queue, {}).get("ttl")) is not None:
+        if (ttl := declared.get("ttl")) is not None:
             limits.append(delay + ttl)
         expiration = message["properties"].get("expiration")
         # An expired task must reach a worker, which records it as revoked.
         if expiration is not None and not ("task" in headers and headers.get("expires")):
             limits.append(float(expiration) / 1000)
-        self._cluster.queue(queue).put(
-            json.dumps(message).encode(),
-            delay=delay,
-            ttl=max(0.001, min(limits)) if limits else None,
-            priority=self._options.stored_priority(self._get_message_priority(message)),
+        priority = min(
+            self._get_message_priority(message), declared.get("max_priority", PRIORITY_MAX)
         )
+        return {
+            "body": json.dumps(message).encode(),
+            "delay": delay,
+            "ttl": max(0.001, min(limits)) if limits else None,
+            "priority": self._options.stored_priority(priority),
+        }
 
     def basic_qos(
         self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False
@@ -230,7 +278,7 @@ class Channel(virtual.Channel):
 
         source, window = self._cluster.queue(queue), Window() if no_ack else self._window
         with self._guard():
-            self._cluster.configure(source)
+            self._cluster.configure(source, self._declared(queue, "max_deliveries"))
             if adoption := self._adoption(queue):
                 adoption.start()
                 self._adoptions[consumer_tag] = adoption
@@ -250,7 +298,7 @@ class Channel(virtual.Channel):
         adopt = self._options.adopt_unprefixed
         if not self._options.keyprefix or adopt is False:
             return None
-        if self._topology.queues().get(queue, {}).get("expires"):  # a temporary queue
+        if self._declared(queue, "expires"):  # a temporary queue
             return None
         try:
             self._cluster.unprefixed.queue(queue).stats()
@@ -275,7 +323,7 @@ class Channel(virtual.Channel):
             self._topology.disown(queue)
 
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
-        source = self._cluster.queue(queue)
+        source = self._flushed(queue)
         with self._guard(), contextlib.closing(source.messages(auto_extend=True)) as messages:
             if adoption := self._adoption(queue):
                 adoption.move_batch()
@@ -336,6 +384,8 @@ class Channel(virtual.Channel):
             for tag in list(self._subscriptions):
                 self.basic_cancel(tag)
             self.basic_recover()
+            if self._used_outbox:
+                self._cluster.outbox.flush()
         super().close()
 
 
@@ -350,6 +400,7 @@ class Transport(virtual.Transport):
     """
 
     client: Any
+    _open = False
     Channel = Channel
     can_parse_url = True
     driver_type = driver_name = "coterie"
@@ -377,7 +428,16 @@ class Transport(virtual.Transport):
         self.wakeup = Wakeup()
         self._loop: Any = None
         self._pid = os.getpid()
+        self._open = True
         return super().establish_connection()
+
+    @property
+    def confirms(self) -> bool:
+        """A worker always waits for a task's successors to be stored, before it acks that task."""
+        return self.options.confirm_publish or in_worker()
+
+    def verify_connection(self, connection: Any) -> bool:
+        return self._open  # kombu does not note a close that raises
 
     def close_connection(self, connection: Any) -> None:
         super().close_connection(connection)
@@ -386,6 +446,9 @@ class Transport(virtual.Transport):
             if self._loop is not None:
                 self.unregister_from_event_loop(connection, self._loop)
         self.wakeup.close()
+        self._open = False
+        if not self.confirms:
+            self.cluster.outbox.raise_failure()
 
     def drain_events(self, connection: Any, timeout: float | None = None, **_: Any) -> None:
         deadline = None if timeout is None else monotonic() + timeout

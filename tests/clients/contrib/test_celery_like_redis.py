@@ -367,6 +367,7 @@ def test_a_redis_url_parameter_is_refused_by_name(url, name):
     [
         {"global_keyprefix": 1},
         {"adopt_unprefixed": "no"},
+        {"confirm_publish": "no"},
         {"queue_order_strategy": "my.module:cycle"},
         {"priority_steps": "0,3"},
     ],

@@ -8,9 +8,11 @@ from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
 import pytest
+from celery.app.amqp import Queues
 from kombu import Connection, Exchange, Queue
 
 import coterie
+from coterie.clients.contrib.celery.arguments import MEANINGLESS
 from coterie.clients.contrib.celery.clock import Origin, convert_deadlines
 from coterie.clients.contrib.celery.cluster import Cluster, stored_name
 from coterie.clients.runtime.threads import Waiter
@@ -112,6 +114,7 @@ def test_a_full_queue_drops_only_events_and_replies(connection, caplog, headers,
     for _ in range(2):
         with contextlib.nullcontext() if dropped else pytest.raises(coterie.Full):
             producer.publish("body", headers=dict(headers))
+        connection.transport.cluster.outbox.flush()
     assert [queue.qsize() for queue in stored] == [2, 1, 2]
     assert caplog.text.count("Dropping events") == dropped
 
@@ -265,6 +268,87 @@ def test_messages_expire(connection):
     producer.publish(1, routing_key="b", expiration=0.05)
     producer.publish(1, routing_key="b")
     until(lambda: (queue("a").qsize(), queue("b").qsize()) == (0, 1), "two expire")
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {"x-dead-letter-exchange": ""},
+        {"x-dead-letter-routing-key": "work"},
+        {"x-dead-letter-strategy": "at-least-once"},
+        {"x-max-length-bytes": 1_000},
+        {"x-max-length": 0},
+        {"x-overflow": "reject-publish-dlx"},
+        {"x-single-active-consumer": True},
+        {"x-queue-type": "stream"},
+        {"x-message-deduplication": True},
+        {"x-message-ttl": "5"},
+        {"x-expires": -1},
+    ],
+    ids=min,
+)
+def test_a_queue_argument_is_refused_by_name_before_anything_is_declared(connection, arguments):
+    with pytest.raises(ValueError, match=f"{min(arguments)} of the queue 'q'"):
+        Queue("q", queue_arguments=arguments)(connection).declare()
+    assert not connection.transport.topology.queues()
+
+
+def test_an_alternate_exchange_is_refused(connection):
+    with pytest.raises(ValueError, match="alternate-exchange"):
+        Exchange("x", arguments={"alternate-exchange": "y"})(connection).declare()
+
+
+def test_harmless_arguments_and_those_that_celery_sets_are_accepted(connection):
+    arguments = dict.fromkeys(MEANINGLESS, 1) | {"x-single-active-consumer": False, "note": "a"}
+    queues = Queues(max_priority=10)
+    queues.add("q", queue_arguments=arguments | {"x-queue-type": "quorum", "x-max-age": None})
+    queues["q"](connection).declare()
+    assert list(connection.transport.topology.queues()) == ["q"]
+
+
+def payloads(queue):
+    return [message.payload for message in iter(lambda: queue.get(no_ack=True), None)]
+
+
+@pytest.mark.parametrize(
+    ("overflow", "kept"), [(None, [1, 2]), ("drop-head", [1, 2]), ("reject-publish", [0, 1])]
+)
+def test_a_queue_keeps_its_max_length(connection, overflow, kept):
+    queue = Queue("q", max_length=2, queue_arguments={"x-overflow": overflow})(connection)
+    queue.declare()
+    with contextlib.nullcontext() if 2 in kept else pytest.raises(coterie.Full):
+        for number in range(3):
+            connection.Producer().publish(number, routing_key="q")
+    assert payloads(queue) == kept
+
+
+def test_priorities_over_the_queues_maximum_are_equal(connection):
+    queue = Queue("q", max_priority=2)(connection)
+    queue.declare()
+    with connection.clone() as other:
+        for priority in (1, 2, 9):
+            other.Producer().publish(priority, routing_key="q", priority=priority)
+    assert payloads(queue) == [2, 9, 1]
+
+
+@pytest.mark.parametrize(("returns", "deliveries"), [(0, 1), (2, 3), (-1, 10**9)])
+def test_a_declared_delivery_limit_outranks_the_urls(cluster, client, name, returns, deliveries):
+    queue = Queue(name, queue_arguments={"x-delivery-limit": returns})
+    url = f"{cluster.endpoints[0].replace('tcp', 'coterie')}?max_deliveries=7"
+    with Connection(url) as connection:
+        queue(connection).declare()
+        assert client.queue(name).stats()["settings"]["max_deliveries"] == deliveries
+        with connection.Consumer([queue]):
+            assert client.queue(name).stats()["settings"]["max_deliveries"] == deliveries
+
+
+def test_another_connection_lists_the_bindings(connection):
+    Queue("q", Exchange("x", "topic"), "a.*")(connection).declare()
+    with connection.clone() as other:
+        other.connect()
+        assert other.manager.get_bindings() == [
+            {"destination": "q", "source": "x", "routing_key": "a.*"}
+        ]
 
 
 def test_a_foreign_message_becomes_a_dead_letter(connection):
