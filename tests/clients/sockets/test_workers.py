@@ -176,9 +176,11 @@ def test_a_frozen_worker_repeats_no_prefetched_job_and_reports_nothing(
     queue.put(b"last")
     queue.join()
     worker.kill()
-    assert worker.communicate()[1] == ""
-    # One job may have passed its last check when the signal came.
-    assert len(set(log.read_bytes().split()[before:]) & set(taken)) <= 1
+    reports = worker.communicate()[1]
+    # One job may have passed its last check when the signal came. Only its ack can be too late.
+    repeated = set(log.read_bytes().split()[before:]) & set(taken)
+    assert len(repeated) <= 1
+    assert reports == "" or (repeated and reports.count("StaleLease") == 1), reports
 
 
 def test_a_paused_leader_does_not_make_a_queue_look_empty(whole, name):
