@@ -73,6 +73,7 @@ class ClientSockets(SocketSet):
         self._on_connected = on_connected
         self._probe = probe
         self._watchdogs: dict[str, Watchdog] = {}
+        self._connectors: dict[str, Connector] = {}
         self._attempts: dict[str, bool] = {}
         self._links: dict[str, LoopSocket] = {}
         self._publishers: dict[str, LoopSocket] = {}
@@ -110,6 +111,7 @@ class ClientSockets(SocketSet):
                 raise
             raise ValueError(f"cannot connect to {endpoint!r}: {error}") from error
         self._links[endpoint] = link = connector.socket
+        self._connectors[endpoint] = connector
         on_silent, probe = partial(self._on_silent, connector), partial(self._probe, endpoint)
         patience = SILENT_SHARE * self._directory.session_ttl_s() / SILENCE_S
         patience = min(max(patience, PATIENCE_MIN), 1.0)
@@ -126,9 +128,11 @@ class ClientSockets(SocketSet):
         return raw
 
     def _on_silent(self, connector: Connector) -> None:
-        """A SUB cannot tell that it is stuck, but is likely to go through the same proxy."""
+        """Other connections are likely to go through the same proxy. So drop those that are
+        silent too, and the SUBs, which cannot tell."""
         self.counters["silent_connection"] += 1
-        for each in (connector, *self._subscribers.values()):
+        silent = [self._connectors[e] for e, one in self._watchdogs.items() if one.is_silent()]
+        for each in (connector, *silent, *self._subscribers.values()):
             each.drop()
 
     def on_attempt(self, endpoint: str, connected: bool) -> None:
@@ -164,6 +168,7 @@ class ClientSockets(SocketSet):
         self._fallback.end(endpoint)
         if link is not None:
             self._watchdogs.pop(endpoint).close()
+            del self._connectors[endpoint]
             link.close(LINGER_MS)
 
     def send(self, endpoint: str, *frames: bytes) -> bool:

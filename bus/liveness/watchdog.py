@@ -76,6 +76,10 @@ class Watchdog:
     def on_received(self) -> None:
         self._waiting, self._checks = False, 0
 
+    def is_silent(self) -> bool:
+        """Whether a response has been missing for at least one check."""
+        return self._checks > 0
+
     def close(self) -> None:
         """Stop the timer, until the next send after `on_received`."""
         if self._timer is not None:

@@ -150,6 +150,22 @@ async def test_a_client_replaces_stuck_connections_every_time(rig):
 
 
 @with_rig
+async def test_stuck_connections_are_replaced_together_and_a_sound_one_stays(rig):
+    client, node = await rig.client_and_node()
+    also_stuck, sound = [await rig.proxy(node.clients_endpoint) for _ in range(2)]
+    for proxy in (also_stuck, sound):
+        client.connect(proxy.endpoint)
+        client.send(proxy.endpoint, proxy.endpoint.encode())
+        await eventually(lambda proxy=proxy: proxy.endpoint.encode() in rig.responses, "an echo")
+    rig.dealer.stick(), also_stuck.stick()
+    rig.send(b"lost")
+    await eventually(lambda: rig.probes, "a probe")
+    client.send(also_stuck.endpoint, b"lost")
+    await eventually(lambda: rig.dealer.connections == also_stuck.connections == 2, "new ones")
+    assert client.counters["silent_connection"] == sound.connections == 1
+
+
+@with_rig
 async def test_an_idle_client_sends_nothing_and_one_ignored_request_only_causes_a_probe(rig):
     client, _ = await rig.client_and_node()
     rig.respond = lambda request: request != b"ignored" and request
