@@ -18,12 +18,14 @@ import msgspec
 import uvloop
 
 from ...bus.bundle import unbundle
+from ...bus.client_sockets import SILENT_SHARE
 from ...bus.codec import NotificationFrame, ResponseFrame
+from ...bus.liveness.watchdog import PROBE_S, SILENCE_S
 from ...bus.routes import named_route
 from ...clients.core.control.sessions import LOST_AFTER, QUIET_RENEWAL, REPEAT, REPEAT_DISCONNECTED
 from ...clients.core.core import KINDS
 from ...clients.core.leader_watch import RENEW_S
-from ...clients.core.policy import LEADER_SEARCH, NOT_AFTER_US, QUIET_MAX_S, next_keepalive
+from ...clients.core.policy import LEADER_SEARCH, NEVER, NOT_AFTER_US, QUIET_MAX_S, next_keepalive
 from ...clients.core.queues.flow_control import REFRESH
 from ...clients.runtime.wire_codec import codec_for
 from ...nodes.system import raise_descriptor_limit
@@ -47,6 +49,9 @@ TICK_S = 0.02
 
 RESPONSE_S = 30.0
 """A client that is starting waits this long for each response."""
+
+PROBE_AFTER_S = SILENT_SHARE * SESSION_TTL_S * PROBE_S / SILENCE_S
+"""When the library's watchdog asks a silent connection for a response."""
 
 OnResult = Callable[[Message], None]
 
@@ -104,6 +109,7 @@ class LightClient:
         """The term and connection of the leaders of group 0 and of the queue's partition."""
         self._cluster = self._sequence = self._session = self._partition = self._log_time_us = 0
         self._confirmed_at = self._renewed_at = self._parked_at = self._watched_at = 0.0
+        self._probed_at = 0.0
         self._parked_s = PARKED_TTL_S
         self._is_started = self._is_searching = False
         self._least_left_s = SESSION_TTL_S
@@ -192,6 +198,10 @@ class LightClient:
         now = self._now()
         if self.least_left_s() <= 0:
             return
+        if now >= self._probe_due_at():
+            self._probed_at = now
+            leader = self._leaders[CONTROL][1]
+            self._request(leader, "session", CONTROL, session.Locate(), lambda _: None)
         if now >= self._renewal_due_at():
             if self._renewed_at > self._confirmed_at:
                 self._is_searching = self._leaders[CONTROL][1].is_closed
@@ -204,7 +214,7 @@ class LightClient:
             self._ask_all(session.WatchLeaders())
         self._send()
         # It is never cancelled. If the renewal has its response by then, it is set again.
-        due_at = min(self._renewal_due_at(), self._park_due_at())
+        due_at = min(self._renewal_due_at(), self._probe_due_at(), self._park_due_at())
         self._timers.add(due_at - self._offset_s, self._on_timer)
 
     def _renewal_due_at(self) -> float:
@@ -214,6 +224,10 @@ class LightClient:
             share = REPEAT_DISCONNECTED if self._leaders[CONTROL][1].is_closed else REPEAT
             return self._renewed_at + share * SESSION_TTL_S
         return next_keepalive(self._confirmed_at, QUIET_RENEWAL * SESSION_TTL_S)
+
+    def _probe_due_at(self) -> float:
+        is_silent = self._renewed_at > self._confirmed_at >= self._probed_at
+        return self._renewed_at + PROBE_AFTER_S if is_silent else NEVER
 
     def _park_due_at(self) -> float:
         return next_keepalive(self._parked_at, REFRESH * self._parked_s)

@@ -284,7 +284,8 @@ class QueuePlugin(ValidatingPlugin):
             return fault
         table = self._table(group)
         if isinstance(query, UpdateCredit):
-            sequence, ttl_s = request.sequences[-1], dispatcher.parked.ttl_s()
+            sequence = request.sequences[-1]
+            ttl_s = min([dispatcher.parked.ttl_s(r.queue) for r in query.rows], default=0)
             parked_s = ttl_s if type(query) is ParkConsumers else 0
             rows = [
                 dispatcher.update_credit(client, sequence, r, parked_s=parked_s) for r in query.rows

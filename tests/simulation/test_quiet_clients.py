@@ -443,6 +443,14 @@ def test_a_crowd_of_parked_consumers_renews_less_often_and_is_remembered(monkeyp
     fleet.until(lambda: all(receiver.completed for receiver in receivers), WAKE_S + SOON_S)
 
 
+def test_the_only_consumer_of_a_queue_renews_as_often_beside_a_crowd(monkeypatch):
+    monkeypatch.setattr(parking, "CROWD", 1)
+    fleet, _, _ = parked(5)
+    alone = fleet.worker()._request(Receiver(key="other", max_messages=1, waits=True))
+    fleet.wait(13)
+    assert alone.stream.refresh_at - alone.stream.heard_at == pytest.approx(6, abs=0.1)
+
+
 def test_a_parked_consumer_whose_renewal_is_lost_polls_again():
     fleet, (worker,), (receiver,) = parked(1)
     fleet.wait(worker.core.deadline() - worker.now() - 0.05)

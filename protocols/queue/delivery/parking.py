@@ -20,8 +20,8 @@ WAKE_S = 0.05
 """How long messages are held for woken consumers."""
 
 CROWD, TTL_MAX_S = 250, 4 * PARKED_TTL_S
-"""With more parked consumers than this, their TTL grows in proportion. That bounds the cost of
-their renewals, which only make up for lost notifications."""
+"""If a queue has more parked consumers than this, their TTL grows in proportion. A renewal shows a
+consumer that it has lost contact, which is not urgent while so many others take the messages."""
 
 
 class Wakeup(msgspec.Struct):
@@ -53,8 +53,8 @@ class ParkedConsumers:
         wakeup = self.wakeups.get(queue)
         return len(self.queues.get(queue, ())) + (len(wakeup.pending) if wakeup else 0)
 
-    def ttl_s(self) -> int:
-        return min(max(PARKED_TTL_S * len(self._until) // CROWD, PARKED_TTL_S), TTL_MAX_S)
+    def ttl_s(self, queue: str) -> int:
+        return min(max(PARKED_TTL_S * self.count(queue) // CROWD, PARKED_TTL_S), TTL_MAX_S)
 
     def park(self, key: Key, until_s: float) -> None:
         """Add a consumer, or renew it in its place."""
