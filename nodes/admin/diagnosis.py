@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from ...protocols.plugin import CONTROL, GroupId
 from ...protocols.queue.quotas import DISK, MEMORY, RESIDENT_DIVISOR, reserve_of
+from ...protocols.raft.joining.bootstrap import UPDATE_PEERS
 from ...protocols.records import VOTERS_MAX
 from ..monitoring.reasons import (
     CLUSTER_ERRORS,
@@ -257,6 +258,13 @@ def _node_problems(report: Report, groups: Sequence[_Group]) -> list[Reason]:
     own = [reason for reason in _own_reasons(report) if reason.code != Cause.BODIES_MISSING]
     if report["process"]["disk_full"]:
         return own  # it follows no leader, for that reason alone
+    if name in groups[CONTROL].members and (silent := report["raft"].get("waiting_for")):
+        # It may not know that it is a member, and then advises `member add`.
+        peers = ", ".join(silent)
+        message = f"{name} is a member with an empty disk, and gets no response from {peers}"
+        step = f"if they were replaced, {UPDATE_PEERS}; otherwise check that it can reach them"
+        empty = Reason(Cause.JOINING, message, step)
+        own = [empty if reason.code == Cause.JOINING else reason for reason in own]
     covered = {group for reason in own for group in reason.groups}
     rest = [group for group in groups if group.number not in covered and name in group.expected]
     return own + group_reasons(((group.number, group.defect(name)) for group in rest), name)

@@ -15,6 +15,7 @@ from ...protocols.placement.machine import Placed, PlacementTable
 from ...protocols.plugin import CONTROL, FOREVER, GroupId
 from ...protocols.raft.consensus.rollback import VERIFY_EVERY_BEATS
 from ...protocols.raft.consensus.state.group import Group, Role
+from ...protocols.raft.joining.bootstrap import UPDATE_PEERS
 from ...protocols.raft.plugin import Raft
 from ...protocols.records import VOTERS_MAX, Member
 from ..engine.engine import Engine
@@ -196,7 +197,9 @@ class HealthMonitor:
             message = f"{self._node} has not finished joining a cluster"
             silent = ", ".join(self._raft.bootstrap.waiting_for())
             step = f"if this lasts, check that it can reach {silent or 'its peers'}"
-            if silent:
+            if silent and self._raft.bootstrap.claimed:
+                step += f". If they were replaced, {UPDATE_PEERS}"
+            elif silent:
                 step += f". If they already form a cluster, {self._raft.bootstrap.join_advice()}"
             elif self._raft.cluster and self._raft.configuration() is None:
                 # Peers whose settings list a removed node still tell it their cluster id.

@@ -43,6 +43,8 @@ class Introduce(Message, frozen=True, tag=10):
     key: str = ""
     """The sender's own public key, if it has one."""
     keys: ListedKeys | None = None
+    claim: Member | None = None
+    """From the leader of group 0 to a silent member: the recipient, as the cluster lists it."""
 
 
 class Introduced(Message, frozen=True, tag=11):

@@ -340,7 +340,11 @@ class Raft:
     def _on_introduce(self, message: Introduce) -> None:
         ours, newcomer = self.cluster, message.member
         # While the bootstrap entry is being written, we are neither empty nor a member.
-        if self.joining or (message.cluster and message.cluster != ours):
+        if self.joining:
+            return
+        if message.cluster and message.cluster != ours:
+            if not ours:
+                self.bootstrap.on_claim(message)
             return
         control = self.groups[CONTROL]
         recorded = control.members.get(newcomer.node)

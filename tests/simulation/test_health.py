@@ -15,6 +15,7 @@ from coterie.nodes.monitoring.health import LAG_S, HealthMonitor
 from coterie.protocols.body_files import Ledger
 from coterie.protocols.raft.consensus.messages import AppendEntries, Heartbeat, InstallSnapshot
 from coterie.protocols.raft.hosted_groups import HostedGroups
+from coterie.protocols.raft.messages import Introduce
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import NOOP, VOTERS_MAX
 
@@ -621,3 +622,22 @@ def test_only_a_node_that_was_never_a_member_is_to_be_added(was_member):
         report["raft"]["groups"]["0"]["applied"] = 0
     (problem,) = diagnose([*nodes, ("node9", "node9", report)], quorum=True).problems
     assert ("removed, but still running" if was_member else "member add") in str(problem)
+
+
+@pytest.mark.parametrize("is_claimed", [False, True])
+def test_an_empty_member_that_reaches_no_peer_is_not_to_be_added(is_claimed):
+    cluster = Cluster()
+    cluster.wipe("node3")
+    raft = cluster.raft("node3")
+
+    def on_message(sender, message):
+        if is_claimed and type(message) is Introduce and message.claim:
+            raft.bootstrap.on_claim(message)
+
+    raft.on_message = on_message
+    cluster.run(2.5)
+    own = str(cluster.reasons("node3")[0])
+    assert ("member add" in own, "--peers" in own) == (not is_claimed, is_claimed)
+    found = " ".join(map(str, diagnose(cluster.reports(), quorum=True).problems))
+    assert "node3 is a member with an empty disk, and gets no response from node1, node2" in found
+    assert "as its --peers" in found and "member add" not in found

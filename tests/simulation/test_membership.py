@@ -7,7 +7,7 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from coterie.bench.verification.simulation import raw_client
+from coterie.bench.verification.simulation import raw_client, scenario
 from coterie.bench.verification.simulation.counter import AddHere
 from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import LIVENESS_S, Simulation
@@ -102,6 +102,35 @@ def test_a_dead_node_does_not_keep_another_from_joining(seed: int) -> None:
     sim.until(joined, "the newcomer follows")
     down.start()
     sim.settle(4)
+    sim.end()
+
+
+@pytest.mark.parametrize("seed", range(1, 3))
+def test_a_lost_disk_is_refilled_after_all_its_peers_were_replaced(seed: int, monkeypatch) -> None:
+    draw = scenario.draw_deployment
+
+    def without_own_keys(*arguments):
+        return msgspec.structs.replace(draw(*arguments), keys_from=None)
+
+    monkeypatch.setattr(scenario, "draw_deployment", without_own_keys)
+    sim = ScriptedSimulation(seed, Options(seconds=6 * STEP_S, groups=3))
+    sim.begin()
+    node = sim.nodes["node1"]
+    first = node.host.configured_for(node)
+    sim.grow()
+    sim.grow()
+    sim.settle(5)
+    for name in ("node2", "node3"):
+        sim.until(lambda: not sim.membership.operator.busy, "the operator")
+        assert sim.membership.remove(name) == name
+    sim.settle(3)
+    sim.until(sim.membership.fully_replicated, "three copies")
+    assert not {"node2", "node3"} & set(sim.nodes)
+    monkeypatch.setattr(node.host, "configured_for", lambda _: first)
+    node.crash()
+    node.wipe()
+    node.start()
+    sim.until(sim.membership.fully_replicated, "the refill")
     sim.end()
 
 

@@ -4,6 +4,10 @@ Only the first configured node bootstraps. It does so at once if all configured 
 A silent node may hold the only copy of an existing cluster, so a mere majority first warns and
 waits, and with `Settings.bootstrap_all` never proceeds. Each node applies this policy before it
 consents, so its own setting holds whatever the first node's setting or release.
+
+The configured peers may all have been replaced. So the leader *claims* a silent member, by its name
+and address. An empty node asks that leader too, unless one of its peers says otherwise. A node with
+its own key cannot: a removed node has the cluster key as well, and could make the same claim.
 """
 
 from __future__ import annotations
@@ -31,6 +35,10 @@ from .member_keys import MemberKeys
 
 REMIND_EVERY_BEATS = 20
 FIRST_WARNING_S, WARN_EVERY_S = 3.0, 10.0
+PEERS_FIRST_S = 3.0
+"""How long an empty node asks only its configured peers."""
+
+UPDATE_PEERS = "restart it with the members in 'coterie member ls' as its --peers"
 
 REMOVED = Failure(
     Code.REMOVED,
@@ -70,6 +78,9 @@ class Bootstrap:
         self.unlisted: tuple[NodeId, ...] = ()
         """The last node of our cluster that introduced itself and is missing from our
         configuration. It may be the leader, and only the leader can record us."""
+        self.claimed = False
+        """A leader has claimed this node while it was empty."""
+        self.peers_first_until = FOREVER
         self.majority_at = FOREVER
         self.warn_at = FOREVER
         self.deadline = FOREVER
@@ -78,6 +89,7 @@ class Bootstrap:
     def begin(self) -> None:
         self.deadline = self.turn.port.now()
         self.warn_at = self.deadline + FIRST_WARNING_S
+        self.peers_first_until = self.deadline + PEERS_FIRST_S
 
     def us(self) -> Member:
         identity: Identity = self.identity
@@ -120,7 +132,7 @@ class Bootstrap:
         if not self.cluster and not self.decided and port.now() >= self.warn_at:
             self.warn_at = port.now() + WARN_EVERY_S
             why = self._why_waiting()
-            if self.waiting_for():
+            if self.waiting_for() and not self.claimed:
                 why += f". If they already form a cluster, {self.join_advice()}"
             port.warn("waiting", f"this node is in no cluster yet; {why}")
 
@@ -147,6 +159,11 @@ class Bootstrap:
         missing = self.waiting_for()
         silent = f"no response from {', '.join(missing)}"
         left_s = self.majority_at + settings.bootstrap_s - self.turn.port.now()
+        if self.claimed and missing:
+            return (
+                f"a cluster lists it as a member, but there is {silent}. If they were replaced and"
+                f" this lasts, {UPDATE_PEERS}"
+            )
         if any(self.reported.values()):
             return f"a cluster exists, but there is {silent}. Check --peers and the network"
         if missing and settings.bootstrap_all:
@@ -169,18 +186,31 @@ class Bootstrap:
 
     def _majority_suffices(self) -> bool:
         settings = self.turn.settings
-        if settings.bootstrap_all or any(self.reported.values()):
+        if settings.bootstrap_all or self.claimed or any(self.reported.values()):
             return False
         return self.turn.port.now() >= self.majority_at + settings.bootstrap_s
 
     def remind(self, control: Group) -> None:
-        """As leader, repeat our address to silent peers: they may be replying to an old one."""
+        """As leader, claim silent peers: they may have an old address of ours, or none."""
         beat = self.turn.beat
         if control.role is Role.LEADER and beat % REMIND_EVERY_BEATS == 0:
             for peer in control.peers.values():
                 if peer.last_contact_beat < beat - REMIND_EVERY_BEATS:
-                    message = self.introduction()
+                    claim = control.members.get(peer.node)
+                    message = msgspec.structs.replace(self.introduction(), claim=claim)
                     self.turn.port.send(peer.node, message)
+
+    def on_claim(self, message: Introduce) -> None:
+        """As an empty node, add a leader that has claimed us to the nodes that we ask."""
+        claim, us, port = message.claim, self.identity, self.turn.port
+        # A stale DNS record can lead another cluster to a node of the same name.
+        if not claim or claim.node != us.node or us.peer_endpoint not in ("", claim.peer_endpoint):
+            return
+        self.claimed = True
+        disputed = any(cluster != message.cluster for cluster in self.reported.values())
+        if port.now() >= self.peers_first_until and not disputed and not self.keys.own:
+            port.introduced(message.member)
+            self.unlisted = (message.member.node,)
 
     def respond(self, message: Introduce, recorded: int, removed: bool) -> None:
         node = message.member.node

@@ -1,0 +1,93 @@
+"""An empty node whose configured peers are gone, and the leaders that claim it."""
+
+import msgspec
+import pytest
+
+from coterie.protocols.raft.joining.bootstrap import PEERS_FIRST_S
+from coterie.protocols.raft.messages import Introduce
+from coterie.protocols.records import Member
+
+from support.raft_harness import CLUSTER, PLUGINS, RaftCluster
+
+FOREIGN, LEADER = 4711, Member("x9", 5, True)
+N1 = Member("n1", 101, True, peer_endpoint="here")
+
+
+def replaced_peers():
+    """The members are n1, n4 and n5. The settings of n1 name n2 and n3, which were removed."""
+    cluster = RaftCluster(5)
+    cluster.elect("n4")
+    for name in "n2", "n3":
+        staying = [member for member in cluster.group("n4").members.values() if member.node != name]
+        assert cluster.nodes["n4"].reconfigure(0, staying) is None
+        cluster.propose("n4", f"without {name}")
+        cluster.advance(1.0)
+        cluster.crash(name)
+
+    def has_no_socket(packet):
+        known = {m.node for m in (*cluster.configured, *cluster.ports["n1"].reached)}
+        return packet.sender == "n1" and packet.to not in known | set(cluster.group("n1").members)
+
+    cluster.configured, cluster.cut = cluster.configured[:3], has_no_socket
+    return cluster
+
+
+def test_a_lost_disk_is_refilled_although_all_configured_peers_were_replaced():
+    cluster = replaced_peers()
+    cluster.wipe("n1", 999)
+    cluster.advance(10.0)
+    assert cluster.texts("n1") == ["without n2", "without n3"]
+    assert cluster.group("n4").members["n1"] == Member("n1", 999, True)
+
+
+def test_a_claimed_node_creates_no_cluster_with_a_removed_peer_that_runs_empty():
+    cluster = replaced_peers()
+    cluster.wipe("n1", 999)
+    cluster.wipe("n2", 998)
+    cluster.advance(40.0)
+    assert {raft.cluster for raft in cluster.nodes.values()} == {0, CLUSTER}
+    _, warning = cluster.ports["n1"].warnings[-1]
+    assert "lists it as a member" in warning and "--peers" in warning
+    assert "member add" not in warning
+
+
+def is_followed(claim=N1, after_s=PEERS_FIRST_S + 0.1, peer_cluster=None, key=""):
+    """Whether an empty n1, alone, responds to a claim by asking its sender."""
+    cluster = RaftCluster(bootstrapped=False)
+    for name in cluster.names:
+        cluster.crash(name)
+    cluster.wire.clear()
+    raft = cluster.boot("n1", key=key)
+    raft.bootstrap.identity = msgspec.structs.replace(raft.identity, peer_endpoint="here")
+    cluster.advance(after_s)
+    if peer_cluster is not None:
+        cluster.hand("n2", "n1", Introduce(peer_cluster, Member("n2", 102, True), PLUGINS))
+    cluster.hand("x9", "n1", Introduce(FOREIGN, LEADER, PLUGINS, claim=claim))
+    cluster.advance(1.0, deliver=False)
+    is_asked = bool(cluster.on_wire(to="x9"))
+    assert is_asked == (LEADER in cluster.ports["n1"].reached) and not raft.cluster
+    return is_asked
+
+
+@pytest.mark.parametrize(
+    "doubt",
+    [
+        {"claim": None},
+        {"claim": msgspec.structs.replace(N1, node="n7")},
+        {"claim": msgspec.structs.replace(N1, peer_endpoint="elsewhere")},
+        {"after_s": PEERS_FIRST_S - 0.1},
+        {"peer_cluster": 0},
+        {"peer_cluster": CLUSTER},
+        {"key": "key of n1"},
+    ],
+    ids=["no leader", "name", "address", "early", "empty peer", "peer's cluster", "own key"],
+)
+def test_a_doubtful_claim_is_not_followed(doubt):
+    assert is_followed() and not is_followed(**doubt)
+
+
+def test_a_node_that_has_a_cluster_ignores_claims():
+    cluster = RaftCluster()
+    cluster.advance(PEERS_FIRST_S + 1)
+    cluster.hand("x9", "n1", Introduce(FOREIGN, LEADER, PLUGINS, claim=N1))
+    assert LEADER not in cluster.ports["n1"].reached
