@@ -20,9 +20,10 @@ RawSocket: TypeAlias = "zmq.Socket[Any]"
 
 HANDSHAKE_S = 3
 
-CLIENT_IDLE_S = 30
-"""How long a node leaves a client's idle connection without a TCP keepalive probe. A dead one does
-no more harm than a paused client, and probing thousands every second takes much of a core."""
+CLIENT_IDLE_S = 4
+"""How long a node leaves a client's idle connection without a TCP keepalive probe. Probing
+thousands every second is costly. But after a cut link, a client may need its dead connection's
+descriptor before its session ends."""
 
 
 def new_socket(
@@ -36,7 +37,7 @@ def new_socket(
     idle_s: int = 1,
 ) -> RawSocket:
     """An unconnected socket for an endpoint, with every option set. Queues count messages.
-    TCP keepalive begins after `idle_s`."""
+    A dead connection ends after `idle_s` and two probes."""
     raw: RawSocket = context.socket(kind)
     for option, value in (
         (zmq.LINGER, 0),  # the default would block close forever
@@ -47,7 +48,7 @@ def new_socket(
         (zmq.TCP_KEEPALIVE_IDLE, idle_s),
         (zmq.TCP_KEEPALIVE_INTVL, 1),
         (zmq.TCP_KEEPALIVE_CNT, 2),
-        (zmq.TCP_MAXRT, 3000),  # likewise with unacknowledged data (Linux)
+        (zmq.TCP_MAXRT, (idle_s + 2) * 1000),  # likewise with unacknowledged data (Linux)
         (zmq.HANDSHAKE_IVL, HANDSHAKE_S * 1000),  # drop connections that stay silent
         (zmq.CONNECT_TIMEOUT, 2000),
         (zmq.BACKLOG, 1024),  # everybody reconnects at once after a restart

@@ -923,7 +923,7 @@ def test_context_ended_too_early_is_no_exception_in_the_loop() -> None:
 
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_KEEPIDLE"), reason="needs TCP_KEEPIDLE")
-def test_a_node_probes_idle_peers_every_second_and_idle_clients_rarely() -> None:
+def test_a_node_probes_idle_peers_every_second_and_idle_clients_less_often() -> None:
     async def test() -> None:
         node, caller = Node(), Caller()
         async with closing(caller, node):
@@ -937,6 +937,6 @@ def test_a_node_probes_idle_peers_every_second_and_idle_clients_rarely() -> None
                 await eventually(lambda connections=connections: connections, "a connection")
                 with borrowed(next(iter(connections))) as tcp:
                     idle_s.append(tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE))
-            assert idle_s == [30, 1]
+            assert idle_s == [4, 1]
 
     run(test)
