@@ -562,6 +562,8 @@ class AsyncCache(Named):
             for key in keys
             if (line := lines.get((self.name, key))) and line.lease.until <= at
         }
+        if not expired:
+            return {}
         calls = [near_read((self.name, key), False) for key in expired.values()]
         entries = [expect(one, mesi.Entry) for one in await request_all(self._channel, calls)]
         return dict(zip(expired.values(), entries, strict=True))
