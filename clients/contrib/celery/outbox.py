@@ -99,6 +99,7 @@ class Outbox:
         self._warn_at = 0.0
 
     def add(self, queue: Queue, message: Outgoing) -> None:
+        """Wait for room, but not for the commit. Raises `PublishFailed`, and then adds nothing."""
         loop, driver = self._channel.attach(), self._channel.driver
         assert isinstance(loop, asyncio.AbstractEventLoop)
         driver.before_close[self.flush] = None
@@ -136,6 +137,8 @@ class Outbox:
 
     def _admit(self, queue: Queue, message: Outgoing) -> _Lane | None:
         with self._lock:
+            if not message.is_expendable:
+                self.raise_failure()  # It would be stored in place of those that have failed.
             if not self._has_room():
                 return None
             if (lane := self._lanes.get(queue.name)) is None:

@@ -214,7 +214,7 @@ class Channel(virtual.Channel):
         if _is_expendable(message):
             put = self._put_later
         elif not self.connection.confirms:
-            self._cluster.outbox.raise_failure()
+            self._cluster.outbox.raise_failure()  # before routing, which an outage also fails
             put = self._put_later
         self._inplace_augment_message(message, exchange, routing_key)
         message[MARK] = True

@@ -5,6 +5,7 @@ import subprocess
 import sys
 import threading
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from celery import Celery
@@ -112,6 +113,20 @@ def test_a_publisher_waits_at_the_limit(url, monkeypatch, limit, value):
     assert take_ids(queue) == list(range(value + 2))
 
 
+@pytest.mark.slow
+def test_a_publisher_that_waits_for_room_does_not_overtake_a_failure(url, monkeypatch):
+    monkeypatch.setattr(outbox, "UNCONFIRMED_MAX", 2)
+    app, waiting, box = open_app(url), threading.Event(), cluster_at(url).outbox
+    monkeypatch.setattr(box, "_wait", lambda ready, wait=box._wait: (waiting.set(), wait(ready)))
+    with ThreadPoolExecutor(1) as pool, stalled(url) as queue:
+        sending = pool.submit(send, app, range(3))
+        assert waiting.wait(30)
+        queue.configure(on_full="reject")
+        with pytest.raises(PublishFailed) as raised:
+            sending.result(30)
+    assert raised.value.task_ids == ("0", "1") and take_ids(queue) == []
+
+
 @pytest.mark.parametrize("call", ["publish", "get", "close"])
 def test_the_next_call_raises_a_refusal_once_and_names_the_tasks(url, caplog, call):
     app, cluster = open_app(url), cluster_at(url)
@@ -132,7 +147,7 @@ def test_the_next_call_raises_a_refusal_once_and_names_the_tasks(url, caplog, ca
     with pytest.raises(PublishFailed, match="full") as raised:
         calls[call]()
     assert raised.value.task_ids == tuple("34567") and type(raised.value.__cause__) is coterie.Full
-    app.send_task("t", task_id="9", connection=connection)
+    connection.Producer().publish("", routing_key="celery", headers={"id": 9})
     connection.close()
     assert take_ids(cluster.queue("celery")) == [9]
 
