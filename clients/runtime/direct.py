@@ -31,9 +31,9 @@ from .clock import now
 from .driver import Driver
 from .threads import refuse_eventlet, uses_gevent
 
-PATIENCE_MS = 50
+PATIENCE_MS = 90
 """How long the caller waits before the loop takes over. Less than `RESPONSE_GRACE_S`, so that no
-deadline is missed."""
+deadline is missed, and not much less, because a busy node gets each late request twice."""
 
 WARM_UP = 16
 """Calls made through the loop first, so that a short-lived client opens no extra connections."""
