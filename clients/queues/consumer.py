@@ -200,6 +200,10 @@ class AsyncConsumer:
                 )
 
 
+_unguarded_ack = blocking(AsyncMessage.ack)
+"""No signal interrupts a worker thread, and the guard costs it a few percent."""
+
+
 class Consumer:
     """Runs a handler for each message on worker threads, from `Queue.consume`.
 
@@ -289,7 +293,7 @@ class Consumer:
                 with message:
                     self._handle(message)
                     if not message._lease.receipt.settled:
-                        message.ack(wait=False)
+                        _unguarded_ack(message, wait=False)
             except Exception as error:
                 report_in_thread(error)
         messages._wait_for_acks()

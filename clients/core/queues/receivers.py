@@ -123,7 +123,8 @@ class Receivers:
 
     def dispatch(self, stream: Stream, now: float) -> None:
         """Serve a stream's receivers from its buffer, and release what is left too long."""
-        wanted, taken = stream.wanted, 0
+        taken, stream.taken_directly = stream.taken_directly, 0
+        wanted = stream.wanted or min(taken, 1)
         while stream.buffer and stream.receivers:
             receiver = stream.receivers[0]
             if leases := self._take(stream, receiver.max_messages, now):
@@ -140,7 +141,7 @@ class Receivers:
     def on_started(self, stream: Stream, lease: Lease, now: float) -> None:
         """Catch up with a thread that has taken a message from the buffer itself."""
         self._begin(stream, lease, now)
-        stream.resize_prefetch(1, 1, now)
+        stream.taken_directly += 1
         self._streams.mark_changed(stream)
 
     def discard_prefetched(self, queue: QueueState) -> None:

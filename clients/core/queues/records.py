@@ -319,6 +319,8 @@ class Stream(msgspec.Struct, eq=False):
     has_begun: bool = False
     buffer: deque[Lease] = msgspec.field(default_factory=deque)
     prefetch: int = 0
+    taken_directly: int = 0
+    """By worker threads, since the prefetch was last resized."""
     recent: RecentDemand = msgspec.field(default_factory=RecentDemand)
     accepts_started: bool = False
     known_token: int = 0
