@@ -8,7 +8,6 @@ from coterie.bench.harness.figures import MEBIBYTE
 
 BUDGET_CORES = 0.5
 """What the busiest node may use, so that it can take over from a node that fails."""
-MANY_CLIENTS = 10_000
 TIMES = "\N{MULTIPLICATION SIGN}"
 KINDS = {"get": "`get`", "set": "`set`", "put": "`put`", "lock": "Acquire + release"}
 
@@ -33,7 +32,10 @@ def clients(results: Results) -> str:
         fields = ("nodes_cores", "busiest_cores", "clients_cores")
         rows.append((f"Each {phase} client", *(ms(per_client(results, phase, f)) for f in fields)))
     head = ("CPU per second", "Three nodes together", "The busiest node", "The client's process")
-    return f"{table(head, rows)}\n\nA client also takes {client_kib(results)} in each node."
+    return (
+        f"{table(head, rows)}\n\nA client also takes {client_kib(results)} in each node. With "
+        f"about {reading_capacity(results)} reading clients, the busiest node uses half a core."
+    )
 
 
 def fleet_failover(results: Results) -> str:
@@ -90,27 +92,9 @@ def more_nodes(results: Results) -> str:
     return table(head, (row(run.result) for run in results.runs("cost_paced")))
 
 
-def capacity(results: Results, phase: str) -> str:
+def reading_capacity(results: Results) -> str:
     spare_cores = BUDGET_CORES - results.result("fleet")["idle"]["busiest_cores"]
-    return number(spare_cores / per_client(results, phase, "busiest_cores"))
-
-
-def many_clients(results: Results) -> str:
-    def cores(title: str, phase: str) -> tuple[str, ...]:
-        each = per_client(results, phase, "busiest_cores")
-        return title, f"{MANY_CLIENTS:,} {TIMES} {ms(each)}", f"{number(MANY_CLIENTS * each)} cores"
-
-    memory = number(MANY_CLIENTS * per_client(results, "reading", "memory_bytes") / 2**30)
-    rows = (
-        ("Memory per node", f"{MANY_CLIENTS:,} {TIMES} {client_kib(results)}", f"{memory} GiB"),
-        cores("The busiest node, if all are quiet", "quiet"),
-        cores("The busiest node, if all are reading", "reading"),
-    )
-    return (
-        f"{table(('Resource', 'Derivation', 'Need'), rows)}\n\n"
-        f"The busiest node stays below half a core with about {capacity(results, 'quiet')} quiet "
-        f"clients or {capacity(results, 'reading')} reading ones."
-    )
+    return number(spare_cores / per_client(results, "reading", "busiest_cores"))
 
 
 def many_nodes(results: Results) -> str:
@@ -144,8 +128,6 @@ PARTS = {
     "operations": operations,
     "batches": batches,
     "more_nodes": more_nodes,
-    "many_clients": many_clients,
     "many_nodes": many_nodes,
-    "quiet_capacity": lambda results: capacity(results, "quiet"),
-    "reading_capacity": lambda results: capacity(results, "reading"),
+    "reading_capacity": reading_capacity,
 }
