@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from coterie.clients.core.queues import automatic, leases, records, starts
+from coterie.clients.core.queues.prefetch import RecentDemand
 from coterie.clients.core.queues.records import (
     Receiver,
     SettleRequest,
@@ -461,6 +462,19 @@ def test_a_direct_start_begins_one_message_and_extends_its_lease(cluster, user):
     user.pass_time(5.0)
     assert record_of(cluster, start.lease).deliveries == 1
     assert cluster.counts("jobs") == (96, 0, 1, 0)
+
+
+def test_direct_starts_count_as_demand(cluster, user):
+    fill(cluster, 100)
+    subscription = fast_worker(user)
+    stream = subscription.stream
+    for _ in range(3):
+        start = user.queues.prepare_start(subscription, user.now)
+        assert start.claim()
+        user.queues.submit(StartRequest(key="jobs", stream=stream, lease=start.lease), user.now)
+    stream.recent = RecentDemand()
+    user.queues.flush(user.now)
+    assert stream.prefetch == 2
 
 
 def test_a_message_that_the_core_has_handed_over_cannot_be_claimed(cluster, user):
