@@ -145,7 +145,7 @@ def test_every_part_is_rendered(load, measure):
     assert {*load("benchmarks").TITLES, "backlog", "mixed_jobs"} == set(WORKLOADS)
     assert "| `get` | `get` | 4,000 | 1,000 (4.0) | 1,000 (4.0) | |" in text
     assert "| 1,000 | 0.90 |" in text  # with keys
-    assert "about 4,000 quiet clients or 800 reading ones" in text
+    assert "about 800 reading clients" in text
 
 
 def test_the_chart_shows_a_longer_time_as_slower(load, measure):
