@@ -18,14 +18,19 @@ SECONDS_MAX = 366 * 86_400.0
 LEASE_MIN_S, LEASE_MAX_S = 0.001, 12 * 3_600.0
 
 
+def quote_name(name: str) -> str:
+    """A name for an error message. One that is too long to be valid is shortened."""
+    return repr(name) if len(name) <= 255 else f"{name[:40]!r}... ({len(name)} characters)"
+
+
 def check_name(name: str, kind: str = "lock") -> None:
     """Raise TypeError or `BadName` for an invalid name."""
     if not isinstance(name, str):
         raise TypeError(f"a {kind} name must be a string, not {name!r}")
     if not is_valid_name(name):
         raise BadName(
-            f"{name!r} is an invalid name: use 1 to 255 bytes of UTF-8 without control characters, "
-            "not . or .."
+            f"{quote_name(name)} is an invalid name: use 1 to 255 bytes of UTF-8 without control "
+            "characters, not . or .."
         )
 
 
@@ -36,7 +41,8 @@ def check_key(key: str) -> None:
     try:
         key.encode()
     except UnicodeEncodeError:
-        raise BadName(f"{key!r} is not a valid key: it cannot be encoded as UTF-8") from None
+        text = f"{quote_name(key)} is not a valid key: it cannot be encoded as UTF-8"
+        raise BadName(text) from None
 
 
 def to_seconds(duration: Duration) -> float:

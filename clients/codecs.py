@@ -32,6 +32,11 @@ VALUE_BYTES_MAX = 1024 * 1024
 KEY_BYTES_MAX = 200
 """Longer keys are replaced by their digest."""
 
+CONVERT_FIRST = (
+    "convert it to plain data, as pydantic's model_dump(mode='json') does, or pass a codec object "
+    "with dumps and loads"
+)
+
 
 class CustomCodec(Protocol):
     """Any object or module with `dumps` and `loads`."""
@@ -80,13 +85,20 @@ def msgpack_encoder() -> Encoder:
     """Return an encoder for plain MessagePack, readable from any language."""
     import msgpack  # type: ignore[import-untyped]
 
+    def dumps(value: Any) -> bytes:
+        try:
+            data: bytes = msgpack.packb(value)
+        except TypeError as error:
+            raise TypeError(f"{error}; {CONVERT_FIRST}") from None
+        return data
+
     def loads(data: bytes) -> Any:
         try:
             return msgpack.unpackb(data, strict_map_key=False)
         except TypeError:  # a tuple key was decoded as a list
             return msgpack.unpackb(data, strict_map_key=False, object_pairs_hook=_with_keys)
 
-    return Encoder(msgpack.packb, loads)
+    return Encoder(dumps, loads)
 
 
 def _with_keys(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
@@ -98,7 +110,10 @@ def _as_key(key: Any) -> Any:
 
 
 def _json(value: Any) -> bytes:
-    return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
+    try:
+        return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
+    except TypeError as error:
+        raise TypeError(f"{error}; {CONVERT_FIRST}") from None
 
 
 def _bytes(value: Any) -> bytes:
@@ -106,7 +121,7 @@ def _bytes(value: Any) -> bytes:
         return value
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
-    raise TypeError(f"a value must be bytes, not {value!r}; or make the cache with codec='json'")
+    raise TypeError(f"a value must be bytes, not {value!r:.100}; or pass codec='json'")
 
 
 def _as_bytes(data: bytes | str) -> bytes:

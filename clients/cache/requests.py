@@ -9,7 +9,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 from ...protocols.checking import is_valid_name
 from ...protocols.mesi import messages as mesi
 from ...protocols.plugin import Failure, Message
-from ..arguments import Duration, to_seconds
+from ..arguments import Duration, quote_name, to_seconds
 from ..core.cache import PLUGIN
 from ..core.core import Call
 from ..core.key_cursor import KeyCursor
@@ -71,8 +71,8 @@ def check_prefix(prefix: str) -> None:
         raise TypeError(f"a key prefix must be a string, not {prefix!r}")
     if prefix not in ("", ".", "..") and not is_valid_name(prefix):
         raise BadName(
-            f"{prefix!r} is an invalid key prefix: use up to 255 bytes of UTF-8 without control "
-            "characters"
+            f"{quote_name(prefix)} is an invalid key prefix: use up to 255 bytes of UTF-8 without "
+            "control characters"
         )
 
 

@@ -11,6 +11,7 @@ import re
 from typing import NamedTuple
 from urllib.parse import parse_qsl
 
+from ...clients.arguments import quote_name
 from ...protocols.lock.plugin import is_valid_name
 from .errors import HttpError
 
@@ -40,8 +41,8 @@ def name(raw: str) -> str:
     decoded = decode(raw)
     if not is_valid_name(decoded) or any(part in (".", "..") for part in decoded.split("/")):
         text = (
-            f"{decoded!r} is not a valid name: use 1 to 255 bytes of UTF-8 without control "
-            "characters or the segments . and .."
+            f"{quote_name(decoded)} is not a valid name: use 1 to 255 bytes of UTF-8 without "
+            "control characters or the segments . and .."
         )
         raise HttpError(400, "BadName", text)
     return decoded

@@ -177,6 +177,13 @@ def test_without_a_codec_anything_else_is_refused(value: object) -> None:
         encoder_of(None).dumps(value)
 
 
+@pytest.mark.parametrize("codec", ["json", "msgpack"])
+def test_a_value_that_a_codec_cannot_encode_names_its_type_and_the_next_step(codec: Any) -> None:
+    with pytest.raises(TypeError, match=r"Decimal.*model_dump\(mode='json'\)") as raised:
+        encoder_of(codec).dumps({"total": Decimal(1)})
+    assert raised.type is TypeError
+
+
 def test_an_oversized_value_is_refused() -> None:
     assert len(encoder_of(None).dumps(b"x" * VALUE_BYTES_MAX)) == VALUE_BYTES_MAX
     with pytest.raises(coterie.TooLarge, match="1048577 bytes"):
