@@ -192,9 +192,13 @@ def _no_members(non_members: list[NodePlan]) -> str:
     return "\n".join(lines)
 
 
+def _data_flag(data: Path) -> str:
+    return "" if data == Path(DATA) else f" --data {shlex.quote(str(data))}"
+
+
 def _banner(data: Path, plans: list[NodePlan], leader: str, term: int) -> str:
     endpoints = ",".join(plan.endpoint for plan in plans)
-    given = "" if data == Path(DATA) else f" --data {shlex.quote(str(data))}"
+    given = _data_flag(data)
     lines = [f"{len(plans)} nodes serve from {data}; {leader} leads (term {term})", ""]
     for plan in plans:
         http = f"  {plan.http_url}" if plan.http else ""
@@ -259,7 +263,9 @@ def _detach(data: Path, plans: list[NodePlan], options: list[str], env: dict[str
                 # The child becomes ready just before it prints its banner.
                 if state["ready"] and state["pid"] == process.pid and text.endswith("\n"):
                     serves = True
-                    click.echo(text, nl=False)
+                    # The child runs as if in the foreground, but Ctrl-C cannot reach it.
+                    down = f"coterie down{_data_flag(data)}"
+                    click.echo(text.replace(f"Ctrl-C (or: {down})", down), nl=False)
                     return 0
             except NoCluster:
                 pass

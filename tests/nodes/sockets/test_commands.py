@@ -301,10 +301,14 @@ def test_down_stops_a_detached_cluster(tmp_path: Path) -> None:
     )
     try:
         assert done.returncode == 0, done.stderr
-        assert "coterie down --data here" in done.stdout
+        assert "\ncoterie down --data here stops the nodes" in done.stdout
+        assert "Ctrl-C" not in done.stdout
         assert f"curl http://127.0.0.1:{http}/health" in done.stdout
         until(lambda: len(locate(port)) == 3, "all nodes answer")
-        os.kill(json.loads((tmp_path / "here" / "up.json").read_text())["pid"], signal.SIGHUP)
+        state = json.loads((tmp_path / "here" / "up.json").read_text())
+        for node in state["nodes"]:
+            assert node["name"] in Path(f"/proc/{node['pid']}/cmdline").read_text()
+        os.kill(state["pid"], signal.SIGHUP)
         killed = coterie("kill", "node1", "--data", "here", cwd=tmp_path)
         assert killed.returncode == 0, "it is there still, as with nohup"
     finally:
