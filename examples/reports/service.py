@@ -1,10 +1,12 @@
 """A FastAPI service that builds reports in the background."""
 
 import asyncio
+import json
 from contextlib import asynccontextmanager
+from typing import Annotated
 
 from fastapi import Depends, FastAPI, HTTPException, Query, Request, WebSocket
-from fastapi.responses import JSONResponse
+from fastapi.responses import JSONResponse, StreamingResponse
 from pydantic import BaseModel
 
 import coterie
@@ -48,9 +50,16 @@ async def rebuild(customer: int, year: int = Query(2030, ge=2000)):
 
 
 async def build(message):
-    await report.invalidate(**message.body)
-    result = await report(**message.body)
-    await finished.publish(result.model_dump())
+    async with asyncio.timeout(10):  # the job is then retried
+        await report.invalidate(**message.body)
+        result = await report(**message.body)
+    await finished.publish(result.model_dump(mode="json"))
+
+
+@app.post("/invoices/{customer}", status_code=204)
+async def invoice(customer: int):
+    async with client.lock(f"invoices/{customer}", timeout=2):
+        await asyncio.sleep(0.1)  # stands for work that must not overlap
 
 
 @app.websocket("/events")
@@ -69,6 +78,18 @@ async def events(socket: WebSocket):
             forwarding.cancel()
 
 
+async def subscription():
+    async with finished.subscribe() as messages:
+        yield messages
+
+
+@app.get("/stream")
+async def stream(messages: Annotated[coterie.AsyncSubscription, Depends(subscription)]):
+    lines = (f"data: {json.dumps(message.body)}\n\n" async for message in messages)
+    return StreamingResponse(lines, media_type="text/event-stream")
+
+
+@app.exception_handler(coterie.Timeout)
 @app.exception_handler(coterie.Unavailable)
 @app.exception_handler(coterie.Indeterminate)
 @app.exception_handler(coterie.Busy)

@@ -1,12 +1,13 @@
 """examples/reports: its own tests, its page, and two uvicorn processes."""
 
+import http.client
 import json
 import re
 import shutil
 import socket
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 from websockets.sync.client import connect
@@ -42,24 +43,53 @@ def test_its_tests_pass(root, tmp_path):
     assert "2 passed" in run.stdout and run.returncode == 0, run.stdout + run.stderr
 
 
+def serve(root, cluster, stack, log):
+    listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+    process = subprocess.Popen(
+        [sys.executable, "-m", "uvicorn", "service:app", "--fd", str(listener.fileno())],
+        cwd=root / "examples/reports",
+        env=clean_environment(COTERIE_ENDPOINTS=",".join(cluster.endpoints)),
+        pass_fds=[listener.fileno()],
+        stderr=stack.enter_context(log.open("w")),
+    )
+    stack.callback(process.wait)
+    stack.callback(process.kill)
+    return process, listener.getsockname()
+
+
+def request(address, method, path):
+    return http_request("http://{}:{}".format(*address), method, path)
+
+
+@pytest.mark.slow
+def test_an_outage_gives_503_and_does_not_block_the_shutdown(root, tmp_path):
+    with new_cluster(1) as cluster, cluster.client() as client, ExitStack() as stack:
+        process, address = serve(root, cluster, stack, tmp_path / "log")
+        assert request(address, "POST", "/invoices/2").status == 204
+        lock_events = client.watch_locks()
+        with client.lock("invoices/2"):
+            next(lock_events)  # starts the watch
+            assert request(address, "POST", "/invoices/2").status == 503
+
+        with closing(http.client.HTTPConnection(*address, timeout=DEADLINE_S)) as connection:
+            connection.request("GET", "/stream")
+            with connection.getresponse() as stream:
+                assert request(address, "POST", "/reports/3").status == 202
+                assert stream.readline() == b'data: {"customer": 3, "total": 6090}\n'
+
+        memoize_lock = next(event.name for event in lock_events if "invoices" not in event.name)
+        assert client.lock(memoize_lock).acquire(timeout=DEADLINE_S)
+        assert request(address, "POST", "/reports/3").status == 202
+        until(lambda: any(lock.waiters for lock in client.locks()), "the handler to wait")
+        cluster.kill(0)
+        assert request(address, "POST", "/invoices/2").status == 503
+        assert request(address, "GET", "/stream").status == 503
+        process.terminate()
+        process.wait(DEADLINE_S)
+
+
 @pytest.mark.slow
 def test_two_servers_share_everything_and_stop_cleanly(root, tmp_path):
-    def serve(log):
-        listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
-        process = subprocess.Popen(
-            [sys.executable, "-m", "uvicorn", "service:app", "--fd", str(listener.fileno())],
-            cwd=root / "examples/reports",
-            env=clean_environment(COTERIE_ENDPOINTS=",".join(cluster.endpoints)),
-            pass_fds=[listener.fileno()],
-            stderr=stack.enter_context(log.open("w")),
-        )
-        stack.callback(process.wait)
-        stack.callback(process.kill)
-        return process, listener.getsockname()
-
-    def request(address, method, path):
-        return http_request("http://{}:{}".format(*address), method, path)
-
     def listen(address):
         sock = socket.create_connection(address)  # never through a proxy
         url = "ws://{}:{}/events".format(*address)
@@ -67,7 +97,7 @@ def test_two_servers_share_everything_and_stop_cleanly(root, tmp_path):
 
     logs = [tmp_path / "first.log", tmp_path / "second.log"]
     with new_cluster(3) as cluster, cluster.client() as client, ExitStack() as stack:
-        processes, addresses = zip(*map(serve, logs), strict=True)
+        processes, addresses = zip(*(serve(root, cluster, stack, log) for log in logs), strict=True)
         for address in addresses:
             assert request(address, "GET", "/reports/2").json == {"customer": 2, "total": 4060}
             assert request(address, "GET", "/reports/2?year=1").status == 422
