@@ -117,7 +117,10 @@ class Credentials:
     def _advice(self) -> str:
         keys = self.keys.current if self.keys is not None else None
         if keys is None or not keys.is_cluster_key(keys.public):
-            return "an admin creates one with 'coterie user add'"
+            return (
+                "an admin creates one with 'coterie user add', or restores a backup if the"
+                " cluster has lost its data"
+            )
         if not keys.own_secret:
             return "each node needs its own, from 'coterie keys add'"
         return (
@@ -147,7 +150,8 @@ class Credentials:
         if failures.closed > len(cluster):
             return (
                 f"has another cluster key than {self.keys} names; "
-                "use a key file of this cluster, from after its last key rotation"
+                "use a key file of this cluster. If its key was rotated or replaced, copy the "
+                "'cluster' line of the current admin.key into each user's file"
             )
         return None
 

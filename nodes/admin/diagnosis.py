@@ -81,7 +81,7 @@ def diagnose(
         message = "no node answers in time, but some accept connections"
         return Diagnosis([Reason(Cause.UNAVAILABLE, message, SLOW_STEP)])
     if not responses:
-        step = "start them (coterie up), or name others in COTERIE_ENDPOINTS"
+        step = "start the nodes, or name others with --endpoints or COTERIE_ENDPOINTS"
         return Diagnosis([Reason(Cause.UNAVAILABLE, "no node answers", step)])
     sizes = Counter(report["cluster"] for report in responses if report["cluster"])
     first = max(responses, key=lambda report: sizes[report["cluster"]])

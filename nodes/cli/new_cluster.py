@@ -8,7 +8,6 @@ from pathlib import Path
 
 import click
 
-from ...bus.connections.loop_socket import is_loopback
 from ...clients.cli.common import WrongUsage
 from ..config.addresses import parse_peers
 from ..local.layout import numbered, peers_option, save_layout
@@ -69,9 +68,10 @@ class NewCluster:
         if self._peers_option is None:
             click.echo(f"  coterie up --data {data}{store}")
         else:
-            near = all(is_loopback(peer.client_endpoint) for peer in self.peers)
-            keys = "" if near else " --keys node.key"
-            click.echo("copy each directory to its machine, then there:")
-            command = f"coterie node --name NAME --data {data}/NAME --peers {self._peers_option}"
-            click.echo(f"  {command}{keys}{store}")
-            click.echo("give each node the --keys that it had before, or none if it had none")
+            click.echo(
+                "  stop the old nodes\n"
+                f"  make {data}/NAME the data directory of each node, on its machine\n"
+                "  start each with its usual settings (its service, or its --config and --keys),"
+                f" and --peers {self._peers_option}{store}\n"
+                "'Start the new cluster' in docs/runbook.md has a script for these steps"
+            )

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import sys
 import tempfile
 import time
@@ -15,6 +16,7 @@ from pathlib import Path
 
 import click
 
+from ...clients.cli.common import WrongUsage
 from ...clients.cli.values import ShellPath
 from ...clients.errors import CoterieError
 from ..admin.administration import Administration
@@ -56,7 +58,7 @@ def save(file: Path, endpoints: str, force: bool, as_json: bool) -> None:
 
 
 @snapshot.command()
-@click.argument("directory", type=ShellPath(exists=True, file_okay=False), metavar="DIR")
+@click.argument("directory", type=ShellPath(file_okay=False), metavar="DIR")
 @click.option("--keep", type=click.IntRange(1), required=True, help="Backups to keep in DIR.")
 @endpoints_option
 def rotate(directory: Path, keep: int, endpoints: str) -> None:
@@ -67,6 +69,9 @@ def rotate(directory: Path, keep: int, endpoints: str) -> None:
     """
     began_s = int(time.time())
     with reading(directory), byte_bar() as progress:
+        if not directory.exists():  # Creating it would hide a volume that is not mounted.
+            command = f"mkdir -m 700 {shlex.quote(str(directory))}"
+            raise WrongUsage(f"{directory} does not exist; create it first: {command}")
         for leftover in directory.glob(f".{UNNAMED}.*"):  # from a run that was killed
             leftover.unlink()
         found = _save(directory / UNNAMED, endpoints, force=True, progress=progress)

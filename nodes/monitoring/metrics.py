@@ -278,6 +278,12 @@ COUNTERS = {
     *(("queue", key) for key in QUEUE_COUNTERS),
 }
 """Plugin values exported as counters; all others are gauges."""
+DESCRIPTIONS = {
+    ("placement", "backup_timestamp_seconds"): (
+        "Unix time of the last scheduled backup reported to this node since it started, or 0."
+        " Each is reported to one node."
+    ),
+}
 
 
 def _of_plugin(plugin: str, report: Mapping[str, Any]) -> Iterator[Metric]:
@@ -285,7 +291,7 @@ def _of_plugin(plugin: str, report: Mapping[str, Any]) -> Iterator[Metric]:
         if isinstance(value, int | float) and not isinstance(value, bool):
             make = _counter if (plugin, key) in COUNTERS else _gauge
             text = f"The {plugin} protocol's {key!r} statistic on this node."
-            yield make(f"{plugin}_{key}", text, value)
+            yield make(f"{plugin}_{key}", DESCRIPTIONS.get((plugin, key), text), value)
     if plugin == "queue":
         yield _gauge("queue_queues", "Queues that this node leads.", report["count"])
         yield _gauge(

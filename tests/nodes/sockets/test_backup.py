@@ -118,6 +118,12 @@ def test_without_a_quorum_nothing_is_written(tmp_path: Path) -> None:
     assert not any(tmp_path.iterdir())
 
 
+def test_rotation_says_how_to_create_a_missing_directory(tmp_path: Path) -> None:
+    found = CliRunner().invoke(cli, ["snapshot", "rotate", str(tmp_path / "new"), "--keep", "1"])
+    assert found.exit_code == 64 and f"mkdir -m 700 {tmp_path}/new" in found.stderr
+    assert not any(tmp_path.iterdir())
+
+
 def test_restore_refuses_a_directory_that_is_not_empty(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "mine").touch()

@@ -92,15 +92,16 @@ class Site:
 
 def work(writer, reader, step):
     body = SECRET * 10 + step
-    with writer.lock(SECRET.decode()) as grant:
-        assert not reader.lock(SECRET.decode()).acquire(blocking=False)
+    lock = f"orders/{SECRET.decode()}"
+    with writer.lock(lock) as grant:
+        assert not reader.lock(lock).acquire(blocking=False)
         writer.queue("jobs").put(body)
         message = reader.queue("jobs").get(timeout=30)
         assert message.body == body
         message.ack()
-    near = reader.cache(SECRET.decode(), near=10)
+    near = reader.cache("pages", near=10)
     for value in body + b"old", body + b"new":
-        writer.cache(SECRET.decode()).set("key", value)
+        writer.cache("pages").set("key", value)
         assert near.get("key") == near.get("key") == value
     return grant.token
 
@@ -114,6 +115,7 @@ def follow_the_guide():
         shutil.move(f"cluster/{name}", f"{name}/cluster/{name}")
         site.start(name, start)
     shell(add_user)
+    assert Path("cluster/prometheus.token").stat().st_mode & 0o077 == 0
     exec(connect, scope := {"coterie": coterie})  # noqa: S102
     with scope["client"] as writer, coterie.Client(keys="web.key") as reader:
         tokens = [work(writer, reader, b"before")]

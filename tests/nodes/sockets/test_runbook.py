@@ -205,6 +205,24 @@ def test_rolling_restart_then_one_lost_disk_then_two(site):
     site.check_and_write()
 
 
+def test_restore_after_the_hosts_and_their_keys_are_lost(site):
+    site.start()
+    site.run(
+        "coterie user add web --allow 'queue:jobs:write' --out web.key\n"
+        "coterie queue put jobs kept; coterie snapshot save before-upgrade.backup\n"
+        "for node in $NODES; do stop_node $node; done; rm -r cluster $NODES\n"
+        "coterie init --peers $PEERS --out cluster\n"
+        "for node in $NODES; do mkdir -p $node/etc; cp -r cluster/$node $node/etc/coterie; done"
+    )
+    site.start()
+    peek = "coterie queue peek jobs --keys web.key"
+    assert "copy the 'cluster' line" in site.run(peek, code=77)
+    site.run("sed -i '/^cluster /d' web.key; grep '^cluster ' cluster/admin.key >> web.key")
+    assert "restores a backup" in site.run(peek, code=77)
+    site.run(RESTORE)
+    assert "kept" in site.run(peek)
+
+
 def test_a_step_without_effect_fails_and_loses_nothing(site):
     site.start()
     site.run("coterie snapshot save before-upgrade.backup\n" + SCRIPTS["Restore"])

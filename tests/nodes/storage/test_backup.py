@@ -244,7 +244,8 @@ def test_other_plugins_are_refused(tmp_path: Path) -> None:
         restore_backup(tmp_path / "backup", tmp_path / "data", PEERS)
 
 
-def test_the_start_command_asks_for_keys_and_never_turns_them_off(tmp_path, capsys):
+def test_the_start_instructions_keep_the_nodes_settings_and_keys(tmp_path, capsys):
     NewCluster(tmp_path, None, None, "a=host:7001").print_start_command("a backup", False)
     printed = capsys.readouterr().out
-    assert "--keys node.key" in printed and "insecure" not in printed
+    assert "its --config and --keys" in printed and "--peers a=host:7001" in printed
+    assert "coterie node" not in printed and "insecure" not in printed
