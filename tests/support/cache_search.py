@@ -106,7 +106,7 @@ SMALL = (
     Scenario("orders", reads=2, writes=1),
     Scenario("copies", reads=1, writes=1, copies=1),
     Scenario("leases", reads=1, writes=1, ticks=3, readers=A, warm=A),
-    Scenario("renewals", writes=1, ticks=3, wakes=2, readers=A, warm=A),
+    Scenario("renewals", writes=1, ticks=4, tick_s=0.4, wakes=3, readers=A, warm=A),
     Scenario("homes", reads=1, writes=1, elections=1, ticks=2, readers=A, warm=A),
     Scenario("retries", writes=1, elections=1, retries=1, ticks=2, readers=A, warm=A),
     Scenario("restarts", reads=1, writes=1, restarts=1, readers=AB, warm=AB),
