@@ -76,13 +76,20 @@ def test_each_task_is_confirmed_by_default_and_in_a_worker(url, monkeypatch, how
 
 
 def test_a_connection_sees_its_own_tasks_and_its_close_waits_for_them(url, monkeypatch):
-    put = coterie.AsyncQueue._put
+    put, flush, flushing = coterie.AsyncQueue._put, outbox.Outbox.flush, []
 
-    async def put_late(*arguments):
-        await outbox.sleep(0.05)
+    async def put_once_awaited(*arguments):
+        while not flushing:
+            await outbox.sleep(0.005)
         return await put(*arguments)
 
-    monkeypatch.setattr(coterie.AsyncQueue, "_put", put_late)
+    def note_flush(*arguments):
+        flushing.append(True)
+        flush(*arguments)
+        flushing.pop()
+
+    monkeypatch.setattr(coterie.AsyncQueue, "_put", put_once_awaited)
+    monkeypatch.setattr(outbox.Outbox, "flush", note_flush)
     with Connection(url, transport_options=UNCONFIRMED) as connection:
         queue, producer = Queue("q")(connection), connection.Producer(routing_key="q")
         producer.publish(1)
