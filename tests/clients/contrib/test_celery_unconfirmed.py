@@ -204,11 +204,16 @@ import multiprocessing, billiard, celery
 import coterie.clients.contrib.celery
 from coterie.clients.contrib.celery import outbox
 
-put = coterie.AsyncQueue._put
-async def put_late(*arguments):
-    await outbox.sleep(0.3)
+put, flush, flushing = coterie.AsyncQueue._put, outbox.Outbox.flush, []
+async def put_once_awaited(*arguments):
+    while not flushing:
+        await outbox.sleep(0.005)
     return await put(*arguments)
-coterie.AsyncQueue._put = put_late
+def note_flush(*arguments):
+    flushing.append(True)
+    flush(*arguments)
+    flushing.pop()
+coterie.AsyncQueue._put, outbox.Outbox.flush = put_once_awaited, note_flush
 
 app = celery.Celery(broker=sys.argv[1], broker_transport_options={"confirm_publish": False})
 def send(first):
