@@ -87,12 +87,16 @@ class Results:
         """The order of lookups: the kind of result seen last comes first."""
 
     def lock(self, name: str) -> AsyncLock:
-        """The lock that guards a key's computation."""
+        """The lock that guards a key's computation. A wait for it outlasts a slow computation,
+        but fails in an outage as the cache's other calls do."""
         digest = blake2b(f"{self._cache.name}\0{name}".encode(), digest_size=20).hexdigest()
-        lock = LOCK_PREFIX + digest
+        lock_name = LOCK_PREFIX + digest
         if self.channel.driver.settings.keys is not None:  # the cache's rules then cover the lock
-            lock = f"{lock}/{self._cache.name}".encode()[:NAME_BYTES_MAX].decode(errors="ignore")
-        return AsyncLock(self.channel, lock)
+            scoped = f"{lock_name}/{self._cache.name}"
+            lock_name = scoped.encode()[:NAME_BYTES_MAX].decode(errors="ignore")
+        lock = AsyncLock(self.channel, lock_name)
+        lock._fails_in_outage = True
+        return lock
 
     async def load(self, name: str, latest: bool = False) -> Any:
         """Return the stored result, or `ABSENT`."""

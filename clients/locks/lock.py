@@ -53,7 +53,7 @@ class AsyncLock:
     """
 
     _fails_in_outage = False
-    """Whether an outage ends a wait with `Unavailable`. The web adapters set it."""
+    """Whether an outage ends a wait with `Unavailable`. `memoize` and the web adapters set it."""
 
     def __init__(
         self,

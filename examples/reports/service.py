@@ -50,9 +50,8 @@ async def rebuild(customer: int, year: int = Query(2030, ge=2000)):
 
 
 async def build(message):
-    async with asyncio.timeout(10):  # the job is then retried
-        await report.invalidate(**message.body)
-        result = await report(**message.body)
+    await report.invalidate(**message.body)
+    result = await report(**message.body)
     await finished.publish(result.model_dump(mode="json"))
 
 

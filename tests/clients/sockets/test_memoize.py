@@ -12,7 +12,7 @@ import pathlib
 import threading
 import types
 import uuid
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from decimal import Decimal
 from fractions import Fraction
 
@@ -23,6 +23,7 @@ import coterie
 from coterie.clients.cache.call_keys import CallKeys
 from coterie.clients.cache.results import ResultCodec
 
+from support.clusters import new_cluster
 from support.fixtures import module_client  # noqa: F401
 from support.processes import DEADLINE_S, until
 
@@ -291,3 +292,45 @@ def test_misuse_is_refused(cache):
         cache.memoize(key="a")
     with pytest.raises(TypeError, match="AsyncClient"):
         cache.memoize()(asyncio.sleep)(0)
+
+
+@pytest.mark.slow
+def test_callers_outwait_a_computation_but_not_an_outage():
+    """Each caller has its own memoizer, like a process, and so waits for the cluster's lock."""
+    began, finish = threading.Event(), threading.Event()
+
+    def slow(number):
+        began.set()
+        finish.wait(DEADLINE_S)
+        return number
+
+    def memoized(client):
+        return client.cache("outage").memoize(key=echo)(slow)
+
+    async def in_a_loop(use):
+        async with coterie.AsyncClient(cluster.endpoints) as other:
+            return await use(memoized(other))
+
+    with new_cluster(3) as cluster, cluster.client() as client, ThreadPoolExecutor(6) as pool:
+        killed = {0, 1, 2} - {cluster.leader()}
+        try:
+            computing = pool.submit(memoized(client), 1)
+            assert began.wait(DEADLINE_S)
+            uses = [lambda function: function(1), lambda function: function.invalidate(1)]
+            calls = [pool.submit(use, memoized(client)) for use in uses]
+            calls += [pool.submit(asyncio.run, in_a_loop(use)) for use in uses]
+            until(lambda: len(client.locks()[0].waiters) == len(calls), "all to wait")
+            assert not wait(calls, timeout=7).done, "the client's timeout is 5 s"
+
+            for node in killed:
+                cluster.kill(node)
+            calls.append(pool.submit(memoized(client).invalidate, 2))
+            for call in calls:
+                assert isinstance(call.exception(timeout=15), coterie.Unavailable)
+            with pytest.warns(RuntimeWarning, match="returned but not cached"):
+                finish.set()
+                assert computing.result(DEADLINE_S) == 1
+        finally:
+            finish.set()
+            for node in killed:
+                cluster.restart(node)  # or a caller that still waits would block the pool
