@@ -2,7 +2,10 @@
 
 import asyncio
 import json
+import signal
+import threading
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Annotated
 
 from fastapi import Depends, FastAPI, HTTPException, Query, Request, WebSocket
@@ -20,7 +23,8 @@ hits = client.cache("report-hits")
 
 @asynccontextmanager
 async def lifespan(app):
-    async with client, jobs.consume(build, concurrency=4):
+    app.state.stopping = watch_signals()  # see Shutdown
+    async with client, jobs.consume(build, concurrency=4) as worker, on_signal(worker.stop):
         yield
 
 
@@ -78,7 +82,7 @@ async def events(socket: WebSocket):
 
 
 async def subscription():
-    async with finished.subscribe() as messages:
+    async with finished.subscribe() as messages, on_signal(messages.close):
         yield messages
 
 
@@ -94,3 +98,29 @@ async def stream(messages: Annotated[coterie.AsyncSubscription, Depends(subscrip
 @app.exception_handler(coterie.Busy)
 async def outage(request, error):
     return JSONResponse({"detail": "try again later"}, 503)
+
+
+def watch_signals():
+    stopping, loop = asyncio.Event(), asyncio.get_running_loop()
+
+    def handle(uvicorn_handler, number, frame):
+        loop.call_soon_threadsafe(stopping.set)
+        uvicorn_handler(number, frame)
+
+    if threading.current_thread() is threading.main_thread():  # false under TestClient
+        for number in (signal.SIGINT, signal.SIGTERM):
+            signal.signal(number, partial(handle, signal.getsignal(number)))
+    return stopping
+
+
+@asynccontextmanager
+async def on_signal(stop):
+    async def wait():
+        await app.state.stopping.wait()
+        await stop()
+
+    waiting = asyncio.create_task(wait())
+    try:
+        yield
+    finally:
+        waiting.cancel()

@@ -4,6 +4,7 @@ import http.client
 import json
 import re
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -61,6 +62,12 @@ def request(address, method, path):
     return http_request("http://{}:{}".format(*address), method, path)
 
 
+def assert_clean_shutdown(log):
+    lines = log.read_text().splitlines()
+    assert all(line.startswith("INFO:") for line in lines), lines
+    assert "Application shutdown complete" in lines[-2]
+
+
 @pytest.mark.slow
 def test_an_outage_gives_503_and_does_not_block_the_shutdown(root, tmp_path):
     with new_cluster(1) as cluster, cluster.client() as client, ExitStack() as stack:
@@ -86,6 +93,41 @@ def test_an_outage_gives_503_and_does_not_block_the_shutdown(root, tmp_path):
         assert request(address, "GET", "/stream").status == 503
         process.terminate()
         process.wait(DEADLINE_S)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=["SIGTERM", "SIGINT"])
+def test_a_signal_ends_event_streams_and_stops_the_consumer(root, tmp_path, number):
+    def begin(method, path):
+        connection = http.client.HTTPConnection(*address, timeout=DEADLINE_S)
+        stack.enter_context(closing(connection)).request(method, path)
+        return connection
+
+    log = tmp_path / "log"
+    with new_cluster(1) as cluster, cluster.client() as client, ExitStack() as stack:
+        process, address = serve(root, cluster, stack, log)
+        stream = stack.enter_context(begin("GET", "/stream").getresponse())
+        stack.enter_context(client.lock("invoices/2"))
+        invoice = begin("POST", "/invoices/2")  # delays the end of the lifespan
+        until(lambda: client.locks()[0].waiters, "the invoice to wait")
+
+        cluster.pause(0)
+        subscribing = begin("GET", "/stream")
+        assert request(address, "GET", "/missing").status == 404
+        process.send_signal(number)
+        until(lambda: "Waiting for connections" in log.read_text(), "uvicorn to stop accepting")
+        cluster.resume(0)
+        jobs = client.queue("report-jobs", codec="json")
+        jobs.put({"customer": 3, "year": 2030})
+
+        assert stream.read() == b""  # a stream that is cut off raises IncompleteRead
+        with subscribing.getresponse() as late:
+            assert (late.status, late.read()) == (200, b"")
+        with invoice.getresponse() as response:
+            assert response.status == 503
+        process.wait(DEADLINE_S)
+        assert jobs.stats()["ready"] == 1
+    assert_clean_shutdown(log)
 
 
 @pytest.mark.slow
@@ -122,6 +164,4 @@ def test_two_servers_share_everything_and_stop_cleanly(root, tmp_path):
         assert (stats["acked"] + stats["ready"], stats["leased"]) == (5, 0)
         assert client.locks() == []
     for log in logs:
-        lines = log.read_text().splitlines()
-        assert all(line.startswith("INFO:") for line in lines), lines
-        assert "Application shutdown complete" in lines[-2]
+        assert_clean_shutdown(log)
