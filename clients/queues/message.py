@@ -12,7 +12,7 @@ from ..arguments import Duration, check_lease, check_seconds
 from ..codecs import Loads
 from ..core.queues.records import Lease, Receipt, SettleRequest
 from ..core.records import Call
-from ..errors import Busy, CoterieError, Indeterminate, StaleLease, result_of
+from ..errors import CoterieError, Indeterminate, StaleLease, result_of
 from ..runtime.channel import Channel
 from ..runtime.driver import Driver
 from ..runtime.interrupts import guarded, interrupt_details
@@ -311,12 +311,8 @@ async def ack_all(driver: Driver, messages: Sequence[BaseMessage]) -> None:
 
     for request in requests:
         request.future, request.done = future, on_done
-        try:
-            driver.submit(request)
-        except Busy as error:
-            request.result = error
-            on_done(request)
     if requests:
+        driver.submit_together(requests)
         try:
             await future
         except asyncio.CancelledError:

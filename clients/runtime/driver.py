@@ -34,7 +34,7 @@ from ..core.reads import ReadRequest
 from ..core.records import Session
 from ..core.topics.plugin import TopicClientPlugin
 from ..core.topics.records import TopicRequest
-from ..errors import CLOSED, CoterieError, Indeterminate, PermissionDenied, Unavailable
+from ..errors import CLOSED, Busy, CoterieError, Indeterminate, PermissionDenied, Unavailable
 from ..settings import Settings
 from . import forks, lifecycle, uwsgi
 from .clock import now
@@ -211,6 +211,19 @@ class Driver:
         for call in calls:
             call.future = self.future()
             self.submit(call)
+
+    def submit_together(self, requests: Sequence[QueueRequest]) -> None:
+        """Start requests with no early flush between them. One that is refused ends with `Busy`."""
+        core = self.core
+        if core is None or self.loop is None:
+            raise CoterieError(CLOSED)
+        queues, at = self.queues(), now()
+        for request in requests:
+            try:
+                queues.submit(request, at)
+            except Busy as error:
+                core.complete(request, error)
+        self.flush_soon()
 
     def submit_soon(self, call: Call) -> None:
         """Start a call that nobody waits for. Thread-safe."""

@@ -32,7 +32,7 @@ def a_stale_ack_is_refused(patch: Patch) -> None:
             held = self.store.leased.get(row.id)
             if held is not None and row.verb == 0 and held.token != row.token:
                 self.store.take_leased(held)
-                self._ack(held)
+                self._ack([held])
                 return (DONE,) * len(rows)
         return settle(self, moment, rows)
 

@@ -368,17 +368,21 @@ class Queue:
     # --- settlements ----------------------------------------------------------------------------
 
     def settle(self, moment: Moment, rows: Sequence[Settlement]) -> tuple[int, ...]:
-        leased, outcomes = self.store.leased, []
+        store, outcomes, acked = self.store, [], []
         for row in rows:
-            record = leased.get(row.id)
+            record = store.leased.get(row.id)
             if record is None or record.token != row.token:
                 outcomes.append(self._settle_late(moment, row))
-            elif row.verb == ACK:
-                self.store.take_leased(record)
-                self._ack(record)
-                outcomes.append(DONE)
-            else:
-                outcomes.append(self._settle(moment, record, row))
+                continue
+            if row.verb == ACK:
+                store.take_leased(record)
+                acked.append(record)
+            elif row.verb != BEGIN:
+                self._settle(moment, record, row)
+            elif not record.begun:
+                store.renew_leased(record, self._begin(record, moment.time_us))
+            outcomes.append(DONE)
+        self._ack(acked)
         return tuple(outcomes)
 
     def settle_own(self, moment: Moment, rows: Sequence[Settlement]) -> tuple[int, ...]:
@@ -394,11 +398,9 @@ class Queue:
             own.append(row if record and user_of(record.client) == user else Settlement(0, 0, ACK))
         return self.settle(moment, own)
 
-    def _settle(self, moment: Moment, record: Record, row: Settlement) -> int:
-        """Apply any verb but ACK to a current lease."""
-        verb, time_us = row.verb, moment.time_us
-        if verb == BEGIN and record.begun:
-            return DONE
+    def _settle(self, moment: Moment, record: Record, row: Settlement) -> None:
+        """Apply any verb but ACK and BEGIN to a current lease."""
+        verb = row.verb
         self.store.take_leased(record)
         if verb == NACK:
             self._fail_delivery(record, moment, row.argument_us, "refused")
@@ -406,11 +408,8 @@ class Queue:
             self._requeue(_uncounted(record), moment)
         elif verb == REJECTED:
             self._dead_letter(record, moment, row.reason)
-        elif verb == EXTEND:
-            self.store.put_leased(replace(record, due_us=time_us + row.argument_us))
         else:
-            self._begin(record, time_us)
-        return DONE
+            self.store.put_leased(replace(record, due_us=moment.time_us + row.argument_us))
 
     def _settle_late(self, moment: Moment, row: Settlement) -> int:
         """Settle under an expired lease, which is valid until the message is leased again."""
@@ -428,7 +427,7 @@ class Queue:
         take = store.take_waiting if place is store.waiting else store.take_delayed
         (take if lives else store.take_dead)(record)
         if verb == ACK:
-            self._ack(record)
+            self._ack([record])
         elif verb == NACK:
             self._requeue(_refused(record), moment, row.argument_us)
         elif verb == RELEASE:
@@ -438,25 +437,22 @@ class Queue:
         elif verb == EXTEND:
             store.put_leased(replace(record, due_us=time_us + row.argument_us))
         else:
-            self._begin(record, time_us)
+            store.put_leased(self._begin(record, time_us))
         return DONE
 
     def _may_lease_again(self, record: Record) -> bool:
         """Whether an expired lease may resume."""
         return self.leases_left > 0 and record.row.group not in self.store.in_flight
 
-    def _begin(self, record: Record, time_us: int) -> None:
-        """The application received the message: count it and restart the visibility timeout."""
+    def _begin(self, record: Record, time_us: int) -> Record:
+        """Count a delivery, and return its record with the visibility timeout restarted."""
         due_us = time_us + self.settings.visibility_us
         if record.begun:  # already counted before its lease expired
-            self.store.put_leased(replace(record, due_us=due_us))
-            return
+            return replace(record, due_us=due_us)
         self.delivered += 1
         if record.deliveries:
             self.redelivered += 1
-        self.store.put_leased(
-            replace(record, begun=True, deliveries=record.deliveries + 1, due_us=due_us)
-        )
+        return replace(record, begun=True, deliveries=record.deliveries + 1, due_us=due_us)
 
     # --- expiry ---------------------------------------------------------------------------------
 
@@ -509,9 +505,9 @@ class Queue:
 
     # --- moves ----------------------------------------------------------------------------------
 
-    def _ack(self, record: Record) -> None:
-        self.acked += 1
-        self.store.usage.drop_record(record)
+    def _ack(self, records: Sequence[Record]) -> None:
+        self.acked += len(records)
+        self.store.usage.drop_records(records)
 
     def _expire_ttl(self, record: Record) -> None:
         self.expired += 1

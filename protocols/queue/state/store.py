@@ -307,6 +307,14 @@ class MessageStore:
             self._pin(record.row.group, 1)
             self._offer(record.row.group)
 
+    def renew_leased(self, record: Record, renewed: Record) -> None:
+        """Replace a lease by one with the same holder and token."""
+        message, due = record.id, self.shared.due
+        del self.leased[message]  # it moves to the end, as snapshots of all releases have it
+        self.leased[message] = renewed
+        due.drop(record.due_us, message)
+        due.add(renewed.due_us, message, self)
+
     def take_leased(self, record: Record) -> None:
         del self.leased[record.id]
         self.shared.due.drop(record.due_us, record.id)

@@ -5,7 +5,7 @@ A purged message counts until it is freed (`garbage.py`).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from ..messages import Row
 from .files import Files
@@ -76,6 +76,28 @@ class Usage:
             self.add_fixed(RECORD_BYTES + len(row.group))
             self.add_rows((row,), size(row))
             self.unsealed[record.id] = None
+
+    def drop_records(self, records: Iterable[Record]) -> None:
+        """Like `drop_record`, but consecutive rows of a block are given up in one step."""
+        first: SealedRow | None = None
+        count = total = fixed = 0
+        for record in records:
+            row = record.row
+            if type(row) is not SealedRow:
+                self.drop_record(record)
+                continue
+            if first is None:
+                first = row
+            same_block = row.block == first.block and row.file == first.file
+            if not same_block or row.position != first.position + count:
+                self.drop_sealed(first, count, total)
+                first, count, total = row, 0, 0
+            count += 1
+            total += row.size
+            fixed += RECORD_BYTES + MESSAGE_BYTES + len(row.group)
+        if first is not None:
+            self.drop_sealed(first, count, total)
+            self.add_fixed(-fixed)
 
     def drop_record(self, record: Record) -> None:
         row = record.row

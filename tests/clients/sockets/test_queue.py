@@ -13,6 +13,8 @@ from typing import Any
 import pytest
 
 import coterie
+from coterie.clients.core.queues import settlements
+from coterie.clients.core.queues.settlements import Settlements
 from coterie.clients.queues import message as message_module
 
 from support.fixtures import module_client  # noqa: F401
@@ -134,6 +136,31 @@ def test_a_with_block_settles_its_message_according_to_how_it_ends(q: coterie.Qu
     with q.get() as message:
         message.reject()  # what is settled already is left as it is
     assert counts(q)[3] == 1
+
+
+def test_ack_many_sends_one_operation(q: coterie.Queue, monkeypatch: pytest.MonkeyPatch) -> None:
+    def record(self: Settlements, queue: Any, automatic: Any, batch: Any, now: float) -> None:
+        batches.append(len(batch))
+        send(self, queue, automatic, batch, now)
+
+    send, batches = Settlements._send, []
+    monkeypatch.setattr(Settlements, "_send", record)
+    q.put_many([b""] * 300)
+    q.ack_many(q.get_many(300))
+    assert batches == [300]
+
+
+def test_ack_many_acks_what_fits_within_the_limit(
+    q: coterie.Queue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(settlements, "SETTLING_MAX", 2)
+    q.put_many([b""] * 3)
+    messages = q.get_many(3)
+    with pytest.raises(coterie.Busy) as raised:
+        q.ack_many(messages)
+    assert "1 of 3 messages were not acked" in raised.value.__notes__[0]
+    q.ack_many(messages[2:])
+    assert counts(q) == (0, 0, 0, 0)
 
 
 def test_messages_are_acked_together(

@@ -200,6 +200,20 @@ def test_a_file_that_empties_during_its_compaction_is_compacted_again() -> None:
     assert partition.table.shared.files.ledger.bytes < 300
 
 
+def test_acks_of_consecutive_positions_in_two_blocks_free_each_its_own_row(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(files, "BLOCK_ROWS", 2)
+    partition = Partition()
+    partition.declare()
+    partition.put(*[b"x"] * 4)
+    partition.apply(partition.sealing())
+    first, *_, last = partition.lease(4)
+    partition.settle_all([Settlement(one.id, one.token, VERBS["ack"]) for one in (first, last)])
+    (use,) = partition.table.shared.files.uses.values()
+    assert use.masks == [0b10, 0b01]
+
+
 def test_a_restart_does_not_make_a_full_file_sparse() -> None:
     """The rows are much larger than their estimate."""
     partition = Partition()
