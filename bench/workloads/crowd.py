@@ -11,6 +11,9 @@ import click
 import msgspec
 
 from ...clients.cli.common import Failed, WrongUsage
+from ...clients.queues.queue import Queue
+from ...clients.sync import Client
+from ...nodes.local.cluster import LocalCluster
 from ..harness import options
 from ..harness.clusters import NODES, read_counters, temporary_cluster
 from ..harness.figures import report
@@ -21,6 +24,7 @@ from .fleet import Phase, observe, signal, terms
 from .fleet_load import SESSION_TTL_S
 
 PROCESS_CLIENTS = 5_000
+NAMES_MAX = 100
 
 SPARE_DESCRIPTORS = 0.25
 """The part of the limit that is left to a node's own needs."""
@@ -64,9 +68,11 @@ def crowd(clients: int, seconds: float, as_json: bool) -> None:
 
 def measure(clients: int, processes: int, seconds: float) -> Crowd:
     with temporary_cluster("fsync") as cluster, contextlib.ExitStack() as stack:
-        load = CrowdLoad(endpoints=cluster.endpoints, seconds=seconds, tasks=clients, name="crowd")
-        queue = stack.enter_context(cluster.client()).queue(load.name)
+        queue = queue_on_the_leader(cluster, stack.enter_context(cluster.client()))
         queue.configure()
+        load = CrowdLoad(
+            endpoints=cluster.endpoints, seconds=seconds, tasks=clients, name=queue.name
+        )
         before = read_counters(load.endpoints)
         idle = observe(load)
         workers = [
@@ -91,6 +97,15 @@ def measure(clients: int, processes: int, seconds: float) -> Crowd:
         failed_waits=clients - consumers,
         least_left_s=round(min(result.least_left_s for result in results), 2),
     )
+
+
+def queue_on_the_leader(cluster: LocalCluster, client: Client) -> Queue:
+    """A queue whose leader also leads the sessions, so that one kill moves both."""
+    for number in range(NAMES_MAX):
+        queue = client.queue(f"crowd-{number}")
+        if cluster.leader(queue.stats()["partition"]) == cluster.leader():
+            return queue
+    raise Failed("the sessions' leader leads no partition; run the command again")
 
 
 def describe(found: Crowd) -> str:
