@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import time
 from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass
 from functools import lru_cache, partial
@@ -23,6 +24,10 @@ from ...runtime.sync_api import blocking
 from ...topics import AsyncTopic
 
 logger = logging.getLogger("coterie.celery")
+
+FIRST_PAUSES_S = (0.002, 0.002, 0.004, 0.004, 0.008)
+"""A caller subscribes only after these pauses. A read costs less than a subscription or an
+announcement, which each need a quorum, so polling finds a short task's result sooner."""
 
 REFUSED_S = 300.0
 """How long a refusal is believed. Asking for each task would fill the nodes' audit log."""
@@ -92,7 +97,7 @@ class Announcements:
 
 
 class _Listener:
-    """Runs `listen(wake)` on the client's loop, from the first pause until `close`."""
+    """Runs `listen(wake)` on the client's loop, from the end of the first pauses until `close`."""
 
     def __init__(
         self, channel: Channel, listen: Callable[[Callable[[], None]], Coroutine[Any, Any, None]]
@@ -103,9 +108,16 @@ class _Listener:
         self._woken = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self._closed = False
+        self._first_pauses = iter(FIRST_PAUSES_S)
+
+    def pause(self, seconds: float) -> None:
+        if (short_s := next(self._first_pauses, None)) is not None:
+            time.sleep(min(short_s, seconds))
+        else:
+            self._wait(seconds)
 
     @on_loop()
-    async def _pause(self, seconds: float) -> None:
+    async def _until_woken(self, seconds: float) -> None:
         self._task = self._task or asyncio.create_task(self._listen(self._woken.set))
         if self._closed:  # A signal interrupted the caller before this began.
             self._task.cancel()
@@ -114,7 +126,7 @@ class _Listener:
                 await self._woken.wait()
         self._woken.clear()
 
-    pause = blocking(_pause)
+    _wait = blocking(_until_woken)
 
     def close(self) -> None:
         self._closed = True

@@ -25,6 +25,19 @@ def app(current_cluster):
     return Celery(backend=f"coterie://{hosts}/{uuid.uuid4().hex}", set_as_current=False)
 
 
+@pytest.fixture
+def requests(monkeypatch):
+    """The types of this process's requests about topics."""
+    asked, submit = [], TopicClientPlugin.submit
+
+    def note(plugin, call, now):
+        asked.append(type(call))
+        submit(plugin, call, now)
+
+    monkeypatch.setattr(TopicClientPlugin, "submit", note)
+    return asked
+
+
 def topic_of(app):
     return cluster_at(app.backend.url).client.topic(app.backend._topic("a"))
 
@@ -37,7 +50,14 @@ def test_a_caller_is_woken_and_then_unsubscribes(app, monkeypatch, reads, state)
     until(lambda: topic_of(app).publish(b"") == 0, "the subscription ends")
 
 
-def test_a_caller_that_times_out_unsubscribes(app):
+def test_a_short_tasks_result_is_found_without_a_subscription(app, monkeypatch, requests):
+    monkeypatch.setattr(backend, "POLL_S", 3600)
+    assert result_after_reads(app, 0) == "SUCCESS"
+    assert SubscribeRequest not in requests
+
+
+def test_a_caller_that_times_out_unsubscribes(app, monkeypatch):
+    monkeypatch.setattr(announcements, "FIRST_PAUSES_S", ())
     with pytest.raises(TimeoutError):
         app.AsyncResult("a").get(0.1)
     until(lambda: topic_of(app).publish(b"") == 0, "the subscription ends")
@@ -82,7 +102,7 @@ def test_a_result_is_found_when_its_topics_leader_is_killed(whole, app):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", ["topic:shop.*:write", "topic:shop.*:read", "queue:shop.*:write"])
-def test_a_user_needs_no_rule_for_the_topic(tmp_path, monkeypatch, caplog, rule):
+def test_a_user_needs_no_rule_for_the_topic(tmp_path, monkeypatch, caplog, requests, rule):
     caplog.set_level("INFO", "coterie.celery")
     with new_cluster(1, keys=True) as nodes:
         env = {"COTERIE_KEYS": nodes.keys, "COTERIE_ENDPOINTS": nodes.endpoints[0]}
@@ -97,13 +117,7 @@ def test_a_user_needs_no_rule_for_the_topic(tmp_path, monkeypatch, caplog, rule)
         else:
             assert result_after_reads(app, 3) == "SUCCESS"
             until(lambda: "only by polling" in caplog.text, "the refusal is logged")
-            asked, submit = [], TopicClientPlugin.submit
-
-            def note(plugin, call, now):
-                asked.append(type(call))
-                submit(plugin, call, now)
-
-            monkeypatch.setattr(TopicClientPlugin, "submit", note)
+            requests.clear()
             assert result_after_reads(app, 3) == "SUCCESS"
-            assert not {PublishRequest, SubscribeRequest} & set(asked)
+            assert not {PublishRequest, SubscribeRequest} & set(requests)
         cluster.client.close()
