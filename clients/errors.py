@@ -325,7 +325,7 @@ REWORDED = {
 }
 """Refusals that omit their limit. Nodes cannot reword them, because they are replicated state."""
 
-CLOSED = "the client is closed; make a new one"
+CLOSED = "the client is closed; enter it again with `with`, or make a new one"
 
 
 def error_of(failure: Failure) -> CoterieError:

@@ -18,11 +18,13 @@ SIGNALLED_MAX = 1_000
 
 
 class Permit(NamedTuple):
-    """A held permit. `holder` is the thread or task that acquired it; None if inherited."""
+    """A held permit. `holder` is the thread or task that acquired it. One that is
+    `inherited` was acquired before a fork, or before the client was reopened."""
 
     session: Session
     number: int
     holder: object
+    inherited: bool = False
 
 
 class Holdings(ClientState):
@@ -41,7 +43,7 @@ class Holdings(ClientState):
         for lock in list(self.rlocks.values()):
             lock._held.clear()
         for permits in self.permits.values():
-            permits[:] = [permit._replace(holder=None) for permit in permits]
+            permits[:] = [permit._replace(inherited=True) for permit in permits]
         self._signalled.clear()
         self.rlocks_held.clear()
 

@@ -129,8 +129,8 @@ class AsyncSemaphore(Named):
         May be empty, since an unbounded semaphore can be released without an acquire."""
         held = self._permits.get(self.name, [])
         caller = holder()
-        own = [permit for permit in held if permit.holder == caller]
-        own = own or [permit for permit in held if permit.holder is not None] or held
+        own = [permit for permit in held if permit.holder == caller] or held
+        own = [permit for permit in own if not permit.inherited] or own
         found = [permit for permit in own if permit.session is own[0].session][:limit]
         numbers = {permit.number for permit in found}
         self._permits[self.name] = [one for one in held if one.number not in numbers]

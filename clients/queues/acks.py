@@ -34,7 +34,7 @@ class PendingAck:
 
     __slots__ = ("_acks", "_done", "_waiters", "message_id", "queue", "sent_at", "submitted")
 
-    started = True
+    started, sent = True, False
     """Keeps the request off the direct path, which would wait for the response."""
 
     def __init__(self, acks: UnconfirmedAcks, queue: str, message_id: str) -> None:

@@ -157,7 +157,7 @@ class DirectPath:
         finally:
             if 0 in user and user[0] is call:
                 if sent is not None and not call.completed:
-                    self.unfinished = sent
+                    self.unfinished, call.future.sent = sent, True
                 elif self.unfinished is None:
                     core.direct.outbox.reserved = UNRESERVED
                 del user[0]

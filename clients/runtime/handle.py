@@ -31,6 +31,7 @@ class Handle:
     def __init__(self, settings: Settings, blocking: bool) -> None:
         self._id = secrets.token_bytes(16)
         self._settings = settings
+        self._made_during = self.test_cluster
         self.driver = Driver(settings)
         self.thread = LoopThread(self.driver) if blocking else None
         channel: Channel = self.thread or self.driver
@@ -53,7 +54,7 @@ class Handle:
             (self.thread or self.driver).reopen()
         if self.driver.core is None:
             own, test = self._settings, self.test_cluster
-            if test is not None and own.has_default_endpoints:
+            if test is not None and test is not self._made_during and own.has_default_endpoints:
                 own = replace(own, endpoints=test.endpoints, keys=test.keys)
             self.driver.settings = own
 

@@ -105,14 +105,18 @@ class LoopThread:
         forks.register(self)
 
     def _reset(self) -> None:
-        self.driver.eager = True
         self._mutex = threading.RLock()  # a signal handler may close the client too
+        self._inbox: deque[tuple[Callable[..., None], Any]] = deque()
+        self._start_over()
+
+    def _start_over(self) -> None:
+        """The mutex and the inbox stay, because other threads may be using them."""
+        self.driver.eager = True
         self._loop: asyncio.AbstractEventLoop | None = None
         self._running: asyncio.Future[None] | None = None
         """Cancelling it stops the loop only once, so an interrupted `close` can be repeated."""
         self._thread: OsThread | None = None
         self._thread_id: int | None = None
-        self._inbox: deque[tuple[Callable[..., None], Any]] = deque()
         self._direct = DirectPath(self.driver, self._inbox)
         self._in_burst = False
         """A timer will drain the inbox. Only the loop changes this."""
@@ -164,7 +168,7 @@ class LoopThread:
     def submit_later(self, call: Call) -> None:
         step = self.driver.submit_quietly if call.future is None else self._submit
         self._inbox.append((step, (call,)))
-        if not self._in_burst or self._closed:
+        if not self._in_burst or self._loop is None:
             self._post(self._begin_burst)
 
     def _begin_burst(self) -> None:
@@ -264,11 +268,17 @@ class LoopThread:
 
     def reopen(self) -> None:
         """Start over after `close`. The client stays closed if its thread does not end."""
-        self.close()  # it may have been interrupted, or be under way on another thread
+        with self._mutex:
+            if not self._closed:  # another thread has reopened it
+                return
+            self.stop()  # `close` may have been interrupted, or be under way on another thread
+            thread = self._thread
+        if thread is not None and self.can_wait():
+            thread.join(self._grace_s + 2.0)
         with self._mutex:
             if self._closed and self._thread_id is None:
                 self.driver.reopen()
-                self._reset()
+                self._start_over()
                 self._closed = False
 
     def _disconnect(self) -> None:
@@ -358,8 +368,17 @@ class LoopThread:
                 raise
             finally:
                 self._waking.discard(here)
-        if self._closed:
-            self._reject_pending()
+        if loop is None or loop is not self._loop:
+            self._wake_or_reject()
+
+    def _wake_or_reject(self) -> None:
+        """Handle the inbox after a post that raced with a close, and perhaps with a reopening."""
+        with self._mutex:
+            self._woken = False
+            if self._loop is None:
+                self._reject_pending()
+            else:
+                self._loop.call_soon_threadsafe(self.driver.run_and_flush, self._drain)
 
     def _drain(self) -> None:
         self._woken = False
@@ -399,6 +418,8 @@ class LoopThread:
             waiter = call.future
             if not waiter.submitted and not waiter.done():  # `commit` may post a call twice
                 try:
+                    if waiter.sent:  # before the client was closed and reopened
+                        raise CoterieError(CLOSED)
                     self.driver.attach()
                     self.driver.submit(call)
                     waiter.submitted = True

@@ -111,7 +111,7 @@ class _GreenletLock:
 class Waiter:
     """A future for threads. Awaiting it blocks the thread and never suspends the coroutine."""
 
-    __slots__ = ("_lock", "_result", "_waiting", "started", "submitted")
+    __slots__ = ("_lock", "_result", "_waiting", "sent", "started", "submitted")
 
     def __init__(self) -> None:
         self._lock: _GreenletLock | _thread.LockType
@@ -123,6 +123,8 @@ class Waiter:
         self._waiting = True
         self._result: Any = None
         self.started = False
+        self.sent = False
+        """By its own thread, so the loop must adopt the call and never submit it."""
         self.submitted = False
 
     def done(self) -> bool:

@@ -29,8 +29,8 @@ STALE = Failure(
 )
 INHERITED = Failure(
     Code.STALE_LEASE,
-    "the message was received before fork(), or from a cluster that has since been replaced; "
-    "it cannot be settled here",
+    "the message was received before a fork or a close of the client, or from a cluster that has "
+    "since been replaced; it cannot be settled here",
 )
 
 

@@ -33,6 +33,11 @@ def test_imported(coterie_cluster, coterie_client, life):
         assert imported._driver.settings.endpoints == tuple(coterie_cluster.endpoints)
         assert addressed._driver.settings.endpoints == ("tcp://127.0.0.1:1",)
         assert imported.cache("c").incr("n") == 1 and coterie_client.cache("c")["n"] == b"1"
+
+def test_a_later_client_follows_the_environment(coterie_cluster, monkeypatch):
+    monkeypatch.setenv("COTERIE_ENDPOINTS", "tcp://127.0.0.1:1")
+    with coterie.Client() as own:
+        assert own._driver.settings.endpoints == ("tcp://127.0.0.1:1",)
 """
 SHARED = """
 import os

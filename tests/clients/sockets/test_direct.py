@@ -56,6 +56,24 @@ def intercept(client, monkeypatch):
     return run
 
 
+def test_a_write_in_flight_is_not_repeated_by_a_reopened_client(client, name, intercept):
+    cache, keys = client.cache(name), []
+
+    def increment():
+        keys.append(str(len(keys)))
+        return cache.incr(keys[-1])
+
+    def reopen(frame):
+        client.close()
+        client.__enter__()
+        assert cache[keys[-1]] == b"1"
+        return b""  # as if the response were late
+
+    with pytest.raises(coterie.CoterieError, match="the client is closed"):
+        intercept(increment, reopen)
+    assert cache[keys[-1]] == b"1"
+
+
 def test_a_lone_caller_does_not_wake_the_loop(client, name, monkeypatch):
     cache, queue, posted, post = client.cache(name), client.queue(name), [], client._thread._post
     monkeypatch.setattr(client._thread, "_post", lambda *step: (posted.append(step), post(*step)))

@@ -242,6 +242,43 @@ def test_iteration_does_not_outlive_a_close(cluster, name):
         assert next(later).body == b"2"
 
 
+def test_a_holder_from_before_a_close_does_not_release_anothers_permit(cluster, client, name):
+    own = cluster.client()
+    semaphore = own.semaphore(name, 1)
+    with ThreadPoolExecutor(1) as earlier:
+        with own:
+            assert earlier.submit(semaphore.acquire).result()
+        with own, semaphore:
+            with pytest.raises(coterie.LockLost):
+                earlier.submit(semaphore.release).result()
+            assert client.semaphore(name, 1).locked()
+
+
+def test_a_call_that_began_before_a_reopening_fails_and_does_not_hang(cluster, name, monkeypatch):
+    own = cluster.client()
+    post = own._thread._post
+
+    def reopen_first(*step):
+        monkeypatch.undo()
+        own.close()
+        own.__enter__()
+        post(*step)
+
+    monkeypatch.setattr(own._thread, "_post", reopen_first)
+    with own:
+        with pytest.raises(coterie.CoterieError, match="the client is closed"):
+            own.lock(name).locked()
+        assert not own.lock(name).locked()
+
+
+def test_the_second_of_two_threads_that_reopen_a_client_leaves_it_open(cluster, name):
+    own = cluster.client()
+    own.close()
+    with own, own.lock(name) as grant:
+        own._thread.reopen()  # it had seen the client closed
+        assert not grant.lost
+
+
 def test_reopening_waits_for_a_close_that_is_under_way(cluster, name):
     async def main():
         own = cluster.async_client()
