@@ -26,6 +26,7 @@ class Started(Protocol):
 _started: set[Started] = set()
 _finalized = 0
 """PID of the multiprocessing or billiard child that has the exit hook installed."""
+_exited = 0
 
 
 def register(client: Started) -> None:
@@ -79,8 +80,15 @@ def unregister(client: Started) -> None:
     _started.discard(client)
 
 
+def has_exited() -> bool:
+    """Whether the exit hook has run. Nothing closes a client that connects after that."""
+    return _exited == os.getpid()
+
+
 def _at_exit() -> None:
+    global _exited
     forks.check()
+    _exited = os.getpid()
     for client in list(_started):
         client.at_exit()
     _started.clear()

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, TypeVar
 
+from ....protocols.queue.admission import LATER_MAX_US
+
 T = TypeVar("T")
 
 ON_FULL = {"drop-head": "drop_oldest", "reject-publish": "reject"}
@@ -41,7 +43,8 @@ class QueueArguments:
     def __init__(self, queue: str, arguments: Mapping[str, Any] | None) -> None:
         self._queue = queue
         self._unread = dict(arguments or {})
-        ttl_ms, expires_ms = self._number("x-message-ttl", 0), self._number("x-expires", 0)
+        ttl_ms = self._number("x-message-ttl", 1, LATER_MAX_US // 1000)
+        expires_ms = self._number("x-expires", 0)
         self.ttl = None if ttl_ms is None else ttl_ms / 1000
         self.expires = None if expires_ms is None else expires_ms / 1000
         self.max_priority = self._number("x-max-priority", 0)
@@ -60,11 +63,11 @@ class QueueArguments:
         self._choice("x-queue-type", {"classic": None, "quorum": None})
         self._refuse_unread()
 
-    def _number(self, name: str, least: int) -> int | None:
+    def _number(self, name: str, least: int, most: int = 2**53) -> int | None:
         if (value := self._unread.pop(name, None)) is None:
             return None
-        if not isinstance(value, int | float) or not least <= value < 2**53:
-            raise self._refusal(name, f"must be a number from {least} up, not {value!r}")
+        if not isinstance(value, int | float) or not least <= value <= most:
+            raise self._refusal(name, f"must be a number from {least} to {most}, not {value!r}")
         return int(value)
 
     def _choice(self, name: str, meanings: Mapping[str, T]) -> T | None:

@@ -22,7 +22,7 @@ from ....protocols.queue.messages import Row
 from ...core.queues.puts import BATCH_BYTES
 from ...errors import CoterieError, Full, TooLarge
 from ...queues.queue import AsyncQueue, Queue
-from ...runtime import forks
+from ...runtime import forks, lifecycle
 from ...runtime.channel import Channel, on_loop
 from ...runtime.sync_api import blocking
 from .outage import Outage
@@ -107,6 +107,8 @@ class Outbox:
             self._wait(self._has_room)
         if lane.sender is None:
             loop.call_soon_threadsafe(self._start_senders)
+        if lifecycle.has_exited():  # a later `atexit` handler publishes
+            self.flush()
 
     def flush(self, queue: str | None = None) -> None:
         """Wait until what was added so far, to one queue or to all, is stored or has failed."""

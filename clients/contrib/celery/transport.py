@@ -400,6 +400,7 @@ class Transport(virtual.Transport):
     """
 
     client: Any
+    in_beat = False
     _open = False
     Channel = Channel
     can_parse_url = True
@@ -434,7 +435,7 @@ class Transport(virtual.Transport):
     @property
     def confirms(self) -> bool:
         """A worker always waits for a task's successors to be stored, before it acks that task."""
-        return self.options.confirm_publish or in_worker()
+        return self.options.confirm_publish or self.in_beat or in_worker()
 
     def verify_connection(self, connection: Any) -> bool:
         return self._open  # kombu does not note a close that raises

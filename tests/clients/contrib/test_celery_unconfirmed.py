@@ -8,7 +8,7 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from celery import Celery
+from celery import Celery, signals
 from kombu import Connection, Queue
 from kombu.exceptions import OperationalError
 from kombu.utils import json
@@ -65,10 +65,13 @@ def stalled(url):
         queue.configure(max_length=None, on_full="reject")
 
 
-@pytest.mark.parametrize("how", ["default", "worker"])
-def test_each_task_is_confirmed_by_default_and_in_a_worker(url, monkeypatch, how):
+@pytest.mark.parametrize("how", ["default", "worker", "beat"])
+def test_each_task_is_confirmed_by_default_and_in_a_worker_or_beat(url, monkeypatch, how):
+    monkeypatch.setattr(transport.Transport, "in_beat", False)
+    if how == "beat":
+        signals.beat_init.send(sender=None)
     monkeypatch.setattr(transport, "in_worker", lambda: how == "worker")
-    app = open_app(url, UNCONFIRMED if how == "worker" else {})
+    app = open_app(url, {} if how == "default" else UNCONFIRMED)
     cluster_at(url).queue("celery").configure(max_length=1)
     send(app, [0])
     with pytest.raises(coterie.Full):
@@ -243,6 +246,17 @@ def test_a_process_stores_its_own_tasks_before_it_exits(url, how):
     )
     assert (done.returncode, done.stderr) == (0, b"")
     assert sorted(take_ids(cluster_at(url).queue("celery"))) == list(range(100))
+
+
+@pytest.mark.slow
+def test_an_exit_handler_that_runs_after_the_clients_own_stores_its_tasks(url):
+    program = PROGRAM.partition("send(0)")[0]
+    program = f"import atexit; atexit.register(lambda: send(0))\n{program}"
+    done = subprocess.run(
+        [sys.executable, "-c", program, url, "plain"], capture_output=True, timeout=90
+    )
+    assert (done.returncode, done.stderr) == (0, b"")
+    assert take_ids(cluster_at(url).queue("celery")) == list(range(50))
 
 
 @pytest.mark.slow

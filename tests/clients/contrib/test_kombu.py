@@ -283,6 +283,8 @@ def test_messages_expire(connection):
         {"x-queue-type": "stream"},
         {"x-message-deduplication": True},
         {"x-message-ttl": "5"},
+        {"x-message-ttl": 0},
+        {"x-message-ttl": 2**40},
         {"x-expires": -1},
     ],
     ids=min,
