@@ -77,8 +77,8 @@ class Watchdog:
         self._waiting, self._checks = False, 0
 
     def is_silent(self) -> bool:
-        """Whether a response has been missing for at least one check."""
-        return self._checks > 0
+        """Whether a response has been missing for a check, beyond a large frame's time."""
+        return self._checks * self._check_s > self._extension_s
 
     def close(self) -> None:
         """Stop the timer, until the next send after `on_received`."""

@@ -166,6 +166,24 @@ async def test_stuck_connections_are_replaced_together_and_a_sound_one_stays(rig
 
 
 @with_rig
+async def test_a_large_frame_in_transit_is_not_dropped_with_a_stuck_connection(rig):
+    client, node = await rig.client_and_node()
+    busy = await rig.proxy(node.clients_endpoint)
+    client.connect(busy.endpoint)
+    client.send(busy.endpoint, b"first")
+    await eventually(lambda: b"first" in rig.responses, "an echo")
+    rig.dealer.stick(), busy.stick()
+    client.send(busy.endpoint, bytes(1_000_000))
+    for connections in (2, 3):
+        rig.dealer.stick()
+        await eventually(
+            lambda wanted=connections: rig.send(b"lost") and rig.dealer.connections == wanted,
+            "a new connection",
+        )
+    assert busy.connections == 1
+
+
+@with_rig
 async def test_an_idle_client_sends_nothing_and_one_ignored_request_only_causes_a_probe(rig):
     client, _ = await rig.client_and_node()
     rig.respond = lambda request: request != b"ignored" and request
