@@ -154,7 +154,7 @@ def key(*args: Any, **kwargs: Any) -> str:
     """
     try:
         parts = [_stable_repr(value) for value in args]
-        parts += [f"{name}={_stable_repr(kwargs[name])}" for name in sorted(kwargs)]
+        parts += [f"{_keyword(name)}={_stable_repr(kwargs[name])}" for name in sorted(kwargs)]
     except RecursionError:
         raise TypeError("no stable key can be built from a value that contains itself") from None
     text = f"({','.join(parts)})"
@@ -162,6 +162,11 @@ def key(*args: Any, **kwargs: Any) -> str:
     if len(data) <= KEY_BYTES_MAX and text.isprintable():
         return text
     return f"({blake2b(data, digest_size=20).hexdigest()})"
+
+
+def _keyword(name: str) -> str:
+    """A name from `**query` could otherwise spell out further arguments."""
+    return repr(name) if any(mark in name for mark in ",='\"") else name
 
 
 def _stable_repr(value: Any) -> str:
@@ -213,7 +218,10 @@ def _state(value: Any) -> object:
     if dataclasses.is_dataclass(kind):
         return attributes(value)
     if is_pydantic(kind, "BaseModel"):
-        return value.__getstate__()  # a dump would mask secrets, and omit excluded fields
+        state = value.__getstate__()  # a dump would mask secrets, and omit excluded fields
+        # A `cached_property` is stored beside the fields, once it has been read.
+        fields = {name: item for name, item in vars(value).items() if name in kind.model_fields}
+        return {**state, "__dict__": fields}
     if isinstance(value, type) and "<locals>" not in value.__qualname__:
         return qualified_name(value)
     raise TypeError(f"no stable key can be built from {value!r:.100}; use numbers, text or bytes")

@@ -2,6 +2,7 @@
 
 import dataclasses
 import datetime
+import functools
 import uuid
 from typing import Generic, TypeVar
 
@@ -70,6 +71,19 @@ def test_models_as_arguments_and_results(client, codec):
         assert [one.model_fields_set for one in results[:2]] == [{"cents"}, {"cents", "cost"}]
     assert len(calls) == len(VALUES) == len(list(cache.items()))
     assert echo.invalidate(PRICE) and not echo.invalidate(PRICE)
+
+
+def test_reading_a_cached_property_keeps_the_key():
+    class Search(BaseModel):
+        text: str
+
+        @functools.cached_property
+        def words(self):
+            return self.text.split()
+
+    search = Search(text="a b")
+    before = coterie.key(search)
+    assert search.words and coterie.key(search) == before != coterie.key(Search(text="a"))
 
 
 def test_a_secret_enters_no_key_and_no_result():
