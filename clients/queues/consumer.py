@@ -201,7 +201,9 @@ class AsyncConsumer:
 
 
 _unguarded_ack = blocking(AsyncMessage.ack)
-"""No signal interrupts a worker thread, and the guard costs it a few percent."""
+_unguarded = vars(Message)
+"""No signal interrupts a worker thread, and the guards would cost it a tenth of its rate. This view
+also has the methods that tracing installs later."""
 
 
 class Consumer:
@@ -290,13 +292,22 @@ class Consumer:
         messages = Messages(self._messages)
         for message in messages:
             try:
-                with message:
-                    self._handle(message)
-                    if not message._lease.receipt.settled:
-                        _unguarded_ack(message, wait=False)
+                self._process(message)
             except Exception as error:
                 report_in_thread(error)
         messages._wait_for_acks()
+
+    def _process(self, message: Message) -> None:
+        """Run the handler as if inside `with message`."""
+        _unguarded["__enter__"](message)
+        try:
+            self._handle(message)
+            if not message._lease.receipt.settled:
+                _unguarded_ack(message, wait=False)
+        except BaseException as error:
+            _unguarded["__exit__"](message, type(error), error, error.__traceback__)
+            raise
+        _unguarded["__exit__"](message, None, None, None)
 
     def _handle(self, message: Message) -> None:
         """Treat SystemExit as a failure, or one message would end each worker in turn."""
@@ -306,7 +317,8 @@ class Consumer:
             raise
         except BaseException as error:
             raise RuntimeError(f"the handler wanted to exit: {error!r}") from error
-        refuse_awaitable(result, "a handler")
+        if result is not None:
+            refuse_awaitable(result, "a handler")
 
 
 def _check(concurrency: int) -> None:
