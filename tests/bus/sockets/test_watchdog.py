@@ -170,16 +170,14 @@ async def test_a_large_frame_in_transit_is_not_dropped_with_a_stuck_connection(r
     client, node = await rig.client_and_node()
     busy = await rig.proxy(node.clients_endpoint)
     client.connect(busy.endpoint)
-    client.send(busy.endpoint, b"first")
-    await eventually(lambda: b"first" in rig.responses, "an echo")
+    client.send(busy.endpoint, b"small")
+    await eventually(lambda: b"small" in rig.responses, "an echo")
     rig.dealer.stick(), busy.stick()
     client.send(busy.endpoint, bytes(1_000_000))
-    for connections in (2, 3):
-        rig.dealer.stick()
-        await eventually(
-            lambda wanted=connections: rig.send(b"lost") and rig.dealer.connections == wanted,
-            "a new connection",
-        )
+    monitor = client._links[busy.endpoint].monitor
+    rig.send(b"lost")
+    await eventually(lambda: rig.dealer.connections == 2, "a new connection")
+    assert client._links[busy.endpoint].monitor is monitor
     assert busy.connections == 1
 
 
