@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Any
@@ -24,6 +25,9 @@ NACK_S, NACK_MAX_S = 1.0, 60.0
 REASON_BYTES_MAX = 1_024
 INTERRUPTS = (KeyboardInterrupt, GeneratorExit)
 """These do not count as a delivery. SystemExit does, or a poison message would loop forever."""
+
+ACKS_AT_ONCE = 16_000
+"""Of one `ack_many`. Well below the client's limit of pending settlements."""
 
 
 class BaseMessage:
@@ -291,7 +295,7 @@ def is_cancelled(error: BaseException, task: object) -> bool:
 
 
 async def ack_all(driver: Driver, messages: Sequence[BaseMessage]) -> None:
-    """Acknowledge messages in one turn, so that each queue gets one operation."""
+    """Acknowledge messages together, so that each queue gets as few operations as possible."""
     requests: list[SettleRequest] = []
     failures: list[CoterieError] = []
     pending: list[BaseMessage] = []
@@ -301,6 +305,26 @@ async def ack_all(driver: Driver, messages: Sequence[BaseMessage]) -> None:
             pending.append(message)
         except StaleLease as error:
             failures.append(error)
+    for end in range(ACKS_AT_ONCE, len(requests) + ACKS_AT_ONCE, ACKS_AT_ONCE):
+        try:
+            await _submit_together(driver, requests[end - ACKS_AT_ONCE : end])
+        except asyncio.CancelledError:
+            for request in requests:
+                request.persistent = True
+            with contextlib.suppress(CoterieError):  # the client has closed
+                driver.submit_together(requests[end:])
+            raise
+    for message, request in zip(pending, requests, strict=True):
+        try:
+            message._on_result(request, request.result)
+        except CoterieError as error:
+            failures.append(error)
+    if failures:
+        failures[0].add_note(f"{len(failures)} of {len(messages)} messages were not acked")
+        raise failures[0]
+
+
+async def _submit_together(driver: Driver, requests: Sequence[SettleRequest]) -> None:
     future, left = driver.future(), len(requests)
 
     def on_done(call: Call) -> None:
@@ -311,19 +335,5 @@ async def ack_all(driver: Driver, messages: Sequence[BaseMessage]) -> None:
 
     for request in requests:
         request.future, request.done = future, on_done
-    if requests:
-        driver.submit_together(requests)
-        try:
-            await future
-        except asyncio.CancelledError:
-            for request in requests:
-                request.persistent = True
-            raise
-    for message, request in zip(pending, requests, strict=True):
-        try:
-            message._on_result(request, request.result)
-        except CoterieError as error:
-            failures.append(error)
-    if failures:
-        failures[0].add_note(f"{len(failures)} of {len(messages)} messages were not acked")
-        raise failures[0]
+    driver.submit_together(requests)
+    await future

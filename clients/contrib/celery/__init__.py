@@ -6,7 +6,7 @@ from typing import Any
 
 from celery.app import utils
 from celery.app.backends import BACKEND_ALIASES
-from celery.signals import beat_init, worker_init, worker_process_init
+from celery.signals import worker_init, worker_process_init
 from kombu.transport import TRANSPORT_ALIASES
 from kombu.utils.url import maybe_sanitize_url
 
@@ -56,13 +56,6 @@ def _enable_recovery_in_pool(**_: object) -> None:
     retries.install_in_pool_process()
 
 
-def _confirm_in_beat(**_: object) -> None:
-    """Beat only logs an error, so one task's failure would cost the next task its run."""
-    from .transport import Transport
-
-    Transport.in_beat = True
-
-
 def _enable_batching(sender: Any, **_: object) -> None:
     """Each pool process needs a task to run and one to follow. Further ones can arrive late."""
     from .delivery import Window
@@ -70,7 +63,6 @@ def _enable_batching(sender: Any, **_: object) -> None:
     Window.spare = 1 - 2 / max(2, sender.prefetch_multiplier)
 
 
-beat_init.connect(_confirm_in_beat)
 worker_init.connect(_enable_worker_sync)
 worker_init.connect(_enable_batching)
 worker_init.connect(_enable_recovery)

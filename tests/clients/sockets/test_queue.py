@@ -163,6 +163,25 @@ def test_ack_many_acks_what_fits_within_the_limit(
     assert counts(q) == (0, 0, 0, 0)
 
 
+@pytest.mark.parametrize("cancels", [False, True])
+def test_ack_many_takes_more_messages_than_may_be_pending(
+    cluster: coterie.LocalCluster, q: coterie.Queue, monkeypatch: pytest.MonkeyPatch, cancels: bool
+) -> None:
+    async def main() -> None:
+        async with cluster.async_client() as own:
+            queue = own.queue(q.name)
+            messages = await queue.get_many(7)
+            acking = asyncio.create_task(queue.ack_many(messages))
+            await asyncio.sleep(0)
+            await (asyncio.wait([acking]) if cancels and acking.cancel() else acking)
+            await eventually(lambda: counts(q) == (0, 0, 0, 0), "all are acked")
+
+    monkeypatch.setattr(settlements, "SETTLING_MAX", 3)
+    monkeypatch.setattr(message_module, "ACKS_AT_ONCE", 2)
+    q.put_many([b""] * 7)
+    asyncio.run(main())
+
+
 def test_messages_are_acked_together(
     client: coterie.Client,
     cluster: coterie.LocalCluster,
