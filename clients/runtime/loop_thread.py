@@ -37,7 +37,7 @@ _caller: ContextVar[object] = ContextVar("the thread for which a coroutine runs"
 
 
 def holder() -> object:
-    """Within an `on_loop` method, return the thread id or task that called it."""
+    """Within an `on_loop` method, return the thread or task that called it."""
     return _caller.get(None) or asyncio.current_task()
 
 
@@ -51,7 +51,7 @@ class Job(Generic[T]):
         self, begin: Callable[[], Coroutine[Any, Any, T]], undo: Callable[[T], object] | None
     ) -> None:
         self.future = Waiter()
-        self._thread = threading.get_ident()
+        self._thread = current_caller()  # not its id, which a later thread may get
         self._begin = begin
         self._undo = undo
         self._task: asyncio.Task[T] | None = None

@@ -254,6 +254,24 @@ def test_a_holder_from_before_a_close_does_not_release_anothers_permit(cluster, 
             assert client.semaphore(name, 1).locked()
 
 
+@pytest.mark.slow
+def test_a_childs_thread_hands_its_permit_to_the_thread_that_forked(cluster, name):
+    program = """
+import os, threading
+semaphore = c.semaphore(name, 2)
+semaphore.acquire()
+if not (pid := os.fork()):
+    thread = threading.Thread(target=semaphore.acquire)
+    thread.start(), thread.join()
+    semaphore.release()
+    print("locked:", semaphore.locked(), flush=True)
+    os._exit(0)
+os.waitpid(pid, 0)
+"""
+    code, output, errors = ended(user_program(cluster.endpoints, f"name = {name!r}{program}"))
+    assert (code, output.strip()) == (0, "locked: False"), errors
+
+
 def test_a_call_that_began_before_a_reopening_fails_and_does_not_hang(cluster, name, monkeypatch):
     own = cluster.client()
     post = own._thread._post
