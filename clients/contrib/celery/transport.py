@@ -8,6 +8,7 @@ import functools
 import itertools
 import logging
 import os
+import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -400,7 +401,6 @@ class Transport(virtual.Transport):
     """
 
     client: Any
-    in_beat = False
     _open = False
     Channel = Channel
     can_parse_url = True
@@ -434,8 +434,10 @@ class Transport(virtual.Transport):
 
     @property
     def confirms(self) -> bool:
-        """A worker always waits for a task's successors to be stored, before it acks that task."""
-        return self.options.confirm_publish or self.in_beat or in_worker()
+        """A worker always waits for a task's successors to be stored, before it acks that task.
+        Beat only logs an error, so one task's failure would cost the next task its run."""
+        # Beat may load this module only after its signals.
+        return self.options.confirm_publish or in_worker() or "celery.apps.beat" in sys.modules
 
     def verify_connection(self, connection: Any) -> bool:
         return self._open  # kombu does not note a close that raises

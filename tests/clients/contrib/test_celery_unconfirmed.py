@@ -8,7 +8,7 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from celery import Celery, signals
+from celery import Celery
 from kombu import Connection, Queue
 from kombu.exceptions import OperationalError
 from kombu.utils import json
@@ -67,15 +67,27 @@ def stalled(url):
 
 @pytest.mark.parametrize("how", ["default", "worker", "beat"])
 def test_each_task_is_confirmed_by_default_and_in_a_worker_or_beat(url, monkeypatch, how):
-    monkeypatch.setattr(transport.Transport, "in_beat", False)
     if how == "beat":
-        signals.beat_init.send(sender=None)
+        monkeypatch.setitem(sys.modules, "celery.apps.beat", None)
     monkeypatch.setattr(transport, "in_worker", lambda: how == "worker")
     app = open_app(url, {} if how == "default" else UNCONFIRMED)
     cluster_at(url).queue("celery").configure(max_length=1)
     send(app, [0])
     with pytest.raises(coterie.Full):
         send(app, [1])
+
+
+@pytest.mark.slow
+def test_celerys_own_beat_counts_as_beat(url):
+    program = (
+        "import celery, sys; app = celery.Celery(broker=sys.argv[1]);"
+        "app.conf.broker_transport = 'coterie.clients.contrib.celery.transport:Transport';"
+        "app.conf.broker_transport_options = {'confirm_publish': False};"
+        "transport = app.connection().ensure_connection().transport;"
+        "before = transport.confirms;"
+        "app.Beat; print(before, transport.confirms)"
+    )
+    assert subprocess.check_output([sys.executable, "-c", program, url]) == b"False True\n"
 
 
 def test_a_connection_sees_its_own_tasks_and_its_close_waits_for_them(url, monkeypatch):
