@@ -86,6 +86,15 @@ def test_reading_a_cached_property_keeps_the_key():
     assert search.words and coterie.key(search) == before != coterie.key(Search(text="a"))
 
 
+def test_a_root_models_private_attributes_are_in_its_key():
+    class Ids(RootModel[list[int]]):
+        _tenant: str = "a"
+
+    ours, theirs = Ids([1]), Ids([1])
+    theirs._tenant = "b"
+    assert coterie.key(ours) != coterie.key(theirs)
+
+
 def test_a_secret_enters_no_key_and_no_result():
     login = Login(password="a")
     for refuses in (coterie.key, ResultCodec().dumps):
