@@ -43,7 +43,7 @@ os.execvp(sys.argv[1], sys.argv[1:])
 WORK = """sh -c 'echo "worker=$$;"; exec sleep 100'"""
 LOCK = f"{sys.executable} wrapper.py"
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="uses setsid and pidfds")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="uses setsid and /proc")
 
 
 class Terminal:
@@ -52,7 +52,7 @@ class Terminal:
     def __init__(self, folder):
         self._folder = folder
         self._output = ""
-        self._pidfds = []
+        self._processes = []
         self._master, slave = pty.openpty()
         command = [sys.executable, "-S", "-c", LOGIN, "sh", "-i"]
         environment = clean_environment(PS1="code=$?;")
@@ -77,17 +77,19 @@ class Terminal:
 
     def pid(self, name):
         pid = int(self.expect(rf"{name}=(\d+);")[1])
-        self._pidfds.append(os.pidfd_open(pid))
+        # Not a pidfd, which some builds of Python lack.
+        self._processes.append((pid, os.open(f"/proc/{pid}", os.O_RDONLY)))
         return pid
 
     def code(self):
         return int(self.expect(r"code=(\d+);")[1])
 
     def close(self):
-        for pidfd in self._pidfds:
-            with suppress(ProcessLookupError):
-                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
-            os.close(pidfd)
+        for pid, directory in self._processes:
+            with suppress(ProcessLookupError, FileNotFoundError):
+                os.stat("stat", dir_fd=directory)  # fails once the id is free for another process
+                os.kill(pid, signal.SIGKILL)
+            os.close(directory)
         self._shell.kill()
         self._shell.wait()
         os.close(self._master)
