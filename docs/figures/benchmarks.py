@@ -48,10 +48,7 @@ MODES = ("durable", "volatile", "write-back")
 
 
 def origin(results: Results) -> str:
-    return (
-        f"Unless a table names another, figures were measured at commit {results.commit}, "
-        f"on {results.machine}."
-    )
+    return f"The figures were measured at commit {results.commit}, on {results.machine}."
 
 
 def cell(row: dict[str, Any], system: str) -> str:
@@ -80,6 +77,22 @@ def stores(results: Results) -> str:
 
 def rabbitmq(results: Results) -> str:
     return comparison(results, ("rabbitmq",))
+
+
+def mixed_jobs(results: Results) -> str:
+    one, hundred = (results.rows()[name]["medians"] for name in ("mixed_jobs", "mixed_100"))
+    times = (one["coterie"], one["rabbitmq"], hundred["rabbitmq"])
+    head = ("coterie", "RabbitMQ, prefetch 1", "RabbitMQ, prefetch 100")
+    return table(head, [[f"{time:.2f}" for time in times]])
+
+
+def relayed(results: Results) -> str:
+    plain, with_keys = (run.result for run in results.runs("relayed"))
+    rows = (("Without keys", plain), ("With keys (`--secure`)", with_keys))
+    return table(
+        ("Time relative to a direct call", *plain),
+        ((title, *map(number, ratios.values())) for title, ratios in rows),
+    )
 
 
 def beside_redis(results: Results) -> str:
@@ -222,6 +235,8 @@ PARTS = {
     "stores": stores,
     "baselines": baselines,
     "rabbitmq": rabbitmq,
+    "mixed_jobs": mixed_jobs,
+    "relayed": relayed,
     "backlog": backlog,
     "large_backlogs": large_backlogs,
     "secure": secure,

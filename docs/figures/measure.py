@@ -25,7 +25,7 @@ CODE = ("__init__.py", "__main__.py", "bench", "bus", "clients", "nodes", "proto
 
 
 class Set(NamedTuple):
-    """Arguments of `coterie bench`. The commands take turns for `rounds` rounds."""
+    """Arguments of `coterie bench`, or scripts of this folder. They take turns for `rounds`."""
 
     commands: tuple[str, ...]
     rounds: int = 1
@@ -43,6 +43,7 @@ ROW_OPTIONS = {
     "backlog": "--seconds 1.5 --pairs 3",
     "celery": "--seconds 0.6 --pairs 3",
     "group_send": "--seconds 1",
+    "mixed_jobs": "--pairs 3",
 }
 MODES = "--mode durable --mode volatile --mode write-back --repeat 3 --seconds 1.5"
 
@@ -50,7 +51,6 @@ SETS = {
     **{
         row: once(f"compare --only {row} {ROW_OPTIONS.get(row, '--seconds 0.6')}")
         for row in WORKLOADS
-        if row != "mixed_jobs"  # its table in benchmarks.md names its own commit
     },
     "secure_lock": with_and_without_keys("lock --no-bare"),
     "secure_window": with_and_without_keys("queue --queues 1 --only window"),
@@ -70,6 +70,8 @@ SETS = {
     "large_backlogs": once("recovery --backlog 1000000", "recovery --backlog 10000000"),
     "fleet": once("fleet --clients 200 --processes 4 --seconds 5"),
     "fleet_failover": once("fleet --clients 1000 --read-period 20 --kill"),
+    "crowd": once("crowd --seconds 6"),
+    "relayed": once("relayed.py", "relayed.py --secure"),
     "cost_paced": once("cost --rate 150 --queues 96", "cost --rate 150 --queues 96 --nodes 9"),
     "cost_processes": once("cost --processes 16 --seconds 3"),
     "cost_batches": once(
@@ -115,17 +117,23 @@ def results_to_extend(path: Path, some_sets: bool) -> dict[str, Any]:
     return {"commit": git("rev-parse", "--short", "HEAD"), "machine": machine(), "sets": {}}
 
 
+def command_line(command: str) -> str:
+    is_script = command.split()[0].endswith(".py")
+    return f"docs/figures/{command}" if is_script else f"-m coterie bench {command} --json"
+
+
 def bench(command: str) -> dict[str, Any]:
     # The caller's settings would change the nodes, or send the load to a running cluster.
     environment = {k: v for k, v in os.environ.items() if not k.startswith("COTERIE_")}
     run = subprocess.run(
-        [sys.executable, "-P", "-m", "coterie", "bench", *command.split(), "--json"],
+        [sys.executable, "-P", *command_line(command).split()],
+        cwd=ROOT,
         env=environment,
         capture_output=True,
         text=True,
     )
     if run.returncode:
-        raise click.ClickException(f"'coterie bench {command}' failed:\n{run.stdout}{run.stderr}")
+        raise click.ClickException(f"'{command}' failed:\n{run.stdout}{run.stderr}")
     result: dict[str, Any] = json.loads(run.stdout)
     if skipped := result.get("skipped"):
         raise click.ClickException("; ".join(skipped.values()))
@@ -158,7 +166,7 @@ def main(names: tuple[str, ...], list_sets: bool, path: Path) -> None:
     if list_sets:
         for name, listed in SETS.items():
             for command in listed.commands:
-                click.echo(f"{name:<20}coterie bench {command}")
+                click.echo(f"{name:<20}python {command_line(command)}")
         return
     if Path(coterie.__file__).resolve().parent != ROOT:
         raise click.ClickException(f"{coterie.__file__} is another copy; run 'pip install -e .'")

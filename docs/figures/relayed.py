@@ -6,6 +6,7 @@ python docs/figures/relayed.py [--secure]
 from __future__ import annotations
 
 import itertools
+import json
 import socket
 import statistics
 import sys
@@ -44,7 +45,8 @@ def median_s(call: Callable[[], object]) -> float:
     return statistics.median(times)
 
 
-def compare(cluster: coterie.LocalCluster) -> None:
+def compare(cluster: coterie.LocalCluster) -> dict[str, float]:
+    """Return the median ratio of each call."""
     relay = (cluster.leader() + 1) % 3
     far = [group for group in range(1, PARTITIONS + 1) if cluster.leader(group) != relay]
     names = [f"name-{number}" for number in range(3 * KEYS)]
@@ -56,11 +58,11 @@ def compare(cluster: coterie.LocalCluster) -> None:
     ):
         assert relayed.status()["relayed"] and not direct.status()["relayed"]
         ours, theirs = calls_of(relayed, keys, queue), calls_of(direct, keys, queue)
+        ratios = {}
         for name in ours:
             pairs = [(median_s(ours[name]), median_s(theirs[name])) for _ in range(PAIRS)]
-            ratio = statistics.median(slow / fast for slow, fast in pairs)
-            direct_ms = 1000 * statistics.median(fast for _, fast in pairs)
-            print(f"| {name} | {direct_ms:.2f} ms | {ratio:.2f} |", flush=True)
+            ratios[name] = statistics.median(slow / fast for slow, fast in pairs)
+        return ratios
 
 
 def main() -> None:
@@ -73,7 +75,7 @@ def main() -> None:
             ),
             coterie.LocalCluster(3, keys="--secure" in sys.argv) as cluster,
         ):
-            compare(cluster)
+            print(json.dumps(compare(cluster)))
 
 
 if __name__ == "__main__":

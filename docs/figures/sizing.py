@@ -47,6 +47,19 @@ def fleet_failover(results: Results) -> str:
     )
 
 
+def crowd(results: Results) -> str:
+    found = results.result("crowd")
+    quiet = found["quiet"]
+    kib = (quiet["memory_bytes"] - found["idle"]["memory_bytes"]) / found["clients"] / 1024
+    row = {
+        "Three nodes together": f"{number(quiet['nodes_cores'])} cores",
+        "The busiest node": f"{number(quiet['busiest_cores'])} cores",
+        "Memory per client and node": f"{number(kib)} KiB",
+        "Locks lost in the failover": str(found["lost_locks"]),
+    }
+    return table(list(row), [list(row.values())])
+
+
 def cpu_ms(cost: dict[str, Any], kind: str) -> str:
     operations = cost["operations"]
     return f"{number(operations[kind]['cpu_ms'])} ms" if kind in operations else ""
@@ -125,6 +138,7 @@ def many_nodes(results: Results) -> str:
 PARTS = {
     "clients": clients,
     "fleet_failover": fleet_failover,
+    "crowd": crowd,
     "operations": operations,
     "batches": batches,
     "more_nodes": more_nodes,

@@ -17,6 +17,7 @@ from coterie.bench.compare.report import Comparison, summarize
 from coterie.bench.compare.workloads import WORKLOADS
 from coterie.bench.workloads.backlog import Backlog
 from coterie.bench.workloads.cost import KINDS, Cost, Usage
+from coterie.bench.workloads.crowd import Crowd
 from coterie.bench.workloads.fleet import Fleet, Phase
 
 SCRIPTS = Path(__file__).resolve().parents[2] / "docs" / "figures"
@@ -37,7 +38,13 @@ def parsed(command):
 
 def made_up(command):
     """A result of the command, in which each figure of coterie is four times the rival's."""
+    if command.startswith("relayed.py"):
+        return {"`set`": 1.5}
     name, options = parsed(command)
+    if name == "crowd":
+        return Crowd(
+            options["clients"], Phase(0, 0, 0), Phase(0.9, 0.7, 10_000 * 2**15), 0, 0, 0, 1
+        )
     if name == "compare":
         [row] = options["only"]
         runs = {"coterie": [4000.0], **{rival: [1000.0] for rival in WORKLOADS[row].rivals}}
@@ -145,6 +152,7 @@ def test_every_part_is_rendered(load, measure):
     assert {*load("benchmarks").TITLES, "backlog", "mixed_jobs"} == set(WORKLOADS)
     assert "| `get` | `get` | 4,000 | 1,000 (4.0) | 1,000 (4.0) | |" in text
     assert "| 1,000 | 0.90 |" in text  # with keys
+    assert "| 0.90 cores | 0.70 cores | 32 KiB | 0 |" in text
     assert "about 800 reading clients" in text
 
 
