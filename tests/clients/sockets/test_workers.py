@@ -177,8 +177,9 @@ def test_a_frozen_worker_repeats_no_prefetched_job_and_reports_nothing(
     queue.join()
     worker.kill()
     reports = worker.communicate()[1]
-    # One job may have passed its last check when the signal came. Only its ack can be too late.
-    repeated = set(log.read_bytes().split()[before:]) & set(taken)
+    # One job may have passed its last check when the signal came, or have just run. Only its ack
+    # can be too late.
+    repeated = set(log.read_bytes().split()[before - 1 :]) & set(taken)
     assert len(repeated) <= 1
     assert reports == "" or (repeated and reports.count("StaleLease") == 1), reports
 
