@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import signal
 import threading
 import time
@@ -155,7 +156,7 @@ def test_a_message_that_ends_its_worker_at_once_is_counted_each_time(
 
 
 @pytest.mark.parametrize("kind", PREFETCHING)
-def test_a_frozen_worker_repeats_no_prefetched_job_and_reports_nothing(
+def test_a_frozen_worker_repeats_no_prefetched_job_and_reports_only_late_acks(
     client, name, start, log, kind
 ):
     queue = client.queue(name, visibility=600)
@@ -165,23 +166,28 @@ def test_a_frozen_worker_repeats_no_prefetched_job_and_reports_nothing(
     until(lambda: log.stat().st_size > 10_000, "it is fast", 60)
     worker.send_signal(signal.SIGSTOP)
     thaw_at = time.monotonic() + 7  # longer than the client's timeout
-    taken = []
+    taken = {}
     while time.monotonic() < thaw_at:
         with contextlib.suppress(coterie.Empty):
             batch = queue.get_many(1_000, timeout=0.1)
             queue.ack_many(batch)
-            taken += [message.body for message in batch]
+            taken |= {message.body: str(message.id) for message in batch}
     before = len(log.read_bytes().split())
     worker.send_signal(signal.SIGCONT)
     queue.put(b"last")
     queue.join()
     worker.kill()
     reports = worker.communicate()[1]
-    # One job may have passed its last check when the signal came, or have just run. Only its ack
-    # can be too late.
-    repeated = set(log.read_bytes().split()[before - 1 :]) & set(taken)
-    assert len(repeated) <= 1
-    assert reports == "" or (repeated and reports.count("StaleLease") == 1), reports
+    ran = log.read_bytes().split()
+    # One job may have passed its last check when the signal came.
+    assert len(taken.keys() & ran[before:]) <= 1
+    # Jobs that had finished go to others too, if their starts and acks were still in the process.
+    ran_twice = {taken[body] for body in taken.keys() & ran}
+    assert len(ran_twice) <= 250
+    late_acks = re.findall(r"the ack of message (\d+)", reports)
+    assert set(late_acks) <= ran_twice, reports
+    assert re.findall(r"errors\.(\w+)", reports) == ["StaleLease"] * len(late_acks), reports
+    assert late_acks or reports == "", reports
 
 
 def test_a_paused_leader_does_not_make_a_queue_look_empty(whole, name):
