@@ -417,6 +417,25 @@ def test_a_leader_that_cannot_rest_asks_for_responses_in_time():
         assert turn.beat - turn.links["n2"].confirmed_beat <= turn.silence_beats // 2
 
 
+@pytest.mark.parametrize("number", [0, 1])
+def test_a_group_that_wakes_after_a_rest_keeps_its_followers_healthy(number):
+    cluster = idle(rests=True)
+    turn, group = cluster.nodes["n1"].turn, cluster.group("n1", number)
+    cluster.beat("n1")
+    cluster.settle()
+    # One response is lost, and the group wakes too early to get the next.
+    cluster.cut = lambda packet: packet.to == "n1"
+    cluster.advance(0.32)
+    assert group.hibernating and turn.beat - turn.links["n2"].confirmed_beat == turn.silence_beats
+    healthy = []
+    cluster.cut = lambda packet: healthy.append(group.is_healthy_voter("n2"))
+    group.touch()
+    cluster.flush("n1")
+    cluster.settle()
+    cluster.advance(0.2)
+    assert healthy and all(healthy) and awake(cluster) == []
+
+
 def test_a_new_leadership_ends_a_rest():
     cluster = idle(rests=True)
     cluster.nodes["n1"].transfer_leadership(1, "n2")

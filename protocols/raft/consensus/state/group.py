@@ -189,6 +189,9 @@ class Group:
                 peer.responded_beat = peer.last_contact_beat
                 peer.hibernating = False
                 peer.link.groups.remove(self.group)
+                # After a rest, the next heartbeat can be too late to keep this contact recent.
+                if peer.responded_beat == self.turn.beat - self.turn.silence_beats:
+                    self.leading.request_heartbeat()
             self.deadline = FOREVER
             self.turn.own_link.groups.remove(self.group)
             self.turn.awake[self.group] = self
