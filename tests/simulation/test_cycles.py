@@ -11,6 +11,7 @@ from support.cycles import no_cycles
 OPTIONS = Options(seconds=5, nodes=4, groups=3, faults="add_node,remove_node,transfer,isolate")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("external", [False, True])
 def test_running_nodes_leave_no_cycles(external, monkeypatch):
     ended = []

@@ -48,6 +48,7 @@ class Upgrade(Simulation):
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_a_run_passes_through_a_rolling_plugin_upgrade(seed, monkeypatch):
     run = Upgrade(seed, Options(seconds=6.0, groups=3))

@@ -292,6 +292,7 @@ def test_the_command_fails_if_a_required_path_is_not_reached(monkeypatch) -> Non
     assert CliRunner().invoke(cli, [*arguments, "--require-paths"]).exit_code == 0
 
 
+@pytest.mark.slow
 def test_the_command_shares_seeds_among_processes() -> None:
     arguments = ["simulate", "--seeds", "1..4", "--seconds", "1", "--processes", "2"]
     run = CliRunner().invoke(cli, arguments)

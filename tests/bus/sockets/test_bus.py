@@ -476,6 +476,7 @@ def test_frames_sent_together_arrive_in_order() -> None:
     run(test)
 
 
+@pytest.mark.slow
 def test_raw_garbage_disturbs_nobody() -> None:
     async def test() -> None:
         node, caller = Node(), Caller()

@@ -156,6 +156,7 @@ def test_finished_acks_are_forgotten_behind_one_that_is_stuck(connection):
         assert settlements._pending.pop() == (None, stuck) and not settlements._pending
 
 
+@pytest.mark.slow
 def test_an_outage_costs_one_timeout_and_loses_nothing(monkeypatch):
     names, got, timeouts = [f"q{n}" for n in range(4)], [], []
     with new_cluster(1) as nodes:

@@ -47,6 +47,7 @@ def single():
         django_cache(cluster).client.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fault", "repair"), [("kill", "restart"), ("pause", "resume")])
 def test_one_timeout_stops_every_cache_until_the_cluster_is_back(single, fault, repair):
     cache, sessions = django_cache(single), django_cache(single, DURABLE=True)
@@ -110,6 +111,7 @@ def test_ignored_errors_are_misses(single):
         cache.lock("l").acquire()
 
 
+@pytest.mark.slow
 def test_a_failover_makes_calls_wait(whole):
     cache = django_cache(whole, DURABLE=True, TIMEOUT=30)
     cache.set_many(dict.fromkeys(range(24), 0))

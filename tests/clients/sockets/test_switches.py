@@ -104,6 +104,7 @@ def test_ctrl_c_leaves_no_lock_held(route, client, name):
     check_ctrl_c(client, lock, lambda: not lock._impl._held and not lock.locked())
 
 
+@pytest.mark.slow
 def test_ctrl_c_leaves_no_permit_held(client, name):
     semaphore = client.bounded_semaphore(name)
     check_ctrl_c(client, semaphore, lambda: not semaphore.locked())

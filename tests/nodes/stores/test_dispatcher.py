@@ -246,6 +246,7 @@ def keep(version: int) -> RowToSave:
     return RowToSave("c", "k", version, b"%d" % version)
 
 
+@pytest.mark.slow
 def test_in_a_simulation_a_store_fails_in_every_way() -> None:
     kinds: set[str] = set()
     for seed in range(1, 6):
@@ -264,6 +265,7 @@ def test_in_a_simulation_a_store_fails_in_every_way() -> None:
     assert kinds == {"NO_STORE", "STORE_UNSURE", "Fenced", "Stored", "empty"}
 
 
+@pytest.mark.slow
 def test_the_simulated_store_is_deterministic() -> None:
     def story() -> list[Any]:
         sim = StoreSimulation(3)
