@@ -201,6 +201,7 @@ class AsyncTopic(Named):
         Raises:
             TooLarge: The body exceeds its limit.
             Unavailable: The message was not published.
+            Busy: The message was not published, because the topic is overloaded.
             Indeterminate: The message may have been published.
             Unsupported: The cluster version is below 4.
         """

@@ -6,12 +6,15 @@ in flight per partition, so publishers slow down to what the node can relay.
 
 Publishes wait in *lanes*, by their first topic. The lane that has cost the least goes next, so a
 busy topic does not delay a quiet one.
+
+A client resends a publish that is slow. Relaying the copy would make it slower, so a copy is
+refused while the first waits, and gets the same response afterwards.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Iterator
 from hashlib import blake2b
 from itertools import count
@@ -37,10 +40,13 @@ class RelayLimits(NamedTuple):
 
     `waiting_bytes` counts a message once, and again for each subscriber. It therefore bounds both
     the memory and the wait.
+
+    `answered` is how many publishers' last responses are kept.
     """
 
     turn_cost: int = 1_024
     waiting_bytes: int = 256 << 20
+    answered: int = 4_096
 
 
 class _Waiting(msgspec.Struct):
@@ -49,6 +55,14 @@ class _Waiting(msgspec.Struct):
     weight_bytes: int
     """What it counts towards `waiting_bytes`."""
     result: Published
+
+
+class _Answered(NamedTuple):
+    last_number: int
+    result: Published
+
+    def is_for(self, rows: tuple[Row, ...]) -> bool:
+        return len(rows) == len(self.result.subscribers) and rows[-1][0] == self.last_number
 
 
 class _Lane(msgspec.Struct):
@@ -67,6 +81,7 @@ class Relay:
         self._limits = limits
         self._lanes: dict[tuple[GroupId, str], _Lane] = {}
         self._unanswered: dict[tuple[GroupId, ClientId], _Waiting] = {}
+        self._answered: OrderedDict[tuple[GroupId, ClientId], _Answered] = OrderedDict()
         self._weight_bytes = 0
         self._schedule: list[tuple[int, int, _Lane, Iterator[int]]] = []
         """A heap of (virtual time, tie-breaker, lane, its remaining steps)."""
@@ -85,6 +100,10 @@ class Relay:
     def add(self, request: Request, rows: tuple[Row, ...]) -> None:
         """Relay the request's one publish and respond, now or in a later turn."""
         group, limit = request.group, self._limits.waiting_bytes
+        answered = self._answered.get((group, request.client))
+        if answered is not None and answered.is_for(rows):
+            self._port.reply(request, [answered.result])
+            return
         subscribers = self._feeds.subscribers(group, rows)
         size = size_of(rows)
         copies = 1 + max(subscribers, default=0)
@@ -93,7 +112,6 @@ class Relay:
         lane = self._lanes.get((group, topic)) or _Lane(group, topic, deque())
         # A lane gets at most as much as is still free, so that it leaves room for others.
         is_full = lane.weight_bytes + weight_bytes >= limit - self._weight_bytes
-        # A client resends a publish that is slow. Relaying the copy would make it slower.
         if is_full or (group, request.client) in self._unanswered:
             self._port.reply(request, [REFUSED])
             return
@@ -136,7 +154,16 @@ class Relay:
             yield from self._feeds.relay(lane.group, batches, self._port.notify)
             for waiting in taken:
                 lane.weight_bytes -= waiting.weight_bytes
+                self._remember(waiting)
                 self._respond(waiting, waiting.result)
+
+    def _remember(self, waiting: _Waiting) -> None:
+        if rows := waiting.batch.rows:
+            publisher = (waiting.request.group, waiting.request.client)
+            self._answered[publisher] = _Answered(rows[-1][0], waiting.result)
+            self._answered.move_to_end(publisher)
+            if len(self._answered) > self._limits.answered:
+                self._answered.popitem(last=False)
 
     def _respond(self, waiting: _Waiting, result: Published | Failure) -> None:
         request = waiting.request

@@ -195,7 +195,7 @@ def draw_topics(source: random.Random, groups: int) -> TopicSetup:
         return TopicSetup()
     names = ("news", "chat", "scores")[: source.randint(1, 3)]
     window_bytes = source.choice((600, WINDOW_BYTES, WINDOW_BYTES))
-    tight = RelayLimits(turn_cost=1, waiting_bytes=source.choice((400, 100_000)))
+    tight = RelayLimits(turn_cost=1, waiting_bytes=source.choice((400, 100_000)), answered=1)
     return TopicSetup(names, window_bytes, source.choice((tight, RelayLimits())))
 
 

@@ -87,7 +87,8 @@ def test_a_chat_room_harms_nobody():
             before = terms(cluster)
             for room in rooms:
                 print(file=room.stdin, flush=True)
-            assert [room.wait(120) for room in rooms] == [0] * 3
+            for room in rooms:
+                assert room.wait(120) == 0, room.stderr.read()
             assert not grant.lost
         assert terms(cluster) == before
         assert pages.get_many(list(values)) == values

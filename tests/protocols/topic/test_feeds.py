@@ -29,7 +29,7 @@ from coterie.protocols.topic.messages import (
     size_of,
 )
 from coterie.protocols.topic.plugin import RETURN_S, TopicPlugin
-from coterie.protocols.topic.relay import REFUSED
+from coterie.protocols.topic.relay import REFUSED, RelayLimits
 
 from support.fake_port import FakePort
 
@@ -41,7 +41,7 @@ class Leader(FakePort):
 
     node = "n"
 
-    def __init__(self, term=1):
+    def __init__(self, term=1, **limits):
         self.time = 0.0
         self.term = term
         self.deposed = False
@@ -49,6 +49,7 @@ class Leader(FakePort):
         self.notifications = []
         self.responses = []
         self.plugin = TopicPlugin()
+        self.plugin.limits = RelayLimits(**limits)
         self.plugin.start(self)
         self.plugin.on_leader(GROUP, self.node, term)
         self.time += RETURN_S
@@ -438,6 +439,31 @@ def test_a_resent_publish_is_not_relayed_beside_the_first_copy(leader):
     leader.send(1, message())
     assert sum(map(len, run_turns(leader))) == len(CROWD)
     assert leader.responses == [REFUSED, Published((len(CROWD),))]
+
+
+def test_a_copy_that_crosses_the_response_is_not_relayed_and_blocks_nothing(leader):
+    subscribe_all(leader, CROWD, "t")
+    leader.send(1, message())
+    run_turns(leader)
+    leader.send(1, message())
+    leader.send(1, Publish(((2, "t", b"next"),)))
+    bodies = [relayed.rows[0][2] for _, relayed in chain(*run_turns(leader))]
+    assert bodies == [b"next"] * len(CROWD)
+    assert leader.responses == [Published((len(CROWD),))] * 3
+
+
+def test_a_response_is_repeated_only_for_the_same_rows_of_a_recent_publisher():
+    leader = Leader(answered=2)
+    subscribe_all(leader, [9], "t")
+    both, second = Publish(((1, "t", b""), (2, "t", b""))), Publish(((2, "t", b""),))
+
+    def is_relayed(client, publish):
+        assert leader.ask(client, publish) == Published((1,) * len(publish.rows))
+        return bool(leader.take())
+
+    assert is_relayed(1, both) and is_relayed(2, both) and is_relayed(1, second)
+    assert is_relayed(3, both) and not is_relayed(1, second) and is_relayed(2, both)
+    assert leader.ask(1, Publish(())) == Published(())
 
 
 def test_a_busy_topic_is_refused_while_others_have_room(leader):
