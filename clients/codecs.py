@@ -145,9 +145,6 @@ IP_TYPES = (
     ipaddress.IPv6Address, ipaddress.IPv6Interface, ipaddress.IPv6Network,
 )  # fmt: skip
 
-CONTAINERS = (OrderedDict, dict, list, tuple, set, frozenset, deque)
-"""Base classes that keep their items outside an instance's attributes."""
-
 
 def key(*args: Any, **kwargs: Any) -> str:
     """Build a cache key from arguments. It is the same in every process and run.
@@ -219,8 +216,7 @@ def _state(value: Any) -> object:
     if kind is SimpleNamespace:
         return vars(value)
     if dataclasses.is_dataclass(kind):
-        items = [base(value) for base in CONTAINERS if isinstance(value, base)]
-        return (attributes(value), items[0]) if items else attributes(value)
+        return attributes(value)
     if is_pydantic(kind, "BaseModel"):
         state = value.__getstate__()  # a dump would mask secrets, and omit excluded fields
         # A `cached_property` is stored beside the fields, once it has been read.
@@ -249,6 +245,4 @@ def is_pydantic(kind: type, base: str, module: str = "pydantic") -> bool:
 def attributes(instance: Any) -> dict[str, Any]:
     """A dataclass's fields, and whatever else `__post_init__` or a subclass has set."""
     fields = {field.name: getattr(instance, field.name) for field in dataclasses.fields(instance)}
-    state = object.__getstate__(instance)  # a pair, if any slot is set
-    slots = state[1] if isinstance(state, tuple) else {}
-    return {**getattr(instance, "__dict__", {}), **slots, **fields}
+    return {**getattr(instance, "__dict__", {}), **fields}

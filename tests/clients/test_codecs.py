@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import collections
-import dataclasses
 import datetime
 import enum
 import functools
@@ -19,7 +17,6 @@ import pytest
 
 import coterie
 from coterie.clients.cache.call_keys import CallKeys
-from coterie.clients.cache.results import ResultCodec
 from coterie.clients.codecs import KEY_BYTES_MAX, VALUE_BYTES_MAX, encoder_of
 from coterie.protocols.lock.plugin import is_valid_name
 
@@ -146,40 +143,6 @@ def test_a_key_does_not_depend_on_a_masking_repr() -> None:
             return "Token(***)"
 
     assert coterie.key(Token("alice")) != coterie.key(Token("bob"))
-
-
-@dataclasses.dataclass(slots=True)
-class Query:
-    text: str
-
-
-class TenantQuery(Query):
-    __slots__ = ("__unset", "tenant")
-
-    def __init__(self, text, tenant):
-        self.text, self.tenant = text, tenant
-
-
-def test_a_dataclass_keeps_slots_that_are_not_fields() -> None:
-    assert coterie.key(Query("a")) == f"(<{__name__}.Query {{'text':'a':}}>)"
-    assert coterie.key(TenantQuery("a", "north")) != coterie.key(TenantQuery("a", "south"))
-    codec = ResultCodec()
-    assert codec.loads(*codec.dumps(TenantQuery("a", "north"))).tenant == "north"
-
-
-@pytest.mark.parametrize(
-    "base", [dict, collections.OrderedDict, list, tuple, set, frozenset, collections.deque]
-)
-def test_a_dataclass_that_is_a_container_has_its_items_in_its_key(base) -> None:
-    @dataclasses.dataclass(init=False)
-    class Batch(base):
-        size: int = 1
-
-    north, south = [("tenant", "north")], [("tenant", "south")]
-    assert coterie.key(Batch(north)) == coterie.key(Batch(north)) != coterie.key(Batch(south))
-    with pytest.raises(TypeError):  # and so it is not cached without its items
-        codec = ResultCodec()
-        codec.loads(*codec.dumps(Batch(north)))
 
 
 def test_tuples_that_were_keys_are_keys_again() -> None:
