@@ -43,7 +43,7 @@ from ..runtime import forks
 from ..runtime.channel import Channel, on_loop
 from ..runtime.clock import now
 from ..runtime.pickling import Named
-from ..runtime.sync_api import BlockingIterator, blocking
+from ..runtime.sync_api import blocking
 from .memoize import AsyncMemoizer, Decorator, Memoizer, decorator
 from .requests import (
     AT_ONCE,
@@ -409,6 +409,9 @@ class AsyncCache(Named):
     def _pages(self, prefix: str = "") -> KeyPages:
         return KeyPages(self._channel, self.name, prefix)
 
+    async def _next_page(self, pages: KeyPages) -> tuple[str, ...] | None:
+        return await anext(pages, None)
+
     async def _declare(self, requested: RequestedSettings, *, writing: bool = False) -> None:
         """Declare the settings, until that has succeeded once for this client and cluster."""
         plugin = self._channel.driver.cache_plugin
@@ -712,6 +715,7 @@ class Cache(Named, MutableMapping[str, Any]):
     _take = blocking(AsyncCache._take)
     _set_default = blocking(AsyncCache._set_default)
     _take_any = blocking(AsyncCache._take_any)
+    _next_page = blocking(AsyncCache._next_page)
     __hash__ = object.__hash__
     __eq__ = object.__eq__
 
@@ -736,7 +740,8 @@ class Cache(Named, MutableMapping[str, Any]):
         return f"<Cache {self.name!r}>"
 
     def _pages(self, prefix: str = "") -> Iterator[tuple[str, ...]]:
-        return BlockingIterator(self._channel, self._impl._pages(prefix))
+        pages = self._impl._pages(prefix)
+        return iter(lambda: self._next_page(pages), None)
 
     def __iter__(self) -> Iterator[str]:
         for page in self._pages():

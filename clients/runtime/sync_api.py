@@ -61,23 +61,23 @@ async def _anext(iterator: AsyncIterator[Any]) -> Any:
 
 
 class BlockingIterator(Iterator[T]):
-    """The blocking form of an async iterator. Once started, it ends when the client closes."""
+    """The blocking form of an endless async iterator. It ends when the client closes."""
 
     def __init__(self, channel: Channel, impl: AsyncIterator[T]) -> None:
         self._channel = channel
         self._impl = impl
-        self._started = False
+        self._was_open = not channel.closed
 
     _next = blocking(_anext)
 
     def __next__(self) -> T:
-        self._started = self._started or not self._channel.closed
+        self._was_open = self._was_open or not self._channel.closed
         try:
             self._channel.attach()
             return self._next()  # type: ignore[no-any-return]
         except StopAsyncIteration:
             raise StopIteration from None
         except CoterieError:
-            if self._started and self._channel.closed:
+            if self._was_open and self._channel.closed:
                 raise StopIteration from None
             raise

@@ -242,6 +242,30 @@ def test_iteration_does_not_outlive_a_close(cluster, name):
         assert next(later).body == b"2"
 
 
+def test_a_stream_ends_if_its_client_closes_before_the_first_read(cluster, name):
+    with cluster.client() as own:
+        streams = [
+            own.topic(name).subscribe(),
+            own.watch_locks(name),
+            own.election(name).observe(),
+            iter(own.queue(name)),
+        ]
+    assert [list(stream) for stream in streams] == [[]] * 4
+
+
+def test_a_key_listing_raises_if_a_close_cuts_it_short(cluster, name):
+    with cluster.client() as own:
+        cache = own.cache(name)
+        cache.update({f"k{number}": b"" for number in range(50)})  # in several partitions
+        listings = [iter(cache), cache.keys("k"), iter(cache.items()), iter(cache.values())]
+        for listing in listings:
+            next(listing)
+        listings.append(cache.keys("k"))
+    for listing in listings:
+        with pytest.raises(coterie.CoterieError, match="closed"):
+            list(listing)
+
+
 def test_a_holder_from_before_a_close_does_not_release_anothers_permit(cluster, client, name):
     own = cluster.client()
     semaphore = own.semaphore(name, 1)
