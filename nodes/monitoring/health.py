@@ -197,7 +197,9 @@ class HealthMonitor:
             message = f"{self._node} has not finished joining a cluster"
             silent = ", ".join(self._raft.bootstrap.waiting_for())
             step = f"if this lasts, check that it can reach {silent or 'its peers'}"
-            if silent and self._raft.bootstrap.claimed:
+            if self._raft.bootstrap.contacted_by:
+                step = self._raft.bootstrap.contact_advice()
+            elif silent and self._raft.bootstrap.claimed:
                 step += f". If they were replaced, {UPDATE_PEERS}"
             elif silent:
                 step += f". If they already form a cluster, {self._raft.bootstrap.join_advice()}"

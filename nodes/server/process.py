@@ -225,6 +225,7 @@ class NodeProcess:
             publish_endpoint=own.publish_endpoint,
             key=configuration.keys.current.own_public if configuration.keys else "",
         )
+        is_local_cluster = configuration.parent_pipe is not None
         settings = Settings(
             partitions=configuration.partitions or PARTITIONS,
             partitions_required=configuration.partitions is not None,
@@ -233,7 +234,8 @@ class NodeProcess:
             peer_grace_s=configuration.peer_grace_s,
             heartbeat_s=configuration.heartbeat_s,
             bootstrap_all=configuration.bootstrap == "all",
-            finishes_upgrades=configuration.parent_pipe is not None,  # a local cluster
+            bootstrap_at_once=is_local_cluster,
+            finishes_upgrades=is_local_cluster,
         )
         seed = int.from_bytes(os.urandom(8), "big")
         engine = assemble(

@@ -28,6 +28,7 @@ class Settings(msgspec.Struct, frozen=True):
       (`detector.py`). 0 leaves that to the election timeout.
     - `bootstrap_s`: how long a majority of empty nodes waits for the others before it creates a
       cluster. With `bootstrap_all` it waits indefinitely.
+    - `bootstrap_at_once`: a node without peers does not first listen for an existing cluster.
     - `finishes_upgrades`: raise the cluster version without waiting for the operator.
     - `reintroduce_s`: time without a leader after which a member announces itself again.
     - `restart_grace`: election timeouts that a restarted replica waits for unreachable voters
@@ -72,6 +73,7 @@ class Settings(msgspec.Struct, frozen=True):
     reintroduce_s: float = 1.0
     bootstrap_s: float = 30.0
     bootstrap_all: bool = False
+    bootstrap_at_once: bool = False
     finishes_upgrades: bool = False
     restart_grace: int = 3
     tick_s: float = 5.0

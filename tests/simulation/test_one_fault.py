@@ -8,6 +8,7 @@ from coterie.bench.verification.simulation.simulator import Failed, Simulation, 
 from coterie.nodes.engine.engine import Engine
 from coterie.nodes.storage.maintenance import DiskMaintenance
 from coterie.protocols import features
+from coterie.protocols.raft.joining import bootstrap
 
 pytestmark = pytest.mark.slow
 
@@ -33,6 +34,18 @@ def test_a_full_leader_must_transfer_its_leaderships(monkeypatch):
 def test_a_leader_that_cannot_check_permissions_must_give_way(monkeypatch):
     monkeypatch.setattr(Engine, "can_serve", lambda _: True)
     assert_some_seed_times_out(Options(5.0, one_fault="cut", users=True))
+
+
+def test_a_node_without_peers_must_listen_before_it_creates_a_cluster(monkeypatch):
+    options = Options(5.0, one_fault="replace_first_disk")
+    seeds = (
+        n for n in range(1, 200) if Simulation(n, options).scenario.deployment.keys_from is None
+    )
+    seed = next(seeds)
+    simulate(seed, options)
+    monkeypatch.setattr(bootstrap, "PEERS_FIRST_S", 0.0)
+    with pytest.raises(Failed):
+        simulate(seed, options)
 
 
 def test_a_restarted_node_with_keys_sends_only_what_older_nodes_decode(monkeypatch):

@@ -63,6 +63,8 @@ class Cluster:
             self.store = SimulatedStore(scenario.stream("store"), scheduler, trace)
         self.stays_full: SimulatedNode | None = None
         """Its disk gets no space back before `heal`."""
+        self.without_peers: SimulatedNode | None = None
+        """Its settings name only itself."""
         for name in scenario.names:
             self.add(name)
 
@@ -93,7 +95,8 @@ class Cluster:
     def configured_for(self, node: SimulatedNode) -> list[Member]:
         """The configured peers of a starting node. The operator keeps them current; otherwise an
         empty node might know no surviving member."""
-        names = sorted({*self.scenario.names, *self.wanted, node.name})
+        others = () if node is self.without_peers else (*self.scenario.names, *self.wanted)
+        names = sorted({*others, node.name})
         return [Member(name, 0, True, name, name, name) for name in names]
 
     def subscribers(self, publisher: str, topic: bytes) -> list[str]:

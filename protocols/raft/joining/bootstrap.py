@@ -8,6 +8,9 @@ consents, so its own setting holds whatever the first node's setting or release.
 The configured peers may all have been replaced. So the leader *claims* a silent member, by its name
 and address. An empty node asks that leader too, unless one of its peers says otherwise. A node with
 its own key cannot: a removed node has the cluster key as well, and could make the same claim.
+
+A node with no configured peer has nobody to ask, though its cluster may have grown since it was
+configured. So it listens first, and creates no cluster if a member of one has contacted it.
 """
 
 from __future__ import annotations
@@ -31,12 +34,15 @@ from ..consensus.membership import encode
 from ..consensus.state.group import Group, Role
 from ..consensus.state.turn import Turn
 from ..messages import Introduce, Introduced
+from ..settings import HEARTBEAT_S
 from .member_keys import MemberKeys
 
 REMIND_EVERY_BEATS = 20
 FIRST_WARNING_S, WARN_EVERY_S = 3.0, 10.0
 PEERS_FIRST_S = 3.0
-"""How long an empty node asks only its configured peers."""
+"""How long an empty node asks only its configured peers, at the default heartbeat.
+
+It spans three of a leader's reminders, so a node that is a member has heard one by then."""
 
 UPDATE_PEERS = "restart it with the members in 'coterie member ls' as its --peers"
 
@@ -80,6 +86,8 @@ class Bootstrap:
         configuration. It may be the leader, and only the leader can record us."""
         self.claimed = False
         """A leader has claimed this node while it was empty."""
+        self.contacted_by: NodeId | None = None
+        """A member of some cluster that contacted this node, if it has no configured peer."""
         self.peers_first_until = FOREVER
         self.majority_at = FOREVER
         self.warn_at = FOREVER
@@ -89,7 +97,8 @@ class Bootstrap:
     def begin(self) -> None:
         self.deadline = self.turn.port.now()
         self.warn_at = self.deadline + FIRST_WARNING_S
-        self.peers_first_until = self.deadline + PEERS_FIRST_S
+        slower = max(1.0, self.turn.settings.heartbeat_s / HEARTBEAT_S)
+        self.peers_first_until = self.deadline + PEERS_FIRST_S * slower
 
     def us(self) -> Member:
         identity: Identity = self.identity
@@ -149,6 +158,13 @@ class Bootstrap:
             f" coterie member add {us.node} {address}{key}"
         )
 
+    def contact_advice(self) -> str:
+        return (
+            f"its --peers name no other node, but {self.contacted_by} of an existing cluster has"
+            f" contacted it. If it does not join that cluster soon, {UPDATE_PEERS}. To create a new"
+            " cluster, stop the existing one and restart this node"
+        )
+
     def waiting_for(self) -> list[NodeId]:
         """The configured peers that a node without a cluster does not know to be empty."""
         peers = [m.node for m in self.configured if self._configured(m) and not self.cluster]
@@ -156,6 +172,8 @@ class Bootstrap:
 
     def _why_waiting(self) -> str:
         settings, first = self.turn.settings, self.configured[0].node
+        if len(self.configured) == 1:
+            return self.contact_advice() if self.contacted_by else "it listens for an existing one"
         missing = self.waiting_for()
         silent = f"no response from {', '.join(missing)}"
         left_s = self.majority_at + settings.bootstrap_s - self.turn.port.now()
@@ -179,6 +197,8 @@ class Bootstrap:
 
     def observe(self, member: Member, cluster: int) -> None:
         """Note the cluster id that a peer sent in an introduction or in its response."""
+        if cluster and not self.cluster and len(self.configured) == 1:
+            self.contacted_by = member.node
         if not self.cluster and self._configured(member):
             self.reported[member.node] = cluster
             if 2 * len(self.waiting_for()) < len(self.configured):
@@ -258,7 +278,10 @@ class Bootstrap:
         port = self.turn.port
         names = [member.node for member in configured]
         seen = {us.node: us, **self.consenting}
-        if any(self.reported.values()):
+        if any(self.reported.values()) or self.contacted_by:
+            return
+        listens_first = len(names) == 1 and not self.turn.settings.bootstrap_at_once
+        if listens_first and port.now() < self.peers_first_until:
             return
         if len(seen) < len(names):
             if 2 * len(seen) <= len(names) or not self._majority_suffices():
@@ -295,7 +318,7 @@ class Bootstrap:
 
     def joined(self, cluster: int) -> None:
         """Record the cluster id and tell the peers that asked while we had none."""
-        self.cluster = cluster
+        self.cluster, self.contacted_by = cluster, None
         pending, self.pending_responses = self.pending_responses, []
         for node in pending:
             port = self.turn.port

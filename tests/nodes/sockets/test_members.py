@@ -6,7 +6,9 @@ Each test that adds, removes or kills has a cluster of its own.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
+import shutil
 import signal
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
@@ -336,6 +338,40 @@ def test_without_a_cluster_it_exits_69(tmp_path: Path) -> None:
     )
     with ThreadPoolExecutor(len(commands)) as pool:
         list(pool.map(ended, commands))
+
+
+def test_the_first_node_of_a_grown_cluster_is_refilled_on_a_new_disk(tmp_path: Path) -> None:
+    port = free_base(3)
+    first, *others = (f"127.0.0.1:{port + number}" for number in range(3))
+
+    def start(*flags: str) -> subprocess.Popen[str]:
+        return nodes.enter_context(running("node", *flags, "--http-port", 0, cwd=tmp_path))
+
+    def wait_for_members(*names: str) -> None:
+        def are_listed() -> bool:
+            done = command("member", "ls", "--endpoints", first, cwd=tmp_path)
+            return all(name in done.stdout for name in names)
+
+        until(are_listed, f"node1 lists {names}")
+        done = command("member", "wait", "--endpoints", first, cwd=tmp_path, deadline_s=MOVED_S)
+        assert done.returncode == 0, done.stderr
+
+    with contextlib.ExitStack() as nodes:
+        node1 = start("--peers", f"node1={first}", "--data", "disk")
+        wait_for_members("node1")
+        for name, address in zip(("node2", "node3"), others, strict=True):
+            start("--name", name, "--join", first, "--bind", address)
+            wait_for_members(name)
+        with coterie.Client(first) as client:
+            client.queue("jobs").put(b"before")
+        node1.kill()
+        node1.wait()
+        shutil.rmtree(tmp_path / "disk")
+
+        start("--peers", f"node1={first}", "--data", "disk")
+        wait_for_members("node1", "node2", "node3")
+        with coterie.Client(first) as client:
+            assert client.queue("jobs").get(timeout=10).body == b"before"
 
 
 def test_a_manually_started_node_joins_and_leaves_a_cluster_of_up(tmp_path: Path) -> None:

@@ -294,6 +294,32 @@ def test_a_script_that_gives_every_node_the_same_file_still_works(start):
 
 
 @pytest.mark.slow
+def test_the_first_node_of_a_grown_cluster_creates_no_second_one_on_a_new_disk(start):
+    run("init", "--peers", (own := f"node1={address()}"), "--out", "cluster")
+    flags = "--config", "cluster/node1/coterie.toml", "--data", "disk"
+    node1 = start(*flags)
+    wait()
+    for name in "node2", "node3":
+        joining = add_member(name)
+        start(*joining, "--keys", f"cluster/{name}/node.key")
+        wait()
+    with coterie.Client(keys=ADMIN) as client:
+        client.queue("jobs").put(b"before")
+    node1.kill()
+    node1.wait()
+    shutil.rmtree("disk")
+
+    node1 = start(*flags)
+    until(lambda: "as its --peers" in Path("output").read_text(), "the advice")
+    node1.kill()
+    node1.wait()
+    start(*flags, "--peers", f"{own},node3={joining[-1]}")
+    wait()
+    with coterie.Client(keys=ADMIN) as client:
+        assert client.queue("jobs").get(timeout=10).body == b"before"
+
+
+@pytest.mark.slow
 def test_a_script_that_adds_a_node_without_a_key_still_works(start):
     peers = f"node1={address()}"
     run("init", "--peers", peers, "--out", "cluster")

@@ -5,6 +5,7 @@ import pytest
 
 from coterie.protocols.raft.joining.bootstrap import PEERS_FIRST_S
 from coterie.protocols.raft.messages import Introduce
+from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import Member
 
 from support.raft_harness import CLUSTER, PLUGINS, RaftCluster
@@ -91,3 +92,44 @@ def test_a_node_that_has_a_cluster_ignores_claims():
     cluster.advance(PEERS_FIRST_S + 1)
     cluster.hand("x9", "n1", Introduce(FOREIGN, LEADER, PLUGINS, claim=N1))
     assert LEADER not in cluster.ports["n1"].reached
+
+
+def grown_from_one_node(nodes, **settings):
+    """The settings of n1 name only itself. It has just lost its disk while it led."""
+    cluster = RaftCluster(nodes, settings=Settings(**settings))
+    cluster.elect("n1")
+    cluster.propose("n1", "before")
+    cluster.advance(1.0)
+    cluster.configured = cluster.configured[:1]
+    cluster.wipe("n1", 999)
+    return cluster
+
+
+@pytest.mark.parametrize("slower", [1, 4])
+def test_a_lost_disk_is_refilled_although_no_peer_is_configured(slower):
+    cluster = grown_from_one_node(
+        3,
+        heartbeat_s=0.05 * slower,
+        election_timeout_min_s=0.15 * slower,
+        election_timeout_max_s=0.3 * slower,
+    )
+    cluster.advance(10.0 * slower)
+    assert cluster.texts("n1") == ["before"]
+    assert cluster.group("n2").members["n1"] == Member("n1", 999, True)
+
+
+def test_a_node_without_peers_creates_no_cluster_beside_one_that_has_no_leader():
+    cluster = grown_from_one_node(2)
+    cluster.advance(40.0)
+    assert not cluster.nodes["n1"].cluster
+    _, warning = cluster.ports["n1"].warnings[-1]
+    assert "n2 of an existing cluster" in warning and "as its --peers" in warning
+
+
+@pytest.mark.parametrize("at_once", [False, True])
+def test_a_node_without_peers_creates_a_cluster_if_nobody_contacts_it(at_once):
+    cluster = RaftCluster(1, bootstrapped=False, settings=Settings(bootstrap_at_once=at_once))
+    cluster.advance(PEERS_FIRST_S - 0.1)
+    assert bool(cluster.nodes["n1"].cluster) == at_once
+    cluster.advance(0.5)
+    assert cluster.nodes["n1"].cluster and not cluster.ports["n1"].warnings

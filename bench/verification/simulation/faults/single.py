@@ -47,6 +47,14 @@ def _replace_disk(faults: Faults, node: SimulatedNode) -> None:
     faults.cluster.restart(node)
 
 
+def _replace_first_disk(faults: Faults, node: SimulatedNode) -> None:
+    """The cluster grew from this node, and its settings still name no other."""
+    # With a key of its own, the node would wait for the operator.
+    if faults.scenario.deployment.keys_from is None:
+        faults.cluster.without_peers = node
+    _replace_disk(faults, node)
+
+
 def _peers(faults: Faults, node: SimulatedNode) -> list[str]:
     return [name for name in faults.cluster.nodes if name != node.name]
 
@@ -59,6 +67,7 @@ SINGLE_FAULTS: dict[str, Fault] = {
     "cut_one_way": _cut_one_way,
     "disk_full": _fill_disk,
     "replace_disk": _replace_disk,
+    "replace_first_disk": _replace_first_disk,
 }
 
 
