@@ -221,7 +221,7 @@ def _state(value: Any) -> object:
         state = value.__getstate__()  # a dump would mask secrets, and omit excluded fields
         # A `cached_property` is stored beside the fields, once it has been read.
         fields = {name: item for name, item in vars(value).items() if name in kind.model_fields}
-        return {**state, "__dict__": fields, "__pydantic_private__": value.__pydantic_private__}
+        return {"__pydantic_private__": value.__pydantic_private__, **state, "__dict__": fields}
     if isinstance(value, type) and "<locals>" not in value.__qualname__:
         return qualified_name(value)
     raise TypeError(f"no stable key can be built from {value!r:.100}; use numbers, text or bytes")

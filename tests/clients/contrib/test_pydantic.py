@@ -95,6 +95,18 @@ def test_a_root_models_private_attributes_are_in_its_key():
     assert coterie.key(ours) != coterie.key(theirs)
 
 
+def test_a_private_attribute_that_the_models_state_omits_is_not_in_its_key():
+    class Guarded(BaseModel):
+        _lock: object = None
+
+        def __getstate__(self):
+            return {**super().__getstate__(), "__pydantic_private__": {}}
+
+    locked = Guarded()
+    locked._lock = object()
+    assert coterie.key(locked) == coterie.key(Guarded())
+
+
 def test_a_secret_enters_no_key_and_no_result():
     login = Login(password="a")
     for refuses in (coterie.key, ResultCodec().dumps):
