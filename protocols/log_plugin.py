@@ -126,7 +126,7 @@ class LogPlugin(Plugin, Protocol):
         ...
 
     def on_foreign_frame(self, sender: NodeId, cluster: int) -> None:
-        """A peer frame was dropped because it carries another cluster's id."""
+        """A peer frame carries the id of a cluster that this node does not belong to."""
         ...
 
     def on_disconnected(self, node: NodeId) -> None:

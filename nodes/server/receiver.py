@@ -117,6 +117,8 @@ class Receiver:
             if not self._sockets.is_from(route, envelope.sender):
                 self._drop("wrong_key")
                 continue
+            if cluster and not engine.identity.cluster:
+                engine.log.on_foreign_frame(envelope.sender, cluster)
             engine.receive(
                 envelope.sender,
                 envelope.incarnation,

@@ -308,6 +308,9 @@ class Raft:
             self.clocks.on_reading(group, message)
 
     def on_foreign_frame(self, sender: NodeId, cluster: int) -> None:
+        if not self.cluster:
+            self.bootstrap.on_contact(sender)
+            return
         if sender == self.identity.node or sender not in (*self.turn.configured, *self._members()):
             return
         if self.foreign.seen(sender, cluster, self.port.now()):

@@ -137,6 +137,15 @@ class Settings(msgspec.Struct, frozen=True):
         return min(pieces * self.piece_bytes, self.window_bytes)
 
     @property
+    def listen_s(self) -> float:
+        """How long an empty node without peers listens for an existing cluster.
+
+        Twice the longest silence of a member, which may have followed this node until now.
+        """
+        silence_s = self.election_timeout_max_s + max(self.peer_grace_s, self.reintroduce_s)
+        return 0.0 if self.bootstrap_at_once else 2 * silence_s
+
+    @property
     def restart_grace_s(self) -> float:
         """How long a restarted replica waits for a voter that it has not heard from."""
         return self.restart_grace * self.election_timeout_max_s

@@ -8,7 +8,7 @@ from coterie.bench.verification.simulation.simulator import Failed, Simulation, 
 from coterie.nodes.engine.engine import Engine
 from coterie.nodes.storage.maintenance import DiskMaintenance
 from coterie.protocols import features
-from coterie.protocols.raft.joining import bootstrap
+from coterie.protocols.raft.settings import Settings
 
 pytestmark = pytest.mark.slow
 
@@ -43,7 +43,7 @@ def test_a_node_without_peers_must_listen_before_it_creates_a_cluster(monkeypatc
     )
     seed = next(seeds)
     simulate(seed, options)
-    monkeypatch.setattr(bootstrap, "PEERS_FIRST_S", 0.0)
+    monkeypatch.setattr(Settings, "listen_s", 0.0)
     with pytest.raises(Failed):
         simulate(seed, options)
 

@@ -671,6 +671,8 @@ class RaftCluster:
         raft = self.nodes.get(to)
         if raft is None:
             return
+        if not raft.cluster and sender in self.disks and self.disks[sender].cluster:
+            raft.on_foreign_frame(sender, self.disks[sender].cluster)
         receiver = self.bodies[to] if type(message) in BODY_MESSAGES else raft
         receiver.on_message(sender, message)
         self.flush(to)

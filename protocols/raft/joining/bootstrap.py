@@ -34,15 +34,12 @@ from ..consensus.membership import encode
 from ..consensus.state.group import Group, Role
 from ..consensus.state.turn import Turn
 from ..messages import Introduce, Introduced
-from ..settings import HEARTBEAT_S
 from .member_keys import MemberKeys
 
 REMIND_EVERY_BEATS = 20
 FIRST_WARNING_S, WARN_EVERY_S = 3.0, 10.0
 PEERS_FIRST_S = 3.0
-"""How long an empty node asks only its configured peers, at the default heartbeat.
-
-It spans three of a leader's reminders, so a node that is a member has heard one by then."""
+"""How long an empty node asks only its configured peers."""
 
 UPDATE_PEERS = "restart it with the members in 'coterie member ls' as its --peers"
 
@@ -88,6 +85,8 @@ class Bootstrap:
         """A leader has claimed this node while it was empty."""
         self.contacted_by: NodeId | None = None
         """A member of some cluster that contacted this node, if it has no configured peer."""
+        self.listened_s = 0.0
+        """Counted in introductions, because a paused node hears nothing."""
         self.peers_first_until = FOREVER
         self.majority_at = FOREVER
         self.warn_at = FOREVER
@@ -97,8 +96,7 @@ class Bootstrap:
     def begin(self) -> None:
         self.deadline = self.turn.port.now()
         self.warn_at = self.deadline + FIRST_WARNING_S
-        slower = max(1.0, self.turn.settings.heartbeat_s / HEARTBEAT_S)
-        self.peers_first_until = self.deadline + PEERS_FIRST_S * slower
+        self.peers_first_until = self.deadline + PEERS_FIRST_S
 
     def us(self) -> Member:
         identity: Identity = self.identity
@@ -138,7 +136,9 @@ class Bootstrap:
             if node != self.identity.node:
                 port.send(node, message)
         self.try_bootstrap()
-        if not self.cluster and not self.decided and port.now() >= self.warn_at:
+        self.listened_s += settings.introduce_s
+        is_stuck = len(self.configured) > 1 or self.contacted_by
+        if is_stuck and not self.cluster and not self.decided and port.now() >= self.warn_at:
             self.warn_at = port.now() + WARN_EVERY_S
             why = self._why_waiting()
             if self.waiting_for() and not self.claimed:
@@ -172,8 +172,8 @@ class Bootstrap:
 
     def _why_waiting(self) -> str:
         settings, first = self.turn.settings, self.configured[0].node
-        if len(self.configured) == 1:
-            return self.contact_advice() if self.contacted_by else "it listens for an existing one"
+        if self.contacted_by:
+            return self.contact_advice()
         missing = self.waiting_for()
         silent = f"no response from {', '.join(missing)}"
         left_s = self.majority_at + settings.bootstrap_s - self.turn.port.now()
@@ -197,12 +197,15 @@ class Bootstrap:
 
     def observe(self, member: Member, cluster: int) -> None:
         """Note the cluster id that a peer sent in an introduction or in its response."""
-        if cluster and not self.cluster and len(self.configured) == 1:
-            self.contacted_by = member.node
         if not self.cluster and self._configured(member):
             self.reported[member.node] = cluster
             if 2 * len(self.waiting_for()) < len(self.configured):
                 self.majority_at = min(self.majority_at, self.turn.port.now())
+
+    def on_contact(self, node: NodeId) -> None:
+        """A member of some cluster has sent a frame to this empty node."""
+        if len(self.configured) == 1:
+            self.contacted_by = node
 
     def _majority_suffices(self) -> bool:
         settings = self.turn.settings
@@ -280,8 +283,7 @@ class Bootstrap:
         seen = {us.node: us, **self.consenting}
         if any(self.reported.values()) or self.contacted_by:
             return
-        listens_first = len(names) == 1 and not self.turn.settings.bootstrap_at_once
-        if listens_first and port.now() < self.peers_first_until:
+        if len(names) == 1 and self.listened_s < self.turn.settings.listen_s:
             return
         if len(seen) < len(names):
             if 2 * len(seen) <= len(names) or not self._majority_suffices():

@@ -105,15 +105,18 @@ def grown_from_one_node(nodes, **settings):
     return cluster
 
 
-@pytest.mark.parametrize("slower", [1, 4])
-def test_a_lost_disk_is_refilled_although_no_peer_is_configured(slower):
-    cluster = grown_from_one_node(
-        3,
-        heartbeat_s=0.05 * slower,
-        election_timeout_min_s=0.15 * slower,
-        election_timeout_max_s=0.3 * slower,
-    )
-    cluster.advance(10.0 * slower)
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {},
+        {"heartbeat_s": 0.3, "election_timeout_min_s": 1.0, "election_timeout_max_s": 2.0},
+        {"election_timeout_min_s": 6.0, "election_timeout_max_s": 9.0, "peer_grace_s": 0},
+    ],
+    ids=["default", "slow heartbeat", "slow election"],
+)
+def test_a_lost_disk_is_refilled_although_no_peer_is_configured(settings):
+    cluster = grown_from_one_node(3, **settings)
+    cluster.advance(30.0)
     assert cluster.texts("n1") == ["before"]
     assert cluster.group("n2").members["n1"] == Member("n1", 999, True)
 
@@ -126,10 +129,17 @@ def test_a_node_without_peers_creates_no_cluster_beside_one_that_has_no_leader()
     assert "n2 of an existing cluster" in warning and "as its --peers" in warning
 
 
-@pytest.mark.parametrize("at_once", [False, True])
-def test_a_node_without_peers_creates_a_cluster_if_nobody_contacts_it(at_once):
-    cluster = RaftCluster(1, bootstrapped=False, settings=Settings(bootstrap_at_once=at_once))
-    cluster.advance(PEERS_FIRST_S - 0.1)
-    assert bool(cluster.nodes["n1"].cluster) == at_once
+def test_a_pause_does_not_count_as_listening():
+    cluster = RaftCluster(1, bootstrapped=False)
+    cluster.advance(0.1)
+    cluster.time += 60.0
+    cluster.advance(2.0)
+    assert not cluster.nodes["n1"].cluster
+
+
+def test_a_node_without_peers_creates_a_cluster_if_nobody_contacts_it():
+    cluster = RaftCluster(1, bootstrapped=False)
+    cluster.advance(2.9)
+    assert not cluster.nodes["n1"].cluster
     cluster.advance(0.5)
     assert cluster.nodes["n1"].cluster and not cluster.ports["n1"].warnings
