@@ -50,6 +50,13 @@ def release(request):
     return request.param
 
 
+@pytest.fixture(scope="module")
+def present_surface(tmp_path_factory):
+    today = Installation(tmp_path_factory.mktemp("today"))
+    with new_cluster(1) as cluster:
+        return set(today.run(PROGRAMS / "surface.py", cluster.http[0]).splitlines())
+
+
 @pytest.fixture
 def today(release, tmp_path):
     installation = Installation(tmp_path / "today")
@@ -82,6 +89,7 @@ def test_recover_names_the_values_left_in_redis(today, release, tmp_path):
     assert f"coterie:{cluster}:*" in output and "--store URL" in output
 
 
+@pytest.mark.slow
 def test_backup_restores_with_all_data(today, release, tmp_path):
     data, port = tmp_path / "data", free_base()
     options = ["--data", data, "--nodes", 1, "--port", port]
@@ -90,6 +98,7 @@ def test_backup_restores_with_all_data(today, release, tmp_path):
         today.application("check", cluster.endpoints, release)
 
 
+@pytest.mark.slow
 @NEEDED
 def test_redis_layout_opens_with_all_data(today, release, tmp_path):
     data = extract(release, "redis", tmp_path / "data")
@@ -250,13 +259,11 @@ def test_released_log_entries_give_the_same_state(release, plugin):
             assert state == checksum, f"{commands} gave {results}; the release gave {expected}"
 
 
-def test_released_names_signatures_flags_routes_and_metrics_remain(today, release):
-    with new_cluster(1) as cluster:
-        present = set(today.run(PROGRAMS / "surface.py", cluster.http[0]).splitlines())
+def test_released_names_signatures_flags_routes_and_metrics_remain(present_surface, release):
     surface = (FIXTURES / release / "surface.txt").read_text()
     # This default means "the newest version".
     released = re.sub(r"(?<=Moment\(cluster_version=)\d+", str(CLUSTER_VERSION), surface)
-    missing = [fact for fact in released.splitlines() if fact not in present]
+    missing = [fact for fact in released.splitlines() if fact not in present_surface]
     assert not missing, "\n".join(missing)
 
 

@@ -30,9 +30,15 @@ def everything(root):
     return collect(root, "-m", "slow or not slow")
 
 
-def test_the_tiers_run_every_test_once(root, everything):
+def test_ci_full_runs_each_slow_part_once(root):
     full = output(root, ".ci/full", "--list").split()
     assert len(full) == len(set(full))
+    assert set(tiers.PARTS) - set(full) == {"quick", "gate"}
+
+
+@pytest.mark.slow
+def test_the_tiers_run_every_test_once(root, everything):
+    full = output(root, ".ci/full", "--list").split()
     parts = [f"--part={part}" for part in full if part in tiers.PARTS]
     assert collect(root) + collect(root, "--part=gate") + collect(root, *parts) == everything
 

@@ -529,6 +529,7 @@ def test_all_keys_expire_and_a_later_part_renews_them(cluster, monkeypatch):
             assert site.cache.ttl(key)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("starter", ["released", "backend"])
 def test_released_and_new_workers_share_a_chord(site, starter):
     site.app.set_current()  # the released backend restores groups through it
