@@ -234,7 +234,7 @@ class NodeProcess:
             peer_grace_s=configuration.peer_grace_s,
             heartbeat_s=configuration.heartbeat_s,
             bootstrap_all=configuration.bootstrap == "all",
-            bootstrap_at_once=is_local_cluster,
+            listens_first=not is_local_cluster,
             finishes_upgrades=is_local_cluster,
         )
         seed = int.from_bytes(os.urandom(8), "big")

@@ -28,7 +28,7 @@ class Settings(msgspec.Struct, frozen=True):
       (`detector.py`). 0 leaves that to the election timeout.
     - `bootstrap_s`: how long a majority of empty nodes waits for the others before it creates a
       cluster. With `bootstrap_all` it waits indefinitely.
-    - `bootstrap_at_once`: a node without peers does not first listen for an existing cluster.
+    - `listens_first`: a node without peers waits for `listen_s` before it creates a cluster.
     - `finishes_upgrades`: raise the cluster version without waiting for the operator.
     - `reintroduce_s`: time without a leader after which a member announces itself again.
     - `restart_grace`: election timeouts that a restarted replica waits for unreachable voters
@@ -73,7 +73,7 @@ class Settings(msgspec.Struct, frozen=True):
     reintroduce_s: float = 1.0
     bootstrap_s: float = 30.0
     bootstrap_all: bool = False
-    bootstrap_at_once: bool = False
+    listens_first: bool = False
     finishes_upgrades: bool = False
     restart_grace: int = 3
     tick_s: float = 5.0
@@ -143,7 +143,7 @@ class Settings(msgspec.Struct, frozen=True):
         Twice the longest silence of a member, which may have followed this node until now.
         """
         silence_s = self.election_timeout_max_s + max(self.peer_grace_s, self.reintroduce_s)
-        return 0.0 if self.bootstrap_at_once else 2 * silence_s
+        return 2 * silence_s if self.listens_first else 0.0
 
     @property
     def restart_grace_s(self) -> float:

@@ -200,10 +200,15 @@ class SimulatedNode:
             )
             assert storage.log is not None and storage.snapshots is not None
             plugins = self.scenario.plugins()
+            settings = msgspec.structs.replace(
+                self.scenario.settings,
+                peer_grace_s=self.peer_grace_s,
+                listens_first=len(self.scenario.names) > 1,
+            )
             engine = assemble(
                 identity,
                 plugins,
-                msgspec.structs.replace(self.scenario.settings, peer_grace_s=self.peer_grace_s),
+                settings,
                 self.host.configured_for(self),
                 recovered,
                 self.random.getrandbits(62),

@@ -20,7 +20,7 @@ def clusters(cluster: RaftCluster) -> set[int]:
 
 def bootstrapped(nodes: int = 3) -> RaftCluster:
     cluster = RaftCluster(nodes, bootstrapped=False)
-    cluster.advance(2.0 + (cluster.settings.listen_s if nodes == 1 else 0.0))
+    cluster.advance(2.0)
     return cluster
 
 
@@ -35,8 +35,8 @@ def test_an_empty_cluster_is_bootstrapped() -> None:
         assert {member.node: member.incarnation for member in members} == cluster.incarnations
 
 
-def test_the_single_node_of_a_local_cluster_bootstraps_at_once() -> None:
-    cluster = RaftCluster(1, bootstrapped=False, settings=Settings(bootstrap_at_once=True))
+def test_a_single_node_bootstraps_at_once() -> None:
+    cluster = RaftCluster(1, bootstrapped=False)
     cluster.advance(0.4)
     assert cluster.leaders() == ["n1"]
 

@@ -96,7 +96,7 @@ def test_a_node_that_has_a_cluster_ignores_claims():
 
 def grown_from_one_node(nodes, **settings):
     """The settings of n1 name only itself. It has just lost its disk while it led."""
-    cluster = RaftCluster(nodes, settings=Settings(**settings))
+    cluster = RaftCluster(nodes, settings=Settings(listens_first=True, **settings))
     cluster.elect("n1")
     cluster.propose("n1", "before")
     cluster.advance(1.0)
@@ -130,7 +130,7 @@ def test_a_node_without_peers_creates_no_cluster_beside_one_that_has_no_leader()
 
 
 def test_a_pause_does_not_count_as_listening():
-    cluster = RaftCluster(1, bootstrapped=False)
+    cluster = RaftCluster(1, bootstrapped=False, settings=Settings(listens_first=True))
     cluster.advance(0.1)
     cluster.time += 60.0
     cluster.advance(2.0)
@@ -138,7 +138,7 @@ def test_a_pause_does_not_count_as_listening():
 
 
 def test_a_node_without_peers_creates_a_cluster_if_nobody_contacts_it():
-    cluster = RaftCluster(1, bootstrapped=False)
+    cluster = RaftCluster(1, bootstrapped=False, settings=Settings(listens_first=True))
     cluster.advance(2.9)
     assert not cluster.nodes["n1"].cluster
     cluster.advance(0.5)
