@@ -22,7 +22,7 @@ from ...clients.config import key_files, parsing
 from ...clients.errors import Busy, CorruptLog, CoterieError, PermissionDenied, Unavailable
 from ...protocols.placement.messages import MemberRow, Ring
 from ...protocols.plugin import CONTROL
-from ..admin.administration import Administration
+from ..admin.administration import WAIT_S, Administration
 from ..admin.diagnosis import Diagnosis, Report, removal_obstacle
 from ..admin.probe import rounds
 from ..admin.refill import Refill
@@ -53,10 +53,12 @@ timeout_option = click.option(
 
 
 @contextlib.contextmanager
-def administration(endpoints: str, keys: str | None = None) -> Iterator[Administration]:
+def administration(
+    endpoints: str, keys: str | None = None, wait_s: float = WAIT_S
+) -> Iterator[Administration]:
     """Connect to a cluster and map its errors to exit codes."""
     try:
-        with Administration(listed(endpoints), keys=keys) as found:
+        with Administration(listed(endpoints), wait_s, keys=keys) as found:
             yield found
     except Unavailable as error:
         raise NoQuorum(str(error)) from None
@@ -88,7 +90,9 @@ def joined_peers(sources: Sources, dry_run: bool) -> str:
         required, key = node.partitions, node.keys.current.own_public if node.keys else ""
         if dry_run:
             return alone
-        with administration(",".join(sources.join), sources.given("keys")) as cluster:
+        # The first node may have started at the same time, and listens before it serves.
+        wait_s = WAIT_S + node.raft_settings.listen_s
+        with administration(",".join(sources.join), sources.given("keys"), wait_s) as cluster:
             if required is not None and (present := cluster.ring().partitions) not in (0, required):
                 raise sources.wrong("partitions", f"this cluster has {present}; leave it out")
             return join_cluster(cluster, name, address, key, directory)

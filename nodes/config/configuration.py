@@ -17,7 +17,7 @@ from ...clients.config import parsing
 from ...clients.config.key_files import KeyFile
 from ...protocols.mesi.eviction import Eviction
 from ...protocols.queue.plugin import MEMORY_BYTES
-from ...protocols.raft.settings import PARTITIONS
+from ...protocols.raft.settings import PARTITIONS, Settings
 from ...protocols.records import Member
 from . import addresses, parsers, tls
 from .addresses import Endpoints, host_of
@@ -195,6 +195,21 @@ class NodeConfiguration:
                 peer.publish_endpoint,
             )
             for peer in self.peers
+        )
+
+    @property
+    def raft_settings(self) -> Settings:
+        is_local_cluster = self.parent_pipe is not None
+        return Settings(
+            partitions=self.partitions or PARTITIONS,
+            partitions_required=self.partitions is not None,
+            election_timeout_min_s=self.election_timeout_s[0],
+            election_timeout_max_s=self.election_timeout_s[1],
+            peer_grace_s=self.peer_grace_s,
+            heartbeat_s=self.heartbeat_s,
+            bootstrap_all=self.bootstrap == "all",
+            listens_first=not is_local_cluster,
+            finishes_upgrades=is_local_cluster,
         )
 
     @classmethod

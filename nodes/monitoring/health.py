@@ -199,6 +199,8 @@ class HealthMonitor:
             step = f"if this lasts, check that it can reach {silent or 'its peers'}"
             if self._raft.bootstrap.contacted_by:
                 step = self._raft.bootstrap.contact_advice()
+            elif not self._raft.cluster and len(self._raft.turn.configured) == 1:
+                step = "wait: it listens for an existing cluster before it creates one"
             elif silent and self._raft.bootstrap.claimed:
                 step += f". If they were replaced, {UPDATE_PEERS}"
             elif silent:

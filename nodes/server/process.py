@@ -29,7 +29,6 @@ from ...protocols.migrations import UnsupportedVersion
 from ...protocols.plugin import Failure, Plugin
 from ...protocols.queue.plugin import QueuePlugin
 from ...protocols.raft.plugin import Raft
-from ...protocols.raft.settings import PARTITIONS, Settings
 from ...protocols.session.plugin import SessionPlugin
 from .. import identity as identities
 from ..build import build_id
@@ -225,23 +224,11 @@ class NodeProcess:
             publish_endpoint=own.publish_endpoint,
             key=configuration.keys.current.own_public if configuration.keys else "",
         )
-        is_local_cluster = configuration.parent_pipe is not None
-        settings = Settings(
-            partitions=configuration.partitions or PARTITIONS,
-            partitions_required=configuration.partitions is not None,
-            election_timeout_min_s=configuration.election_timeout_s[0],
-            election_timeout_max_s=configuration.election_timeout_s[1],
-            peer_grace_s=configuration.peer_grace_s,
-            heartbeat_s=configuration.heartbeat_s,
-            bootstrap_all=configuration.bootstrap == "all",
-            listens_first=not is_local_cluster,
-            finishes_upgrades=is_local_cluster,
-        )
         seed = int.from_bytes(os.urandom(8), "big")
         engine = assemble(
             identity,
             plugins,
-            settings,
+            configuration.raft_settings,
             configuration.members,
             storage.recovered,
             seed,

@@ -624,6 +624,15 @@ def test_only_a_node_that_was_never_a_member_is_to_be_added(was_member):
     assert ("removed, but still running" if was_member else "member add") in str(problem)
 
 
+def test_an_empty_node_without_peers_says_that_it_listens_and_who_contacted_it():
+    cluster = Cluster()
+    cluster.sim.cluster.without_peers = cluster.nodes["node3"]
+    cluster.wipe("node3")
+    assert "listens for an existing cluster" in str(cluster.reasons("node3")[0])
+    cluster.run(1.5)
+    assert "of an existing cluster has contacted it" in str(cluster.reasons("node3")[0])
+
+
 @pytest.mark.parametrize("is_claimed", [False, True])
 def test_an_empty_member_that_reaches_no_peer_is_not_to_be_added(is_claimed):
     cluster = Cluster()

@@ -374,6 +374,22 @@ def test_the_first_node_of_a_grown_cluster_is_refilled_on_a_new_disk(tmp_path: P
             assert client.queue("jobs").get(timeout=10).body == b"before"
 
 
+def test_a_node_joins_a_first_node_that_starts_with_it_and_listens_long(tmp_path: Path) -> None:
+    port = free_base(2)
+    first, second = f"127.0.0.1:{port}", f"127.0.0.1:{port + 1}"
+    node = "node", "--heartbeat", 200, "--election-timeout", "1000-2000", "--http-port", 0
+    with (
+        running(*node, "--peers", f"node1={first}", cwd=tmp_path),
+        running(*node, "--name", "node2", "--join", first, "--bind", second, cwd=tmp_path) as node2,
+    ):
+
+        def is_member() -> bool:
+            assert node2.poll() is None, (tmp_path / "output").read_text()
+            return "node2" in command("member", "ls", "--endpoints", first, cwd=tmp_path).stdout
+
+        until(is_member, "node2 has joined")
+
+
 def test_a_manually_started_node_joins_and_leaves_a_cluster_of_up(tmp_path: Path) -> None:
     """As docs/membership.md says it: start, join, wait, restart, remove."""
     port = free_base(4)
