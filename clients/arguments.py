@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import inspect
+import operator
 import threading
+from collections.abc import Iterable
 from datetime import timedelta
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from ..protocols.lock.plugin import is_valid_name
 from .config import parsing
@@ -45,17 +48,69 @@ def check_key(key: str) -> None:
         raise BadName(text) from None
 
 
+def check_integer(what: str, number: Any, next_step: str = "convert it with int()") -> int:
+    try:
+        return operator.index(number)
+    except TypeError:
+        next_step = "give a number" if number is None else next_step
+        raise TypeError(f"{what} must be an integer, not {number!r:.100}; {next_step}") from None
+
+
+def check_many(method: str, what: str, items: object) -> None:
+    """Refuse one item in place of several. A string would be split into its characters."""
+    is_iterable = isinstance(items, Iterable) or hasattr(items, "__getitem__")
+    if isinstance(items, (str, bytes, bytearray, memoryview)) or not is_iterable:
+        raise TypeError(
+            f"{method} takes a list of {what}, not {items!r:.100}; put a single one in a list"
+        )
+
+
+def check_mapping(what: str, mapping: object) -> None:
+    if not hasattr(mapping, "items"):
+        raise TypeError(f"{what} must be a mapping, not {type(mapping).__name__}; pass a dict")
+
+
+def check_flag(what: str, flag: object) -> bool:
+    """Refuse a string that does not mean yes, such as "false" from the environment: it is true."""
+    if flag and isinstance(flag, str):
+        with contextlib.suppress(ValueError):
+            if parsing.boolean(flag):
+                return True
+        raise TypeError(f"{what}={flag!r} would count as true; pass True or False")
+    return bool(flag)
+
+
+def check_blocking(what: str, blocking: object) -> None:
+    """Refuse a timeout in the place of `blocking`, as in `get(5)`, which would wait for ever."""
+    if blocking and (blocking != 1 or isinstance(blocking, float)):
+        raise TypeError(
+            f"{what} must be True or False, not {blocking!r:.100}; "
+            "name other arguments, as in timeout=5"
+        )
+
+
 def to_seconds(duration: Duration) -> float:
+    if isinstance(duration, (float, int)):
+        return duration
     if isinstance(duration, str):
         try:
             return parsing.duration(duration, unit=None)
         except ValueError as error:  # `threading` raises TypeError for a string
             raise TypeError(f"{duration!r} {error}; give seconds as a number") from None
-    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+    if isinstance(duration, timedelta):
+        return duration.total_seconds()
+    if not hasattr(duration, "__float__"):
+        raise TypeError(
+            f"{duration!r:.100} is not a duration; give seconds, a timedelta or a string such as "
+            "'50ms', or omit the argument"
+        )
+    return float(duration)
 
 
 def check_timeout(blocking: bool, timeout: Duration) -> float:
     """Validate arguments as `threading.Lock.acquire` does, and return the seconds."""
+    if blocking is not True:
+        check_blocking("blocking", blocking)
     if timeout == -1:  # only the number means "no limit"
         return -1
     if not blocking:
@@ -94,6 +149,8 @@ def wait_of(block: bool, timeout: Duration | None) -> float | None:
     """Return how long `queue.Queue` would wait; None means no limit."""
     if not block:
         return 0.0
+    if block is not True:
+        check_blocking("block", block)
     seconds = None if timeout is None else to_seconds(timeout)
     if seconds is not None and not seconds >= 0:
         raise ValueError("'timeout' must be a non-negative number")

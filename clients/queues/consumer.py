@@ -1,7 +1,8 @@
 """Queue iterators and consumers.
 
-An iterator that ends releases its prefetched messages. A handler's exception is reported and its
-message redelivered; the consumer keeps running. A consumer does not wait for each ack (`acks.py`).
+An iterator that ends releases its prefetched messages. Whatever a handler raises is reported and
+counts against its message. Any other error stops the whole consumer, and `join` raises it. A
+consumer does not wait for each ack (`acks.py`).
 """
 
 from __future__ import annotations
@@ -14,16 +15,17 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any
 
-from ..arguments import Duration, refuse_awaitable, wait_of
+from ..arguments import Duration, check_integer, refuse_awaitable, wait_of
+from ..callbacks import check_callback
 from ..core.queues.records import Receiver, Subscription, Unsubscribe
 from ..errors import CLOSED, CoterieError, Empty, Unavailable
 from ..runtime import uwsgi
 from ..runtime.interrupts import guarded
 from ..runtime.sync_api import blocking
-from ..runtime.threads import report_in_thread
+from ..runtime.threads import report_in_thread, running_loop
 from .acks import UnconfirmedAcks
 from .inbox import Inbox
-from .message import AsyncMessage, Message, is_cancelled
+from .message import AsyncMessage, Message
 from .requests import make_receiver
 
 CONCURRENCY_MAX = 10_000
@@ -79,6 +81,11 @@ class AsyncMessages:
         channel = self._inbox.channel
         if channel.can_wait():
             await channel.driver.state(UnconfirmedAcks).wait(channel, self._subscription.name)
+
+    def _check_open(self) -> None:
+        """Raise if the client has been closed since before this iterator was made."""
+        if self._inbox.channel.driver.reopenings < self._ends_after:
+            raise CoterieError(CLOSED)
 
     def _end(self) -> None:
         sub = self._subscription
@@ -140,10 +147,20 @@ class AsyncConsumer:
         concurrency: int,
     ) -> None:
         _check(concurrency)
+        check_callback("a handler", handler, "message", can_await=True)
+        if (loop := running_loop()) is None:
+            raise RuntimeError(
+                "a consumer of an AsyncClient needs a running event loop; start it in a coroutine, "
+                "such as the application's lifespan, or use Client"
+            )
         self.handler = handler
         self._messages = messages
-        self._loop = loop = asyncio.get_running_loop()
+        self._loop = loop
+        self._error: BaseException | None = None
+        self._is_stopped = False
         self._tasks = [loop.create_task(self._work()) for _ in range(concurrency)]
+        for task in self._tasks:
+            task.add_done_callback(self._on_worker_done)
 
     def __call__(self, message: AsyncMessage) -> Any:
         """Call the handler."""
@@ -151,14 +168,20 @@ class AsyncConsumer:
 
     async def stop(self) -> None:
         """Stop receiving and release prefetched messages. Running handlers finish."""
+        self._is_stopped = True
         self._messages._end()
 
     async def join(self) -> None:
         """Wait until the consumer has stopped, its handlers have finished and their acks are
-        confirmed. Raises RuntimeError if called from a handler."""
-        if asyncio.current_task() in self._tasks:
+        confirmed. Raises the error that ended it, or RuntimeError if called from a handler."""
+        message = self._messages._inbox.handled_message()
+        if message is not None and message._worker in self._tasks:
             raise RuntimeError("a handler cannot wait for itself; let another task join")
         await asyncio.wait(self._tasks)
+        if self._error is not None:
+            raise self._error
+        if not self._is_stopped and any(map(_was_interrupted, self._tasks)):
+            raise CoterieError("the consumer was cancelled or interrupted; end it with stop()")
 
     async def __aenter__(self) -> AsyncConsumer:
         return self
@@ -170,34 +193,65 @@ class AsyncConsumer:
         traceback: TracebackType | None,
     ) -> None:
         await self.stop()
-        await self.join()
+        try:
+            await self.join()
+        except CoterieError as failure:
+            _raise_or_note(failure, error)
+
+    def _on_worker_done(self, task: asyncio.Task[None]) -> None:
+        if not self._messages._subscription.ended and _was_interrupted(task):
+            self._messages._end()
 
     async def _work(self) -> None:
         try:
+            self._messages._check_open()
             await self._take()
-        except CoterieError as error:
-            self._loop.call_exception_handler(
-                {"message": f"{self._messages!r} ended", "exception": error}
-            )
+        except Exception as error:
+            self._messages._end()
+            if self._error is None:
+                self._error = error
+                self._report(f"the consumer of {self._messages._subscription.name!r} ended", error)
         await self._messages._wait_for_acks()
 
     async def _take(self) -> None:
+        """Run each job in a task of its own, so that cancelling that task, even after the job,
+        reaches neither the worker nor another job."""
+        worker = asyncio.current_task()
+        assert worker is not None
         async for message in self._messages:
+            message._worker = worker
+            failure = None
             try:
                 async with message:
-                    result = self.handler(message)
-                    if inspect.isawaitable(result):
-                        await result
+                    failure = await self._loop.create_task(self._handle(message))
+                    if failure is not None:
+                        raise failure
                     if not message._lease.receipt.settled:
                         await message._ack_in_background()
-            except (KeyboardInterrupt, SystemExit):
-                raise
             except BaseException as error:
-                if is_cancelled(error, asyncio.current_task()):
+                is_job = error is failure or isinstance(error, Exception | asyncio.CancelledError)
+                if not is_job or message._is_interrupt(error):
                     raise
-                self._loop.call_exception_handler(
-                    {"message": f"a handler of {message!r} failed", "exception": error}
-                )
+                self._report(f"a handler of {message!r} failed", error)
+            if worker.cancelling():  # The handler has swallowed the cancellation.
+                raise asyncio.CancelledError
+
+    async def _handle(self, message: AsyncMessage) -> BaseException | None:
+        """Return the handler's error. A task that raised SystemExit would stop the loop."""
+        inbox = self._messages._inbox
+        caller = inbox.begin_handler(message)
+        try:
+            result = self.handler(message)
+            if inspect.isawaitable(result):
+                await result
+        except BaseException as error:
+            return error
+        finally:
+            del inbox.handling[caller]
+        return None
+
+    def _report(self, text: str, error: BaseException) -> None:
+        self._loop.call_exception_handler({"message": text, "exception": error})
 
 
 _unguarded_ack = blocking(AsyncMessage.ack)
@@ -224,8 +278,11 @@ class Consumer:
         concurrency: int,
     ) -> None:
         _check(concurrency)
+        check_callback("a handler", handler, "message", can_await=False)
+        messages._check_open()
         self.handler = handler
         self._messages = messages
+        self._error: BaseException | None = None
         messages._subscription.starts_directly = True
         uwsgi.on_connect(messages._inbox.channel.driver.closer)
         self._pid = os.getpid()
@@ -248,11 +305,16 @@ class Consumer:
 
     def join(self) -> None:
         """Wait until the consumer has stopped, its handlers have finished and their acks are
-        confirmed. Raises RuntimeError if called from a handler."""
+        confirmed. Raises the error that ended it, or RuntimeError if called from a handler."""
         if threading.current_thread() in self._threads:
             raise RuntimeError("a handler cannot wait for itself; let another thread join")
         if os.getpid() != self._pid:
             return  # the workers stayed in the parent
+        self._wait()
+        if self._error is not None:
+            raise self._error
+
+    def _wait(self) -> None:
         before_close = self._messages._inbox.channel.driver.before_close
         before_close.pop(self._finish, None)
         stopping = self._messages._subscription.ended
@@ -267,7 +329,7 @@ class Consumer:
     def _finish(self) -> None:
         self.stop()
         if threading.current_thread() not in self._threads:
-            self.join()
+            self._wait()
 
     def __enter__(self) -> Consumer:
         return self
@@ -280,22 +342,34 @@ class Consumer:
         traceback: TracebackType | None,
     ) -> None:
         self.stop()
-        self.join()
+        try:
+            self.join()
+        except CoterieError as failure:
+            _raise_or_note(failure, error)
 
     def _run(self, ended: threading.Event) -> None:
-        try:
-            self._work()
-        finally:
-            ended.set()
-
-    def _work(self) -> None:
         messages = Messages(self._messages)
+        try:
+            self._work(messages)
+        except BaseException as error:
+            self.stop()
+            if self._error is None:
+                self._error = error
+                report_in_thread(error)
+        finally:
+            try:
+                messages._wait_for_acks()
+            finally:
+                ended.set()
+
+    def _work(self, messages: Messages) -> None:
+        worker = threading.current_thread()
         for message in messages:
+            message._worker = worker
             try:
                 self._process(message)
             except Exception as error:
                 report_in_thread(error)
-        messages._wait_for_acks()
 
     def _process(self, message: Message) -> None:
         """Run the handler as if inside `with message`."""
@@ -311,16 +385,32 @@ class Consumer:
 
     def _handle(self, message: Message) -> None:
         """Treat SystemExit as a failure, or one message would end each worker in turn."""
+        inbox = self._messages._inbox
+        caller = inbox.begin_handler(message)
         try:
             result = self.handler(message)
         except Exception:
             raise
         except BaseException as error:
             raise RuntimeError(f"the handler wanted to exit: {error!r}") from error
+        finally:
+            del inbox.handling[caller]
         if result is not None:
             refuse_awaitable(result, "a handler")
 
 
+def _was_interrupted(worker: asyncio.Task[None]) -> bool:
+    return worker.cancelled() or worker.exception() is not None
+
+
+def _raise_or_note(failure: CoterieError, body_error: BaseException | None) -> None:
+    """The error of a `with` block's body wins."""
+    if body_error is None:
+        raise failure
+    if body_error is not failure:
+        body_error.add_note(f"{type(failure).__name__}: {failure}")
+
+
 def _check(concurrency: int) -> None:
-    if not 1 <= concurrency <= CONCURRENCY_MAX:
+    if not 1 <= check_integer("concurrency", concurrency) <= CONCURRENCY_MAX:
         raise ValueError(f"concurrency must be from 1 to {CONCURRENCY_MAX}, not {concurrency!r}")

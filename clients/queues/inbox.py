@@ -34,6 +34,8 @@ class Inbox:
         self._caller = channel.caller if message_type is AsyncMessage else current_caller
         self._unacked: dict[Receipt, object] = {}
         """The thread or task that received each unsettled message."""
+        self.handling: dict[object, BaseMessage] = {}
+        """The message of each thread or task that is running a consumer's handler."""
 
     async def receive(self, receiver: Receiver) -> list[Any]:
         """Wait for messages. Raises `Empty`. If interrupted, it leaves nothing leased."""
@@ -77,6 +79,16 @@ class Inbox:
                 unacked.pop(lease.receipt, None)
             raise
         return messages
+
+    def begin_handler(self, message: BaseMessage) -> object:
+        """Give a message to the calling thread or task, and return its key in `handling`."""
+        caller = self._unacked[message._lease.receipt] = self._caller()
+        self.handling[caller] = message
+        return caller
+
+    def handled_message(self) -> BaseMessage | None:
+        """The caller's message, if the caller is a handler."""
+        return self.handling.get(self._caller())
 
     def oldest(self) -> BaseMessage:
         """Return the oldest unsettled message of the calling thread or task, without its body."""

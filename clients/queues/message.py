@@ -20,6 +20,7 @@ from ..runtime.interrupts import guarded, interrupt_details
 from ..runtime.pickling import refuse_pickling
 from ..runtime.sync_api import blocking
 from .acks import UNCONFIRMED_MAX, PendingAck, UnconfirmedAcks
+from .signals import is_exit_by_signal
 
 NACK_S, NACK_MAX_S = 1.0, 60.0
 REASON_BYTES_MAX = 1_024
@@ -39,6 +40,7 @@ class BaseMessage:
         "_lease",
         "_loads",
         "_unacked",
+        "_worker",
         "deliveries",
         "id",
         "token",
@@ -59,6 +61,8 @@ class BaseMessage:
         self._unacked = unacked
         self._body: Any = delivery.body
         self._loads = loads
+        self._worker: object = None
+        """The consumer's thread or task, if the message was given to a handler."""
         self.id: str = str(delivery.id)
         self.deliveries: int = delivery.deliveries
         self.token: int = delivery.token
@@ -166,6 +170,14 @@ class BaseMessage:
             request.future.set_result(error)
         self._mark_settled()
 
+    def _is_interrupt(self, error: BaseException) -> bool:
+        """Whether the error is no failure of the job. All that a handler does itself is one."""
+        if self._worker is None:
+            return isinstance(error, INTERRUPTS) or is_cancelled(error, self._channel.caller())
+        if not isinstance(self._worker, asyncio.Task):
+            return False
+        return is_cancelled(error, self._worker) or is_exit_by_signal(error)
+
     def _release_nowait(self) -> None:
         request = self._request(RELEASE)
         request.persistent = True
@@ -239,7 +251,7 @@ class AsyncMessage(BaseMessage):
             return
         if error is None:
             await self._settle(ACK, 0, "", True)
-        elif isinstance(error, INTERRUPTS) or is_cancelled(error, self._channel.caller()):
+        elif self._is_interrupt(error):
             self._channel.commit(self._release_nowait)
         else:
             delay = min(NACK_MAX_S, NACK_S * 2.0 ** min(16, self.deliveries - 1))

@@ -32,7 +32,8 @@ from ...protocols.queue.messages import (
     Row,
     Settlement,
 )
-from ..arguments import Duration, check_name, wait_of
+from ..arguments import Duration, check_flag, check_integer, check_many, check_name, wait_of
+from ..callbacks import keywords_only
 from ..codecs import Codec, encoder_of
 from ..core.core import Call
 from ..core.queues.records import (
@@ -54,7 +55,7 @@ from ..runtime.sync_api import blocking
 from .consumer import AsyncConsumer, AsyncMessages, Consumer, Messages
 from .inbox import Inbox
 from .message import AsyncMessage, BaseMessage, Message, ack_all
-from .requests import PutOptions, make_receiver, make_row, make_rows, settings_of
+from .requests import PutOptions, check_deliverable, make_receiver, make_row, make_rows, settings_of
 from .views import PeekedMessage, peeked, stats_dict
 
 PEEK_MAX = 1_000
@@ -176,6 +177,8 @@ class AsyncQueue(Named):
         if self._encode is not None:
             body = self._encode(body)
         row = make_row(body, delay, ttl, priority, dedup_id, group, headers)
+        if ttl is not None:
+            check_deliverable(row)
         return str((await self._put((row,), block, timeout, False))[0])
 
     async def put_nowait(self, /, body: Any, **same: Unpack[PutOptions]) -> str:
@@ -189,8 +192,9 @@ class AsyncQueue(Named):
         The options of `put` apply to each. Raises `TooLarge` above 10,000 messages or 4 MiB.
         """
         block, timeout = same.pop("block", True), same.pop("timeout", None)
+        check_many("put_many", "bodies", bodies)
         if self._encode is not None:
-            if isinstance(bodies, str | bytes | Mapping):
+            if isinstance(bodies, Mapping):
                 raise TypeError("put_many takes a list of bodies; use put for a single one")
             bodies = map(self._encode, bodies)
         ids = await self._put(make_rows(bodies, dict(same)), block, timeout, True)
@@ -216,6 +220,9 @@ class AsyncQueue(Named):
 
     async def join(self) -> None:
         """Wait until the queue has no ready, delayed or leased messages, across all clients."""
+        message = self._inbox.handled_message()
+        if message is not None and not message._lease.receipt.settled:
+            raise RuntimeError("a handler would wait for its own message; join outside the handler")
         request = JoinRequest(key=self.name, defaults=self._defaults, waits=True)
         result_of(await self._channel.request(request, True))
 
@@ -250,6 +257,7 @@ class AsyncQueue(Named):
         """
         return AsyncConsumer(self._subscribe(auto_extend), handler, concurrency)
 
+    @keywords_only("write @queue.worker(), with parentheses")
     def worker(
         self, *, concurrency: int = 1, auto_extend: bool = True
     ) -> Callable[[Callable[[AsyncMessage], Any]], AsyncConsumer]:
@@ -334,9 +342,10 @@ class AsyncQueue(Named):
 
         With `dead`, delete only the dead letters. That needs cluster version 4.
         """
+        dead = check_flag("dead", dead)
         count, more = 0, True
         while more:
-            counted = await self._request(Purge(self.name, bool(dead)), Counted, NOTHING)
+            counted = await self._request(Purge(self.name, dead), Counted, NOTHING)
             count, more = count + counted.count, counted.more
         return count
 
@@ -345,9 +354,8 @@ class AsyncQueue(Named):
 
         Their delivery counts start again.
         """
-        if isinstance(ids, str):
-            raise TypeError(f"ids must be a list of ids, not {ids!r}")
         if ids is not None:
+            check_many("redrive", "ids", ids)
             return await self._redrive_ids([_parse_id(text) for text in ids])
         status = await self._get_stats()
         left = 0 if status is None else status.dead  # ignore those that fail again
@@ -371,7 +379,12 @@ class AsyncQueue(Named):
         If some were redelivered, the rest are still acknowledged and `StaleLease` is raised with a
         note of how many failed.
         """
-        await self._channel.run(partial(ack_all, self._channel.driver, list(messages)))
+        check_many("ack_many", "messages", messages)
+        messages = list(messages)
+        for message in messages:
+            if not isinstance(message, BaseMessage):
+                raise TypeError(f"{message!r:.100} has no lease; pass messages that get returned")
+        await self._channel.run(partial(ack_all, self._channel.driver, messages))
 
     async def stats(self) -> dict[str, Any]:
         """Return the queue's counts (`ready`, `delayed`, `leased`, `dead`), the age in seconds of
@@ -395,7 +408,7 @@ class AsyncQueue(Named):
         return response.queues[0] if response.queues else None
 
     async def _peek(self, count: int, dead: bool) -> list[PeekedMessage]:
-        if count < 1:
+        if (count := check_integer("n", count)) < 1:
             raise ValueError("n must be 1 or more")
         peek = Peek(self.name, min(count, PEEK_MAX), dead)
         found = await self._request(peek, Peeked, Peeked(()))
@@ -426,10 +439,15 @@ class AsyncQueue(Named):
             return result
         raise _put_error(self.name, request.queue.settings, result)
 
+    async def _put_row(self, row: Row, block: bool = True) -> str:
+        """For Celery, whose messages may expire before they are due."""
+        return str((await self._put((row,), block, None, False))[0])
+
     def _receive(self, count: int, limit: float | None) -> Awaitable[list[AsyncMessage]]:
         return self._inbox.receive(make_receiver(self.name, self._defaults, count, limit))
 
     def _subscribe(self, auto_extend: bool = False) -> AsyncMessages:
+        auto_extend = check_flag("auto_extend", auto_extend)
         return AsyncMessages(self._inbox, Subscription(self.name, self._defaults, auto_extend))
 
     @on_loop()
@@ -497,6 +515,7 @@ class Queue:
     put = blocking(AsyncQueue.put)
     put_nowait = blocking(AsyncQueue.put_nowait)
     put_many = blocking(AsyncQueue.put_many)
+    _put_row = blocking(AsyncQueue._put_row)
     join = blocking(AsyncQueue.join)
     _get = blocking(AsyncQueue.get)
     _get_many = blocking(AsyncQueue.get_many)
@@ -546,6 +565,7 @@ class Queue:
         """
         return Consumer(self._impl._subscribe(auto_extend), handler, concurrency)
 
+    @keywords_only("write @queue.worker(), with parentheses")
     def worker(
         self, *, concurrency: int = 1, auto_extend: bool = True
     ) -> Callable[[Callable[[Message], Any]], Consumer]:

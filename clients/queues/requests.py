@@ -11,7 +11,7 @@ from operator import index
 from typing import Any, Literal, TypedDict
 
 from ...protocols.queue.messages import BLOCK, DROP_OLDEST, REJECT, QueueSettings, Row
-from ..arguments import Duration, check_lease, check_seconds
+from ..arguments import Duration, check_integer, check_lease, check_mapping, check_seconds
 from ..core.queues.records import FullSettings, Receiver
 from ..errors import TooLarge
 from ..runtime.clock import now
@@ -52,10 +52,10 @@ def settings_of(
 ) -> FullSettings:
     """Validate and convert queue settings. Raises ValueError or TypeError."""
     visibility = check_lease("visibility", visibility)
-    if max_deliveries < 1:
+    if check_integer("max_deliveries", max_deliveries) < 1:
         raise ValueError("max_deliveries must be 1 or more")
     for name, limit in (("max_length", max_length), ("max_bytes", max_bytes)):
-        if limit is not None and limit < 1:
+        if limit is not None and check_integer(name, limit) < 1:
             raise ValueError(f"{name} must be 1 or more, or None for no limit")
     if on_full not in ON_FULL:
         raise ValueError(f"on_full must be one of {', '.join(ON_FULL)}, not {on_full!r}")
@@ -76,7 +76,7 @@ def settings_of(
 
 def make_receiver(name: str, defaults: QueueSettings, n: int, limit: float | None) -> Receiver:
     """Build a request for up to `n` messages that waits `limit` seconds."""
-    if n < 1:
+    if check_integer("n", n) < 1:
         raise ValueError("n must be 1 or more")
     return Receiver(
         key=name,
@@ -108,23 +108,32 @@ def make_row(
     plain = ttl is None and dedup_id is None and group is None and headers is None
     if plain and not delay and not priority:
         return Row(body, wall_us=wall_us)
-    delay = check_seconds("delay", delay)
+    delay = check_seconds("delay", delay or 0.0)
     if ttl is not None:
         ttl = check_seconds("ttl", ttl)
         if not ttl > 0:
             raise ValueError("ttl must be more than 0 seconds, or None for no expiry")
+    priority = check_integer("priority", priority or 0, "use -128 to 127")
     if not -128 <= priority <= 127:
         raise ValueError(f"priority must be from -128 to 127, not {priority!r}")
     return Row(
         body,
         round(delay * 1e6),
         0 if ttl is None else max(1, round(ttl * 1e6)),
-        index(priority),
+        priority,
         _identifier("dedup_id", dedup_id),
         _identifier("group", group),
         _headers_of(headers),
         wall_us,
     )
+
+
+def check_deliverable(row: Row) -> None:
+    if 0 < row.ttl_us <= row.delay_us:
+        raise ValueError(
+            f"the message would expire after {row.ttl_us / 1e6:g} s, within its delay of "
+            f"{row.delay_us / 1e6:g} s; ttl counts from the put, so add the delay to it"
+        )
 
 
 def make_rows(bodies: Iterable[bytes], options: dict[str, Any]) -> tuple[Row, ...]:
@@ -147,6 +156,8 @@ def make_rows(bodies: Iterable[bytes], options: dict[str, Any]) -> tuple[Row, ..
                 f"at least {len(rows)} bodies of {size} bytes; the limits are {MANY_MAX} and "
                 f"{MANY_BYTES_MAX} bytes. Split the batch"
             )
+    if rows:
+        check_deliverable(rows[0])
     return tuple(rows)
 
 
@@ -171,6 +182,7 @@ def _identifier(what: str, text: str | None) -> str:
 def _headers_of(headers: Mapping[str, str] | None) -> tuple[tuple[str, str], ...]:
     if not headers:
         return ()
+    check_mapping("headers", headers)
     size = 0
     for name, value in headers.items():
         if not isinstance(name, str) or not isinstance(value, str):

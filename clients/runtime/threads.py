@@ -208,15 +208,20 @@ def run_callbacks(callbacks: list[Callable[[], object]]) -> None:
 def _work(waiting: deque[Callable[[], object]]) -> None:
     # Child processes started by a callback would inherit the signal mask.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, signal.valid_signals())
+    leaving: BaseException | None = None
     while True:
         try:
             callback = waiting.popleft()
         except IndexError:
-            return
+            break
         try:
             refuse_awaitable(callback(), "an on_lost callback")
-        except Exception as error:
+        except (SystemExit, KeyboardInterrupt) as error:  # Under gevent, these end the program.
+            leaving = error
+        except BaseException as error:
             report_in_thread(error)
+    if leaving is not None:
+        raise leaving
 
 
 def report_in_thread(error: BaseException) -> None:

@@ -246,7 +246,8 @@ def test_a_consumer_reports_a_fatal_error_to_the_loop(monkeypatch: pytest.Monkey
             lambda _, reported: received.append(reported)
         )
         async with coterie.AsyncClient(["tcp://127.0.0.1:1"]) as client:
-            await asyncio.wait_for(client.queue("jobs").consume(print).join(), 10)
+            with pytest.raises(coterie.Busy):
+                await asyncio.wait_for(client.queue("jobs").consume(print).join(), 10)
 
     asyncio.run(consume())
     [reported] = received

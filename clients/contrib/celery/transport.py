@@ -235,7 +235,7 @@ class Channel(virtual.Channel):
             raise refusal
 
     def _put(self, queue: str, message: Any, **_: Any) -> None:
-        self._cluster.queue(queue).put(**self._put_arguments(queue, message))
+        self._cluster.queue(queue)._put_row(make_row(**self._put_arguments(queue, message)))
 
     def _put_later(self, queue: str, message: Any) -> None:
         row, headers = make_row(**self._put_arguments(queue, message)), message["headers"]

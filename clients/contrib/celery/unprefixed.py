@@ -26,6 +26,7 @@ from kombu.utils import json
 from ....protocols.queue.messages import ACK
 from ...errors import CoterieError, Empty, Full
 from ...queues.message import Message
+from ...queues.requests import make_row
 from ...queues.views import PeekedMessage
 from .cluster import Cluster, stored_name
 from .delivery import Settlements
@@ -125,7 +126,7 @@ class Adoption:
 
     def _next_id(self) -> str:
         """Ids rise, so they order messages without a clock. This one expires before it is due."""
-        return self._source.put(b"", block=False, delay=3600, ttl=0.001)
+        return self._source._put_row(make_row(b"", delay=3600, ttl=0.001), block=False)
 
     def _warn_of_later_messages(self) -> None:
         if not self._warned:

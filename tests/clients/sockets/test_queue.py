@@ -450,7 +450,7 @@ def test_a_coroutine_function_handles_nothing_for_threads(
         raise AssertionError("nobody runs it")
 
     q.put(b"x")
-    with q.consume(handle):
+    with q.consume(lambda message: handle(message)):
         until(lambda: reported, "it is told")
     assert reported[0].exc_type is TypeError and q.stats()["delayed"] == 1
 
