@@ -1,5 +1,6 @@
 """Today's code opens what each release wrote and keeps its public surface."""
 
+import contextlib
 import json
 import lzma
 import re
@@ -16,17 +17,40 @@ from coterie.bus.bundle import bundle, unbundle
 from coterie.bus.frame import HEADER_BYTES, Kind
 from coterie.nodes.admin.status import collect, to_json
 from coterie.nodes.engine.assembly import bus_codec, replicas_of
+from coterie.protocols.features import BACKUP_REPORTS
 from coterie.protocols.labels import label_of
 from coterie.protocols.records import COMMANDS, Entry
 from coterie.protocols.registry import builtin
 from coterie.protocols.versions import CLUSTER, CLUSTER_VERSION
 
 from support.clusters import new_cluster
+from support.http_client import http_request
+from support.mixed_nodes import Nodes
 from support.ports import find_free, free_base
+from support.processes import until
 from support.redis_server import NEEDED, redis_server
-from support.releases import BODY_FILES_SINCE, FIXTURES, PROGRAMS, RELEASES, Installation
+from support.releases import (
+    BODY_FILES_SINCE,
+    FIXTURES,
+    NODE_KEYS_SINCE,
+    PROGRAMS,
+    RELEASES,
+    USER_UPDATES_SINCE,
+    Installation,
+)
 
-WITH_USERS = pytest.mark.parametrize("release", [one for one in RELEASES if RELEASES[one] >= 2])
+
+def releases_since(version):
+    """For tests that start processes. In the gate, the newest release stands in for c851c739."""
+    releases = [
+        pytest.param(one, marks=pytest.mark.slow if one == "c851c739" else ())
+        for one in RELEASES
+        if RELEASES[one] >= version
+    ]
+    return pytest.mark.parametrize("release", releases)
+
+
+WITH_USERS = releases_since(2)
 
 
 def load(release, name):
@@ -64,6 +88,7 @@ def today(release, tmp_path):
     return installation
 
 
+@releases_since(1)
 def test_data_directory_opens_with_all_data(today, release, tmp_path):
     data = extract(release, "embedded", tmp_path / "data")
     assert len(list(data.glob("node1/snapshots/*.snapshot"))) > 2
@@ -82,6 +107,7 @@ def test_data_directory_is_recovered_with_all_data(today, release, tmp_path):
         today.application("check", cluster.endpoints, release)
 
 
+@releases_since(1)
 def test_recover_names_the_values_left_in_redis(today, release, tmp_path):
     old = extract(release, "redis", tmp_path / "old")
     cluster = json.loads((old / "node1/node.json").read_text())["cluster"]
@@ -150,6 +176,53 @@ def test_users_keep_their_keys_tokens_and_rules(today, release, source, tmp_path
         request.method = "DELETE"
         with pytest.raises(urllib.error.HTTPError, match="403"):
             urllib.request.urlopen(request, timeout=30)
+        if RELEASES[release] >= USER_UPDATES_SINCE:
+            assert_replaced_credentials_are_refused(cluster, old)
+
+
+def assert_replaced_credentials_are_refused(cluster, files):
+    replaced = cluster.client(keys=files / "replaced.key", timeout=30)
+    with replaced, pytest.raises(coterie.PermissionDenied):
+        replaced.cache("pages").get("home")
+    token = {"Authorization": f"Bearer {(files / 'replaced.token').read_text()}"}
+    assert http_request(cluster.http[0], "GET", "/cache/pages/home", headers=token).status == 401
+
+
+@pytest.mark.slow
+@releases_since(BACKUP_REPORTS)
+def test_scheduled_backups_go_on_in_a_released_directory(release, tmp_path):
+    data = extract(release, "users", tmp_path / "old")
+    (released,) = data.glob("scheduled/*.backup")
+    today = Installation(tmp_path / "today")  # with the real clock, which names the backups
+    with new_cluster(1, data_dir=data, env=today.env, keys=True) as cluster:
+        access = ("--endpoints", cluster.endpoints[0], "--keys", data / "backup.key")
+        rotate = ("snapshot", "rotate", data / "scheduled", "--keep", 1)
+        today.run("-m", "coterie", *rotate, *access)
+        ((_, _, report),) = collect(cluster.endpoints, cluster.keys).nodes
+    (kept,) = data.glob("scheduled/*.backup")
+    assert kept != released
+    assert report["placement"]["backup_timestamp_seconds"] > 0
+
+
+@pytest.mark.slow
+@releases_since(NODE_KEYS_SINCE)
+def test_members_keep_their_keys_and_a_removed_one_stays_revoked(today, release, tmp_path):
+    archive = FIXTURES / release / "node_keys.tar.xz"
+    subprocess.run(["tar", "-xmf", archive, "-C", tmp_path], check=True)
+    with contextlib.closing(Nodes(tmp_path, 2)) as nodes:
+
+        def read_as(node):
+            keys = tmp_path / "cluster" / node / "node.key"
+            with coterie.Client(nodes.endpoints, keys=keys, timeout=30) as client:
+                return client.cache("pages")["home"]
+
+        nodes.keys = tmp_path / "cluster" / "admin.key"
+        for n in range(2):
+            nodes.start(n, today)
+        until(nodes.are_healthy, "the members accept each other", 60)
+        assert read_as("node0") == read_as("node1") == b"<html>"
+        with pytest.raises(coterie.PermissionDenied):
+            read_as("node2")
 
 
 @WITH_USERS

@@ -18,10 +18,7 @@ from support.mixed_nodes import Nodes
 from support.processes import until
 from support.releases import FIXTURES, FULL_DISKS_SINCE, RELEASES, Installation, export_release
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.parametrize("release", [r for r in RELEASES if RELEASES[r] >= FULL_DISKS_SINCE]),
-]
+pytestmark = pytest.mark.slow
 
 OUTAGE_ERRORS = (
     coterie.Unavailable,
@@ -33,6 +30,11 @@ OUTAGE_ERRORS = (
 
 FULL, SURVIVOR, DEAD = range(3)
 """The nodes of the fixture `purge`. The first is also the full one in `full_disk`."""
+
+
+@pytest.fixture(params=[one for one in RELEASES if RELEASES[one] >= FULL_DISKS_SINCE])
+def release(request):
+    return request.param
 
 
 @pytest.fixture
@@ -85,6 +87,7 @@ def test_a_node_that_was_stopped_while_full_heals_on_a_roomy_disk(release, today
         check_queues(client, slice(CONSUMED.stop, None))
 
 
+@pytest.mark.parametrize("release", ["c851c739"])  # no other release purges on a full disk
 @pytest.mark.parametrize(
     "first",
     [(FULL, SURVIVOR, DEAD), (FULL, SURVIVOR), (FULL, DEAD)],

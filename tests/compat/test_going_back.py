@@ -1,5 +1,5 @@
-"""A cluster of 0.3 with keys is upgraded, goes back, is upgraded again and gets a key per node,
-all under load."""
+"""A released cluster with keys is upgraded, goes back and is upgraded again, all under load.
+One with a shared key then gets a key per node."""
 
 import contextlib
 import json
@@ -14,11 +14,18 @@ from support import mixed_backlog
 from support.mixed_nodes import Nodes
 from support.ports import free_base
 from support.processes import coterie, until
-from support.releases import PROGRAMS, RELEASES, Installation, export_release, finish
+from support.releases import (
+    NODE_KEYS_SINCE,
+    PROGRAMS,
+    RELEASES,
+    USER_UPDATES_SINCE,
+    Installation,
+    export_release,
+    finish,
+)
 
 pytestmark = pytest.mark.slow
 
-RELEASE = "c851c739"
 WAIT_S = 120
 RULES = [f"--allow={kind}:*:write" for kind in ("lock", "queue", "cache", "tallies")]
 
@@ -26,7 +33,8 @@ RULES = [f"--allow={kind}:*:write" for kind in ("lock", "queue", "cache", "talli
 class Site:
     """Three nodes, their operator, and an application of each release."""
 
-    def __init__(self, directory, source, stack):
+    def __init__(self, directory, release, source, stack):
+        self.version = RELEASES[release]
         self.directory, self.loads, self._stack = directory, [], stack
         self.old = Installation(directory / "old", source)
         self.new = Installation(directory / "new", plugins=source)
@@ -71,19 +79,20 @@ class Site:
         for n in nodes:
             self.nodes.start(n, installation)
             self.await_load()
-            assert self.nodes.cluster_versions() == {RELEASES[RELEASE]}
+            assert self.nodes.cluster_versions() == {self.version}
 
 
 @pytest.fixture
-def site(tmp_path):
+def site(release, tmp_path):
     (source := tmp_path / "source").mkdir()
-    if not export_release(source, RELEASE):
-        pytest.skip(f"commit {RELEASE} is not in the git history: git fetch --unshallow")
+    if not export_release(source, release):
+        pytest.skip(f"commit {release} is not in the git history: git fetch --unshallow")
     with contextlib.ExitStack() as stack:
-        yield Site(tmp_path, source, stack)
+        yield Site(tmp_path, release, source, stack)
 
 
-def test_every_node_goes_back_and_the_second_upgrade_is_finished(site, tmp_path):
+@pytest.mark.parametrize("release", ["c851c739", "cb93b509"])
+def test_every_node_goes_back_and_the_second_upgrade_is_finished(site, release, tmp_path):
     old, new, nodes = site.old, site.new, site.nodes
     for n in (2, 1, 0):
         nodes.start(n, old)
@@ -97,27 +106,37 @@ def test_every_node_goes_back_and_the_second_upgrade_is_finished(site, tmp_path)
     nodes.wipe(2)  # so that the new release writes every file of one directory
     site.roll(new, (2,))
     assert "run 'coterie upgrade finish'" in site.command("status")
-    new.application("write", nodes.endpoints, RELEASE)
+    new.application("write", nodes.endpoints, release)
     mixed_backlog.wait_until_on_disk(*tmp_path.glob("node?"))
     site.command("user", "add", "backup", "--allow=backup:*:read", "--out", "backup.key")
     site.command("snapshot", "save", "backup", keys="backup.key")
-    assert "needs cluster version 5" in site.command("user", "rotate", "app", "--token", code=1)
+    rotate = ("user", "rotate", "backup", "--token")
+    if site.version < USER_UPDATES_SINCE:
+        assert "needs cluster version 5" in site.command(*rotate, code=1)
+    else:
+        site.command(*rotate)
     nodes.stop(2)
     assert "no response from node2" in site.command("upgrade", "finish", code=75)
 
     site.roll(old, (2, 1, 0))
-    old.application("check", nodes.endpoints, RELEASE)
+    old.application("check", nodes.endpoints, release)
     restored = ("--data", tmp_path / "restored", "--nodes", 1, "--port", free_base())
     old.run("-m", "coterie", "snapshot", "restore", tmp_path / "backup", *restored)
 
     site.roll(new)
     site.command("upgrade", "finish", keys=tmp_path / "app.key", code=77)
     finished = json.loads(site.command("upgrade", "finish", "--json"))
-    assert finished == {"before": RELEASES[RELEASE], "cluster_version": CLUSTER_VERSION}
+    assert finished == {"before": site.version, "cluster_version": CLUSTER_VERSION}
     site.await_load()
     assert nodes.cluster_versions() == {CLUSTER_VERSION}
     assert "upgrade finish" not in site.command("status")
 
+    if site.version < NODE_KEYS_SINCE:
+        move_to_node_keys(site, tmp_path)
+    assert all(int(finish(load)) > 0 for load in site.loads)
+
+
+def move_to_node_keys(site, tmp_path):
     shared = shutil.copy(tmp_path / "cluster" / "node0" / "node.key", tmp_path / "shared.key")
     for n in range(3):
         site.command("user", "ls", keys=shared)
@@ -129,5 +148,3 @@ def test_every_node_goes_back_and_the_second_upgrade_is_finished(site, tmp_path)
     until(lambda: "still opens" not in site.command("status"), "all keys are listed", WAIT_S)
     assert "needs its own" in site.command("user", "ls", keys=shared, code=77)
     site.await_load()
-
-    assert all(int(finish(load)) > 0 for load in site.loads)

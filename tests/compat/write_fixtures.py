@@ -9,7 +9,6 @@ import json
 import lzma
 import os
 import random
-import signal
 import sys
 import tarfile
 import tempfile
@@ -108,81 +107,68 @@ def write_users(work):
         (data / "shop.token").write_text(json.loads(shop)["token"])
         command("user", "grant", "web", "--allow", "queue:jobs*:write")
         command("user", "remove", "removed")
+        command("user", "add", "backup", "--allow=backup:*:read", "--out", data / "backup.key")
+        command("user", "grant", "web", "--allow", "queue:mail:write")
+        command("user", "revoke", "web", "queue:mail:write")
+        (data / "web.key").rename(data / "replaced.key")
+        command("user", "rotate", "web", "--out", data / "web.key")
+        (data / "shop.token").rename(data / "replaced.token")
+        shop = command("user", "rotate", "shop", "--token", "--json")
+        (data / "shop.token").write_text(json.loads(shop)["token"])
         with cluster.client(keys=data / "web.key") as web:
             web.cache("pages")["home"] = b"<html>"
             web.queue("jobs").put(b"job")
         (data / "users.json").write_text(command("user", "ls", "--json"))
         command("snapshot", "save", data / "backup")
+        (data / "scheduled").mkdir(0o700)
+        command("snapshot", "rotate", data / "scheduled", "--keep", 1)
         peers = "node1=127.0.0.1:7001,node2=127.0.0.1:7002,node3=127.0.0.1:7003"
         old.run("-m", "coterie", "init", "--peers", peers, "--out", data / "init")
         cluster.kill(0)
     archive("users", data)
 
 
-@contextlib.contextmanager
-def cluster_to_archive(work, name):
-    """Three nodes with backlogs in body files. The first has a small disk."""
-    import coterie
+def write_node_keys(work):
+    """Three nodes with a key each. node2 has been removed, so its key is revoked."""
+    old, data = Installation(work / "keyed", work / "source"), work / "node_keys"
+    old.env["COTERIE_PARTITIONS"] = "3"
+    data.mkdir()
+    with contextlib.closing(Nodes(data, 3)) as nodes:
 
-    old, data = Installation(work / f"{name}-nodes", work / "source"), work / name
-    old.env |= full_disks.SETTINGS | {"COTERIE_PARTITIONS": "3"}
-    with full_disks.SmallDisk(data / "node0") as disk:
-        with contextlib.closing(Nodes(data, 3)) as nodes:
-            for n in (2, 1, 0):
-                nodes.start(n, old)
-            until(nodes.are_healthy, "bootstrap", 60)
-            with coterie.Client(nodes.endpoints, timeout=10) as client:
-                full_disks.put_backlogs(client, data)
-                yield nodes, disk, client
-        disk.remove_filler()
-        archive(name, data)
+        def command(*arguments):
+            return old.run("-m", "coterie", *arguments, "--keys", nodes.keys)
+
+        nodes.create_keys(old)
+        for n in (2, 1, 0):
+            nodes.start(n, old)
+        until(nodes.are_healthy, "bootstrap", 60)
+        until(lambda: "still opens" not in command("status"), "all keys are listed", 60)
+        command("cache", "set", "pages", "home", "<html>")
+        command("member", "remove", "node2")
+        until(lambda: "not revoked yet" not in command("status"), "the revocation", 60)
+    archive("node_keys", data)
 
 
 def write_full_disk(work):
-    """A node is stopped while its disk is full. It has missed puts and acks."""
-    with cluster_to_archive(work, "full_disk") as (nodes, disk, client):
-        until(lambda: disk.keep_full(nodes, 0), "a full disk")
-        full_disks.put_late(client)
-        full_disks.consume(client, full_disks.BACKLOG, full_disks.CONSUMED)
-        until(lambda: disk.keep_full(nodes, 0), "a full disk")
-        for n in range(3):
-            nodes.stop(n)
-
-
-def write_purge(work):
-    """node2 is dead. node0 is full, and has deleted files for a purge that only node1 has logged.
-
-    Hard links keep node0 from gaining any room, so the purge cannot commit.
-    """
+    """One of three nodes is stopped while its disk is full. It has missed puts and acks."""
     import coterie
-    from coterie.nodes.admin.administration import Administration
 
-    with cluster_to_archive(work, "purge") as (nodes, disk, client):
-        backlog = client.queue(full_disks.BACKLOG)
-        partition = backlog.stats()["partition"]
-        assert partition in [client.queue(name).stats()["partition"] for name in full_disks.KEPT]
-        with Administration(nodes.endpoints) as cluster:
-            for number in range(4):  # node0 will have no room to vote
-                cluster.transfer_leadership(number, "node1")
-        nodes.processes[0].send_signal(signal.SIGSTOP)
-        disk.hold_files()
-        disk.fill()
-        for n in range(48):  # more than its log has preallocated, in every partition
-            client.cache("pages").set(str(n), bytes(full_disks.MIB // 4))
-        nodes.processes[0].send_signal(signal.SIGCONT)
-        until(lambda: "disk_full" in nodes.problems(0), "a full disk")
-        full_disks.put_late(client)
-        with Administration(nodes.endpoints) as cluster:
-            before = full_disks.body_files(disk.path)
-            nodes.kill(2)
-            with contextlib.suppress(coterie.Indeterminate):
-                backlog.purge()
-                raise AssertionError("the purge has committed")
-            group = cluster.described()["node1"]["raft"]["groups"][str(partition)]
-        assert group["commit"] < group["last_index"], group
-        deleted = before - full_disks.body_files(disk.path)
-        assert deleted and deleted <= full_disks.body_files(nodes.directory / "node1")
-        assert "disk_full" in nodes.problems(0)
+    old, data = Installation(work / "full", work / "source"), work / "full_disk"
+    old.env |= full_disks.SETTINGS | {"COTERIE_PARTITIONS": "3"}
+    with full_disks.SmallDisk(data / "node0") as disk, contextlib.closing(Nodes(data, 3)) as nodes:
+        for n in (2, 1, 0):
+            nodes.start(n, old)
+        until(nodes.are_healthy, "bootstrap", 60)
+        with coterie.Client(nodes.endpoints, timeout=10) as client:
+            full_disks.put_backlogs(client, data)
+            until(lambda: disk.keep_full(nodes, 0), "a full disk")
+            full_disks.put_late(client)
+            full_disks.consume(client, full_disks.BACKLOG, full_disks.CONSUMED)
+            until(lambda: disk.keep_full(nodes, 0), "a full disk")
+            for n in range(3):
+                nodes.stop(n)
+        disk.remove_filler()
+        archive("full_disk", data)
 
 
 def sample(kind, draw, numbers):
@@ -272,6 +258,7 @@ def random_log(plugin, seed, external):
     kinds = [kind for kind in plugin.messages if issubclass(kind, Operation | Internal)]
     kinds = [kind for kind in kinds if kind.__name__ != "WriteBack"]  # logged as a Set
     kinds = [kind for kind in kinds if kind.__name__ != "GiveUpBodies"]  # logged as a Compact
+    kinds = [kind for kind in kinds if kind.__name__ not in ("FinishUpgrade", "ReportBackup")]
     kinds = [inspect.type_info(kind) for kind in kinds + [Cancel] * (not group)]
     while len(rows) < 100:
         recent = range(max(0, replica.number - 5), replica.number + 1)
@@ -306,7 +293,7 @@ if __name__ == "__main__":
         write_stored(Path(sys.argv[2]), sys.argv[3])
         write_users(Path(sys.argv[2]))
         write_full_disk(Path(sys.argv[2]))
-        write_purge(Path(sys.argv[2]))
+        write_node_keys(Path(sys.argv[2]))
         (OUT / "written.txt").write_text(f"{datetime.now(UTC).isoformat(timespec='seconds')}\n")
     else:
         from support.redis_server import redis_server

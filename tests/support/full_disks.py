@@ -65,13 +65,6 @@ class SmallDisk:
             self.fill(free)
         return "disk_full" in problems
 
-    def hold_files(self):
-        """Hard links stand for a program that at once takes whatever the node frees."""
-        files = [path for path in self.path.glob("*/*") if path.parent != self._filler]
-        self._filler.mkdir(exist_ok=True)
-        for number, path in enumerate(files):
-            (self._filler / str(number)).hardlink_to(path)
-
     def remove_filler(self):
         shutil.rmtree(self._filler)
 
