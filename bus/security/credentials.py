@@ -3,7 +3,7 @@
 A node says so when it does not know a client's key. When the client has no key, or one for another
 cluster, the node just closes the connection, as does a proxy in front of a stopped node. The
 node's ZMTP greeting, fetched on a separate connection, tells these cases apart. A node that has
-no descriptor to spare closes that connection too.
+no descriptor to spare closes that connection too. The same request reveals an HTTP port.
 
 A node connects with its own key. If that is not known there, its next attempt uses the cluster key.
 A new node with a copy of a member's file tries that member's key in between.
@@ -12,6 +12,7 @@ A new node with a copy of a member's file tries that member's key in between.
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import zmq
@@ -48,6 +49,9 @@ class Credentials:
         self.keys = keys
         self.refusals: dict[str, str] = {}
         """The endpoints that refuse these keys, with the cause and the next step."""
+        self.on_wrong_port: Callable[[str, str, bool], None] = lambda *_: None
+        """Gets an endpoint that sends no ZMTP greeting, an error text, and whether it is certain
+        that no node listens there."""
         self._context = context
         self._reload = reload
         self._server_keys: dict[str, str] = {}
@@ -130,7 +134,9 @@ class Credentials:
 
     def _on_closed(self, endpoint: str, failures: _Failures, address: str) -> str | None:
         """Move on to the next cluster key. Return the cause once it is certain."""
-        mechanism, hung_up = _read_mechanism(failures.greeting)
+        greeting, hung_up = _read_greeting(failures.greeting)
+        self._check_port(endpoint, greeting, hung_up)
+        mechanism = greeting[12:32].rstrip(b"\0")
         if hung_up and monotonic() - failures.requested_at < 0.9 * HANDSHAKE_S:
             mechanism = b""  # the node is full
         failures.greeting, failures.requested_at = self._request_greeting(address), monotonic()
@@ -155,6 +161,14 @@ class Credentials:
             )
         return None
 
+    def _check_port(self, endpoint: str, greeting: bytes, hung_up: bool) -> None:
+        if greeting.startswith(b"HTTP/"):
+            text = "is an HTTP port; use the node's client port, which is in its --bind or --peers"
+            self.on_wrong_port(endpoint, f"{endpoint} {text}", True)
+        elif hung_up and not greeting.startswith(_GREETING_START[:1]):
+            text = "hangs up without a greeting, like an HTTPS port or a proxy whose node is down"
+            self.on_wrong_port(endpoint, f"{endpoint} {text}", False)
+
     def _request_greeting(self, address: str) -> RawSocket | None:
         with contextlib.suppress(zmq.ZMQError), contextlib.ExitStack() as undo:
             raw = new_socket(
@@ -174,13 +188,12 @@ class Credentials:
             self.reset(endpoint)
 
 
-def _read_mechanism(raw: RawSocket | None) -> tuple[bytes, bool]:
-    """Close `raw`. Return the security mechanism in the greeting it has received, if any, and
-    whether the node has hung up since."""
+def _read_greeting(raw: RawSocket | None) -> tuple[bytes, bool]:
+    """Close `raw`. Return what it has received, and whether the node has hung up since."""
     parts: list[bytes] = []
     if raw is not None:
         with raw, contextlib.suppress(zmq.ZMQError):
             while len(parts) < _GREETING_PARTS_MAX:
                 parts.append(raw.recv_multipart(zmq.NOBLOCK)[1])
     # A STREAM socket reports a connect and a disconnect as empty parts.
-    return b"".join(parts)[12:32].rstrip(b"\0"), b"" in parts[1:]
+    return b"".join(parts), b"" in parts[1:]

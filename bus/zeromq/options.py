@@ -55,6 +55,9 @@ def new_socket(
         (zmq.IPV6, int("[" in endpoint)),
     ):
         raw.set(option, value)
+    # ZMTP 1.0 has no signature, so libzmq would read HTTP, TLS or any other bytes as messages.
+    # With a domain it closes whatever is not ZMTP 3. Without keys, that needs no ZAP handler.
+    raw.set(zmq.ZAP_DOMAIN, b"coterie")
     return raw
 
 

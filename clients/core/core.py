@@ -19,6 +19,7 @@ from ...protocols.scopes import DELEGATED, delegated
 from ...protocols.session.messages import LeaderNotification
 from ..errors import CLOSED, Busy, CoterieError, Indeterminate
 from .calls import AbandonedCalls, Completions, Deadlines
+from .choice import ClusterChoice
 from .control.calls import CONTROL_PLUGINS, SESSION_ENDED, ControlCalls
 from .control.channel import ControlChannel
 from .control.retries import ControlRetries
@@ -79,6 +80,7 @@ class Core:
         self.nodes = nodes = Nodes(endpoints)
         self.pauses = pauses = Pauses()
         self.subscriptions = Subscriptions()
+        self.choice = ClusterChoice(nodes)
         self.replacement = ReplacementDetector(nodes, session_ttl)
         self.not_after_us = NOT_AFTER_US
         self.window_sizes = sizes = window_sizes or WindowSizes()
@@ -273,6 +275,32 @@ class Core:
 
     def receive(self, endpoint: str, frame: bytes, now: float) -> None:
         """Handle a frame. Malformed frames, duplicates and unknown responses are dropped."""
+        if not self.nodes.cluster or endpoint in self.choice.votes.silent:
+            self._receive_vote(endpoint, frame, now)
+        else:
+            self._dispatch(endpoint, frame, now)
+
+    def _receive_vote(self, endpoint: str, frame: bytes, now: float) -> None:
+        """No cluster's frames take effect until the client has chosen one."""
+        try:
+            _, cluster, envelope = self._codec.decode(frame, 0, KINDS, first_contact=True)
+        except Malformed:
+            self._dispatch(endpoint, frame, now)  # which records the cause
+            return
+        left_s = min(self.timeout, self._deadlines.earliest() - now)
+        self.choice.count(endpoint, envelope, left_s / 2, now)
+        if cluster and not self.nodes.cluster:
+            self.choice.hold(cluster, endpoint, frame, now)
+        else:
+            self._dispatch(endpoint, frame, now)
+        self._choose_if_due(now)
+
+    def _choose_if_due(self, now: float) -> None:
+        if now >= self.choice.decide_at:
+            for endpoint, frame, received_at in self.choice.decide():
+                self._dispatch(endpoint, frame, received_at)
+
+    def _dispatch(self, endpoint: str, frame: bytes, now: float) -> None:
         cluster = self.nodes.cluster
         try:
             plugin, _, envelope = self._codec.decode(
@@ -300,6 +328,7 @@ class Core:
     def on_connected(self, endpoint: str, now: float) -> None:
         self.nodes.reconnected_at[endpoint] = now
         self.nodes.disconnected.pop(endpoint, None)
+        self.nodes.wrong_ports.pop(endpoint, None)
         self.watch.on_connected(endpoint, now)
 
     def on_disconnected(self, endpoint: str) -> None:
@@ -351,6 +380,7 @@ class Core:
             self._partitions.deadline(),
             self._deadlines.earliest(),
             self._discovery.next_at,
+            self.choice.decide_at,
             self._close_by,
         )
         return None if earliest == NEVER else earliest
@@ -359,6 +389,7 @@ class Core:
         """Run the timers that are due. Calling this early is harmless."""
         self.pauses.on_turn(now)
         self._sessions.check_expiry(now)
+        self._choose_if_due(now)
         rejected, self._outbox.rejected = self._outbox.rejected, []
         for plugin, response in rejected:
             self._on_response("", plugin, response, now)

@@ -71,6 +71,8 @@ class Nodes:
         """Per endpoint, the sequence number of its last `Locate` and the versions it reported."""
         self.mismatch: tuple[float, str] | None = None
         """The time and description of the last response in another wire version."""
+        self.wrong_ports: dict[str, str] = {}
+        """The error text for each endpoint that seems not to be a node's client port."""
         self._disk_full: tuple[float, str] | None = None
         self.foreign: dict[str, int] = {}
         """Responses from another cluster, per endpoint, since ours last reported a leader."""
@@ -162,8 +164,6 @@ class Nodes:
         self.located[endpoint] = (now, located)
         if located.disk_full or self._disk_full is not None:
             self._update_disk_full(now)
-        if located.cluster:
-            self.cluster = self.cluster or located.cluster
         has_room = len(self._reached_at) < ENDPOINTS_MAX or located.node in self._reached_at
         # A late response from a forgotten endpoint must not keep `learn` from adding it again.
         if has_room and endpoint in self.endpoints and not is_relayed_endpoint(endpoint):
@@ -261,7 +261,7 @@ class Nodes:
         text += f" ({', '.join(responding or known)})"
         if responding and (silent := [e for e in known if e not in responding]):
             text += f"; could not reach {', '.join(silent)}"
-        return f"{text}; try 'coterie status'"
+        return "; ".join((text, *self.wrong_ports.values(), "try 'coterie status'"))
 
     def unreachable(self, since: float) -> list[str]:
         """A silent leader's endpoint, and those that have not responded since. Thread-safe."""

@@ -51,6 +51,7 @@ class Connections:
             directory=self,
         )
         self.sockets.name = owner.name
+        self.sockets.credentials.on_wrong_port = self._on_wrong_port
 
     def receive(self, core: Core) -> None:
         sockets = self.sockets
@@ -116,6 +117,11 @@ class Connections:
     def _on_connected(self, endpoint: str) -> None:
         if (core := self._owner.core) is not None:
             core.on_connected(endpoint, now())
+            self._owner.flush_soon()
+
+    def _on_wrong_port(self, endpoint: str, text: str, is_certain: bool) -> None:
+        if (core := self._owner.core) is not None:
+            core.choice.on_wrong_port(endpoint, text, is_certain, now())
             self._owner.flush_soon()
 
     def _on_disconnected(self, endpoint: str) -> None:

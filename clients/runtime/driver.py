@@ -65,6 +65,8 @@ class Driver:
         """Sets a socket's keys. It exists once the client has connected."""
         self.user = 0
         """The id of the user that a gateway acts as."""
+        self.own_cluster: Callable[[], int] = lambda: 0
+        """The cluster of a gateway's node. With 0, the endpoints decide."""
         self.read_at: tuple[str, ...] = ()
         """Endpoints for cache reads. Empty means any configured endpoint."""
         self.closed = False
@@ -436,7 +438,7 @@ class Driver:
 
     def _new_core(self) -> Core:
         settings = self.settings
-        return Core(
+        core = Core(
             settings.endpoints,
             codec_for(self._plugins),
             random.Random(random.SystemRandom().getrandbits(128)),
@@ -446,10 +448,14 @@ class Driver:
             timeout=settings.timeout,
             user=self.user,
         )
+        core.choice.assume(self.own_cluster())
+        return core
 
-    def _replace_core(self, old: Core) -> None:
-        """Fail every call, because another cluster serves the endpoints, and start over."""
-        text = old.replacement.describe()
+    def _check_cluster(self, old: Core) -> None:
+        """Fail every call and start over if the endpoints lead to another cluster, or to none."""
+        if not (old.choice.error or old.replacement.endpoints) or old.closing:
+            return
+        text = old.choice.error or old.replacement.describe()
         logging.getLogger("coterie.client").warning("client %r: %s", self.name, text)
         self._fail_all(old, Unavailable, text)
 
@@ -466,14 +472,14 @@ class Driver:
         old.on_deadline(now())
         self.core, self.cache_plugin, self.queue_plugin = self._new_core(), None, None
         self.topic_plugin = None
-        if not old.replacement.certain:
-            self.core.nodes.cluster = old.nodes.cluster
+        if not (old.replacement.certain or old.choice.error):
+            self.core.choice.assume(old.nodes.cluster)
             self.core.nodes.endpoints = old.nodes.distinct()
         calls = old.take_completed()
         for call in calls:
             harmless = isinstance(call, Receiver | JoinRequest) or isinstance(call.operation, Query)
             harmless = harmless or type(call.operation) in ACQUIRING
-            harmless = harmless or not old.nodes.responded_at  # no leader was ever found
+            harmless = harmless or not (old.nodes.cluster and old.nodes.responded_at)  # unsent
             call.result = error(text) if harmless else Indeterminate(text)
         self._resolve(calls)
         if session is not None:
@@ -485,8 +491,7 @@ class Driver:
             return
         self._connections.receive(core)
         self._complete(core)
-        if core.replacement.endpoints and not core.closing:
-            self._replace_core(core)
+        self._check_cluster(core)
         if self.eager and self._in_flight <= 1 and not self._flush_scheduled:
             self.eager = False  # a flush may find more input: do not recurse
             try:
@@ -577,6 +582,7 @@ class Driver:
         if self.core is not None:
             self.core.on_deadline(now())
             self._complete(self.core)
+            self._check_cluster(self.core)
             self._flush()
 
     def teardown(self) -> None:

@@ -245,6 +245,7 @@ class Administration:
         timeout_s: float = RESPONSE_TIMEOUT_S / 2,
         enough: Callable[[dict[str, Result]], bool] | None = None,
     ) -> dict[str, Report]:
+        self._probe.choose_cluster(self._given)
         endpoints = find_members(self._probe, self._given)
         return reports(
             self._probe.request(endpoints, Describe(), timeout_s=timeout_s, enough=enough)
@@ -259,6 +260,8 @@ class Administration:
         """Retry until the group's leader responds. Return its endpoint and the response."""
         failure: Failure | None = None
         for timeout_s in rounds(time.monotonic() + self._wait_s):
+            if not self._probe.choose_cluster(self._given, timeout_s):
+                continue
             endpoints = list(find_members(self._probe, self._given, timeout_s))
             found = find_leader(self._probe, endpoints, timeout_s, group)
             if found is None:
@@ -286,7 +289,8 @@ class Administration:
         text = f"no leader of group {group} for {self._wait_s:g} s at {where}"
         if silent := [one for one in self._probe.silent if one not in self._given]:
             text += f"; could not reach {', '.join(silent)}"
-        raise Unavailable(f"{text}; try 'coterie status'")
+        hints = self._probe.wrong_ports.values()
+        raise Unavailable("; ".join((text, *hints, "try 'coterie status'")))
 
 
 def _by_name(by_endpoint: dict[str, Report]) -> dict[str, Report]:

@@ -32,7 +32,9 @@ from ...bus.zeromq.monitor import (
 )
 from ...bus.zeromq.options import HANDSHAKE_S, connect, new_socket
 from ...clients.config.key_files import KeyPath, find
-from ...clients.errors import PermissionDenied
+from ...clients.core.choice import WAIT_S, Votes
+from ...clients.errors import PermissionDenied, Unavailable
+from ...protocols.errors import Code
 from ...protocols.placement import messages as placement
 from ...protocols.plugin import CONTROL, Failure, GroupId, Operation, Query, Result
 from ...protocols.session import messages as session
@@ -76,6 +78,11 @@ class NodeProbe:
         self._credentials = Credentials(self._context, key_file)
         self._ways = Ways(self._context, self._credentials.secure)
         self.relay_of = self._ways.relay_of
+        self._credentials.on_wrong_port = self._on_wrong_port
+        self.wrong_ports: dict[str, str] = {}
+        """The error text for each endpoint that seems not to be a node's client port."""
+        self._cluster = 0
+        """Set by `choose_cluster`. The responses of other clusters count as failures."""
         self._accepted = False
         self._failures: dict[str, zmq.Socket[Any]] = {}
         """By endpoint, the socket that reports connections and failed handshakes."""
@@ -133,12 +140,13 @@ class NodeProbe:
         group: GroupId = CONTROL,
         cluster: int = 0,
         enough: Callable[[dict[str, Result]], bool] | None = None,
+        until: float = math.inf,
     ) -> dict[str, Result]:
         """Send `query` to every endpoint and return the responses (failures too) by endpoint.
 
         `timeout_s` is for a local network; a new connection and a distant node get more. `enough`
-        ends the wait early, so that a dead or paused node costs no time. Raises
-        `PermissionDenied` if a node refuses the keys and none has accepted them.
+        ends the wait early, so that a dead or paused node costs no time. So does the monotonic time
+        `until`. Raises `PermissionDenied` if a node refuses the keys and none has accepted them.
         """
         self._sequence += 1
         self.slow, self.silent = set(), []
@@ -156,7 +164,7 @@ class NodeProbe:
             resolver.wait_for_any(targets, monotonic() + RESOLVE_S)
         deadline = monotonic() + timeout_s
         sent_at: dict[str, float] = {}
-        while waiting and monotonic() <= (last := self._extend(deadline, waiting)):
+        while waiting and monotonic() <= (last := min(self._extend(deadline, waiting), until)):
             for endpoint, socket in self._poll(waiting, last):
                 if socket is self._failures.get(endpoint):
                     failed = self._on_event(endpoint)
@@ -211,6 +219,35 @@ class NodeProbe:
             if endpoint not in self._members:
                 self._drop(endpoint)  # or it would reconnect for ever
         return responses
+
+    def choose_cluster(self, endpoints: Sequence[str], timeout_s: float = ROUND_S) -> bool:
+        """Follow the endpoints' majority, as a client does. Return False if no cluster responds.
+        Raises `Unavailable` for a tie."""
+        if self._cluster:
+            return True
+        votes = Votes(endpoints)
+
+        def is_final(responses: dict[str, Result]) -> bool:
+            for endpoint, response in located(responses).items():
+                votes.add(endpoint, response)
+            return votes.is_final()
+
+        def has_vote(responses: dict[str, Result]) -> bool:
+            return is_final(responses) or votes.winner() != 0
+
+        self.request(endpoints, Locate(), timeout_s=timeout_s, enough=has_vote)
+        if not votes.winner():
+            return False
+        until = monotonic() + WAIT_S
+        while votes.silent and not votes.is_final() and monotonic() < until:
+            self.request(votes.silent, Locate(), enough=is_final, until=until)
+        self._cluster = votes.winner()
+        if not self._cluster:
+            raise Unavailable(votes.describe_split())
+        return True
+
+    def _on_wrong_port(self, endpoint: str, text: str, _is_certain: bool) -> None:
+        self.wrong_ports[endpoint] = text
 
     def _extend(self, deadline: float, endpoints: Iterable[str]) -> float:
         """Allow for the distance to these nodes, and for their handshakes."""
@@ -310,15 +347,19 @@ class NodeProbe:
             if self._ways.is_foreign(endpoint, cluster):
                 return False
             self.mismatches.pop(endpoint, None)
+            self.wrong_ports.pop(endpoint, None)
             self._credentials.reset(endpoint)
             self._accepted = True
             assert isinstance(response, ResponseFrame)
             for sequence, result in zip(response.sequences, response.results, strict=True):
-                if sequence == self._sequence:
-                    is_located = isinstance(result, Located)
-                    responses[endpoint] = (
-                        self._ways.learn(endpoint, result) if is_located else result
-                    )
+                if sequence != self._sequence:
+                    continue
+                if self._cluster and cluster not in (0, self._cluster):
+                    responses[endpoint] = Failure(Code.NOT_LEADER, "it is in another cluster")
+                elif isinstance(result, Located):
+                    responses[endpoint] = self._ways.learn(endpoint, result)
+                else:
+                    responses[endpoint] = result
         return True
 
     def _socket(self, endpoint: str) -> zmq.Socket[Any]:

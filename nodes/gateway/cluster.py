@@ -9,7 +9,7 @@ only its own.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple, TypeVar
 
 from ...clients.cache.cache import AsyncCache
@@ -85,10 +85,16 @@ class Cluster:
     can raise `CoterieError`."""
 
     def __init__(
-        self, endpoints: Sequence[str], name: str, keys: KeyPath = "", user: int = 0
+        self,
+        endpoints: Sequence[str],
+        name: str,
+        keys: KeyPath = "",
+        user: int = 0,
+        own_cluster: Callable[[], int] = lambda: 0,
     ) -> None:
         self._driver = Driver(settings(list(endpoints), name, 10.0, 5.0, keys))
         self._driver.user = user
+        self._driver.own_cluster = own_cluster
         self._driver.read_at = tuple(endpoints[:1])
         self._acquiring: dict[_AcquireKey, _SharedAcquire] = {}
         self._probed: set[str] = set()

@@ -131,7 +131,8 @@ class Gateway:
         self._options = options
         self._access = access
         self._users = UserClients(access, self._connect) if access is not None else None
-        self._cluster = Cluster(options.endpoints, f"http@{options.node}", options.keys)
+        self._own_cluster = lambda: engine.identity.cluster if engine is not None else 0
+        self._cluster = self._new_client()
         self._overview = Overview(self._cluster, options.node, options.endpoints, options.keys)
         self._replica = LocalReplica(engine)
         self._queues = Shared(QueueReader(self._cluster).read)
@@ -159,10 +160,14 @@ class Gateway:
         self._acceptor: Acceptor | None = None
         self._listener: Listener | None = None
 
+    def _new_client(self, user: int = 0) -> Cluster:
+        options = self._options
+        name = f"http@{options.node}"
+        return Cluster(options.endpoints, name, options.keys, user, self._own_cluster)
+
     def _connect(self, user: User) -> tuple[Cluster, list[Route]]:
         """A cluster client that acts as this user, and the routes that use it."""
-        options = self._options
-        cluster = Cluster(options.endpoints, f"http@{options.node}", options.keys, user.id)
+        cluster = self._new_client(user.id)
         return cluster, self._routes_through(cluster, "")
 
     def _routes_through(self, cluster: Cluster, token: str) -> list[Route]:

@@ -756,6 +756,7 @@ def test_a_plugins_batch_is_sent_in_that_turn(cluster: PartitionedCluster) -> No
 
 def test_notifications_and_deadlines_reach_the_plugin(cluster: PartitionedCluster) -> None:
     client, watching = with_keepalives(cluster)
+    client.core.choice.assume(77)
     for frame in cluster.codec.encode_notification("tally", 77, [Notice(3)]):
         client.core.receive(ENDPOINTS[0], frame, client.now)
     assert watching.notifications == [Notice(3)]
