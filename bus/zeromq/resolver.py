@@ -14,6 +14,7 @@ import re
 import signal
 import socket
 import time
+import weakref
 from collections.abc import Collection
 
 from ..timers import monotonic
@@ -31,6 +32,8 @@ logger = logging.getLogger("coterie.dns")
 running: set[_Name] = set()
 """The names that have a thread."""
 
+_names: weakref.WeakSet[_Name] = weakref.WeakSet()
+
 
 class _Name:
     """The addresses of one endpoint. At most one lookup runs at a time."""
@@ -41,6 +44,7 @@ class _Name:
         self.failing = False
         self._host, self._port = host, port
         self._stale_at = 0.0
+        _names.add(self)
         if host == "localhost":  # RFC 6761, section 6.3
             self._update(["127.0.0.1", "[::1]"])
             self._stale_at = float("inf")
@@ -87,8 +91,9 @@ def _name(endpoint: str) -> _Name | None:
 
 
 def after_fork() -> None:
-    """Forget all names, because running lookups do not survive a fork."""
-    _name.cache_clear()
+    """Running lookups do not survive a fork. The addresses stay, because DNS may be down."""
+    for name in _names:
+        name.lookup = unpatched("_thread", "allocate_lock")()
     running.clear()
 
 

@@ -1,6 +1,7 @@
 """Connections by host name, against a fake resolver and loopback addresses."""
 
 import asyncio
+import multiprocessing
 import socket
 import threading
 
@@ -23,7 +24,7 @@ def hosts(monkeypatch):
     table, done = {}, threading.Event()
 
     def getaddrinfo(host, port, **options):
-        if host == "slow.test":
+        if host == "slow.test" or table.get(host) == "hangs":
             done.wait()
         if host == "late.test":
             done.wait(0.2)
@@ -76,6 +77,26 @@ def test_addresses_outlast_a_dns_outage_but_not_their_record(hosts, caplog):
     del hosts["node.test"]
     until(lambda: not resolver.addresses(endpoint), "it is forgotten")
     assert caplog.text.count("node.test:1") == 1
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_fork_during_a_dns_outage_keeps_the_addresses_and_looks_up_again(hosts):
+    endpoint, hosts["node.test"] = "tcp://node.test:1", ["127.0.0.1"]
+    until(lambda: resolver.addresses(endpoint) and not resolver.pending(endpoint), "it resolves")
+    hosts["node.test"] = "hangs"
+    until(lambda: resolver.addresses(endpoint) and resolver.pending(endpoint), "a lookup hangs")
+
+    def in_child():
+        hosts["node.test"] = socket.EAI_AGAIN
+        assert resolver.addresses(endpoint) == ("tcp://127.0.0.1:1",)
+        hosts["node.test"] = ["127.0.0.2"]
+        until(lambda: resolver.addresses(endpoint) == ("tcp://127.0.0.2:1",), "DNS is back")
+
+    child = multiprocessing.get_context("fork").Process(target=in_child)
+    child.start()
+    child.join()
+    hosts["node.test"] = ["127.0.0.1"]
+    assert child.exitcode == 0
 
 
 def test_a_command_waits_for_its_first_address(hosts):
