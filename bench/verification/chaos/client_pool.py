@@ -204,6 +204,11 @@ class ClientPool:
                 return f"{', '.join(late)} made no progress" if late else ""
             time.sleep(0.1)
 
+    def recovery_s(self, since: int) -> float:
+        """How long after the `log.now()` time `since` the slowest client completed an operation."""
+        timed = [one for one in self.living() if WORKLOADS[one.config.workload].shows_recovery]
+        return max((_first_done_s(one.history, since) for one in timed), default=0.0)
+
     def end(self) -> None:
         """Ask all clients to finish and wait for them."""
         for one in self.living():
@@ -241,6 +246,12 @@ class ClientPool:
                 with open(one.history, "rb") as file:
                     found += decode(file)
         return found
+
+
+def _first_done_s(history: Path, since: int) -> float:
+    with open(history, "rb") as file:
+        times = [one.returned or 0 for one in decode(file) if one.outcome == "done"]
+    return (min((at for at in times if at >= since), default=now()) - since) / 1e9
 
 
 def _done(one: Client) -> int:

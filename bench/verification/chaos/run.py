@@ -21,7 +21,7 @@ from ....clients.errors import Unavailable
 from ....protocols import features
 from ....protocols.versions import CLUSTER_VERSION
 from ...harness.clusters import as_user
-from . import single, workloads
+from . import log, single, workloads
 from .balancer import Balancer
 from .client_pool import ClientDied, ClientPool
 from .cluster import RUNNER, ChaosCluster, Sandbox
@@ -209,12 +209,11 @@ class Run:
                     self._hold_single_fault(testbed, seed)
                 nemesis = Nemesis(testbed, self._decks, seed, owed)
                 nemesis.inject(seconds)
+                faults_ended = log.now()
                 self._count(testbed)
                 nemesis.end()
-                healed = time.monotonic()
                 self._await(clients, "after the faults", RECOVERY_S)
-                waited_s = time.monotonic() - healed
-                report.went_on_s_max = max(report.went_on_s_max, waited_s)
+                report.went_on_s_max = max(report.went_on_s_max, clients.recovery_s(faults_ended))
                 self._weigh_queues(testbed)
                 clients.end()
                 finishing = [name for name in running if self._workloads[name].finishes]

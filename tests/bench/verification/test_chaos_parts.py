@@ -5,12 +5,16 @@ from __future__ import annotations
 import random
 import socket
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from coterie.bench.verification.chaos import faults, workloads
+from coterie.bench.verification.chaos.client_pool import ClientPool
 from coterie.bench.verification.chaos.damage import flip, power_off, truncate
+from coterie.bench.verification.chaos.log import Log
 from coterie.bench.verification.chaos.node import FORGETS, UndoLogDisk, read_undo_log, undo_log_path
 from coterie.bench.verification.chaos.observed import _behind
 from coterie.bench.verification.chaos.report import Report
@@ -302,3 +306,21 @@ def test_a_workloads_records_can_be_decoded(tmp_path: Path) -> None:
         records: list[Record] = decode(file)
     assert records == [done, refused, unknown]
     assert [record.outcome for record in records] == ["done", "refused", "unknown"]
+
+
+def test_recovery_ends_with_each_clients_first_short_operation(tmp_path: Path) -> None:
+    def client(workload: str, *ends: tuple[int, Any]) -> Any:
+        log = Log(str(tmp_path / workload))
+        for second, outcome in ends:
+            record = log.begin(workload, "key", "action")
+            log.write(replace(record, invoked=0, returned=second * 10**9, outcome=outcome))
+        config = SimpleNamespace(workload=workload)
+        return SimpleNamespace(config=config, history=tmp_path / workload)
+
+    clients = [
+        client("lock", (9, "done"), (11, "refused"), (12, "done"), (20, "done")),
+        client("cache", (11, "done")),
+        client("workers", (40, "done")),
+    ]
+    pool: Any = SimpleNamespace(living=lambda: clients)
+    assert ClientPool.recovery_s(pool, 10 * 10**9) == 2.0

@@ -149,6 +149,8 @@ class Workload(ABC):
     cluster_version = 1
     """It sits out the rounds that begin at a lower version."""
     async_only = False
+    shows_recovery = True
+    """Whether its operations are so short that the first one after a fault times the recovery."""
     tasks_per_thread = 2
     """How many tasks share the thread of a sync client. Each blocks the others during its calls."""
 

@@ -47,6 +47,7 @@ CAUGHT = b"caught"
 
 class WorkersWorkload(Workload):
     async_only = True
+    shows_recovery = False  # A cycle takes about 10 s, even without faults.
 
     async def work(self, work: Work) -> None:
         if work.task or work.config.part:
