@@ -12,13 +12,17 @@ from typing import Any, TypeAlias
 
 from ..protocols.lock.plugin import is_valid_name
 from .config import parsing
-from .errors import BadName
+from .errors import BadName, CoterieError
 
 Duration: TypeAlias = float | timedelta | str
 """Seconds, a `timedelta`, or a string with a unit such as "50ms"."""
 
 SECONDS_MAX = 366 * 86_400.0
 LEASE_MIN_S, LEASE_MAX_S = 0.001, 12 * 3_600.0
+
+
+class WrongType(CoterieError, TypeError):
+    """For arguments that earlier releases refused with a plain `CoterieError`."""
 
 
 def quote_name(name: str) -> str:
@@ -53,7 +57,7 @@ def check_integer(what: str, number: Any, next_step: str = "convert it with int(
         return operator.index(number)
     except TypeError:
         next_step = "give a number" if number is None else next_step
-        raise TypeError(f"{what} must be an integer, not {number!r:.100}; {next_step}") from None
+        raise WrongType(f"{what} must be an integer, not {number!r:.100}; {next_step}") from None
 
 
 def check_many(method: str, what: str, items: object) -> None:

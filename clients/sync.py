@@ -153,6 +153,8 @@ class Client:
         `name` defaults to the lock's name. Give two conditions on one lock different names, or
         notifying one may wake a waiter of the other.
         """
+        if not isinstance(lock, Lock):
+            raise TypeError(f"{lock!r} is not a lock of a Client; pass client.lock(name)")
         return Condition(self._impl.condition(lock._impl, name))
 
     def election(self, name: str) -> Election:

@@ -12,6 +12,7 @@ from typing import Any, Self
 
 from ..protocols.topic.messages import BODY_BYTES_MAX
 from .arguments import Duration, check_name, wait_of
+from .callbacks import keywords_only
 from .codecs import Codec, Loads, encoder_of
 from .core.topics.records import (
     PublishRequest,
@@ -215,6 +216,7 @@ class AsyncTopic(Named):
             raise TooLarge(f"{text}. Store it elsewhere and send a reference")
         return expect(await self._channel.request(PublishRequest(topic=self.name, body=data)), int)
 
+    @keywords_only("iterate over its result for the messages")
     def subscribe(
         self, *, max_length: int = MAX_LENGTH, max_bytes: int = MAX_BYTES
     ) -> AsyncSubscription:
@@ -281,6 +283,7 @@ class Topic(Named):
 
     publish = blocking(AsyncTopic.publish)
 
+    @keywords_only("iterate over its result for the messages")
     def subscribe(
         self, *, max_length: int = MAX_LENGTH, max_bytes: int = MAX_BYTES
     ) -> Subscription:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from datetime import timedelta
 from typing import Any, TypeAlias
 
@@ -61,6 +61,11 @@ class CoterieCache(BaseCache):
     def _key(self, key: object) -> str:
         return f"{self._prefix()}{key}"
 
+    def _keys(self, keys: tuple[object, ...]) -> list[str]:
+        if len(keys) == 1 and isinstance(keys[0], list | Set | Iterator):
+            raise TypeError("Flask-Caching takes each key as an argument; pass *keys")
+        return [self._key(key) for key in keys]
+
     def _ttl(self, timeout: Timeout) -> float | None:
         given: float | timedelta = self.default_timeout if timeout is None else timeout
         seconds = given.total_seconds() if isinstance(given, timedelta) else float(given)
@@ -72,7 +77,7 @@ class CoterieCache(BaseCache):
         return self._cache.get(self._key(key))
 
     def get_many(self, *keys: str) -> list[Any]:
-        names = [self._key(key) for key in keys]
+        names = self._keys(keys)
         values = self._cache.get_many(names)
         return [values.get(name) for name in names]
 
@@ -100,12 +105,12 @@ class CoterieCache(BaseCache):
         return self._cache.delete(self._key(key))
 
     def delete_many(self, *keys: str) -> list[Any]:
-        self._cache.delete_many([self._key(key) for key in keys])
+        self._cache.delete_many(self._keys(keys))
         return list(keys)
 
     def unlink(self, *keys: str) -> int | None:
         """Like `delete_many`, but return how many keys existed."""
-        return self._cache.delete_many(map(self._key, keys)) if keys else None
+        return self._cache.delete_many(self._keys(keys)) if keys else None
 
     def clear(self) -> bool:
         """Delete the keys with this backend's prefix. Return False if no key had it."""

@@ -22,7 +22,7 @@ from ...protocols.coordination.messages import (
 )
 from ...protocols.errors import Code
 from ...protocols.plugin import Failure, Message
-from ..arguments import Duration, check_name, timeout_limit
+from ..arguments import Duration, check_integer, check_name, timeout_limit
 from ..core.calls import RESPONSE_GRACE_S
 from ..core.core import Call
 from ..errors import BrokenBarrier, Indeterminate, expect, unexpected
@@ -47,6 +47,7 @@ class AsyncBarrier(Named):
 
     def __init__(self, channel: Channel, name: str, parties: int, timeout: Duration | None) -> None:
         check_name(name, "barrier")
+        parties = check_integer("parties", parties)
         if parties < 1:
             raise ValueError("parties must be > 0")
         timeout_limit(timeout)

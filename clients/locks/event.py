@@ -10,7 +10,7 @@ from ...protocols.coordination.messages import (
     WaitEvent,
 )
 from ...protocols.plugin import Message
-from ..arguments import Duration, check_name, timeout_limit
+from ..arguments import Duration, check_flag, check_name, timeout_limit
 from ..core.core import Call
 from ..errors import Timeout, expect
 from ..runtime.channel import Channel
@@ -34,7 +34,7 @@ class AsyncEvent(Named):
         check_name(name, "event")
         self.name = name
         self._channel = channel
-        self._durable = bool(durable)
+        self._durable = check_flag("durable", durable)
         channel.driver.state(Holdings)  # which notes the events that are set
 
     async def is_set(self) -> bool:

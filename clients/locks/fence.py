@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 
 from ...protocols.coordination.messages import CheckFence, FencePassed
-from ..arguments import check_name
+from ..arguments import WrongType, check_integer, check_name
 from ..core.records import Call
 from ..errors import StaleToken, expect
 from ..runtime.channel import Channel
@@ -14,9 +14,11 @@ from ..runtime.sync_api import blocking
 from .grant import Grant
 
 
-def _refuse_grant(token: object) -> None:
+def _check_token(token: object) -> None:
     if isinstance(token, Grant):
         raise TypeError("a fence checks a token, not a grant: write check(grant.token)")
+    if isinstance(token, bool) or not hasattr(token, "__int__"):  # `acquire` returns a bool
+        raise WrongType(f"a token must be an integer, not {token!r}; pass lock.token")
 
 
 class Fence:
@@ -38,7 +40,7 @@ class Fence:
 
     def check(self, token: int) -> None:
         """Record `token`. Raises `StaleToken` if a higher one was seen; an equal one passes."""
-        _refuse_grant(token)
+        _check_token(token)
         with self._mutex:
             if token < self._highest:
                 raise StaleToken(
@@ -68,8 +70,8 @@ class AsyncClusterFence(Named):
 
     async def check(self, token: int) -> None:
         """Record `token`. Raises `StaleToken` if a higher one was seen; an equal one passes."""
-        _refuse_grant(token)
-        call = Call("coordination", CheckFence(self.name, token))
+        _check_token(token)
+        call = Call("coordination", CheckFence(self.name, check_integer("a token", token)))
         expect(await self._channel.request(call), FencePassed)
 
 

@@ -32,7 +32,16 @@ from ...protocols.lock.messages import (
     GrantedAll,
 )
 from ...protocols.plugin import Failure
-from ..arguments import Duration, check_name, refuse_awaitable, timeout_limit
+from ..arguments import (
+    Duration,
+    check_flag,
+    check_integer,
+    check_many,
+    check_name,
+    refuse_awaitable,
+    timeout_limit,
+)
+from ..callbacks import check_callback
 from ..core.core import Call
 from ..core.policy import DEADLOCK_VICTIM
 from ..core.records import Session
@@ -96,12 +105,13 @@ class AsyncTransaction:
             LockLost: The transaction's session ended.
         """
         check_name(name)
+        shared = check_flag("shared", shared)
         limit = timeout_limit(timeout)
         until = None if limit == -1 else now() + limit
         number = await self._ensure_begun(True, until)
         if name in self._grants:
             self._grants[name].ensure_held()
-        operation = Acquire(name, bool(shared), limit != 0, number)
+        operation = Acquire(name, shared, limit != 0, number)
         call = self._waiting(operation, until)
         result = await self._driver.request(call)
         if type(result) is Granted:
@@ -123,6 +133,8 @@ class AsyncTransaction:
 
         Raises the errors of `lock`, and ValueError if a lock would need an upgrade.
         """
+        check_many("lock_all", "names", names)
+        shared = check_flag("shared", shared)
         # Iterate on the caller's thread: a generator may use this client.
         wanted: list[str] = []
         missing: set[str] = set()
@@ -151,7 +163,7 @@ class AsyncTransaction:
                 self._grants[name].ensure_held()
         missing = tuple(dict.fromkeys(name for name in wanted if name not in self._grants))
         if missing:
-            operation = AcquireAll(missing, bool(shared), limit != 0, number)
+            operation = AcquireAll(missing, shared, limit != 0, number)
             call = self._waiting(operation, until)
             result = await self._driver.request(call)
             if type(result) is not GrantedAll:
@@ -352,7 +364,7 @@ class Transaction:
 
 def pauses(attempts: int) -> Iterator[float]:
     """Return the pauses between attempts: exponential backoff with full jitter."""
-    if attempts < 1:
+    if check_integer("attempts", attempts) < 1:
         raise ValueError(f"attempts must be at least 1, not {attempts!r}")
     source = random.SystemRandom()
     return (DEADLOCK_VICTIM.delay(source, attempt) for attempt in range(attempts - 1))
@@ -362,6 +374,7 @@ async def run(
     begin: Callable[[int], AsyncTransaction], function: Callable[[Any], Any], attempts: int
 ) -> Any:
     """Call `function` in the transaction `begin(first id)`, retrying deadlock victims."""
+    check_callback("the argument of AsyncClient.run", function, "transaction", can_await=True)
     first, waiting = 0, pauses(attempts)
     while True:
         transaction = begin(first)
@@ -384,6 +397,7 @@ def run_blocking(
     attempts: int,
 ) -> T:
     """`run` for threads. It is no coroutine, so `function` may raise StopIteration."""
+    check_callback("the argument of Client.run", function, "transaction", can_await=False)
     first, waiting = 0, pauses(attempts)
     while True:
         transaction = begin(first)

@@ -14,6 +14,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 from ...bus.timers import monotonic
+from ...clients.arguments import check_flag, check_integer
 from ...clients.config import parsing
 from ...clients.errors import CoterieError, Unavailable
 from ...protocols.plugin import CONTROL, GroupId
@@ -90,18 +91,23 @@ class LocalCluster:
         keys: bool = False,
         partitions: int | None = None,
     ) -> None:
-        if not 1 <= nodes <= NODES_MAX:
+        if not 1 <= check_integer("nodes", nodes) <= NODES_MAX:
             raise ValueError(f"nodes={nodes}: must be from 1 to {NODES_MAX}")
         if partitions is not None and (
             type(partitions) is not int or not 1 <= partitions <= PARTITIONS_MAX
         ):
             raise ValueError(f"partitions={partitions!r}: must be from 1 to {PARTITIONS_MAX}")
+        if not isinstance(store, str):
+            raise TypeError("store must be a string: 'embedded', or Redis URLs with commas between")
+        for name, value in (env or {}).items():
+            if not isinstance(value, str | bytes | os.PathLike):
+                raise TypeError(f"env[{name!r}] must be a string; convert it with str()")
         try:
             store_urls(store)
         except ValueError as error:  # its text has no password
             raise ValueError(f"store: {error}") from None
         self._nodes = nodes
-        self._use_keys = keys
+        self._use_keys = check_flag("keys", keys)
         self._given = None if data_dir is None else parsing.path(data_dir).absolute()
         self._env = {**(env or {}), "COTERIE_STORE": store}
         if partitions is not None:
@@ -197,6 +203,7 @@ class LocalCluster:
 
         Raises `Unavailable` if no leader is elected within 30 seconds.
         """
+        group = check_integer("group", group, "a queue's is stats()['partition']")
         launch = self._running
         names = [plan.name for plan in launch.plans]
         with Administration(self.endpoints, keys=self.keys) as cluster:
@@ -295,6 +302,7 @@ class LocalCluster:
         return self._launch
 
     def _index(self, i: int) -> int:
+        i = check_integer("a node's index", i, "node1 is 0")
         plans = self._running.plans
         if not 0 <= i < len(plans):
             raise IndexError(f"node {i}: this cluster has nodes 0 to {len(plans) - 1}")

@@ -143,7 +143,7 @@ def test_refusals_are_handled_by_the_core(client, cluster, name):
         message.ack()
     assert queue.put(b"")
     with pytest.raises(coterie.CoterieError, match="cannot be sent"):
-        client.cache(name).cas("k", b"", "one")
+        client.cache(name).cas("k", b"", 2**70)
     with cluster.client() as other, other.lock(name):
         assert not client.lock(name).acquire(False)
         assert not client.lock(name).acquire(timeout=0.01)

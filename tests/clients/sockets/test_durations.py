@@ -36,10 +36,10 @@ def test_every_duration_may_be_a_timedelta(cluster):
     """The sync methods run the async ones, so this covers both."""
     called = set()
 
-    def call(target, method, *args, duration=MINUTE):
+    def call(target, method, *args, duration=MINUTE, **given):
         called.add((type(target).__name__, method))
         function = getattr(target, method)
-        return function(*args, **{p.name: duration for p in durations(function)})
+        return function(*args, **{p.name: duration for p in durations(function)} | given)
 
     name = "durations"
     with cluster.client(session_ttl=MINUTE, timeout=MINUTE) as c:
@@ -63,7 +63,7 @@ def test_every_duration_may_be_a_timedelta(cluster):
             assert call(t, "lock", f"{name}/a") and call(t, "lock_all", [f"{name}/b"])
 
         queue = call(c, "queue", name)
-        call(queue, "put", b"delayed")
+        call(queue, "put", b"delayed", ttl=2 * MINUTE)
         queue.put_many([b"a", b"b"], ttl=MINUTE, timeout=MINUTE, delay=timedelta(0))
         call(call(queue, "get"), "nack")
         call(call(queue, "get_many", 1)[0], "extend")
