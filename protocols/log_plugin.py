@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any, Protocol
 
-from .plugin import Command, Failure, Plugin, Port, Result
+from .plugin import Command, Failure, Message, Plugin, Port, Result
 from .records import (
     Configuration,
     Entry,
@@ -125,7 +125,9 @@ class LogPlugin(Plugin, Protocol):
         """A member's incarnation: 0 if not yet seen, None if the node is not a known member."""
         ...
 
-    def on_foreign_frame(self, sender: NodeId, cluster: int) -> None:
+    def on_foreign_frame(
+        self, sender: NodeId, cluster: int, messages: Sequence[Message] = ()
+    ) -> None:
         """A peer frame carries the id of a cluster that this node does not belong to."""
         ...
 

@@ -31,6 +31,8 @@ class Members(Protocol):
     def shared(self) -> bool: ...
     @property
     def awaits_list(self) -> bool: ...
+    @property
+    def hears_claims(self) -> bool: ...
     def may_act_as(self, key: str, node: str) -> bool: ...
 
 
@@ -110,6 +112,8 @@ class Authenticator:
             known = public in self._keys.current.admins or self.is_user(public)
         elif domain == NODES and self.members is not None and self.members.awaits_list:
             known = self._keys.current.is_cluster_key(public) or None  # for introductions
+        elif domain == NODES and self.members is not None and self.members.hears_claims:
+            known = self._keys.current.is_cluster_key(public)
         else:
             known = False if self.is_current() else None
         if known is None:

@@ -18,6 +18,7 @@ from ...protocols.queue.quotas import DISK, MEMORY, RESIDENT_DIVISOR, reserve_of
 from ...protocols.raft.joining.bootstrap import UPDATE_PEERS
 from ...protocols.records import VOTERS_MAX
 from ..monitoring.reasons import (
+    ADVISORY,
     CLUSTER_ERRORS,
     Cause,
     Reason,
@@ -57,12 +58,7 @@ class Diagnosis(NamedTuple):
     @property
     def pending(self) -> list[Reason]:
         """What keeps the members from being fully replicated."""
-        return [
-            problem
-            for problem in self.problems
-            if problem.code
-            not in (Cause.NOT_MEMBER, Cause.STORE, Cause.QUEUE_LIMIT, Cause.OVERRIDDEN, Cause.KEYS)
-        ]
+        return [problem for problem in self.problems if problem.code not in ADVISORY]
 
 
 def diagnose(
@@ -99,7 +95,11 @@ def diagnose(
     ]
     outages = {group.number: group.outage(quorum, bool(earlier)) for group in groups}
     blocked = [g.number for g in groups if outages[g.number] is Cause.UNAVAILABLE and g.is_full()]
-    problems += group_reasons(pair for pair in outages.items() if pair[0] not in blocked)
+    has_foreign = bool(problems) or any(r["raft"].get("foreign") for r in reports.values())
+    problems += [
+        _without_rash_recovery(outage, groups[CONTROL], has_foreign)
+        for outage in group_reasons(pair for pair in outages.items() if pair[0] not in blocked)
+    ]
     if blocked:
         problems.append(full_majority(blocked))
     if quorum and not partitions:
@@ -139,6 +139,8 @@ def diagnose(
         problems.append(Reason(Cause.NOT_MEMBER, message, "run: coterie member add NODE HOST:PORT"))
     for report in reports.values():
         problems += msgspec.convert(report["process"].get("overrides", []), list[Reason])
+        if report["node"] in members:
+            problems += msgspec.convert(report["process"].get("risks", []), list[Reason])
     problems += loaded_keys.problems(
         {n: r for n, r in reports.items() if n in members}, cluster_keys
     )
@@ -148,6 +150,20 @@ def diagnose(
         sum(group.ready() for group in groups),
         sum(len(group.expected) for group in groups),
     )
+
+
+def _without_rash_recovery(outage: Reason, control: _Group, has_foreign: bool) -> Reason:
+    """Recovery creates a cluster, so it is the wrong step while another one may be serving."""
+    if has_foreign:
+        step = "first find out which cluster holds your data; the other one may be serving"
+    elif not control.members:
+        step = (
+            "no node that answers has data. If their cluster exists, name its other members with"
+            " --endpoints; otherwise follow the nodes' own steps"
+        )
+    else:
+        return outage
+    return replace(outage, next_step=step)
 
 
 def _applied(report: Report) -> int:

@@ -55,6 +55,7 @@ LASTING = (
     Cause.QUEUE_LIMIT,
     Cause.OVERRIDDEN,
     Cause.KEYS,
+    Cause.SETTINGS,
 )
 
 

@@ -17,9 +17,11 @@ from ...clients.config import key_files, parsing
 from ..admin import rotation
 from ..config.addresses import Peer, parse_name, parse_peers, peer_address
 from ..files import replace_file, sync_directory
+from ..server.risks import SAFE_PEERS_MIN
 from .common import checking
 
 ADMIN_KEY, NODE_KEY, CONFIG = "admin.key", "node.key", "coterie.toml"
+BOOTSTRAP_FILE = "bootstrap.once"
 
 
 @click.command()
@@ -56,6 +58,12 @@ def init(peers: str, out: Path) -> None:
         "coterie user add web --allow 'queue:jobs*:write' --out web.key"
     )
     click.echo(f"Keep {out} private and backed up: each key in it controls the cluster.")
+    _mention_bootstrap_files(out)
+
+
+def _mention_bootstrap_files(directory: Path) -> None:
+    for file in sorted(directory.glob(f"*/{BOOTSTRAP_FILE}")):
+        click.echo(f"{file} asks for a new cluster. Once that runs, keep no copy of it.", err=True)
 
 
 def _write_cluster(directory: Path, nodes: tuple[Peer, ...]) -> None:
@@ -75,6 +83,9 @@ def _write_cluster(directory: Path, nodes: tuple[Peer, ...]) -> None:
             "keys": NODE_KEY,
             "data": "data",
         }
+        if len(nodes) < SAFE_PEERS_MIN:
+            settings["bootstrap_file"] = BOOTSTRAP_FILE
+            replace_file(folder / BOOTSTRAP_FILE, "Lets this node create a cluster, once.\n")
         lines = ["# See 'coterie node --help'. Paths are relative to this file.\n"]
         lines += [f"{name} = {json.dumps(value)}\n" for name, value in settings.items()]
         replace_file(folder / CONFIG, "".join(lines))
@@ -116,6 +127,7 @@ def add(name: str, directory: Path) -> None:
         own = shared.for_node(name)
         key_files.save(target, own, replace=exists)
     click.echo(f"wrote {target}; copy it to {name}", err=True)
+    _mention_bootstrap_files(directory)
     click.echo(own.own_public)
 
 

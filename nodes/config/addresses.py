@@ -152,6 +152,12 @@ def parse_bind(text: str, own: Peer) -> Endpoints:
     return Endpoints(*(f"tcp://{host}:{port}" for port in ports))
 
 
+def lone_address(bind: Endpoints, advertised: str) -> str:
+    """The `--peers` address of a node that was given none."""
+    host = host_of(bind.client)
+    return ":".join((host_of(advertised) if host in _WILDCARDS else host, *_ports(bind)))
+
+
 def default_http_port(client_bind: str) -> str:
     port = int(client_bind.rpartition(":")[2]) + HTTP_OFFSET
     return str(port if port <= 65535 else 0)

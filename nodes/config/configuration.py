@@ -8,6 +8,7 @@ and the accepted form.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -50,6 +51,12 @@ class NodeConfiguration:
         one_of(BootstrapMode, "is not one of all (wait for every peer), majority (after 30 s)"),
         "majority",
         "Empty --peers that a new cluster needs: all, or a majority after 30 s [{default}].",
+    )
+    bootstrap_file: Path | None = setting(
+        lambda text: parsing.path(text) if text else None,
+        "",
+        "Create a cluster only if this file exists, and then delete it.",
+        form="path",
     )
     partitions: int | None = setting(
         parsers.partitions,
@@ -197,6 +204,11 @@ class NodeConfiguration:
             for peer in self.peers
         )
 
+    def may_bootstrap(self) -> bool:
+        """Whether this node would take part in creating a cluster, if it started empty now."""
+        is_requested = self.bootstrap_file is None or os.path.exists(self.bootstrap_file)
+        return is_requested and not self.join
+
     @property
     def raft_settings(self) -> Settings:
         is_local_cluster = self.parent_pipe is not None
@@ -208,6 +220,7 @@ class NodeConfiguration:
             peer_grace_s=self.peer_grace_s,
             heartbeat_s=self.heartbeat_s,
             bootstrap_all=self.bootstrap == "all",
+            may_bootstrap=self.may_bootstrap(),
             listens_first=not is_local_cluster,
             finishes_upgrades=is_local_cluster,
         )
@@ -228,7 +241,7 @@ class NodeConfiguration:
             if declared.default is not DERIVED
         }
         name = values["name"]
-        peers = sources.read("peers", f"{name}=127.0.0.1:{addresses.PORT}")
+        peers = sources.read("peers", "" if sources.given("peers") else _lone_peer(name, sources))
         own = next((peer for peer in peers if peer.name == name), None)
         if own is None:
             known = ", ".join(peer.name for peer in peers)
@@ -263,6 +276,14 @@ class NodeConfiguration:
 _FIELDS = settings_of(NodeConfiguration)
 SETTINGS = {declared.key: declared for declared in _FIELDS.values()}
 """By key, in the order of `coterie node --help`."""
+
+
+def _lone_peer(name: str, sources: Sources) -> str:
+    """The default of `peers`: this node, where it listens."""
+    local = Peer(name, *addresses.parse_address(f"127.0.0.1:{addresses.PORT}"))
+    bind = sources.read("bind", addresses.default_bind(local), own=local)
+    advertised = sources.read("advertise", local.client_endpoint)
+    return f"{name}={addresses.lone_address(bind, advertised)}"
 
 
 def _check_combination(node: NodeConfiguration, sources: Sources) -> None:

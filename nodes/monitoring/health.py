@@ -15,7 +15,6 @@ from ...protocols.placement.machine import Placed, PlacementTable
 from ...protocols.plugin import CONTROL, FOREVER, GroupId
 from ...protocols.raft.consensus.rollback import VERIFY_EVERY_BEATS
 from ...protocols.raft.consensus.state.group import Group, Role
-from ...protocols.raft.joining.bootstrap import UPDATE_PEERS
 from ...protocols.raft.plugin import Raft
 from ...protocols.records import VOTERS_MAX, Member
 from ..engine.engine import Engine
@@ -195,17 +194,10 @@ class HealthMonitor:
         row = table.nodes.get(self._node)
         if row is None or row.state == "joining":
             message = f"{self._node} has not finished joining a cluster"
-            silent = ", ".join(self._raft.bootstrap.waiting_for())
-            step = f"if this lasts, check that it can reach {silent or 'its peers'}"
-            if self._raft.bootstrap.contacted_by:
-                step = self._raft.bootstrap.contact_advice()
-            elif not self._raft.cluster and len(self._raft.turn.configured) == 1:
-                step = "wait: it listens for an existing cluster before it creates one"
-            elif silent and self._raft.bootstrap.claimed:
-                step += f". If they were replaced, {UPDATE_PEERS}"
-            elif silent:
-                step += f". If they already form a cluster, {self._raft.bootstrap.join_advice()}"
-            elif self._raft.cluster and self._raft.configuration() is None:
+            step = "if this lasts, check that it can reach its peers"
+            if not self._raft.cluster:
+                step = self._raft.bootstrap.why_waiting()
+            elif self._raft.configuration() is None:
                 # Peers whose settings list a removed node still tell it their cluster id.
                 step += f". If it is not a member, {self._raft.bootstrap.join_advice()}"
             yield Reason(Cause.JOINING, message, step)

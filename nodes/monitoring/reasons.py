@@ -34,6 +34,7 @@ class Cause(StrEnum):
     QUEUE_LIMIT = "queue_limit"
     OVERRIDDEN = "overridden"
     KEYS = "keys"
+    SETTINGS = "settings"
 
 
 OUTAGES = frozenset({Cause.UNAVAILABLE, Cause.MAJORITY_LOST, Cause.LAST_REPLICA})
@@ -41,6 +42,11 @@ OUTAGES = frozenset({Cause.UNAVAILABLE, Cause.MAJORITY_LOST, Cause.LAST_REPLICA}
 
 CLUSTER_ERRORS = OUTAGES | {Cause.FOREIGN_CLUSTER, Cause.VERSION_MISMATCH}
 """Data is unavailable or members disagree: `coterie status` exits 1. The others are warnings."""
+
+ADVISORY = frozenset(
+    {Cause.NOT_MEMBER, Cause.STORE, Cause.QUEUE_LIMIT, Cause.OVERRIDDEN, Cause.KEYS, Cause.SETTINGS}
+)
+"""The members can be fully replicated in spite of these."""
 
 WAIT = "run 'coterie member wait' before you stop another node"
 
@@ -65,7 +71,8 @@ _GROUP_TEXTS = {
     Cause.UNAVAILABLE: (
         "data is unavailable: no working majority in {groups}",
         "start the stopped nodes on their data and check disks and network; "
-        "if their data is lost for good, run 'coterie recover'",
+        "they may be serving out of reach. If their data is lost for good, see 'Lost majority' in"
+        " docs/runbook.md",
     ),
     Cause.LAST_REPLICA: (
         "data is unavailable until the last replica of {groups} has been copied",

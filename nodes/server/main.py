@@ -15,6 +15,7 @@ from ..monitoring import logs
 from ..storage.disk import DirectoryInUse, DiskError
 from ..storage.wal import CorruptLog, ForeignLog
 from ..system import use_one_heap
+from .bootstrap_files import SecondCluster
 from .process import EXIT_DISK, EXIT_REFUSED, NodeProcess
 
 EXIT_FAULT, EXIT_DATA = 1, 65
@@ -42,7 +43,7 @@ def run(configuration: NodeConfiguration) -> int:
         code, reason = EXIT_DATA, str(error)
     except DiskError as error:
         code, reason = EXIT_DISK, str(error)
-    except (BadPlugin, BrokenDistribution, UnsupportedVersion) as error:
+    except (BadPlugin, BrokenDistribution, SecondCluster, UnsupportedVersion) as error:
         code, reason = EXIT_REFUSED, str(error)
     except PermissionError as error:
         text = "give this user access to the directory, or choose another with --data"

@@ -28,6 +28,7 @@ from ...bus.zeromq import descriptors
 from ...protocols.migrations import UnsupportedVersion
 from ...protocols.plugin import Failure, Plugin
 from ...protocols.queue.plugin import QueuePlugin
+from ...protocols.raft.joining.bootstrap import SECOND_CLUSTER
 from ...protocols.raft.plugin import Raft
 from ...protocols.session.plugin import SessionPlugin
 from .. import identity as identities
@@ -52,6 +53,7 @@ from ..storage.maintenance import DiskMaintenance
 from ..storage.space import SpaceMonitor
 from ..stores.dispatcher import Store, StoreDispatcher
 from ..system import monotonic_s, processor_s, raise_descriptor_limit, resident_bytes
+from . import bootstrap_files
 from .gc_policy import Collector
 from .housekeeping import Housekeeping
 from .key_watcher import KeyWatcher
@@ -59,6 +61,7 @@ from .overrides import overrides
 from .peers import RETRY_S, PeerLinks
 from .permissions import enforce
 from .receiver import Receiver
+from .risks import risks
 from .sender import Sender
 from .store_choice import choose_store
 from .turn import LEAVING_POLL_S, TurnRunner
@@ -88,6 +91,7 @@ class NodeProcess:
         self._build = build_id()
         self._began_s = monotonic_s()
 
+        bootstrap_files.refuse_if_stopped(configuration.data_dir)
         raise_descriptor_limit()
         self._waiting = contextlib.ExitStack()
         self._context: zmq.Context[Any] = zmq.Context(io_threads=IO_THREADS)
@@ -95,6 +99,8 @@ class NodeProcess:
             undo.callback(self._context.term)
             self._storage = storage = open_storage(configuration)
             undo.callback(storage.disk.close)
+            if storage.identity.cluster:
+                bootstrap_files.delete_request(configuration.bootstrap_file)
             self._store_urls = choose_store(configuration, storage)
             plugins = installed(configuration, external=bool(self._store_urls))
             self._codec = bus_codec(plugins)
@@ -140,6 +146,7 @@ class NodeProcess:
             monotonic_s,
             deaf=configuration.deaf,
             on_request=clients.record,
+            hears_claims=lambda: self._member_keys.trusted.hears_claims,
         )
         self._requests = self._receiver.requests
         self._sender = Sender(
@@ -405,6 +412,7 @@ class NodeProcess:
                 identities.save(self._storage.directory, self.engine.identity)
             except OSError as error:
                 self._on_write_failed(disk_error("save the cluster id", error))
+            bootstrap_files.delete_request(self.configuration.bootstrap_file)
             logs.log(logs.info, "joined", cluster=f"{effects.cluster:016x}")
         for note in effects.notes:
             logs.log(logs.info, "note", text=note)
@@ -414,6 +422,7 @@ class NodeProcess:
             self._followed_changes = self._member_keys.changes
             self._peers.follow(self.engine.log.configuration())
             self._key_watcher.follow(self._peers)
+            self._risks()  # starts the DNS lookups that the next status report needs
         for member in effects.introduced:
             self._peers.on_introduction(member)
 
@@ -421,6 +430,8 @@ class NodeProcess:
         if self._turns.may_exit:
             self._stop(EXIT_OK, "received a signal")
         if effects.stop is not None:
+            if effects.stop is SECOND_CLUSTER:
+                bootstrap_files.mark_stopped(self._storage.directory)
             self._stop(EXIT_REFUSED, effects.stop.text)
         for group, leader, term in effects.led:
             logs.log(logs.info, "leader", group=group, term=term, leader=leader or "none")
@@ -495,6 +506,7 @@ class NodeProcess:
                 "incarnation": f"{self.engine.identity.incarnation:016x}",
                 "health": msgspec.to_builtins(self._check_health()),
                 "overrides": msgspec.to_builtins(self._overrides()),
+                "risks": msgspec.to_builtins(self._risks()),
                 "up_s": round(monotonic_s() - self._began_s, 3),
                 "memory_bytes": resident_bytes(),
                 "cpu_s": round(processor_s(), 3),
@@ -519,6 +531,10 @@ class NodeProcess:
 
     def _overrides(self) -> list[Reason]:
         return list(overrides(self.configuration, self._peers, bool(self._store_urls)))
+
+    def _risks(self) -> list[Reason]:
+        control = self.engine.log.configuration()
+        return list(risks(self.configuration, control.members if control else ()))
 
     def _poll_health(self) -> list[Reason]:
         if self._health.is_still_healthy(monotonic_s()):

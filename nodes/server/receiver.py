@@ -62,10 +62,12 @@ class Receiver:
         limits: Limits | None = None,
         deaf: bool = False,
         on_request: Callable[[bytes, str, int, int, int], None] = lambda *_: None,
+        hears_claims: Callable[[], bool] = lambda: False,
     ) -> None:
         """`deaf` drops all published frames (for tests). `on_request` is `ClientTracker.record`."""
         self.requests = FairQueue(limits or Limits(), clock)
         self._on_request = on_request
+        self._hears_claims = hears_claims
         self._deaf = deaf
         self._codec = codec
         self._sockets = sockets
@@ -129,14 +131,14 @@ class Receiver:
             )
 
     def _report_foreign(self, engine: Engine, route: bytes, frame: bytes) -> None:
-        """Tell Raft who sent a peer frame of another cluster. Its messages are not delivered."""
+        """Show Raft a peer frame of another cluster. No plugin gets its messages."""
         try:
             _, cluster, envelope = self._codec.decode(frame, 0, PEER_KINDS, first_contact=True)
         except Malformed:
             return
         assert isinstance(envelope, PeerFrame)
-        if self._sockets.is_from(route, envelope.sender):
-            engine.log.on_foreign_frame(envelope.sender, cluster)
+        if self._hears_claims() or self._sockets.is_from(route, envelope.sender):
+            engine.log.on_foreign_frame(envelope.sender, cluster, envelope.messages)
 
     def receive_published(self, engine: Engine) -> None:
         """Publications are accepted only from the cluster that this node has joined."""

@@ -307,10 +307,15 @@ class Raft:
             group.touch()
             self.clocks.on_reading(group, message)
 
-    def on_foreign_frame(self, sender: NodeId, cluster: int) -> None:
+    def on_foreign_frame(
+        self, sender: NodeId, cluster: int, messages: Sequence[Message] = ()
+    ) -> None:
         if not self.cluster:
-            self.bootstrap.on_contact(sender)
+            self.bootstrap.contacted_by = sender
             return
+        for message in messages:
+            if type(message) is Introduce:
+                self.bootstrap.on_claim(message)
         if sender == self.identity.node or sender not in (*self.turn.configured, *self._members()):
             return
         if self.foreign.seen(sender, cluster, self.port.now()):

@@ -28,6 +28,7 @@ class Settings(msgspec.Struct, frozen=True):
       (`detector.py`). 0 leaves that to the election timeout.
     - `bootstrap_s`: how long a majority of empty nodes waits for the others before it creates a
       cluster. With `bootstrap_all` it waits indefinitely.
+    - `may_bootstrap`: without it, an empty node only joins.
     - `listens_first`: a node without peers waits for `listen_s` before it creates a cluster.
     - `finishes_upgrades`: raise the cluster version without waiting for the operator.
     - `reintroduce_s`: time without a leader after which a member announces itself again.
@@ -73,6 +74,7 @@ class Settings(msgspec.Struct, frozen=True):
     reintroduce_s: float = 1.0
     bootstrap_s: float = 30.0
     bootstrap_all: bool = False
+    may_bootstrap: bool = True
     listens_first: bool = False
     finishes_upgrades: bool = False
     restart_grace: int = 3
@@ -144,6 +146,12 @@ class Settings(msgspec.Struct, frozen=True):
         """
         silence_s = self.election_timeout_max_s + max(self.peer_grace_s, self.reintroduce_s)
         return 2 * silence_s if self.listens_first else 0.0
+
+    def bootstrap_wait_s(self, configured: int) -> float:
+        """The silence after which an empty node, one of `configured`, may create a cluster."""
+        if configured == 1:
+            return self.listen_s
+        return math.inf if self.bootstrap_all else self.bootstrap_s
 
     @property
     def restart_grace_s(self) -> float:

@@ -66,7 +66,7 @@ def test_bind_and_advertised_addresses_are_independent() -> None:
     assert node.bind.publish == "tcp://127.0.0.1:8200"
     assert node.advertised_endpoint == "tcp://localhost:9000"
     assert node.members[0].client_endpoint == "tcp://localhost:9000"
-    assert node.peers[0].client_endpoint == "tcp://127.0.0.1:7001"
+    assert node.peers[0].client_endpoint == "tcp://127.0.0.1:8000"
 
 
 def test_a_host_name_among_the_peers_listens_on_all_addresses() -> None:
@@ -214,3 +214,21 @@ def test_a_wrong_store_is_refused_and_its_password_not_repeated(store: str) -> N
 def test_a_wrong_number_of_lines_is_refused(lines: str) -> None:
     with pytest.raises(ConfigurationError, match="--cache-lines"):
         configured(cache_lines=lines)
+
+
+@pytest.mark.parametrize(
+    ("flags", "client", "peer"),
+    [
+        ({"bind": "10.0.0.1"}, "10.0.0.1:7001", "10.0.0.1:7101"),
+        ({"bind": "[::1]:5:6"}, "[::1]:5", "[::1]:6"),
+        ({"bind": "0.0.0.0:9000"}, "127.0.0.1:9000", "127.0.0.1:9100"),
+        ({"bind": "0.0.0.0", "advertise": "host:80"}, "host:80", "host:7101"),
+        ({"bind": "10.0.0.1", "advertise": "host:80"}, "host:80", "10.0.0.1:7101"),
+        ({"advertise": "host:80"}, "host:80", "127.0.0.1:7101"),
+    ],
+)
+def test_a_node_without_peers_records_where_it_listens(flags, client, peer):
+    node = configured(insecure="yes", **flags)
+    [us] = node.members
+    assert (us.client_endpoint, us.peer_endpoint) == (f"tcp://{client}", f"tcp://{peer}")
+    assert node.bind.peer.endswith(peer[peer.rindex(":") :])

@@ -650,3 +650,17 @@ def test_an_empty_member_that_reaches_no_peer_is_not_to_be_added(is_claimed):
     found = " ".join(map(str, diagnose(cluster.reports(), quorum=True).problems))
     assert "node3 is a member with an empty disk, and gets no response from node1, node2" in found
     assert "as its --peers" in found and "member add" not in found
+
+
+def test_recovery_is_not_suggested_while_a_cluster_may_be_serving():
+    def advice(nodes):
+        return " ".join(problem.next_step for problem in diagnose(nodes, quorum=False).errors)
+
+    cluster = Cluster()
+    other = cluster.reports()[0][2] | {"node": "node9", "cluster": 0xABC}
+    assert "recover" not in advice(cluster.reports()[:1])
+    cluster.wipe("node2")
+    cluster.wipe("node3")
+    assert "--endpoints" in advice(cluster.reports()[1:])
+    assert "recover" in advice(cluster.reports())
+    assert "recover" not in advice([*cluster.reports(), ("node9", "node9", other)])

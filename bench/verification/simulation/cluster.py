@@ -65,6 +65,8 @@ class Cluster:
         """Its disk gets no space back before `heal`."""
         self.without_peers: SimulatedNode | None = None
         """Its settings name only itself."""
+        self.used_bootstrap_file = False
+        """They also name a bootstrap file, as after `coterie init`, which is used up."""
         for name in scenario.names:
             self.add(name)
 
@@ -98,6 +100,9 @@ class Cluster:
         others = () if node is self.without_peers else (*self.scenario.names, *self.wanted)
         names = sorted({*others, node.name})
         return [Member(name, 0, True, name, name, name) for name in names]
+
+    def may_bootstrap(self, node: SimulatedNode) -> bool:
+        return not (node is self.without_peers and self.used_bootstrap_file)
 
     def subscribers(self, publisher: str, topic: bytes) -> list[str]:
         """The receivers of a publication: the other nodes and the subscribed clients."""

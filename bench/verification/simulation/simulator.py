@@ -18,6 +18,7 @@ from .checkers.bodies import unrepaired
 from .checkers.suite import Checkers
 from .cluster import Cluster
 from .faults import disk, network, process
+from .faults.first_disk import FirstDiskLoss
 from .faults.injector import Faults, Kinds
 from .faults.replacement import DiskReplacer
 from .faults.rollback import waits_for_lost_log
@@ -180,6 +181,8 @@ class Simulation:
             SingleFault(self.faults).start()
         else:
             self.scheduler.at(0.5 + source.random(), self.faults.start)
+            if not self.scenario.options.faults:
+                FirstDiskLoss(self.faults, self.scenario.stream("first disk")).start()
         if self.shortage is not None:
             self.shortage.start()
         if self.scenario.options.replace_disks:

@@ -195,7 +195,7 @@ class Overview:
         reports = {name: report for name, _, report in status.nodes if report}
         commits, problems = commit_indexes(status), status.diagnosis.problems
         count = max((report["placement"]["partitions"] for report in reports.values()), default=0)
-        degraded = any(problem.code != Cause.OVERRIDDEN for problem in problems)
+        degraded = any(p.code not in (Cause.OVERRIDDEN, Cause.SETTINGS) for p in problems)
         overview = ClusterOverview(
             self._node,
             "unavailable" if not status.available else "degraded" if degraded else "healthy",

@@ -1,16 +1,14 @@
 """Lets an empty node join an existing cluster or bootstrap a new one.
 
-Only the first configured node bootstraps. It does so at once if all configured nodes are empty.
-A silent node may hold the only copy of an existing cluster, so a mere majority first warns and
-waits, and with `Settings.bootstrap_all` never proceeds. Each node applies this policy before it
-consents, so its own setting holds whatever the first node's setting or release.
+Joining: an empty node joins the cluster of a configured peer. Those may all have been replaced, so
+the leader also *claims* a silent member, by its name and address. A node with its own key does not
+follow a claim: a removed node has the cluster key as well, and could make the same one.
 
-The configured peers may all have been replaced. So the leader *claims* a silent member, by its name
-and address. An empty node asks that leader too, unless one of its peers says otherwise. A node with
-its own key cannot: a removed node has the cluster key as well, and could make the same claim.
+Creating: the first configured node creates a cluster when its peers have said that they are empty.
+Some settings accept silence in place of that, but never after a member of any cluster has made
+contact. Each node applies `_may_create` before it consents, so its own settings hold.
 
-A node with no configured peer has nobody to ask, though its cluster may have grown since it was
-configured. So it listens first, and creates no cluster if a member of one has contacted it.
+A node without peers can thus create a second cluster while it is cut off. A claim then stops it.
 """
 
 from __future__ import annotations
@@ -49,6 +47,12 @@ REMOVED = Failure(
     " To add it again, empty its directory",
 )
 
+SECOND_CLUSTER = Failure(
+    Code.REMOVED,
+    "this node created a cluster of its own, but another cluster lists it as a member. Its data is"
+    f" kept. To join that cluster, move the data directory away, and {UPDATE_PEERS}",
+)
+
 _decoder = msgspec.msgpack.Decoder(Configuration)
 
 
@@ -84,11 +88,10 @@ class Bootstrap:
         self.claimed = False
         """A leader has claimed this node while it was empty."""
         self.contacted_by: NodeId | None = None
-        """A member of some cluster that contacted this node, if it has no configured peer."""
-        self.listened_s = 0.0
+        """A member of some cluster that contacted this node while it was empty."""
+        self.silence_left_s = turn.settings.bootstrap_wait_s(len(configured))
         """Counted in introductions, because a paused node hears nothing."""
         self.peers_first_until = FOREVER
-        self.majority_at = FOREVER
         self.warn_at = FOREVER
         self.deadline = FOREVER
         self.decided = False
@@ -136,14 +139,13 @@ class Bootstrap:
             if node != self.identity.node:
                 port.send(node, message)
         self.try_bootstrap()
-        self.listened_s += settings.introduce_s
-        is_stuck = len(self.configured) > 1 or self.contacted_by
-        if is_stuck and not self.cluster and not self.decided and port.now() >= self.warn_at:
+        if self.cluster or self.decided:
+            return
+        if self._has_empty_majority():
+            self.silence_left_s -= settings.introduce_s
+        if port.now() >= self.warn_at and not self._is_listening():
             self.warn_at = port.now() + WARN_EVERY_S
-            why = self._why_waiting()
-            if self.waiting_for() and not self.claimed:
-                why += f". If they already form a cluster, {self.join_advice()}"
-            port.warn("waiting", f"this node is in no cluster yet; {why}")
+            port.warn("waiting", f"this node is in no cluster yet; {self.why_waiting()}")
 
     def join_advice(self) -> str:
         """A running cluster does not respond to a node that it does not know, so to that node it
@@ -158,60 +160,61 @@ class Bootstrap:
             f" coterie member add {us.node} {address}{key}"
         )
 
-    def contact_advice(self) -> str:
-        return (
-            f"its --peers name no other node, but {self.contacted_by} of an existing cluster has"
-            f" contacted it. If it does not join that cluster soon, {UPDATE_PEERS}. To create a new"
-            " cluster, stop the existing one and restart this node"
-        )
-
     def waiting_for(self) -> list[NodeId]:
         """The configured peers that a node without a cluster does not know to be empty."""
         peers = [m.node for m in self.configured if self._configured(m) and not self.cluster]
         return [node for node in peers if self.reported.get(node) != 0]
 
-    def _why_waiting(self) -> str:
-        settings, first = self.turn.settings, self.configured[0].node
-        if self.contacted_by:
-            return self.contact_advice()
-        missing = self.waiting_for()
-        silent = f"no response from {', '.join(missing)}"
-        left_s = self.majority_at + settings.bootstrap_s - self.turn.port.now()
-        if self.claimed and missing:
+    def why_waiting(self) -> str:
+        """Why an empty node is in no cluster, and the next step."""
+        settings, first, missing = self.turn.settings, self.configured[0].node, self.waiting_for()
+        if self._is_listening():
+            return "wait: it listens for an existing cluster before it creates one"
+        if self.claimed or (self.contacted_by and not missing):
+            claim = ", and lists it as a member" if self.claimed else ""
             return (
-                f"a cluster lists it as a member, but there is {silent}. If they were replaced and"
-                f" this lasts, {UPDATE_PEERS}"
+                f"{self.contacted_by} of an existing cluster has contacted it{claim}. If it does"
+                f" not join soon, check the network, or {UPDATE_PEERS}. To create a new cluster,"
+                " stop the existing one and restart this node"
             )
-        if any(self.reported.values()):
-            return f"a cluster exists, but there is {silent}. Check --peers and the network"
-        if missing and settings.bootstrap_all:
-            return f"{silent}. With --bootstrap all, every node of --peers must be running"
-        if first in missing or (missing and left_s == FOREVER):
-            return f"{silent}. A new cluster needs {first} and a majority of --peers"
-        if not missing or left_s <= 0:
-            return "its peers have not agreed to create one. See their logs"
-        return (
-            f"{silent}. A NEW, EMPTY cluster will be created in {left_s:.0f} s. If a missing node"
-            " holds data, start it or stop this node now; --bootstrap all prevents this"
-        )
+        if not settings.may_bootstrap:
+            return (
+                f"it reaches no cluster. Check the network, or {UPDATE_PEERS}. It creates none with"
+                " --join, or if its --bootstrap-file was missing when it started"
+            )
+        if not missing:
+            return "its peers have not agreed to create a cluster. See their logs"
+        if self.contacted_by:
+            rule = "A cluster exists, so check that it can reach them"
+        elif settings.bootstrap_all:
+            rule = "With --bootstrap all, every node of --peers must be running"
+        elif first in missing or not self._has_empty_majority() or self.silence_left_s <= 0:
+            rule = f"A new cluster needs the consent of {first} and a majority of --peers"
+        else:
+            rule = (
+                f"A NEW, EMPTY cluster will be created in {self.silence_left_s:.0f} s. If a missing"
+                " node holds data, start it or stop this node now; --bootstrap all prevents this"
+            )
+        silent = f"no response from {', '.join(missing)}"
+        return f"{silent}. {rule}. If they already form a cluster, {self.join_advice()}"
 
     def observe(self, member: Member, cluster: int) -> None:
         """Note the cluster id that a peer sent in an introduction or in its response."""
         if not self.cluster and self._configured(member):
             self.reported[member.node] = cluster
-            if 2 * len(self.waiting_for()) < len(self.configured):
-                self.majority_at = min(self.majority_at, self.turn.port.now())
 
-    def on_contact(self, node: NodeId) -> None:
-        """A member of some cluster has sent a frame to this empty node."""
-        if len(self.configured) == 1:
-            self.contacted_by = node
+    def _has_empty_majority(self) -> bool:
+        return 2 * len(self.waiting_for()) < len(self.configured)
 
-    def _majority_suffices(self) -> bool:
-        settings = self.turn.settings
-        if settings.bootstrap_all or self.claimed or any(self.reported.values()):
-            return False
-        return self.turn.port.now() >= self.majority_at + settings.bootstrap_s
+    def _is_listening(self) -> bool:
+        is_alone = len(self.configured) == 1
+        return is_alone and self.turn.settings.may_bootstrap and not self.contacted_by
+
+    def _may_create(self, has_all_peers: bool) -> bool:
+        """`has_all_peers`: every configured peer is known to be empty."""
+        is_confirmed = has_all_peers and len(self.configured) > 1
+        trusts_silence = self.silence_left_s <= 0 and not self.contacted_by
+        return self.turn.settings.may_bootstrap and (is_confirmed or trusts_silence)
 
     def remind(self, control: Group) -> None:
         """As leader, claim silent peers: they may have an old address of ours, or none."""
@@ -224,10 +227,16 @@ class Bootstrap:
                     self.turn.port.send(peer.node, message)
 
     def on_claim(self, message: Introduce) -> None:
-        """As an empty node, add a leader that has claimed us to the nodes that we ask."""
+        """Ask a leader that has claimed this empty node, or stop a second cluster."""
         claim, us, port = message.claim, self.identity, self.turn.port
         # A stale DNS record can lead another cluster to a node of the same name.
         if not claim or claim.node != us.node or us.peer_endpoint not in ("", claim.peer_endpoint):
+            return
+        if self.cluster:
+            if self.keys.trusted.hears_claims:
+                leader = f"{message.member.node} at {message.member.client_endpoint}"
+                port.warn("foreign cluster", f"{leader} leads a cluster that lists this node")
+                port.stop(SECOND_CLUSTER)
             return
         self.claimed = True
         disputed = any(cluster != message.cluster for cluster in self.reported.values())
@@ -240,7 +249,7 @@ class Bootstrap:
         if not self.cluster and node in self.turn.configured and node not in self.pending_responses:
             self.pending_responses.append(node)
         # An empty node consents to a bootstrap by echoing the asker's incarnation.
-        echo = not self.waiting_for() or self._majority_suffices()
+        echo = self.cluster or self._may_create(not self.waiting_for())
         requester = message.member.incarnation if echo else 0
         response = self._response(requester, recorded, removed)
         self.turn.port.send(node, response)
@@ -281,13 +290,10 @@ class Bootstrap:
         port = self.turn.port
         names = [member.node for member in configured]
         seen = {us.node: us, **self.consenting}
-        if any(self.reported.values()) or self.contacted_by:
+        has_all_peers = len(seen) == len(names) and not self.waiting_for()
+        if 2 * len(seen) <= len(names) or not self._may_create(has_all_peers):
             return
-        if len(names) == 1 and self.listened_s < self.turn.settings.listen_s:
-            return
-        if len(seen) < len(names):
-            if 2 * len(seen) <= len(names) or not self._majority_suffices():
-                return
+        if not has_all_peers:
             absent = ", ".join(name for name in names if name not in seen)
             port.warn("bootstrap", f"creating a new, empty cluster without {absent}")
         # Prefer nodes that responded: a majority of the voters must be running.

@@ -31,13 +31,19 @@ NO_KEYS = ListedKeys(0, (), complete=False)
 
 class Trusted(NamedTuple):
     """`names` has the node of each key. While `shared`, the cluster key stands for any node that is
-    not `listed`. While a node `awaits_list`, that key is good for introductions alone."""
+    not `listed`. While a node `awaits_list`, that key is good for introductions alone.
+
+    A node `hears_claims` if it bootstrapped alone and still has that first configuration, which a
+    restored node never has. The cluster key is then good for another cluster's claim: no node has
+    left with a copy of it.
+    """
 
     names: Mapping[str, NodeId]
     listed: Collection[NodeId]
     shared: bool
     reserved: Collection[NodeId] = ()
     awaits_list: bool = False
+    hears_claims: bool = False
 
     def may_act_as(self, key: str, node: NodeId) -> bool:
         """`key` has passed the handshake. It is "" for the cluster key, which all nodes have."""
@@ -149,6 +155,7 @@ class MemberKeys:
                 listed=[node for node, _ in first.keys],
                 shared=not first.complete,
                 reserved=[node for node, key in pairs if not key],
+                hears_claims=lists[-1].index == 1 and list(control.members) == [control.node],
             )
             self.committed = first if first.keys else None
         if trusted != self.trusted:

@@ -200,7 +200,7 @@ def test_rolling_restart_then_one_lost_disk_then_two(site):
     site.run("stop_node node2")
     for node in NODES[1:]:
         shutil.rmtree(site.data(node))
-    assert "coterie recover" in site.run("coterie member wait --timeout 0", code=69)
+    assert "Lost majority" in site.run("coterie member wait --timeout 0", code=69)
     site.run(SCRIPTS["Lost majority"] + SCRIPTS["Start the new cluster"])
     site.check_and_write()
 

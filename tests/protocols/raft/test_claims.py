@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from coterie.protocols.raft.joining.bootstrap import PEERS_FIRST_S
+from coterie.protocols.raft.joining.bootstrap import PEERS_FIRST_S, SECOND_CLUSTER
 from coterie.protocols.raft.messages import Introduce
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import Member
@@ -143,3 +143,47 @@ def test_a_node_without_peers_creates_a_cluster_if_nobody_contacts_it():
     assert not cluster.nodes["n1"].cluster
     cluster.advance(0.5)
     assert cluster.nodes["n1"].cluster and not cluster.ports["n1"].warnings
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_nodes_that_may_not_bootstrap_wait_through_any_silence(nodes):
+    cluster = RaftCluster(nodes, bootstrapped=False, settings=Settings(may_bootstrap=False))
+    cluster.advance(60.0)
+    assert not cluster.nodes["n1"].cluster
+    assert "--bootstrap-file" in cluster.ports["n1"].warnings[-1][1]
+
+
+def test_any_contact_keeps_a_majority_from_creating_a_cluster():
+    cluster = RaftCluster(bootstrapped=False)
+    cluster.crash("n3")
+    cluster.nodes["n2"].on_foreign_frame("x9", FOREIGN)
+    cluster.advance(60.0)
+    assert not cluster.nodes["n1"].cluster
+
+
+def is_stopped(nodes=1, claim=N1, shrinks=False):
+    """Whether n1 stops when the leader of another cluster claims it."""
+    cluster = RaftCluster(nodes)
+    cluster.elect("n1")
+    raft = cluster.nodes["n1"]
+    if shrinks:
+        assert raft.reconfigure(0, [cluster.group("n1").members["n1"]]) is None
+        cluster.advance(1.0)
+    raft.bootstrap.identity = msgspec.structs.replace(raft.identity, peer_endpoint="here")
+    raft.on_foreign_frame("x9", FOREIGN, [Introduce(FOREIGN, LEADER, PLUGINS, claim=claim)])
+    return cluster.ports["n1"].stopped is SECOND_CLUSTER
+
+
+@pytest.mark.parametrize(
+    "doubt",
+    [
+        {"claim": None},
+        {"claim": msgspec.structs.replace(N1, node="n7")},
+        {"claim": msgspec.structs.replace(N1, peer_endpoint="elsewhere")},
+        {"nodes": 2},
+        {"nodes": 2, "shrinks": True},
+    ],
+    ids=["no leader", "name", "address", "two nodes", "had other members"],
+)
+def test_a_claim_stops_only_a_node_that_bootstrapped_alone(doubt):
+    assert is_stopped() and not is_stopped(**doubt)

@@ -71,6 +71,7 @@ class RaftChecker:
         self.real_time = RealTimeChecker()
         self.check_every = 16
         self._turns = 0
+        self._serving_cluster = 0
         self._rollbacks = False
         self._before: dict[tuple[GroupId, int, int], bytes] = {}
         self._elections = ElectionChecker()
@@ -127,6 +128,7 @@ class RaftChecker:
         engine = node.engine
         assert engine is not None
         view = self._views[node.name]
+        self._check_one_cluster(node, engine)
         if effects.records:
             for record in effects.records:
                 self._write(node, view, record)
@@ -168,6 +170,14 @@ class RaftChecker:
                 raise Violation(f"{node.name}: a snapshot came damaged, or made another state")
 
     # The invariants
+
+    def _check_one_cluster(self, node: SimulatedNode, engine: Engine) -> None:
+        """Once a cluster has had a leader, no node creates another."""
+        raft: Any = engine.log
+        if not self._serving_cluster:
+            self._serving_cluster = raft.cluster if node.leads() else 0
+        elif raft.joining not in (0, self._serving_cluster):
+            raise Violation(f"{node.name} creates a second cluster")
 
     def _write(self, node: SimulatedNode, view: NodeView, record: Record) -> None:
         group = record.group
