@@ -88,7 +88,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: POD_ADDRESS
               value: $(COTERIE_NAME).coterie.$(NAMESPACE).svc:7001
-            - name: COTERIE_PEERS  # the nodes that create the cluster; the same at any size
+            - name: COTERIE_PEERS  # the nodes that create the cluster; beyond five pods, list a majority
               value: >-
                 coterie-0=coterie-0.coterie.$(NAMESPACE).svc:7001,
                 coterie-1=coterie-1.coterie.$(NAMESPACE).svc:7001,
