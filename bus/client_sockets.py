@@ -1,5 +1,5 @@
 """A client's sockets: a DEALER per node, and a SUB per node it subscribes to. A node that cannot
-be reached gets a second DEALER, to a relay (`relay/fallback.py`).
+be reached gets a second DEALER, to a relay (`relay/node_link.py`).
 
 Sending never blocks or raises. A small outbox holds frames until the connection is up, so the first
 request needs no retry. Overflow is dropped and reported to the caller.
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from functools import partial
+from typing import TypeVar
 
 import zmq
 
@@ -17,8 +18,7 @@ from .bundle import unbundle
 from .connections.loop_socket import LoopSocket, SocketSet, has_port
 from .connections.reconnect import Connector, out_of_descriptors
 from .frame import PEER_FRAME_BYTES
-from .liveness.watchdog import SILENCE_S, Watchdog
-from .relay.fallback import Directory, Fallback, NoRelays
+from .relay.node_link import Directory, LinkContext, NodeLink, NoRelays
 from .routes import named_route
 from .security.credentials import Credentials
 from .security.keys import KeySource
@@ -26,12 +26,7 @@ from .timers import call_later
 from .zeromq import descriptors
 from .zeromq.options import RawContext, RawSocket, new_socket
 
-SILENT_SHARE, PATIENCE_MIN = 0.35, 0.5
-"""The watchdog waits this share of the session's TTL, with a patience between the minimum and 1.
-A quiet session renews after a third of its TTL, and also needs time to find a relay."""
-
-OUTBOX_MESSAGES = 16
-"""Messages that wait for a connection, for each endpoint."""
+Source = TypeVar("Source", LoopSocket, NodeLink)
 
 SUBSCRIPTIONS_QUEUED = 10_000
 """Subscription changes queued for an unreachable node. Further ones are lost."""
@@ -69,21 +64,26 @@ class ClientSockets(SocketSet):
         """Shown by the nodes that are connected after it is set."""
         self.secure = self.credentials.secure
         self._on_refused = on_refused
-        self._on_disconnected = on_disconnected
-        self._on_connected = on_connected
-        self._probe = probe
-        self._watchdogs: dict[str, Watchdog] = {}
-        self._connectors: dict[str, Connector] = {}
         self._attempts: dict[str, bool] = {}
-        self._links: dict[str, LoopSocket] = {}
+        self._links: dict[str, NodeLink] = {}
         self._publishers: dict[str, LoopSocket] = {}
         self._subscribers: dict[str, Connector] = {}
         """What keeps each of `_publishers` connected."""
-        self._directory = directory or NoRelays()
-        self._fallback = Fallback(
-            self, self._links, self._directory, self._new_dealer, probe, self._on_relayed
+        self.relay_of: dict[str, str] = {}
+        """The relay's address for each endpoint that is relayed now. Other threads may read it,
+        also after `close`."""
+        self._link_context = LinkContext(
+            sockets=self,
+            directory=directory or NoRelays(),
+            links=self._links,
+            relay_of=self.relay_of,
+            new_dealer=self._new_dealer,
+            probe=probe,
+            on_connected=on_connected,
+            on_disconnected=on_disconnected,
+            on_stuck=self._on_stuck,
+            on_silent=self._on_silent,
         )
-        self.relay_of = self._fallback.relay_of
         self._invalid: set[str] = set()
         """Publishers whose endpoint ZeroMQ rejected, or for which descriptors were short."""
         self._topics: dict[bytes, None] = {}
@@ -91,7 +91,7 @@ class ClientSockets(SocketSet):
     @property
     def endpoints(self) -> list[str]:
         """The endpoints connected to, reachable or not."""
-        return sorted(self._links)
+        return sorted(endpoint for endpoint, link in self._links.items() if link.direct)
 
     def connect(self, endpoint: str) -> None:
         """Connect to a node and keep reconnecting. Idempotent.
@@ -102,59 +102,42 @@ class ClientSockets(SocketSet):
             return
         if endpoint.startswith("tcp://") and not has_port(endpoint):
             raise ValueError(f"cannot connect to {endpoint!r}: it ends in no port from 1 to 65535")
-        create = partial(self._new_dealer, endpoint)
-        wrap = partial(LoopSocket, self, prefixed=False, outbox=OUTBOX_MESSAGES)
         try:
-            connector = Connector(self, endpoint, create, wrap)
+            self._links[endpoint] = NodeLink(self._link_context, endpoint, is_address=True)
         except zmq.ZMQError as error:
             if out_of_descriptors(error):
                 raise
             raise ValueError(f"cannot connect to {endpoint!r}: {error}") from error
-        self._links[endpoint] = link = connector.socket
-        self._connectors[endpoint] = connector
-        on_silent, probe = partial(self._on_silent, connector), partial(self._probe, endpoint)
-        patience = SILENT_SHARE * self._directory.session_ttl_s() / SILENCE_S
-        patience = min(max(patience, PATIENCE_MIN), 1.0)
-        self._watchdogs[endpoint] = Watchdog(self.loop, link, on_silent, probe, patience=patience)
-        self._fallback.on_first_dial(endpoint)
 
     def connect_relayed(self, endpoint: str) -> None:
         """As `connect`, for an endpoint that is no address, but only stands for a node."""
-        self._fallback.on_first_dial(endpoint)
+        if endpoint not in self._links:
+            self._links[endpoint] = NodeLink(self._link_context, endpoint, is_address=False)
 
-    def _new_dealer(self, endpoint: str, node: str = "") -> RawSocket:
+    def _new_dealer(self, endpoint: str, node: str) -> RawSocket:
         raw = new_socket(self._context, zmq.DEALER, endpoint, max_bytes=PEER_FRAME_BYTES)
         raw.set(zmq.ROUTING_ID, named_route(self.name, node))
         return raw
 
-    def _on_silent(self, connector: Connector) -> None:
+    def _on_silent(self, link: NodeLink) -> None:
         """Other connections are likely to go through the same proxy. So drop those that are
-        silent too, and the SUBs, which cannot tell."""
-        self.counters["silent_connection"] += 1
-        silent = [self._connectors[e] for e, one in self._watchdogs.items() if one.is_silent()]
-        for each in (connector, *silent, *self._subscribers.values()):
+        silent too."""
+        self._on_stuck()
+        for each in [link, *(one for one in self._links.values() if one.watchdog.is_silent())]:
             each.drop()
+
+    def _on_stuck(self) -> None:
+        """The SUBs may be stuck too, and cannot tell."""
+        self.counters["silent_connection"] += 1
+        for subscriber in self._subscribers.values():
+            subscriber.drop()
 
     def on_attempt(self, endpoint: str, connected: bool) -> None:
         if endpoint in self._links:
-            if self._attempts.get(endpoint) and not connected:
-                self._on_disconnected(endpoint)
             self._attempts[endpoint] = connected
-            if connected:
-                self._fallback.end(endpoint)
-                self._on_connected(endpoint)
             if self.credentials.refusals:
-                undecided = len(self._attempts) < len(self._links)
+                undecided = len(self._attempts) < len(self.endpoints)
                 call_later(self.loop, REFUSAL_WAIT_S if undecided else 0, self._report_refusal)
-
-    def _on_relayed(self, endpoint: str, connected: bool) -> None:
-        if not connected:
-            self._on_disconnected(endpoint)
-            return
-        if direct := self._links.get(endpoint):
-            for frames in direct.take_outbox():
-                self._fallback.send(endpoint, frames)
-        self._on_connected(endpoint)
 
     def _report_refusal(self) -> None:
         causes = [text for e, text in self.credentials.refusals.items() if e in self._links]
@@ -165,39 +148,27 @@ class ClientSockets(SocketSet):
         """Close the connection to a node; sends what ZeroMQ holds for up to 500 ms. Idempotent."""
         link = self._links.pop(endpoint, None)
         self._attempts.pop(endpoint, None)
-        self._fallback.end(endpoint)
+        self.relay_of.pop(endpoint, None)
         if link is not None:
-            self._watchdogs.pop(endpoint).close()
-            del self._connectors[endpoint]
             link.close(LINGER_MS)
 
     def send(self, endpoint: str, *frames: bytes) -> bool:
         """Send or queue frames. Returns False if they were dropped; True is no delivery promise."""
         link = self._links.get(endpoint)
-        if link is None or not link.connected:
-            if endpoint in self.relay_of:
-                return self._fallback.send(endpoint, frames)
-            self._fallback.on_unsent(endpoint)
         if link is None:
             self.counters["send_unreachable"] += 1
             return False
-        self._watchdogs[endpoint].on_sent(max(map(len, frames), default=0))
-        return link.send(*frames)
+        return link.send(frames)
 
     def connected(self, endpoint: str) -> bool:
         """True if the endpoint is connected and takes frames now."""
         link = self._links.get(endpoint)
-        return link is not None and link.writable
+        return link is not None and link.direct is not None and link.direct.socket.writable
 
     def receive(self, limit: int) -> list[tuple[str, bytes]]:
         """(endpoint, frame) pairs from up to `limit` messages, read round-robin."""
         self._announced = False
         parts = _round_robin(self._links, limit)
-        for endpoint, _, _ in parts:
-            self._watchdogs[endpoint].on_received()
-        if self._fallback.links:
-            relayed = _round_robin(self._fallback.links, limit)
-            parts += [part for part in relayed if self._fallback.on_received(part[0], part[2])]
         return [(endpoint, frame) for endpoint, _, part in parts for frame in unbundle(part)]
 
     def listen(self, publishers: Mapping[str, None], topics: Mapping[bytes, None]) -> None:
@@ -257,13 +228,12 @@ class ClientSockets(SocketSet):
 
     def close(self) -> None:
         """Close every socket; the context's `term()` waits up to 500 ms for their last frames."""
-        self._fallback.close(LINGER_MS)
-        for endpoint in self.endpoints:
-            self.disconnect(endpoint)
+        while self._links:
+            self._links.popitem()[1].close(LINGER_MS)
         super().close()
 
 
-def _round_robin(links: dict[str, LoopSocket], limit: int) -> list[tuple[str, bytes, bytes]]:
+def _round_robin(links: dict[str, Source], limit: int) -> list[tuple[str, bytes, bytes]]:
     """Up to `limit` (endpoint, topic or b"", frame); the next call begins with another socket."""
     frames: list[tuple[str, bytes, bytes]] = []
     for endpoint in list(links):

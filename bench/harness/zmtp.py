@@ -52,6 +52,9 @@ class Dealer(asyncio.Protocol):
             message = [_encode(part, _MORE) for part in parts[:-1]]
             self._transport.write(b"".join((*message, _encode(parts[-1], 0))))
 
+    def close(self) -> None:
+        self._transport.close()
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport  # type: ignore[assignment]
         self._transport.write(_GREETING)

@@ -7,6 +7,7 @@ other feature, and so costs a tenth as much.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
 import os
 import random
@@ -18,9 +19,9 @@ import msgspec
 import uvloop
 
 from ...bus.bundle import unbundle
-from ...bus.client_sockets import SILENT_SHARE
 from ...bus.codec import NotificationFrame, ResponseFrame
-from ...bus.liveness.watchdog import PROBE_S, SILENCE_S
+from ...bus.liveness import failover
+from ...bus.relay.messages import HELLO
 from ...bus.routes import named_route
 from ...clients.core.control.sessions import LOST_AFTER, QUIET_RENEWAL, REPEAT, REPEAT_DISCONNECTED
 from ...clients.core.core import KINDS
@@ -49,9 +50,6 @@ TICK_S = 0.02
 
 RESPONSE_S = 30.0
 """A client that is starting waits this long for each response."""
-
-PROBE_AFTER_S = SILENT_SHARE * SESSION_TTL_S * PROBE_S / SILENCE_S
-"""When the library's watchdog asks a silent connection for a response."""
 
 OnResult = Callable[[Message], None]
 
@@ -109,7 +107,10 @@ class LightClient:
         """The term and connection of the leaders of group 0 and of the queue's partition."""
         self._cluster = self._sequence = self._session = self._partition = self._log_time_us = 0
         self._confirmed_at = self._renewed_at = self._parked_at = self._watched_at = 0.0
-        self._probed_at = 0.0
+        self._attempted_at = NEVER
+        """While the leader owes a response: since when, or when the last failover attempt was."""
+        self._has_probed = False
+        self._candidates: set[asyncio.Task[None]] = set()
         self._parked_s = PARKED_TTL_S
         self._is_started = self._is_searching = False
         self._least_left_s = SESSION_TTL_S
@@ -182,6 +183,7 @@ class LightClient:
 
     def _renew(self, now: float, linger_s: float) -> None:
         self._renewed_at = now
+        self._attempted_at = min(self._attempted_at, now)
         keepalive = session.KeepAliveRequest(keep_alive=True, linger_us=int(linger_s * 1e6))
         on_result = partial(self._on_renewed, now)
         self._request(self._leaders[CONTROL][1], "session", CONTROL, keepalive, on_result)
@@ -192,16 +194,40 @@ class LightClient:
         leader = self._leaders[self._partition][1]
         self._request(leader, "queue", self._partition, ParkConsumers((credit,)), self._on_parked)
 
+    def _attempt(self, now: float) -> None:
+        self._attempted_at = now
+        leader = self._leaders[CONTROL][1]
+        if self._has_probed:
+            task = self._loop.create_task(self._open_candidate(leader))
+            self._candidates.add(task)
+            task.add_done_callback(self._candidates.discard)
+        else:
+            self._has_probed = True
+            self._request(leader, "session", CONTROL, session.Locate(), lambda _: None)
+
+    async def _open_candidate(self, leader: Dealer) -> None:
+        """It loads the nodes as the library's does, but is never used: no link is cut here."""
+        node = next(name for name, dealer in self._by_node.items() if dealer is leader)
+        others = [(one.is_closed, at) for at, one in self._dealers.items() if one is not leader]
+        if others:
+            with contextlib.suppress(OSError):
+                route = named_route(self._name, node)
+                candidate = await Dealer.connect(min(others)[1], route, lambda _: None)
+                candidate.send([HELLO])
+                self._loop.call_later(failover.TICK_S, candidate.close)
+
+    def _end_attempts(self) -> None:
+        self._attempted_at = NEVER
+        self._has_probed = False
+
     # Events
 
     def _on_timer(self) -> None:
         now = self._now()
         if self.least_left_s() <= 0:
             return
-        if now >= self._probe_due_at():
-            self._probed_at = now
-            leader = self._leaders[CONTROL][1]
-            self._request(leader, "session", CONTROL, session.Locate(), lambda _: None)
+        if now >= self._attempt_due_at():
+            self._attempt(now)
         if now >= self._renewal_due_at():
             if self._renewed_at > self._confirmed_at:
                 self._is_searching = self._leaders[CONTROL][1].is_closed
@@ -214,7 +240,7 @@ class LightClient:
             self._ask_all(session.WatchLeaders())
         self._send()
         # It is never cancelled. If the renewal has its response by then, it is set again.
-        due_at = min(self._renewal_due_at(), self._probe_due_at(), self._park_due_at())
+        due_at = min(self._renewal_due_at(), self._attempt_due_at(), self._park_due_at())
         self._timers.add(due_at - self._offset_s, self._on_timer)
 
     def _renewal_due_at(self) -> float:
@@ -225,14 +251,16 @@ class LightClient:
             return self._renewed_at + share * SESSION_TTL_S
         return next_keepalive(self._confirmed_at, QUIET_RENEWAL * SESSION_TTL_S)
 
-    def _probe_due_at(self) -> float:
-        is_silent = self._renewed_at > self._confirmed_at >= self._probed_at
-        return self._renewed_at + PROBE_AFTER_S if is_silent else NEVER
+    def _attempt_due_at(self) -> float:
+        left_s = self._confirmed_at + LOST_AFTER * SESSION_TTL_S - self._attempted_at
+        return self._attempted_at + max(failover.wait_s(left_s), failover.TICK_S)
 
     def _park_due_at(self) -> float:
         return next_keepalive(self._parked_at, REFRESH * self._parked_s)
 
     def _on_part(self, endpoint: str, part: bytes) -> None:
+        if self._is_started and self._dealers[endpoint] is self._leaders[CONTROL][1]:
+            self._end_attempts()
         for frame in unbundle(part):
             envelope = self._codec.decode(frame, self._cluster, KINDS, first_contact=True)[2]
             if isinstance(envelope, ResponseFrame):
@@ -275,6 +303,7 @@ class LightClient:
             self._park(self._now())
         elif self._renewed_at > self._confirmed_at:
             self._is_searching = False
+            self._end_attempts()
             self._renew(self._now(), linger_s=0.0)
 
 

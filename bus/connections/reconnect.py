@@ -115,7 +115,9 @@ class Connector:
         self._backoff = _Backoff(owner.loop, retry_max_s)
         self._handshake_failed = False
         self._address = endpoint
-        self._connected_at = 0.0
+        self._connected_at = self._dialed_at = 0.0
+        self.is_dialing = False
+        """Whether an attempt is under way, which has neither succeeded nor failed."""
         self.socket = wrap(self._open())
         self.socket.set_connected(False)
         self.socket.on_close = self._backoff.cancel
@@ -137,6 +139,7 @@ class Connector:
         if found := resolver.addresses(self.endpoint):
             self._address = found[0]
             connect(raw, self._address)
+            self.is_dialing, self._dialed_at = True, monotonic()
         else:
             self._backoff.after(resolver.POLL_S, self._await_address)
 
@@ -163,14 +166,15 @@ class Connector:
         """The time since the current connection's handshake, or None without a connection."""
         return monotonic() - self._connected_at if self.socket.connected else None
 
+    @property
+    def handshake_s(self) -> float:
+        """How long the current connection took to open."""
+        return self._connected_at - self._dialed_at
+
     def drop(self) -> None:
         """Give up the current connection, if there is one, and make another."""
         if self.socket.connected:
-            self.abandon()
-
-    def abandon(self) -> None:
-        """As `drop`, but also gives up an attempt that is under way."""
-        self._on_connected(False)
+            self._on_connected(False)
 
     def _on_handshake_failed(self, failure: HandshakeFailure) -> None:
         if not self._handshake_failed:
@@ -179,6 +183,7 @@ class Connector:
 
     def _on_connected(self, connected: bool) -> None:
         self.socket.set_connected(connected)
+        self.is_dialing = False
         if connected:
             self._connected_at = monotonic()
             self._owner.credentials.reset(self.endpoint)

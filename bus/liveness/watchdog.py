@@ -15,6 +15,7 @@ from collections.abc import Callable
 from ..connections.loop_socket import LoopSocket
 from ..frame import PEER_FRAME_BYTES
 from ..timers import Timer, call_later, monotonic
+from ..zeromq.monitor import Monitor
 from ..zeromq.tcp_info import bytes_read
 
 CHECK_S = 0.5
@@ -35,22 +36,28 @@ class Watchdog:
     """Calls `on_silent` if nothing is received for `SILENCE_S` after a send. Before that it calls
     `probe`, which should send a request that is sure to get a response. `patience` scales both.
 
-    `check_s` is the resolution of these times, by default `CHECK_S`.
+    `check_s` is the resolution of these times, by default `CHECK_S`. Each check that finds the
+    connection silent calls `on_late` with the seconds of silence.
     """
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        socket: LoopSocket,
+        socket: LoopSocket | None,
         on_silent: Callable[[], None],
         probe: Callable[[], None] = lambda: None,
         response_bytes_max: int = PEER_FRAME_BYTES,
         patience: float = 1.0,
         check_s: float | None = None,
+        on_late: Callable[[float], None] = lambda _: None,
     ) -> None:
         self._loop, self._socket, self._on_silent, self._probe = loop, socket, on_silent, probe
         self._probe_s, self._silence_s = patience * PROBE_S, patience * SILENCE_S
         self._silence_max_s = SILENCE_S + response_bytes_max / SLOWEST_BYTES_PER_S
+        self._uncounted_s = 0.0
+        """The time allowed for a large response, where the kernel does not count its bytes."""
+        self._on_late = on_late
+        self._has_probed = False
         self._check_s = check_s or CHECK_S
         self._counts_bytes = response_bytes_max > 0
         self._timer: Timer | None = None
@@ -62,23 +69,43 @@ class Watchdog:
         self._checks = 0
         """Silent checks in a row. Unlike a clock, this ignores a stall of our own process."""
         self._bytes_read = 0
-        self._monitor = socket.monitor
+        self._monitor: Monitor | None = None
         """Identifies the connection that was sent on."""
+
+    def watch(self, socket: LoopSocket | None) -> None:
+        """Start over with another socket."""
+        self._socket = socket
+        self.on_received()
 
     def on_sent(self, size: int) -> None:
         if size > SMALL_BYTES:
             self._extend(size / SLOWEST_BYTES_PER_S)
-        if not self._waiting:
+        if not self._waiting and self._socket is not None:
             self._waiting, self._monitor = True, self._socket.monitor
             if self._timer is None:
                 self._timer = call_later(self._loop, self._check_s, self._check)
 
     def on_received(self) -> None:
-        self._waiting, self._checks = False, 0
+        self._waiting, self._checks, self._has_probed = False, 0, False
+
+    def on_given_up(self) -> None:
+        """The connection is replaced for its silence, which may have been a large response."""
+        if not self._bytes_read:
+            limit_s = min(2 * (self._silence_s + self._uncounted_s), self._silence_max_s)
+            self._uncounted_s = limit_s - self._silence_s
+
+    def probe(self) -> None:
+        """Probe now, unless this silence has had its probe."""
+        if self._waiting and not self._has_probed:
+            self._has_probed = True
+            self._probe()
 
     def is_silent(self) -> bool:
         """Whether a response has been missing for a check, beyond a large frame's time."""
-        return self._checks * self._check_s > self._extension_s
+        return self._silent_s() > 0
+
+    def _silent_s(self) -> float:
+        return self._checks * self._check_s - self._extension_s - self._uncounted_s
 
     def close(self) -> None:
         """Stop the timer, until the next send after `on_received`."""
@@ -94,26 +121,29 @@ class Watchdog:
 
     def _check(self) -> None:
         self._timer = None
-        if not self._socket.connected or self._socket.monitor is not self._monitor:
+        socket = self._socket
+        if socket is None or not socket.connected or socket.monitor is not self._monitor:
             self.on_received()
+            return
         if not self._waiting:
             return
         if not self._checks and monotonic() >= self._in_transit_until:
             self._extension_s = 0.0
-        self._checks = 0 if self._has_input() else self._checks + 1
-        if self._checks * self._check_s >= self._silence_s + self._extension_s:
-            if not self._bytes_read:
-                self._silence_s = min(2 * self._silence_s, self._silence_max_s)
+        self._checks = 0 if self._has_input(socket) else self._checks + 1
+        if self._silent_s() >= self._silence_s:
+            self.on_given_up()
             self.on_received()
             self._on_silent()
             return
         self._timer = call_later(self._loop, self._check_s, self._check)
         if self._checks == round(self._probe_s / self._check_s):
-            self._probe()
+            self.probe()
+        if self.is_silent():
+            self._on_late(self._silent_s())
 
-    def _has_input(self) -> bool:
+    def _has_input(self, socket: LoopSocket) -> bool:
         """Whether a message waits to be read, or a part of one has arrived."""
         before = self._bytes_read
         if self._counts_bytes:
-            self._bytes_read = sum(map(bytes_read, self._socket.monitor.connections()))
-        return self._socket.poll_outside_turn() or self._bytes_read != before
+            self._bytes_read = sum(map(bytes_read, socket.monitor.connections()))
+        return socket.poll_outside_turn() or self._bytes_read != before

@@ -6,7 +6,7 @@ The client opens an ordinary connection whose routing id names the node (`bus/ro
 serves a connection that names itself or no member, and relays the others. So it does not matter
 where a load balancer sends a connection.
 
-    `fallback.py`    the client: when it uses a relay, and which
+    `node_link.py`   the client: when it uses a relay, and which
     `forwarding.py`  the relay: one link to each member, shared by all clients
     `relayed.py`     the named node, where a relayed connection looks like any other
     `messages.py`    what they send

@@ -27,6 +27,7 @@ from .control.sessions import SessionManager
 from .direct import Attempt, DirectRequests
 from .discovery import Discovery
 from .leader_watch import LeaderWatch
+from .needs import Needs
 from .nodes import Nodes
 from .operations import ALWAYS_ADMITTED
 from .outbox import UNRESERVED, Outbox
@@ -135,6 +136,8 @@ class Core:
         )
 
         self.direct = DirectRequests(outbox, self._control_calls, self._partition_calls, routes)
+        self.needs = Needs(discovery, timeout)
+        self.needs.sources += (self._control.needs, self._partitions.needs)
 
         # Methods of the parts that belong to the core's interface, bound to save a call layer.
         self.undo = self._control_calls.undo
@@ -144,6 +147,7 @@ class Core:
         self.group_of = routes.group_of
         self.primary = routes.primary
         self.leader_of = routes.leader_of
+        self.last_leader_of = routes.last_leader_of
         self.last_contact_at = routes.last_contact_at
         self.log_time_us = routes.log_time_us
         self.add_plugin = self._plugins.add

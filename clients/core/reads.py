@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import random
 from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import takewhile
 
 from ...protocols.errors import OVERLOADED, STORE_FAULT, Code
@@ -21,6 +21,7 @@ from ...protocols.plugin import Failure, Result
 from ..errors import CLOSED, Busy, CoterieError, Unavailable
 from .core import Core
 from .homes import HomeMap
+from .needs import Need, due_at
 from .policy import LONG_AGO, NEVER, NODE_READ, RetryTimer
 from .records import DONE, SENT, Call
 from .window import SLOW_S, Window, WindowSizes, held_too_long, worth_resending
@@ -98,6 +99,7 @@ class NodeReads:
         self._retry_timer = RetryTimer()
         self._check_at = NEVER
         core.handle_node_responses(plugin, self._on_response)
+        core.needs.sources.append(self._needs)
 
     def submit(self, call: ReadRequest, now: float) -> None:
         """Queue a read for the next `flush`. Raises `Busy`."""
@@ -224,6 +226,11 @@ class NodeReads:
     def cancel(self, call: ReadRequest) -> None:
         call.state = DONE
         self._close(call)
+
+    def _needs(self, timeout_s: float, now: float) -> Iterator[Need]:
+        """Any node may serve a read that has been hedged."""
+        late = takewhile(lambda call: call.submitted_at <= now - HEDGE_S, self._open.values())
+        yield None, due_at((call for call in late if not call.node), timeout_s, now)
 
     def deadline(self) -> float | None:
         at = min(self._retry_timer.at, self._check_at)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
@@ -88,12 +89,18 @@ class Connections:
         core = self._owner.core
         return () if core is None else core.nodes.relays()
 
-    def round_trip_s(self) -> float:
+    def response_s(self) -> float:
         core = self._owner.core
         return 0.0 if core is None else core.nodes.response_s
 
-    def session_ttl_s(self) -> float:
-        return self._owner.settings.session_ttl
+    def time_left_s(self, endpoint: str) -> float:
+        core = self._owner.core
+        return math.inf if core is None else core.needs.time_left_s(endpoint, now())
+
+    def refresh(self) -> None:
+        if (core := self._owner.core) is not None:
+            core.probe()
+            self._owner.flush_soon()
 
     def _connect(self, endpoint: str) -> None:
         try:

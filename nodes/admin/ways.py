@@ -11,14 +11,17 @@ from msgspec.structs import replace
 
 from ...bus.direct_sockets import dial
 from ...bus.frame import PEER_FRAME_BYTES
-from ...bus.relay.fallback import FIRST_WAIT_S, ROUND_TRIPS
 from ...bus.relay.messages import HELLO
+from ...bus.relay.node_link import FIRST_WAIT_S
 from ...bus.timers import monotonic
 from ...bus.zeromq.options import HANDSHAKE_S, RawContext, RawSocket, new_socket
 from ...clients.core.nodes import is_relayed_endpoint, relayed_endpoint, relays_for_others
 from ...protocols.session.messages import Located
 
 ROUTE_KIND = b"operator"
+
+ROUND_TRIPS = 8
+"""What a connection through a relay takes until the node has echoed."""
 
 
 @dataclass

@@ -13,8 +13,7 @@ from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Simulation
 from coterie.bench.verification.simulation.users import APP, GUEST
 from coterie.bus.frame import Kind
-from coterie.bus.relay.fallback import UNSENT_MAX
-from coterie.clients.core.policy import QUIET_S
+from coterie.clients.core.policy import NEVER, QUIET_S
 from coterie.clients.core.queues.plugin import QueueClientPlugin
 from coterie.clients.core.queues.records import PutRequest, Receiver, Subscription
 from coterie.clients.core.topics.plugin import TopicClientPlugin
@@ -49,6 +48,11 @@ class Worker(SimulatedClient):
 
     def put(self, count=1):
         return self._request(PutRequest(key="jobs", rows=(Row(b""),) * count, waits=True))
+
+    def needs(self):
+        """The time that is left for each node that it must hear from."""
+        endpoints, time_left_s = self.core.nodes.endpoints, self.core.needs.time_left_s
+        return {one: left for one in endpoints if (left := time_left_s(one, self.now())) < NEVER}
 
     def _request(self, request):
         self.queues.submit(request, self.now())
@@ -462,22 +466,51 @@ def test_a_parked_consumer_whose_renewal_is_lost_polls_again():
     fleet.until(lambda: receiver.completed, 0.5)
 
 
-@pytest.mark.parametrize("closed_after_s", [0.0, QUIET_S + 4])
-def test_a_quiet_client_that_is_cut_off_from_its_leader_sends_enough_to_get_a_relay(closed_after_s):
+def test_a_quiet_client_needs_a_silent_leader_and_then_any_node_before_its_session_ends():
     fleet = Fleet()
     worker, leader = fleet.worker(), fleet.leader(0).name
     worker.call(Acquire("a"))
-    fleet.wait(4)
-    session = worker.core.session
-    before = session.confirmed_at
-    fleet.until(lambda: session.confirmed_at > before, 4)
+    fleet.settle()
+    assert not worker.needs()
     fleet.network.cut(worker.name, leader, fleet.scheduler.now + 100)
-    fleet.wait(closed_after_s)
-    worker.core.on_disconnected(leader)
-    worker.turn()
-    fleet.requests.clear()
-    fleet.until(lambda: fleet.requests["Locate"] >= 2 * UNSENT_MAX, 9 - closed_after_s)
-    assert not session.lost
+    fleet.until(worker.needs, QUIET_S)
+    assert worker.needs() == {leader: worker.core.session.lost_at - worker.now()}
+    fleet.wait(QUIET_S)
+    assert worker.needs() == dict.fromkeys(fleet.nodes, worker.core.session.lost_at - worker.now())
+
+
+@pytest.mark.parametrize("group", [0, 1])
+def test_a_call_needs_its_leader_within_the_timeout(group):
+    fleet = Fleet()
+    worker, leader = fleet.worker(), fleet.leader(group).name
+    start = worker.put if group else lambda: worker.call(Acquire("a"))
+    start()
+    fleet.settle()
+    fleet.network.cut(worker.name, leader, fleet.scheduler.now + 100)
+    start()
+    assert list(worker.needs()) == [leader]
+    fleet.wait(0.8)
+    left_s = pytest.approx(worker.core.timeout - 0.8, abs=0.05)
+    assert worker.needs() == dict.fromkeys(fleet.nodes, left_s)
+
+
+def test_a_parked_consumer_needs_its_leader_until_another_announces_itself():
+    fleet, (worker,), _ = parked(1)
+    old = fleet.leader(1)
+    old.crash(power=False)
+    worker.core.on_disconnected(old.name)
+    assert list(worker.needs()) == [old.name]
+    fleet.until(lambda: old.name not in worker.needs(), 1.5)
+
+
+def test_a_consumer_in_a_crowd_needs_its_leader_only_to_renew(monkeypatch):
+    monkeypatch.setattr(parking, "CROWD", 1)
+    fleet, (worker, *_), _ = parked(5)
+    fleet.wait(12)
+    assert not worker.needs()
+    fleet.network.cut(worker.name, fleet.leader(1).name, fleet.scheduler.now + 100)
+    fleet.until(worker.needs, parking.TTL_MAX_S)
+    assert list(worker.needs()) == [fleet.leader(1).name]
 
 
 def test_a_parked_consumer_soon_repeats_a_lost_request_to_a_new_leader():

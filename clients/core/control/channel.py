@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TypeAlias
 
 from ....bus.codec import ResponseFrame
@@ -26,6 +26,7 @@ from ....protocols.session.messages import (
 from ..calls import AbandonedCalls, Completions
 from ..discovery import Discovery
 from ..leader_watch import LeaderWatch
+from ..needs import Need, due_at
 from ..nodes import Nodes
 from ..operations import WaitOutcome
 from ..policy import KEEPALIVE_S, LONG_AGO, NEVER, RETRYABLE, SESSION_KEEPALIVE, SUSPECT_S
@@ -115,6 +116,16 @@ class ControlChannel:
         if unreachable := self._nodes.unreachable(now - SILENT_S):
             text += f"; could not reach {', '.join(unreachable)}"
         return f"{text}; try 'coterie status'"
+
+    def needs(self, timeout_s: float, now: float) -> Iterator[Need]:
+        leader = self._nodes.leader
+        responded_at = self._nodes.responded_at.get(leader or "", LONG_AGO)
+        if self._suspected and responded_at < now - SILENT_S:
+            leader = None  # Its successor's announcement may be stuck behind it.
+        unanswered = (call for call in self._calls.pending() if call.state != WAITING)
+        yield leader, due_at(unanswered, timeout_s, now)
+        if self._calls.session is not None and self._sessions.repeat_at() != NEVER:
+            yield leader, self._calls.session.lost_at
 
     # Responses and notifications
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from ....bus.codec import ResponseFrame
 from ....protocols.plugin import Failure, Message
 from ..calls import AbandonedCalls, Completions
 from ..discovery import PARTITION_COUNT, Discovery
+from ..needs import Need, due_at
 from ..outbox import Outbox
 from ..policy import KEEPALIVE_S, LOG_TIME_AGE_S, NEVER
 from ..records import DONE, Partition
@@ -120,6 +121,12 @@ class PartitionChannel:
                 self._plugins.on_leader(group, now)
             else:
                 self._retries.resend_lost(group, now)
+
+    def needs(self, timeout_s: float, now: float) -> Iterator[Need]:
+        yield None, due_at(self._calls.unrouted[:1], timeout_s, now)
+        for group in self._calls.active.values():
+            oldest = filter(None, (group.oldest(), *group.unsent[:1]))
+            yield group.leader, due_at(oldest, timeout_s, now)
 
     def deadline(self) -> float:
         if self._tick_at == NEVER and not self._plugins.by_name:

@@ -44,6 +44,10 @@ class PartitionMap:
         group = self.groups.get(number)
         return None if group is None or group.log_time_at == LONG_AGO else group.leader
 
+    def last_leader_of(self, number: GroupId) -> str | None:
+        """As `leader_of`, even if the leader is in doubt."""
+        return self.groups[number].leader
+
     def last_contact_at(self, number: GroupId) -> float:
         """When a partition's leader last responded."""
         return self.groups[number].last_contact_at

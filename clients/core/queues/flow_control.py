@@ -14,6 +14,7 @@ from collections.abc import Iterator
 
 from ....protocols.plugin import GroupId
 from ....protocols.queue.messages import (
+    PARKED_TTL_S,
     ConsumerCredit,
     CreditUpdated,
     Delivered,
@@ -21,6 +22,7 @@ from ....protocols.queue.messages import (
     ParkConsumers,
     UpdateCredit,
 )
+from ..needs import Need
 from ..policy import LONG_AGO, NEVER, QUIET_S, next_keepalive
 from ..records import remember
 from .automatic import AutomaticSettlements
@@ -71,6 +73,9 @@ class FlowControl:
         self._watch.poll_handlers.append(self.refresh)
         self.refresh_at = NEVER
         """The earliest `Stream.refresh_at` of those that are asleep."""
+        self._parked_s = PARKED_TTL_S
+        """The last TTL that a leader has granted."""
+        registry.core.needs.sources.append(self._needs)
 
     def flush(self, now: float) -> None:
         """Serve the receivers of each changed stream, then update its credit."""
@@ -161,6 +166,14 @@ class FlowControl:
         for stream in list(self._streams.asleep.values()):
             self._park_again(stream)
 
+    def _needs(self, timeout_s: float, now: float) -> Iterator[Need]:
+        """The leader must be able to wake a parked stream. One in a crowd has a longer TTL, and
+        can wait for its renewal while the others take the messages."""
+        core = self._registry.core
+        for stream in self._streams.asleep.values():
+            if self._parked_s <= PARKED_TTL_S or stream.heard_at < stream.granted_at:
+                yield core.last_leader_of(self._registry.group_of(stream.queue)), now + timeout_s
+
     def _refresh_due(self, now: float) -> None:
         for stream in list(self._streams.asleep.values()):
             if now >= stream.refresh_at:
@@ -224,6 +237,7 @@ class FlowControl:
             if is_latest_park and _only_waits(stream):
                 self._sleep(stream, next_keepalive(sent_at, REFRESH * result.parked_s))
         if streams and streams[0].parked:
+            self._parked_s = result.parked_s
             self._set_refresh_at()
 
     def on_denied(self, group: GroupId, sent_at: float) -> None:

@@ -22,7 +22,7 @@ import pytest
 import zmq
 
 from coterie.bus import client_sockets
-from coterie.bus.client_sockets import OUTBOX_MESSAGES, ClientSockets
+from coterie.bus.client_sockets import ClientSockets
 from coterie.bus.connections import reconnect
 from coterie.bus.connections.loop_socket import (
     MESSAGE_BYTES_MAX,
@@ -36,6 +36,7 @@ from coterie.bus.connections.loop_socket import (
 from coterie.bus.frame import CLIENT_FRAME_BYTES
 from coterie.bus.limits import message_limit, publish_limit
 from coterie.bus.node_sockets import IO_THREADS, NodeSockets
+from coterie.bus.relay.node_link import OUTBOX_MESSAGES
 from coterie.bus.zeromq.descriptors import borrowed
 from coterie.protocols.raft.settings import Settings
 
@@ -385,7 +386,7 @@ def test_a_callers_own_sends_do_not_hide_a_response() -> None:
             for number in range(200):
                 before = len(caller.received)
                 caller.sockets.send(endpoint, b"ask")
-                link = caller.sockets._links[endpoint]
+                link = caller.sockets._links[endpoint].direct.socket
                 while not link.poll():  # by this look the edge is gone
                     if node.sockets._client_router.poll():
                         node.turn()
@@ -914,7 +915,7 @@ def test_context_ended_too_early_is_no_exception_in_the_loop() -> None:
         async with closing(node):
             caller.sockets.connect(node.sockets.clients_endpoint)
             await responds(caller, node.sockets.clients_endpoint)
-            caller.sockets._links[node.sockets.clients_endpoint].raw.close(0)
+            caller.sockets._links[node.sockets.clients_endpoint].direct.socket.raw.close(0)
             assert not caller.sockets.send(node.sockets.clients_endpoint, b"x")
             assert caller.sockets.receive(1) == []
             assert caller.sockets.counters["socket_ENOTSOCK"] >= 1

@@ -2,19 +2,21 @@
 
 import asyncio
 import contextlib
+import math
 import socket
-import time
 
 import pytest
 import zmq
 
+from coterie.bench.verification.chaos.balancer import Balancer
 from coterie.bus.client_sockets import ClientSockets
 from coterie.bus.frame import PEER_FRAME_BYTES
 from coterie.bus.limits import send_limit
 from coterie.bus.node_sockets import NodeSockets
-from coterie.bus.relay import fallback
+from coterie.bus.relay import node_link
 from coterie.bus.relay.messages import HELLO, LINK_ROUTE_END, Envelope, encode
 from coterie.bus.routes import named_route
+from coterie.bus.zeromq import options
 from coterie.clients.config import key_files
 from coterie.protocols.raft.joining.member_keys import Trusted
 
@@ -64,7 +66,7 @@ class Node:
         return self.requests.pop(0)
 
 
-class Rig(fallback.NoRelays):
+class Rig(node_link.NoRelays):
     def __init__(self, directory, stack, keys):
         self.directory, self.stack, self.keys = directory, stack, keys
         self.loop = asyncio.get_running_loop()
@@ -73,7 +75,8 @@ class Rig(fallback.NoRelays):
         self.near.link("far", self.far)
         self.hidden = f"tcp://127.0.0.1:{find_free(1)[0]}"
         self.entries = [self.near.sockets.clients_endpoint]
-        self.received, self.events = [], []
+        self.received, self.events, self.probes = [], [], []
+        self.left_s, self.refreshes = math.inf, 0
 
     def file(self, key):
         if not self.keys:
@@ -88,6 +91,27 @@ class Rig(fallback.NoRelays):
     def relays(self):
         return self.entries
 
+    def time_left_s(self, endpoint):
+        return self.left_s
+
+    def refresh(self):
+        self.refreshes += 1
+
+    def dead_backend(self):
+        silent = self.stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        return f"tcp://127.0.0.1:{silent.getsockname()[1]}"
+
+    def balance(self, *backends):
+        """Make `hidden` a balancer that takes these in turn."""
+        balancer = Balancer("127.0.0.1", lambda: backends)
+        self.hidden = self.stack.enter_context(contextlib.closing(balancer)).endpoint
+
+    async def direct_client(self, node):
+        client = self.client()
+        client.send(self.hidden, b"first")
+        route, _ = await node.request()
+        return client, route
+
     def client(self):
         def turn():
             self.received += client.receive(256)
@@ -97,7 +121,7 @@ class Rig(fallback.NoRelays):
             self.context, self.loop, lambda: self.loop.call_soon(turn), self.file(USER),
             on_connected=lambda endpoint: self.events.append((endpoint, True)),
             on_disconnected=lambda endpoint: self.events.append((endpoint, False)),
-            directory=self,
+            directory=self, probe=self.probes.append,
         )  # fmt: skip
         self.stack.callback(client.close)
         client.name = "web-1"
@@ -193,9 +217,9 @@ async def test_a_socket_that_libzmq_reconnects_gets_responses_again(rig):
 
 @with_rig
 async def test_a_relay_that_hangs_is_left_within_a_short_ttl(rig):
-    rig.session_ttl_s = lambda: 3.0
+    rig.left_s = 2.0
     client, _ = await rig.relayed_client()
-    assert client._fallback._watchdogs[rig.hidden]._silence_s == 1.0
+    client._links[rig.hidden].drop = lambda: None  # The watchdog would be too late.
     other = Node(rig, "other")
     other.link("far", rig.far)
     rig.entries.append(other.sockets.clients_endpoint)
@@ -206,12 +230,77 @@ async def test_a_relay_that_hangs_is_left_within_a_short_ttl(rig):
 
 @with_rig
 async def test_a_distant_relay_has_time_for_its_handshake(rig):
-    rig.round_trip_s = lambda: 0.3
-    silent = rig.stack.enter_context(socket.create_server(("127.0.0.1", 0)))
-    rig.entries.insert(0, f"tcp://127.0.0.1:{silent.getsockname()[1]}")
-    client, began = rig.client(), time.monotonic()
-    await eventually(lambda: client.send(rig.hidden, b"again") and client.relay_of, "a relay")
-    assert time.monotonic() - began > fallback.ROUND_TRIPS * 0.3
+    client, _ = await rig.relayed_client()
+    assert client._link_context.handshake_s > 0
+    client._link_context.handshake_s = 1.0
+    assert client._links[rig.hidden]._attempt(False) == node_link.HANDSHAKES
+
+
+@with_rig
+async def test_a_slow_node_is_probed_first_and_keeps_its_connection(rig):
+    rig.hidden, rig.left_s = rig.far.sockets.clients_endpoint, 1.0
+    client, route = await rig.direct_client(rig.far)
+    rig.far.paused, link = True, client._links[rig.hidden]
+    await eventually(lambda: rig.near.changes, "a candidate")
+    assert rig.probes == [rig.hidden] and link._failover.attempts > 1
+    rig.far.sockets.send_client(route, b"late")
+    await eventually(lambda: rig.received, "the response")
+    assert link._candidate is None and rig.events == [(rig.hidden, True)]
+
+
+@with_rig
+async def test_a_candidate_does_not_overtake_a_large_frame(rig):
+    rig.hidden, rig.left_s = rig.far.sockets.clients_endpoint, 1.0
+    client, _ = await rig.direct_client(rig.far)
+    link = client._links[rig.hidden]
+    await eventually(link.watchdog.is_silent, "silence")
+    client.send(rig.hidden, MIB)
+    await eventually(lambda: link._failover._timer is None, "the attempts end")
+    assert not rig.near.changes
+
+
+@with_rig
+async def test_a_balancers_endpoint_keeps_its_node_past_a_dead_backend(rig):
+    stuck = Node(rig, "far")
+    rig.balance(stuck.sockets.clients_endpoint, rig.dead_backend(), rig.entries[0])
+    rig.entries, rig.left_s = [rig.hidden], 1.0
+    client, _ = await rig.direct_client(stuck)
+    stuck.paused = True
+    await eventually(lambda: len(rig.events) == 3, "another connection")
+    client.send(rig.hidden, b"second")
+    assert (await rig.far.request())[1] == b"second"
+    assert client.connected(rig.hidden) and rig.refreshes == 1
+
+
+@with_rig
+async def test_a_first_connection_does_not_wait_for_a_dead_backend(rig):
+    rig.stack.enter_context(pytest.MonkeyPatch.context()).setattr(options, "HANDSHAKE_S", 3600)
+    rig.balance(rig.dead_backend(), rig.entries.pop())
+    rig.left_s = 1.0
+    await rig.direct_client(rig.near)
+    assert rig.events == [(rig.hidden, True)]
+
+
+@with_rig
+async def test_a_stopped_node_that_is_not_needed_costs_the_others_no_connection(rig):
+    rig.hidden = rig.far.sockets.clients_endpoint
+    client, _ = await rig.direct_client(rig.far)
+    rig.far.close()
+    await eventually(lambda: len(rig.events) == 2, "it is disconnected")
+    for _ in range(100):
+        client.send(rig.hidden, b"broadcast")
+    link = client._links[rig.hidden]
+    await eventually(lambda: link._failover._timer is None, "the attempts end")
+    assert link._candidate is None and not rig.near.changes
+
+
+@with_rig
+async def test_an_idle_client_that_needs_a_node_replaces_its_closed_connection(rig):
+    direct = Node(rig, "far", clients=rig.hidden)
+    client, _ = await rig.direct_client(direct)
+    rig.left_s = 1.0
+    direct.close()
+    await eventually(lambda: client.relay_of, "a relay")
 
 
 @with_rig
@@ -242,6 +331,7 @@ async def test_a_client_sees_the_named_node_restart(rig):
 
 @with_rig
 async def test_a_relay_that_cannot_reach_the_node_is_replaced_while_frames_wait(rig):
+    rig.left_s = 2.0
     cut_off = Node(rig, "cut-off")
     cut_off.sockets.connect_peer("far", rig.hidden, rig.hidden)
     rig.entries.insert(0, cut_off.sockets.clients_endpoint)
@@ -264,7 +354,8 @@ async def test_the_nodes_own_address_replaces_the_relay_and_then_gets_none_while
         client.credentials, "begin", lambda _, endpoint: attempts.append(endpoint)
     )
     await eventually(lambda: len(attempts) >= 3, "it retries for longer than the first wait")
-    assert set(attempts) == {rig.hidden} and fallback.FIRST_WAIT_S < 0.2
+    assert set(attempts) == {rig.hidden} and node_link.FIRST_WAIT_S < 0.2
+    rig.left_s = 1.0
     await eventually(lambda: client.send(rig.hidden, b"again") and client.relay_of, "a relay")
 
 

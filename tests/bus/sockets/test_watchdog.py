@@ -8,11 +8,9 @@ import pytest
 import zmq
 
 import coterie
-from coterie.bus import client_sockets
 from coterie.bus.client_sockets import ClientSockets
-from coterie.bus.liveness import incoming_peers, peer_link, watchdog
+from coterie.bus.liveness import failover, incoming_peers, peer_link, watchdog
 from coterie.bus.node_sockets import NodeSockets
-from coterie.bus.relay.fallback import NoRelays
 
 from support.clusters import new_cluster
 from support.processes import eventually
@@ -24,6 +22,7 @@ LIMIT_S = 0.4
 @pytest.fixture(autouse=True)
 def short_limits(monkeypatch):
     monkeypatch.setattr(watchdog, "CHECK_S", LIMIT_S / 30)
+    monkeypatch.setattr(failover, "TICK_S", LIMIT_S / 30)
     monkeypatch.setattr(watchdog, "PROBE_S", LIMIT_S / 5)
     monkeypatch.setattr(watchdog, "SILENCE_S", LIMIT_S)
     monkeypatch.setattr(peer_link, "ACK_S", LIMIT_S / 10)
@@ -174,10 +173,10 @@ async def test_a_large_frame_in_transit_is_not_dropped_with_a_stuck_connection(r
     await eventually(lambda: b"small" in rig.responses, "an echo")
     rig.dealer.stick(), busy.stick()
     client.send(busy.endpoint, bytes(1_000_000))
-    monitor = client._links[busy.endpoint].monitor
+    monitor = client._links[busy.endpoint].socket.monitor
     rig.send(b"lost")
     await eventually(lambda: rig.dealer.connections == 2, "a new connection")
-    assert client._links[busy.endpoint].monitor is monitor
+    assert client._links[busy.endpoint].socket.monitor is monitor
     assert busy.connections == 1
 
 
@@ -189,7 +188,7 @@ async def test_an_idle_client_sends_nothing_and_one_ignored_request_only_causes_
     await eventually(lambda: b"last" in rig.responses, "earlier responses")
     rig.send(b"ignored")
     await eventually(lambda: b"probe" in rig.responses, "a probe")
-    before, watched = rig.dealer.bytes, client._watchdogs[rig.dealer.endpoint]
+    before, watched = rig.dealer.bytes, client._links[rig.dealer.endpoint].watchdog
     await eventually(lambda: watched._timer is None, "nothing is watched")
     assert (rig.dealer.connections, rig.dealer.bytes) == (1, before)
 
@@ -320,23 +319,3 @@ async def test_a_sync_client_recovers_its_direct_and_its_main_connection(rig):
             assert driver._connections.sockets.counters["silent_connection"]
 
     await asyncio.to_thread(use)
-
-
-@pytest.mark.parametrize(("ttl_limits", "share"), [(0.2, 0.5), (2, 0.7), (12, 1)])
-def test_a_clients_patience_follows_its_sessions_ttl(ttl_limits, share, monkeypatch):
-    patience = []
-    monkeypatch.setattr(client_sockets, "SILENCE_S", LIMIT_S)
-
-    def record(*arguments, **options):
-        patience.append(options["patience"])
-        return watchdog.Watchdog(*arguments, **options)
-
-    async def test(rig):
-        directory = NoRelays()
-        directory.session_ttl_s = lambda: ttl_limits * LIMIT_S
-        client = rig.start(ClientSockets, lambda _: None, directory=directory)
-        client.connect(rig.node().clients_endpoint)
-
-    monkeypatch.setattr(client_sockets, "Watchdog", record)
-    with_rig(test)()
-    assert patience == [pytest.approx(share)]

@@ -447,3 +447,13 @@ def test_a_node_that_cannot_serve_reads_is_left_for_another(code, stays):
     assert again == sequences and (retried_at == node) is stays
     reader.read("b")
     assert reader.flush()[0][0] == retried_at
+
+
+def test_only_a_read_that_is_late_makes_the_client_need_its_nodes() -> None:
+    reader = Reader()
+    reader.read("a")
+    reader.flush()
+    time_left_s = reader.core.needs.time_left_s
+    assert [time_left_s(node, reader.now) for node in NODES] == [float("inf")] * 3
+    reader.pass_time(1.0)
+    assert [time_left_s(node, reader.now) for node in NODES] == [4.0] * 3
