@@ -65,3 +65,10 @@ RELAYS = 5
 """A node relays clients to other members. Both need only support that."""
 NODE_KEYS = 5
 """Group 0's configuration lists the members' public keys."""
+
+# Cluster version 6
+
+VICTIMS_KEEP_LOCKS = 6
+"""A deadlock victim that is not a transaction loses only its wait."""
+REPORTED_VERSION = 6
+"""A new session learns the cluster version."""

@@ -77,6 +77,7 @@ class Call(msgspec.Struct, eq=False):
       refusal would waste the other parts.
     - `overloaded`: a node has refused a copy for overload, so late copies wait in its queue.
     - `fails_in_outage`: although it `waits`, it fails once the leader is silent for the timeout.
+    - `keeps_locks`: if it fails in a deadlock, its owner is not aborted.
     """
 
     plugin: str
@@ -106,6 +107,7 @@ class Call(msgspec.Struct, eq=False):
     batched: bool = False
     overloaded: bool = False
     fails_in_outage: bool = False
+    keeps_locks: bool = False
 
 
 class Lane(msgspec.Struct, eq=False):
@@ -126,6 +128,7 @@ class Session(msgspec.Struct, eq=False):
     - `restarts`: for each restarted transaction, the sequence number of its restart.
     - `watched`: loss callbacks by grant.
     - `held`: the owner of each unreleased grant, by plugin and number.
+    - `cluster_version`: a lower bound on the version under which its next request is applied.
     """
 
     number: int
@@ -141,6 +144,10 @@ class Session(msgspec.Struct, eq=False):
     restarts: dict[int, int] = {}
     watched: dict[tuple[str, int], tuple[Watched, list[Callable[[], object]]]] = {}
     held: dict[tuple[str, int], int] = {}
+    cluster_version: int = 0
+
+    def supports(self, feature: int) -> bool:
+        return self.cluster_version >= feature
 
     def is_lost(self, now: float) -> bool:
         """Return True once `lost_at` has passed, and from then on."""

@@ -181,6 +181,12 @@ class Granter:
             notification = GrantNotification(claim.session, claim.upgrade, moment.number)
             moment.notify(claim.client, notification)
 
+    def withdraw_upgrade(self, claim: Claim) -> None:
+        """Keep a grant shared. Call `advance` on its lock afterwards."""
+        shared = converted(claim, shared=True, token=claim.token)
+        self._index.put(shared)
+        self._events.record("withdrawn", shared)
+
     def make_exclusive(self, moment: Moment, claim: Claim, upgrade: int) -> Claim:
         upgraded = converted(
             claim, shared=False, token=moment.number, upgrade=upgrade, before=claim.token

@@ -3,14 +3,14 @@
 A grant is identified by the operation number of its Acquire. Its fencing token is the number of the
 command that began the lock's current epoch (see `table.py`).
 
-*Owners* are the nodes of the wait-for graph: a transaction, or the nested locks of one thread or
-task. An owner's id is the number of its `BeginTransaction` or of its outermost Acquire. That
-Acquire has `owner` 0, and nested requests name it. A grant that nothing names is its own owner.
+*Owners* are the nodes of the wait-for graph: a transaction, or nested `with` blocks. An owner's id
+is the number of its `BeginTransaction` or of its outermost Acquire. That Acquire has `owner` 0, and
+nested requests name it. A grant that nothing names is its own owner.
 
-A deadlock *victim* loses all its locks at once. Its waits (reported by `AbortNotification` and
-`KeepAliveResponse`) and later requests fail with DEADLOCK until the client sends `Abort` or
-`Commit`. `Failure.detail` holds the cycle as three strings per edge: waiting owner, holding owner,
-lock name. The victim is the highest waiting owner.
+A deadlock's *victim* is the highest waiting owner, and its wait fails with DEADLOCK.
+`Failure.detail` holds the cycle as three strings per edge: waiting owner, holding owner, lock name.
+A victim that is a transaction also loses all its locks, as every victim does before cluster version
+6. Its other waits and later requests then fail too, until the client sends `Abort` or `Commit`.
 """
 
 from __future__ import annotations
@@ -228,7 +228,7 @@ class Converted(Result, frozen=True, tag=22):
 
 
 class AbortNotification(Notification, frozen=True, tag=23):
-    """Notifies a victim's client that `waits` failed and `owner` lost all its locks."""
+    """Notifies a victim's client that these `waits` of `owner` failed."""
 
     session: int
     owner: int

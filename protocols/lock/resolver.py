@@ -1,8 +1,11 @@
-"""Breaks deadlocks by aborting a victim.
+"""Breaks deadlocks. The victim is the highest owner id in a cycle that exists when the command is
+applied.
 
-The victim is the highest owner id in a cycle that exists when the command is applied. That command
-drops all the victim's claims before it grants anything. The victim stays on record until its client
-acknowledges, so that its requests in flight are not granted.
+A transaction is aborted: the command drops all its claims before it grants anything. It stays on
+record until its client acknowledges, so that its requests in flight are not granted.
+
+Any other victim loses only its wait, because its program still runs under its locks. That needs no
+record. A client that misses the notification finds the wait gone, and requests the lock again.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable
 
+from .. import features
 from ..errors import Code
 from ..plugin import Failure, Moment, Result, SessionId
 from .claims import Claim, ClaimIndex, Edge, Transaction
@@ -37,10 +41,12 @@ VICTIMS_KEPT = 10
 BOTH, ENQUEUE, SWEEP = 0, 1, 2
 """Detection modes: when a request starts to wait, by the leader's sweep, or both."""
 
+ABORTED = "chosen to break a deadlock: all its locks are gone; abort, and begin anew"
+WAIT_FAILED = "chosen to break a deadlock: release the other locks, and begin anew"
 
-def deadlock(cycle: Iterable[Edge]) -> Failure:
+
+def deadlock(cycle: Iterable[Edge], text: str = ABORTED) -> Failure:
     reported = tuple(str(part) for edge in cycle for part in edge)
-    text = "chosen to break a deadlock: all its locks are gone; abort, and begin anew"
     return Failure(Code.DEADLOCK, text, reported)
 
 
@@ -74,7 +80,7 @@ class DeadlockResolver:
     def resolve(self, moment: Moment, root: int, request: int) -> Result | None:
         """Break the deadlocks that owner `root` caused by starting to wait.
 
-        If `root` is a victim, return the response to its operation numbered `request`.
+        Return the failure of its operation numbered `request`, if that has failed.
         """
         if self.detection == SWEEP:
             return None
@@ -86,8 +92,10 @@ class DeadlockResolver:
                 break
             if self._withdraw_abandoned(cycle, names):
                 continue
-            failure = self._abort_victim(moment, cycle, names, request)
-            if owner_id(victim_of(cycle)) == root:
+            victim = victim_of(cycle)
+            failure = self._break(moment, cycle, names, request)
+            is_root_aborted = owner_id(victim) == root and not self._keeps_locks(moment, victim)
+            if is_root_aborted or victim.request_number == request:
                 response = failure
                 break
         else:
@@ -114,17 +122,52 @@ class DeadlockResolver:
             names[wait.name] = None
         return bool(abandoned)
 
-    def _abort_victim(
-        self, moment: Moment, cycle: Cycle, names: dict[str, None], request: int
-    ) -> Failure:
-        """Drop the victim's claims and add their locks to `names`, for the caller to advance."""
+    def _keeps_locks(self, moment: Moment, victim: Claim) -> bool:
+        is_transaction = owner_id(victim) in self._index.transactions.get(victim.session, ())
+        return not is_transaction and moment.supports(features.VICTIMS_KEEP_LOCKS)
+
+    def _break(self, moment: Moment, cycle: Cycle, names: dict[str, None], request: int) -> Failure:
+        """Fail the cycle's victim. Add the affected locks to `names`, for the caller to advance."""
         victim = victim_of(cycle)
-        number, session, client = owner_id(victim), victim.session, victim.client
-        owner = self._index.owner_of(victim)
-        claims = [victim] if owner is None else list(owner.claims.values())
+        number, session = owner_id(victim), victim.session
         place = [wait for wait, _ in cycle].index(victim)
         reported = [*cycle[place:], *cycle[:place]][:CYCLE_EDGES_MAX]
         edges = tuple((owner_id(wait), owner_id(claim), wait.name) for wait, claim in reported)
+        waits: tuple[int, ...]
+        if self._keeps_locks(moment, victim):
+            self._withdraw(victim, names)
+            waits = () if victim.request_number == request else (victim.request_number,)
+            failure = deadlock(edges, WAIT_FAILED)
+        else:
+            waits = self._abort(victim, edges, names, request)
+            failure = deadlock(edges)
+        moment.notify(victim.client, AbortNotification(session, number, waits, failure))
+        self.deadlocks += 1
+        self.victims.append((moment.time_us, number, edges))
+        self.clients.append(self.name_of(session))
+        description = ", ".join(f"{w} waits for {h} by {name!r}" for w, h, name in edges)
+        self._log(f"deadlock broken: {number} of {len(cycle)} aborted ({description})")
+        return failure
+
+    def _withdraw(self, wait: Claim, names: dict[str, None]) -> None:
+        """Withdraw the whole request that a wait belongs to."""
+        index = self._index
+        if wait.upgrading:
+            self._granter.withdraw_upgrade(wait)
+            names[wait.name] = None
+            return
+        members = index.members(index.claims[wait.session][wait.group]) if wait.group else [wait]
+        for member in members:
+            self._granter.drop(member, "withdrawn")
+            names[member.name] = None
+
+    def _abort(
+        self, victim: Claim, edges: tuple[Edge, ...], names: dict[str, None], request: int
+    ) -> tuple[int, ...]:
+        """Drop all claims of the victim's owner. Return its failed waits other than `request`."""
+        number, session, client = owner_id(victim), victim.session, victim.client
+        owner = self._index.owner_of(victim)
+        claims = [victim] if owner is None else list(owner.claims.values())
         waits = {
             claim.request_number: None for claim in claims if not claim.token or claim.upgrading
         }
@@ -137,14 +180,7 @@ class DeadlockResolver:
         self._index.put_transaction(
             Transaction(number, session, client, begun, tuple(waits), edges)
         )
-        failure = deadlock(edges)
-        moment.notify(client, AbortNotification(session, number, tuple(waits), failure))
-        self.deadlocks += 1
-        self.victims.append((moment.time_us, number, edges))
-        self.clients.append(self.name_of(session))
-        description = ", ".join(f"{w} waits for {h} by {name!r}" for w, h, name in edges)
-        self._log(f"deadlock broken: {number} of {len(cycle)} aborted ({description})")
-        return failure
+        return tuple(waits)
 
     def break_cycle(self, moment: Moment, operation: BreakDeadlock) -> Result:
         """Break a deadlock that the sweep found, if it still exists."""
@@ -156,7 +192,7 @@ class DeadlockResolver:
         ):
             names: dict[str, None] = {}
             if not self._withdraw_abandoned(cycle, names):
-                self._abort_victim(moment, cycle, names, request=0)
+                self._break(moment, cycle, names, request=0)
             self._granter.advance_all(moment, names)
         return Released()
 

@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from .. import features
 from ..commands import Window
 from ..errors import Code
 from ..plugin import ClientId, Failure, Moment, Result, SessionId
@@ -216,7 +217,7 @@ class SessionTable:
         if older is not None:
             session = self.sessions[older]
             if operation.attempt == session.attempt:
-                return SessionOpened(older, session.ttl_us)
+                return _opened(moment, older, session.ttl_us)
             if operation.attempt < session.attempt:
                 return Failure(Code.STALE_REQUEST, "this client has opened a newer session since")
             self._end(moment, older, expired=True, limit=STEP)  # its client has lost it
@@ -232,7 +233,7 @@ class SessionTable:
             self._rebuild_heap()
         else:
             heapq.heappush(self._heap, (deadline_us, number))
-        return SessionOpened(number, operation.ttl_us)
+        return _opened(moment, number, operation.ttl_us)
 
     def _keep_alive(self, moment: Moment, operation: RenewSession) -> Result:
         session = self.sessions.get(moment.session)
@@ -319,3 +320,8 @@ def _chunks(sessions: list[Session], ending: list[tuple[SessionId, bool]]) -> It
         yield msgspec.msgpack.encode((sessions[start : start + _CHUNK], ()))
     for start in range(0, len(ending), _CHUNK):
         yield msgspec.msgpack.encode(((), ending[start : start + _CHUNK]))
+
+
+def _opened(moment: Moment, session: SessionId, ttl_us: int) -> SessionOpened:
+    version = moment.cluster_version if moment.supports(features.REPORTED_VERSION) else 0
+    return SessionOpened(session, ttl_us, version)

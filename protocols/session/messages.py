@@ -48,9 +48,12 @@ class OpenSession(Operation, frozen=True, tag=2):
     name: str = ""
 
 
+@since(6, "cluster_version")
 class SessionOpened(Result, frozen=True, tag=3):
     session: int
     ttl_us: int
+    cluster_version: int = 0
+    """The version in force; 0 before version 6."""
 
 
 class RenewSession(Operation, frozen=True, tag=4):
@@ -117,6 +120,7 @@ class KeepAliveResponse(Result, frozen=True, tag=11):
       responses.
     - `tokens`: (position in `wait_states`, tokens) for multi-lock grants.
     - `led`, `partitions`: as in `Located`.
+    - `cluster_version`: the version in force; 0 from a node that does not support version 6.
     """
 
     alive: bool
@@ -130,6 +134,7 @@ class KeepAliveResponse(Result, frozen=True, tag=11):
     tokens: tuple[tuple[int, tuple[int, ...]], ...] = ()
     led: tuple[tuple[int, int, int], ...] = ()
     partitions: int = 0
+    cluster_version: int = 0
 
 
 class ListSessions(Query, frozen=True, tag=12):

@@ -283,6 +283,7 @@ class SessionPlugin(ValidatingPlugin):
             tokens=tuple(tokens),
             led=self._led(),
             partitions=self._partitions(),
+            cluster_version=moment.cluster_version,
         )
 
     def _led(self) -> tuple[tuple[int, int, int], ...]:

@@ -19,6 +19,7 @@ from coterie.nodes.storage import snapshot_tasks
 from coterie.nodes.storage import snapshots as node_snapshots
 from coterie.protocols import replica, restoring
 from coterie.protocols.commands import Window
+from coterie.protocols.lock.resolver import DeadlockResolver
 from coterie.protocols.placement import plugin as placement
 from coterie.protocols.plugin import Cancelled, Failure
 from coterie.protocols.raft import plugin
@@ -61,6 +62,14 @@ def _hold_back_nothing(patch: Patch, *kinds: type) -> None:
         return early + write(self)
 
     patch.setattr(turn.Turn, "write", hasty)
+
+
+@safeguard(
+    test="protocols/lock/test_deadlock.py::test_a_victim_that_is_no_transaction_loses_only_its_wait"
+)
+def victims_keep_their_locks(patch: Patch) -> None:
+    """A deadlock takes a lock from a `with` block that still runs."""
+    patch.setattr(DeadlockResolver, "_keeps_locks", lambda *_: False)
 
 
 @safeguard(

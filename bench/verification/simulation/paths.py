@@ -39,6 +39,7 @@ PATHS = {
     "session_lost": "a client lost its session",
     "quiet_renewal": "a leader held a quiet session's renewal back for a shared entry",
     "deadlock_victim": "a transaction was aborted to break a deadlock",
+    "deadlock_in_block": "a nested block's wait failed to break a deadlock",
     "redelivery": "a message was delivered again",
     "dead_letter": "a message was dead-lettered",
     "suspect": "a message whose leases kept expiring was set apart",

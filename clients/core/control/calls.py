@@ -310,8 +310,8 @@ class ControlCalls:
     def confirm_undo(self, undo: Call, target: Call, failure: Failure | None) -> None:
         """Finish a cancellation and send the calls deferred behind it.
 
-        `failure` is set if the target's wait had already failed. A deadlock victim's owner is gone,
-        so the deferred calls fail in the same way, except for the transaction's restart.
+        `failure` is set if the target's wait had already failed. If that has aborted its owner,
+        the deferred calls fail in the same way, except for the transaction's restart.
         """
         self.finish(undo, None)
         undo.target = None  # it may be its own target, which is a reference cycle
@@ -320,6 +320,8 @@ class ControlCalls:
             self._check_deadlock(target, failure)
         if target.state == CANCELLING:
             self.finish(target, failure or Timeout("not granted in time"))
+        if target.keeps_locks:
+            failure = None
         for call in deferred:
             if failure is None or call.state == DONE or type(call.operation) is BeginTransaction:
                 self._unsent[call.plugin].append(call)
@@ -334,7 +336,7 @@ class ControlCalls:
 
     def _check_deadlock(self, call: Call, failure: Failure) -> None:
         session = call.session
-        if failure.code is Code.DEADLOCK and session is not None:
+        if failure.code is Code.DEADLOCK and session is not None and not call.keeps_locks:
             owner = max(map(int, failure.detail[::3]))
             # A response from before the transaction restarted does not concern this attempt.
             if call.sequence >= session.restarts.get(owner, 0):

@@ -98,6 +98,7 @@ def test_only_the_victim_of_a_large_cycle_loses_its_locks(cluster: Cluster) -> N
 def test_an_upgrade_that_made_its_owner_a_victim_does_not_just_run_out(cluster: Cluster) -> None:
     """The upgrade closes a cycle and aborts its owner, but the response is lost with the leader. A
     caller that got a timeout would keep using the shared grant."""
+    cluster.replica.moment.cluster_version = 5
     other, client = CoreClient(cluster), CoreClient(cluster, seed=2)
     before, held = shared(other, "a"), shared(client, "a")
     assert not upgrade(other, before).completed
@@ -110,6 +111,28 @@ def test_an_upgrade_that_made_its_owner_a_victim_does_not_just_run_out(cluster: 
     client.pass_time(1.5)
     assert isinstance(call.result, Failure) and call.result.code is Code.DEADLOCK
     assert held.session is not None and held.result.grant in held.session.aborted
+
+
+def test_a_block_that_misses_its_deadlock_requests_again_and_keeps_its_lock(cluster):
+    other, client = CoreClient(cluster), CoreClient(cluster, seed=2)
+    before, held = shared(other, "a"), shared(client, "a")
+    call = upgrade(client, held)
+    call.keeps_locks = True
+    upgrade(other, before)
+    cluster.notifications.clear()
+    client.pass_time(6.0)
+    assert call.result.code is Code.DEADLOCK
+    assert cluster.locks() == {"a": 2} and not held.session.aborted
+
+
+def test_a_session_learns_that_the_cluster_version_has_risen(cluster):
+    cluster.replica.moment.cluster_version = 5
+    client = CoreClient(cluster)
+    session = shared(client, "a").session
+    assert not session.supports(6)
+    cluster.replica.moment.cluster_version = 6
+    client.pass_time(6.0)
+    assert session.supports(6)
 
 
 def within(client: CoreClient, owner: Call, name: str, **settings: Any) -> Call:

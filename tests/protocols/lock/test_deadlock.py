@@ -96,7 +96,10 @@ class Harness:
         found = (
             t for of_session in self.table.index.transactions.values() for t in of_session.values()
         )
-        return sorted(transaction.number for transaction in found if transaction.cycle)
+        aborted = {transaction.number for transaction in found if transaction.cycle}
+        if self.group.replica.moment.cluster_version >= 6:  # other victims leave no record
+            aborted |= {v[1] for v in self.table.resolver.victims} - set(self.session_of)
+        return sorted(aborted)
 
     def has(self, owner: int) -> dict[str, bool]:
         """What an owner has, and whether it holds it."""
@@ -257,8 +260,9 @@ def test_two_upgrades_of_one_lock_deadlock(env: Harness) -> None:
     assert claim.owner == one and not claim.shared
 
 
-def test_two_upgrades_outside_transactions_deadlock(env: Harness) -> None:
+def test_before_version_6_one_of_two_upgrades_loses_its_grant(env: Harness) -> None:
     group = env.group
+    group.replica.moment.cluster_version = 5
     sessions = [group.open(client) for client in (1, 2)]
     grants = [group.request(session, Acquire("a", shared=True)).grant for session in sessions]
     first = group.request(sessions[0], Upgrade("a", grants[0]))
@@ -351,8 +355,32 @@ def test_overlapping_cycles_lose_only_their_youngest_owners(env: Harness) -> Non
     assert three in victims and set(victims) <= {three, four}
 
 
-def test_two_threads_that_nest_locks_in_opposite_order_deadlock(env: Harness) -> None:
+@pytest.mark.parametrize("victim_is_last", [True, False])
+@pytest.mark.parametrize("kind", ["acquire", "acquire all", "upgrade"])
+def test_a_victim_that_is_no_transaction_loses_only_its_wait(env, kind, victim_is_last):
     group = env.group
+    one, two = group.open(1), group.open(2)
+    a = group.request(one, Acquire("a", shared=True)).grant
+    b = group.request(two, Acquire("b")).grant
+    wanted = Acquire("a", owner=b) if kind == "acquire" else AcquireAll(("c", "a"), owner=b)
+    if kind == "upgrade":
+        wanted = Upgrade("a", group.request(two, Acquire("a", shared=True, owner=b)).grant)
+    held = dict(env.table.index.claims[two])
+    requests = [(two, wanted), (one, Acquire("b", owner=a))][:: -1 if victim_is_last else 1]
+    results = {session: group.request(session, operation) for session, operation in requests}
+    env.listen()
+    env.settle()
+    assert env.table.index.claims[two] == held and not env.granted
+    assert results[two] in (env.aborted[b].failure, *map(Queued, env.aborted[b].waits))
+    assert not env.table.index.transactions
+    group.request(two, Release("b", b))
+    env.listen()
+    assert list(env.granted) == [results[one].wait]
+
+
+def test_before_version_6_a_nested_victim_loses_its_locks(env: Harness) -> None:
+    group = env.group
+    group.replica.moment.cluster_version = 5
     one, two = group.open(1), group.open(2)
     a = group.request(one, Acquire("a")).grant
     b = group.request(two, Acquire("b")).grant
@@ -375,7 +403,7 @@ def test_a_thread_that_requests_its_own_lock_deadlocks(env: Harness) -> None:
     grant = group.request(one, Acquire("a")).grant
     group.request(one, Acquire("a", owner=grant))
     env.settle()
-    assert env.victims() == [grant] and not group.locks.index.holders
+    assert env.victims() == [grant] == list(group.locks.index.holders["a"])
     other = group.request(one, Acquire("b")).grant
     group.request(one, Acquire("b"))
     env.settle()
@@ -387,6 +415,7 @@ def test_victims_whose_client_never_says_that_it_knows_are_bounded(
 ) -> None:
     monkeypatch.setattr(lock_table, "CLAIMS_PER_SESSION_MAX", 5)
     group = ControlGroup()
+    group.replica.moment.cluster_version = 5
     session = group.open(1)
     for _ in range(4):
         grant = group.request(session, Acquire("a")).grant
@@ -439,7 +468,7 @@ def test_an_owner_that_requested_again_and_is_granted_its_first_wait_is_found_by
     other = group.request(two, Acquire("a")).wait
     assert not env.victims() and other not in group.locks.index.holders["a"]
     env.sweep()
-    assert env.victims() == [lock_both] and other in group.locks.index.holders["a"]
+    assert env.victims() == [lock_both] and list(group.locks.index.waits["a"]) == [other]
 
 
 def test_a_cycle_through_acquire_all_is_found(env: Harness) -> None:

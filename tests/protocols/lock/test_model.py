@@ -192,8 +192,13 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
         """By wait: the victim whose it was."""
         self.seen: dict[str, tuple[int, int]] = {}
 
-    @initialize(mode=st.sampled_from(["both", "enqueue", "sweep"]), back=st.booleans())
-    def configure(self, mode: str, back: bool) -> None:
+    @initialize(
+        mode=st.sampled_from(["both", "enqueue", "sweep"]),
+        back=st.booleans(),
+        version=st.sampled_from([6, 5]),
+    )
+    def configure(self, mode: str, back: bool, version: int) -> None:
+        self.version = self.group.replica.moment.cluster_version = version
         resolver.BACKWARDS_MAX = BACKWARDS_MAX if back else 0
         self.plugin = LockPlugin(mode)
         self.port = DirectPort(self.group, self.plugin)
@@ -461,7 +466,7 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
         tokens = [claim.token for claim in claims]
         self.settle(responded=result, owner=claims[0].owner)
         if isinstance(result, Failure):
-            assert result.code is Code.DEADLOCK and claims[0].owner in model.victims
+            assert result.code is Code.DEADLOCK and not any(c in model.claims for c in claims)
             return False
         for claim, token in zip(claims, tokens, strict=True):
             if claim in model.claims and claim.token:
@@ -497,7 +502,8 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
             else:
                 self.settle(responded=result, owner=claim.owner)
                 if isinstance(result, Failure):
-                    assert result.code is Code.DEADLOCK and claim.owner in self.model.victims
+                    assert result.code is Code.DEADLOCK
+                    assert claim.owner in self.model.victims or not claim.upgrade
                 else:
                     assert result == Queued(number)
 
@@ -526,8 +532,17 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
         model = self.model
         victims = list(self.aborted)
         for victim, waits in victims:
-            self.failed |= dict.fromkeys(waits, victim)
             assert model.cycle_through(victim, victim), "the youngest of a cycle that stands"
+            if self.version >= 6 and victim not in model.transactions:
+                own = {
+                    c.upgrade or c.group or c.number: c
+                    for c in model.claims
+                    if c.owner == victim and c.waits
+                }
+                (request,) = waits or [max(own)]
+                self.undo(own[request], request)
+                continue
+            self.failed |= dict.fromkeys(waits, victim)
             (session,) = {c.session for c in model.claims if c.owner == victim}
             model.drop_owner(victim)
             model.victims[victim] = session

@@ -10,6 +10,7 @@ from ..checkers.suite import Checkers
 from ..client import SimulatedClient
 from ..cluster import Cluster
 from .base import Workload
+from .blocks import BlockWorkload
 from .cache import CacheWorkload
 from .cache_settings import CacheSettingsWorkload
 from .counter import CounterWorkload
@@ -24,6 +25,7 @@ WORKLOADS: tuple[type[Workload], ...] = (
     LockWorkload,
     CounterWorkload,
     TransactionWorkload,
+    BlockWorkload,
     PartitionWorkload,
     QueueWorkload,
     CacheWorkload,
