@@ -19,6 +19,7 @@ jobs = client.queue("report-jobs", codec="json")
 finished = client.topic("finished-reports", codec="json")
 reports = client.cache("reports", near=1_000)
 hits = client.cache("report-hits")
+balances = client.cache("balances", codec="json")
 
 
 @asynccontextmanager
@@ -63,6 +64,18 @@ async def build(message):
 async def invoice(customer: int):
     async with client.lock(f"invoices/{customer}", timeout=2):
         await asyncio.sleep(0.1)  # stands for work that must not overlap
+
+
+async def locked_account(customer: int):
+    async with client.lock(f"accounts/{customer}", timeout=10):
+        yield str(customer)
+
+
+@app.post("/deposits/{customer}")
+async def deposit(amount: int, account: Annotated[str, Depends(locked_account)]):
+    balance = await balances.get(account, 0) + amount
+    await balances.set(account, balance)
+    return {"balance": balance}
 
 
 @app.websocket("/events")

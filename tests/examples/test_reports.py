@@ -8,6 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import pytest
@@ -44,10 +45,10 @@ def test_its_tests_pass(root, tmp_path):
     assert "2 passed" in run.stdout and run.returncode == 0, run.stdout + run.stderr
 
 
-def serve(root, cluster, stack, log):
+def serve(root, cluster, stack, log, *options):
     listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
     process = subprocess.Popen(
-        [sys.executable, "-m", "uvicorn", "service:app", "--fd", str(listener.fileno())],
+        [sys.executable, "-m", "uvicorn", "service:app", "--fd", str(listener.fileno()), *options],
         cwd=root / "examples/reports",
         env=clean_environment(COTERIE_ENDPOINTS=",".join(cluster.endpoints)),
         pass_fds=[listener.fileno()],
@@ -165,3 +166,24 @@ def test_two_servers_share_everything_and_stop_cleanly(root, tmp_path):
         assert client.locks() == []
     for log in logs:
         assert_clean_shutdown(log)
+
+
+@pytest.mark.slow
+def test_three_workers_lose_no_deposit_while_the_leader_is_killed(root, tmp_path):
+    def deposit(number):
+        if number == 60:
+            cluster.kill(cluster.leader())
+        response = request(address, "POST", f"/deposits/{number % 2}?amount=1")
+        assert response.status == 200
+        return response.json["balance"]
+
+    log = tmp_path / "log"
+    with new_cluster(3) as cluster, cluster.client() as client, ExitStack() as stack:
+        process, address = serve(root, cluster, stack, log, "--workers", "3")
+        stack.callback(process.wait, DEADLINE_S)
+        stack.callback(process.terminate)  # SIGKILL would leave its workers behind
+        until(lambda: log.read_text().count("startup complete") >= 3, "the workers")
+        with ThreadPoolExecutor(8) as callers:
+            balances = list(callers.map(deposit, range(200)))
+        assert sorted(balances[0::2]) == sorted(balances[1::2]) == list(range(1, 101))
+        until(lambda: not client.locks(), "the last release")
