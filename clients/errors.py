@@ -96,7 +96,10 @@ class LockLost(CoterieError, RuntimeError):
 
 
 class Deadlock(CoterieError):
-    """This owner was aborted to break a deadlock and has lost all its locks.
+    """This wait was chosen to break a deadlock.
+
+    A transaction has lost all its locks. `with` blocks keep theirs, and the others wait until those
+    blocks have ended.
 
     ```python
     try:

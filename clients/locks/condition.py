@@ -61,8 +61,7 @@ class AsyncCondition(Named):
 
         Returns False if `timeout` seconds pass first. An expired session counts as a notification,
         so recheck your predicate. The lock is held again even when this raises, except after
-        `Deadlock`, which loses every lock the caller held by `with`. Raises RuntimeError if the
-        lock is not held.
+        `Deadlock`. Raises RuntimeError if the lock is not held.
         """
         self._check_owned("wait on")
         limit = timeout_limit(timeout)
@@ -84,9 +83,7 @@ class AsyncCondition(Named):
             notified = _was_notified(await call.future)
         except BaseException as error:
             channel.cancel(call)
-            await lock._acquire_restore(
-                state, None, None if isinstance(error, Exception) else error
-            )
+            await lock._acquire_restore(state, None if isinstance(error, Exception) else error)
             raise
         try:
             await lock._acquire_restore(state)

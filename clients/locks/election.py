@@ -22,10 +22,10 @@ from ..core.policy import LINGER_US
 from ..errors import CoterieError, Timeout, TooLarge, expect, result_of, unexpected
 from ..runtime.channel import Channel, on_loop
 from ..runtime.clock import now
-from ..runtime.loop_thread import holder
 from ..runtime.pickling import Named
 from ..runtime.sync_api import BlockingIterator, blocking
 from .grant import Grant, end, lost_error
+from .holder import Holder, Releaser
 
 
 class Leader(NamedTuple):
@@ -58,8 +58,8 @@ class AsyncElection(Named):
         self._channel = channel
         self._driver = channel.driver
         self._grant: Grant | None = None
-        self._entered: dict[object, Grant] = {}
-        """The grant that each thread's or task's `with` received."""
+        self._entered: dict[Holder, Grant] = {}
+        """The grant that each `with` block received."""
 
     @on_loop(undo=lambda self, grant: self._undo_campaign(grant))
     async def campaign(self, value: bytes = b"", timeout: Duration | None = None) -> Grant:
@@ -132,26 +132,37 @@ class AsyncElection(Named):
         """Yield the current leader, then each change. None means that there is no leader."""
         return Observer(self._inspect, self.name)
 
-    @on_loop(undo=lambda self, grant: self._undo_campaign(grant))
     async def __aenter__(self) -> Grant:
-        grant = self._entered[holder()] = await self._campaign(b"", None)
+        holder = Holder(self._channel, True)
+        try:
+            return await self._enter(holder)
+        except BaseException:
+            holder.end()
+            raise
+
+    @on_loop(undo=lambda self, grant: self._undo_campaign(grant))
+    async def _enter(self, holder: Holder) -> Grant:
+        grant = self._entered[holder] = await self._campaign(b"", None)
         return grant
 
-    @on_loop(releases=True)
     async def __aexit__(
         self,
         kind: type[BaseException] | None,
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
+        await self._exit(Releaser(self._channel), error)
+
+    @on_loop(releases=True)
+    async def _exit(self, releaser: Releaser, error: BaseException | None) -> None:
         # Resign this block's own grant: another caller may have been elected on this object since.
-        entered = holder()
-        if entered not in self._entered:  # entered on another task or thread
-            entered = next(
-                (h for h in reversed(self._entered) if not self._entered[h]._ended), entered
-            )
+        # For an unknown block take the oldest, so that the leadership lasts until all have ended.
+        blocks, grant = list(self._entered), None
+        for holder in releaser.own(blocks, lambda holder: holder)[-1:] or blocks[:1]:
+            holder.end()
+            grant = self._entered.pop(holder)
         try:
-            await self._resign(self._entered.pop(entered, None))
+            await self._resign(grant)
         except CoterieError as failure:
             if error is None:
                 raise

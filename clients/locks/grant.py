@@ -6,7 +6,7 @@ A grant reads the clock itself, so it detects an expired session without hearing
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Literal
+from typing import Any, Literal
 
 import msgspec
 
@@ -46,6 +46,8 @@ class Grant(msgspec.Struct, frozen=True, eq=False):
     _plugin: str = "lock"
     _ended: list[None] = []
     """Non-empty once released. Shared with the grant's upgraded and downgraded copies."""
+    _holder: Any = None
+    """The `Holder` of a lock object's grant."""
 
     __reduce__ = refuse_pickling
 
@@ -71,8 +73,8 @@ class Grant(msgspec.Struct, frozen=True, eq=False):
 
     @property
     def lost(self) -> bool:
-        """Whether the session expired or the grant was revoked, by `force_release` or to break a
-        deadlock. Once true, it stays true."""
+        """Whether the session expired or the grant was revoked, by `force_release` or because its
+        transaction was a deadlock victim. Once true, it stays true."""
         if not forks.checked[0]:
             forks.check()
         session = self._session

@@ -11,19 +11,19 @@ from ..core.records import Session
 from ..runtime.channel import Channel
 from ..runtime.driver import Driver
 from ..runtime.state import ClientState
-from ..runtime.threads import current_caller
 from .grant import Grant
+from .holder import Holder, caller_of
 
 SIGNALLED_MAX = 1_000
 
 
 class Permit(NamedTuple):
-    """A held permit. `holder` is the thread or task that acquired it. One that is
-    `inherited` was acquired before a fork, or before the client was reopened."""
+    """A held permit. One that is `inherited` was acquired before a fork, or before the client was
+    reopened."""
 
     session: Session
     number: int
-    holder: object
+    holder: Holder
     inherited: bool = False
 
 
@@ -61,11 +61,14 @@ class Holdings(ClientState):
         return permits or bool(self._signalled)
 
 
-def held_locks_of(channel: Channel) -> list[Grant]:
-    """Return the locks that the calling thread or task holds by `with`."""
-    caller = channel.caller()
+def blocks_of(channel: Channel, caller: object) -> list[Grant]:
+    """Return the list of the blocks that a thread or task has entered, for whatever request."""
     if caller is None:
         return []
-    if type(caller) is int:  # a later thread may get the same id
-        caller = current_caller()
     return channel.driver.state(Holdings).by_caller.setdefault(caller, [])
+
+
+def held_locks_of(channel: Channel) -> list[Grant]:
+    """Return the locks of the blocks that cannot end while the calling code waits."""
+    caller = caller_of(channel)
+    return [grant for grant in blocks_of(channel, caller)[:] if grant._holder.waits_for(caller)]

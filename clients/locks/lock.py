@@ -1,19 +1,21 @@
 """Exclusive and shared locks.
 
 A wait that is cancelled or interrupted at any point leaves nothing held or queued. A grant that is
-already lost is never returned. Locks that a thread or task nests by `with` share one owner in the
-wait-for graph, so the cluster detects deadlocks between threads and tasks.
+already lost is never returned. Nested `with` blocks share one owner in the wait-for graph, so the
+cluster detects their deadlocks. A deadlock fails one waiting call, and takes no lock from a block.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from operator import attrgetter
 from types import TracebackType
 from typing import Any, Literal
 
 from msgspec.structs import replace
 
+from ...protocols import features
 from ...protocols.errors import Code
 from ...protocols.lock.messages import (
     Acquire,
@@ -34,10 +36,15 @@ from ..runtime.channel import Channel
 from ..runtime.clock import now
 from ..runtime.sync_api import blocking
 from .grant import Grant, converted_error, end, lost_error, released_error, timeout_error
-from .holdings import held_locks_of
+from .holder import Holder, Releaser
+from .holdings import blocks_of, held_locks_of
+from .older_clusters import Request, SafeWait
 
 LOCK_DELAY_MAX_S = 3_600.0
 OWNER_GONE = (Code.NOT_HELD, Code.SESSION_EXPIRED)
+
+_holder_of = attrgetter("_holder")
+_number_of = attrgetter("_number")
 
 
 class AsyncLock:
@@ -120,7 +127,10 @@ class AsyncLock:
         If the call is interrupted or raises `Indeterminate`, the release continues in the
         background.
         """
-        channel, grant = self._channel, self._current()
+        await self._leave(self._current())
+
+    async def _release(self, grant: Grant) -> None:
+        channel = self._channel
         if grant.lost:
             channel.commit(self._drop, grant)
             raise lost_error(grant)
@@ -131,12 +141,16 @@ class AsyncLock:
         if future is not None and type(result := await future) is not Released:
             raise released_error(grant, result)
 
+    _leave = _release
+    """Undo one acquire."""
+
     async def upgrade(self, timeout: Duration | None = None) -> Grant:
         """Make the current shared grant exclusive, ahead of all waiters, and return it.
 
         Raises:
             Timeout: Other holders remained for `timeout` seconds. The lock is still held shared.
-            Deadlock: Another holder was upgrading too, and this one was aborted.
+            Deadlock: Another holder was upgrading too. A `with` block still holds the lock shared.
+                A lock from `acquire` is lost.
             LockLost: The lock was lost.
         """
         grant, limit = self._current(), timeout_limit(timeout)
@@ -146,7 +160,10 @@ class AsyncLock:
         deadline = None if limit == -1 else now() + limit
         operation = Upgrade(grant.name, grant._number, limit != 0)
         call = Call("lock", operation, None, True, deadline, session=grant._session)
-        result = await self._channel.request(call)
+        if grant._holder.is_block:
+            call, result = await self._request_in_block(call, [grant], self._channel.request)
+        else:
+            result = await self._channel.request(call)
         try:
             if type(result) is Converted:
                 return self._convert(grant, result.shared, result.token)
@@ -181,7 +198,7 @@ class AsyncLock:
         return bool(states.locks and states.locks[0].holders)
 
     async def __aenter__(self) -> Grant:
-        grant = await self._acquire(True, self._timeout, held_locks_of(self._channel))
+        grant = await self._acquire(True, self._timeout, True)
         if grant is None:
             raise timeout_error(self.name, self._timeout, self._driver.outage)
         return grant
@@ -193,7 +210,7 @@ class AsyncLock:
         traceback: TracebackType | None,
     ) -> None:
         try:
-            await self.release()
+            await self._leave(self._current(is_exit=True))
         except (CoterieError, RuntimeError) as failure:
             # The body's exception wins, unless it would hide the release of an unheld lock.
             explained = isinstance(failure, CoterieError) or isinstance(error, CoterieError)
@@ -202,40 +219,56 @@ class AsyncLock:
             error.add_note(f"{type(failure).__name__}: {failure}")
 
     async def _acquire(
-        self, blocking: bool, timeout: float, held_locks: list[Grant] | None = None
+        self, blocking: bool, timeout: float, is_block: bool = False
     ) -> Grant | None:
-        channel = self._channel
+        holder = Holder(self._channel, is_block)
+        acquire = self._waiting if blocking and timeout else self._trying
+        deadline = now() + timeout if timeout > 0 else None
+        grant = None
+        try:
+            grant = await self._acquire_for(holder, acquire, deadline, self._channel.request)
+        finally:
+            if grant is None:
+                holder.end()
+        return grant
+
+    async def _acquire_for(
+        self, holder: Holder, acquire: Acquire, deadline: float | None, request: Request
+    ) -> Grant | None:
+        blocks = blocks_of(self._channel, holder.caller) if holder.is_block else None
         while True:
-            call = self._call(self._waiting if blocking and timeout else self._trying, held_locks)
+            call = Call("lock", acquire, None, acquire.wait, deadline)
             call.fails_in_outage = self._fails_in_outage
-            if timeout > 0:
-                call.deadline = now() + timeout
-            result = await channel.request(call)
+            if blocks and (outer := [one for one in held_locks_of(self._channel) if not one.lost]):
+                call.operation = replace(acquire, owner=outer[-1]._owner)
+                call.session = outer[-1]._session
+                call, result = await self._request_in_block(call, outer, request)
+            else:
+                result = await request(call)
             try:
                 if type(result) is Granted:
-                    grant = self._keep(channel.caller(), call, result, held_locks)
+                    grant = self._keep(holder, call, result, blocks)
                     if grant is not None:
                         return grant
                     continue
             except BaseException:
                 self._undo_acquire(call)
                 raise
-            if not _should_retry(call, result):
-                return None
-            if call.deadline is not None and (timeout := call.deadline - now()) <= 0:
+            if not _should_retry(call, result) or (deadline is not None and now() >= deadline):
                 return None
 
-    def _call(self, acquire: Acquire, held_locks: list[Grant] | None) -> Call:
-        """Build the call, under the owner of the caller's latest live lock if it has one."""
-        if held_locks:
-            for grant in held_locks[::-1]:
-                if not grant.lost:
-                    acquire = replace(acquire, owner=grant._owner)
-                    return Call("lock", acquire, None, acquire.wait, session=grant._session)
-        return Call("lock", acquire, None, acquire.wait)
+    async def _request_in_block(
+        self, call: Call, outer: list[Grant], request: Request
+    ) -> tuple[Call, Any]:
+        """Make a call so that no deadlock takes the `outer` locks. Return it and its result."""
+        operation: Any = call.operation
+        if operation.wait and not outer[-1]._session.supports(features.VICTIMS_KEEP_LOCKS):
+            return await SafeWait(self._channel, request, call).run(outer)
+        call.keeps_locks = True
+        return call, await request(call)
 
     def _keep(
-        self, holder: object, call: Call, granted: Granted, held_locks: list[Grant] | None
+        self, holder: Holder, call: Call, granted: Granted, blocks: list[Grant] | None
     ) -> Grant | None:
         """Record a grant. Return None if its session expired while the response was in flight."""
         session = call.session
@@ -246,20 +279,26 @@ class AsyncLock:
         mode: Any = "shared" if acquire.shared else "exclusive"
         number, notify = granted.grant, self._driver.run_callbacks
         owner = acquire.owner or number
-        grant = Grant(self.name, mode, granted.token, number, session, notify, owner, held_locks)
-        if holder in self._held:
-            with self._driver.mutex:  # another thread may be dropping the holder's last grant
-                self._held[holder] = [*self._held.get(holder, ()), grant]
-        else:
-            self._held[holder] = [grant]
-        if held_locks is not None:
-            held_locks.append(grant)
+        grant = Grant(
+            self.name, mode, granted.token, number, session, notify, owner, blocks, _holder=holder
+        )
+        self._record(grant)
+        if blocks is not None:
+            blocks.append(grant)
         return grant
+
+    def _record(self, grant: Grant) -> None:
+        caller = grant._holder.caller
+        if caller in self._held:
+            with self._driver.mutex:  # another thread may be dropping the caller's last grant
+                self._held[caller] = [*self._held.get(caller, ()), grant]
+        else:
+            self._held[caller] = [grant]
 
     def _undo_acquire(self, call: Call) -> None:
         """Withdraw an interrupted acquire, whether or not `_keep` has recorded its grant."""
         if type(call.result) is Granted:
-            for grant in list(self._held.get(self._channel.caller(), ())):
+            for grant in self._grants():
                 if grant._number == call.result.grant:
                     self._drop(grant)
         self._channel.cancel(call)
@@ -271,34 +310,45 @@ class AsyncLock:
         finally:
             self._channel.submit(call)
 
-    def _current(self) -> Grant:
-        """Return the caller's latest grant, or else the latest of any thread or task."""
-        grants = self._held.get(self._channel.caller())
-        if grants:
-            return grants[-1]
-        for grants in reversed(list(self._held.values())):
-            return grants[-1]
-        raise RuntimeError(f"the lock {self.name!r} is not held here")
+    def _grants(self) -> list[Grant]:
+        return [grant for grants in list(self._held.values()) for grant in grants[:]]
 
-    def _holds(self, grant: Grant | None) -> bool:
-        return any(grant in grants for grants in list(self._held.values()))
+    def _current(self, is_exit: bool = False) -> Grant:
+        """Return the calling code's latest grant, or else another's, as `threading.Lock` allows."""
+        if len(self._held) == 1 and len(grants := self._grants()) == 1:
+            return grants[0]
+        releaser = Releaser(self._channel)
+        own = releaser.own(self._held.get(releaser.caller, [])[:], _holder_of)
+        if own and releaser.generator is None:  # saves a search among many readers
+            return own[-1]
+        grants = self._grants()
+        if own := releaser.own(grants, _holder_of):
+            return max(own, key=_number_of)
+        if not grants:
+            raise RuntimeError(f"the lock {self.name!r} is not held here")
+        if is_exit and (blocks := [grant for grant in grants if grant._holder.is_block]):
+            # Lost grants go first, so that the lock stays held until the last block has ended.
+            return max(blocks, key=lambda grant: (grant._holder.generator is None, grant.lost))
+        return grants[-1]
 
     def _drop(self, grant: Grant) -> None:
         """Forget a grant. Raises RuntimeError if another thread or task already did."""
-        holder, held = self._channel.caller(), self._held
+        caller, held = grant._holder.caller, self._held
         with self._driver.mutex:
-            if grant not in held.get(holder, ()):
-                holders = [other for other, grants in list(held.items()) if grant in grants]
-                if not holders:
+            if grant not in held.get(caller, ()):
+                callers = [other for other, grants in list(held.items()) if grant in grants]
+                if not callers:
                     raise RuntimeError(f"the lock {self.name!r} is not held here")
-                holder = holders[0]
+                caller = callers[0]
             end(grant)
             if grant._owner_grants and grant in grant._owner_grants:
                 grant._owner_grants.remove(grant)
-            if len(held[holder]) == 1:  # last, so that an interrupted drop can run again
-                del held[holder]
+            if not grant._holder.is_waiting:
+                grant._holder.end()
+            if len(held[caller]) == 1:  # last, so that an interrupted drop can run again
+                del held[caller]
             else:
-                held[holder].remove(grant)
+                held[caller].remove(grant)
 
     def _convert(self, grant: Grant, shared: bool, token: int) -> Grant:
         """Replace every record of a grant with a copy in the given mode."""
@@ -315,58 +365,61 @@ class AsyncLock:
     def _is_owned(self) -> bool:
         return bool(self._held)
 
-    def _set_depth(self, depth: int) -> int:
-        """Set the caller's recursion depth and return the old one. Always 1 for a plain lock."""
-        return 1
-
-    async def _release_save(self) -> tuple[Grant, int]:
+    async def _release_save(self) -> Grant:
         """Release the lock at any depth. If this raises, the lock is held again, unless a second
         interrupt ends the wait for it."""
-        depth, grant = self._set_depth(1), self._current()
+        grant = self._current()
         try:
-            await self.release()
+            grant._holder.is_waiting = True
+            await self._release(grant)
         except BaseException as error:
-            interrupt = None if isinstance(error, Exception) else error
-            await self._acquire_restore((grant, depth), grant, interrupt)
+            await self._acquire_restore(grant, None if isinstance(error, Exception) else error)
             raise
-        return grant, depth
+        return grant
 
-    async def _acquire_restore(
-        self,
-        state: tuple[Grant, int],
-        kept: Grant | None = None,
-        interrupt: BaseException | None = None,
-    ) -> None:
-        """Reacquire the lock as it was, unless `kept` is still held.
+    async def _acquire_restore(self, before: Grant, interrupt: BaseException | None = None) -> None:
+        """Reacquire the lock as it was, unless it is still held.
 
         Cancellations and one interrupt are deferred until then. A second interrupt leaves without
         the lock.
         """
-        (before, depth), channel = state, self._channel
-        while True:
-            call = None
+        channel, holder = self._channel, before._holder
+
+        def is_held() -> bool:
+            return any(grant._holder is holder for grant in self._grants())
+
+        async def request(call: Call) -> Any:
+            nonlocal interrupt
+            call.future = channel.future()
             try:
-                if self._holds(kept):
-                    break
-                acquire = replace(self._waiting, shared=before.mode == "shared")
-                call = self._call(acquire, before._owner_grants)
-                call.future = channel.future()
                 channel.submit(call)
                 interrupt = await _defer_cancellation(call.future) or interrupt
-                result = await call.future
-                if type(result) is Granted:
-                    kept = self._keep(channel.caller(), call, result, before._owner_grants)
-                else:
-                    _should_retry(call, result)
-            except (CoterieError, GeneratorExit):
+                return await call.future
+            except BaseException:
+                channel.cancel(call)
                 raise
-            except BaseException as error:
-                if call is not None and call.future is not None:
-                    self._undo_acquire(call)
-                if interrupt is not None or isinstance(error, RuntimeError):
+
+        try:
+            while True:
+                try:
+                    if is_held():
+                        break
+                    acquire = replace(self._waiting, shared=before.mode == "shared")
+                    await self._acquire_for(holder, acquire, None, request)
+                except (CoterieError, GeneratorExit, RuntimeError):
                     raise
-                interrupt = error
-        self._set_depth(depth)
+                except BaseException as error:
+                    if interrupt is not None:
+                        raise
+                    interrupt = error
+        except BaseException:
+            if holder.is_block and not is_held():
+                # The block's exit must find this grant lost, and not release the next holder's.
+                before._session.revoke(before._number)
+                self._record(before)
+            raise
+        finally:
+            holder.is_waiting = False
         if interrupt is not None:
             raise interrupt
 

@@ -1,7 +1,7 @@
 """Re-entrant locks.
 
-A grant appears in its owner's list once per level of recursion. Only the first acquire and the last
-release contact the cluster.
+Only code that runs under the first acquire may re-enter, and not any code on the same thread. Only
+the first acquire and the last release contact the cluster.
 """
 
 from __future__ import annotations
@@ -9,14 +9,13 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from ...protocols.lock.messages import Granted
-from ..core.records import Call
 from ..runtime import forks
 from ..runtime.channel import Channel
 from ..runtime.sync_api import blocking
 from ..runtime.threads import current_caller
 from .grant import Grant
-from .holdings import Holdings, held_locks_of
+from .holder import caller_of
+from .holdings import Holdings
 from .lock import AsyncLock, Lock
 
 
@@ -54,19 +53,21 @@ class AsyncRLock(AsyncLock):
 
         Raises RuntimeError if the caller is not the owner, or `LockLost` if the lock was lost.
         """
-        held = self._own_grants()
-        if len(held) > 1:
-            self._channel.commit(held.__delitem__, slice(len(held) - 1, None))
+        await self._leave(self._own_grant() or self._releasable())
+
+    async def _leave(self, grant: Grant) -> None:
+        if grant._holder.depth > 1:
+            self._channel.commit(setattr, grant._holder, "depth", grant._holder.depth - 1)
         else:
-            await super().release()
+            await self._release(grant)
 
     async def _acquire(
-        self, blocking: bool, timeout: float, held_locks: list[Grant] | None = None
+        self, blocking: bool, timeout: float, is_block: bool = False
     ) -> Grant | None:
         grant: Grant = self._reenter()
         if grant is not NotImplemented:
             return grant
-        return await super()._acquire(blocking, timeout, held_locks_of(self._channel))
+        return await super()._acquire(blocking, timeout, True)
 
     # Fast paths for inner levels. None makes a call after it has changed the depth.
 
@@ -76,39 +77,41 @@ class AsyncRLock(AsyncLock):
         return True
 
     def _leave_inner(self, *_: object) -> Any:
-        held = self._held.get(self._channel.caller())
-        if held is None or len(held) == 1:
+        grant = self._own_grant()
+        if grant is None or grant._holder.depth == 1:
             return NotImplemented
         current_caller().commits += 1  # so that an interrupt does not repeat it
-        del held[-1]
+        grant._holder.depth -= 1
         return None
 
     def _reenter(self, *_: object) -> Any:
-        held = self._held.get(self._channel.caller())
-        if not held:
+        grant = self._own_grant()
+        if grant is None:
             return NotImplemented
-        held[-1].ensure_held()
-        held += [held[-1]]  # not append(): a signal handler could run after that call
-        return held[-1]
+        grant.ensure_held()
+        grant._holder.depth += 1
+        return grant
 
-    def _own_grants(self) -> list[Grant]:
-        """Return the caller's grants. It adopts those of a finished task, which cannot release."""
-        caller = self._channel.caller()
-        if held := self._held.get(caller):
-            return held
-        for task, held in list(self._held.items()):
-            if isinstance(task, asyncio.Task) and task.done():
-                self._held[caller] = self._held.pop(task)
-                return held
+    def _own_grant(self) -> Grant | None:
+        caller = caller_of(self._channel)
+        for grant in self._grants():
+            if grant._holder.encloses(caller) or grant._holder.is_calling_generator():
+                return grant
+        return None
+
+    def _releasable(self) -> Grant:
+        """Return a grant of this thread in another context, or of a task that has finished."""
+        caller = caller_of(self._channel)
+        for grant in self._grants():
+            owner = grant._holder.caller
+            if owner is caller or (isinstance(owner, asyncio.Task) and owner.done()):
+                return grant
         raise RuntimeError("cannot release un-acquired lock")
 
-    def _keep(
-        self, holder: object, call: Call, granted: Granted, held_locks: list[Grant] | None
-    ) -> Grant | None:
-        grant = super()._keep(holder, call, granted, held_locks)
+    def _record(self, grant: Grant) -> None:
+        super()._record(grant)
         # A held lock must outlive its last reference.
         self._driver.state(Holdings).rlocks_held[self.name] = self
-        return grant
 
     def _drop(self, grant: Grant) -> None:
         super()._drop(grant)
@@ -119,13 +122,12 @@ class AsyncRLock(AsyncLock):
                 rlocks_held[self.name] = self
 
     def _is_owned(self) -> bool:
-        return self._channel.caller() in self._held
+        return self._own_grant() is not None
 
-    def _set_depth(self, depth: int) -> int:
-        held = self._own_grants()
-        before = len(held)
-        held[:] = held[:1] * depth
-        return before
+    async def _release_save(self) -> Grant:
+        if not self._is_owned():
+            raise RuntimeError("cannot release un-acquired lock")
+        return await super()._release_save()
 
 
 class RLock(Lock):
@@ -141,6 +143,7 @@ class RLock(Lock):
 
     acquire = blocking(AsyncRLock.acquire, fast_path=AsyncRLock._reacquire)
     release = blocking(AsyncRLock.release, releases=True, fast_path=AsyncRLock._leave_inner)
+    _release_save = blocking(AsyncRLock._release_save)
     __enter__ = blocking(AsyncRLock.__aenter__, fast_path=AsyncRLock._reenter)
     __exit__ = blocking(AsyncRLock.__aexit__, releases=True, fast_path=AsyncRLock._leave_inner)
 

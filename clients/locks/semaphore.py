@@ -5,7 +5,7 @@ The cluster frees a session's permits when it ends, so a lost permit must not be
 
 from __future__ import annotations
 
-from operator import index
+from operator import attrgetter, index
 from types import TracebackType
 
 from ...protocols.coordination.messages import (
@@ -23,9 +23,9 @@ from ..core.core import Call
 from ..errors import CoterieError, LockLost, Timeout, expect, unexpected
 from ..runtime.channel import Channel, on_loop
 from ..runtime.clock import now
-from ..runtime.loop_thread import holder
 from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
+from .holder import Holder, Releaser
 from .holdings import Holdings, Permit
 
 RELEASE_MAX = 1_000
@@ -56,12 +56,17 @@ class AsyncSemaphore(Named):
         self._value = value
         self._bounded = bounded
 
-    @on_loop(undo=lambda self, acquired: self._undo_acquire(acquired))
     async def acquire(self, blocking: bool = True, timeout: Duration | None = None) -> bool:
         """Acquire a permit. Return False after `timeout` seconds, or at once if not `blocking`.
 
         Raises `SettingsDiffer` if the semaphore exists with another value or kind.
         """
+        return await self._acquire(Holder(self._channel, False), blocking, timeout) is not None
+
+    @on_loop(undo=lambda self, permit: self._undo_acquire(permit))
+    async def _acquire(
+        self, holder: Holder, blocking: bool, timeout: Duration | None
+    ) -> Permit | None:
         if not blocking and timeout is not None:
             raise ValueError("can't specify timeout for non-blocking acquire")
         limit = timeout_limit(timeout) if blocking else 0
@@ -72,20 +77,23 @@ class AsyncSemaphore(Named):
             call.deadline = now() + limit
         result = await self._driver.request(call)
         if type(result) is PermitAcquired and call.session is not None:
-            permit = Permit(call.session, result.permit, holder())
+            permit = Permit(call.session, result.permit, holder)
             self._permits.setdefault(self.name, []).append(permit)
-            return True
+            return permit
         if isinstance(error := unexpected(result), Timeout):
-            return False
+            return None
         raise error
 
-    @on_loop(releases=True)
     async def release(self, n: int = 1) -> None:
         """Release `n` permits.
 
         Raises ValueError if the semaphore is bounded and this client holds fewer, or `LockLost` if
         their session has ended.
         """
+        await self._release_for(Releaser(self._channel), n)
+
+    @on_loop(releases=True)
+    async def _release_for(self, releaser: Releaser, n: int) -> None:
         n = index(n)
         if n < 1:
             raise ValueError("n must be one or more")
@@ -93,7 +101,7 @@ class AsyncSemaphore(Named):
             raise ValueError(TOO_MANY)  # before releasing any
         lost = 0
         while n:
-            permits = self._pop_permits(min(n, RELEASE_MAX))
+            permits = self._pop_permits(releaser, min(n, RELEASE_MAX))
             count = len(permits) or min(n, RELEASE_MAX)
             n -= count
             lost += 0 if await self._release(count, permits) else count
@@ -109,7 +117,12 @@ class AsyncSemaphore(Named):
         return not (state.free if state.exists else self._value)
 
     async def __aenter__(self) -> bool:
-        return await self.acquire()
+        holder = Holder(self._channel, True)
+        try:
+            return await self._acquire(holder, True, None) is not None
+        except BaseException:
+            holder.end()
+            raise
 
     async def __aexit__(
         self,
@@ -124,19 +137,24 @@ class AsyncSemaphore(Named):
                 raise
             error.add_note(f"{type(failure).__name__}: {failure}")
 
-    def _pop_permits(self, limit: int) -> list[Permit]:
+    def _pop_permits(self, releaser: Releaser, limit: int) -> list[Permit]:
         """Remove and return the oldest held permits of one session, preferring the caller's own.
         May be empty, since an unbounded semaphore can be released without an acquire."""
         held = self._permits.get(self.name, [])
-        caller = holder()
-        own = [permit for permit in held if permit.holder == caller] or held
+        own = releaser.own(held, attrgetter("holder")) or held
         own = [permit for permit in own if not permit.inherited] or own
         found = [permit for permit in own if permit.session is own[0].session][:limit]
-        numbers = {permit.number for permit in found}
-        self._permits[self.name] = [one for one in held if one.number not in numbers]
-        if len(found) == len(held):
-            del self._permits[self.name]
+        self._forget(found)
         return found
+
+    def _forget(self, permits: list[Permit]) -> None:
+        holders = {permit.holder for permit in permits}
+        for holder in holders:
+            holder.end()
+        held = self._permits.get(self.name, ())
+        self._permits[self.name] = [one for one in held if one.holder not in holders]
+        if not self._permits[self.name]:
+            del self._permits[self.name]
 
     def _release_call(self, count: int, permits: list[Permit]) -> Call:
         """Release by number: the session may own other permits that are in flight or being
@@ -162,10 +180,11 @@ class AsyncSemaphore(Named):
                 held[:0] = permits
         raise unexpected(result)
 
-    def _undo_acquire(self, taken: bool) -> None:
+    def _undo_acquire(self, permit: Permit | None) -> None:
         """Release a permit that arrived after its caller was interrupted."""
-        if taken:
-            call = self._release_call(1, self._pop_permits(1))
+        if permit is not None:
+            self._forget([permit])
+            call = self._release_call(1, [permit])
             call.waits = True
             self._driver.submit(call)
 

@@ -12,7 +12,6 @@ import contextlib
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from contextvars import ContextVar, copy_context
 from typing import Any, Generic, TypeVar
 
 from ...bus.timers import RealTimeLoop
@@ -33,13 +32,6 @@ ORDINARY_ERRORS = (CoterieError, RuntimeError, ValueError, TypeError)
 BURST_S = 0.005
 """How often the loop collects the calls of `submit_later` while they keep coming."""
 
-_caller: ContextVar[object] = ContextVar("the thread for which a coroutine runs")
-
-
-def holder() -> object:
-    """Within an `on_loop` method, return the thread or task that called it."""
-    return _caller.get(None) or asyncio.current_task()
-
 
 class Job(Generic[T]):
     """A coroutine that runs on the loop for a waiting thread.
@@ -51,7 +43,6 @@ class Job(Generic[T]):
         self, begin: Callable[[], Coroutine[Any, Any, T]], undo: Callable[[T], object] | None
     ) -> None:
         self.future = Waiter()
-        self._thread = current_caller()  # not its id, which a later thread may get
         self._begin = begin
         self._undo = undo
         self._task: asyncio.Task[T] | None = None
@@ -60,10 +51,7 @@ class Job(Generic[T]):
     def start(self) -> None:
         """Start the task. Idempotent; runs on the loop."""
         if self._task is None:
-            context = copy_context()
-            context.run(_caller.set, self._thread)
-            loop = asyncio.get_running_loop()
-            self._task = loop.create_task(self._begin(), context=context)
+            self._task = asyncio.get_running_loop().create_task(self._begin())
             self._task.add_done_callback(self._done)
 
     def abandon(self) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from typing import Any
 
 import pytest
@@ -12,6 +11,7 @@ from coterie.clients.core.core import Call
 from coterie.clients.core.queues.records import Lease, QueueState
 from coterie.clients.core.records import Session
 from coterie.clients.locks.grant import Grant, end
+from coterie.clients.locks.holder import Holder
 from coterie.clients.locks.holdings import Holdings
 from coterie.clients.locks.lock import AsyncLock
 from coterie.clients.locks.rlock import AsyncRLock
@@ -68,16 +68,18 @@ def test_an_rlock_given_back_by_one_thread_and_had_by_another_is_not_forgotten(
     def requested() -> Call:
         return Call("lock", Acquire("a"), session=held)
 
-    first = lock._keep("another thread", requested(), Granted(1, 1), [])
+    other = Holder(lock._channel, False)
+    other.caller = "another thread"
+    first = lock._keep(other, requested(), Granted(1, 1), [])
     assert first is not None
-    keep = AsyncLock._keep
+    keep = AsyncLock._record
 
     def switching(*arguments: Any) -> Grant | None:
         lock._drop(first)  # the other thread
         return keep(*arguments)
 
-    monkeypatch.setattr(AsyncLock, "_keep", switching)
-    lock._keep(threading.get_ident(), requested(), Granted(2, 2), [])
+    monkeypatch.setattr(AsyncLock, "_record", switching)
+    lock._keep(Holder(lock._channel, False), requested(), Granted(2, 2), [])
     assert lock._is_owned() and driver.state(Holdings).rlocks_held == {"a": lock}
 
 

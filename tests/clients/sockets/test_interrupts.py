@@ -108,7 +108,7 @@ def test_an_inner_with_leaves_the_lock_to_the_outer_one(
 
     lock.acquire()
     for _ in moments(take_it_again):
-        assert lock._impl._held[threading.get_ident()] == [lock._impl._current()]
+        assert lock._impl._current()._holder.depth == len(lock._impl._grants()) == 1
         assert not other.acquire(blocking=False)
     lock.release()
     assert other.acquire(timeout=DEADLINE_S)
@@ -189,12 +189,12 @@ def test_a_second_interrupt_gets_out_of_a_condition_without_the_lock(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     lock = client.lock(name)
-    condition, release = client.condition(lock), lock._impl.release
+    condition, release = client.condition(lock), lock._impl._release
     released, out = threading.Event(), threading.Event()
 
-    async def slow_release() -> None:
+    async def slow_release(grant) -> None:
         monkeypatch.undo()
-        await release()
+        await release(grant)
         released.set()
         assert out.wait(DEADLINE_S), "the first interrupt ends this wait"
 
@@ -215,7 +215,7 @@ def test_a_second_interrupt_gets_out_of_a_condition_without_the_lock(
         interrupting = pool.submit(interrupt_twice)
         with pytest.raises(KeyboardInterrupt), condition:
             if first == "while it releases":
-                monkeypatch.setattr(lock._impl, "release", slow_release)
+                monkeypatch.setattr(lock._impl, "_release", slow_release)
             else:
                 monkeypatch.setattr(client._channel, "set_deadline", set_deadline)
             condition.wait()

@@ -131,7 +131,7 @@ def test_threads_that_nest_locks_are_in_the_graph(
 
     a, b = f"{name}/a", f"{name}/b"
     side_by_side(lambda: lock_both(client, a, b), lambda: lock_both(other, b, a))
-    assert len(reported) == 1 and "LockLost" in reported[0].__notes__[0]
+    assert len(reported) == 1 and not hasattr(reported[0], "__notes__")
     assert client.locks(name) == []
     with client.lock(a), other.lock(b):
         pass  # who was a victim begins anew
@@ -759,15 +759,15 @@ def test_a_wait_interrupted_after_it_released_has_the_lock(
     client: coterie.Client, name: str, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lock = getattr(client, kind)(name)
-    condition, release = client.condition(lock), lock._impl.release
+    condition, release = client.condition(lock), lock._impl._release
 
-    async def interrupted() -> None:
+    async def interrupted(grant) -> None:
         monkeypatch.undo()
-        await release()
+        await release(grant)
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt), condition:
-        monkeypatch.setattr(lock._impl, "release", interrupted)
+        monkeypatch.setattr(lock._impl, "_release", interrupted)
         condition.wait()
     assert client.locks(name) == []
 
@@ -870,6 +870,6 @@ def test_a_threading_condition_gives_up_every_level_of_an_rlock(client, other, n
     with condition, condition:
         thread = threading.Thread(target=notify, daemon=True)
         thread.start()
-        assert condition.wait(DEADLINE_S) and len(lock._impl._own_grants()) == 2
+        assert condition.wait(DEADLINE_S) and lock._impl._own_grant()._holder.depth == 2
     thread.join()
     assert not lock.locked()

@@ -204,7 +204,7 @@ def test_ctrl_c_at_any_step_keeps_the_depth_of_a_traced_rlock(c, name, provider)
     with lock as grant, lock:
         step = 0
         while ctrl_c(partial(copy_context().run, reenter), step):
-            assert lock._impl._own_grants() == [grant, grant]
+            assert grant._holder.depth == 2
             step += 1
     assert step > 100
 

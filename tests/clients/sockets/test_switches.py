@@ -113,7 +113,7 @@ def test_ctrl_c_leaves_no_permit_held(client, name):
 def test_ctrl_c_keeps_the_depth_of_an_rlock(client, name):
     lock = client.rlock(name)
     with lock as grant, lock:
-        check_ctrl_c(client, lock, lambda: lock._impl._own_grants() == [grant, grant])
+        check_ctrl_c(client, lock, lambda: grant._holder.depth == 2)
 
 
 HOLDERS = {

@@ -1,0 +1,114 @@
+"""Tells which code holds a lock, permit or leadership.
+
+The thread alone does not tell. A pool runs many requests on one thread, and a framework may enter
+a generator's `with` block on one thread and leave it on another. So a holder also records:
+
+- Its context. Code that runs inside a block sees that block in a context variable. A later request
+  on the same thread has another context. A child task inherits the variable, but is another task.
+- Its generator, which stays the same when both thread and context change.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Sequence
+from contextvars import ContextVar
+from types import FrameType
+from typing import TypeVar
+
+from ..runtime.channel import Channel
+from ..runtime.threads import Caller, current_caller, running_loop
+
+T = TypeVar("T")
+
+_GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+_OUR_MODULES = __name__.removesuffix("locks.holder")
+_WRAPPERS = ("contextlib", "threading")
+"""Exit stacks and conditions take locks for their callers."""
+
+_blocks: ContextVar[frozenset[Holder]] = ContextVar("enclosing blocks", default=frozenset())
+
+
+class Holder:
+    """The code that makes one acquisition. Create it in that code's thread or task, and `end` it.
+
+    A *block* is a `with` statement, or the time between the first acquire and the last release of a
+    re-entrant lock.
+    """
+
+    __slots__ = ("caller", "depth", "generator", "is_block", "is_waiting", "loop")
+
+    def __init__(self, channel: Channel, is_block: bool) -> None:
+        self.caller = caller_of(channel)
+        self.generator = calling_generator()
+        self.loop = running_loop() if type(self.caller) is Caller else None
+        """The event loop that this sync caller blocks."""
+        self.is_block = is_block
+        self.is_waiting = False
+        """A condition has released its lock, and will take it again."""
+        self.depth = 1
+        """Acquires that have not been released."""
+        if is_block:
+            # Ended blocks are removed here, because a block may end in another context.
+            _blocks.set(frozenset([self, *[block for block in _blocks.get() if block.depth]]))
+
+    def encloses(self, caller: object) -> bool:
+        """Whether the calling code runs under this acquisition."""
+        return self.caller is caller and (not self.is_block or self in _blocks.get())
+
+    def waits_for(self, caller: object) -> bool:
+        """Whether this holder cannot go on while the calling code waits."""
+        return self.encloses(caller) or (self.loop is not None and self.loop is running_loop())
+
+    def is_calling_generator(self) -> bool:
+        return self.generator is not None and self.generator is calling_generator()
+
+    def end(self) -> None:
+        self.depth = 0
+        self.caller = self.generator = self.loop = None
+
+
+def caller_of(channel: Channel) -> object:
+    """Return the calling task, thread or greenlet."""
+    caller = channel.caller()
+    return current_caller() if type(caller) is int else caller  # a later thread may get that id
+
+
+def calling_generator() -> FrameType | None:
+    """Return the frame of the program's code that called us, if that is a generator."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        module = str(frame.f_globals.get("__name__"))
+        if not module.startswith(_OUR_MODULES) and module not in _WRAPPERS:
+            return frame if frame.f_code.co_flags & _GENERATOR else None
+        frame = frame.f_back
+    return None
+
+
+class Releaser:
+    """The code that refers to an acquisition without naming it. Once created, any thread may use
+    it."""
+
+    __slots__ = ("_blocks", "caller", "generator")
+
+    def __init__(self, channel: Channel) -> None:
+        self.caller = caller_of(channel)
+        self.generator = calling_generator()
+        self._blocks = _blocks.get()
+
+    def own(self, held: Sequence[T], holder_of: Callable[[T], Holder]) -> list[T]:
+        """Return the acquisitions that this code has made, or else those that it runs under."""
+        ranks = [self._rank(holder_of(one)) for one in held]
+        best = max(ranks, default=())
+        return [one for one, rank in zip(held, ranks, strict=True) if rank and rank == best]
+
+    def _rank(self, holder: Holder) -> tuple[bool, ...]:
+        """The evidence for a holder, strongest first. Empty if there is none."""
+        is_visible = holder in self._blocks
+        evidence = (
+            holder.generator is self.generator is not None,
+            holder.caller is self.caller and (is_visible or not holder.is_block),
+            is_visible,
+        )
+        # Another generator will make its own release.
+        return (*evidence, holder.generator is None) if any(evidence) else ()

@@ -1,0 +1,217 @@
+"""Who holds a lock when blocks move between threads, and what a deadlock leaves them."""
+
+import asyncio
+import gc
+import json
+import threading
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from contextvars import copy_context
+
+import pytest
+
+import coterie
+
+from support.clusters import new_cluster
+from support.processes import DEADLINE_S, until
+from support.releases import ROOT, Installation
+
+STYLES = {
+    "mixed": "thread stack generator pool pool task task child_task",
+    "pools": "pool",
+    "bare pools": "bare_pool bare_pool thread",
+    "greenlets": "greenlet greenlet stack generator",
+}
+
+
+@pytest.fixture(scope="module")
+def version_5(tmp_path_factory):
+    installation = Installation(tmp_path_factory.mktemp("version-5"))
+    installation.customize("import coterie.protocols.records as r; r.CLUSTER_VERSION = 5")
+    with new_cluster(1, env=installation.env) as cluster:
+        yield cluster
+
+
+@pytest.fixture(params=["cluster", "version_5"])
+def any_version(request):
+    return request.getfixturevalue(request.param)
+
+
+@pytest.fixture
+def pool():
+    pool = ThreadPoolExecutor(1)
+    yield pool
+    pool.shutdown(wait=False)
+
+
+def in_request(pool, *call):
+    """As a web framework calls sync code."""
+    return pool.submit(copy_context().run, *call)
+
+
+def dependency(lock):
+    with lock as grant:
+        yield grant
+
+
+def stacked_dependency(lock):
+    with ExitStack() as stack:
+        yield stack.enter_context(lock)
+
+
+def has_waiter(client, name):
+    return any(lock.waiters for lock in client.locks(name) if lock.name == name)
+
+
+def check_random_programs(cluster, directory, name, styles, seed):
+    script, endpoints = ROOT / "tests/support/random_programs.py", ",".join(cluster.endpoints)
+    output = Installation(directory).run("-P", script, endpoints, name, seed, *styles.split())
+    report = json.loads(output)
+    assert report["violations"] == []
+    assert {"lock", "shared", "permit", "message", "abandoned"} <= set(report["counts"])
+    assert ("deadlock" in report["counts"]) == (styles != "pool")
+
+
+def test_random_programs(cluster, tmp_path, name):
+    check_random_programs(cluster, tmp_path, name, STYLES["mixed"], 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("styles", STYLES)
+def test_more_random_programs(any_version, tmp_path, name, styles, seed):
+    check_random_programs(any_version, tmp_path, name, STYLES[styles], seed)
+
+
+def test_a_victim_keeps_its_lock_until_its_block_ends(any_version, pool, name):
+    def older():
+        with client.lock(f"{name}/a"):
+            meet.wait()
+            meet.wait()
+            with client.lock(f"{name}/b"):
+                pass
+
+    meet = threading.Barrier(2, timeout=DEADLINE_S)
+    with any_version.client() as client:
+        other = pool.submit(older)
+        meet.wait()
+        with client.lock(f"{name}/b") as grant:
+            meet.wait()
+            until(lambda: has_waiter(client, grant.name), "the other waits")
+            for _ in range(2):
+                with pytest.raises(coterie.Deadlock), client.lock(f"{name}/a"):
+                    pass
+            with client.lock(f"{name}/c"):
+                assert has_waiter(client, grant.name) and not grant.lost
+        other.result(DEADLINE_S)
+        until(lambda: not client.locks(name), "nothing is held")
+
+
+def test_a_block_that_loses_an_upgrade_keeps_the_lock_shared(any_version, pool, name):
+    with any_version.client() as client:
+        first, second = client.lock(name, shared=True), client.lock(name, shared=True)
+        pool.submit(first.__enter__).result()
+        with second as grant:
+            upgrade = pool.submit(first.upgrade)
+            until(lambda: any(wait.name == name for wait in client.wait_graph()), "it waits")
+            with pytest.raises(coterie.Deadlock):
+                second.upgrade()
+            assert len(client.locks(name)[0].holders) == 2 and not grant.lost
+        assert upgrade.result(DEADLINE_S).mode == "exclusive"
+        first.release()
+        until(lambda: not client.locks(name), "nothing is held")
+
+
+@pytest.mark.parametrize("kind", ["lock", "rlock"])
+def test_the_next_request_on_a_pool_thread_waits(client, pool, name, kind):
+    first, second = (dependency(getattr(client, kind)(name)) for _ in range(2))
+    grant = in_request(pool, next, first).result()
+    waiting = in_request(pool, next, second)
+    until(lambda: waiting.done() or has_waiter(client, name), "it waits")
+    assert not waiting.done()
+    next(first, None)
+    assert waiting.result(DEADLINE_S).token > grant.token
+    next(second, None)
+    assert not client.locks(name)
+
+
+def test_a_copied_context_inside_a_block_is_nested(client, name):
+    with client.rlock(name) as grant:
+        assert copy_context().run(list, dependency(client.rlock(name))) == [grant]
+        with pytest.raises(coterie.Deadlock):
+            copy_context().run(next, dependency(client.lock(name, timeout=DEADLINE_S)))
+
+
+def test_a_sync_wait_for_a_task_of_the_blocked_loop_is_a_deadlock(client, name):
+    async def request():
+        with client.lock(name, timeout=DEADLINE_S):
+            await asyncio.sleep(0)
+
+    async def serve():
+        return await asyncio.gather(request(), request(), return_exceptions=True)
+
+    first, second = asyncio.run(serve())
+    assert first is None and isinstance(second, coterie.Deadlock)
+
+
+@pytest.mark.parametrize("block", [dependency, stacked_dependency])
+def test_each_reader_of_one_lock_object_releases_its_own_grant(client, pool, name, block):
+    lock = client.lock(name, shared=True)
+    readers = [block(lock) for _ in range(3)]
+    grants = [in_request(pool, next, reader).result() for reader in readers]
+    for place in (1, 0, 2):
+        grants[place].ensure_held()
+        in_request(pool, list, readers[place]).result()
+    assert not lock.locked()
+
+
+@pytest.mark.parametrize("is_generator", [True, False])
+@pytest.mark.parametrize("kind", ["lock", "rlock", "semaphore", "election"])
+def test_a_stale_block_does_not_release_the_next_holder(client, pool, name, kind, is_generator):
+    def enter():
+        if not is_generator:
+            in_request(pool, shared.__enter__).result()
+            return lambda: shared.__exit__(None, None, None)
+        block = dependency(shared)
+        in_request(pool, next, block).result()
+        return lambda: list(block)
+
+    shared = getattr(client, kind)(name)
+    leave_stale = enter()
+    client._driver.core.session.lost = True
+    leave_next = enter()
+    with pytest.raises(coterie.LockLost):
+        in_request(pool, leave_stale).result()
+    assert shared.leader() if kind == "election" else shared.locked()
+    in_request(pool, leave_next).result()
+
+
+def test_a_victim_at_a_condition_does_not_release_the_notifier(client, pool, name):
+    def wait():
+        with client.lock(f"{name}/outer"), condition:
+            waiting.set()
+            condition.wait()
+
+    condition, waiting = client.condition(client.lock(f"{name}/inner")), threading.Event()
+    with client.lock(f"{name}/older"):
+        waiter = pool.submit(wait)
+        assert waiting.wait(DEADLINE_S)
+        with condition as grant:
+            condition.notify()
+            with client.lock(f"{name}/outer"):
+                assert isinstance(waiter.exception(DEADLINE_S), coterie.Deadlock)
+                grant.ensure_held()
+
+
+def test_an_ended_block_keeps_no_local_variable_alive(client, name):
+    def request(resource):
+        with client.lock(name) as grant:
+            yield grant
+
+    resource = threading.Event()
+    reference = weakref.ref(resource)
+    (grant,) = request(resource)
+    del resource
+    gc.collect()
+    assert grant and reference() is None
