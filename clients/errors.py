@@ -338,6 +338,11 @@ def error_of(failure: Failure) -> CoterieError:
         edges = zip(*[iter(failure.detail)] * 3, strict=True)
         cycle = [(int(waiter), int(holder), name) for waiter, holder, name in edges]
         return Deadlock(text, cycle=cycle)
+    if failure.code is Code.SETTINGS_DIFFER and text.startswith(("the semaphore ", "the barrier ")):
+        text += (
+            "; it keeps that until every client that used it has closed, so to change it in a "
+            "rolling deploy, use a new name"
+        )
     return CLASSES[failure.code](text)
 
 

@@ -6,6 +6,7 @@ notification.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable
 from types import TracebackType
 from typing import TypeVar
@@ -13,7 +14,15 @@ from typing import TypeVar
 from ...protocols.coordination.messages import Notified, NotifyCondition, WaitCondition
 from ...protocols.errors import Code
 from ...protocols.plugin import Failure
-from ..arguments import Duration, check_name, timeout_limit, to_seconds
+from ..arguments import (
+    Duration,
+    check_integer,
+    check_name,
+    refuse_awaitable,
+    timeout_limit,
+    to_seconds,
+)
+from ..callbacks import check_callback
 from ..core.core import Call
 from ..errors import CoterieError, Timeout, expect
 from ..runtime.channel import Channel
@@ -39,6 +48,8 @@ class AsyncCondition(Named):
     """
 
     def __init__(self, channel: Channel, lock: AsyncLock, name: str | None) -> None:
+        if not isinstance(lock, AsyncLock):
+            raise TypeError(f"{lock!r} is not a lock of an AsyncClient; pass client.lock(name)")
         self.name = lock.name if name is None else name
         check_name(self.name, "condition")
         self._channel = channel
@@ -94,21 +105,31 @@ class AsyncCondition(Named):
 
     async def wait_for(self, predicate: Callable[[], T], timeout: Duration | None = None) -> T:
         """Wait up to `timeout` seconds for `predicate()` to be true. Return its last value."""
+        check_callback("a predicate", predicate, can_await=not self._channel.driver.is_sync)
         until = None if timeout is None else now() + to_seconds(timeout)
-        result = predicate()
+        result = await self._evaluate(predicate)
         while not result:
             left = None if until is None else until - now()
             if left is not None and left <= 0:
                 break
             await self.wait(left)
-            result = predicate()
+            result = await self._evaluate(predicate)
+        return result
+
+    async def _evaluate(self, predicate: Callable[[], T]) -> T:
+        """A coroutine that nobody awaits would count as true."""
+        result = predicate()
+        if inspect.iscoroutine(result):
+            if self._channel.driver.is_sync:
+                refuse_awaitable(result, "a predicate")
+            result = await result
         return result
 
     async def notify(self, n: int = 1) -> None:
         """Wake up to `n` waiters. Raises RuntimeError if the lock is not held."""
         self._check_owned("notify on")
         if n > 0:
-            await self._notify(min(n, COUNT_MAX))
+            await self._notify(check_integer("n", min(n, COUNT_MAX)))
 
     async def notify_all(self) -> None:
         """Wake all waiters. Raises RuntimeError if the lock is not held."""

@@ -10,11 +10,13 @@ from typing import Any, Literal
 
 import msgspec
 
+from ..callbacks import check_callback
 from ..core.records import Session, pop_all
 from ..errors import LockLost, SessionExpired, Timeout, unexpected
 from ..runtime import forks
 from ..runtime.clock import now
 from ..runtime.pickling import refuse_pickling
+from ..runtime.threads import run_callbacks
 
 
 class Grant(msgspec.Struct, frozen=True, eq=False):
@@ -99,6 +101,8 @@ class Grant(msgspec.Struct, frozen=True, eq=False):
         `Client` runs it on a worker thread. `AsyncClient` runs it on the loop and accepts a
         coroutine function.
         """
+        is_sync = self._call_back is run_callbacks
+        check_callback("an on_lost callback", callback, can_await=not is_sync)
         if self._ended:
             return
         session = self._session

@@ -29,7 +29,7 @@ from ...protocols.lock.messages import (
     Upgrade,
 )
 from ...protocols.plugin import Failure
-from ..arguments import Duration, check_name, check_timeout, timeout_limit, to_seconds
+from ..arguments import Duration, check_flag, check_name, check_timeout, timeout_limit, to_seconds
 from ..core.records import Call
 from ..errors import CoterieError, Timeout, expect, unexpected
 from ..runtime.channel import Channel
@@ -71,6 +71,8 @@ class AsyncLock:
         lock_delay: Duration = 0.0,
     ) -> None:
         check_name(name)
+        if shared:
+            check_flag("shared", shared)
         if timeout is not None:
             timeout = check_timeout(True, timeout)
         lock_delay = to_seconds(lock_delay)
