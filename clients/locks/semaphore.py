@@ -5,7 +5,7 @@ The cluster frees a session's permits when it ends, so a lost permit must not be
 
 from __future__ import annotations
 
-from operator import attrgetter, index
+from operator import attrgetter
 from types import TracebackType
 
 from ...protocols.coordination.messages import (
@@ -18,7 +18,7 @@ from ...protocols.coordination.messages import (
 )
 from ...protocols.errors import Code, definite
 from ...protocols.plugin import Failure
-from ..arguments import Duration, check_name, timeout_limit
+from ..arguments import Duration, check_blocking, check_integer, check_name, timeout_limit
 from ..core.core import Call
 from ..errors import CoterieError, LockLost, Timeout, expect, unexpected
 from ..runtime.channel import Channel, on_loop
@@ -47,6 +47,7 @@ class AsyncSemaphore(Named):
 
     def __init__(self, channel: Channel, name: str, value: int, bounded: bool) -> None:
         check_name(name, "semaphore")
+        value = check_integer("value", value)
         if value < 0:
             raise ValueError("semaphore initial value must be >= 0")
         self.name = name
@@ -67,6 +68,7 @@ class AsyncSemaphore(Named):
     async def _acquire(
         self, holder: Holder, blocking: bool, timeout: Duration | None
     ) -> Permit | None:
+        check_blocking("blocking", blocking)
         if not blocking and timeout is not None:
             raise ValueError("can't specify timeout for non-blocking acquire")
         limit = timeout_limit(timeout) if blocking else 0
@@ -94,7 +96,7 @@ class AsyncSemaphore(Named):
 
     @on_loop(releases=True)
     async def _release_for(self, releaser: Releaser, n: int) -> None:
-        n = index(n)
+        n = check_integer("n", n)
         if n < 1:
             raise ValueError("n must be one or more")
         if self._bounded and n > len(self._permits.get(self.name, ())):
