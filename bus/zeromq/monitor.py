@@ -52,6 +52,11 @@ class HandshakeFailure(NamedTuple):
         return cls(address, value if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH else 0)
 
 
+def is_handshake_failure(event: int, in_handshake: bool) -> bool:
+    """If the other end speaks another protocol, libzmq reports only the disconnect."""
+    return bool(event & HANDSHAKE_FAILED) or (in_handshake and event == zmq.EVENT_DISCONNECTED)
+
+
 def open_events(raw: RawSocket, events: int) -> RawSocket:
     """A socket for `read_event`. Closes `raw` and raises when out of file descriptors."""
     address = f"inproc://monitor-{next(_serial)}"
@@ -108,6 +113,8 @@ class Monitor:
         """From this monotonic time on, call `check()` before reading `raw` or its EVENTS."""
         self._loop, self._on_stuck, self._on_connected = loop, on_stuck, on_connected
         self._stuck = False
+        self._in_handshake = False
+        """Whether an outgoing connection is open, and its handshake has no result yet."""
         self._open: dict[int, int] = {}
         self.on_handshake_failed: Callable[[HandshakeFailure], None] = lambda _: None
         self.on_accepted: Callable[[int], None] = lambda _: None
@@ -179,8 +186,10 @@ class Monitor:
                 event, descriptor, address = read_event(self._pair)
             except zmq.ZMQError:  # none left, or closed
                 return ended
-            if event & HANDSHAKE_FAILED:
+            was_in_handshake, self._in_handshake = self._in_handshake, event == zmq.EVENT_CONNECTED
+            if is_handshake_failure(event, was_in_handshake):
                 self.on_handshake_failed(HandshakeFailure.of(event, descriptor, address))
+            if event & HANDSHAKE_FAILED:
                 continue
             if event & _OPENED:
                 self._pollers.add(descriptor)

@@ -27,6 +27,7 @@ from ...bus.zeromq.monitor import (
     HANDSHAKE_FAILED,
     HandshakeFailure,
     close_events,
+    is_handshake_failure,
     open_events,
     read_event,
 )
@@ -65,7 +66,9 @@ CONNECT_S = 1.5
 SILENT_S = 10.0
 """A node that let `CONNECT_S` pass is not given that much again for this long."""
 
-_EVENTS = HANDSHAKE_FAILED | zmq.EVENT_CONNECTED | zmq.EVENT_DISCONNECTED
+_EVENTS = (
+    HANDSHAKE_FAILED | zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_CONNECTED | zmq.EVENT_DISCONNECTED
+)
 
 
 class NodeProbe:
@@ -96,6 +99,7 @@ class NodeProbe:
         self._client = random.SystemRandom().getrandbits(63) | 1
         self._sequence = 0
         self._connected: set[str] = set()
+        self._in_handshake: set[str] = set()
         self._members: list[str] = []
         """The client endpoints in the last member list."""
         self.slow: set[str] = set()
@@ -307,14 +311,17 @@ class NodeProbe:
     def _on_event(self, endpoint: str) -> bool:
         """Handle an opened or closed connection, or a failed handshake. True for the latter."""
         event, now = read_event(self._failures[endpoint]), monotonic()
-        if event[0] == zmq.EVENT_DISCONNECTED:
-            self._connected.discard(endpoint)
-            return False
         if event[0] == zmq.EVENT_CONNECTED:
             self._connected.add(endpoint)
+            self._in_handshake.add(endpoint)
             if now >= self._first_response_by.get(endpoint, -math.inf) + SILENT_S:
                 needed_s = 8 * self._round_trip_s.get(endpoint, CONNECT_S)
                 self._first_response_by[endpoint] = now + min(needed_s, CONNECT_S)
+            return False
+        if not is_handshake_failure(event[0], endpoint in self._in_handshake):
+            self._in_handshake.discard(endpoint)
+            if event[0] == zmq.EVENT_DISCONNECTED:
+                self._connected.discard(endpoint)
             return False
         self._credentials.on_failure(
             self.relay_of.get(endpoint, endpoint), HandshakeFailure.of(*event)
@@ -398,6 +405,7 @@ class NodeProbe:
         self._created.pop(endpoint, None)
         self.relay_of.pop(endpoint, None)
         self._connected.discard(endpoint)
+        self._in_handshake.discard(endpoint)
         socket = self._sockets.pop(endpoint, None)
         if socket is not None:
             close_events(socket, self._failures.pop(endpoint))

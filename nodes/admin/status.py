@@ -16,7 +16,7 @@ from ...clients.config.parsing import describe_bytes
 from ...protocols.body_files import UNLIMITED
 from ...protocols.session.messages import Describe
 from ...protocols.versions import CLUSTER
-from ..monitoring.reasons import OUTAGES, Cause, version_mismatch
+from ..monitoring.reasons import OUTAGES, Cause, Reason, version_mismatch
 from . import loaded_keys
 from .diagnosis import Diagnosis, Node, diagnose
 from .probe import NodeProbe, await_leader, reads, reports
@@ -144,6 +144,10 @@ class Observer:
         if mismatches := [version_mismatch(*item) for item in probe.mismatches.items()]:
             others = diagnosis.problems if responding else ()
             diagnosis = diagnosis._replace(problems=[*mismatches, *others])
+        elif probe.wrong_ports and not responding:
+            step = "; ".join(probe.wrong_ports.values())
+            reason = Reason(Cause.UNAVAILABLE, "no node answers", step)
+            diagnosis = diagnosis._replace(problems=[reason])
         # Give lagging replicas a fixed goal: under load they never reach a moving one.
         if not self._baseline or all(p.code != Cause.BEHIND for p in diagnosis.problems):
             self._baseline = [node for node in nodes if node[2]]
