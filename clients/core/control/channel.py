@@ -115,7 +115,7 @@ class ControlChannel:
         text = f"no {who} responds"
         if unreachable := self._nodes.unreachable(now - SILENT_S):
             text += f"; could not reach {', '.join(unreachable)}"
-        return f"{text}; try 'coterie status'"
+        return "; ".join((text, *self._nodes.wrong_ports.copy().values(), "try 'coterie status'"))
 
     def needs(self, timeout_s: float, now: float) -> Iterator[Need]:
         leader = self._nodes.leader

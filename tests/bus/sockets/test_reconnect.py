@@ -144,6 +144,9 @@ def run(role, test):
 def test_reconnects_after_protocol_errors(role):
     async def test(rig):
         await rig.connection(b"PUSH")
+        # A failed handshake is followed by a request for the greeting, to find the cause.
+        await eventually(lambda: select.select([rig.server], [], [], 0)[0], "that request")
+        rig.server.accept()[0].close()
         (await rig.connection()).sendall(b"\x02" + struct.pack(">Q", 1 << 40))  # oversized
         await rig.assert_works()
 

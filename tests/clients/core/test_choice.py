@@ -116,3 +116,4 @@ def test_wrong_ports_are_named_and_fail_calls_only_if_no_node_can_come(is_certai
         client.pass_time(1.0)
     assert ("tcp://n1 is wrong" in choice.error) == is_certain
     assert "tcp://n1 is wrong" in client.core.nodes.silence(5.0, 0.0)
+    assert "tcp://n1 is wrong" in client.core.outage(client.now)
