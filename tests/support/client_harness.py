@@ -166,7 +166,13 @@ class Cluster:
             wait_states.append((GONE if found is None else GRANTED if token else WAITING, token))
         leader = f"n{self.leader[-1]}" if self.leader else ""
         return KeepAliveResponse(
-            alive, kept and alive, leader, self.term, self.time_us, tuple(wait_states)
+            alive,
+            kept and alive,
+            leader,
+            self.term,
+            self.time_us,
+            tuple(wait_states),
+            cluster_version=self.replica.moment.cluster_version,
         )
 
 

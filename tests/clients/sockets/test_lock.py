@@ -309,8 +309,8 @@ def test_a_condition_ends_for_a_task_cancelled_again_and_again(
 ) -> None:
     """As anyio does, in each turn until the task has ended."""
     requested: list[object] = []
-    call = AsyncLock._call
-    monkeypatch.setattr(AsyncLock, "_call", lambda *of: requested.append(of) or call(*of))
+    call = AsyncLock._acquire_for
+    monkeypatch.setattr(AsyncLock, "_acquire_for", lambda *of: requested.append(of) or call(*of))
 
     async def test() -> None:
         async with cluster.async_client() as client:
