@@ -66,6 +66,8 @@ class DirectRequests:
                 return None
             leader, number = group.leader, group.number
             not_after_us = group.log_time_us + NOT_AFTER_US
+            if call.expires_at is not None:
+                not_after_us = min(not_after_us, group.log_time_us_by(call.expires_at))
         if leader is None:
             return None
         sequence = outbox.reserve()

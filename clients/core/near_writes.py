@@ -117,7 +117,7 @@ class NearWrites:
         elif cached:
             operation = msgspec.structs.replace(operation, number=cacher.begin_write(name, now))
         sent = Call(PLUGIN, operation, key=call.key, done=partial(self._on_written, call))
-        sent.batched = call.batched
+        sent.batched, sent.expires_at = call.batched, call.expires_at
         call.sent = sent
         self.pacer.held.append(sent)
 

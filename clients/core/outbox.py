@@ -161,6 +161,8 @@ class Outbox:
                 queries[sequence] = call
             else:
                 call.not_after_us = not_after_us
+                if call.expires_at is not None:
+                    call.not_after_us = min(not_after_us, group.log_time_us_by(call.expires_at))
                 table[sequence] = call
             outgoing.append(call)
             self.next_sequence = sequence + 1

@@ -78,6 +78,7 @@ class Call(msgspec.Struct, eq=False):
     - `overloaded`: a node has refused a copy for overload, so late copies wait in its queue.
     - `fails_in_outage`: although it `waits`, it fails once the leader is silent for the timeout.
     - `keeps_locks`: if it fails in a deadlock, its owner is not aborted.
+    - `expires_at`: when a partition stops applying it, even a copy that is already on its way.
     """
 
     plugin: str
@@ -108,6 +109,7 @@ class Call(msgspec.Struct, eq=False):
     overloaded: bool = False
     fails_in_outage: bool = False
     keeps_locks: bool = False
+    expires_at: float | None = None
 
 
 class Lane(msgspec.Struct, eq=False):
@@ -235,6 +237,11 @@ class Partition(msgspec.Struct, eq=False):
     def observe_log_time(self, time_us: int, now: float) -> None:
         """Record a lower bound on the partition's log time."""
         self.log_time_us, self.log_time_at = max(self.log_time_us, time_us), now
+
+    def log_time_us_by(self, moment: float) -> int:
+        """Return a log time that the partition reaches by `moment`, unless it loses its leader."""
+        ahead_ms = int((moment - self.log_time_at) * 1_000) - 1  # a term stamp adds up to 1 ms
+        return max(1, self.log_time_us + ahead_ms * 1_000)
 
     def oldest(self) -> Call | None:
         """Return the oldest operation in flight, or else the oldest query."""

@@ -87,7 +87,7 @@ class PartitionRetries:
         if call.copies > 0:
             text = "the request expired without a response; it may have been applied"
             self._calls.finish(call, Indeterminate(text))
-        elif call.completed or self._is_timed_out(call, now):
+        elif call.completed or self._is_timed_out(call, now) or now >= (call.expires_at or NEVER):
             text = "the request expired and was not applied; try again"
             self._calls.finish(call, Unavailable(text))
         else:

@@ -314,3 +314,21 @@ def test_a_cancelled_batch_cancels_the_write_that_it_awaits():
     with pytest.raises(TimeoutError):
         asyncio.run(asyncio.wait_for(request_all(channel, calls), 0.01))
     assert cancelled == calls
+
+
+@pytest.mark.parametrize("is_direct", [False, True])
+def test_a_write_carries_its_expiry_in_log_time(is_direct):
+    writer = Writer()
+
+    def not_after_us(expires_at):
+        call = Call("mesi", Set("c", "k", b"new"), key="c/k", expires_at=expires_at)
+        if is_direct:
+            return writer.core.direct.prepare(call, call.operation, writer.now).not_after_us
+        writer.submit(call)
+        writer.exchange()
+        return call.not_after_us
+
+    usual, early = not_after_us(None), not_after_us(writer.now + 5)
+    assert usual - early == pytest.approx(55e6, abs=1e5)
+    assert early % 1_000 == usual % 1_000, "the term stamp"
+    assert not_after_us(writer.now + 600) == usual
