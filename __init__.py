@@ -12,9 +12,9 @@ if TYPE_CHECKING:
     from .clients.aio import AsyncClient as AsyncClient
     from .clients.cache.cache import AsyncCache as AsyncCache
     from .clients.cache.cache import Cache as Cache
+    from .clients.cache.keys import key as key
     from .clients.cache.requests import Entry as Entry
     from .clients.cache.settings import CacheInfo as CacheInfo
-    from .clients.codecs import key as key
     from .clients.errors import BadName as BadName
     from .clients.errors import BrokenBarrier as BrokenBarrier
     from .clients.errors import Busy as Busy
@@ -123,7 +123,7 @@ _MODULES = {
     "TopicMessage": ".clients.topics",
     "Transaction": ".clients.locks.transaction",
     "Wait": ".clients.locks.inspection",
-    "key": ".clients.codecs",
+    "key": ".clients.cache.keys",
     **dict.fromkeys(_ERRORS, ".clients.errors"),
 }
 

@@ -462,8 +462,9 @@ class AsyncCache(Named):
             return WriteRequest(operation=operation, name=name, key=partition_key(name), own=own)
         return Call(PLUGIN, operation, key=partition_key(name))
 
-    async def _write(self, operation: Any, kind: type[T]) -> T:
+    async def _write(self, operation: Any, kind: type[T], expires_at: float | None = None) -> T:
         call = self._write_call(operation)
+        call.expires_at = expires_at
         if self._wanted:
             await self._declare(self._wanted, writing=True)
         if self._near and self._near_is_closed():
@@ -725,7 +726,7 @@ class Cache(Named, MutableMapping[str, Any]):
         """Return a decorator that caches a function's results for `ttl` seconds.
 
         Only one caller in the cluster computes a missing result. None is cached; exceptions are
-        not. A result that cannot be stored is returned with a `RuntimeWarning`.
+        not. A result that cannot be stored unchanged is returned with a `RuntimeWarning`.
         `function.invalidate(*args, **kwargs)` deletes the result of one call.
 
         Args:

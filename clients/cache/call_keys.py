@@ -14,14 +14,17 @@ import enum
 import functools
 import inspect
 import logging
+import os
 import secrets
+import sys
 from collections.abc import Callable, Hashable
 from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
 from typing import Any
 from weakref import WeakValueDictionary
 
 from ...protocols.checking import NAME_BYTES_MAX
-from ..codecs import is_pydantic, key, qualified_name
+from .introspection import Ambiguous, class_name, is_pydantic, qualified_name
+from .keys import key
 
 _SYNCHRONIZATION = ("_thread", "threading", "asyncio.locks", "multiprocessing.synchronize")
 
@@ -116,7 +119,7 @@ class _Identity:
                 name = vars(impl).get("name") if hasattr(impl, "__dict__") else impl.name
                 if name or kind.__name__.endswith("Client"):
                     return [kind.__name__, name, impl._channel.driver.settings.endpoints]
-        if not self._use_tokens:
+        if not self._use_tokens and not _is_ambiguous(value):  # `key=` need not cover constants
             return ["object"]
         self.tokens.append(_tokens.setdefault(id(value), _Token(value)))
         return ["object", self.tokens[-1].text]
@@ -135,34 +138,67 @@ def _display_name(function: Any) -> str:
 
 
 def _is_global_class(value: object) -> bool:
-    return isinstance(value, type) and "<locals>" not in value.__qualname__
+    try:
+        return isinstance(value, type) and bool(class_name(value))
+    except Ambiguous:
+        return False
 
 
 def _is_transparent(value: object) -> bool:
     """Whether `memoize`, `functools.cache` or `staticmethod` made it. None changes the result."""
     if isinstance(value, FunctionType):
-        return value.__globals__.get("__package__") == __package__ and hasattr(value, "__wrapped__")
+        folder = os.path.dirname(value.__code__.co_filename)
+        return folder == os.path.dirname(key.__code__.co_filename) and hasattr(value, "__wrapped__")
     return isinstance(value, functools._lru_cache_wrapper | staticmethod)
 
 
-def _is_constant(value: Any) -> bool:
+def _is_immutable(value: Any) -> bool:
     if not isinstance(value, Hashable) or is_pydantic(type(value), "BaseModel"):
         return False
     if dataclasses.is_dataclass(value) and not value.__dataclass_params__.frozen:  # type: ignore[union-attr]
         return False
     try:
         hash(value)  # fails if a part of it is mutable
-        key(value)
     except TypeError:
         return False
     return True
+
+
+def _key_error(value: object) -> TypeError | None:
+    try:
+        key(value)
+    except TypeError as error:
+        return error
+    return None
+
+
+def _is_constant(value: object) -> bool:
+    return _is_immutable(value) and _key_error(value) is None
+
+
+def _is_ambiguous(value: object) -> bool:
+    return _is_immutable(value) and isinstance(_key_error(value), Ambiguous)
+
+
+def signature(function: Callable[..., Any], follow_wrapped: bool = True) -> inspect.Signature:
+    """Like `inspect.signature`, but annotations may name what is not defined."""
+    options: dict[str, Any] = {}
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        options["annotation_format"] = Format.STRING
+    try:
+        return inspect.signature(function, follow_wrapped=follow_wrapped, **options)
+    except ValueError:  # some built-in functions have none
+        return inspect.signature(lambda *args, **kwargs: None)
 
 
 @functools.lru_cache(1_024)
 def _warn_once(function: str, kind: str) -> None:
     logging.getLogger("coterie").warning(
         "%s captures a %s, which other processes cannot identify, so they neither share nor "
-        "invalidate its memoized results. Pass key= to memoize() to share them",
+        "invalidate its memoized results. To share them, pass key= to memoize(), and define "
+        "classes at the top of a module",
         function,
         kind,
     )
@@ -183,10 +219,7 @@ class CallKeys:
         self._function = function
         self._custom = custom
         self._identify()
-        try:
-            self._signature = inspect.signature(function, follow_wrapped=False)
-        except ValueError:  # some built-in functions have none
-            self._signature = inspect.signature(lambda *args, **kwargs: None)
+        self._signature = signature(function, follow_wrapped=False)
         parameters = self._signature.parameters.values()
         positional = all(p.kind <= p.POSITIONAL_OR_KEYWORD for p in parameters)
         self._opaque_defaults = [
@@ -206,13 +239,28 @@ class CallKeys:
         if identity.tokens:
             _warn_once(self.function_name, type(identity.tokens[0].target).__name__)
 
+    def _custom_key(
+        self, custom: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> object:
+        try:
+            return custom(*args, **kwargs)
+        except TypeError:
+            try:
+                signature(custom).bind(*args, **kwargs)
+            except TypeError as error:
+                raise TypeError(
+                    f"the key= of {self.function_name} does not fit this call: {error}. Give it "
+                    "the function's parameters, with their names and defaults"
+                ) from None
+            raise
+
     def of(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
         """Return a call's key. Raises TypeError for unsupported arguments."""
         if not self._identity.complete:
             self._identify()
         identity = self._without_defaults
         if self._custom is not None:
-            args, kwargs = (), {"": self._custom(*args, **kwargs)}
+            args, kwargs = (), {"": self._custom_key(self._custom, args, kwargs)}
         elif kwargs or len(args) != self._arity:  # f(1) and f(x=1) are the same call
             bound = self._signature.bind(*args, **kwargs)
             bound.apply_defaults()

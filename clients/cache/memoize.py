@@ -1,9 +1,12 @@
 """Memoization with one computation per key in the whole cluster.
 
-On a miss, callers in one process share a flight, and processes take a cluster lock on the key; both
-then read again. An exception reaches everyone in the flight and is not cached. If the computing
-caller is cancelled or dies, the next one takes over. A caller that holds locks skips the flight and
-waits on the cluster lock, so that deadlock detection sees it.
+On a miss, callers in one process share a *flight*, and processes take a cluster lock on the key.
+An exception reaches everyone in the flight and is not cached. If the computing caller is cancelled
+or dies, the next one takes over. A caller that has waited for one finished attempt and still has no
+result waits no more: it calls the function, and stores the result only if the lock is free.
+
+A caller that holds locks skips the flight and waits on the cluster lock, so that deadlock detection
+sees it.
 """
 
 from __future__ import annotations
@@ -13,31 +16,21 @@ import functools
 import inspect
 import os
 import threading
-import warnings
-from base64 import b64decode, b64encode
 from collections.abc import Callable
-from hashlib import blake2b
+from types import FunctionType
 from typing import Any, Protocol, TypeVar
 
-from ...protocols.checking import NAME_BYTES_MAX
-from ...protocols.scopes import MEMOIZE_PREFIX as LOCK_PREFIX
 from ..arguments import Duration, refuse_awaitable
-from ..codecs import Encoder
-from ..errors import CoterieError, Deadlock
+from ..errors import CoterieError, Deadlock, Timeout
 from ..locks.holdings import held_locks_of
-from ..locks.lock import AsyncLock, Lock
-from ..runtime.channel import Channel
+from ..locks.lock import Lock
 from ..runtime.sync_api import blocking
-from .call_keys import CallKeys
+from .attempts import ABSENT, DISMISSED, Attempts, Store
+from .call_keys import CallKeys, signature
 from .requests import ttl_us
 
 R_co = TypeVar("R_co", covariant=True)
 R = TypeVar("R")
-
-ABSENT = object()
-EXTENDED = "+"
-"""Ends the key of a result that plain MessagePack or the cache's codec cannot encode. Older
-clients would misread it. In a cache with a codec, such a result is base64 text."""
 
 
 class Memoized(Protocol[R_co]):
@@ -53,177 +46,94 @@ class Decorator(Protocol):
     def __call__(self, function: Callable[..., R], /) -> Memoized[R]: ...
 
 
-class Store(Protocol):
-    """What a memoizer needs from `AsyncCache`."""
-
-    name: str
-    _channel: Channel
-    _encoder: Encoder
-
-    async def get(self, key: str, default: Any) -> Any: ...
-    async def _get_latest(self, key: str, default: Any) -> Any: ...
-    async def set(self, key: str, value: Any, *, ttl: Duration | None) -> int: ...
-    async def delete_many(self, keys: list[str]) -> int: ...
-
-
-def holds_application_locks(channel: Channel) -> bool:
-    """Whether the caller holds application locks. A deadlock victim loses them and must be told."""
-    return any(not grant.name.startswith(LOCK_PREFIX) for grant in held_locks_of(channel))
-
-
-class Results:
-    """The stored results of one function, in the cache's codec or else in `ResultCodec`."""
-
-    def __init__(self, cache: Store, keys: CallKeys, ttl: Duration | None) -> None:
-        from .results import ResultCodec  # loads msgpack, which most programs never need
-
-        self.keys = keys
-        self.channel = cache._channel
-        self._cache = cache
-        self._ttl = ttl
-        self._codec = ResultCodec()
-        self._loads = cache._encoder.loads
-        self._marks = ("", EXTENDED)
-        """The order of lookups: the kind of result seen last comes first."""
-
-    def lock(self, name: str) -> AsyncLock:
-        """The lock that guards a key's computation. A wait for it outlasts a slow computation,
-        but fails in an outage as the cache's other calls do."""
-        digest = blake2b(f"{self._cache.name}\0{name}".encode(), digest_size=20).hexdigest()
-        lock_name = LOCK_PREFIX + digest
-        if self.channel.driver.settings.keys is not None:  # the cache's rules then cover the lock
-            scoped = f"{lock_name}/{self._cache.name}"
-            lock_name = scoped.encode()[:NAME_BYTES_MAX].decode(errors="ignore")
-        lock = AsyncLock(self.channel, lock_name)
-        lock._fails_in_outage = True
-        return lock
-
-    async def load(self, name: str, latest: bool = False) -> Any:
-        """Return the stored result, or `ABSENT`."""
-        get = self._cache._get_latest if latest else self._cache.get
-        for mark in self._marks:
-            value = await get(name + mark, ABSENT)
-            if value is not ABSENT:
-                self._marks = (EXTENDED, "") if mark else ("", EXTENDED)
-                try:
-                    return self._decode(value, bool(mark))
-                except (LookupError, TypeError, ValueError, AttributeError):
-                    continue  # its class has changed or is not loaded, so compute it again
-        return ABSENT
-
-    def _decode(self, value: Any, extended: bool) -> Any:
-        if self._loads is None:
-            return self._codec.loads(value, extended)
-        return self._codec.loads(b64decode(value), True) if extended else value
-
-    def _encode(self, result: Any) -> tuple[Any, bool]:
-        """Return the value to store, as a `get` returns it, and whether it is `EXTENDED`."""
-        if self._loads is None:
-            return self._codec.dumps(result)
-        try:
-            return self._loads(self._cache._encoder.dumps(result)), False
-        except TypeError:
-            return b64encode(self._codec.dumps(result)[0]).decode(), True
-
-    async def store(self, name: str, result: Any) -> Any:
-        """Store a result and return its decoded copy, so that a miss returns what a hit will."""
-        try:
-            value, extended = self._encode(result)
-            copy = self._decode(value, extended)
-            if extended:
-                await self._cache.set(name + EXTENDED, value, ttl=self._ttl)
-            else:  # a custom codec need not encode what it has decoded
-                await self._cache.set(name, result if self._loads else value, ttl=self._ttl)
-        except Exception as error:  # a custom codec may raise anything
-            text = f"the result of {self.keys.function_name} was returned but not cached: {error}"
-            warnings.warn(text, RuntimeWarning, stacklevel=1)
-            return result
-        return copy
-
-    async def invalidate(self, /, *args: Any, **kwargs: Any) -> bool:
-        """Delete the result for these arguments, and return whether there was one. Waits for a
-        running computation, which may have read outdated data."""
-        name = self.keys.of(args, kwargs)
-        lock, names = self.lock(name), [name, name + EXTENDED]
-        if any(grant.name == lock.name for grant in held_locks_of(self.channel)):
-            return bool(await self._cache.delete_many(names))  # called by that computation
-        async with lock:
-            return bool(await self._cache.delete_many(names))
+_LOCK_IS_TAKEN = (Timeout, Deadlock)
+"""Another caller is computing, and this one must not or cannot wait, as in mutual recursion."""
 
 
 class AsyncMemoizer:
     """Memoizes one function for tasks. A plain one runs in a thread, since it may block."""
 
-    def __init__(self, function: Callable[..., Any], results: Results) -> None:
+    def __init__(self, function: Callable[..., Any], keys: CallKeys, attempts: Attempts) -> None:
         self._function = function
         self._may_block = not _is_async(function)
-        self._results = results
-        self._flights: dict[object, asyncio.Future[Any]] = {}
-        self.invalidate = results.invalidate
+        self._keys = keys
+        self._attempts = attempts
+        self._flights: dict[object, asyncio.Future[Exception | None]] = {}
 
     def wrapper(self) -> Any:
-        results = self._results
+        absent, partial = ABSENT, functools.partial  # see `_with_globals_of`
 
         async def call(*args: Any, **kwargs: Any) -> Any:
-            name = results.keys.of(args, kwargs)
-            while True:
-                found = await results.load(name)
-                if found is not ABSENT:
-                    return found
-                loop = asyncio.get_running_loop()
-                slot = (loop, name)  # a flight of an earlier loop, or of the parent's, never ends
-                flight = self._flights.get(slot)
-                if flight is None:
-                    break
-                if held_locks_of(
-                    results.channel
-                ):  # the flight may need a lock that this task holds
-                    return await self._compute(name, args, kwargs)
-                await asyncio.wait([flight])
-                if not flight.cancelled() and (error := flight.exception()) is not None:
-                    raise error
-            flight = self._flights[slot] = loop.create_future()
-            flight.add_done_callback(_retrieve_exception)
-            try:
-                result = await self._compute(name, args, kwargs)
-                flight.set_result(None)
-                return result
-            except Exception as error:
-                flight.set_exception(error)
-                raise
-            except BaseException:
-                flight.cancel()  # the next waiter computes
-                raise
-            finally:
-                del self._flights[slot]
+            name = self._keys.of(args, kwargs)
+            found = await self._attempts.load(name)
+            if found is absent:
+                return await self._miss(name, partial(self._function, *args, **kwargs))
+            return found
 
         return call
 
-    async def _compute(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        async def compute() -> Any:
-            if self._may_block:
-                result = await asyncio.to_thread(self._function, *args, **kwargs)
-            else:
-                result = self._function(*args, **kwargs)
-            if inspect.isawaitable(result):
-                result = await result
-            return await self._results.store(name, result)
+    async def invalidate(self, /, *args: Any, **kwargs: Any) -> bool:
+        """Delete the result for these arguments, and return whether there was one. Waits for a
+        running computation, which may have read outdated data."""
+        return await _invalidate_key(self._attempts, self._keys.of(args, kwargs))
 
-        must_raise, found = holds_application_locks(self._results.channel), ABSENT
+    async def _miss(self, name: str, function: Callable[[], Any]) -> Any:
+        loop = asyncio.get_running_loop()
+        slot = (loop, name)  # a flight of an earlier loop, or of the parent's, never ends
+        mine: asyncio.Future[Exception | None] = loop.create_future()
         try:
-            async with self._results.lock(name):
-                found = await self._results.load(name, latest=True)
-                must_raise = True
+            while True:
+                flight = self._flights.setdefault(slot, mine)
+                if flight is mine or held_locks_of(self._attempts.channel):
+                    found = await self._attempt(name, function, wait=True)
+                    break
+                await asyncio.wait([flight])
+                if not flight.cancelled():
+                    if (error := flight.result()) is not None:
+                        raise error
+                    found = await self._attempts.load(name, latest=True)
+                    break
+            mine.set_result(None)
+        except Exception as error:
+            mine.set_result(error)
+            raise
+        finally:
+            mine.cancel()  # if it has no result, the next waiter computes
+            if self._flights.get(slot) is mine:
+                del self._flights[slot]
+        if found is ABSENT:
+            found = await self._attempt(name, function, wait=False)
+        return await self._run(function) if found is ABSENT else found
+
+    async def _attempt(self, name: str, function: Callable[[], Any], wait: bool) -> Any:
+        """Load or compute a result under its lock. Return `ABSENT` if the caller must not wait."""
+        attempts, grant, found = self._attempts, None, ABSENT
+        try:
+            async with attempts.lock(name, wait=wait) as grant:
+                found = await attempts.begin(name, grant)
                 if found is ABSENT:
-                    found = await compute()
-        except Deadlock:
-            if must_raise:
+                    try:
+                        result = await self._run(function)
+                    except Exception:
+                        await attempts.fail(grant)
+                        raise
+                    found = await attempts.finish(name, grant, result)
+        except CoterieError as error:  # a failed release does not spoil the result
+            if found is ABSENT and (grant or not isinstance(error, _LOCK_IS_TAKEN)):
                 raise
-            return await compute()  # mutual recursion: compute without the lock
-        except CoterieError:  # a failed release does not spoil the result
-            if found is ABSENT:
-                raise
-        return found
+        return ABSENT if found is DISMISSED else found
+
+    async def _run(self, function: Callable[[], Any]) -> Any:
+        result = await asyncio.to_thread(function) if self._may_block else function()
+        return await result if inspect.isawaitable(result) else result
+
+
+async def _invalidate_key(attempts: Attempts, name: str) -> bool:
+    lock = attempts.lock(name, shared=True)
+    if any(grant.name == lock.name for grant in held_locks_of(attempts.channel)):
+        return await attempts.delete(name)  # called by that computation
+    async with lock:
+        return await attempts.delete(name)
 
 
 def _is_async(function: Callable[..., Any]) -> bool:
@@ -232,82 +142,108 @@ def _is_async(function: Callable[..., Any]) -> bool:
     return any(map(inspect.iscoroutinefunction, (found, type(found).__call__)))
 
 
-def _retrieve_exception(flight: asyncio.Future[Any]) -> None:
-    """Suppress asyncio's warning about an exception that no waiter retrieved."""
-    if not flight.cancelled():
-        flight.exception()
-
-
 class Flight:
     """A computation that threads of this process share."""
 
     def __init__(self) -> None:
         self.done = threading.Event()
+        self.interrupted = True
         self.error: Exception | None = None
 
 
 class Memoizer:
-    """Memoizes one function for threads."""
+    """Memoizes one function for threads. Its steps are those of `AsyncMemoizer`."""
 
-    def __init__(self, function: Callable[..., Any], results: Results) -> None:
+    def __init__(self, function: Callable[..., Any], keys: CallKeys, attempts: Attempts) -> None:
+        if inspect.iscoroutinefunction(function):
+            raise TypeError(
+                f"cannot memoize the coroutine function {keys.function_name} with a sync cache; "
+                "use the cache of an AsyncClient"
+            )
         self._function = function
-        self._impl = results
+        self._keys = keys
+        self._impl = attempts
         self._flights: dict[object, Flight] = {}
 
-    _load = blocking(Results.load)
-    _store = blocking(Results.store)
-    invalidate = blocking(Results.invalidate)
+    _load = blocking(Attempts.load)
+    _begin = blocking(Attempts.begin)
+    _fail = blocking(Attempts.fail)
+    _finish = blocking(Attempts.finish)
+    _invalidate = blocking(_invalidate_key)
 
     def wrapper(self) -> Any:
+        absent, partial = ABSENT, functools.partial  # see `_with_globals_of`
+
         def call(*args: Any, **kwargs: Any) -> Any:
-            name = self._impl.keys.of(args, kwargs)
+            name = self._keys.of(args, kwargs)
             found = self._load(name)
-            if found is not ABSENT:
-                return found
-            mine, slot = Flight(), (os.getpid(), name)  # a flight inherited by fork never ends
-            try:
-                while found is ABSENT:
-                    flight = self._flights.setdefault(slot, mine)
-                    if flight is mine or held_locks_of(self._impl.channel):  # see AsyncMemoizer
-                        return self._compute(name, args, kwargs)
-                    flight.done.wait()
-                    if self._flights.get(slot) is flight:  # its cleanup was interrupted
-                        self._flights.pop(slot, None)
-                    if flight.error is not None:
-                        raise flight.error
-                    found = self._load(name)
-                return found
-            except Exception as error:
-                mine.error = error
-                raise
-            finally:
-                mine.done.set()
-                if self._flights.get(slot) is mine:
-                    self._flights.pop(slot, None)
+            if found is absent:
+                return self._miss(name, partial(self._function, *args, **kwargs))
+            return found
 
         return call
 
-    def _compute(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        def compute() -> Any:
-            result = self._function(*args, **kwargs)
-            refuse_awaitable(result, "a memoized function")
-            return self._store(name, result)
+    def invalidate(self, /, *args: Any, **kwargs: Any) -> bool:
+        return self._invalidate(self._keys.of(args, kwargs))
 
-        must_raise, found = holds_application_locks(self._impl.channel), ABSENT
+    invalidate.__doc__ = AsyncMemoizer.invalidate.__doc__
+
+    def _miss(self, name: str, function: Callable[[], Any]) -> Any:
+        mine, slot = Flight(), (os.getpid(), name)  # a flight inherited by fork never ends
         try:
-            with Lock(self._impl.lock(name)):
-                found = self._load(name, latest=True)
-                must_raise = True
+            while True:
+                flight = self._flights.setdefault(slot, mine)
+                if flight is mine or held_locks_of(self._impl.channel):
+                    found = self._attempt(name, function, wait=True)
+                    break
+                flight.done.wait()
+                if self._flights.get(slot) is flight:  # its cleanup was interrupted
+                    self._flights.pop(slot, None)
+                if flight.error is not None:
+                    raise flight.error
+                if not flight.interrupted:
+                    found = self._load(name, latest=True)
+                    break
+            mine.interrupted = False
+        except Exception as error:
+            mine.error = error
+            raise
+        finally:
+            mine.done.set()
+            if self._flights.get(slot) is mine:
+                self._flights.pop(slot, None)
+        if found is ABSENT:
+            found = self._attempt(name, function, wait=False)
+        return _not_awaitable(function()) if found is ABSENT else found
+
+    def _attempt(self, name: str, function: Callable[[], Any], wait: bool) -> Any:
+        attempts, grant, found = self._impl, None, ABSENT
+        try:
+            with Lock(attempts.lock(name, wait=wait)) as grant:
+                found = self._begin(name, grant)
                 if found is ABSENT:
-                    found = compute()
-        except Deadlock:
-            if must_raise:
+                    try:
+                        result = _not_awaitable(function())
+                    except Exception:
+                        self._fail(grant)
+                        raise
+                    found = self._finish(name, grant, result)
+        except CoterieError as error:  # a failed release does not spoil the result
+            if found is ABSENT and (grant or not isinstance(error, _LOCK_IS_TAKEN)):
                 raise
-            return compute()  # mutual recursion: compute without the lock
-        except CoterieError:  # a failed release does not spoil the result
-            if found is ABSENT:
-                raise
-        return found
+        return ABSENT if found is DISMISSED else found
+
+
+def _not_awaitable(result: R) -> R:
+    refuse_awaitable(result, "a memoized function")
+    return result
+
+
+def _with_globals_of(function: Callable[..., Any], wrapper: FunctionType) -> FunctionType:
+    """Copy a wrapper, which must use no globals, into the module of the function that it wraps.
+    Libraries such as FastAPI 0.118 look there for the names in postponed annotations."""
+    names = getattr(inspect.unwrap(function), "__globals__", wrapper.__globals__)
+    return FunctionType(wrapper.__code__, names, closure=wrapper.__closure__)
 
 
 class _Method(functools.partial[Any]):
@@ -334,7 +270,11 @@ def _is_method(function: Callable[..., Any]) -> bool:
     scope = function.__qualname__.rpartition(".")[0]
     if not scope or scope.endswith("<locals>"):
         return False
-    return next(iter(inspect.signature(function).parameters), "") in ("self", "cls")
+    return next(iter(signature(function).parameters), "") in ("self", "cls")
+
+
+def _is_generator(function: object) -> bool:
+    return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
 
 
 def decorator(
@@ -348,11 +288,21 @@ def decorator(
         raise TypeError("memoize needs parentheses: write @cache.memoize()")
     if key is not None and not callable(key):
         raise TypeError(f"key must be a function of the call's arguments, not {key!r}")
-    ttl_us(ttl)
+    if inspect.iscoroutinefunction(key) or _is_generator(key):
+        raise TypeError("key must be a plain function that returns what identifies the call")
+    if key is id:
+        raise TypeError(
+            "key=id would mix up objects, because ids are reused; use a field of theirs"
+        )
+    life_us = ttl_us(ttl)
 
     def decorate(function: Callable[..., Any]) -> Any:
-        memoizer = kind(function, Results(cache, CallKeys(function, key), ttl))
-        call: Any = functools.update_wrapper(memoizer.wrapper(), function)
+        keys = CallKeys(function, key)
+        if _is_generator(function):
+            raise TypeError(f"cannot memoize the generator {keys.function_name}; return a list")
+        memoizer = kind(function, keys, Attempts(cache, keys.function_name, life_us))
+        call: Any = _with_globals_of(function, memoizer.wrapper())
+        functools.update_wrapper(call, function)
         call.invalidate = memoizer.invalidate
         return functools.update_wrapper(_Method(call), call) if _is_method(function) else call
 

@@ -1,4 +1,4 @@
-"""MessagePack that preserves the types of memoized results.
+"""Encodes memoized results, and refuses those that would not come back as they were.
 
 A value that plain MessagePack cannot represent becomes an array of an extension, which holds the
 name of its type, and its state. Decoding imports nothing. It builds only the types listed here,
@@ -7,8 +7,10 @@ and the enums, named tuples, dataclasses and pydantic types that the program has
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
-import sys
+import secrets
+from base64 import b64decode, b64encode
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
 from datetime import date, datetime, time, timedelta, timezone
@@ -19,12 +21,24 @@ from pathlib import PosixPath, PurePosixPath, PureWindowsPath
 from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
-from weakref import WeakValueDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 from zoneinfo import ZoneInfo
 
 import msgpack  # type: ignore[import-untyped]
 
-from ..codecs import IP_TYPES, attributes, is_named_tuple, is_pydantic, real_type
+from ..codecs import Encoder
+from ..errors import TooLarge
+from .comparison import changed_part
+from .introspection import (
+    IP_TYPES,
+    Ambiguous,
+    class_name,
+    dataclass_state,
+    is_named_tuple,
+    is_pydantic,
+    loaded_class,
+    real_type,
+)
 
 _EXTENSION = 67
 _FACTORIES = (None, list, set, dict, int, float, str, Counter, Decimal, deque)
@@ -62,13 +76,59 @@ _CONVERSIONS: dict[type, _Conversion] = {
 }
 _BUILDERS = {kind.__name__: build for kind, (_, build) in _CONVERSIONS.items()}
 
+_names: WeakKeyDictionary[type, str] = WeakKeyDictionary()
+_classes: WeakValueDictionary[str, type] = WeakValueDictionary()
+"""Classes seen while encoding. Not all can be found in their module."""
+
+
+class ResultFormat:
+    """Uses the cache's codec if that preserves a result, and otherwise `ResultCodec`. In a cache
+    with a codec, the latter's output is base64 text."""
+
+    def __init__(self, encoder: Encoder) -> None:
+        self._encoder = encoder
+        self._codec = ResultCodec()
+
+    def decode(self, value: Any, extended: bool) -> Any:
+        """Decode what the cache's `get` returned."""
+        if self._encoder.loads is None:
+            return self._codec.loads(value, extended)
+        return self._codec.loads(b64decode(value), True) if extended else value
+
+    def encode(self, result: Any) -> tuple[bytes, bool, Any]:
+        """Return the bytes to store, whether they are extended, and their decoded copy."""
+        if self._encoder.loads is None:
+            return self._verified(result, *self._codec.dumps(result))
+        try:
+            return self._verified(result, result, False)
+        except TooLarge:
+            raise
+        except Exception:  # a custom codec may raise anything
+            return self._verified(result, b64encode(self._codec.dumps(result)[0]).decode(), True)
+
+    def filler(self) -> bytes:
+        """A meaningless value that does not break a listing of the cache's items."""
+        with contextlib.suppress(Exception):
+            return self._encoder.dumps("")
+        return b""
+
+    def _verified(self, result: Any, value: Any, extended: bool) -> tuple[bytes, bool, Any]:
+        data, loads = self._encoder.dumps(value), self._encoder.loads
+        copy = self.decode(loads(data) if loads else data, extended)
+        if kind := changed_part(result, copy):
+            raise _unsupported(kind)
+        return data, extended, copy
+
+
+def _unsupported(kind: type) -> TypeError:
+    return TypeError(
+        f"this {kind.__name__} would not come back as it was; return plain data, or give the "
+        "cache a codec that preserves it"
+    )
+
 
 class ResultCodec:
-    """Encodes the results of one function."""
-
-    def __init__(self) -> None:
-        self._classes: WeakValueDictionary[str, type] = WeakValueDictionary()
-        """Classes seen while encoding. One defined in a function cannot be found by name."""
+    """MessagePack with the extension."""
 
     def dumps(self, result: Any) -> tuple[bytes, bool]:
         """Return the encoding, and whether it uses the extension."""
@@ -82,26 +142,25 @@ class ResultCodec:
         return msgpack.unpackb(data, strict_map_key=False, list_hook=hook)
 
     def _reduce(self, value: Any) -> list[Any]:
-        if is_pydantic(type(value), "TzInfo", "pydantic_core"):
-            value = timezone(value.utcoffset(None))
         kind = real_type(type(value))
         if kind in _CONVERSIONS:
             name, state = kind.__name__, _CONVERSIONS[kind][0](value)
         else:
-            name = f"{kind.__module__}:{kind.__qualname__}"
             if isinstance(value, Enum):
                 state = value.value
             elif is_named_tuple(kind):
                 state = value._asdict()
             elif dataclasses.is_dataclass(kind):
-                state = attributes(value)
+                state = dataclass_state(value)
             elif is_pydantic(kind, "BaseModel"):
                 state = value.__getstate__()
             elif is_pydantic(kind, "AnyUrl"):
                 state = str(value)
+            elif _is_pydantic_zone(kind):
+                state = value.utcoffset(None).total_seconds()
             else:
-                raise TypeError(f"{kind.__name__} is not a supported type; give the cache a codec")
-            self._classes[name] = kind
+                raise _unsupported(kind)
+            name = _name_of(kind)
         return [msgpack.ExtType(_EXTENSION, name.encode()), state]
 
     def _build(self, items: list[Any]) -> Any:
@@ -110,8 +169,10 @@ class ResultCodec:
         name, state = items[0].data.decode(), items[1]
         if name in _BUILDERS:
             return _BUILDERS[name](state)
-        kind: Any = self._classes.get(name) or _loaded_class(name)
-        if issubclass(kind, Enum) or is_pydantic(kind, "AnyUrl"):
+        kind: Any = loaded_class(*name.split(":", 1)) or _classes.get(name)
+        if kind is None:
+            raise TypeError(f"{name} is not a loaded class")
+        if issubclass(kind, Enum) or is_pydantic(kind, "AnyUrl") or _is_pydantic_zone(kind):
             return kind(state)
         if is_pydantic(kind, "BaseModel"):
             return _model(kind, state)
@@ -133,9 +194,15 @@ def _model(kind: Any, state: Any) -> Any:
     return model
 
 
-def _loaded_class(name: str) -> Any:
-    module, _, path = name.partition(":")
-    found = sys.modules[module]
-    for part in path.split("."):
-        found = vars(found)[part]
-    return found
+def _is_pydantic_zone(kind: type) -> bool:
+    return is_pydantic(kind, "TzInfo", "pydantic_core")
+
+
+def _name_of(kind: type) -> str:
+    """A class whose name is ambiguous gets a random one, which other processes do not know."""
+    try:
+        name = class_name(kind, ":")
+    except Ambiguous:
+        name = _names.setdefault(kind, f":{secrets.token_hex(16)}")
+    _classes[name] = kind
+    return name

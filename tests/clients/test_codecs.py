@@ -17,7 +17,8 @@ import pytest
 
 import coterie
 from coterie.clients.cache.call_keys import CallKeys
-from coterie.clients.codecs import KEY_BYTES_MAX, VALUE_BYTES_MAX, encoder_of
+from coterie.clients.cache.keys import KEY_BYTES_MAX
+from coterie.clients.codecs import VALUE_BYTES_MAX, encoder_of
 from coterie.protocols.lock.plugin import is_valid_name
 
 
@@ -135,13 +136,14 @@ def test_closures_over_different_values_have_different_keys() -> None:
         name_of(lambda: None)
 
 
+class Token(str):
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return "Token(***)"
+
+
 def test_a_key_does_not_depend_on_a_masking_repr() -> None:
-    class Token(str):
-        __slots__ = ()
-
-        def __repr__(self) -> str:
-            return "Token(***)"
-
     assert coterie.key(Token("alice")) != coterie.key(Token("bob"))
 
 

@@ -7,6 +7,8 @@ import uuid
 from typing import Generic, TypeVar
 
 import pytest
+from fastapi import FastAPI
+from fastapi.testclient import TestClient
 from pydantic import BaseModel, ConfigDict, Field, HttpUrl, RootModel, SecretStr, field_validator
 
 import coterie
@@ -73,38 +75,42 @@ def test_models_as_arguments_and_results(client, codec):
     assert echo.invalidate(PRICE) and not echo.invalidate(PRICE)
 
 
+class Search(BaseModel):
+    text: str
+
+    @functools.cached_property
+    def words(self):
+        return self.text.split()
+
+
 def test_reading_a_cached_property_keeps_the_key():
-    class Search(BaseModel):
-        text: str
-
-        @functools.cached_property
-        def words(self):
-            return self.text.split()
-
     search = Search(text="a b")
     before = coterie.key(search)
     assert search.words and coterie.key(search) == before != coterie.key(Search(text="a"))
 
 
-def test_a_root_models_private_attributes_are_in_its_key():
-    class Ids(RootModel[list[int]]):
-        _tenant: str = "a"
+class Ids(RootModel[list[int]]):
+    _tenant: str = "a"
 
+
+def test_a_root_models_private_attributes_are_in_its_key():
     ours, theirs = Ids([1]), Ids([1])
     theirs._tenant = "b"
     assert coterie.key(ours) != coterie.key(theirs)
 
 
-def test_a_private_attribute_that_the_models_state_omits_is_not_in_its_key():
-    class Guarded(BaseModel):
-        _lock: object = None
+class Guarded(BaseModel):
+    _lock: object = None
 
-        def __getstate__(self):
-            return {**super().__getstate__(), "__pydantic_private__": {}}
+    def __getstate__(self):
+        return {**super().__getstate__(), "__pydantic_private__": {}}
 
+
+def test_a_private_attribute_that_the_models_state_omits_is_in_its_key():
     locked = Guarded()
     locked._lock = object()
-    assert coterie.key(locked) == coterie.key(Guarded())
+    with pytest.raises(TypeError, match="no stable key"):
+        coterie.key(locked)
 
 
 def test_a_secret_enters_no_key_and_no_result():
@@ -119,3 +125,22 @@ def test_another_process_decodes_a_model_unless_it_has_a_new_field():
     assert ResultCodec().loads(data, True) == PRICE
     with pytest.raises(TypeError, match="new fields"):
         ResultCodec().loads(data.replace(b"cost", b"gone"), True)
+
+
+def test_an_outdated_cached_property_is_in_the_key():
+    search = Search(text="a b")
+    assert search.words
+    search.text = "c"
+    assert coterie.key(search) != coterie.key(Search(text="c"))
+
+
+def test_an_endpoint_with_postponed_annotations(client, name):
+    app = FastAPI()
+
+    @app.post("/")
+    @client.cache(name).memoize()
+    def find(search: "Search") -> "Search":
+        return search
+
+    assert find.__globals__ is globals(), "FastAPI 0.118 looks there"
+    assert TestClient(app).post("/", json={"text": "a"}).json() == {"text": "a"}

@@ -486,7 +486,7 @@ def test_the_first_call_returns_what_later_ones_will(client: coterie.Client, nam
     def table() -> Any:
         return {1: (1, 2)}
 
-    assert table() == table() == {"1": [1, 2]}
+    assert table() == table() == {1: (1, 2)}
 
 
 def test_a_bounded_cache_computes_once(cluster: coterie.LocalCluster, name: str) -> None:
@@ -513,7 +513,8 @@ def test_a_memoized_result_is_returned_though_its_lock_was_lost(
         client.force_release(lock.name)
         return 1
 
-    assert slow() == 1
+    with pytest.warns(RuntimeWarning, match="its lock was lost"):
+        assert slow() == 1
 
 
 def test_values_that_do_not_fit_the_codec_raise_type_error(

@@ -9,6 +9,7 @@ import functools
 import inspect
 import ipaddress
 import pathlib
+import sys
 import threading
 import types
 import uuid
@@ -291,7 +292,55 @@ def test_misuse_is_refused(cache):
     with pytest.raises(TypeError, match="key must be a function"):
         cache.memoize(key="a")
     with pytest.raises(TypeError, match="AsyncClient"):
-        cache.memoize()(asyncio.sleep)(0)
+        cache.memoize()(asyncio.sleep)
+    with pytest.raises(TypeError, match="AsyncClient"):
+        cache.memoize(key=lambda _: 0)(echo)(asyncio.sleep(0))
+
+    def pages():
+        yield 1
+
+    with pytest.raises(TypeError, match="return a list"):
+        cache.memoize()(pages)
+    for key in (asyncio.sleep, pages):
+        with pytest.raises(TypeError, match="key must be a plain function"):
+            cache.memoize(key=key)
+    with pytest.raises(TypeError, match="ids are reused"):
+        cache.memoize(key=id)
+    with pytest.raises(TypeError, match="the function's parameters"):
+        cache.memoize(key=lambda other: other)(echo)(value=1)
+    for wrong in (None, "echo", property(echo), classmethod(echo)):
+        with pytest.raises(TypeError, match="directly above the def"):
+            cache.memoize()(wrong)
+
+
+@pytest.mark.parametrize("key", [None, lambda: 0])
+def test_captured_constants_of_generated_classes_are_told_apart(cache, key):
+    def memoized(tenant):
+        constant = enum.Enum("Tenant", {"CURRENT": tenant}).CURRENT
+
+        def function():
+            return constant.value
+
+        return cache.memoize(key=key)(function)
+
+    assert [memoized(tenant)() for tenant in "ab"] == ["a", "b"]
+
+
+def test_a_result_of_a_local_class_is_cached_in_its_process(cache):
+    kind = collections.namedtuple("Point", "x")
+    function = cache.memoize(key=lambda _: 0)(echo)
+    assert function(kind(1)) == function(kind(2)) and type(function(None)) is kind
+
+
+if sys.version_info >= (3, 14):
+
+    def test_annotations_may_name_what_is_not_defined(cache):
+        class Node:
+            @cache.memoize(key=lambda self, n: n)
+            def child(self, n: Undefined) -> Node:  # noqa: F821
+                return n
+
+        assert Node().child(1) == 1
 
 
 @pytest.mark.slow

@@ -1,0 +1,132 @@
+"""Reads a value's exact class and whole state, or refuses. Keys and results both rely on it."""
+
+from __future__ import annotations
+
+import dataclasses
+import ipaddress
+import sys
+from types import BuiltinFunctionType, MemberDescriptorType
+from typing import Any, TypeVar, cast, get_args, get_origin
+
+T = TypeVar("T", bound=type)
+
+IP_TYPES = (
+    ipaddress.IPv4Address, ipaddress.IPv4Interface, ipaddress.IPv4Network,
+    ipaddress.IPv6Address, ipaddress.IPv6Interface, ipaddress.IPv6Network,
+)  # fmt: skip
+
+
+class Ambiguous(TypeError):
+    """A value of a supported kind could be taken for a different one."""
+
+
+def real_type(kind: T) -> T:
+    """Undo freezegun, which replaces `date` and `datetime` with subclasses, in imports too."""
+    return cast(T, kind.__bases__[0]) if kind.__module__ == "freezegun.api" else kind
+
+
+def is_named_tuple(kind: type) -> bool:
+    return issubclass(kind, tuple) and hasattr(kind, "_fields")
+
+
+def is_pydantic(kind: type, base: str, module: str = "pydantic") -> bool:
+    """Whether it derives from that class. Never imports pydantic."""
+    return issubclass(kind, getattr(sys.modules.get(module), base, ()))
+
+
+def module_name(named: Any) -> str:
+    # A spawned multiprocessing child imports the main script under another name.
+    return "__main__" if named.__module__ == "__mp_main__" else str(named.__module__)
+
+
+def qualified_name(named: Any) -> str:
+    return f"{module_name(named)}.{named.__qualname__}"
+
+
+def loaded_class(module: str, path: str) -> type | None:
+    """Find a class by its name, without importing anything."""
+    found: object = sys.modules.get(module)
+    for part in path.split("."):
+        found = getattr(found, "__dict__", {}).get(part)
+    return real_type(found) if isinstance(found, type) else None
+
+
+def class_name(kind: type, separator: str = ".") -> str:
+    """Return a name that means this class in every process. Raises `Ambiguous`."""
+    name = f"{module_name(kind)}{separator}{kind.__qualname__}"
+    generic = vars(kind).get("__pydantic_generic_metadata__")
+    if generic and generic["origin"]:  # pydantic creates `Page[Item]` on demand
+        class_name(generic["origin"])
+        foreign = _foreign_names(generic["args"], kind.__module__)
+        return f"{name}{foreign or ''}"
+    if kind.__module__ == "builtins" or loaded_class(kind.__module__, kind.__qualname__) is kind:
+        return name
+    raise Ambiguous(
+        f"several classes may be called {name}; define it under that name at the top of a module"
+    )
+
+
+def _foreign_names(arguments: tuple[Any, ...], module: str) -> list[str]:
+    """The classes among type arguments that their short names do not identify in `module`."""
+    names = []
+    for argument in arguments:
+        if get_origin(argument) is None and isinstance(argument, type):
+            name = class_name(argument)
+            if name not in (f"{home}.{argument.__name__}" for home in (module, "builtins")):
+                names.append(name)
+        names += _foreign_names(get_args(argument), module)
+    return names
+
+
+def attributes(value: Any, base: type = object) -> dict[str, Any]:
+    """Return all the state that a value adds to `base`. Raises `Ambiguous` if C code keeps some."""
+    kind = type(value)
+    found = dict(vars(value)) if kind.__dictoffset__ else {}
+    for parent in kind.__mro__:
+        if parent in base.__mro__:
+            continue
+        members = vars(parent)
+        is_native = isinstance(members.get("__new__"), BuiltinFunctionType)
+        if is_native and parent.__basicsize__ > base.__basicsize__:
+            raise Ambiguous(f"{kind.__name__} keeps state outside its attributes")
+        if members.get("__slots__"):
+            found.update(_slots(value, parent))
+    return found
+
+
+def _slots(value: Any, parent: type) -> dict[str, Any]:
+    found = {}
+    for name, member in vars(parent).items():
+        if type(member) is MemberDescriptorType:
+            try:
+                found[name] = member.__get__(value)
+            except AttributeError:  # unassigned
+                continue
+    return found
+
+
+def dataclass_state(value: Any) -> dict[str, Any]:
+    """A dataclass's attributes, and the fields that its class or a descriptor supplies."""
+    state = attributes(value)
+    for field in dataclasses.fields(value):
+        if field.name not in state and hasattr(value, field.name):
+            state[field.name] = getattr(value, field.name)
+    return state
+
+
+def model_state(model: Any) -> dict[str, Any]:
+    """A pydantic model's state, laid out as by `BaseModel.__getstate__`.
+
+    A subclass may override that to omit state. A dump would also mask secrets.
+    """
+    everything = attributes(model)
+    state = {name: item for name, item in everything.items() if name not in vars(model)}
+    # An empty slot means the same as None.
+    state.setdefault("__pydantic_private__", None)
+    if not is_pydantic(type(model), "RootModel"):
+        state.setdefault("__pydantic_extra__", None)
+    state["__dict__"] = dict(vars(model))
+    for name in ("__pydantic_private__", "__pydantic_extra__"):
+        if name in vars(model):  # a RootModel does not use its slots
+            state[name] = state["__dict__"].pop(name)
+    return state

@@ -1,0 +1,190 @@
+"""Stable cache keys.
+
+A value becomes a key only if its exact class and its whole state are known. Clients of different
+releases share keys, so state that older ones overlooked is appended only where there is some.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import re
+from collections import Counter, OrderedDict, defaultdict, deque
+from datetime import date, datetime, time, timedelta, timezone, tzinfo
+from decimal import Decimal
+from enum import Enum, Flag
+from fractions import Fraction
+from hashlib import blake2b
+from pathlib import Path, PosixPath, PurePath, PurePosixPath, PureWindowsPath, WindowsPath
+from types import MappingProxyType, SimpleNamespace
+from typing import Any
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+from .introspection import (
+    IP_TYPES,
+    Ambiguous,
+    attributes,
+    class_name,
+    dataclass_state,
+    is_named_tuple,
+    is_pydantic,
+    model_state,
+    real_type,
+)
+
+KEY_BYTES_MAX = 200
+"""Longer keys are replaced by their digest."""
+
+_DATE, _DATETIME = real_type(date), real_type(datetime)
+_PLAIN = (str, bytes, int, float, complex, _DATE, timedelta, Decimal, Fraction, UUID)
+"""Types whose `repr` identifies the value in every process."""
+_CLOCKS = (_DATETIME, time)
+"""The same, if the `repr` of their time zone identifies that."""
+_SCALARS = _CLOCKS + _PLAIN
+_PATHS = (PosixPath, PurePosixPath, WindowsPath, PureWindowsPath)
+_ZONE_PACKAGES = ("datetime", "zoneinfo", "dateutil", "pendulum", "pydantic_core", "pytz")
+
+
+def key(*args: Any, **kwargs: Any) -> str:
+    """Build a cache key from arguments. It is the same in every process and run.
+
+    Types matter: `1`, `1.0`, `True` and `"1"` give different keys. Raises TypeError for a value
+    whose exact class or whole state is unknown.
+    """
+    try:
+        parts = [_text(value) for value in args]
+        parts += [f"{_keyword(name)}={_text(kwargs[name])}" for name in sorted(kwargs)]
+    except RecursionError:
+        raise TypeError("no stable key can be built from a value that contains itself") from None
+    except TypeError as error:
+        kind = Ambiguous if isinstance(error, Ambiguous) else TypeError
+        raise kind(f"no stable key can be built: {error}") from None
+    text = f"({','.join(parts)})"
+    data = text.encode("utf-8", "backslashreplace")
+    if len(data) <= KEY_BYTES_MAX and text.isprintable():
+        return text
+    return f"({blake2b(data, digest_size=20).hexdigest()})"
+
+
+def _keyword(name: str) -> str:
+    """A name from `**query` could otherwise spell out further arguments."""
+    return repr(name) if any(mark in name for mark in ",='\"") else name
+
+
+def _text(value: Any) -> str:
+    kind = type(value)  # not `isinstance`, which a proxy deceives
+    if value is None or kind is bool or kind in _PLAIN:
+        return repr(value)
+    if kind in (tuple, list):
+        opening, closing = "[]" if kind is list else "()"
+        return f"{opening}{','.join(map(_text, value))},{closing}"
+    if kind is set:
+        return f"{{{','.join(sorted(map(_text, value)))}}}"
+    if kind is dict:
+        items = sorted(f"{_text(name)}:{_text(item)}" for name, item in value.items())
+        return f"{{{','.join(items)}:}}"
+    if kind in _PATHS:  # pathlib's module name differs between Python versions
+        return f"<{kind.__name__} {str(value)!r}>"
+    if issubclass(kind, _SCALARS):
+        return _scalar_text(value)
+    state, rest = _state(value)
+    return f"<{class_name(kind)} {_text(state)}{_suffix(rest)}>"
+
+
+def _suffix(rest: dict[str, Any]) -> str:
+    return f"+{_text(rest)}" if rest else ""
+
+
+def _scalar_text(value: Any) -> str:
+    """A datetime, a time, or a subclass of a plain type, such as an `IntEnum`."""
+    kind: Any = type(value)
+    if (real := real_type(kind)) is not kind:
+        return _text(real(*value.__reduce_ex__(4)[1]))  # protocol 4 keeps `fold`
+    base: Any = next(base for base in _SCALARS if issubclass(kind, base))
+    if base in _CLOCKS and value.tzinfo is not None:
+        _check_zone(value.tzinfo)
+    if kind is time:
+        return repr(value)
+    rest = _enum_state(value) if issubclass(kind, Enum) else attributes(value, base)
+    if base is _DATETIME:
+        if kind.__repr__ is not base.__repr__:
+            rest[""] = base.__repr__(value)
+        base = _DATE  # as in released keys
+    shown, plain = repr(value), base.__repr__(value)  # a subclass's repr may hide the value
+    if " at 0x" in shown:
+        shown = ""
+    return f"{class_name(kind)}:{shown}:{plain}{_suffix(rest)}"
+
+
+def _check_zone(zone: tzinfo) -> None:
+    package = type(zone).__module__.partition(".")[0]
+    # These packages show a zone's name or offset, unless it was built from rules or a stream.
+    if package not in _ZONE_PACKAGES or re.search(r" at 0x|\.\.\.|from_file|tzical", repr(zone)):
+        raise Ambiguous(f"the rules of the time zone {zone!r:.100} are unknown; use ZoneInfo")
+
+
+def _enum_state(member: Any) -> dict[str, Any]:
+    """Nothing for a declared member or flag. `_missing_` can create others, under any name."""
+    if isinstance(member, Flag) or type(member).__members__.get(member.name) is member:
+        return {}
+    return dict(vars(member))
+
+
+def _state(value: Any) -> tuple[object, dict[str, Any]]:
+    """Reduce a value to simpler ones: the state that its type always has, and any other."""
+    kind = type(value)
+    if issubclass(kind, Enum):
+        return value.name or value.value, _enum_state(value)  # an empty flag has no name
+    if issubclass(kind, PurePath):
+        return str(value), attributes(value, Path)
+    if kind in IP_TYPES or is_pydantic(kind, "AnyUrl"):
+        return str(value), {}
+    if kind in (range, bytearray, timezone) or (kind is ZoneInfo and value.key):
+        return repr(value), {}
+    if kind is re.Pattern:
+        return (value.pattern, value.flags), {}
+    if kind is SimpleNamespace:
+        return vars(value), {}
+    if dataclasses.is_dataclass(kind):
+        return dataclass_state(value), {}
+    if is_pydantic(kind, "BaseModel"):
+        return _without_derived_values(value), {}
+    if issubclass(kind, type) and "<locals>" not in value.__qualname__:
+        return class_name(real_type(value)), {}
+    return _collection_state(value)
+
+
+def _collection_state(value: Any) -> tuple[object, dict[str, Any]]:
+    kind = type(value)
+    if kind is frozenset:
+        return set(value), {}
+    if kind is deque:
+        return (list(value), value.maxlen), {}
+    if is_named_tuple(kind):
+        return (list(tuple.__iter__(value)), getattr(value, "__dict__", None)), {}
+    if kind is OrderedDict:
+        return list(value.items()), vars(value)
+    if kind is Counter:
+        return dict(value), vars(value)
+    if kind is defaultdict:
+        return (dict(value), value.default_factory), {}
+    if kind is MappingProxyType and repr(value).startswith("mappingproxy({"):
+        return dict(value), {}
+    raise TypeError(
+        f"the state of {kind.__module__}.{kind.__name__} is unknown; use numbers, text or bytes"
+    )
+
+
+def _without_derived_values(model: Any) -> dict[str, Any]:
+    """A model's state. Reading a `cached_property` must not change its key, but one that was
+    assigned or is outdated must."""
+    kind, state = type(model), model_state(model)
+    values = state["__dict__"]
+    for name in values.keys() - kind.model_fields.keys():
+        cached = getattr(kind, name, None)
+        if isinstance(cached, functools.cached_property) and _text(values[name]) == _text(
+            cached.func(model)
+        ):
+            del values[name]
+    return state

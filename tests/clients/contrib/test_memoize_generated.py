@@ -1,0 +1,36 @@
+"""A memoized function returns what the plain one does, in a second process too, or refuses."""
+
+import json
+import pickle
+
+import pytest
+
+from coterie.clients.cache.results import ResultFormat
+from coterie.clients.codecs import encoder_of
+
+from support.memoized_values import Forgetful, having, rows
+from support.processes import ended, script
+from support.releases import ROOT
+
+
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 8))]
+)
+def test_generated_arguments_and_results(cluster, name, seed):
+    def run(order):
+        arguments = (list(cluster.endpoints), name, seed, order)
+        source = f"from support.memoized_values import main; main{arguments}"
+        with script(source, ROOT / "tests") as program:
+            code, output, _ = ended(program)
+        assert code == 0
+        return map(json.loads, output.splitlines())
+
+    for order, computes in ((1, True), (-1, False)):
+        plain, odd = run(order)
+        assert plain["wrong"] + odd["wrong"] == []
+        assert not plain["refused"] and bool(plain["computed"]) == computes
+
+
+def test_a_loss_that_equality_hides_is_found_under_any_codec():
+    with pytest.raises(TypeError):
+        ResultFormat(encoder_of(pickle)).encode(rows(having(Forgetful(), "alice")))

@@ -1,0 +1,264 @@
+"""Memoization: how long callers wait for each other, and what a caller without its lock stores."""
+
+import asyncio
+import contextlib
+import itertools
+import os
+import signal
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import coterie
+from coterie.clients.cache.cache import AsyncCache
+from coterie.clients.runtime.clock import now
+from coterie.protocols.mesi import messages as mesi
+
+from support.clusters import new_cluster
+from support.fixtures import module_client  # noqa: F401
+from support.processes import DEADLINE_S, ended, script, until
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*returned but not cached")
+
+WAITERS = 4
+
+
+class Callers:
+    """Runs calls in threads or tasks. Each `memoize` has its own flights, like a process."""
+
+    def __init__(self, client, cache, start):
+        self.client, self.cache, self.start = client, cache, start
+
+    def memoize(self, function):
+        return self.cache.memoize(key=lambda: 0)(function)
+
+    def lock(self):
+        [lock] = self.client.locks("coterie.memoize/")
+        return lock
+
+    def queue(self, function):
+        count = len(self.lock().waiters)
+        future = self.start(function)
+        until(lambda: len(self.lock().waiters) > count, "the call to wait")
+        return future
+
+
+@pytest.fixture(params=["threads", "tasks"])
+def callers(request, cluster, client, name):
+    with ThreadPoolExecutor(20) as pool:
+        if request.param == "threads":
+            yield Callers(client, client.cache(name), pool.submit)
+            return
+        with contextlib.closing(asyncio.new_event_loop()) as loop:
+            loop.set_default_executor(pool)
+            running, tasks = pool.submit(loop.run_forever), cluster.async_client()
+
+            def start(function):
+                return asyncio.run_coroutine_threadsafe(function(), loop)
+
+            yield Callers(client, tasks.cache(name, near=10, codec="msgpack"), start)
+            start(tasks.close).result(DEADLINE_S)
+            loop.call_soon_threadsafe(loop.stop)
+            running.result(DEADLINE_S)
+
+
+class Backend:
+    """Its first call waits for `finish`. Later ones return only if `together` of them overlap."""
+
+    def __init__(self, outcome, together=1):
+        self.begun, self.finish = threading.Event(), threading.Event()
+        self._outcome, self._numbers = outcome, itertools.count()
+        self._barrier = threading.Barrier(together)
+
+    def __call__(self):
+        if number := next(self._numbers):
+            self._barrier.wait(DEADLINE_S)
+            return number
+        self.begun.set()
+        assert self.finish.wait(DEADLINE_S)
+        return self._outcome()
+
+    def begin(self, callers, function=None):
+        future = callers.start(function or callers.memoize(self))
+        assert self.begun.wait(DEADLINE_S)
+        return future
+
+
+def results(futures):
+    return sorted(future.result(DEADLINE_S) for future in futures)
+
+
+def fail():
+    raise ConnectionError("the backend is down")
+
+
+@pytest.mark.parametrize("outcome", [fail, object, lambda: "x" * 1_200_000])
+def test_processes_wait_for_one_attempt_without_a_result(callers, client, name, outcome):
+    backend = Backend(outcome, WAITERS)
+    backend.begin(callers)
+    waiting = [callers.queue(callers.memoize(backend)) for _ in range(WAITERS)]
+    backend.finish.set()
+    assert results(waiting) == [1, 2, 3, 4]
+    until(lambda: len(client.cache(name)) == 1, "one result and no notice")
+    assert results([callers.start(callers.memoize(backend))])[0] <= WAITERS
+
+
+@pytest.mark.parametrize("elsewhere", [False, True])
+def test_a_flight_waits_for_one_attempt_without_a_result(callers, monkeypatch, elsewhere):
+    backend, joined = Backend(object, WAITERS), []
+
+    class Flights(dict):
+        def setdefault(self, slot, mine):
+            joined.append(flight := super().setdefault(slot, mine))
+            return flight
+
+    function = callers.memoize(backend)
+    monkeypatch.setattr(function.invalidate.__self__, "_flights", Flights())
+    backend.begin(callers, None if elsewhere else function)
+    joined.clear()
+    waiting = [callers.start(function) for _ in range(WAITERS)]
+    until(lambda: len(joined) == WAITERS and len(callers.lock().waiters) == elsewhere, "the waits")
+    backend.finish.set()
+    assert results(waiting) == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize(("queue", "expected"), [("icc", [1, 1]), ("icicic", [1, 2, 3])])
+def test_callers_behind_invalidations_do_not_take_turns(callers, queue, expected):
+    backend, calls = Backend(int, len(set(expected))), []
+    backend.begin(callers)
+    for step in queue:
+        function = callers.memoize(backend)
+        if step == "i":
+            callers.queue(function.invalidate)
+        else:
+            calls.append(callers.queue(function))
+    backend.finish.set()
+    assert results(calls) == expected
+
+
+@pytest.mark.slow
+def test_callers_do_not_take_turns_at_a_full_cache(name):
+    with (
+        new_cluster(1, env={"COTERIE_CACHE_MEMORY_BYTES": str(2**20)}) as cluster,
+        cluster.client() as client,
+        ThreadPoolExecutor(WAITERS + 1) as pool,
+    ):
+        callers, keys = Callers(client, client.cache(name), pool.submit), itertools.count()
+        for size in (100_000, 5_000, 0):
+            with pytest.raises(coterie.Full):
+                while True:
+                    callers.cache[str(next(keys))] = bytes(size)
+        backend = Backend(int, WAITERS)
+        backend.begin(callers)
+        waiting = [callers.queue(callers.memoize(backend)) for _ in range(WAITERS)]
+        backend.finish.set()
+        assert results(waiting) == [1, 2, 3, 4]
+
+
+def test_one_waiter_takes_over_a_lost_lock_and_its_result_stays(callers, client):
+    backend = Backend(int)
+    first = backend.begin(callers)
+    waiting = [callers.queue(callers.memoize(backend)) for _ in range(WAITERS)]
+    client.force_release(callers.lock().name)
+    assert results(waiting) == [1] * WAITERS
+    backend.finish.set()
+    assert results([first]) == [0]
+    assert results([callers.start(callers.memoize(backend))]) == [1]
+
+
+def test_a_caller_that_cannot_wait_for_the_lock_stores_nothing(client, name):
+    cache = client.cache(name)
+
+    @cache.memoize(key=lambda is_inner: 0)
+    def recursive(is_inner):
+        return "inner" if is_inner else [recursive(True), len(cache)]
+
+    with client.lock(name):
+        assert recursive(False) == ["inner", 0]
+
+
+def before_the_write(monkeypatch, step):
+    """Run `step` between the next caller's check of its lock and its write."""
+    write = AsyncCache._write
+
+    async def delayed(self, operation, *rest):
+        if type(operation) is mesi.Cas:
+            monkeypatch.undo()
+            step()
+        return await write(self, operation, *rest)
+
+    monkeypatch.setattr(AsyncCache, "_write", delayed)
+
+
+def test_a_caller_without_its_lock_writes_nothing(callers, client, name, monkeypatch):
+    backend, written = Backend(int), threading.Event()
+    before_the_write(monkeypatch, written.set)
+    first = backend.begin(callers)
+    client.force_release(callers.lock().name)
+    backend.finish.set()
+    assert results([first]) == [0] and not written.is_set()
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_lock_that_is_taken_during_the_write(callers, client, name, monkeypatch, is_replaced):
+    backend = Backend(int)
+    other = client.cache(name, codec="msgpack").memoize(key=lambda: 0)(backend)
+
+    def overtake():
+        client.force_release(callers.lock().name)
+        with ThreadPoolExecutor() as pool:
+            pool.submit(other if is_replaced else other.invalidate).result()
+
+    before_the_write(monkeypatch, overtake)
+    backend.finish.set()
+    assert results([backend.begin(callers)]) == [0]
+    assert other() == 1
+
+
+def test_a_write_with_an_unknown_outcome_is_deleted(client, name, monkeypatch):
+    async def unconfirmed(*arguments, write=AsyncCache._write):
+        assert (await write(*arguments)).done
+        raise coterie.Indeterminate("no response")
+
+    monkeypatch.setattr(AsyncCache, "_write", unconfirmed)
+    cache = client.cache(name)
+    with pytest.warns(RuntimeWarning, match="no response"):
+        assert cache.memoize()(abs)(-1) == 1
+    until(lambda: len(cache) == 0, "the deletion")
+
+
+@pytest.mark.parametrize("options", [{}, {"near": 10}, {"durable": False}], ids=str)
+def test_the_cluster_refuses_an_expired_write(client, name, options):
+    cache = client.cache(name, **options)
+    cache._write(mesi.Set(name, "k", b"in time"), mesi.Written, now() + 5)
+    with pytest.raises(coterie.Unavailable, match="expired"):
+        cache._write(mesi.Set(name, "k", b"late"), mesi.Written, now() - 0.01)
+    assert cache["k"] == b"in time"
+
+
+PAUSED = """
+import os, signal, coterie
+from coterie.clients.cache.cache import AsyncCache
+
+async def paused(*arguments, write=AsyncCache._write):
+    os.kill(os.getpid(), signal.SIGSTOP)
+    try:
+        await write(*arguments)
+    finally:
+        os._exit(0)  # so that it cannot delete what it wrote
+
+AsyncCache._write = paused
+coterie.Client({}, session_ttl=2).cache({!r}).memoize()(os.getpid)()
+"""
+
+
+@pytest.mark.slow
+def test_a_pause_just_before_the_write_undoes_no_invalidation(cluster, client, name, tmp_path):
+    function = client.cache(name).memoize()(os.getpid)
+    with script(PAUSED.format(list(cluster.endpoints), name), tmp_path) as program:
+        os.waitpid(program.pid, os.WUNTRACED)
+        assert not function.invalidate()
+        program.send_signal(signal.SIGCONT)
+        assert ended(program)[0] == 0
+    assert function() == os.getpid()
