@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from . import forks
+from . import forks, uwsgi_exit
 
 LAST = -1_000
 """Below the priority of all of multiprocessing's own finalizers."""
@@ -104,3 +104,4 @@ def _at_child_exit() -> None:
 
 
 atexit.register(_at_exit)
+uwsgi_exit.register(_at_exit)

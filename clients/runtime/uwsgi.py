@@ -29,6 +29,9 @@ from .threads import OsThread
 FORK_HOOKS = "py-call-uwsgi-fork-hooks"
 ADVICE = f"so a worker could hang when it is forked. Start uWSGI with --{FORK_HOOKS} or --lazy-apps"
 
+CONSUMER_THREADS = ("coterie-worker-", "coterie-delivery")
+"""The names of the threads that receive messages. Our other threads end with their client."""
+
 STOPPING_S = 1.0
 """How long the threads of a consumer that was stopped may take to end."""
 
@@ -50,7 +53,7 @@ def on_connect(client: Closer) -> None:
             raise RuntimeError(
                 f"uWSGI's master first uses coterie on another thread or under a profiler, {ADVICE}"
             )
-        _call_after_load(_disconnect_all)
+        call_after_outermost(_disconnect_all, if_replaced=_refuse_profiler)
     _connected.add(client)
 
 
@@ -58,14 +61,19 @@ def _will_fork_without_hooks() -> bool:
     uwsgi: Any = sys.modules.get("uwsgi")
     if not hasattr(uwsgi, "masterpid") or uwsgi.worker_id():
         return False
-    if uwsgi.opt.get(FORK_HOOKS) in (True, b"true", b"True", b"1", b"on", b"yes"):
+    if has_flag(FORK_HOOKS):
         return False
     # Without a master, the first worker forks the others. Mules and spoolers have no worker id.
     master: int = uwsgi.masterpid()
     return master == os.getpid() if master else bool(uwsgi.numproc > 1)
 
 
-def _call_after_load(callback: Callable[[], None]) -> None:
+def has_flag(name: str) -> bool:
+    return sys.modules["uwsgi"].opt.get(name) in (True, b"true", b"True", b"1", b"on", b"yes")
+
+
+def call_after_outermost(callback: Callable[[], None], if_replaced: Callable[[], None]) -> None:
+    """Call `callback` when Python returns to uWSGI, or `if_replaced` if a profiler starts first."""
     outermost = inspect.currentframe()
     while outermost is not None and outermost.f_back is not None:
         outermost = outermost.f_back
@@ -76,7 +84,7 @@ def _call_after_load(callback: Callable[[], None]) -> None:
             sys.setprofile(None)
             callback()
 
-    replaced = weakref.finalize(profile, _refuse_profiler)
+    replaced = weakref.finalize(profile, if_replaced)
     replaced.atexit = False
     sys.setprofile(profile)
 
@@ -89,7 +97,7 @@ def _refuse_profiler() -> None:
 
 def _disconnect_all() -> None:
     """End uWSGI if the application needs its clients to go on running here."""
-    if not _wait(lambda: not _has_consumers(), STOPPING_S) or any(
+    if not _wait(lambda: not _runs_thread(CONSUMER_THREADS), STOPPING_S) or any(
         client.holds_anything() for client in list(_connected)
     ):
         raise SystemExit(
@@ -99,18 +107,13 @@ def _disconnect_all() -> None:
     for client in list(_connected):
         client.disconnect()
     _connected.clear()
-    _wait(lambda: not OsThread.running and not resolver.running, ENDING_S)
+    _wait(lambda: not (OsThread.running or resolver.running or _runs_thread("coterie-")), ENDING_S)
     time.sleep(POLL_S)  # they have yet to leave the interpreter
     forks.reset()
 
 
-def _has_consumers() -> bool:
-    """Whether a thread of ours runs that closing a client does not end."""
-    ending = {thread.id for thread in OsThread.running.copy()}
-    return any(
-        thread.name.startswith("coterie-") and thread.ident not in ending
-        for thread in threading.enumerate()
-    )
+def _runs_thread(prefix: str | tuple[str, ...]) -> bool:
+    return any(thread.name.startswith(prefix) for thread in threading.enumerate())
 
 
 def _wait(condition: Callable[[], bool], seconds: float) -> bool:

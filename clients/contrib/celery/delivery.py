@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import socket
 import threading
 from collections import deque
@@ -14,6 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 
+from ....bus.signals import reraise_if_from_signal
 from ....protocols.plugin import Failure
 from ....protocols.queue.messages import RELEASE
 from ...core.queues.records import SettleRequest
@@ -133,18 +135,32 @@ class Wakeup:
     """A socket that becomes readable when there is something to deliver."""
 
     def __init__(self) -> None:
+        self._open()
+
+    def _open(self) -> None:
+        self._pid = os.getpid()
         self.socket, self._writer = socket.socketpair()
         self._writer.setblocking(False)
 
+    def reopen_if_inherited(self) -> None:
+        """uWSGI's workers inherit kombu's pool, and would take each other's wake-ups."""
+        if self._pid != os.getpid():
+            self.close()
+            self._open()
+
     def set(self) -> None:
-        with contextlib.suppress(OSError):  # full or closed
+        try:
             self._writer.send(b"\0")
+        except OSError as error:  # full or closed
+            reraise_if_from_signal(error)
 
     def wait(self, timeout: float | None) -> None:
         if timeout != self.socket.gettimeout():
             self.socket.settimeout(timeout)
-        with contextlib.suppress(BlockingIOError, TimeoutError):
+        try:
             self.socket.recv(4096)
+        except (BlockingIOError, TimeoutError) as error:
+            reraise_if_from_signal(error)
 
     def close(self) -> None:
         self.socket.close()

@@ -23,6 +23,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ...errors import CoterieError
+from ...runtime import forks
 from .arguments import QueueArguments
 from .cluster import Cluster, stored_name, update
 
@@ -49,6 +50,12 @@ class Topology:
         self._cluster = cluster
         self._cache = cluster.cache("topology", near=1_000)
         self._owners = cluster.cache("topology")
+        self._driver = cluster.client._channel.driver
+        self.after_fork()
+        forks.register(self)
+
+    def after_fork(self) -> None:
+        """The parent's temporary queues stay the parent's."""
         self._id = uuid.uuid4().hex
         self._owned: dict[str, tuple[dict[str, Any], set[tuple[str, str]]]] = {}
         """The settings and bindings of this connection's temporary queues."""
@@ -77,6 +84,7 @@ class Topology:
         self._edit("exchanges", exchange, lambda _: None)
 
     def declare_queue(self, queue: str, arguments: QueueArguments, expires: float | None) -> None:
+        forks.check()
         limits = {
             "max_priority": arguments.max_priority,
             "max_deliveries": arguments.max_deliveries,
@@ -96,6 +104,7 @@ class Topology:
                         target=self._maintain, name="coterie-topology", daemon=True
                     )
                     self._thread.start()
+                    self._driver.before_close[self.close] = None
 
     def delete_queue(self, queue: str) -> None:
         with self._lock:
@@ -133,6 +142,7 @@ class Topology:
                 owned[1].discard((exchange, key))
 
     def close(self) -> None:
+        self._driver.before_close.pop(self.close, None)
         self._closed.set()
 
     def _edit(self, key: str, field: str, change: Callable[[Any], Any]) -> Mapping[str, Any]:

@@ -19,12 +19,14 @@ from typing import Any
 from kombu.transport import base, virtual
 from kombu.utils import json
 
+from ....bus.signals import is_from_signal
 from ....bus.timers import monotonic
 from ....protocols.queue.messages import ACK, NACK, REJECTED
 from ...errors import TRANSIENT_ERRORS, Empty, Full, PermissionDenied, Unavailable
 from ...queues.message import Message
 from ...queues.queue import Queue
 from ...queues.requests import make_row
+from ...runtime import forks
 from .arguments import QueueArguments
 from .clock import Origin, convert_deadlines
 from .cluster import Cluster, cluster_at
@@ -283,6 +285,7 @@ class Channel(virtual.Channel):
             if adoption := self._adoption(queue):
                 adoption.start()
                 self._adoptions[consumer_tag] = adoption
+        self.connection.wakeup.reopen_if_inherited()
         subscription = Subscription(
             queue=source,
             window=window,
@@ -347,6 +350,10 @@ class Channel(virtual.Channel):
                 convert_deadlines(payload["headers"], Origin(*sender), own)
             message = self.Message(payload, channel=self)
         except Exception as error:
+            if is_from_signal(error):
+                window.add(-1)
+                self._settlements.release([leased])
+                raise
             logger.error("Rejecting %r, which is not a kombu message: %r", leased, error)
             window.add(-1)
             self._settlements.add(leased, REJECTED, "not a kombu message")
@@ -430,7 +437,13 @@ class Transport(virtual.Transport):
         self._loop: Any = None
         self._pid = os.getpid()
         self._open = True
+        forks.register(self)
         return super().establish_connection()
+
+    def after_fork(self) -> None:
+        """A child must declare temporary queues again, to own and renew them."""
+        if self.client is not None:  # kombu clears it at a close
+            self.client.declared_entities.clear()
 
     @property
     def confirms(self) -> bool:

@@ -1,4 +1,4 @@
-"""An application that uses coterie while uWSGI loads it, before the workers are forked."""
+"""An application that uses coterie while uWSGI loads it, and until a worker exits."""
 
 import os
 import shutil
@@ -43,6 +43,12 @@ cache.get_or_set("k", "loaded")
 def application(environ, respond):
     respond("200 OK", [])
     return [f"{uwsgi.worker_id()} {cache.get('k')}".encode()]
+"""
+CELERY = """
+import celery, kombu, coterie.clients.contrib.celery
+url = "coterie://" + os.environ["COTERIE_ENDPOINTS"].split(",")[0].removeprefix("tcp://")
+app = celery.Celery(broker=url)
+app.conf.broker_transport_options = {"confirm_publish": False}
 """
 
 
@@ -158,11 +164,12 @@ def test_each_worker_connects_for_itself(serve, flags):
     [
         "lock.acquire()",
         "consumer = client.queue(name).consume(print)",
+        CELERY + "app.connection().Consumer([kombu.Queue(name)]).consume()",
         "from concurrent.futures import ThreadPoolExecutor as Pool\n"
         "with Pool() as pool:\n    pool.submit(cache.get, 'k').result()",
         "cache.get('k')\nimport sys\nsys.setprofile(lambda *_: None)",
     ],
-    ids=["lock", "consumer", "thread", "profiler"],
+    ids=["lock", "consumer", "kombu", "thread", "profiler"],
 )
 def test_a_master_that_needs_a_thread_is_refused(serve, tmp_path, client, name, load):
     with serve(PLAIN.format(load=load, request=""), "--master --need-app") as (master, _):
@@ -179,3 +186,71 @@ def test_a_lock_stays_held_where_no_fork_is_unsafe(serve, client, name, flags, l
     with serve(source, flags) as (_, request):
         assert request() == repr(lost)
         assert client.lock(name).locked()
+
+
+@pytest.mark.parametrize(
+    "call",
+    ["app.control.ping(timeout=0.1)", "app.send_task('t', queue=kombu.Queue(name, expires=60))"],
+    ids=["ping", "temporary queue"],
+)
+def test_a_finished_celery_call_leaves_no_thread_and_a_worker_can_repeat_it(serve, call):
+    renews = "'coterie-topology' in [thread.name for thread in threading.enumerate()]"
+    source = PLAIN.format(load=CELERY + call, request=f"({call}, {renews})[1]")
+    with serve(source, "--master") as (master, request):
+        assert (request(), threads_of(master)) == ("True", 1)
+
+
+def test_a_worker_does_not_share_the_wakeups_of_a_pooled_connection(serve):
+    load = """
+def ping():
+    with app.pool.acquire() as connection:
+        app.control.ping(timeout=0.1, connection=connection)
+        return os.fstat(connection.transport.wakeup.socket.fileno()).st_ino
+in_master = ping()
+"""
+    source = PLAIN.format(load=CELERY + load, request="ping() == in_master")
+    with serve(source, "--master") as (_, request):
+        assert request() == "False"
+
+
+LAST_REQUEST = """
+def work():
+    lock.acquire()
+    cache["k"] = b"begun"
+    for _ in range(10):
+        app.send_task("mail", queue=name)
+    cache["k"] = b"done"
+"""
+GOODBYE = """
+import atexit, uwsgi
+def goodbye():
+    cache["hook"] = b"done"
+"""
+SET_HOOK = "uwsgi.atexit = goodbye\n"
+CHAIN_HOOK = "uwsgi.atexit = lambda first=uwsgi.atexit: (first(), goodbye())\n"
+GEVENT = "--gevent 10 --gevent-early-monkey-patch"
+EXITS = {
+    "recycled": (f"--master {GEVENT} --max-requests 1 --min-worker-lifetime 0", None, SET_HOOK, ""),
+    "reloaded": (f"--master {GEVENT} --lazy-apps", signal.SIGHUP, "", SET_HOOK),
+    "stopped": ("--master --gevent 10 --gevent-monkey-patch", signal.SIGINT, "", CHAIN_HOOK),
+    "hub": (f"--master {GEVENT} --gevent-wait-for-hub", signal.SIGHUP, "", SET_HOOK),
+    "no master": ("--loop gevent --async 10", signal.SIGINT, "", SET_HOOK),
+    "no teardown": ("--master --skip-atexit-teardown", signal.SIGHUP, "", SET_HOOK),
+    "threads": ("--master --threads 2", signal.SIGHUP, "", "atexit.register(goodbye)\n"),
+}
+"""Flags, the signal for uWSGI, and the code before and after the import of coterie."""
+
+
+@pytest.mark.parametrize("case", EXITS)
+def test_an_orderly_exit_stores_everything_and_frees_locks(serve, client, name, case):
+    flags, number, before, after = EXITS[case]
+    source = PLAIN.format(load=CELERY + LAST_REQUEST + after, request="work()")
+    source = source.replace("Client()", "Client(session_ttl=600)")  # only a close frees the lock
+    with serve(GOODBYE + before + source, flags) as (master, request):
+        assert request() == "None"
+        if number:
+            master.send_signal(number)
+        until(lambda: not client.lock(name).locked(), "the end of the session")
+        until(lambda: client.queue(name).qsize() == 10, "all tasks")
+        done = {"k": b"done", "hook": b"done"}
+        until(lambda: client.cache(name).get_many(done) == done, "the last values")
