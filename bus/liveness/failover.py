@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import random
 from collections.abc import Callable
 
 from ..timers import Timer, call_later
@@ -24,6 +25,11 @@ LEFT_MAX_S = 7.0
 """A long TTL or timeout is no reason to recover slowly."""
 
 WAIT_MAX_S = 8.0
+
+JITTER = 0.2
+"""Of a tick. Attempts that keep their order would meet the same backends of a round robin again."""
+
+_random = random.SystemRandom()
 
 
 def wait_s(left_s: float) -> float:
@@ -59,7 +65,7 @@ class Failover:
             self._left_s = LEFT_MAX_S
             self._waited_s = waited_s
             self._least_s = least_s
-            self._timer = call_later(self._loop, TICK_S, self._tick)
+            self._schedule()
 
     def stop(self) -> None:
         if self._timer is not None:
@@ -67,12 +73,16 @@ class Failover:
             self._timer = None
             self.attempts = 0
 
+    def _schedule(self) -> None:
+        delay_s = TICK_S * _random.uniform(1 - JITTER, 1 + JITTER)
+        self._timer = call_later(self._loop, delay_s, self._tick)
+
     def _tick(self) -> None:
         left_s = self._time_left_s()
         if left_s == math.inf:
             self.stop()
             return
-        self._timer = call_later(self._loop, TICK_S, self._tick)
+        self._schedule()
         self._left_s = min(self._left_s - TICK_S, left_s)
         self._waited_s += TICK_S
         due_s = max(wait_s(self._left_s + self._waited_s), self._least_s)

@@ -7,6 +7,11 @@ import pytest
 from coterie.bus.liveness.failover import TICK_S, WAIT_MAX_S, Failover
 
 
+@pytest.fixture(autouse=True)
+def no_jitter(monkeypatch):
+    monkeypatch.setattr("coterie.bus.liveness.failover.JITTER", 0)
+
+
 class Loop:
     """Has room for one timer."""
 
@@ -55,6 +60,12 @@ def test_a_client_that_always_has_an_urgent_call_backs_off():
 
 def test_the_attempts_and_their_timer_end_once_the_node_is_not_needed():
     assert attempts(lambda now: 5 - now if now < 1.5 else math.inf, 100) == [1.0]
+
+
+def test_two_links_that_fail_together_do_not_stay_in_step(monkeypatch):
+    monkeypatch.undo()
+    first, second = (attempts(lambda now: 5 - now, 5) for _ in range(2))
+    assert set(first).isdisjoint(second)
 
 
 def test_an_attempt_gets_the_time_that_it_needs():
