@@ -6,10 +6,12 @@ application's own codec does it.
 
 from __future__ import annotations
 
+import inspect
 import json
 from collections.abc import Callable
 from typing import Any, Literal, Protocol, TypeAlias
 
+from .callbacks import check_callback
 from .errors import TooLarge
 
 VALUE_BYTES_MAX = 1024 * 1024
@@ -59,6 +61,13 @@ def encoder_of(codec: Codec) -> Encoder:
         raise ValueError(f"codec={codec!r} must be None, 'json', 'msgpack' or an object")
     if not (callable(getattr(codec, "dumps", None)) and callable(getattr(codec, "loads", None))):
         raise TypeError(f"a codec needs dumps and loads methods; got {codec!r}")
+    if inspect.iscoroutinefunction(codec.dumps):
+        raise TypeError("a codec is never awaited; make dumps and loads plain functions")
+    if isinstance(codec, type):  # It may have static methods, or lack its parentheses.
+        try:
+            check_callback("loads", codec.loads, "data", can_await=True)
+        except TypeError:
+            raise TypeError(f"the codec is a class; pass codec={codec.__name__}()") from None
     dumps = codec.dumps
     return Encoder(lambda value: _as_bytes(dumps(value)), codec.loads)
 
