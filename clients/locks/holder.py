@@ -27,6 +27,8 @@ _WRAPPERS = ("contextlib", "threading")
 """Exit stacks and conditions take locks for their callers."""
 
 _blocks: ContextVar[frozenset[Holder]] = ContextVar("enclosing blocks", default=frozenset())
+_generator_blocks: dict[FrameType, set[Holder]] = {}
+"""The open blocks of each generator."""
 
 
 class Holder:
@@ -51,6 +53,8 @@ class Holder:
         if is_block:
             # Ended blocks are removed here, because a block may end in another context.
             _blocks.set(frozenset([self, *[block for block in _blocks.get() if block.depth]]))
+            if self.generator is not None:
+                _generator_blocks.setdefault(self.generator, set()).add(self)
 
     def encloses(self, caller: object) -> bool:
         """Whether the calling code runs under this acquisition."""
@@ -60,10 +64,12 @@ class Holder:
         """Whether this holder cannot go on while the calling code waits."""
         return self.encloses(caller) or (self.loop is not None and self.loop is running_loop())
 
-    def is_calling_generator(self) -> bool:
-        return self.generator is not None and self.generator is calling_generator()
-
     def end(self) -> None:
+        generator = self.generator
+        if generator is not None and (blocks := _generator_blocks.get(generator)) is not None:
+            blocks.discard(self)
+            if not blocks:
+                _generator_blocks.pop(generator, None)
         self.depth = 0
         self.caller = self.generator = self.loop = None
 
@@ -85,6 +91,16 @@ def calling_generator() -> FrameType | None:
     return None
 
 
+def running_generator_blocks() -> list[Holder]:
+    """Return the open blocks of the generators on the call stack, wherever they were entered."""
+    blocks: list[Holder] = []
+    frame = inspect.currentframe() if _generator_blocks else None
+    while frame is not None:
+        blocks += _generator_blocks.get(frame, ())
+        frame = frame.f_back
+    return blocks
+
+
 class Releaser:
     """The code that refers to an acquisition without naming it. Once created, any thread may use
     it."""
@@ -98,17 +114,21 @@ class Releaser:
 
     def own(self, held: Sequence[T], holder_of: Callable[[T], Holder]) -> list[T]:
         """Return the acquisitions that this code has made, or else those that it runs under."""
-        ranks = [self._rank(holder_of(one)) for one in held]
-        best = max(ranks, default=())
-        return [one for one, rank in zip(held, ranks, strict=True) if rank and rank == best]
+        caller, generator, blocks = self.caller, self.generator, self._blocks
+        ranked = [
+            (self._rank(holder), one)
+            for one, holder in zip(held, map(holder_of, held), strict=True)
+            if holder in blocks
+            or holder.generator is generator is not None
+            or (holder.caller is caller and not holder.is_block)
+        ]
+        best = max([rank for rank, _ in ranked], default=None)
+        return [one for rank, one in ranked if rank == best]
 
     def _rank(self, holder: Holder) -> tuple[bool, ...]:
-        """The evidence for a holder, strongest first. Empty if there is none."""
-        is_visible = holder in self._blocks
-        evidence = (
+        """The evidence for a holder, strongest first."""
+        return (
             holder.generator is self.generator is not None,
-            holder.caller is self.caller and (is_visible or not holder.is_block),
-            is_visible,
+            holder.caller is self.caller,
+            holder.generator is None,  # another generator will make its own release
         )
-        # Another generator will make its own release.
-        return (*evidence, holder.generator is None) if any(evidence) else ()

@@ -12,7 +12,7 @@ from ..runtime.channel import Channel
 from ..runtime.driver import Driver
 from ..runtime.state import ClientState
 from .grant import Grant
-from .holder import Holder, caller_of
+from .holder import Holder, caller_of, running_generator_blocks
 
 SIGNALLED_MAX = 1_000
 
@@ -71,4 +71,8 @@ def blocks_of(channel: Channel, caller: object) -> list[Grant]:
 def held_locks_of(channel: Channel) -> list[Grant]:
     """Return the locks of the blocks that cannot end while the calling code waits."""
     caller = caller_of(channel)
-    return [grant for grant in blocks_of(channel, caller)[:] if grant._holder.waits_for(caller)]
+    held = [grant for grant in blocks_of(channel, caller)[:] if grant._holder.waits_for(caller)]
+    for holder in running_generator_blocks():
+        if not holder.waits_for(caller):
+            held += [one for one in blocks_of(channel, holder.caller)[:] if one._holder is holder]
+    return held

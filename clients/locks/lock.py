@@ -36,7 +36,7 @@ from ..runtime.channel import Channel
 from ..runtime.clock import now
 from ..runtime.sync_api import blocking
 from .grant import Grant, converted_error, end, lost_error, released_error, timeout_error
-from .holder import Holder, Releaser
+from .holder import Holder, Releaser, caller_of
 from .holdings import blocks_of, held_locks_of
 from .older_clusters import Request, SafeWait
 
@@ -212,7 +212,7 @@ class AsyncLock:
         traceback: TracebackType | None,
     ) -> None:
         try:
-            await self._leave(self._current(is_exit=True))
+            await self._leave(self._ending_block())
         except (CoterieError, RuntimeError) as failure:
             # The body's exception wins, unless it would hide the release of an unheld lock.
             explained = isinstance(failure, CoterieError) or isinstance(error, CoterieError)
@@ -241,7 +241,8 @@ class AsyncLock:
         while True:
             call = Call("lock", acquire, None, acquire.wait, deadline)
             call.fails_in_outage = self._fails_in_outage
-            if blocks and (outer := [one for one in held_locks_of(self._channel) if not one.lost]):
+            outer = held_locks_of(self._channel) if holder.is_block else None
+            if outer and (outer := [grant for grant in outer if not grant.lost]):
                 call.operation = replace(acquire, owner=outer[-1]._owner)
                 call.session = outer[-1]._session
                 call, result = await self._request_in_block(call, outer, request)
@@ -264,7 +265,10 @@ class AsyncLock:
     ) -> tuple[Call, Any]:
         """Make a call so that no deadlock takes the `outer` locks. Return it and its result."""
         operation: Any = call.operation
-        if operation.wait and not outer[-1]._session.supports(features.VICTIMS_KEEP_LOCKS):
+        # Blocks that began before the cluster's upgrade can still have several owners.
+        has_one_owner = all(grant._owner == outer[0]._owner for grant in outer)
+        is_supported = outer[-1]._session.supports(features.VICTIMS_KEEP_LOCKS)
+        if operation.wait and not (is_supported and has_one_owner):
             return await SafeWait(self._channel, request, call).run(outer)
         call.keeps_locks = True
         return call, await request(call)
@@ -315,23 +319,41 @@ class AsyncLock:
     def _grants(self) -> list[Grant]:
         return [grant for grants in list(self._held.values()) for grant in grants[:]]
 
-    def _current(self, is_exit: bool = False) -> Grant:
+    def _current(self) -> Grant:
         """Return the calling code's latest grant, or else another's, as `threading.Lock` allows."""
-        if len(self._held) == 1 and len(grants := self._grants()) == 1:
-            return grants[0]
+        return self._only() or self._known() or self._safest(self._grants())
+
+    def _ending_block(self) -> Grant:
+        if grant := self._only() or self._known():
+            return grant
+        grants = self._grants()
+        blocks = [one for one in grants if one._holder.is_block and not one._holder.generator]
+        return self._safest(blocks or grants)
+
+    def _only(self) -> Grant | None:
+        return grants[0] if len(self._held) == 1 and len(grants := self._grants()) == 1 else None
+
+    def _known(self) -> Grant | None:
+        """Return the latest grant that is known to be the calling code's."""
         releaser = Releaser(self._channel)
         own = releaser.own(self._held.get(releaser.caller, [])[:], _holder_of)
-        if own and releaser.generator is None:  # saves a search among many readers
-            return own[-1]
-        grants = self._grants()
-        if own := releaser.own(grants, _holder_of):
-            return max(own, key=_number_of)
+        if own and releaser.generator in (None, own[-1]._holder.generator):
+            return own[-1]  # saves a search among many readers
+        return max(releaser.own(self._grants(), _holder_of), key=_number_of, default=None)
+
+    def _safest(self, grants: list[Grant]) -> Grant:
+        """Choose for unknown code. It may belong to a block that runs on after its grant was lost,
+        and must then neither release the next holder's grant nor get its token."""
         if not grants:
             raise RuntimeError(f"the lock {self.name!r} is not held here")
-        if is_exit and (blocks := [grant for grant in grants if grant._holder.is_block]):
-            # Lost grants go first, so that the lock stays held until the last block has ended.
-            return max(blocks, key=lambda grant: (grant._holder.generator is None, grant.lost))
-        return grants[-1]
+        caller = caller_of(self._channel)
+
+        def rank(grant: Grant) -> tuple[bool, bool, int]:
+            holder = grant._holder
+            is_stale = grant.lost and bool(holder.is_block or holder.generator)
+            return is_stale, holder.caller is caller, grant._number
+
+        return max(grants, key=rank)
 
     def _drop(self, grant: Grant) -> None:
         """Forget a grant. Raises RuntimeError if another thread or task already did."""
@@ -415,15 +437,19 @@ class AsyncLock:
                         raise
                     interrupt = error
         except BaseException:
-            if holder.is_block and not is_held():
-                # The block's exit must find this grant lost, and not release the next holder's.
-                before._session.revoke(before._number)
-                self._record(before)
+            if not is_held():
+                self._give_up(before)
             raise
         finally:
             holder.is_waiting = False
         if interrupt is not None:
             raise interrupt
+
+    def _give_up(self, grant: Grant) -> None:
+        """A block's exit must find its grant lost, or it would release the next holder's."""
+        if grant._holder.is_block:
+            grant._session.revoke(grant._number)
+            self._record(grant)
 
 
 async def _defer_cancellation(future: object) -> BaseException | None:

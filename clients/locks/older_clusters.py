@@ -7,6 +7,7 @@ the wanted lock. Any cycle through the block then includes the proxy, which is y
 
 from __future__ import annotations
 
+import hashlib
 import secrets
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeAlias
@@ -14,8 +15,9 @@ from typing import Any, TypeAlias
 from msgspec.structs import replace
 
 from ...bus import timers
+from ...protocols.checking import NAME_BYTES_MAX
 from ...protocols.errors import Code
-from ...protocols.lock.messages import Acquire, Granted, Upgrade
+from ...protocols.lock.messages import Acquire, Granted, Inspect, LockStates, Upgrade
 from ...protocols.plugin import Failure, Message
 from ..core.records import Call
 from ..errors import Deadlock
@@ -26,6 +28,7 @@ from .grant import Grant
 Request: TypeAlias = Callable[[Call], Awaitable[Any]]
 
 UPGRADE_POLL_S = 0.05
+VICTIM = "chosen to break a deadlock: leave the enclosing blocks, and begin anew"
 
 
 class SafeWait:
@@ -55,7 +58,7 @@ class SafeWait:
             raise
 
     async def _acquire(self, acquire: Acquire, outer: list[Grant]) -> Any:
-        name = f"{acquire.name}/wait-{secrets.token_hex(8)}"
+        name = _beside(acquire.name, "wait", secrets.token_hex(8))
         proxy = self._call(Acquire(name))
         granted = await self._request(proxy)
         if type(granted) is not Granted or proxy.session is not self._model.session:
@@ -63,13 +66,16 @@ class SafeWait:
             return await self._request(self._call(replace(acquire, owner=0)))
         for owner in {grant._owner for grant in outer}:
             self._start(Acquire(name, shared=True, owner=owner))
-        return await self._request(self._call(replace(acquire, owner=granted.grant)))
+        result = await self._request(self._call(replace(acquire, owner=granted.grant)))
+        is_victim = isinstance(result, Failure) and result.code is Code.DEADLOCK
+        return replace(result, text=VICTIM) if is_victim else result
 
     async def _upgrade(self, upgrade: Upgrade) -> Any:
         """No proxy can upgrade a grant, so poll. A second lock detects a second upgrade."""
-        turn = Acquire(f"{upgrade.name}/upgrade", wait=False)
+        digest = hashlib.sha256(upgrade.name.encode()).hexdigest()[:16]
+        turn = Acquire(_beside(upgrade.name, "upgrade", digest), wait=False)
         if _would_block(await self._request(self._call(turn))):
-            return Deadlock(f"another holder is upgrading {upgrade.name!r}; release it, and retry")
+            return Deadlock(VICTIM)
         self._start(Acquire(upgrade.name))  # keeps new readers out
         deadline = self._model.deadline
         while True:
@@ -77,6 +83,9 @@ class SafeWait:
             result = await self._request(self._call(replace(upgrade, wait=False)))
             if not _would_block(result) or (deadline is not None and now() >= deadline):
                 return result
+            states = await self._request(Call("lock", Inspect(upgrade.name)))
+            if type(states) is LockStates and any(lock.upgrades for lock in states.locks):
+                return Deadlock(VICTIM)  # that holder is no block, and waits in the cluster
             self._calls.pop()
 
     def _start(self, acquire: Acquire) -> None:
@@ -90,6 +99,12 @@ class SafeWait:
             call.session = None  # it can start over in the next session
         self._calls.append(call)
         return call
+
+
+def _beside(name: str, purpose: str, unique: str) -> str:
+    """A name with the same prefix, so that the same permissions are likely to cover it."""
+    suffix = f"/{purpose}-{unique}"
+    return name.encode()[: NAME_BYTES_MAX - len(suffix)].decode(errors="ignore") + suffix
 
 
 def _would_block(result: object) -> bool:

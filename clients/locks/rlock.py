@@ -14,7 +14,7 @@ from ..runtime.channel import Channel
 from ..runtime.sync_api import blocking
 from ..runtime.threads import current_caller
 from .grant import Grant
-from .holder import caller_of
+from .holder import caller_of, running_generator_blocks
 from .holdings import Holdings
 from .lock import AsyncLock, Lock
 
@@ -95,9 +95,15 @@ class AsyncRLock(AsyncLock):
     def _own_grant(self) -> Grant | None:
         caller = caller_of(self._channel)
         for grant in self._grants():
-            if grant._holder.encloses(caller) or grant._holder.is_calling_generator():
+            if grant._holder.encloses(caller) or grant._holder in running_generator_blocks():
                 return grant
         return None
+
+    def _ending_block(self) -> Grant:
+        return self._known() or self._own_grant() or self._releasable()
+
+    def _give_up(self, grant: Grant) -> None:
+        grant._holder.end()  # only an owner can release this lock
 
     def _releasable(self) -> Grant:
         """Return a grant of this thread in another context, or of a task that has finished."""

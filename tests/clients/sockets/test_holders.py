@@ -215,3 +215,48 @@ def test_an_ended_block_keeps_no_local_variable_alive(client, name):
     del resource
     gc.collect()
     assert grant and reference() is None
+
+
+def test_a_generators_block_encloses_what_it_calls_on_another_thread(client, pool, name):
+    def stream():
+        with client.rlock(name) as grant:
+            yield
+            with pytest.raises(coterie.Deadlock):
+                next(dependency(client.lock(name, timeout=DEADLINE_S)))
+            yield list(dependency(client.rlock(name))) == [grant]
+
+    parts = stream()
+    in_request(pool, next, parts).result()
+    assert list(parts) == [True] and not client.locks(name)
+
+
+def test_an_rlocks_block_that_released_early_leaves_the_next_holder_alone(client, pool, name):
+    lock = client.rlock(name)
+    with pytest.raises(RuntimeError, match="un-acquired"), lock:
+        lock.release()
+        assert pool.submit(lock.acquire).result()
+    assert lock.locked()
+    pool.submit(lock.release).result()
+
+
+def test_unknown_code_never_gets_the_token_of_a_stale_blocks_successor(client, pool, name):
+    lock = client.lock(name)
+    first, second = dependency(lock), dependency(lock)
+    stale = in_request(pool, next, first).result()
+    client._driver.core.session.lost = True
+    successor = in_request(pool, next, second).result()
+    assert lock.lost and lock.token == stale.token
+    first.close()
+    assert lock.token == successor.token
+    second.close()
+
+
+def test_a_block_and_a_transaction_that_both_upgrade_deadlock(any_version, pool, name):
+    name = name.ljust(255, "x")
+    with any_version.client() as client, client.transaction() as transaction:
+        transaction.lock(name, shared=True)
+        lock = client.lock(name, shared=True)
+        with pytest.raises(coterie.Deadlock), lock:
+            upgrade = pool.submit(transaction.lock, name)
+            lock.upgrade(DEADLINE_S)
+        assert upgrade.result(DEADLINE_S).mode == "exclusive"
