@@ -28,6 +28,7 @@ from .frame import (
     plugin_code,
     unpack,
 )
+from .signals import reraise_if_from_signal
 
 T = TypeVar("T")
 
@@ -324,6 +325,7 @@ class Codec:
         try:
             envelope: Any = decode(memoryview(frame)[HEADER_BYTES:])
         except Exception as error:  # also UnicodeDecodeError, RecursionError, …
+            reraise_if_from_signal(error)
             raise Malformed("body", str(error)) from error
         if kind is _REQUEST:
             count = len(envelope.operations)

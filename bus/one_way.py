@@ -22,6 +22,7 @@ from .connections.loop_socket import EVENTS, NOBLOCK, POLLIN, POLLOUT, raw_send
 from .direct_sockets import dial
 from .frame import PEER_FRAME_BYTES
 from .routes import Way
+from .signals import reraise_if_from_signal
 from .timers import monotonic
 from .zeromq.monitor import close_events, open_events, read_event
 from .zeromq.options import RawContext, RawSocket, new_socket
@@ -78,7 +79,8 @@ class OneWaySocket:
             if self._corks and self._corked >= CORKED_FRAMES:
                 self._corked = 0
                 stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # flushes
-        except (OSError, zmq.ZMQError):
+        except (OSError, zmq.ZMQError) as error:
+            reraise_if_from_signal(error)
             return False
         return sent
 

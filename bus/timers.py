@@ -68,7 +68,7 @@ def call_later(
 ) -> Timer:
     """Like `loop.call_later`. If a freeze begins meanwhile, the callback runs early, or after the
     freeze if that sets the loop's clock back, as a date in 1970 does."""
-    if not is_frozen() or type(loop) is RealTimeLoop:
+    if not is_frozen() or isinstance(loop, RealTimeLoop):
         return loop.call_later(delay_s, callback)
     return _ThreadTimer(loop, delay_s, callback)
 

@@ -17,6 +17,7 @@ from hashlib import blake2b
 from itertools import dropwhile, pairwise
 from typing import Any, NamedTuple, Protocol, TypeVar
 
+from ...bus.signals import reraise_if_from_signal
 from ...protocols.checking import NAME_BYTES_MAX
 from ...protocols.lock.messages import Inspect, LockStates
 from ...protocols.mesi import messages as mesi
@@ -147,6 +148,7 @@ class Attempts:
             data, extended, copy = self._format.encode(result)
             waiters = await self._store(name + EXTENDED if extended else name, grant, data)
         except Exception as error:  # a custom codec may raise anything
+            reraise_if_from_signal(error)
             if not isinstance(error, Unavailable | Indeterminate):  # or it costs another timeout
                 await self.fail(grant)
             text = f"the result of {self._function_name} was returned but not cached: {error}"

@@ -21,6 +21,7 @@ from collections.abc import (
 from itertools import chain
 from typing import Any, TypeVar, overload
 
+from ...bus.signals import reraise_if_from_signal
 from ...protocols.mesi import messages as mesi
 from ...protocols.mesi.cacher.dirty import DirtyLines
 from ...protocols.mesi.eviction import Line, LruCache
@@ -389,7 +390,8 @@ class AsyncCache(Named):
     async def _set_default(self, key: str, default: Any) -> Any:
         try:
             data = self._encoder.dumps(default)
-        except Exception:  # an unencodable default matters only if the key is absent
+        except Exception as error:  # an unencodable default matters only if the key is absent
+            reraise_if_from_signal(error)
             found = await self._get_latest(key, ABSENT)
             if found is ABSENT:
                 raise

@@ -20,6 +20,7 @@ from collections.abc import Callable
 from types import FunctionType
 from typing import Any, Protocol, TypeVar
 
+from ...bus.signals import reraise_if_from_signal
 from ..arguments import Duration, refuse_awaitable
 from ..errors import CoterieError, Deadlock, Timeout
 from ..locks.holdings import held_locks_of
@@ -206,6 +207,7 @@ class Memoizer:
                     break
             mine.interrupted = False
         except Exception as error:
+            reraise_if_from_signal(error)  # this caller's deadline is not the waiters' error
             mine.error = error
             raise
         finally:

@@ -7,7 +7,6 @@ and the enums, named tuples, dataclasses and pydantic types that the program has
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import secrets
 from base64 import b64decode, b64encode
@@ -26,6 +25,7 @@ from zoneinfo import ZoneInfo
 
 import msgpack  # type: ignore[import-untyped]
 
+from ...bus.signals import reraise_if_from_signal
 from ..codecs import Encoder
 from ..errors import TooLarge
 from .comparison import changed_part
@@ -103,13 +103,16 @@ class ResultFormat:
             return self._verified(result, result, False)
         except TooLarge:
             raise
-        except Exception:  # a custom codec may raise anything
+        except Exception as error:  # a custom codec may raise anything
+            reraise_if_from_signal(error)
             return self._verified(result, b64encode(self._codec.dumps(result)[0]).decode(), True)
 
     def filler(self) -> bytes:
         """A meaningless value that does not break a listing of the cache's items."""
-        with contextlib.suppress(Exception):
+        try:
             return self._encoder.dumps("")
+        except Exception as error:
+            reraise_if_from_signal(error)
         return b""
 
     def _verified(self, result: Any, value: Any, extended: bool) -> tuple[bytes, bool, Any]:

@@ -15,6 +15,7 @@ from typing import Any, Self
 
 from redis import exceptions as redis
 
+from ...bus.signals import reraise_if_from_signal
 from ..errors import CoterieError, LockLost, Timeout
 from ..locks.lock import Lock
 from ..runtime.clock import now
@@ -173,7 +174,8 @@ class RedisStyleLock:
     def owned(self) -> bool:
         try:
             self._hold().ensure_held()
-        except RuntimeError:
+        except RuntimeError as error:
+            reraise_if_from_signal(error)
             return False
         return True
 

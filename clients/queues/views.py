@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from typing import Any, NamedTuple
 
+from ...bus.signals import reraise_if_from_signal
 from ...protocols.placement.messages import DescribeRing, Ring
 from ...protocols.queue.messages import (
     GetStats,
@@ -39,8 +39,10 @@ class PeekedMessage(NamedTuple):
 def peeked(seen: PeekedRow, loads: Loads | None) -> PeekedMessage:
     body = seen.body
     if loads is not None:
-        with contextlib.suppress(Exception):  # malformed dead letters must stay listable
+        try:
             body = loads(body)
+        except Exception as error:  # malformed dead letters must stay listable
+            reraise_if_from_signal(error)
     return PeekedMessage(
         str(seen.id),
         body,

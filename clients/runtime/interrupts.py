@@ -26,7 +26,7 @@ from msgspec import Struct
 from msgspec.structs import astuple
 
 from . import forks
-from .loop_thread import ORDINARY_ERRORS
+from .loop_thread import is_interrupt
 from .threads import current_caller
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -78,10 +78,8 @@ class _Call(Struct, dict=True):
             if instance is None:
                 return guard.method(*args, **kwargs)
             return guard.method(instance, *args, **kwargs)
-        except ORDINARY_ERRORS:
-            raise
-        except BaseException:
-            if commits in (None, current_caller().commits):
+        except BaseException as error:
+            if is_interrupt(error) and commits in (None, current_caller().commits):
                 self._finish(args, kwargs)
             raise
 

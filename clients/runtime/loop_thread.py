@@ -14,12 +14,13 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from typing import Any, Generic, TypeVar
 
-from ...bus.timers import RealTimeLoop
+from ...bus.signals import is_from_signal, reraise_if_from_signal
 from ..core.core import Call
 from ..core.operations import ACQUIRING
 from ..core.reads import ReadRequest
 from ..errors import CLOSED, CoterieError
 from . import forks, uwsgi
+from .client_loop import ClientLoop
 from .closing import CLOSE_S, EXIT_S
 from .direct import DirectPath, Selector
 from .driver import Driver
@@ -27,10 +28,15 @@ from .threads import OsThread, Waiter, current_caller, os_thread_id, refuse_even
 
 T = TypeVar("T")
 ORDINARY_ERRORS = (CoterieError, RuntimeError, ValueError, TypeError)
-"""What a release itself raises. Any other exception is taken to come from a signal handler."""
+"""What a release itself raises."""
 
 BURST_S = 0.005
 """How often the loop collects the calls of `submit_later` while they keep coming."""
+
+
+def is_interrupt(error: BaseException) -> bool:
+    """Whether a release failed because of a signal handler or gevent, and must still finish."""
+    return not isinstance(error, ORDINARY_ERRORS) or is_from_signal(error)
 
 
 class Job(Generic[T]):
@@ -46,35 +52,40 @@ class Job(Generic[T]):
         self._begin = begin
         self._undo = undo
         self._task: asyncio.Task[T] | None = None
+        """Dropped on the loop, because its finalizer would swallow a signal handler's exception."""
+        self._result: tuple[T] | None = None
+        self._started = False
         self._abandoned = False
 
     def start(self) -> None:
         """Start the task. Idempotent; runs on the loop."""
-        if self._task is None:
+        if not self._started:
             self._task = asyncio.get_running_loop().create_task(self._begin())
             self._task.add_done_callback(self._done)
+            self._started = True
 
     def abandon(self) -> None:
         """Cancel the task, or undo its result. Runs on the loop."""
-        task = self._task
-        if task is not None and not self._abandoned:
+        if self._started and not self._abandoned:
             self._abandoned = True
-            if self.future.done():
-                self._undo_result(task)
+            if self._task is None:
+                self._undo_result()
             else:
-                task.cancel()
+                self._task.cancel()
 
     def _done(self, task: asyncio.Task[T]) -> None:
+        self._task = None
+        error = CoterieError(CLOSED) if task.cancelled() else task.exception()
+        if error is None:
+            self._result = (task.result(),)
         if self._abandoned:
-            self._undo_result(task)
-        elif task.cancelled():
-            self.future.set_result(CoterieError(CLOSED))
+            self._undo_result()
         else:
-            self.future.set_result(task.exception() or task)
+            self.future.set_result(self._result or error)
 
-    def _undo_result(self, task: asyncio.Task[T]) -> None:
-        if not task.cancelled() and task.exception() is None and self._undo is not None:
-            self._undo(task.result())
+    def _undo_result(self) -> None:
+        if self._result is not None and self._undo is not None:
+            self._undo(*self._result)
 
 
 class LoopThread:
@@ -198,11 +209,10 @@ class LoopThread:
         caller.commits += 1
         try:
             step(*args)
-        except ORDINARY_ERRORS:
-            raise
-        except BaseException:
-            with contextlib.suppress(*ORDINARY_ERRORS):  # the first run may have finished
-                step(*args)
+        except BaseException as error:
+            if is_interrupt(error):
+                with contextlib.suppress(*ORDINARY_ERRORS):  # the first run may have finished
+                    step(*args)
             raise
         if caller.stop_at_commit:
             raise GeneratorExit
@@ -225,7 +235,7 @@ class LoopThread:
                 self._post(self._start_job, job)
             outcome = job.future.wait()
             if not isinstance(outcome, BaseException):
-                return outcome.result()  # type: ignore[no-any-return]
+                return outcome[0]  # type: ignore[no-any-return]
         except BaseException:
             if not releases:
                 self._post(job.abandon)
@@ -280,8 +290,10 @@ class LoopThread:
             self._closed = True
             self._loop = None
             if self._running is not None:
-                with contextlib.suppress(RuntimeError):  # the loop has closed
+                try:
                     self._running.get_loop().call_soon_threadsafe(self._running.cancel)
+                except RuntimeError as error:  # the loop has closed
+                    reraise_if_from_signal(error)
 
     @property
     def closed(self) -> bool:
@@ -307,7 +319,7 @@ class LoopThread:
                 refuse_eventlet()
                 uwsgi.on_connect(self.driver.closer)
                 selector = Selector()
-                loop = RealTimeLoop(selector)
+                loop = ClientLoop(selector)
                 running = loop.create_future()
                 running.add_done_callback(lambda _: loop.stop())
                 thread = OsThread("coterie-client", lambda: self._run(loop))
@@ -347,13 +359,12 @@ class LoopThread:
                 self._waking.add(here)
                 self._woken = True
                 loop.call_soon_threadsafe(self.driver.run_and_flush, self._drain)
-            except RuntimeError:
-                pass  # the loop has closed; rejected below
-            except BaseException:  # interrupted, but other threads may rely on this wake-up
-                self._woken = False
-                with contextlib.suppress(RuntimeError):
-                    loop.call_soon_threadsafe(self.driver.run_and_flush, self._drain)
-                raise
+            except BaseException as error:
+                if is_interrupt(error):  # otherwise the loop has closed; rejected below
+                    self._woken = False
+                    with contextlib.suppress(RuntimeError):  # other threads rely on this wake-up
+                        loop.call_soon_threadsafe(self.driver.run_and_flush, self._drain)
+                    raise
             finally:
                 self._waking.discard(here)
         if loop is None or loop is not self._loop:

@@ -250,14 +250,14 @@ def test_a_signals_handler_may_be_the_first_to_use_a_client(
 ) -> None:
     """It interrupts the program, which is just about to be the first."""
     with cluster.client() as client:
-        make = loop_thread.RealTimeLoop
+        make = loop_thread.ClientLoop
 
         def interrupted(selector) -> asyncio.AbstractEventLoop:
             monkeypatch.undo()
             client.event(name).set()
             return make(selector)
 
-        monkeypatch.setattr(loop_thread, "RealTimeLoop", interrupted)
+        monkeypatch.setattr(loop_thread, "ClientLoop", interrupted)
         assert client.event(name).is_set()
         with client.lock(name) as grant:
             assert not grant.lost
