@@ -26,7 +26,7 @@ from ...protocols.mesi import messages as mesi
 from ...protocols.mesi.cacher.dirty import DirtyLines
 from ...protocols.mesi.eviction import Line, LruCache
 from ...protocols.plugin import Failure, Message
-from ..arguments import Duration, check_name
+from ..arguments import Duration, check_flag, check_integer, check_many, check_mapping, check_name
 from ..codecs import Codec, encoder_of
 from ..core.cache import (
     PLUGIN,
@@ -180,9 +180,13 @@ class AsyncCache(Named):
 
     async def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         """Return a dict of the keys that are present, in the order given."""
+        check_many("get_many", "keys", keys)
         if self._wanted:
             await self._declare(self._wanted)
         distinct = list(dict.fromkeys(keys))
+        for key in distinct:
+            if type(key) is not str:  # The node checks the rest, at less cost.
+                check_name(key, "cache key")
         values = await self._get_step(distinct[:KEYS_AT_ONCE])
         for start in range(KEYS_AT_ONCE, len(distinct), KEYS_AT_ONCE):
             await self._let_timers_run()
@@ -245,6 +249,7 @@ class AsyncCache(Named):
 
         If some writes fail, the first error is raised with a note that names their keys.
         """
+        check_mapping("the argument of set_many", mapping)
         dumps = self._encoder.dumps
         sets = await self._map(
             lambda item: mesi.Set(self.name, item[0], dumps(item[1]), ttl_us(ttl)),
@@ -270,6 +275,7 @@ class AsyncCache(Named):
 
         Returns the new version, or None on a mismatch.
         """
+        version = check_integer("version", version, "pass get_with_meta(key).version")
         cas = mesi.Cas(self.name, key, self._encoder.dumps(value), version)
         written = await self._write(cas, mesi.Written)
         return int(written.version) if written.done else None
@@ -286,6 +292,7 @@ class AsyncCache(Named):
         """
         if self._encoder.loads is not None and self._encoder.dumps(7) != b"7":
             raise TypeError("incr needs a cache without a codec, or with codec='json'")
+        by, create = check_integer("by", by), check_flag("create", create)
         increment = mesi.Increment(self.name, key, by, ttl_us=ttl_us(ttl), must_exist=not create)
         return (await self._write(increment, mesi.Incremented)).value
 
@@ -314,6 +321,7 @@ class AsyncCache(Named):
 
     async def delete_many(self, keys: Iterable[str]) -> int:
         """Delete several keys and return how many existed. Failures are raised as in `set_many`."""
+        check_many("delete_many", "keys", keys)
         deletes = await self._map(
             lambda key: mesi.Delete(self.name, key), list(dict.fromkeys(keys))
         )
