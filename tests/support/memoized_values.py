@@ -20,6 +20,7 @@ import re
 import types
 import uuid
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 from fractions import Fraction
 from typing import Any, Generic, TypeVar
@@ -300,6 +301,7 @@ async def _check_family(report, members, by_argument, by_position):
 async def _check(threads, tasks, name, families, order):
     report = {"wrong": [], "refused": 0}
     computed.clear()
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(len(families)))
     by_argument = tasks.cache(name).memoize()(of_argument)
     async with tasks, asyncio.TaskGroup() as group:
         for number, (family, codec) in enumerate(families):

@@ -9,8 +9,8 @@ from coterie.clients.cache.results import ResultFormat
 from coterie.clients.codecs import encoder_of
 
 from support.memoized_values import Forgetful, having, rows
-from support.processes import ended, script
-from support.releases import ROOT
+from support.processes import script
+from support.releases import ROOT, finish
 
 
 @pytest.mark.parametrize(
@@ -21,9 +21,7 @@ def test_generated_arguments_and_results(cluster, name, seed):
         arguments = (list(cluster.endpoints), name, seed, order)
         source = f"from support.memoized_values import main; main{arguments}"
         with script(source, ROOT / "tests") as program:
-            code, output, _ = ended(program)
-        assert code == 0
-        return map(json.loads, output.splitlines())
+            return map(json.loads, finish(program).splitlines())
 
     for order, computes in ((1, True), (-1, False)):
         plain, odd = run(order)
