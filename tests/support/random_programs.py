@@ -42,7 +42,7 @@ class Failed(Exception):
 class Program:
     def __init__(self, source, style, is_ordered):
         self.style, self.is_ordered = style, is_ordered
-        self.pause_s = source.random() * 0.004
+        self.round_trips = int(source.random() * 3)
         self.fails = source.random() < 0.15
         self.cancel_s = source.random() * 0.05 if source.random() < 0.25 else None
         self.reuses_objects = source.random() < 0.5
@@ -126,7 +126,8 @@ class Threads:
         return program.primitive(self.client, self.objects, step)
 
     def work(self, program):
-        time.sleep(program.pause_s)
+        for _ in range(program.round_trips):
+            self.client.locks(PREFIX)
         if program.fails:
             raise Failed
 
@@ -137,7 +138,7 @@ class Threads:
             try:
                 self.thread(program, steps[1:])
             finally:
-                time.sleep(program.pause_s)  # a victim undoes its work
+                self.client.locks(PREFIX)  # a victim undoes its work
 
     def greenlet(self, program, steps):
         with gevent.Timeout(program.cancel_s, False):
@@ -193,7 +194,7 @@ class Tasks:
             block = program.primitive(self.client, self.objects, steps[0])
         async with AsyncExitStack() as stack:
             stack.enter_context(program.exclusion(steps[0], await stack.enter_async_context(block)))
-            stack.push_async_callback(asyncio.sleep, program.pause_s)
+            stack.push_async_callback(self.client.locks, PREFIX)
             inner = self.nest(program, steps[1:])
             await (asyncio.create_task(inner) if program.style == "child_task" else inner)
 
