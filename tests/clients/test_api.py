@@ -317,7 +317,8 @@ def test_public_classes_and_methods_have_docstrings(name):
 def test_close_wakes_a_thread_blocked_in_a_cache_call(method, near):
     client = coterie.Client(["tcp://127.0.0.1:1"], timeout=20.0)
     with ThreadPoolExecutor() as pool:
-        call = pool.submit(getattr(client.cache("a", near=near), method), "k")
+        argument = ["k"] if method == "get_many" else "k"
+        call = pool.submit(getattr(client.cache("a", near=near), method), argument)
         until(lambda: client._driver._in_flight, "the call is in flight")
         client.close()
         assert "closed" in str(call.exception(10))

@@ -59,7 +59,7 @@ def test_a_zero_timeout_expires_at_once(cache):
     cache.set("a", 2, 0)
     cache.set_many({"b": 2}, -1)
     assert cache.touch("c", 0) and not cache.add("d", 2, 0) and cache.add("e", 2, 0)
-    assert cache.get_many("abcde") == {"d": 1}
+    assert cache.get_many(list("abcde")) == {"d": 1}
 
 
 @pytest.mark.parametrize(("size", "limit"), [(2 << 20, None), (500_000, 400_000)])
@@ -69,7 +69,7 @@ def test_an_oversized_value_leaves_a_miss(backend, size, limit, caplog):
     cache.set("a", large)
     assert asyncio.run(cache.aset_many({"b": large, "c": "new"})) == ["b"]
     assert cache.get_or_set("d", large) == large
-    assert cache.get_many("abcd") == {"c": "new"}
+    assert cache.get_many(list("abcd")) == {"c": "new"}
     assert "not stored" in caplog.text
 
 
@@ -250,7 +250,7 @@ def test_another_version_keeps_the_expiry(cache):
     cache.set("a", 1, None)
     cache.set("b", 2, 10_000)
     assert (cache.incr_version("a"), asyncio.run(cache.aincr_version("b"))) == (2, 2)
-    assert cache.get_many("ab") == {} and cache.get_many("ab", 2) == {"a": 1, "b": 2}
+    assert cache.get_many(list("ab")) == {} and cache.get_many(list("ab"), 2) == {"a": 1, "b": 2}
     assert cache.ttl("a", 2) is None and cache.ttl("b", 2) > 9_000
     with pytest.raises(ValueError, match="not found"):
         cache.decr_version("a")

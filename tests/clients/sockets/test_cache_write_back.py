@@ -81,7 +81,7 @@ def test_a_dirty_line_survives_eviction_and_expires_with_its_ttl(caches, no_time
     owner, other = caches
     for key in "abcdefgh":
         modify(owner, key.encode(), key)
-    assert owner.get_many("abcdefgh") == {key: key.encode() for key in "abcdefgh"}
+    assert owner.get_many(list("abcdefgh")) == {key: key.encode() for key in "abcdefgh"}
     modify(owner, b"brief", ttl=0.05)
     until(lambda: "k" not in owner and "k" not in other(), "the expiry")
 

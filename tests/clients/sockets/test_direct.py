@@ -9,7 +9,11 @@ import pytest
 import coterie
 from coterie.bus.direct_sockets import DirectSockets
 from coterie.clients.core.outbox import UNRESERVED
+from coterie.clients.core.records import Call
+from coterie.clients.errors import result_of
 from coterie.clients.runtime import direct
+from coterie.clients.runtime.sync_api import blocking
+from coterie.protocols.coordination.messages import CheckFence
 
 from support.client_sockets import all_closed, sockets_of
 from support.processes import DEADLINE_S, until
@@ -85,7 +89,7 @@ def test_a_lone_caller_does_not_wake_the_loop(client, name, monkeypatch):
         posted.clear()
         with client.lock(name), message:
             cache["a"] = queue.put(b"").encode()
-            assert cache.get_many("abcdefgh") == {"a": cache["a"]}
+            assert cache.get_many(list("abcdefgh")) == {"a": cache["a"]}
         return not posted
 
     until(is_direct, "a round that meets no keepalive")
@@ -153,8 +157,12 @@ def test_refusals_are_handled_by_the_core(client, cluster, name):
 def test_an_argument_that_refers_to_itself_is_refused_at_once(client, name):
     circle = []
     circle.append(circle)
+
+    async def request(impl):  # The public methods would refuse its type first.
+        return await impl._channel.request(Call("coordination", CheckFence(name, circle)))
+
     with pytest.raises(coterie.CoterieError, match="refers to itself"):
-        client.fence(name).check(circle)
+        result_of(blocking(request)(client))
 
 
 def test_an_object_in_place_of_its_number_is_named(client, name):

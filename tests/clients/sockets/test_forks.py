@@ -95,7 +95,7 @@ def write_from_threads():
             sessions.add(c.session_id)
     threads = [threading.Thread(target=write, args=(key,), daemon=True) for key in "abcdefgh"]
     [thread.start() for thread in threads], [thread.join(20) for thread in threads]
-    return len(sessions) == 1 and len(far.get_many("abcdefgh")) == 8
+    return len(sessions) == 1 and len(far.get_many(list("abcdefgh"))) == 8
 
 in_child(write_from_threads)
 """

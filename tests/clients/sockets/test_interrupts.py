@@ -301,7 +301,7 @@ def test_simple_blocking_calls_create_no_task(client, name, monkeypatch):
         patch.setattr(client._channel.attach(), "create_task", None)
         with client.lock(name):
             cache["a"] = b"1"
-            assert cache.get_many("ab") == {"a": cache["a"]}
+            assert cache.get_many(list("ab")) == {"a": cache["a"]}
             queue.put(b"job")
             queue.get().ack()
     assert queue.stats()["acked"] == 1
