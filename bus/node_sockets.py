@@ -165,7 +165,7 @@ class NodeSockets(SocketSet):
         before, self.access.members = self.access.members, members
         if before is None:
             return
-        had_cluster_key = before.shared or before.awaits_list
+        had_cluster_key = before.shared or before.awaits_list or before.hears_claims
         valid = {*before.names, *(self._keys.current.cluster if had_cluster_key else ())}
         if revoked := {key for key in valid if self.access.node_of(key) is None}:
             self._disconnect(revoked)

@@ -429,6 +429,17 @@ async def test_a_node_without_a_list_opens_only_its_peer_port_and_only_until_it_
 
 
 @with_rig
+async def test_the_cluster_key_reaches_a_single_node_only_until_it_grows(rig):
+    rig.node.trust(trusting(A)._replace(hears_claims=True))
+    ports = "clients", "peers", "publish"
+    assert [port for port in ports if await rig.connect(NODE, port)] == ["peers"]
+    assert rig.node.access.node_of(NODE.public) is None
+    assert not any(rig.node.access.may_act_as(NODE.public, node) for node in "ab")
+    rig.node.trust(trusting(A, B))
+    await eventually(lambda: not rig.node.connections()["peers"], "the disconnection")
+
+
+@with_rig
 async def test_a_revoked_key_loses_its_open_connections(rig):
     rig.node.trust(trusting(A, B))
     user, staying, removed = [await rig.connect(key) for key in (USER, own(A), own(B))]
