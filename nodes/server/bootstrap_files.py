@@ -25,6 +25,7 @@ def delete_request(file: Path | None) -> None:
     """Call it once the node has a cluster. `coterie status` reports a file that remains."""
     if file is not None and os.path.exists(file):
         try:
+            file = file.resolve()  # the systemd unit leaves a link in a read-only directory
             file.unlink()
             sync_directory(file.parent)
         except OSError as error:

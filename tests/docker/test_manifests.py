@@ -3,6 +3,7 @@
 import contextlib
 import fnmatch
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -14,6 +15,7 @@ from click.testing import CliRunner
 
 import coterie
 from coterie.__main__ import cli
+from coterie.nodes.server.bootstrap_files import delete_request
 
 from support import private_dns
 from support.http_client import http_request
@@ -102,6 +104,21 @@ def test_the_systemd_unit_is_valid(tmp_path):
     flags = re.search("ExecStart=.* node (.*)", (DOCKER / "coterie.service").read_text())[1]
     flags = flags.replace("/etc/coterie", str(tmp_path / "a"))
     assert CliRunner().invoke(cli, f"config check {flags}").exit_code == 0
+
+
+def test_under_systemd_the_bootstrap_file_is_used_up_without_a_write_to_etc(tmp_path):
+    CliRunner().invoke(cli, ["init", "--peers", "a=host:7001", "--out", str(tmp_path)])
+    request, data = tmp_path / "a/bootstrap.once", tmp_path / "data"
+    data.mkdir()
+    unit = (DOCKER / "coterie.service").read_text().replace("\\\n", " ")
+    unit = unit.replace("/etc/coterie", str(request.parent)).replace("/var/lib/coterie", str(data))
+    prepare = shlex.split(re.search(r"ExecStartPre=\+(.*)", unit)[1])
+    for _ in range(2):  # the first start may fail
+        subprocess.run(prepare, check=True)
+        assert request.exists()
+    delete_request(request)
+    subprocess.run(prepare, check=True)
+    assert request.is_symlink() and not request.exists()
 
 
 @pytest.mark.parametrize("folder", ["", "docker/", "nodes/cli/"])

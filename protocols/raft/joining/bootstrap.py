@@ -180,7 +180,8 @@ class Bootstrap:
         if not settings.may_bootstrap:
             return (
                 f"it reaches no cluster. Check the network, or {UPDATE_PEERS}. It creates none with"
-                " --join, or if its --bootstrap-file was missing when it started"
+                " --join, or if its --bootstrap-file was missing when it started. If no member has"
+                " data, restore a backup, or create that file and restart for an empty cluster"
             )
         if not missing:
             return "its peers have not agreed to create a cluster. See their logs"
