@@ -23,7 +23,7 @@ from .routes import named_route
 from .security.credentials import Credentials
 from .security.keys import KeySource
 from .timers import call_later
-from .zeromq import descriptors
+from .zeromq import descriptors, resolver
 from .zeromq.options import RawContext, RawSocket, new_socket
 
 Source = TypeVar("Source", LoopSocket, NodeLink)
@@ -63,6 +63,8 @@ class ClientSockets(SocketSet):
         self.name = ""
         """Shown by the nodes that are connected after it is set."""
         self.secure = self.credentials.secure
+        self.on_unreachable: Callable[[str], None] = lambda _: None
+        """Gets an endpoint whose first connection failed, with no other address or key to try."""
         self._on_refused = on_refused
         self._attempts: dict[str, bool] = {}
         self._links: dict[str, NodeLink] = {}
@@ -134,6 +136,10 @@ class ClientSockets(SocketSet):
 
     def on_attempt(self, endpoint: str, connected: bool) -> None:
         if endpoint in self._links:
+            if not connected and endpoint not in self._attempts:
+                has_other_address = len(resolver.addresses(endpoint)) > 1
+                if not has_other_address and not self.credentials.has_failed(endpoint):
+                    self.on_unreachable(endpoint)
             self._attempts[endpoint] = connected
             if self.credentials.refusals:
                 undecided = len(self._attempts) < len(self.endpoints)

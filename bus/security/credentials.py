@@ -99,6 +99,10 @@ class Credentials:
         if failures is not None and failures.greeting is not None:
             failures.greeting.close(0)
 
+    def has_failed(self, endpoint: str) -> bool:
+        """Whether a handshake has failed there. The next one may succeed, with another key."""
+        return endpoint in self._failures or endpoint in self._refused
+
     def is_denied(self) -> bool:
         """Whether some node keeps saying that it does not accept the key."""
         return any(self._failures[endpoint].denied >= DENIALS for endpoint in self.refusals)

@@ -3,14 +3,14 @@
 A node that lost its disk may have created a second cluster, and it may respond first. So the client
 follows the cluster that has the most nodes among its endpoints, and a tie is an error.
 
-It waits only briefly for silent endpoints, since they may be dead. Their first response still
-counts when it comes, and can overturn the choice.
+It waits only briefly for silent endpoints, since they may be dead, and not at all for those that
+have just refused the connection. Their first response still counts, and can overturn the choice.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from ...bus.codec import Envelope, ResponseFrame
 from ...protocols.session.messages import Located
@@ -41,9 +41,9 @@ class Votes:
         """The cluster with the most votes, or 0 if there is a tie or no vote."""
         return max(self._sides, key=lambda one: len(self._sides[one])) if self._margin() else 0
 
-    def is_final(self) -> bool:
-        """Whether the silent endpoints could not change the winner."""
-        return self._margin() > len(self.silent)
+    def is_final(self, unreachable: Container[str] = ()) -> bool:
+        """Whether the silent endpoints, except the `unreachable`, could not change the winner."""
+        return self._margin() > sum(endpoint not in unreachable for endpoint in self.silent)
 
     def is_split(self) -> bool:
         return len(self._sides) > 1
@@ -74,6 +74,7 @@ class ClusterChoice:
         self._nodes = nodes
         self._possible = dict.fromkeys(nodes.configured)
         """The configured endpoints at which a node may listen."""
+        self._unreachable_at: dict[str, float] = {}
         self._held: deque[tuple[int, str, bytes, float]] = deque(maxlen=HELD_FRAMES_MAX)
 
     def assume(self, cluster: int) -> None:
@@ -93,10 +94,21 @@ class ClusterChoice:
                     f"{self.votes.describe_split()}. This client has used the smaller one: its "
                     "locks and leases are lost, and further calls use the larger"
                 )
-        elif self.votes.is_final():
+        elif self._is_final(now):
             self.decide_at = now
         elif located.cluster:
             self.decide_at = min(self.decide_at, now + min(wait_s, WAIT_S))
+
+    def on_unreachable(self, endpoint: str, now: float) -> None:
+        if not self._nodes.cluster and endpoint in self.votes.silent:
+            self._unreachable_at[endpoint] = now
+            if self._is_final(now):
+                self.decide_at = now
+
+    def _is_final(self, now: float) -> bool:
+        """An older refusal says nothing: after an outage, the wrong node may connect first."""
+        recent = [endpoint for endpoint, at in self._unreachable_at.items() if now < at + WAIT_S]
+        return self.votes.is_final(recent)
 
     def on_wrong_port(self, endpoint: str, text: str, is_certain: bool, now: float) -> None:
         """If every endpoint is a mistake, even calls without a timeout fail."""

@@ -53,6 +53,7 @@ class Connections:
         )
         self.sockets.name = owner.name
         self.sockets.credentials.on_wrong_port = self._on_wrong_port
+        self.sockets.on_unreachable = self._on_unreachable
 
     def receive(self, core: Core) -> None:
         sockets = self.sockets
@@ -129,6 +130,11 @@ class Connections:
     def _on_wrong_port(self, endpoint: str, text: str, is_certain: bool) -> None:
         if (core := self._owner.core) is not None:
             core.choice.on_wrong_port(endpoint, text, is_certain, now())
+            self._owner.flush_soon()
+
+    def _on_unreachable(self, endpoint: str) -> None:
+        if (core := self._owner.core) is not None:
+            core.choice.on_unreachable(endpoint, now())
             self._owner.flush_soon()
 
     def _on_disconnected(self, endpoint: str) -> None:

@@ -9,6 +9,7 @@ import random
 import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from socket import create_connection
 from typing import Any
 
 import zmq
@@ -230,11 +231,12 @@ class NodeProbe:
         if self._cluster:
             return True
         votes = Votes(endpoints)
+        refusing: list[str] = []
 
         def is_final(responses: dict[str, Result]) -> bool:
             for endpoint, response in located(responses).items():
                 votes.add(endpoint, response)
-            return votes.is_final()
+            return votes.is_final(refusing)
 
         def has_vote(responses: dict[str, Result]) -> bool:
             return is_final(responses) or votes.winner() != 0
@@ -243,7 +245,8 @@ class NodeProbe:
         if not votes.winner():
             return False
         until = monotonic() + WAIT_S
-        while votes.silent and not votes.is_final() and monotonic() < until:
+        refusing += [e for e in votes.silent if e not in self._connected and _refuses(e)]
+        while votes.silent and not votes.is_final(refusing) and monotonic() < until:
             self.request(votes.silent, Locate(), enough=is_final, until=until)
         self._cluster = votes.winner()
         if not self._cluster:
@@ -410,6 +413,20 @@ class NodeProbe:
         if socket is not None:
             close_events(socket, self._failures.pop(endpoint))
             socket.close(0)
+
+
+def _refuses(endpoint: str) -> bool:
+    """Whether each of its addresses refuses a connection at once."""
+    addresses = resolver.addresses(endpoint)
+    for address in addresses:
+        host, _, port = address.removeprefix("tcp://").rpartition(":")
+        with contextlib.suppress(OSError, ValueError):
+            try:
+                create_connection((host.strip("[]"), int(port)), PAUSE_MS / 1000).close()
+            except ConnectionRefusedError:
+                continue
+        return False
+    return bool(addresses)
 
 
 def _message_types(kinds: Sequence[type[Any]]) -> MessageTypes:

@@ -60,6 +60,26 @@ def test_one_reachable_node_is_enough_even_for_a_short_call(timeout):
     assert client.core.nodes.response_s == 0, "the wait counts as distance"
 
 
+@pytest.mark.parametrize("age_s", [0.0, 2 * WAIT_S])
+def test_only_a_recent_refusal_saves_the_wait(age_s):
+    client = CoreClient(Cluster())
+    client.cluster.dead = ENDPOINTS[1:]
+    for endpoint in client.cluster.dead:
+        client.core.choice.on_unreachable(endpoint, client.now - age_s)
+    assert client.acquire("a").completed == (not age_s)
+
+
+def test_the_last_refusal_ends_the_wait():
+    client = CoreClient(Cluster())
+    client.cluster.dead = ENDPOINTS[1:]
+    call = client.acquire("a")
+    for endpoint in client.cluster.dead:
+        assert not call.completed
+        client.core.choice.on_unreachable(endpoint, client.now)
+        client.pass_time(WAIT_S / 10)
+    assert type(call.result) is Granted
+
+
 def test_a_tie_is_an_error_that_names_both_sides():
     client = CoreClient(SplitCluster(ENDPOINTS[0]))
     client.cluster.dead = ENDPOINTS[2:]

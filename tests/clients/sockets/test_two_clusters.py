@@ -5,9 +5,11 @@ import threading
 import pytest
 
 import coterie
+from coterie.clients.core.choice import Votes
 from coterie.nodes.admin.administration import Administration
 
 from support.clusters import new_cluster
+from support.ports import find_free
 from support.processes import DEADLINE_S, until
 
 
@@ -28,6 +30,18 @@ def test_clients_and_commands_follow_the_majority(cluster, lone, client, name):
             with Administration(endpoints) as admin:
                 assert len(admin.members()) == 3
                 assert len({report["cluster"] for report in admin.described().values()}) == 1
+
+
+def test_closed_ports_are_not_waited_for(lone, name, monkeypatch):
+    results, is_final = [], Votes.is_final
+    monkeypatch.setattr(Votes, "is_final", lambda *a: results.append(is_final(*a)) or results[-1])
+    monkeypatch.setattr("coterie.clients.core.choice.WAIT_S", DEADLINE_S)
+    endpoints = [*lone.endpoints, *(f"tcp://127.0.0.1:{port}" for port in find_free(2))]
+    with coterie.Client(endpoints) as client, client.lock(name):
+        assert any(results)
+    results.clear()
+    with Administration(endpoints) as admin:
+        assert admin.members() and any(results)
 
 
 def test_a_tie_fails_even_a_call_without_a_timeout(cluster, lone, name):
