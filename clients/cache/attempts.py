@@ -133,6 +133,8 @@ class Attempts:
             if found is not ABSENT:
                 return found
         has_waited = grant.token != grant.number
+        if has_waited and any(entry.version for entry in entries):
+            return DISMISSED  # the attempt stored a result whose class this process lacks
         if noticed.version or (has_waited and not await self._has_room_for(notice)):
             return DISMISSED
         return ABSENT

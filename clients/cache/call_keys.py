@@ -231,7 +231,7 @@ class CallKeys:
         function = self._function
         self._identity = _Identity(function, use_tokens=self._custom is None)
         self._without_defaults = self._identity
-        if self._identity.tokens and isinstance(function, FunctionType):
+        if self._custom is None and self._identity.tokens and isinstance(function, FunctionType):
             self._without_defaults = _Identity(function, use_tokens=True, with_defaults=False)
         self._warn_if_unshared(self._without_defaults)
 

@@ -6,6 +6,7 @@ releases share keys, so state that older ones overlooked is appended only where 
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import functools
 import re
@@ -21,6 +22,8 @@ from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+from ...bus.signals import reraise_if_from_signal
+from .comparison import changed_part
 from .introspection import (
     IP_TYPES,
     Ambiguous,
@@ -44,6 +47,8 @@ _CLOCKS = (_DATETIME, time)
 _SCALARS = _CLOCKS + _PLAIN
 _PATHS = (PosixPath, PurePosixPath, WindowsPath, PureWindowsPath)
 _ZONE_PACKAGES = ("datetime", "zoneinfo", "dateutil", "pendulum", "pydantic_core", "pytz")
+_SCALAR_PACKAGES = ("asyncpg", "numpy", "pandas")
+"""Their subclasses of scalars keep state in C, and show it in their `repr`."""
 
 
 def key(*args: Any, **kwargs: Any) -> str:
@@ -106,10 +111,12 @@ def _scalar_text(value: Any) -> str:
         _check_zone(value.tzinfo)
     if kind is time:
         return repr(value)
-    rest = _enum_state(value) if issubclass(kind, Enum) else attributes(value, base)
-    if base is _DATETIME:
-        if kind.__repr__ is not base.__repr__:
+    rest = {}
+    if kind.__module__.partition(".")[0] not in _SCALAR_PACKAGES:
+        rest = _enum_state(value) if issubclass(kind, Enum) else attributes(value, base)
+        if base is _DATETIME and kind.__repr__ is not base.__repr__:
             rest[""] = base.__repr__(value)
+    if base is _DATETIME:
         base = _DATE  # as in released keys
     shown, plain = repr(value), base.__repr__(value)  # a subclass's repr may hide the value
     if " at 0x" in shown:
@@ -181,10 +188,19 @@ def _without_derived_values(model: Any) -> dict[str, Any]:
     assigned or is outdated must."""
     kind, state = type(model), model_state(model)
     values = state["__dict__"]
-    for name in values.keys() - kind.model_fields.keys():
-        cached = getattr(kind, name, None)
-        if isinstance(cached, functools.cached_property) and _text(values[name]) == _text(
-            cached.func(model)
-        ):
-            del values[name]
+    cached = [
+        name
+        for name in values.keys() - kind.model_fields.keys()
+        if isinstance(getattr(kind, name, None), functools.cached_property)
+    ]
+    for name in cached:
+        # A copy without them, since the property may pass its model to a memoized function.
+        unread = copy.copy(model)
+        for other in cached:
+            vars(unread).pop(other, None)
+        try:
+            if changed_part(values[name], getattr(unread, name)) is None:
+                del values[name]
+        except Exception as error:  # it cannot be derived, so it counts
+            reraise_if_from_signal(error)
     return state

@@ -7,6 +7,7 @@ and the enums, named tuples, dataclasses and pydantic types that the program has
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import secrets
 from base64 import b64decode, b64encode
@@ -172,7 +173,7 @@ class ResultCodec:
         name, state = items[0].data.decode(), items[1]
         if name in _BUILDERS:
             return _BUILDERS[name](state)
-        kind: Any = loaded_class(*name.split(":", 1)) or _classes.get(name)
+        kind: Any = _class_called(name) or _classes.get(name)
         if kind is None:
             raise TypeError(f"{name} is not a loaded class")
         if issubclass(kind, Enum) or is_pydantic(kind, "AnyUrl") or _is_pydantic_zone(kind):
@@ -199,6 +200,19 @@ def _model(kind: Any, state: Any) -> Any:
 
 def _is_pydantic_zone(kind: type) -> bool:
     return is_pydantic(kind, "TzInfo", "pydantic_core")
+
+
+def _class_called(name: str) -> type | None:
+    """A module's `Page[Item]` may be for any `Item`, so look among the subclasses of `Page`."""
+    origin, bracket, _ = name.partition("[")
+    found = loaded_class(*origin.split(":", 1))
+    if found is None or not bracket:
+        return found
+    for kind in type.__subclasses__(found):
+        with contextlib.suppress(Ambiguous):
+            if kind.__name__ in name and class_name(kind, ":") == name:
+                return kind
+    return None
 
 
 def _name_of(kind: type) -> str:

@@ -3,6 +3,7 @@
 import dataclasses
 import datetime
 import functools
+import string
 import uuid
 from typing import Generic, TypeVar
 
@@ -132,6 +133,36 @@ def test_an_outdated_cached_property_is_in_the_key():
     assert search.words
     search.text = "c"
     assert coterie.key(search) != coterie.key(Search(text="c"))
+
+
+class Letter(BaseModel):
+    @functools.cached_property
+    def template(self):
+        return string.Template("Dear $name")
+
+    @functools.cached_property
+    def key(self):
+        return coterie.key(self)
+
+    @functools.cached_property
+    def sender(self):
+        raise LookupError("assign it first")
+
+
+@pytest.mark.parametrize("attribute", ["template", "key"])
+def test_a_cached_property_may_be_any_object_and_use_the_key(attribute):
+    letter = Letter()
+    assert getattr(letter, attribute) and coterie.key(letter) == coterie.key(Letter())
+    letter.sender = "alice"
+    assert coterie.key(letter) != coterie.key(Letter())
+
+
+def test_a_generic_result_is_decoded_by_a_process_that_never_encoded_one(monkeypatch):
+    result = RootModel[Search](Search(text="a"))
+    data, _ = ResultCodec().dumps(result)
+    monkeypatch.setattr("coterie.clients.cache.results._classes", {})
+    copy = ResultCodec().loads(data, True)
+    assert copy == result and type(copy) is type(result)
 
 
 def test_an_endpoint_with_postponed_annotations(client, name):

@@ -326,6 +326,27 @@ def test_captured_constants_of_generated_classes_are_told_apart(cache, key):
     assert [memoized(tenant)() for tenant in "ab"] == ["a", "b"]
 
 
+def test_a_custom_key_covers_defaults_beside_one_of_a_local_class(cache):
+    fast = enum.Enum("Mode", "FAST").FAST
+
+    def memoized(tenant):
+        def function(tenant=tenant, mode=fast):
+            return tenant
+
+        return cache.memoize(key=lambda: 0)(function)
+
+    assert [memoized(tenant)() for tenant in "ab"] == ["a", "b"]
+
+
+def test_a_pandas_timestamp_keeps_its_released_key(monkeypatch):
+    members = {"__module__": "pandas", "__slots__": ("_value",), "__repr__": lambda _: "shown"}
+    kind = type("Timestamp", (datetime.datetime,), members)
+    monkeypatch.setitem(sys.modules, "pandas", types.SimpleNamespace(Timestamp=kind))
+    moment = kind(2024, 1, 1)
+    moment._value = object()
+    assert coterie.key(moment) == "(pandas.Timestamp:shown:Timestamp(2024, 1, 1))"
+
+
 def test_a_result_of_a_local_class_is_cached_in_its_process(cache):
     kind = collections.namedtuple("Point", "x")
     function = cache.memoize(key=lambda _: 0)(echo)

@@ -1,6 +1,7 @@
 """Memoization: how long callers wait for each other, and what a caller without its lock stores."""
 
 import asyncio
+import collections
 import contextlib
 import itertools
 import os
@@ -11,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import coterie
+from coterie.clients.cache.attempts import ABSENT, Attempts
 from coterie.clients.cache.cache import AsyncCache
 from coterie.clients.runtime.clock import now
 from coterie.protocols.mesi import messages as mesi
@@ -102,6 +104,21 @@ def test_processes_wait_for_one_attempt_without_a_result(callers, client, name, 
     assert results(waiting) == [1, 2, 3, 4]
     until(lambda: len(client.cache(name)) == 1, "one result and no notice")
     assert results([callers.start(callers.memoize(backend))])[0] <= WAITERS
+
+
+def test_processes_wait_for_one_result_that_they_cannot_decode(callers, monkeypatch):
+    kind = collections.namedtuple("Local", "x")
+    backend = Backend(lambda: kind(0), WAITERS)
+    backend.begin(callers)
+    decode = Attempts._decode
+
+    def in_another_process(*args):
+        return ABSENT if type(found := decode(*args)) is kind else found
+
+    monkeypatch.setattr(Attempts, "_decode", in_another_process)
+    waiting = [callers.queue(callers.memoize(backend)) for _ in range(WAITERS)]
+    backend.finish.set()
+    assert results(waiting) == [1, 2, 3, 4]
 
 
 @pytest.mark.parametrize("elsewhere", [False, True])
