@@ -208,7 +208,8 @@ def _class_called(name: str) -> type | None:
     found = loaded_class(*origin.split(":", 1))
     if found is None or not bracket:
         return found
-    for kind in type.__subclasses__(found):
+    subclasses: list[type] = type.__subclasses__(found)
+    for kind in subclasses:
         with contextlib.suppress(Ambiguous):
             if kind.__name__ in name and class_name(kind, ":") == name:
                 return kind
