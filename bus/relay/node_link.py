@@ -1,7 +1,7 @@
 """A client's connections to one node: at the node's endpoint, or else through a relay.
 
 Silence may mean a slow node or a broken connection. So the client keeps its connection, and opens
-one more, the *candidate*. That takes over only if the node responds on it first.
+another, a *candidate*. That takes over only if the node responds on it first.
 `liveness/failover.py` decides when to open one. An address that has never worked gets one almost
 at once. A new connection to the endpoint itself always replaces a relay.
 """
@@ -100,7 +100,7 @@ class NodeLink:
         """The connection in use, while there is one."""
         self.direct: Connector | None = None
         self._relayed: Connector | None = None
-        self._candidate: Connector | None = None
+        self._candidates: list[Connector] = []
         self._context = context
         self._has_worked = False
         """Whether the endpoint itself ever had a connection."""
@@ -132,7 +132,7 @@ class NodeLink:
             self.watchdog.on_sent(max(map(len, frames), default=0))
             return self.socket.send(*frames)
         self._on_unconnected()
-        if not (self._has_worked or self._candidate or self._first_wait):
+        if not (self._has_worked or self._candidates or self._first_wait):
             loop = self._context.sockets.loop
             self._first_wait = call_later(loop, FIRST_WAIT_S, self._after_first_wait)
         if self.direct is None:
@@ -148,12 +148,14 @@ class NodeLink:
         if parts and self.socket is not None:
             self.watchdog.on_received()
             self._failover.stop()
-            self._close_candidate()
-        if (candidate := self._candidate) is not None:
+            self._close_candidates()
+        for candidate in self._candidates:
+            if candidate not in self._candidates:
+                break  # Another has taken over.
             for part in candidate.socket.receive(limit):
                 if part[1] != HELLO:
                     parts.append(part)
-                elif candidate is self._candidate and candidate.socket.connected:
+                elif candidate in self._candidates and candidate.socket.connected:
                     self._promote(candidate)
         return parts
 
@@ -167,7 +169,7 @@ class NodeLink:
             self._first_wait.cancel()
         self._failover.stop()
         self.watchdog.close()
-        self._close_candidate()
+        self._close_candidates()
         for connector in (self.direct, self._relayed):
             if connector is not None:
                 connector.socket.close(linger_ms)
@@ -181,7 +183,7 @@ class NodeLink:
             monitor.update()  # This process may have been too busy to see it connect.
             if monitor.connections():
                 return
-        if not (self._has_worked or self.socket or self._candidate) and self._addresses():
+        if not (self._has_worked or self.socket or self._candidates) and self._addresses():
             self._open_candidate()
 
     def _on_unconnected(self) -> None:
@@ -189,33 +191,36 @@ class NodeLink:
 
     def _time_left_s(self) -> float:
         if self.socket is not None and not self.watchdog.is_silent():
-            self._close_candidate()  # A large frame is in transit, and must not be overtaken.
+            self._close_candidates()  # A large frame is in transit, and must not be overtaken.
             return math.inf
         return self._context.directory.time_left_s(self.endpoint)
 
     def _attempt(self, is_first: bool) -> float:
         """The first attempt costs the nodes no connection, unless one is already hanging. A silent
         node may owe no response, and one that refuses connections is about to lose its lead."""
-        if is_first and self._candidate is None and not self._is_dialing():
+        if is_first and not self._candidates and not self._is_dialing():
             self.watchdog.probe()
             return 2 * self._context.directory.response_s()
-        self._open_candidate()
+        # A balancer that has chosen a dead backend is unlikely to do so for two in a row.
+        count = 2 if any(candidate.is_dialing for candidate in self._candidates) else 1
+        self._close_candidates()
+        for _ in range(count):
+            self._open_candidate()
         return HANDSHAKES * self._context.handshake_s
 
     def _open_candidate(self) -> None:
-        self._close_candidate()
         try:
             if address := self._next_address():
-                self._candidate = self._dial(address, self._node())
+                self._candidates.append(self._dial(address, self._node()))
             elif self._is_dialing() and not self._is_reached_elsewhere():
-                self._candidate = self._dial(self.endpoint, "")  # A balancer may choose better.
+                self._candidates.append(self._dial(self.endpoint, ""))  # It may be a balancer.
         except zmq.ZMQError:
             self._context.sockets.counters["no_descriptor"] += 1
 
-    def _close_candidate(self) -> None:
-        if self._candidate is not None:
-            self._candidate.socket.close()
-            self._candidate = None
+    def _close_candidates(self) -> None:
+        for candidate in self._candidates:
+            candidate.socket.close()
+        self._candidates = []
 
     def _next_address(self) -> str | None:
         addresses = self._addresses()
@@ -284,8 +289,8 @@ class NodeLink:
                 self._use(None)
             return
         if connector is self._relayed:  # It has closed, and reconnects as the candidate.
-            self._close_candidate()
-            self._candidate, self._relayed = connector, None
+            self._close_candidates()
+            self._candidates, self._relayed = [connector], None
             self._use(None)
         if connected and is_named:
             connector.socket.send(HELLO)
@@ -293,7 +298,7 @@ class NodeLink:
             self._promote(connector)
 
     def _promote(self, candidate: Connector) -> None:
-        self._candidate = None
+        self._candidates = [other for other in self._candidates if other is not candidate]
         if self.socket is not None:
             self.watchdog.on_given_up()
             self._context.on_stuck()
@@ -331,7 +336,7 @@ class NodeLink:
         if self._failover.attempts:
             context.directory.refresh()  # The search for leaders has slowed down by now.
         self._failover.stop()
-        self._close_candidate()
+        self._close_candidates()
         for frames in waiting:
             self.watchdog.on_sent(max(map(len, frames)))
             connector.socket.send(*frames)

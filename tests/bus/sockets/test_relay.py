@@ -245,7 +245,7 @@ async def test_a_slow_node_is_probed_first_and_keeps_its_connection(rig):
     assert rig.probes == [rig.hidden] and link._failover.attempts > 1
     rig.far.sockets.send_client(route, b"late")
     await eventually(lambda: rig.received, "the response")
-    assert link._candidate is None and rig.events == [(rig.hidden, True)]
+    assert not link._candidates and rig.events == [(rig.hidden, True)]
 
 
 @with_rig
@@ -273,6 +273,18 @@ async def test_a_balancers_endpoint_keeps_its_node_past_a_dead_backend(rig):
 
 
 @with_rig
+async def test_a_candidate_that_hangs_is_followed_by_two_of_which_one_stays(rig):
+    rig.entries = [rig.dead_backend(), rig.dead_backend(), *rig.entries]
+    client = rig.client()
+    link = client._links[rig.hidden]
+    await eventually(lambda: link._candidates, "the first")
+    link._attempt(True)
+    candidates = list(link._candidates)
+    await eventually(lambda: client.relay_of, "a relay")
+    assert [one.socket.raw.closed for one in candidates] == [True, False]
+
+
+@with_rig
 async def test_a_first_connection_does_not_wait_for_a_dead_backend(rig):
     rig.stack.enter_context(pytest.MonkeyPatch.context()).setattr(options, "HANDSHAKE_S", 3600)
     rig.balance(rig.dead_backend(), rig.entries.pop())
@@ -291,7 +303,7 @@ async def test_a_stopped_node_that_is_not_needed_costs_the_others_no_connection(
         client.send(rig.hidden, b"broadcast")
     link = client._links[rig.hidden]
     await eventually(lambda: link._failover._timer is None, "the attempts end")
-    assert link._candidate is None and not rig.near.changes
+    assert not link._candidates and not rig.near.changes
 
 
 @with_rig

@@ -8,19 +8,18 @@ import contextlib
 import os
 import shutil
 import subprocess
-import time
 from pathlib import Path
 
 import pytest
 
 import coterie
 from coterie.bench.verification.chaos import namespaces
-from coterie.clients.core.policy import QUIET_S
+from coterie.clients.core.policy import NEVER, QUIET_S
 from coterie.clients.runtime import driver
 from coterie.clients.runtime.clock import now
 
 from support import processes
-from support.processes import eventually, running
+from support.processes import eventually, running, until
 
 pytestmark = pytest.mark.slow
 
@@ -124,10 +123,12 @@ def test_clients_outlast_a_cut_link_to_the_leader(on_site, way):
         core = caller._driver.core
         names = (f"name-{n}" for n in range(100))
         name = next(one for one in names if core.primary(core.group_of(one)) == leader)
-        consumed = asyncio.create_task(site.client().queue(name).get())
+        consumer = site.client()
+        consumed = asyncio.create_task(consumer.queue(name).get())
         subscription = await site.client().topic(name).subscribe().__aenter__()
         heard = asyncio.create_task(subscription.get())
-        await asyncio.sleep(QUIET_S + (-0.2 - now()) % QUIET_S)  # just before the renewals
+        await eventually(lambda: consumer._driver.queues()._flow.refresh_at < NEVER, "it parks")
+        await eventually(lambda: -now() % QUIET_S < 0.3, "the renewals are about to leave")
 
         site.cut(leader)
         cut_at = now()
@@ -147,11 +148,14 @@ def test_clients_outlast_a_cut_link_to_the_leader(on_site, way):
 
 @pytest.mark.parametrize("way", ["plain", "recipe"])
 def test_a_rolling_restart_behind_haproxy_fails_no_call(on_site, way):
+    rounds = []
+
     def restart_all(site):
         for name in HOSTS:
             site.nodes[name].terminate()
             site.nodes[name].wait()
-            time.sleep(3)  # Plain checks take longer to notice.
+            rounds.clear()
+            until(lambda: len(rounds) >= 60, "calls while the node is down")
             site.start(name)
             site.wait()
 
@@ -162,6 +166,7 @@ def test_a_rolling_restart_behind_haproxy_fails_no_call(on_site, way):
                 count += 1
                 await cache.set(f"{number}-{count}", b"text")
                 assert await cache.get(f"{number}-{count}") == b"text"
+                rounds.append(number)
                 await asyncio.wait([restarts], timeout=0.4)
 
     async def scenario(site):
