@@ -135,6 +135,7 @@ class AsyncElection(Named):
     async def __aenter__(self) -> Grant:
         holder = Holder(self._channel, True)
         try:
+            holder.begin()
             return await self._enter(holder)
         except BaseException:
             holder.end()

@@ -50,7 +50,10 @@ class Holder:
         """A condition has released its lock, and will take it again."""
         self.depth = 1
         """Acquires that have not been released."""
-        if is_block:
+
+    def begin(self) -> None:
+        """Call it inside the `try` that ends this holder, or an interrupt leaves it registered."""
+        if self.is_block:
             # Ended blocks are removed here, because a block may end in another context.
             _blocks.set(frozenset([self, *[block for block in _blocks.get() if block.depth]]))
             if self.generator is not None:

@@ -228,6 +228,7 @@ class AsyncLock:
         deadline = now() + timeout if timeout > 0 else None
         grant = None
         try:
+            holder.begin()
             grant = await self._acquire_for(holder, acquire, deadline, self._channel.request)
         finally:
             if grant is None:

@@ -121,6 +121,7 @@ class AsyncSemaphore(Named):
     async def __aenter__(self) -> bool:
         holder = Holder(self._channel, True)
         try:
+            holder.begin()
             return await self._acquire(holder, True, None) is not None
         except BaseException:
             holder.end()
