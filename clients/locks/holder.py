@@ -10,9 +10,12 @@ a generator's `with` block on one thread and leave it on another. So a holder al
 
 from __future__ import annotations
 
+import functools
 import inspect
 from collections.abc import Callable, Sequence
+from collections.abc import Set as AbstractSet
 from contextvars import ContextVar
+from operator import attrgetter
 from types import FrameType
 from typing import TypeVar
 
@@ -26,9 +29,11 @@ _OUR_MODULES = __name__.removesuffix("locks.holder")
 _WRAPPERS = ("contextlib", "threading")
 """Exit stacks and conditions take locks for their callers."""
 
-_blocks: ContextVar[frozenset[Holder]] = ContextVar("enclosing blocks", default=frozenset())
+_blocks: ContextVar[AbstractSet[Holder]] = ContextVar("enclosing blocks", default=frozenset())
 _generator_blocks: dict[FrameType, set[Holder]] = {}
 """The open blocks of each generator."""
+
+_is_open = attrgetter("depth")
 
 
 class Holder:
@@ -40,9 +45,10 @@ class Holder:
 
     __slots__ = ("caller", "depth", "generator", "is_block", "is_waiting", "loop")
 
-    def __init__(self, channel: Channel, is_block: bool) -> None:
+    def __init__(self, channel: Channel, is_block: bool, frame: FrameType | None = None) -> None:
+        """`frame` is that of the public method. It only shortens the search for a generator."""
         self.caller = caller_of(channel)
-        self.generator = calling_generator()
+        self.generator = calling_generator(frame)
         self.loop = running_loop() if type(self.caller) is Caller else None
         """The event loop that this sync caller blocks."""
         self.is_block = is_block
@@ -55,7 +61,7 @@ class Holder:
         """Call it inside the `try` that ends this holder, or an interrupt leaves it registered."""
         if self.is_block:
             # Ended blocks are removed here, because a block may end in another context.
-            _blocks.set(frozenset([self, *[block for block in _blocks.get() if block.depth]]))
+            _blocks.set({self, *filter(_is_open, _blocks.get())})
             if self.generator is not None:
                 _generator_blocks.setdefault(self.generator, set()).add(self)
 
@@ -83,15 +89,19 @@ def caller_of(channel: Channel) -> object:
     return current_caller() if type(caller) is int else caller  # a later thread may get that id
 
 
-def calling_generator() -> FrameType | None:
+def calling_generator(inner: FrameType | None = None) -> FrameType | None:
     """Return the frame of the program's code that called us, if that is a generator."""
-    frame = inspect.currentframe()
+    frame = inner.f_back if inner else inspect.currentframe()
     while frame is not None:
-        module = str(frame.f_globals.get("__name__"))
-        if not module.startswith(_OUR_MODULES) and module not in _WRAPPERS:
+        if _is_program(frame.f_globals.get("__name__")):
             return frame if frame.f_code.co_flags & _GENERATOR else None
         frame = frame.f_back
     return None
+
+
+@functools.lru_cache(maxsize=1_024)
+def _is_program(module: object) -> bool:
+    return not str(module).startswith(_OUR_MODULES) and module not in _WRAPPERS
 
 
 def running_generator_blocks() -> list[Holder]:

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from inspect import currentframe
 from operator import attrgetter
-from types import TracebackType
+from types import FrameType, TracebackType
 from typing import Any, Literal
 
 from msgspec.structs import replace
@@ -36,7 +37,7 @@ from ..runtime.channel import Channel
 from ..runtime.clock import now
 from ..runtime.sync_api import blocking
 from .grant import Grant, converted_error, end, lost_error, released_error, timeout_error
-from .holder import Holder, Releaser, caller_of
+from .holder import Holder, Releaser, caller_of, running_generator_blocks
 from .holdings import blocks_of, held_locks_of
 from .older_clusters import Request, SafeWait
 
@@ -121,7 +122,8 @@ class AsyncLock:
         A blocking call waits through cluster outages; a non-blocking one raises `Unavailable`.
         Raises `Busy` if the client or cluster has too many requests.
         """
-        return await self._acquire(blocking, check_timeout(blocking, timeout)) is not None
+        limit = check_timeout(blocking, timeout)
+        return await self._acquire(blocking, limit, False, currentframe()) is not None
 
     async def release(self) -> None:
         """Release the lock. Raises RuntimeError if it is not held, or `LockLost` if it was lost.
@@ -200,7 +202,7 @@ class AsyncLock:
         return bool(states.locks and states.locks[0].holders)
 
     async def __aenter__(self) -> Grant:
-        grant = await self._acquire(True, self._timeout, True)
+        grant = await self._acquire(True, self._timeout, True, currentframe())
         if grant is None:
             raise timeout_error(self.name, self._timeout, self._driver.outage)
         return grant
@@ -221,9 +223,9 @@ class AsyncLock:
             error.add_note(f"{type(failure).__name__}: {failure}")
 
     async def _acquire(
-        self, blocking: bool, timeout: float, is_block: bool = False
+        self, blocking: bool, timeout: float, is_block: bool, frame: FrameType | None
     ) -> Grant | None:
-        holder = Holder(self._channel, is_block)
+        holder = Holder(self._channel, is_block, frame)
         acquire = self._waiting if blocking and timeout else self._trying
         deadline = now() + timeout if timeout > 0 else None
         grant = None
@@ -239,11 +241,11 @@ class AsyncLock:
         self, holder: Holder, acquire: Acquire, deadline: float | None, request: Request
     ) -> Grant | None:
         blocks = blocks_of(self._channel, holder.caller) if holder.is_block else None
+        may_nest = holder.is_block and (blocks or running_generator_blocks())
         while True:
             call = Call("lock", acquire, None, acquire.wait, deadline)
             call.fails_in_outage = self._fails_in_outage
-            outer = held_locks_of(self._channel) if holder.is_block else None
-            if outer and (outer := [grant for grant in outer if not grant.lost]):
+            if may_nest and (outer := [g for g in held_locks_of(self._channel) if not g.lost]):
                 call.operation = replace(acquire, owner=outer[-1]._owner)
                 call.session = outer[-1]._session
                 call, result = await self._request_in_block(call, outer, request)
@@ -287,7 +289,17 @@ class AsyncLock:
         number, notify = granted.grant, self._driver.run_callbacks
         owner = acquire.owner or number
         grant = Grant(
-            self.name, mode, granted.token, number, session, notify, owner, blocks, _holder=holder
+            self.name,
+            mode,
+            granted.token,
+            number,
+            session,
+            notify,
+            owner,
+            blocks,
+            "lock",
+            [],
+            holder,
         )
         self._record(grant)
         if blocks is not None:
@@ -332,7 +344,12 @@ class AsyncLock:
         return self._safest(blocks or grants)
 
     def _only(self) -> Grant | None:
-        return grants[0] if len(self._held) == 1 and len(grants := self._grants()) == 1 else None
+        if len(self._held) != 1:
+            return None
+        grants: list[Grant] = []
+        for of_caller in [*self._held.values()]:  # `_grants`, inlined on the hot path
+            grants += of_caller
+        return grants[0] if len(grants) == 1 else None
 
     def _known(self) -> Grant | None:
         """Return the latest grant that is known to be the calling code's."""

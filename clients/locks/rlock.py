@@ -7,6 +7,7 @@ the first acquire and the last release contact the cluster.
 from __future__ import annotations
 
 import asyncio
+from types import FrameType
 from typing import Any
 
 from ..runtime import forks
@@ -62,12 +63,12 @@ class AsyncRLock(AsyncLock):
             await self._release(grant)
 
     async def _acquire(
-        self, blocking: bool, timeout: float, is_block: bool = False
+        self, blocking: bool, timeout: float, is_block: bool, frame: FrameType | None
     ) -> Grant | None:
         grant: Grant = self._reenter()
         if grant is not NotImplemented:
             return grant
-        return await super()._acquire(blocking, timeout, True)
+        return await super()._acquire(blocking, timeout, True, frame)
 
     # Fast paths for inner levels. None makes a call after it has changed the depth.
 
