@@ -220,30 +220,36 @@ class AsyncConsumer:
         assert worker is not None
         async for message in self._messages:
             message._worker = worker
-            failure = None
             try:
-                async with message:
-                    failure = await self._loop.create_task(self._handle(message))
-                    if failure is not None:
-                        raise failure
-                    if not message._lease.receipt.settled:
-                        await message._ack_in_background()
-            except BaseException as error:
-                is_job = error is failure or isinstance(error, Exception | asyncio.CancelledError)
-                if not is_job or message._is_interrupt(error):
+                failure = await self._loop.create_task(self._handle(message))
+            except BaseException as error:  # The job may not have begun.
+                await message.__aexit__(type(error), error, error.__traceback__)
+                if not isinstance(error, Exception | asyncio.CancelledError):
                     raise
-                self._report(f"a handler of {message!r} failed", error)
+                failure = error
+            if failure is not None:
+                if message._is_interrupt(failure):
+                    raise failure
+                self._report(f"a handler of {message!r} failed", failure)
             if worker.cancelling():  # The handler has swallowed the cancellation.
                 raise asyncio.CancelledError
 
     async def _handle(self, message: AsyncMessage) -> BaseException | None:
-        """Return the handler's error. A task that raised SystemExit would stop the loop."""
+        """Return the handler's error. A task that raised SystemExit would stop the loop.
+
+        Settle the message here, because the handler may have woken a task that closes the client.
+        """
         inbox = self._messages._inbox
         caller = inbox.begin_handler(message)
         try:
-            result = self.handler(message)
-            if inspect.isawaitable(result):
-                await result
+            async with message:
+                result = self.handler(message)
+                if inspect.isawaitable(result):
+                    await result
+                if isinstance(caller, asyncio.Task) and caller.cancelling():
+                    await asyncio.sleep(0)  # raises a cancellation that is still pending
+                if not message._lease.receipt.settled:
+                    await message._ack_in_background()
         except BaseException as error:
             return error
         finally:

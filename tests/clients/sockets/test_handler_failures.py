@@ -175,3 +175,24 @@ def test_callbacks_that_exit_do_not_keep_others_from_running(monkeypatch, error)
     run_callbacks([fail] * WORKERS_MAX + [done.set])
     assert done.wait(DEADLINE_S)
     until(lambda: reported and set(threading.enumerate()) <= before, "the workers have ended")
+
+
+@pytest.mark.parametrize("failures", [0, 1])
+def test_a_job_is_settled_before_a_task_that_it_woke_closes_the_client(
+    cluster, client, name, failures
+):
+    done = asyncio.Event()
+
+    async def handle(_):
+        done.set()
+        if failures:
+            raise KeyError
+
+    async def test(queue):
+        await queue.put(b"")
+        queue.consume(handle)
+        await done.wait()
+
+    run(cluster, name, test)
+    stats = client.queue(name).stats()
+    assert (stats["ready"], stats["leased"], stats["dead"]) == (0, 0, failures)
