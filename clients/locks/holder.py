@@ -10,6 +10,7 @@ a generator's `with` block on one thread and leave it on another. So a holder al
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import inspect
 from collections.abc import Callable, Sequence
@@ -104,11 +105,16 @@ def _is_program(module: object) -> bool:
     return not str(module).startswith(_OUR_MODULES) and module not in _WRAPPERS
 
 
-def running_generator_blocks() -> list[Holder]:
+def running_generator_blocks(caller: object) -> list[Holder]:
     """Return the open blocks of the generators on the call stack, wherever they were entered."""
+    if not _generator_blocks:
+        return []
+    # An eager task begins on its creator's stack, but does not run inside that task's blocks.
+    coroutine = caller.get_coro() if isinstance(caller, asyncio.Task) else None
+    outermost = getattr(coroutine, "cr_frame", None)
     blocks: list[Holder] = []
-    frame = inspect.currentframe() if _generator_blocks else None
-    while frame is not None:
+    frame = inspect.currentframe()
+    while frame is not None and frame is not outermost:
         blocks += _generator_blocks.get(frame, ())
         frame = frame.f_back
     return blocks

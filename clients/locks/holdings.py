@@ -72,7 +72,7 @@ def held_locks_of(channel: Channel) -> list[Grant]:
     """Return the locks of the blocks that cannot end while the calling code waits."""
     caller = caller_of(channel)
     held = [grant for grant in blocks_of(channel, caller)[:] if grant._holder.waits_for(caller)]
-    for holder in running_generator_blocks():
+    for holder in running_generator_blocks(caller):
         if not holder.waits_for(caller):
             held += [one for one in blocks_of(channel, holder.caller)[:] if one._holder is holder]
     return held

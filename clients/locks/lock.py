@@ -241,7 +241,7 @@ class AsyncLock:
         self, holder: Holder, acquire: Acquire, deadline: float | None, request: Request
     ) -> Grant | None:
         blocks = blocks_of(self._channel, holder.caller) if holder.is_block else None
-        may_nest = holder.is_block and (blocks or running_generator_blocks())
+        may_nest = holder.is_block and (blocks or running_generator_blocks(holder.caller))
         while True:
             call = Call("lock", acquire, None, acquire.wait, deadline)
             call.fails_in_outage = self._fails_in_outage

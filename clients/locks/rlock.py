@@ -96,7 +96,7 @@ class AsyncRLock(AsyncLock):
     def _own_grant(self) -> Grant | None:
         caller = caller_of(self._channel)
         for grant in self._grants():
-            if grant._holder.encloses(caller) or grant._holder in running_generator_blocks():
+            if grant._holder.encloses(caller) or grant._holder in running_generator_blocks(caller):
                 return grant
         return None
 

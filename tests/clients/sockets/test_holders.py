@@ -260,3 +260,24 @@ def test_a_block_and_a_transaction_that_both_upgrade_deadlock(any_version, pool,
             upgrade = pool.submit(transaction.lock, name)
             lock.upgrade(DEADLINE_S)
         assert upgrade.result(DEADLINE_S).mode == "exclusive"
+
+
+if hasattr(asyncio, "eager_task_factory"):
+
+    @pytest.mark.parametrize("kind", ["lock", "rlock"])
+    def test_an_eager_task_waits_for_the_generator_that_started_it(cluster, name, kind):
+        async def child(lock):
+            async with lock as grant:
+                return grant.token
+
+        async def stream(lock):
+            async with lock as grant:
+                yield grant.token, asyncio.create_task(child(lock))
+
+        async def main():
+            asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+            async with asyncio.timeout(DEADLINE_S), cluster.async_client() as client:
+                ((token, task),) = [part async for part in stream(getattr(client, kind)(name))]
+                assert await task > token
+
+        asyncio.run(main())
