@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import functools
 import inspect
+import sys
 from collections.abc import Callable
 from types import FunctionType, MethodType
-from typing import ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -32,13 +33,28 @@ def check_callback(what: str, callback: object, *parameters: str, can_await: boo
     if hasattr(function, "__signature__") or hasattr(callback, "__signature__"):
         return
     try:
-        inspect.signature(callback, follow_wrapped=False).bind(*parameters)
-    except (TypeError, ValueError) as error:
+        signature(callback, follow_wrapped=False).bind(*parameters)
+    except TypeError as error:
         call = f"{function.__name__}({', '.join(parameters)})"
         raise TypeError(
             f"{what} is called as {call}, which fails: {error}; "
             "change its parameters, or wrap it in a lambda"
         ) from None
+
+
+def signature(function: Callable[..., Any], follow_wrapped: bool = True) -> inspect.Signature:
+    """Like `inspect.signature`, but annotations may name what is not defined."""
+    options: dict[str, Any] = {}
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        options["annotation_format"] = Format.STRING
+    try:
+        return inspect.signature(function, follow_wrapped=follow_wrapped, **options)
+    except ValueError as error:  # some built-in functions have none
+        if _function_of(function) is not None:  # such as a partial with a wrong keyword
+            raise TypeError(str(error)) from None
+        return inspect.signature(lambda *args, **kwargs: None)
 
 
 def _function_of(callback: object) -> FunctionType | None:

@@ -16,13 +16,13 @@ import inspect
 import logging
 import os
 import secrets
-import sys
 from collections.abc import Callable, Hashable
 from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
 from typing import Any
 from weakref import WeakValueDictionary
 
 from ...protocols.checking import NAME_BYTES_MAX
+from ..callbacks import signature
 from .introspection import Ambiguous, class_name, is_pydantic, qualified_name
 from .keys import key
 
@@ -178,19 +178,6 @@ def _is_constant(value: object) -> bool:
 
 def _is_ambiguous(value: object) -> bool:
     return _is_immutable(value) and isinstance(_key_error(value), Ambiguous)
-
-
-def signature(function: Callable[..., Any], follow_wrapped: bool = True) -> inspect.Signature:
-    """Like `inspect.signature`, but annotations may name what is not defined."""
-    options: dict[str, Any] = {}
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        options["annotation_format"] = Format.STRING
-    try:
-        return inspect.signature(function, follow_wrapped=follow_wrapped, **options)
-    except ValueError:  # some built-in functions have none
-        return inspect.signature(lambda *args, **kwargs: None)
 
 
 @functools.lru_cache(1_024)

@@ -22,12 +22,13 @@ from typing import Any, Protocol, TypeVar
 
 from ...bus.signals import reraise_if_from_signal
 from ..arguments import Duration, refuse_awaitable
+from ..callbacks import signature
 from ..errors import CoterieError, Deadlock, Timeout
 from ..locks.holdings import held_locks_of
 from ..locks.lock import Lock
 from ..runtime.sync_api import blocking
 from .attempts import ABSENT, DISMISSED, Attempts, Store
-from .call_keys import CallKeys, signature
+from .call_keys import CallKeys
 from .requests import ttl_us
 
 R_co = TypeVar("R_co", covariant=True)

@@ -408,7 +408,8 @@ class AsyncQueue(Named):
         return response.queues[0] if response.queues else None
 
     async def _peek(self, count: int, dead: bool) -> list[PeekedMessage]:
-        if (count := check_integer("n", count)) < 1:
+        asks_for_all = isinstance(count, float) and count > PEEK_MAX  # such as `math.inf`
+        if not asks_for_all and (count := check_integer("n", count)) < 1:
             raise ValueError("n must be 1 or more")
         peek = Peek(self.name, min(count, PEEK_MAX), dead)
         found = await self._request(peek, Peeked, Peeked(()))

@@ -3,6 +3,7 @@
 import ast
 import asyncio
 import functools
+import sys
 from datetime import datetime
 from decimal import Decimal
 from unittest import mock
@@ -95,6 +96,7 @@ NEED_THE_ASYNC_CLIENT = [
     "assert await c.condition(lock).wait_for(lambda: coroutine(), 0) is False",
 ]
 STILL_WORK = [
+    "assert await queue.peek(1e6) == await queue.dead_letters(float('inf')) == []",
     "assert await lock.acquire(1) and not await lock.acquire(0)",
     "assert c.lock(name, shared='1').mode == c.lock(name, shared=1).mode == 'shared'",
     "await cache.set('k', b'', ttl=Decimal(60)); assert await cache.get_many({'k': 0})",
@@ -196,3 +198,17 @@ def test_the_cache_adapters_do_not_confuse_one_key_and_many(cluster, method):
         getattr(django.CoterieCache(cluster.endpoints, {}), method)("42")
     with pytest.raises(TypeError, match=r"\*keys"):
         getattr(flask.CoterieCache(cluster.endpoints), method)(["4", "2"])
+
+
+def test_a_partial_with_a_wrong_keyword_is_refused(client, name):
+    with pytest.raises(TypeError, match="change its parameters"):
+        client.queue(name).consume(functools.partial(lambda message: None, wrong=1))
+
+
+if sys.version_info >= (3, 14):
+
+    def test_a_callbacks_annotations_may_name_what_is_not_defined(client):
+        def function(transaction: Undefined):  # noqa: F821
+            return 1
+
+        assert client.run(function) == 1
