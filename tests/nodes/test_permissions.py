@@ -341,10 +341,11 @@ def test_listings_skip_whole_pages_of_unreadable_names(node, monkeypatch):
 @pytest.mark.parametrize("victim_waits_first", [False, True])
 def test_a_deadlock_cycle_hides_unreadable_locks(node, victim_waits_first):
     ring = [("admin", "open1", "secret"), ("admin", "secret", "open2"), ("ann", "open2", "open1")]
-    waits = [
-        (user, lock.Acquire(wanted, owner=node.call(user, lock.Acquire(held)).grant))
-        for user, held, wanted in ring
-    ]
+    waits = []
+    for user, held, wanted in ring:  # transactions, whose failure a poll and a cancel report too
+        owner = node.call(user, lock.BeginTransaction()).transaction
+        node.call(user, lock.Acquire(held, owner=owner))
+        waits.append((user, lock.Acquire(wanted, owner=owner)))
     if victim_waits_first:
         queued, *_ = [node.call(*wait) for wait in reversed(waits)]
         cancel, poll = (
