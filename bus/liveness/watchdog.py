@@ -5,18 +5,22 @@ also receive something. One that sends nothing is not watched, and costs no time
 
 Where the kernel does not count received bytes, a large response on a slow link looks like silence.
 There the limit doubles each time it is reached, until the largest response fits.
+
+The time for a large frame is only a guess, and must not cost a client its session or a call.
+So a connection that shows no progress for half of the time that was left counts as silent anyway.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 
 from ..connections.loop_socket import LoopSocket
 from ..frame import PEER_FRAME_BYTES
 from ..timers import Timer, call_later, monotonic
 from ..zeromq.monitor import Monitor
-from ..zeromq.tcp_info import bytes_read
+from ..zeromq.tcp_info import bytes_acked, bytes_read, bytes_written
 
 CHECK_S = 0.5
 PROBE_S = 2.0
@@ -37,7 +41,8 @@ class Watchdog:
     `probe`, which should send a request that is sure to get a response. `patience` scales both.
 
     `check_s` is the resolution of these times, by default `CHECK_S`. Each check that finds the
-    connection silent calls `on_late` with the seconds of silence.
+    connection silent calls `on_late` with the seconds of silence. `time_left_s` says how soon the
+    owner needs a response.
     """
 
     def __init__(
@@ -50,13 +55,18 @@ class Watchdog:
         patience: float = 1.0,
         check_s: float | None = None,
         on_late: Callable[[float], None] = lambda _: None,
+        time_left_s: Callable[[], float] = lambda: math.inf,
     ) -> None:
         self._loop, self._socket, self._on_silent, self._probe = loop, socket, on_silent, probe
         self._probe_s, self._silence_s = patience * PROBE_S, patience * SILENCE_S
         self._silence_max_s = SILENCE_S + response_bytes_max / SLOWEST_BYTES_PER_S
         self._uncounted_s = 0.0
         """The time allowed for a large response, where the kernel does not count its bytes."""
-        self._on_late = on_late
+        self._on_late, self._time_left_s = on_late, time_left_s
+        self._stalled_s = 0.0
+        """How much of a large frame's time has passed since the last progress."""
+        self._is_overdue = False
+        self._bytes_acked = self._bytes_unacked = 0
         self._has_probed = False
         self._check_s = check_s or CHECK_S
         self._counts_bytes = response_bytes_max > 0
@@ -87,6 +97,7 @@ class Watchdog:
 
     def on_received(self) -> None:
         self._waiting, self._checks, self._has_probed = False, 0, False
+        self._stalled_s, self._is_overdue = 0.0, False
 
     def on_given_up(self) -> None:
         """The connection is replaced for its silence, which may have been a large response."""
@@ -102,7 +113,7 @@ class Watchdog:
 
     def is_silent(self) -> bool:
         """Whether a response has been missing for a check, beyond a large frame's time."""
-        return self._silent_s() > 0
+        return self._is_overdue or self._silent_s() > 0
 
     def _silent_s(self) -> float:
         return self._checks * self._check_s - self._extension_s - self._uncounted_s
@@ -138,8 +149,20 @@ class Watchdog:
         self._timer = call_later(self._loop, self._check_s, self._check)
         if self._checks == round(self._probe_s / self._check_s):
             self.probe()
+        if self._extension_s or self._uncounted_s:
+            has_progress = self._is_uploading(socket) or not self._checks
+            self._stalled_s = 0.0 if has_progress else self._stalled_s + self._check_s
+            self._is_overdue = not has_progress and self._stalled_s >= self._time_left_s()
         if self.is_silent():
-            self._on_late(self._silent_s())
+            self._on_late(self._stalled_s if self._is_overdue else self._silent_s())
+
+    def _is_uploading(self, socket: LoopSocket) -> bool:
+        """Whether a backlog drains. A stuck proxy acknowledges bytes too, but at once or never."""
+        acked, had_backlog = self._bytes_acked, self._bytes_unacked > SMALL_BYTES
+        connections = socket.monitor.connections()
+        self._bytes_acked = sum(map(bytes_acked, connections))
+        self._bytes_unacked = sum(map(bytes_written, connections)) - self._bytes_acked
+        return had_backlog and self._bytes_acked > acked
 
     def _has_input(self, socket: LoopSocket) -> bool:
         """Whether a message waits to be read, or a part of one has arrived."""

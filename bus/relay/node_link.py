@@ -117,6 +117,7 @@ class NodeLink:
             patience=PATIENCE,
             check_s=failover.TICK_S,
             on_late=self._failover.start,
+            time_left_s=partial(context.directory.time_left_s, endpoint),
         )
         self._first_wait: Timer | None = call_later(loop, FIRST_WAIT_S, self._after_first_wait)
 

@@ -259,6 +259,22 @@ async def test_a_candidate_does_not_overtake_a_large_frame(rig):
     assert not rig.near.changes
 
 
+@pytest.mark.parametrize("large", ["request", "uncounted response"])
+def test_the_time_for_a_large_frame_ends_before_the_deadline(large, tmp_path):
+    async def test(rig):
+        stuck = Node(rig, "far", clients=rig.hidden)
+        client, _ = await rig.direct_client(stuck)
+        watchdog = client._links[rig.hidden].watchdog
+        if large == "request":
+            watchdog.on_sent(1 << 30)
+        else:
+            watchdog._uncounted_s = 3600.0  # Earlier failovers raise it, on macOS.
+        rig.left_s = 0.5
+        await eventually(lambda: client.counters["silent_connection"], "a relay takes over")
+
+    with_keys(test)(tmp_path)
+
+
 @with_rig
 async def test_a_balancers_endpoint_keeps_its_node_past_a_dead_backend(rig):
     stuck = Node(rig, "far")

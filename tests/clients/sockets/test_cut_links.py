@@ -26,6 +26,7 @@ pytestmark = pytest.mark.slow
 HOSTS = {f"node{n}": f"127.0.0.1{n}" for n in (1, 2, 3)}
 PEERS = ",".join(f"{name}={host}:7001" for name, host in HOSTS.items())
 BALANCER = "127.0.0.100"
+LARGE = bytes(1_000_000)
 LOWEST_TTL_S = 3.2
 """According to docs/operations.md."""
 
@@ -83,6 +84,16 @@ class Site:
     def cut(self, node):
         self.drop(f"ip daddr {HOSTS[node]}")
 
+    def throttle(self, node):
+        match = f"match ip dst {HOSTS[node]} match ip dport 7001 0xffff"
+        for command in (
+            "ip link set lo mtu 1500 gso_max_size 1500",
+            "tc qdisc add dev lo root handle 1: htb",
+            "tc class add dev lo parent 1: classid 1:1 htb rate 1100kbit",
+            f"tc filter add dev lo parent 1: protocol ip u32 {match} flowid 1:1",
+        ):
+            subprocess.run(command.split(), check=True)
+
     def client(self, **options):
         self.clients.append(coterie.AsyncClient(self.endpoints, **options))
         return self.clients[-1]
@@ -119,10 +130,7 @@ def test_clients_outlast_a_cut_link_to_the_leader(on_site, way):
         holders = [site.client(session_ttl=ttl) for ttl in ttls]
         grants = [await one.lock(f"job-{n}").__aenter__() for n, one in enumerate(holders)]
         caller = site.client()
-        leader = (await caller.status())["leader"]
-        core = caller._driver.core
-        names = (f"name-{n}" for n in range(100))
-        name = next(one for one in names if core.primary(core.group_of(one)) == leader)
+        name, leader = await name_at_leader(caller)
         consumer = site.client()
         consumed = asyncio.create_task(consumer.queue(name).get())
         subscription = await site.client().topic(name).subscribe().__aenter__()
@@ -144,6 +152,50 @@ def test_clients_outlast_a_cut_link_to_the_leader(on_site, way):
         await eventually(lambda: all(one.confirmed_at > cut_at for one in sessions), "renewals")
 
     on_site(way, scenario)
+
+
+async def name_at_leader(client):
+    leader, core = (await client.status())["leader"], client._driver.core
+    names = (f"name-{n}" for n in range(100))
+    return next(one for one in names if core.primary(core.group_of(one)) == leader), leader
+
+
+@pytest.mark.parametrize("way", ["direct", "plain"])
+def test_a_large_frame_on_a_cut_link_costs_no_lock_and_no_call(on_site, way):
+    async def scenario(site):
+        ttl = LOWEST_TTL_S if way == "direct" else 10
+        holders = [site.client(session_ttl=ttl) for _ in range(6)]
+        grants = [await one.lock(f"job-{n}").__aenter__() for n, one in enumerate(holders)]
+        name, leader = await name_at_leader(site.client())
+        for client in site.clients:
+            await client.queue(name).put(LARGE)
+
+        site.cut(leader)
+        cut_at = now()
+        sessions = [holder._driver.core.session for holder in holders]
+        puts = (client.queue(name).put(LARGE) for client in site.clients[3:])
+        results = await asyncio.gather(*puts, return_exceptions=True)
+        await eventually(
+            lambda: all(one.lost or one.confirmed_at > cut_at for one in sessions), "renewals"
+        )
+        errors = [result for result in results if isinstance(result, Exception)]
+        assert (sum(grant.lost for grant in grants), errors) == (0, [])
+
+    on_site(way, scenario)
+
+
+@pytest.mark.skipif(not shutil.which("tc"), reason="needs tc")
+def test_a_slow_upload_that_makes_progress_is_not_overtaken(on_site):
+    async def scenario(site):
+        client = site.client(timeout=60)
+        name, leader = await name_at_leader(client)
+        await client.queue(name).put(b"small")
+        client._driver.core.needs.time_left_s = lambda *_: 2.5
+        site.throttle(leader)
+        await client.queue(name).put(LARGE)
+        assert not client._driver._connections.sockets.counters["silent_connection"]
+
+    on_site("direct", scenario)
 
 
 @pytest.mark.parametrize("way", ["plain", "recipe"])
