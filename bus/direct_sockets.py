@@ -41,6 +41,8 @@ class DirectSockets:
     def __init__(self) -> None:
         self.open: dict[str, RawSocket] = {}
         self.ways: dict[str, Way] = {}
+        self._closed: dict[str, RawSocket] = {}
+        """Kept so that their finalizers run on the thread that calls `connect`."""
         self.outstanding = 0
         """Call `close` before the next exchange if this is not 0."""
 
@@ -49,6 +51,7 @@ class DirectSockets:
     ) -> None:
         """Replaces an earlier connection for `endpoint`."""
         self.outstanding += 1  # in case this is interrupted
+        self._closed.clear()
         if endpoint in self.open:
             self.open[endpoint].close(0)
         raw = new_socket(context, zmq.DEALER, way[0], max_bytes=PEER_FRAME_BYTES)
@@ -76,4 +79,5 @@ class DirectSockets:
         self.outstanding += 1  # in case this is interrupted
         for raw in self.open.values():
             raw.close(0)
+        self._closed |= self.open
         self.open, self.ways, self.outstanding = {}, {}, 0

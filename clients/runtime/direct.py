@@ -83,6 +83,8 @@ class DirectPath:
         self.selector: Selector | None = None
         self.unfinished: Attempt | None = None
         """A write that may have been sent. The loop must adopt it before its next step."""
+        self.unconnected: set[str] = set()
+        """The endpoints for which the loop must call `connect`."""
         self._driver = driver
         self._inbox = inbox
         self._sockets = DirectSockets()
@@ -105,7 +107,7 @@ class DirectPath:
             by_node: dict[str, Call] = {}
             for call in calls:
                 endpoint = caches.endpoint_for(call)
-                if endpoint is None or endpoint in by_node or not self._connect(core, endpoint):
+                if endpoint is None or endpoint in by_node or not self._is_connected(endpoint):
                     return
                 by_node[endpoint] = call
             numbers, sockets = [next(self._read_numbers)], self._sockets
@@ -139,7 +141,7 @@ class DirectPath:
             if attempt is None or selector.sleep is not sleep or core.closing:
                 return False
             frame = core.direct.encode(attempt)
-            if not 0 < len(frame) <= FRAME_BYTES_MAX or not self._connect(core, attempt.endpoint):
+            if not 0 < len(frame) <= FRAME_BYTES_MAX or not self._is_connected(attempt.endpoint):
                 return False
             sent = attempt
             self._sockets.send(attempt.endpoint, frame)
@@ -165,6 +167,26 @@ class DirectPath:
                     self.close()
         return False
 
+    def connect(self) -> None:
+        """Open the sockets that callers lacked. Runs on the loop, because pyzmq's constructor and
+        finalizer would drop a signal handler's exception."""
+        driver, mine = self._driver, object()
+        core, context = driver.core, driver.context
+        if core is None or context is None or self._user.setdefault(0, mine) is not mine:
+            return
+        try:
+            while self.unconnected:
+                endpoint = self.unconnected.pop()
+                _, versions = core.nodes.supported.get(endpoint, (0, {}))
+                if versions.get(CLUSTER, 1) >= 2:  # or it would get the notifications
+                    self._sockets.connect(context, endpoint, driver.way_to(endpoint), driver.secure)
+        except zmq.ZMQError:
+            self._pause()
+        finally:
+            del self._user[0]
+            if self._closed:
+                self.close()
+
     def close(self) -> None:
         """Close the sockets, or leave that to the thread that is using them."""
         self._closed, mine = True, object()
@@ -189,14 +211,11 @@ class DirectPath:
             operation = queues.direct_operation(call) if queues else None
         return None if operation is None else core.direct.prepare(call, operation, now())
 
-    def _connect(self, core: Core, endpoint: str) -> bool:
-        way = self._driver.way_to(endpoint)
-        if self._sockets.ways.get(endpoint) != way:
-            _, versions = core.nodes.supported.get(endpoint, (0, {}))
-            if (context := self._driver.context) is None or versions.get(CLUSTER, 1) < 2:
-                return False  # an older node would send its notifications to this socket
-            self._sockets.connect(context, endpoint, way, self._driver.secure)
-        return True
+    def _is_connected(self, endpoint: str) -> bool:
+        if self._sockets.ways.get(endpoint) == self._driver.way_to(endpoint):
+            return True
+        self.unconnected.add(endpoint)
+        return False
 
     def _decode(self, core: Core, frame: bytes, sequences: list[int]) -> object:
         """Return the result, or None if the expected response did not arrive."""

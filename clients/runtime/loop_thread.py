@@ -413,6 +413,8 @@ class LoopThread:
                 yield self._inbox.popleft()
 
     def _submit(self, *calls: Call) -> None:
+        if self._direct.unconnected:
+            self._direct.connect()
         for call in calls:
             waiter = call.future
             if not waiter.submitted and not waiter.done():  # `commit` may post a call twice

@@ -95,6 +95,14 @@ def test_a_read_loses_no_deadline(route, client, name):
     assert_no_deadline_is_lost(partial(client.cache(name).get, "k"))
 
 
+def test_a_reconnect_loses_no_deadline(client, name, monkeypatch):
+    monkeypatch.setattr(direct, "PAUSE", 0)
+    cache = client.cache(name)
+    until(lambda: cache.get("k") or client._thread._direct._sockets.open, "a direct connection")
+    path = client._thread._direct
+    assert_no_deadline_is_lost(lambda: (path._pause(), cache.get("k")))
+
+
 LOCKS = {
     "lock": lambda client, name: client.lock(name, timeout=30),
     "rlock": lambda client, name: client.rlock(name),
