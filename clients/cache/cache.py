@@ -26,7 +26,15 @@ from ...protocols.mesi import messages as mesi
 from ...protocols.mesi.cacher.dirty import DirtyLines
 from ...protocols.mesi.eviction import Line, LruCache
 from ...protocols.plugin import Failure, Message
-from ..arguments import Duration, check_flag, check_integer, check_many, check_mapping, check_name
+from ..arguments import (
+    Duration,
+    WrongType,
+    check_flag,
+    check_integer,
+    check_many,
+    check_mapping,
+    check_name,
+)
 from ..codecs import Codec, encoder_of
 from ..core.cache import (
     PLUGIN,
@@ -185,8 +193,8 @@ class AsyncCache(Named):
             await self._declare(self._wanted)
         distinct = list(dict.fromkeys(keys))
         for key in distinct:
-            if type(key) is not str:  # The node checks the rest, at less cost.
-                check_name(key, "cache key")
+            if not isinstance(key, str):  # The node checks the rest, at less cost.
+                raise WrongType(f"a cache key must be a string, not {key!r}; use coterie.key()")
         values = await self._get_step(distinct[:KEYS_AT_ONCE])
         for start in range(KEYS_AT_ONCE, len(distinct), KEYS_AT_ONCE):
             await self._let_timers_run()
