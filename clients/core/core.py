@@ -331,7 +331,11 @@ class Core:
 
     def on_connected(self, endpoint: str, now: float) -> None:
         self.nodes.reconnected_at[endpoint] = now
-        self.nodes.disconnected.pop(endpoint, None)
+        if endpoint in self.nodes.disconnected:
+            del self.nodes.disconnected[endpoint]
+            # The requests or responses on the old connection are lost.
+            self._control.on_reconnected(endpoint, now)
+            self._partitions.on_reconnected(endpoint, now)
         self.nodes.wrong_ports.pop(endpoint, None)
         self.watch.on_connected(endpoint, now)
 

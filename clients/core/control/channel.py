@@ -264,6 +264,10 @@ class ControlChannel:
             due_at = LONG_AGO if self._is_cut_off() else self._sessions.repeat_at()
             self._tick_at = min(self._tick_at, due_at)
 
+    def on_reconnected(self, endpoint: str, now: float) -> None:
+        if endpoint == self._nodes.leader:
+            self._retries.resend_all(now)
+
     def _is_cut_off(self) -> bool:
         """The leader is not just slow, and no other has announced itself. The search for it also
         makes the driver try a relay."""

@@ -122,6 +122,11 @@ class PartitionChannel:
             else:
                 self._retries.resend_lost(group, now)
 
+    def on_reconnected(self, endpoint: str, now: float) -> None:
+        for group in self._calls.active.values():
+            if group.leader == endpoint:
+                self._retries.resend_all(group, now)
+
     def needs(self, timeout_s: float, now: float) -> Iterator[Need]:
         yield None, due_at(self._calls.unrouted[:1], timeout_s, now)
         for group in self._calls.active.values():

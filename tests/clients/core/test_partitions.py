@@ -476,6 +476,20 @@ def test_a_lost_query_is_resent_while_newer_writes_are_in_flight(
     assert isinstance(query.result, ValueHere)
 
 
+def test_calls_are_resent_as_soon_as_their_connection_is_replaced(cluster):
+    client = TallyClient(cluster)
+    client.add(1)
+    client.acquire("a")
+    client.lose_response = lambda endpoint, frame: True
+    calls = [client.add(1), client.acquire("b")]
+    client.lose_response = lambda endpoint, frame: False
+    for endpoint in ENDPOINTS:
+        client.core.on_disconnected(endpoint)
+        client.core.on_connected(endpoint, client.now)
+    client.exchange()
+    assert all(call.completed for call in calls) and cluster.total(1) == 2
+
+
 def test_a_single_lost_request_is_resent_after_a_second(cluster: PartitionedCluster) -> None:
     client = TallyClient(cluster)
     client.add(1)
