@@ -241,15 +241,22 @@ class AsyncConsumer:
         """
         inbox = self._messages._inbox
         caller = inbox.begin_handler(message)
+        failure = None
         try:
             async with message:
-                result = self.handler(message)
-                if inspect.isawaitable(result):
-                    await result
+                try:
+                    result = self.handler(message)
+                    if inspect.isawaitable(result):
+                        await result
+                except Exception as error:
+                    failure = error
+                    raise
                 if isinstance(caller, asyncio.Task) and caller.cancelling():
                     await asyncio.sleep(0)  # raises a cancellation that is still pending
                 if not message._lease.receipt.settled:
                     await message._ack_in_background()
+        except asyncio.CancelledError as error:  # perhaps only while the failure was reported
+            return error if failure is None else failure
         except BaseException as error:
             return error
         finally:

@@ -196,3 +196,16 @@ def test_a_job_is_settled_before_a_task_that_it_woke_closes_the_client(
     run(cluster, name, test)
     stats = client.queue(name).stats()
     assert (stats["ready"], stats["leased"], stats["dead"]) == (0, 0, failures)
+
+
+def test_a_late_cancellation_does_not_hide_a_handlers_error(cluster, name):
+    def handle(message):
+        asyncio.get_running_loop().call_soon(asyncio.current_task().cancel)
+        raise ValueError
+
+    async def test(queue):
+        await queue.put(b"")
+        async with queue.consume(handle):
+            await queue.join()
+
+    assert [type(error) for error in run(cluster, name, test)] == [ValueError]
