@@ -48,6 +48,9 @@ class Directory(Protocol):
     def time_left_s(self, endpoint: str) -> float:
         """How soon the client must hear from this endpoint. Infinite if it does not need it."""
 
+    def transfer_left_s(self, endpoint: str) -> float:
+        """As `time_left_s`, but one impatient call is no reason to give up a large frame."""
+
     def refresh(self) -> None:
         """Ask the nodes what they lead."""
 
@@ -64,6 +67,8 @@ class NoRelays:
 
     def time_left_s(self, endpoint: str) -> float:
         return math.inf
+
+    transfer_left_s = time_left_s
 
     def refresh(self) -> None:
         """There is nobody to ask."""
@@ -117,7 +122,7 @@ class NodeLink:
             patience=PATIENCE,
             check_s=failover.TICK_S,
             on_late=self._failover.start,
-            time_left_s=partial(context.directory.time_left_s, endpoint),
+            time_left_s=partial(context.directory.transfer_left_s, endpoint),
         )
         self._first_wait: Timer | None = call_later(loop, FIRST_WAIT_S, self._after_first_wait)
 

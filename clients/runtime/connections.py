@@ -98,6 +98,12 @@ class Connections:
         core = self._owner.core
         return math.inf if core is None else core.needs.time_left_s(endpoint, now())
 
+    def transfer_left_s(self, endpoint: str) -> float:
+        if (core := self._owner.core) is None:
+            return math.inf
+        session_s = math.inf if core.session is None else core.session.lost_at - now()
+        return max(self.time_left_s(endpoint), min(core.timeout / 3, session_s))
+
     def refresh(self) -> None:
         if (core := self._owner.core) is not None:
             core.probe()

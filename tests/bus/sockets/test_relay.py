@@ -91,6 +91,9 @@ class Rig(node_link.NoRelays):
     def relays(self):
         return self.entries
 
+    def transfer_left_s(self, endpoint):
+        return self.time_left_s(endpoint)
+
     def time_left_s(self, endpoint):
         return self.left_s
 

@@ -190,7 +190,8 @@ def test_a_slow_upload_that_makes_progress_is_not_overtaken(on_site):
         client = site.client(timeout=60)
         name, leader = await name_at_leader(client)
         await client.queue(name).put(b"small")
-        client._driver.core.needs.time_left_s = lambda *_: 2.5
+        for link in client._driver._connections.sockets._links.values():
+            link.watchdog._time_left_s = lambda: 2.5
         site.throttle(leader)
         await client.queue(name).put(LARGE)
         assert not client._driver._connections.sockets.counters["silent_connection"]

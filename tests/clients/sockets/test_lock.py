@@ -371,3 +371,11 @@ def test_no_cluster_is_unavailable() -> None:
             client.locks()
         assert client.lock("a").acquire(timeout=0.05) is False
         assert client.status()["leader"] is None
+
+
+def test_an_impatient_call_leaves_a_large_frame_its_time(client, name, monkeypatch):
+    client.lock(name).locked()
+    core = client._driver.core
+    monkeypatch.setattr(core.needs, "time_left_s", lambda *_: 0.1)
+    link = client._driver._connections.sockets._links[core.nodes.leader]
+    assert link.watchdog._time_left_s() == core.timeout / 3
