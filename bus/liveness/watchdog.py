@@ -65,7 +65,7 @@ class Watchdog:
         self._on_late, self._time_left_s = on_late, time_left_s
         self._stalled_s = 0.0
         """How much of a large frame's time has passed since the last progress."""
-        self._is_overdue = False
+        self.is_overdue = False
         self._bytes_acked = self._bytes_unacked = 0
         self._has_probed = False
         self._check_s = check_s or CHECK_S
@@ -97,7 +97,7 @@ class Watchdog:
 
     def on_received(self) -> None:
         self._waiting, self._checks, self._has_probed = False, 0, False
-        self._stalled_s, self._is_overdue = 0.0, False
+        self._stalled_s, self.is_overdue = 0.0, False
 
     def on_given_up(self) -> None:
         """The connection is replaced for its silence, which may have been a large response."""
@@ -113,7 +113,7 @@ class Watchdog:
 
     def is_silent(self) -> bool:
         """Whether a response has been missing for a check, beyond a large frame's time."""
-        return self._is_overdue or self._silent_s() > 0
+        return self.is_overdue or self._silent_s() > 0
 
     def _silent_s(self) -> float:
         return self._checks * self._check_s - self._extension_s - self._uncounted_s
@@ -152,9 +152,9 @@ class Watchdog:
         if self._extension_s or self._uncounted_s:
             has_progress = self._is_uploading(socket) or not self._checks
             self._stalled_s = 0.0 if has_progress else self._stalled_s + self._check_s
-            self._is_overdue = not has_progress and self._stalled_s >= self._time_left_s()
+            self.is_overdue = not has_progress and self._stalled_s >= self._time_left_s()
         if self.is_silent():
-            self._on_late(self._stalled_s if self._is_overdue else self._silent_s())
+            self._on_late(self._stalled_s if self.is_overdue else self._silent_s())
 
     def _is_uploading(self, socket: LoopSocket) -> bool:
         """Whether a backlog drains. A stuck proxy acknowledges bytes too, but at once or never."""

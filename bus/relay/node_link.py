@@ -204,7 +204,8 @@ class NodeLink:
     def _attempt(self, is_first: bool) -> float:
         """The first attempt costs the nodes no connection, unless one is already hanging. A silent
         node may owe no response, and one that refuses connections is about to lose its lead."""
-        if is_first and not self._candidates and not self._is_dialing():
+        has_time = is_first and not self.watchdog.is_overdue
+        if has_time and not self._candidates and not self._is_dialing():
             self.watchdog.probe()
             return 2 * self._context.directory.response_s()
         # A balancer that has chosen a dead backend is unlikely to do so for two in a row.

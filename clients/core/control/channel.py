@@ -266,7 +266,7 @@ class ControlChannel:
 
     def on_reconnected(self, endpoint: str, now: float) -> None:
         if endpoint == self._nodes.leader:
-            self._retries.resend_all(now)
+            self._resynchronize(now)
 
     def _is_cut_off(self) -> bool:
         """The leader is not just slow, and no other has announced itself. The search for it also
