@@ -26,6 +26,9 @@ LEFT_MAX_S = 7.0
 
 WAIT_MAX_S = 8.0
 
+RESERVE_S = 6 * TICK_S
+"""For noticing a stall, connecting and resending. A stalled large frame must leave this much."""
+
 JITTER = 0.2
 """Of a tick. Attempts that keep their order would meet the same backends of a round robin again."""
 

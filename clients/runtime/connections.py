@@ -10,6 +10,7 @@ from typing import Any, Protocol
 import zmq
 
 from ...bus.client_sockets import ClientSockets
+from ...bus.liveness.failover import RESERVE_S
 from ...protocols.session.messages import Locate
 from ..core.core import Core
 from ..core.nodes import is_relayed_endpoint
@@ -102,7 +103,8 @@ class Connections:
         if (core := self._owner.core) is None:
             return math.inf
         session_s = math.inf if core.session is None else core.session.lost_at - now()
-        return max(self.time_left_s(endpoint), min(core.timeout / 3, session_s))
+        least_s = min(core.timeout / 3, session_s - RESERVE_S)
+        return max(self.time_left_s(endpoint) - RESERVE_S, least_s)
 
     def refresh(self) -> None:
         if (core := self._owner.core) is not None:
