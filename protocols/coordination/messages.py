@@ -12,6 +12,7 @@ client sends `Leave` or `Cancel`.
 from __future__ import annotations
 
 from ..plugin import Failure, Internal, Message, Notification, Operation, Query, Result
+from ..traits import ANY_USER, declare, reads, writes
 from ..versions import since
 
 
@@ -42,6 +43,7 @@ class FailureNotification(Notification, frozen=True, tag=2):
     failure: Failure
 
 
+@declare(permission=ANY_USER)
 class Leave(Operation, frozen=True, tag=3):
     """Remove the session's wait, permit or leadership with this number; always returns `Left`.
 
@@ -57,6 +59,7 @@ class Left(Result, frozen=True, tag=4):
     pass
 
 
+@declare(permission=writes("name"), label="TakePermit")
 class AcquirePermit(Operation, frozen=True, tag=5):
     """Take a permit for the session from a semaphore with initial `value`. Returns `PermitAcquired`
     or `Waiting` (WOULD_BLOCK if `wait` is false)."""
@@ -67,10 +70,12 @@ class AcquirePermit(Operation, frozen=True, tag=5):
     wait: bool = True
 
 
+@declare(label="Permitted")
 class PermitAcquired(Result, frozen=True, tag=6):
     permit: int
 
 
+@declare(permission=writes("name"), label="GivePermits")
 class ReleasePermits(Operation, frozen=True, tag=7):
     """Release `count` (1 to 1,000) permits; returns `PermitsReleased`.
 
@@ -86,10 +91,12 @@ class ReleasePermits(Operation, frozen=True, tag=7):
     permits: tuple[int, ...] | None = None
 
 
+@declare(label="Given")
 class PermitsReleased(Result, frozen=True, tag=8):
     pass
 
 
+@declare(permission=reads("name"))
 class InspectSemaphore(Query, frozen=True, tag=9):
     name: str
 
@@ -106,6 +113,7 @@ class SemaphoreState(Result, frozen=True, tag=10):
 
 
 @since(2, "durable")
+@declare(permission=writes("name"))
 class SetEvent(Operation, frozen=True, tag=11):
     """Set an event and wake all waiters; returns `EventState`. With `durable` it stays set until
     it is cleared, even if no session uses it."""
@@ -114,12 +122,14 @@ class SetEvent(Operation, frozen=True, tag=11):
     durable: bool = False
 
 
+@declare(permission=writes("name"))
 class ClearEvent(Operation, frozen=True, tag=12):
     """Clear an event; returns `EventState`. Waits from before it was set are still woken."""
 
     name: str
 
 
+@declare(permission=reads("name"))
 class WaitEvent(Operation, frozen=True, tag=13):
     """Returns `EventState` if the event is set or `wait` is false; otherwise `Waiting`."""
 
@@ -127,6 +137,7 @@ class WaitEvent(Operation, frozen=True, tag=13):
     wait: bool = True
 
 
+@declare(permission=reads("name"))
 class InspectEvent(Query, frozen=True, tag=14):
     name: str
 
@@ -136,6 +147,7 @@ class EventState(Result, frozen=True, tag=15):
     waiting: int = 0
 
 
+@declare(permission=writes("name"))
 class WaitBarrier(Operation, frozen=True, tag=16):
     """Arrive at a barrier of `parties` (1 to 1,000): `Waiting`, or for the last to arrive
     `BarrierPassed`. BROKEN_BARRIER if it is broken, or gets broken or reset. A wait that leaves by
@@ -145,12 +157,14 @@ class WaitBarrier(Operation, frozen=True, tag=16):
     parties: int
 
 
+@declare(label="Passed")
 class BarrierPassed(Result, frozen=True, tag=17):
     """`index` from 0; the last to arrive has parties - 1."""
 
     index: int
 
 
+@declare(permission=writes("name"))
 class BreakBarrier(Operation, frozen=True, tag=18):
     """Break a barrier and fail its waits; returns `BarrierState`. If `wait` names a timed-out wait
     that has finished meanwhile, nothing happens."""
@@ -160,6 +174,7 @@ class BreakBarrier(Operation, frozen=True, tag=18):
     wait: int = 0
 
 
+@declare(permission=writes("name"))
 class ResetBarrier(Operation, frozen=True, tag=19):
     """Reset a barrier; returns `BarrierState`. Current waits fail with BROKEN_BARRIER."""
 
@@ -167,6 +182,7 @@ class ResetBarrier(Operation, frozen=True, tag=19):
     parties: int
 
 
+@declare(permission=reads("name"))
 class InspectBarrier(Query, frozen=True, tag=20):
     name: str
 
@@ -179,12 +195,14 @@ class BarrierState(Result, frozen=True, tag=21):
     broken: bool
 
 
+@declare(permission=writes("name"))
 class WaitCondition(Operation, frozen=True, tag=22):
     """Returns `Waiting`. The client must release its lock only after this response."""
 
     name: str
 
 
+@declare(permission=writes("name"))
 class NotifyCondition(Operation, frozen=True, tag=23):
     """Wake the `count` oldest waits (0: all); returns `Notified`. If a woken wait is cancelled, or
     its session ends before `Leave`, the notification passes to the next."""
@@ -199,6 +217,7 @@ class Notified(Result, frozen=True, tag=24):
     count: int
 
 
+@declare(permission=reads("name"))
 class InspectCondition(Query, frozen=True, tag=25):
     name: str
 
@@ -207,6 +226,7 @@ class ConditionState(Result, frozen=True, tag=26):
     waiting: int
 
 
+@declare(permission=writes("name"))
 class Campaign(Operation, frozen=True, tag=27):
     """Stand for election with a value of at most 64 KiB (TOO_LARGE): `Elected` or `Waiting`;
     `wait` false: WOULD_BLOCK."""
@@ -223,6 +243,7 @@ class Elected(Result, frozen=True, tag=28):
     token: int
 
 
+@declare(permission=writes("name"))
 class Resign(Operation, frozen=True, tag=29):
     """`Left`; NOT_HELD if this session does not lead by that number."""
 
@@ -230,6 +251,7 @@ class Resign(Operation, frozen=True, tag=29):
     leadership: int
 
 
+@declare(permission=reads("name"))
 class InspectElection(Query, frozen=True, tag=30):
     """Returns `ElectionState`. While the leader's token equals `after`, long-poll for `linger_us`
     (at most 2 s)."""
@@ -249,6 +271,7 @@ class ElectionState(Result, frozen=True, tag=31):
     waiting: int
 
 
+@declare(permission=writes("name"))
 class CheckFence(Operation, frozen=True, tag=32):
     """Record a token. Returns `FencePassed`, or STALE_TOKEN with the highest token seen in
     `detail`. Fences are never deleted."""
@@ -261,6 +284,7 @@ class FencePassed(Result, frozen=True, tag=33):
     pass
 
 
+@declare(label="GoOn")
 class ResumeWaking(Internal, frozen=True, tag=34):
     """Continue waking a primitive's waits; one command wakes at most 1,000. `kind` is defined in
     `store.py`."""

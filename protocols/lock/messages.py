@@ -16,11 +16,13 @@ A victim that is a transaction also loses all its locks, as every victim does be
 from __future__ import annotations
 
 from ..plugin import Failure, Internal, Message, Notification, Operation, Query, Result
+from ..traits import ADMIN, ANY_USER, declare, reads, writes
 
 CLAIMS_PER_OWNER_MAX = 1_000
 """Grants and waits of one owner. A single command must be able to release them all."""
 
 
+@declare(permission=writes("name"))
 class Acquire(Operation, frozen=True, tag=0):
     """Request a lock. Returns `Granted` or `Queued` (WOULD_BLOCK if `wait` is false).
 
@@ -54,6 +56,7 @@ class Queued(Result, frozen=True, tag=2):
     wait: int
 
 
+@declare(permission=writes("name"))
 class Release(Operation, frozen=True, tag=3):
     """Release a grant of this session, or fail with NOT_HELD. A wait's number withdraws the wait.
     `grant` 0 means the claim made with `once`. A non-zero `token` must match."""
@@ -75,12 +78,14 @@ class GrantNotification(Notification, frozen=True, tag=5):
     token: int
 
 
+@declare(permission=reads("name"))
 class Inspect(Query, frozen=True, tag=6):
     """Read the state of one lock."""
 
     name: str
 
 
+@declare(permission=ANY_USER)
 class ListLocks(Query, frozen=True, tag=7):
     """The locks whose name begins with `prefix`, in order of name, after `after`; at most 1,000."""
 
@@ -111,6 +116,7 @@ class LockStates(Result, frozen=True, tag=8):
     revision: int = 0
 
 
+@declare(permission=ANY_USER)
 class Graph(Query, frozen=True, tag=9):
     """The wait-for graph."""
 
@@ -123,6 +129,7 @@ class GraphEdges(Result, frozen=True, tag=10):
     owners: tuple[tuple[int, str, int, bool], ...] = ()
 
 
+@declare(label="OpenLock")
 class ResumeGranting(Internal, frozen=True, tag=11):
     """Resume granting a lock that was deferred until `deadline_us`, by a lock delay or by the limit
     of 1,000 grants per command."""
@@ -131,6 +138,7 @@ class ResumeGranting(Internal, frozen=True, tag=11):
     deadline_us: int
 
 
+@declare(permission=ANY_USER)
 class BeginTransaction(Operation, frozen=True, tag=12):
     """Begin a transaction; returns `Begun`. A retried victim passes its old id as `first` to keep
     its age. If that id is still in use, it gets a new one."""
@@ -144,6 +152,7 @@ class Begun(Result, frozen=True, tag=13):
     transaction: int
 
 
+@declare(permission=writes("names"))
 class AcquireAll(Operation, frozen=True, tag=14):
     """Request 1 to 1,000 distinct locks atomically. The fields are as in Acquire.
 
@@ -175,6 +184,7 @@ class GrantAllNotification(Notification, frozen=True, tag=16):
     tokens: tuple[int, ...]
 
 
+@declare(permission=ANY_USER)
 class Commit(Operation, frozen=True, tag=17):
     """End a transaction and drop its locks and waits; returns `Ended`. NOT_HELD if the session has
     no such transaction. A victim is ended too, but gets DEADLOCK."""
@@ -182,6 +192,7 @@ class Commit(Operation, frozen=True, tag=17):
     transaction: int
 
 
+@declare(permission=ANY_USER)
 class Abort(Operation, frozen=True, tag=18):
     """End an owner and drop its locks and waits; always returns `Ended`. For a victim, this
     acknowledges the deadlock."""
@@ -195,6 +206,7 @@ class Ended(Result, frozen=True, tag=19):
     taken: str = ""
 
 
+@declare(permission=writes("name"))
 class Upgrade(Operation, frozen=True, tag=20):
     """Make a shared grant exclusive, ahead of all waiters.
 
@@ -209,6 +221,7 @@ class Upgrade(Operation, frozen=True, tag=20):
     wait: bool = True
 
 
+@declare(permission=writes("name"))
 class Downgrade(Operation, frozen=True, tag=21):
     """Make an exclusive grant shared and admit shared waiters. Returns `Converted` with the same
     token, or NOT_HELD."""
@@ -236,6 +249,7 @@ class AbortNotification(Notification, frozen=True, tag=23):
     failure: Failure
 
 
+@declare(permission=ANY_USER)
 class Withdraw(Operation, frozen=True, tag=24):
     """Undo an acquire or upgrade by operation number, as `Cancel` does by sequence number. Returns
     `Released`, or DEADLOCK if the wait had failed (like `Cancelled.failure`)."""
@@ -243,6 +257,7 @@ class Withdraw(Operation, frozen=True, tag=24):
     wait: int
 
 
+@declare(permission=ADMIN)
 class ForceRelease(Operation, frozen=True, tag=25):
     """Revoke a lock from up to 1,000 holders; repeat for more. Returns `ForceReleased`. The holders
     get `RevokeNotification`, and waiters are granted."""
@@ -264,6 +279,7 @@ class RevokeNotification(Notification, frozen=True, tag=27):
     name: str
 
 
+@declare(permission=ANY_USER)
 class Watch(Query, frozen=True, tag=28):
     """Read up to 1,000 events after revision `after` for locks starting with `prefix`. If there are
     none, long-poll for `linger_us` (at most 2 s)."""

@@ -11,12 +11,13 @@ whether an acknowledgement was sent before or after a fetch.
 
 from __future__ import annotations
 
-from typing import Annotated, TypeAlias
+from typing import Annotated, Any, TypeAlias
 
 from msgspec import Meta
 
 from ..errors import Code
 from ..plugin import Failure, Internal, Message, Notification, Operation, Query, Result
+from ..traits import ANY_USER, CURRENT_USER, declare, reads, writes
 from ..versions import since
 
 Name: TypeAlias = tuple[str, str]
@@ -50,6 +51,15 @@ def topic(cache: str) -> bytes:
     return b"mesi/" + cache.encode() + b"\0"
 
 
+def _key(request: Any) -> str:
+    return f"{request.cache}/{request.key}"
+
+
+def _fill_bytes(message: Any) -> int:
+    return sum([len(fill.value) for fill in message.grants.fills if fill.value])
+
+
+@declare(permission=reads("cache"), key=_key)
 class Read(Query, frozen=True, tag=0):
     """Read at a node's cacher (sent to group 0 of any node). `bounded`: may be up to 250 ms old."""
 
@@ -58,6 +68,7 @@ class Read(Query, frozen=True, tag=0):
     bounded: bool = False
 
 
+@declare(value_bytes=lambda entry: len(entry.value))
 class Entry(Result, frozen=True, tag=1):
     """A value; version 0 if absent. `state` is the line's MESI state at the answering cacher."""
 
@@ -66,6 +77,7 @@ class Entry(Result, frozen=True, tag=1):
     state: str = INVALID
 
 
+@declare(permission=reads("cache"), items=lambda read: len(read.keys))
 class ReadMany(Query, frozen=True, tag=2):
     """At most 1,000 keys at once, as `Read`."""
 
@@ -74,6 +86,7 @@ class ReadMany(Query, frozen=True, tag=2):
     bounded: bool = False
 
 
+@declare(value_bytes=lambda many: sum([len(one.value) for one in many.entries if one is not None]))
 class Entries(Result, frozen=True, tag=3):
     """Entries in key order. None marks one that was left out and must be read separately."""
 
@@ -82,6 +95,7 @@ class Entries(Result, frozen=True, tag=3):
     """Why entries were left out, unless it was the frame size."""
 
 
+@declare(permission=writes("cache"), key=_key)
 class Set(Operation, frozen=True, tag=4):
     """Write a value; `ttl_us` 0 means no expiry.
 
@@ -96,6 +110,7 @@ class Set(Operation, frozen=True, tag=4):
     number: int = 0
 
 
+@declare(permission=writes("cache"), key=_key)
 class Add(Operation, frozen=True, tag=5):
     """Write if absent. Returns `Written`, or with `return_value` a `Taken` with the resulting
     value, where `found` means that it already existed."""
@@ -109,6 +124,7 @@ class Add(Operation, frozen=True, tag=5):
 
 
 @since(3, "any_version")
+@declare(permission=writes("cache"), key=_key)
 class Cas(Operation, frozen=True, tag=6):
     """Write only if the version is still this one (0: absent), or with `any_version` if the key
     exists."""
@@ -125,12 +141,14 @@ class Cas(Operation, frozen=True, tag=6):
         return version != 0 if self.any_version else version == self.version
 
 
+@declare(permission=writes("cache"), key=_key)
 class Delete(Operation, frozen=True, tag=7):
     cache: str
     key: str
     number: int = 0
 
 
+@declare(permission=writes("cache"), key=_key)
 class Take(Operation, frozen=True, tag=8):
     """Read and delete: `Taken`."""
 
@@ -140,6 +158,7 @@ class Take(Operation, frozen=True, tag=8):
 
 
 @since(2, "ttl_us", "must_exist")
+@declare(permission=writes("cache"), key=_key)
 class Increment(Operation, frozen=True, tag=9):
     """Add `by` to a signed 64-bit decimal (0 if absent), keeping its expiry; else MALFORMED.
     `ttl_us` applies only if the key has no expiry. With `must_exist`, an absent key fails."""
@@ -155,6 +174,7 @@ class Increment(Operation, frozen=True, tag=9):
 NO_KEY = Failure(Code.MALFORMED, "the key does not exist")
 
 
+@declare(permission=writes("cache"), key=_key)
 class Touch(Operation, frozen=True, tag=10):
     """Set the TTL (0 for none) without changing the version."""
 
@@ -164,6 +184,7 @@ class Touch(Operation, frozen=True, tag=10):
     number: int = 0
 
 
+@declare(permission=writes("cache"))
 class Clear(Operation, frozen=True, tag=11):
     """Remove all keys of a cache in this partition, at once."""
 
@@ -184,6 +205,7 @@ class Written(Result, frozen=True, tag=12):
     session: int = 0
 
 
+@declare(value_bytes=lambda taken: len(taken.value))
 class Taken(Result, frozen=True, tag=13):
     found: bool
     value: bytes
@@ -202,6 +224,7 @@ class Cleared(Result, frozen=True, tag=15):
     version: int
 
 
+@declare(permission=reads("cache"))
 class Size(Query, frozen=True, tag=16):
     cache: str
 
@@ -213,6 +236,7 @@ class Sized(Result, frozen=True, tag=17):
     bytes: int
 
 
+@declare(permission=reads("cache"))
 class ListKeys(Query, frozen=True, tag=18):
     """Keys of this partition in order, beyond `after`; at most 1,000."""
 
@@ -282,6 +306,12 @@ class LineGrants(Message, frozen=True):
     shared: tuple[Name, ...] = ()
 
 
+@declare(
+    permission=reads(lambda request: [row[0] for row in request.line_requests.fetches]),
+    items=lambda request: len(request.line_requests.fetches),
+    urgent=lambda request: not request.line_requests.fetches,
+    label="Attend",
+)
 class NearRequest(Query, frozen=True, tag=20):
     """From a near cache to a home. Answered only if it fetches, renews or leaves (`capacity` 0); a
     lost acknowledgement is requested again. Delayed fills follow as `NearNotification`."""
@@ -289,10 +319,12 @@ class NearRequest(Query, frozen=True, tag=20):
     line_requests: LineRequests
 
 
+@declare(value_bytes=_fill_bytes, background=True, label="Attended")
 class NearResponse(Result, frozen=True, tag=21):
     grants: LineGrants
 
 
+@declare(value_bytes=_fill_bytes)
 class NearNotification(Notification, frozen=True, tag=22):
     """From a home to a near cache: delayed fills and direct invalidations."""
 
@@ -308,6 +340,7 @@ class NodeRequest(Message, frozen=True, tag=23):
     line_requests: LineRequests
 
 
+@declare(value_bytes=_fill_bytes)
 class NodeResponse(Message, frozen=True, tag=24):
     """A home to a node's cacher."""
 
@@ -335,6 +368,7 @@ class Invalidate(Message, frozen=True, tag=26):
     rows: tuple[tuple[str, int, tuple[str, ...]], ...]
 
 
+@declare(permission=reads("cache"), key=_key)
 class Inspect(Query, frozen=True, tag=27):
     """Ask any node for the state of a line."""
 
@@ -342,6 +376,7 @@ class Inspect(Query, frozen=True, tag=27):
     key: str
 
 
+@declare(background=True)
 class Inspected(Result, frozen=True, tag=28):
     """The line at the node's cacher. If `term` > 0 the node is its home, and also reports its
     `holders` and whether a write is in progress."""
@@ -362,6 +397,7 @@ class Expire(Internal, frozen=True, tag=29):
     rows: tuple[tuple[str, str, int], ...]
 
 
+@declare(label="Stepped")
 class Processed(Result, frozen=True, tag=30):
     """Number of rows that an internal command affected."""
 
@@ -399,10 +435,12 @@ class Saved(Internal, frozen=True, tag=32):
     rows: tuple[tuple[str, str, int], ...]
 
 
+@declare(permission=ANY_USER, label="Report")
 class GetCacheStats(Query, frozen=True, tag=33):
     """Ask any node for its cache statistics."""
 
 
+@declare(label="Reported")
 class CacheStats(Result, frozen=True, tag=34):
     """`status` is the plugin's status as JSON."""
 
@@ -411,6 +449,7 @@ class CacheStats(Result, frozen=True, tag=34):
 
 
 @since(2)
+@declare(permission=reads("cache"), key=_key)
 class Get(Query, frozen=True, tag=35):
     """A `Read` for the node that is the key's home. Others refuse it with NOT_LEADER.
 
@@ -424,6 +463,7 @@ class Get(Query, frozen=True, tag=35):
 
 
 @since(2)
+@declare(permission=reads("cache"), items=lambda read: len(read.keys))
 class GetMany(Query, frozen=True, tag=36):
     """A `ReadMany` for the node that is the home of all its keys, as `Get`."""
 
@@ -434,6 +474,7 @@ class GetMany(Query, frozen=True, tag=36):
 
 
 @since(2)
+@declare(permission=writes("cache"), key=_key, urgent=lambda write: write.term)
 class WriteBack(Operation, frozen=True, tag=37):
     """A `Set` by a write-back near cache. The home logs it as a `Set` or `Cas`.
 
@@ -461,6 +502,7 @@ class Owned(Result, frozen=True, tag=38):
 
 
 @since(2)
+@declare(permission=writes("cache"))
 class Configure(Operation, frozen=True, tag=39):
     """Store the settings of a cache that has none. Returns the stored `Settings`.
 
@@ -475,6 +517,7 @@ class Configure(Operation, frozen=True, tag=39):
 
 
 @since(2)
+@declare(permission=reads("cache"))
 class GetSettings(Query, frozen=True, tag=40):
     cache: str
 
@@ -501,6 +544,7 @@ class Reserved(Result, frozen=True, tag=43):
 
 
 @since(2)
+@declare(permission=ANY_USER)
 class ListCaches(Query, frozen=True, tag=44):
     """The caches with keys or settings in this partition, by name, beyond `after`."""
 
@@ -518,6 +562,7 @@ class CacheUsage(Message, frozen=True):
     evictions: int
 
 
+@declare(background=True)
 class CacheList(Result, frozen=True, tag=45):
     caches: tuple[CacheUsage, ...]
 
@@ -579,6 +624,7 @@ class RequestDecision(Message, frozen=True, tag=51):
 
 
 @since(3)
+@declare(permission=reads("cache"), key=_key)
 class GetTtl(Query, frozen=True, tag=52):
     """Read a key's remaining TTL at its home. It waits for writes and recalls a dirty line."""
 
@@ -586,6 +632,7 @@ class GetTtl(Query, frozen=True, tag=52):
     key: str
 
 
+@declare(background=True)
 class Ttl(Result, frozen=True, tag=53):
     """`version` is 0 if the key is absent. `ttl_us` is -1 for no expiry."""
 
@@ -598,6 +645,7 @@ Owed: TypeAlias = tuple[tuple[str, str, int], ...]
 
 
 @since(3)
+@declare(permission=CURRENT_USER, renewal=lambda request: not request.may_shorten, urgent=True)
 class RenewLeases(Query, frozen=True, tag=54):
     """Renew a cacher's leases, expired or not, with the homes of `groups` on one node. The frame
     goes to group 0. `number` is as in `LineRequests`. `may_shorten` says that a reader waits, and

@@ -9,6 +9,7 @@ from typing import Literal, TypeAlias
 
 from ..plugin import Internal, Message, Operation, Query, Result
 from ..records import Member
+from ..traits import ADMIN, ANY_USER, READ, Permission, declare
 from ..versions import since
 
 NODES_MAX = 64
@@ -18,7 +19,11 @@ MemberState: TypeAlias = Literal["joining", "member", "leaving"]
 away; after the last one it is removed from group 0."""
 
 
+SAVE_BACKUP = Permission("backup", READ, lambda _: None)
+
+
 @since(5, "key")
+@declare(permission=ADMIN)
 class AddMember(Operation, frozen=True, tag=0):
     """Add a node. Sent to group 0 without a session; idempotent.
 
@@ -35,6 +40,7 @@ class AddMember(Operation, frozen=True, tag=0):
     key: str = ""
 
 
+@declare(permission=ADMIN)
 class RemoveMember(Operation, frozen=True, tag=1):
     """Move a node's partitions away, then remove it. Sent to group 0 without a session.
 
@@ -51,6 +57,7 @@ class Changed(Result, frozen=True, tag=2):
     """The change has started. `ListMembers` and `DescribeRing` show its progress."""
 
 
+@declare(permission=ADMIN, label="HandOver")
 class TransferLeadership(Operation, frozen=True, tag=3):
     """Transfer leadership of the request's group. Sent to its leader; not replicated.
 
@@ -61,10 +68,12 @@ class TransferLeadership(Operation, frozen=True, tag=3):
     node: str
 
 
+@declare(label="HandingOver")
 class TransferStarted(Result, frozen=True, tag=4):
     """The transfer has started and may still fail. `Locate` shows the outcome."""
 
 
+@declare(permission=ANY_USER)
 class ListMembers(Query, frozen=True, tag=5):
     """The nodes of the cluster."""
 
@@ -94,6 +103,7 @@ class MemberList(Result, frozen=True, tag=6):
     members: tuple[MemberRow, ...]
 
 
+@declare(permission=ANY_USER)
 class DescribeRing(Query, frozen=True, tag=7):
     """The desired and actual members of each partition."""
 
@@ -118,6 +128,7 @@ class Ring(Result, frozen=True, tag=8):
     remaining: int
 
 
+@declare(label="Found")
 class CreatePartitions(Internal, frozen=True, tag=9):
     """Create the partitions. `members` are group 0's, with incarnation 0 for those not seen yet.
 
@@ -136,6 +147,7 @@ class Place(Internal, frozen=True, tag=10):
     nodes: tuple[str, ...]
 
 
+@declare(label="Report")
 class RecordMembers(Internal, frozen=True, tag=11):
     """A group's committed (node, incarnation, voter) members as of `index`.
 
@@ -157,6 +169,7 @@ class MembersReport(Message, frozen=True, tag=12):
     members: tuple[tuple[str, int, bool], ...]
 
 
+@declare(permission=SAVE_BACKUP)
 class ReadState(Query, frozen=True, tag=13):
     """Read one piece of a group's state from its leader, for a backup.
 
@@ -175,6 +188,7 @@ class StatePiece(Result, frozen=True, tag=14):
     last: bool
 
 
+@declare(permission=ADMIN)
 class FinishUpgrade(Operation, frozen=True, tag=15):
     """Raise the cluster version to `version`. Sent to the leader of group 0; not replicated.
 
@@ -187,6 +201,7 @@ class FinishUpgrade(Operation, frozen=True, tag=15):
 
 
 @since(5)
+@declare(permission=SAVE_BACKUP)
 class ReportBackup(Operation, frozen=True, tag=16):
     """A backup that began at this Unix time is stored and verified. Sent to the leader of group 0,
     which shows the time in its metrics; not replicated."""

@@ -13,6 +13,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from ..plugin import Failure, Internal, Message, Notification, Operation, Query, Result
+from ..traits import ADMIN, declare, reads, writes
 from ..versions import since
 
 IDS_PER_OPERATION = 1 << 14
@@ -36,6 +37,10 @@ PARKED_TTL_S = 9
 
 ROOM, DRAINED = 1, 2
 """What a `WatchCondition` waits for: room for more; nothing ready, delayed or leased."""
+
+
+def _queues_of(request: UpdateCredit) -> list[str]:
+    return [row.queue for row in request.rows]
 
 
 class QueueSettings(Message, frozen=True):
@@ -65,6 +70,7 @@ class Row(Message, frozen=True):
 
 
 @since(4, "dead_retention_us")
+@declare(permission=writes("queue"), key="queue")
 class Declare(Operation, frozen=True, tag=0):
     """Create the queue with these settings, unless it exists.
 
@@ -78,6 +84,7 @@ class Declare(Operation, frozen=True, tag=0):
 
 
 @since(4, "dead_retention_us")
+@declare(permission=writes("queue"), key="queue")
 class Configure(Operation, frozen=True, tag=1):
     """Replace a queue's settings, and pause or resume delivery; None leaves a value unchanged.
     `before` makes `settings` a compare-and-set, and the retention changes only if they are then in
@@ -98,6 +105,7 @@ class Declared(Result, frozen=True, tag=2):
     created: bool = False
 
 
+@declare(permission=writes("queue"), key="queue", items=lambda put: len(put.rows))
 class Put(Operation, frozen=True, tag=3):
     """Enqueue up to 10,000 messages: all or none if `atomic`, otherwise as many as fit, in order
     (used to batch the puts of several callers)."""
@@ -133,6 +141,9 @@ class Settlement(Message, frozen=True):
     reason: str = ""
 
 
+@declare(
+    permission=writes("queue"), key="queue", items=lambda settle: len(settle.rows), urgent=True
+)
 class Settle(Operation, frozen=True, tag=5):
     """Settle up to 1,000 messages. An expired lease is valid until the message is leased again.
 
@@ -173,6 +184,7 @@ class ConsumerCredit(Message, frozen=True):
     resend: bool = False
 
 
+@declare(permission=writes(_queues_of), urgent=True, label="Attend")
 class UpdateCredit(Query, frozen=True, tag=7):
     """Register or refresh consumers. Sent when credit changes and with each keepalive. The leader
     responds immediately and keeps them in memory for a second."""
@@ -180,6 +192,7 @@ class UpdateCredit(Query, frozen=True, tag=7):
     rows: Annotated[tuple[ConsumerCredit, ...], Meta(max_length=1_000)]
 
 
+@declare(background=True, label="Attended")
 class CreditUpdated(Result, frozen=True, tag=8):
     """Per row: the highest token sent to the consumer in this term (at least `known`), or -1 if the
     queue does not exist. For a departing consumer, unsent and proposed leases count too.
@@ -226,6 +239,7 @@ class Delivered(Notification, frozen=True, tag=9):
     accepts_started: bool = False
 
 
+@declare(permission=reads("queue"), key="queue", label="Await")
 class WatchCondition(Query, frozen=True, tag=10):
     """Subscribe to room for `size` messages totalling `bytes`, or to the queue draining.
 
@@ -239,6 +253,7 @@ class WatchCondition(Query, frozen=True, tag=10):
     bytes: int = 0
 
 
+@declare(label="Awaited")
 class ConditionStatus(Result, frozen=True, tag=11):
     met: bool
 
@@ -251,6 +266,7 @@ class ConditionMet(Notification, frozen=True, tag=12):
 
 
 @since(4, "dead")
+@declare(permission=writes("queue"), key="queue")
 class Purge(Operation, frozen=True, tag=13):
     """Drop all that is ready or delayed, or with `dead` only the dead letters."""
 
@@ -258,10 +274,12 @@ class Purge(Operation, frozen=True, tag=13):
     dead: bool = False
 
 
+@declare(permission=writes("queue"), key="queue")
 class DeleteQueue(Operation, frozen=True, tag=14):
     queue: str
 
 
+@declare(permission=writes("queue"), key="queue")
 class Redrive(Operation, frozen=True, tag=15):
     """Requeue up to 1,000 dead letters: `ids`, or else the oldest with an id over `above`. Their
     delivery count and ttl are reset."""
@@ -281,6 +299,7 @@ class Counted(Result, frozen=True, tag=16):
     last: int = 0
 
 
+@declare(permission=reads("queue"), key="queue")
 class Peek(Query, frozen=True, tag=17):
     """The next messages that would be delivered, at most 1,000 and 1 MiB, or the dead letters."""
 
@@ -302,10 +321,12 @@ class PeekedRow(Message, frozen=True):
     reason: str = ""
 
 
+@declare(background=True)
 class Peeked(Result, frozen=True, tag=18):
     messages: tuple[PeekedRow, ...]
 
 
+@declare(permission=reads(lambda query: (query.prefix,) if query.exact else ()), label="Look")
 class GetStats(Query, frozen=True, tag=19):
     """Read statistics of up to 1,000 of this partition's queues that start with `prefix`, in name
     order after `after`. With `exact`, `prefix` is the whole name."""
@@ -340,6 +361,7 @@ class QueueStats(Message, frozen=True):
     dead_retention_us: int = 0
 
 
+@declare(background=True, label="Looked")
 class QueueStatsList(Result, frozen=True, tag=20):
     queues: tuple[QueueStats, ...]
 
@@ -382,6 +404,7 @@ class Recall(Internal, frozen=True, tag=24):
     up_to: int
 
 
+@declare(label="Stepped")
 class Processed(Result, frozen=True, tag=25):
     """How many items an internal command processed."""
 
@@ -389,12 +412,14 @@ class Processed(Result, frozen=True, tag=25):
 
 
 @since(2)
+@declare(permission=writes("queue"), key="queue")
 class SettleOwn(Settle, frozen=True, tag=26):
     """A `Settle` for which other users' leases are STALE. A node with keys substitutes it, because
     tokens can be guessed."""
 
 
 @since(3)
+@declare(permission=writes(_queues_of), renewal=True, urgent=True)
 class ParkConsumers(UpdateCredit, frozen=True, tag=27):
     """An `UpdateCredit` of consumers that have waited in vain for a while. The leader leases them
     nothing, and sends `MessagesReady` instead."""
@@ -462,6 +487,7 @@ class MarkUnreadable(Internal, frozen=True, tag=32):
 
 
 @since(4)
+@declare(permission=ADMIN)
 class ListLostBodies(Query, frozen=True, tag=33):
     """Ask every member for the body files that the leader has found missing or damaged."""
 
@@ -488,6 +514,7 @@ class LostBodies(Result, frozen=True, tag=34):
 
 
 @since(4)
+@declare(permission=ADMIN)
 class GiveUpBodies(Operation, frozen=True, tag=35):
     """Have the leader propose a `Compact` of a `LostFile`, if every member responds and exactly
     these blocks are still lost. Returns `Counted`: 1 if it did, and not `found` if the file is no
@@ -498,6 +525,7 @@ class GiveUpBodies(Operation, frozen=True, tag=35):
 
 
 @since(4)
+@declare(permission=writes("queue"), key="queue", urgent=True)
 class Started(Query, frozen=True, tag=36):
     """A prefetched message is about to reach the application. The leader proposes its BEGIN unless
     the client's own follows soon. It needs a frame of its own, and gets no response."""

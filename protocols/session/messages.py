@@ -6,9 +6,11 @@ from typing import NamedTuple
 
 from ..plugin import Failure, Internal, Message, Notification, Operation, Query, Result
 from ..records import Member
+from ..traits import ANY_USER, declare
 from ..versions import since
 
 
+@declare(permission=ANY_USER, urgent=True)
 class Locate(Query, frozen=True, tag=0):
     """Find the leader. Any node responds immediately from its own, possibly stale, view."""
 
@@ -36,6 +38,7 @@ class Located(Result, frozen=True, tag=1):
     disk_full: bool = False
 
 
+@declare(permission=ANY_USER)
 class OpenSession(Operation, frozen=True, tag=2):
     """Open this client's session number `attempt` (1, 2, …; sent with session 0, NO_DEDUP).
 
@@ -56,16 +59,19 @@ class SessionOpened(Result, frozen=True, tag=3):
     """The version in force; 0 before version 6."""
 
 
+@declare(permission=ANY_USER, label="KeepAlive")
 class RenewSession(Operation, frozen=True, tag=4):
     """Move the deadline of the session to now + ttl (log time). NO_DEDUP."""
 
 
+@declare(label="KeptAlive")
 class SessionRenewed(Result, frozen=True, tag=5):
     """The session lives for `ttl_us` from now (0: not reported)."""
 
     ttl_us: int = 0
 
 
+@declare(permission=ANY_USER)
 class EndSession(Operation, frozen=True, tag=6):
     """End a session and release its locks. Idempotent: an unknown session counts as ended.
 
@@ -89,6 +95,7 @@ class ExpireSession(Internal, frozen=True, tag=8):
     deadline_us: int
 
 
+@declare(label="EmptySession")
 class CleanUpSession(Internal, frozen=True, tag=9):
     """Proposed by the leader: release the next 1,000 resources of an ended session."""
 
@@ -96,6 +103,7 @@ class CleanUpSession(Internal, frozen=True, tag=9):
 
 
 @since(3, "linger_us")
+@declare(permission=ANY_USER, renewal=lambda request: request.linger_us, urgent=True, label="Pulse")
 class KeepAliveRequest(Query, frozen=True, tag=10):
     """The keepalive and poll that a client sends every 333 ms, or rarely while it is quiet.
 
@@ -110,6 +118,7 @@ class KeepAliveRequest(Query, frozen=True, tag=10):
     linger_us: int = 0
 
 
+@declare(label="Pulsed")
 class KeepAliveResponse(Result, frozen=True, tag=11):
     """The leader's response, after confirming its leadership or committing the renewal.
 
@@ -137,6 +146,7 @@ class KeepAliveResponse(Result, frozen=True, tag=11):
     cluster_version: int = 0
 
 
+@declare(permission=ANY_USER)
 class ListSessions(Query, frozen=True, tag=12):
     pass
 
@@ -147,6 +157,7 @@ class SessionList(Result, frozen=True, tag=13):
     sessions: tuple[tuple[int, str, int], ...]
 
 
+@declare(permission=ANY_USER, urgent=True)
 class Describe(Query, frozen=True, tag=14):
     """Read a node's status. Any node responds immediately."""
 
@@ -162,6 +173,7 @@ WATCH_S = 180.0
 
 
 @since(3)
+@declare(permission=ANY_USER, renewal=True, urgent=True)
 class WatchLeaders(Query, frozen=True, tag=16):
     """Subscribe to a node's `LeaderNotification`s. It responds immediately, with `Located`."""
 
@@ -176,6 +188,7 @@ class LeaderNotification(Notification, frozen=True, tag=17):
 
 
 @since(3)
+@declare(permission=ANY_USER)
 class ListClients(Query, frozen=True, tag=18):
     """List a node's client connections. Any node responds immediately."""
 

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from typing import TypeAlias
 
 from ..plugin import Message, Notification, Query, Result
+from ..traits import declare, reads, writes
 from ..versions import since
 
 PLUGIN = "_topic"
@@ -36,6 +37,10 @@ Row: TypeAlias = tuple[int, str, bytes]
 
 
 @since(4)
+@declare(
+    permission=writes(lambda publish: [row[1] for row in publish.rows]),
+    items=lambda publish: len(publish.rows),
+)
 class Publish(Query, frozen=True, tag=0):
     """A client's numbers rise, and it has one request in flight per partition. The leader may relay
     it twice, and subscribers drop the numbers that they have passed. That also holds across
@@ -51,6 +56,12 @@ class Published(Result, frozen=True, tag=1):
 
 
 @since(4)
+@declare(
+    permission=reads("add"),
+    items=lambda update: len(update.add),
+    urgent=lambda update: not update.add,
+    renewal=lambda update: not (update.add or update.remove),
+)
 class UpdateFeed(Query, frozen=True, tag=2):
     """Renew the feed `epoch`, or open a new one if that is 0.
 

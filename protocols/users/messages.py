@@ -7,6 +7,7 @@ undoes a later change.
 from __future__ import annotations
 
 from ..plugin import Message, Operation, Query, Result
+from ..traits import ADMIN, declare
 from ..versions import since
 
 PLUGIN = "_users"
@@ -26,6 +27,7 @@ class User(Message, frozen=True):
 
 
 @since(2)
+@declare(permission=ADMIN)
 class AddUser(Operation, frozen=True, tag=0):
     """Fails with STALE_REQUEST if a user was removed after `revision` (from `UserList`)."""
 
@@ -34,6 +36,7 @@ class AddUser(Operation, frozen=True, tag=0):
 
 
 @since(2)
+@declare(permission=ADMIN)
 class GrantRules(Operation, frozen=True, tag=1):
     """Add rules to a user. Prefer `UpdateUser`, whose changes a delayed grant would undo."""
 
@@ -43,6 +46,7 @@ class GrantRules(Operation, frozen=True, tag=1):
 
 
 @since(2)
+@declare(permission=ADMIN)
 class RemoveUser(Operation, frozen=True, tag=2):
     """Remove a user, if present. Its sessions expire within a second."""
 
@@ -57,6 +61,7 @@ class Revision(Result, frozen=True, tag=3):
 
 
 @since(2)
+@declare(permission=ADMIN)
 class ListUsers(Query, frozen=True, tag=4):
     """Read a page of users in name order. An empty page is the last."""
 
@@ -69,11 +74,13 @@ class UserList(Result, frozen=True, tag=5):
 
 
 @since(2)
+@declare(permission=ADMIN)
 class AppliedRevision(Query, frozen=True, tag=6):
     """Ask any node which `Revision` it enforces."""
 
 
 @since(5)
+@declare(permission=ADMIN)
 class UpdateUser(Operation, frozen=True, tag=7):
     """Replace the rules and credentials of the user with this name and id.
 

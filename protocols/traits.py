@@ -1,0 +1,128 @@
+"""What a message type declares about itself, for the code that all protocols share.
+
+Declarations are kept beside the types, so they take no name from a message's fields or methods.
+A subclass inherits none.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from operator import attrgetter
+from typing import Any, NamedTuple, TypeAlias, TypeVar
+
+from .plugin import Cancel, Message, Result
+
+__all__ = ["ADMIN", "ANY_USER", "declare", "reads", "writes"]
+
+M = TypeVar("M", bound=Message)
+
+READ, WRITE = "read", "write"
+
+Names: TypeAlias = Callable[[Any], Sequence[str] | None]
+
+
+class Permission(NamedTuple):
+    """Needs a rule of `kind` and `mode` for each of `names(request)`, or for the pattern `*` if
+    that is None. The kind None stands for that of the message's plugin."""
+
+    kind: str | None
+    mode: str
+    names: Names
+    field: str = ""
+    """The field that `names` reads, which `declare` checks."""
+
+
+ADMIN = Permission("", WRITE, lambda _: None)
+"""Needs the admin role, and is written to the audit log."""
+
+ANY_USER = Permission("", READ, lambda _: ())
+"""Needs no rule. A listing leaves out the names that `Request.readable` refuses."""
+
+CURRENT_USER = Permission("", READ, lambda _: ())
+"""As `ANY_USER`, but refused by a node that could have missed the user's removal."""
+
+
+def reads(names: str | Names) -> Permission:
+    """Needs a read rule for the name or names in this field, or from this function."""
+    if isinstance(names, str):
+        return Permission(None, READ, attrgetter(names), names)
+    return Permission(None, READ, names)
+
+
+def writes(names: str | Names) -> Permission:
+    """Needs a write rule for the name or names in this field, or from this function."""
+    return reads(names)._replace(mode=WRITE)
+
+
+# One table per trait, by message type. A hot path tests a whole frame with `isdisjoint`.
+PERMISSIONS: dict[type[Any], Permission] = {Cancel: ANY_USER}
+KEYS: dict[type[Any], Callable[[Any], str]] = {}
+RESULTS: dict[type[Any], type[Result]] = {}
+ITEMS: dict[type[Any], Callable[[Any], int]] = {}
+VALUE_BYTES: dict[type[Any], Callable[[Any], int]] = {}
+URGENT: dict[type[Any], Callable[[Any], object] | bool] = {}
+RENEWALS: dict[type[Any], Callable[[Any], object] | bool] = {}
+BACKGROUND: dict[type[Any], bool] = {}
+LABELS: dict[type[Any], str] = {}
+
+
+def declare(
+    *,
+    permission: Permission | None = None,
+    key: str | Callable[[Any], str] | None = None,
+    result: type[Result] | None = None,
+    items: Callable[[Any], int] | None = None,
+    value_bytes: Callable[[Any], int] | None = None,
+    urgent: Callable[[Any], object] | bool = False,
+    renewal: Callable[[Any], object] | bool = False,
+    background: bool = False,
+    label: str = "",
+) -> Callable[[type[M]], type[M]]:
+    """Declare a message's traits. Each function gets the message, and must be quick.
+
+    - `permission`: `reads(…)`, `writes(…)`, `ADMIN` or `ANY_USER`.
+    - `key`: the field or function that gives the text which selects the partition.
+    - `result`: the type of a successful response.
+    - `items`: how many items a request holds. Four cost as much as one more request.
+    - `value_bytes`: the size of a response that can be large, so that small ones go first.
+    - `urgent`: a delay could end a lease, so the request overtakes others under load.
+    - `renewal`: no caller waits for the request, so an idle node may gather several.
+    - `background`: the dashboard does not count this response as throughput.
+    - `label`: the name in metrics, audit lines and errors, if the class was renamed.
+    """
+    traits: list[tuple[dict[type[Any], Any], object]] = [
+        (PERMISSIONS, permission),
+        (KEYS, attrgetter(key) if isinstance(key, str) else key),
+        (RESULTS, result),
+        (ITEMS, items),
+        (VALUE_BYTES, value_bytes),
+        (URGENT, urgent),
+        (RENEWALS, renewal),
+        (BACKGROUND, background),
+        (LABELS, label),
+    ]
+    if not isinstance(permission, Permission | None):
+        raise TypeError("permission must be reads(...), writes(...), ADMIN or ANY_USER")
+    if not all(size is None or callable(size) for size in (items, value_bytes)):
+        raise TypeError("items and value_bytes must be functions of the message")
+
+    def record(kind: type[M]) -> type[M]:
+        for field in (key, permission and permission.field):
+            if field and isinstance(field, str) and not hasattr(kind, field):
+                raise TypeError(f"{kind.__name__} has no field {field!r}")
+        for table, value in traits:
+            if value:
+                table[kind] = value
+        return kind
+
+    return record
+
+
+def key_of(request: object) -> str | None:
+    """The text that selects a request's partition, if its type declares one."""
+    key = KEYS.get(type(request))
+    return None if key is None else key(request)
+
+
+def label_of(kind: type) -> str:
+    return LABELS.get(kind, kind.__name__)
