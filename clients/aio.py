@@ -11,6 +11,7 @@ import msgspec
 
 from ..protocols.plugin import Message, Operation, Query
 from .arguments import Duration, check_key
+from .assembly import BUILTIN
 from .cache.cache import AsyncCache
 from .cache.requests import Consistency
 from .cache.settings import CacheInfo, list_caches
@@ -73,7 +74,8 @@ class AsyncClient:
         timeout: Duration = 5.0,
         keys: KeyPath | None = None,
     ) -> None:
-        self.__setstate__(Handle(settings(endpoints, name, session_ttl, timeout, keys), False))
+        chosen = settings(endpoints, name, session_ttl, timeout, keys)
+        self.__setstate__(Handle(chosen, False, BUILTIN))
 
     def __getstate__(self) -> Handle:
         return self._channel

@@ -9,6 +9,7 @@ from typing import TypeVar
 
 from .aio import AsyncClient
 from .arguments import Duration
+from .assembly import BUILTIN
 from .cache.cache import Cache
 from .cache.requests import Consistency
 from .cache.write_backs import WriteBacks
@@ -68,7 +69,8 @@ class Client:
         timeout: Duration = 5.0,
         keys: KeyPath | None = None,
     ) -> None:
-        self.__setstate__(Handle(settings(endpoints, name, session_ttl, timeout, keys), True))
+        chosen = settings(endpoints, name, session_ttl, timeout, keys)
+        self.__setstate__(Handle(chosen, True, BUILTIN))
 
     def __getstate__(self) -> Handle:
         return self._channel

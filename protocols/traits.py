@@ -64,6 +64,9 @@ URGENT: dict[type[Any], Callable[[Any], object] | bool] = {}
 RENEWALS: dict[type[Any], Callable[[Any], object] | bool] = {}
 BACKGROUND: dict[type[Any], bool] = {}
 LABELS: dict[type[Any], str] = {}
+PREVALIDATED: set[type[Any]] = set()
+OVERWRITES: dict[type[Any], Callable[[Any], tuple[str, str]]] = {}
+REMOVALS: dict[type[Any], bool] = {}
 
 
 def declare(
@@ -77,6 +80,9 @@ def declare(
     renewal: Callable[[Any], object] | bool = False,
     background: bool = False,
     label: str = "",
+    prevalidated: bool = False,
+    overwrites: Callable[[Any], tuple[str, str]] | None = None,
+    removal: bool = False,
 ) -> Callable[[type[M]], type[M]]:
     """Declare a message's traits. Each function gets the message, and must be quick.
 
@@ -89,6 +95,10 @@ def declare(
     - `renewal`: no caller waits for the request, so an idle node may gather several.
     - `background`: the dashboard does not count this response as throughput.
     - `label`: the name in metrics, audit lines and errors, if the class was renamed.
+    - `prevalidated`: whoever builds the request checks its fields' types, so the client need not.
+    - `overwrites`: the (name, key) that an operation sets, with "" for all keys. If its caller
+      gives up, it is not resent, and cannot overtake that client's later writes of the key.
+    - `removal`: such an operation is resent even then.
     """
     traits: list[tuple[dict[type[Any], Any], object]] = [
         (PERMISSIONS, permission),
@@ -100,6 +110,8 @@ def declare(
         (RENEWALS, renewal),
         (BACKGROUND, background),
         (LABELS, label),
+        (OVERWRITES, overwrites),
+        (REMOVALS, removal),
     ]
     if not isinstance(permission, Permission | None):
         raise TypeError("permission must be reads(...), writes(...), ADMIN or ANY_USER")
@@ -113,6 +125,8 @@ def declare(
         for table, value in traits:
             if value:
                 table[kind] = value
+        if prevalidated:
+            PREVALIDATED.add(kind)
         return kind
 
     return record

@@ -38,6 +38,7 @@ from ..arguments import (
 from ..codecs import Codec, encoder_of
 from ..core.cache import (
     PLUGIN,
+    CacheClientPlugin,
     Declared,
     WriteRequest,
     near_read,
@@ -432,7 +433,7 @@ class AsyncCache(Named):
 
     async def _declare(self, requested: RequestedSettings, *, writing: bool = False) -> None:
         """Declare the settings, until that has succeeded once for this client and cluster."""
-        plugin = self._channel.driver.cache_plugin
+        plugin: CacheClientPlugin | None = self._channel.driver.plugins.get(PLUGIN)
         known = plugin.declared.get(requested) if plugin is not None else None
         if known is None or (writing and not known.writes) or known.until <= now():
             declared = await self._declared()
@@ -444,7 +445,7 @@ class AsyncCache(Named):
     @on_loop()
     async def _declared(self) -> dict[object, Declared]:
         self._channel.driver.attach()
-        return self._channel.driver.caches().declared
+        return self._channel.driver.plugin(CacheClientPlugin).declared
 
     def _near_is_closed(self) -> bool:
         """Whether the near cache was never opened, was evicted for others, or is the parent's."""
@@ -461,7 +462,7 @@ class AsyncCache(Named):
             return
         driver = self._channel.driver
         driver.attach()
-        plugin = driver.caches()
+        plugin = driver.plugin(CacheClientPlugin)
         plugin.lost = self._lost
         lru = plugin.open_lru(self.name, self._near)
         if self._write_back and (cacher := plugin.cacher) is not None:
@@ -591,12 +592,12 @@ class AsyncCache(Named):
         return dict(zip(expired.values(), entries, strict=True))
 
     def _read_call(self, key: str) -> Call:
-        plugin = self._channel.driver.cache_plugin
+        plugin: CacheClientPlugin | None = self._channel.driver.plugins.get(PLUGIN)
         return (plugin.home_read if plugin else node_read)(self.name, key, self._bounded)
 
     async def _read_into(self, lines: dict[str, Any]) -> None:
         """Set each key of `lines` to its entry, without a near cache."""
-        plugin = self._channel.driver.cache_plugin
+        plugin: CacheClientPlugin | None = self._channel.driver.plugins.get(PLUGIN)
         build = plugin.home_read_many if plugin else node_read_many
         calls: list[Any] = build(self.name, list(lines), self._bounded)
         results = await request_all(self._channel, calls, MANY_AT_ONCE)

@@ -10,7 +10,7 @@ from ...protocols.checking import is_valid_name
 from ...protocols.mesi import messages as mesi
 from ...protocols.plugin import Failure, Message
 from ..arguments import Duration, quote_name, to_seconds
-from ..core.cache import PLUGIN
+from ..core.cache import PLUGIN, CacheClientPlugin
 from ..core.core import Call
 from ..core.key_cursor import KeyCursor
 from ..errors import BadName, Indeterminate, Unavailable, error_of, expect
@@ -87,7 +87,7 @@ async def _partitions(driver: Driver) -> range:
     assert core is not None
     if not core.partitions:
         began, timeout_s = now(), driver.settings.timeout
-        driver.caches()  # keepalives are sent only once a plugin is added
+        driver.plugin(CacheClientPlugin)  # keepalives are sent only once a plugin is added
         core.keepalive_soon(1)
         driver.flush_soon()
         if not await driver.until(lambda: bool(core.partitions), timeout_s):

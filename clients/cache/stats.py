@@ -9,6 +9,7 @@ from typing import Any
 from ...protocols.mesi import messages as mesi
 from ...protocols.mesi.cacher import Cacher
 from ...protocols.plugin import Query
+from ..core.cache import CacheClientPlugin
 from ..core.reads import ReadRequest
 from ..errors import CoterieError, expect
 from ..runtime.driver import Driver
@@ -31,7 +32,7 @@ async def cluster_stats(driver: Driver, cache: str) -> dict[str, Any]:
     nodes = {
         one.node: json.loads(one.status) for one in response if isinstance(one, mesi.CacheStats)
     }
-    cacher = driver.caches().cacher
+    cacher = driver.plugin(CacheClientPlugin).cacher
     near = await _near_status(cacher) if cacher is not None else None
     return {
         "keys": sum(sized.count for sized in sizes),

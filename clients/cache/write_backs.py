@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 
+from ..core.cache import PLUGIN, CacheClientPlugin
 from ..errors import DirtyLost
 from ..runtime.driver import Driver
 from ..runtime.state import ClientState
@@ -31,12 +32,12 @@ class WriteBacks(ClientState):
         self.lost.clear()
 
     def has_unsent_writes(self) -> bool:
-        plugin = self._driver.cache_plugin
+        plugin: CacheClientPlugin | None = self._driver.plugins.get(PLUGIN)
         return plugin is not None and plugin.has_dirty_lines()
 
     def on_closed(self) -> None:
         """At exit, or for a dropped client, there is no caller to raise to."""
-        if (plugin := self._driver.cache_plugin) is not None:
+        if (plugin := self._driver.plugins.get(PLUGIN)) is not None:
             plugin.forget()
         for error in list(self.lost.values()):
             logging.getLogger("coterie.client").warning("DirtyLost: %s", error)

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import random
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import islice
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 from ...protocols.mesi.cacher import SILENT, Cacher
 from ...protocols.mesi.eviction import COLD, LruCache
@@ -30,7 +30,7 @@ from ...protocols.mesi.messages import (
     RenewLeases,
     topic,
 )
-from ...protocols.plugin import Failure, GroupId, Message, NodeId, Notification, Query, Result
+from ...protocols.plugin import Failure, GroupId, Message, NodeId, Notification, Result
 from ...protocols.versions import CLUSTER
 from ..errors import CLOSED, Busy, CoterieError, DirtyLost, Unavailable
 from .core import Core
@@ -39,6 +39,7 @@ from .near_writes import FlushRequest, NearWrites
 from .near_writes import WriteRequest as WriteRequest
 from .near_writes import partition_key as partition_key
 from .pacing import BUSY_CALLS
+from .plugin import ClientPlugin, Environment
 from .policy import RETRIED_BY_CACHER
 from .reads import NodeReads, ReadRequest
 from .records import Call, remember
@@ -57,9 +58,7 @@ class Declared(NamedTuple):
     writes: bool
 
 
-class CacheClientPlugin:
-    """Implements `ClientPlugin` for caches."""
-
+class CacheClientPlugin(ClientPlugin):
     plugin = PLUGIN
 
     def __init__(
@@ -88,6 +87,11 @@ class CacheClientPlugin:
         """By sequence number."""
         self._reads.on_other_response = self._on_renewed
         core.subscriptions.listen(PLUGIN, self._on_published)
+
+    @classmethod
+    def create(cls, port: Core, environment: Environment) -> Self:
+        source = random.Random(port.client)
+        return cls(port, environment.clock, environment.endpoints, source, port.timeout)
 
     def open_lru(self, cache: str, lines: int) -> LruCache:
         """Return a cache's near cache, with space for at least `lines`. Its capacity drops to 0 if
@@ -262,7 +266,8 @@ class CacheClientPlugin:
             if not line_requests.fetches and not line_requests.renew:
                 self._core.send_oneway(group, PLUGIN, NearRequest(line_requests))
                 continue
-            near_request = Call(PLUGIN, NearRequest(line_requests), group=group)
+            # Fetches carry acknowledgements, so they must not wait for room in a window.
+            near_request = Call(PLUGIN, NearRequest(line_requests), group=group, cost=0)
             near_request.done = partial(self._on_home_response, line_requests.number)
             try:
                 self._core.submit(near_request, now)
@@ -274,18 +279,6 @@ class CacheClientPlugin:
             self._core.query_node(endpoint, PLUGIN, [sequence], [renewal])
         if cacher.flights and not self._core.partitions:
             self._core.keepalive_soon(1)  # makes the core discover the partition count
-
-    def groups(self) -> Iterable[GroupId]:
-        """Request no keepalives: the cacher renews its leases on its own schedule."""
-        return ()
-
-    def keepalive(self, group: GroupId, now: float) -> Query | None:
-        return None
-
-    def on_keepalive(
-        self, group: GroupId, term: int, sent_at: float, result: Result, now: float
-    ) -> None:
-        """Never called, because this plugin sends no keepalives."""
 
     def deadline(self) -> float | None:
         if self.cacher is None or self._writes is None:

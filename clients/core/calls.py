@@ -19,7 +19,9 @@ class Deadlines:
     entries and has doubled, which costs constant amortized time.
     """
 
-    def __init__(self, prune_above: int, lengthen: Callable[[float], float] = float) -> None:
+    def __init__(
+        self, prune_above: int = 1_024, lengthen: Callable[[float], float] = float
+    ) -> None:
         """`lengthen` adapts a wait for a response to the network."""
         self.lengthen = lengthen
         self._heap: list[tuple[float, int, Call]] = []

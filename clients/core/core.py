@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 
 from ...bus.codec import Codec, NotificationFrame, ResponseFrame
 from ...bus.frame import Kind, Malformed, VersionMismatch, unpack
-from ...protocols.mesi.messages import WriteBack
+from ...protocols.load import is_urgent
 from ...protocols.plugin import GroupId, Message, Query
 from ...protocols.scopes import DELEGATED, delegated
 from ...protocols.session.messages import LeaderNotification
@@ -34,10 +34,12 @@ from .outbox import UNRESERVED, Outbox
 from .partitions.backlog import Backlog
 from .partitions.calls import PartitionCalls
 from .partitions.channel import PartitionChannel
-from .partitions.plugins import ClientPlugin, PluginHost
+from .partitions.plugins import PluginHost
 from .partitions.retries import PartitionRetries
 from .partitions.routing import PartitionMap
+from .partitions.write_order import is_overwrite
 from .pauses import Pauses
+from .plugin import ClientPlugin
 from .policy import LONG_AGO, NEVER, NOT_AFTER_US
 from .records import DONE, UNSENT, Call, Session
 from .replacement import ReplacementDetector
@@ -121,6 +123,7 @@ class Core:
 
         self._routes = routes = PartitionMap(nodes, discovery)
         self._plugins = PluginHost(routes, outbox, discovery)
+        self.watch.poll_handlers.append(self._plugins.on_notifications_lost)
         self._partition_calls = PartitionCalls(
             routes, completions, abandoned, Backlog(outbox, sizes), timeout
         )
@@ -182,7 +185,7 @@ class Core:
         if self._capacity <= 0:
             self._recount()
             exempt = call.session is not None and type(call.operation) in ALWAYS_ADMITTED
-            exempt = exempt or (type(call.operation) is WriteBack and call.operation.term > 0)
+            exempt = exempt or (is_overwrite(call) and is_urgent(call.operation))
             if self._capacity <= 0 and not exempt:
                 raise Busy(f"{CALLS_MAX} operations are in flight; wait for some to complete")
         self._capacity -= 1
@@ -239,6 +242,9 @@ class Core:
         """Complete a call that a client plugin handled without submitting it."""
         call.state = DONE
         self._completions.complete(call, result)
+
+    def watch_leaders(self, now: float) -> None:
+        self.watch.renew(now)
 
     def send_oneway(self, group: GroupId, plugin: str, query: Query) -> None:
         """Send a query once to a partition's leader, if known, and ignore the response."""

@@ -7,11 +7,14 @@ call in flight under the same number, so it is still applied at most once.
 
 from __future__ import annotations
 
+from typing import Protocol
+
 import msgspec
 
 from ...protocols.plugin import Message
+from ...protocols.traits import PREVALIDATED
 from .control.calls import ControlCalls
-from .outbox import PREVALIDATED, UNSENDABLE, Outbox
+from .outbox import UNSENDABLE, Outbox
 from .partitions.calls import PartitionCalls
 from .partitions.routing import PartitionMap
 from .policy import LOG_TIME_AGE_S, NOT_AFTER_US
@@ -31,6 +34,19 @@ class Attempt(msgspec.Struct):
     sequence: int
     sent_at: float
     response: bytes = b""
+
+
+class DirectWriter(Protocol):
+    """A client plugin whose requests set `Call.is_direct_write`."""
+
+    def direct_operation(self, request: Call) -> Message | None:
+        """Return a request's operation if it need not wait behind another. For any thread."""
+
+    def direct_result(self, response: object) -> object:
+        """Return the request's result, or NotImplemented if there is more to do. For any thread."""
+
+    def submit_alone(self, request: Call, now: float) -> None:
+        """Submit a request's `direct_operation` at once, for `Core.adopt`."""
 
 
 class DirectRequests:

@@ -15,11 +15,9 @@ import msgspec
 from ...bus.codec import Codec, ResponseFrame, TooLarge
 from ...bus.frame import Kind, Malformed
 from ...protocols.errors import Code
-from ...protocols.lock import messages as lock
-from ...protocols.mesi import messages as mesi
 from ...protocols.plugin import CONTROL, Failure, GroupId, Message, Query
-from ...protocols.queue import messages as queue
 from ...protocols.session.messages import KeepAliveRequest, Locate
+from ...protocols.traits import PREVALIDATED
 from ...protocols.versions import unsupported
 from .nodes import Nodes
 from .records import DONE, IS_QUERY, SENT, Call, Keepalive, Partition, Session
@@ -27,25 +25,6 @@ from .records import DONE, IS_QUERY, SENT, Call, Keepalive, Partition, Session
 BATCH_OPERATIONS = 4_096
 KEEPALIVE_ITEMS = 500
 """Waits, and grants, per keepalive. A node accepts 1,000 items in total."""
-
-PREVALIDATED = frozenset(
-    (
-        KeepAliveRequest,
-        lock.Acquire,
-        lock.Release,
-        queue.Put,
-        queue.UpdateCredit,
-        queue.ParkConsumers,
-        queue.Settle,
-        mesi.Read,
-        mesi.Get,
-        mesi.NearRequest,
-        mesi.RenewLeases,
-        mesi.Set,
-    )
-)
-"""Hot-path operations whose argument types are checked where they are built. A frame with any other
-operation is decoded before sending, because a node drops a malformed frame whole."""
 
 UNSENDABLE = (TooLarge, Malformed, OverflowError, RecursionError, TypeError, UnicodeError)
 UNRESERVED = 1 << 64
@@ -333,7 +312,7 @@ class Outbox:
             principals,
         )
         if not PREVALIDATED.issuperset(map(type, operations)):
-            for frame in frames:
+            for frame in frames:  # A node drops a malformed frame whole.
                 self.validated(frame)
         return frames
 

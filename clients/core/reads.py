@@ -44,6 +44,8 @@ class ReadRequest(Call, eq=False, kw_only=True):
     `node` pins the read to one endpoint, with no failover. `home` is where a `Get` or `GetMany`
     goes."""
 
+    is_node_read = True
+
     plugin: str = "mesi"
     name: tuple[str, str] | None = None
     bounded: bool = False

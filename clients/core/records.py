@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, ClassVar, Protocol, TypeVar
 
 import msgspec
 
@@ -110,6 +110,12 @@ class Call(msgspec.Struct, eq=False):
     fails_in_outage: bool = False
     keeps_locks: bool = False
     expires_at: float | None = None
+
+    is_node_read: ClassVar[bool] = False
+    """A thread may send it itself, to the node that its plugin's `endpoint_for` names, unless its
+    `name` is that of a local copy. Once cancelled, it never completes."""
+    is_direct_write: ClassVar[bool] = False
+    """A thread may send it itself. Its plugin is a `DirectWriter`."""
 
 
 class Lane(msgspec.Struct, eq=False):

@@ -36,6 +36,7 @@ from ..arguments import Duration, check_flag, check_integer, check_many, check_n
 from ..callbacks import keywords_only
 from ..codecs import Codec, encoder_of
 from ..core.core import Call
+from ..core.queues.plugin import QueueClientPlugin
 from ..core.queues.records import (
     PLUGIN,
     FullSettings,
@@ -453,11 +454,11 @@ class AsyncQueue(Named):
 
     @on_loop()
     async def _remember_settings(self, settings: QueueSettings) -> None:
-        self._channel.driver.queues().configured(self.name, settings)
+        self._channel.driver.plugin(QueueClientPlugin).configured(self.name, settings)
 
     @on_loop()
     async def _forget_prefetched(self) -> None:
-        self._channel.driver.queues().deleted(self.name)
+        self._channel.driver.plugin(QueueClientPlugin).deleted(self.name)
         self._channel.driver.flush_soon()
 
     @on_loop()

@@ -13,7 +13,8 @@ import zmq
 
 from ...bus.one_way import OneWaySocket
 from ...bus.routes import Way
-from ..core.queues.records import Lease, StartRequest, Subscription
+from ..core.queues.plugin import QueueClientPlugin
+from ..core.queues.records import PLUGIN, Lease, StartRequest, Subscription
 from ..core.queues.starts import Start
 from ..runtime import forks
 from ..runtime.channel import Channel
@@ -46,7 +47,7 @@ class DirectStarts(ClientState):
         if uses_gevent():  # a greenlet that never waits would starve the others
             return None
         with self._mutex:
-            queues = self._driver.queue_plugin
+            queues: QueueClientPlugin | None = self._driver.plugins.get(PLUGIN)
             if channel.closed or queues is None:
                 return None
             start = queues.prepare_start(subscription, now())

@@ -20,13 +20,12 @@ from ...bus.frame import Kind, Malformed
 from ...bus.unpatched import unpatched
 from ...protocols.lock.messages import Acquire, Queued, Release
 from ...protocols.plugin import Failure, Message
-from ...protocols.queue import messages as queue
+from ...protocols.traits import OVERWRITES
 from ...protocols.versions import CLUSTER
 from ..core.core import Core
-from ..core.direct import Attempt
+from ..core.direct import Attempt, DirectWriter
 from ..core.outbox import UNRESERVED
-from ..core.queues.records import PutRequest, SettleRequest
-from ..core.records import DONE, IS_QUERY, Call
+from ..core.records import DONE, Call
 from .clock import now
 from .driver import Driver
 from .threads import refuse_eventlet, uses_gevent
@@ -50,7 +49,6 @@ FRAME_BYTES_MAX = 64 * 1024
 """A larger request gains little and would be costly to send twice."""
 
 _RESPONSES = (Kind.RESPONSE,)
-_NO_SUCCESS = object()
 
 refuse_eventlet()  # or the next line fails with an AttributeError
 
@@ -97,16 +95,17 @@ class DirectPath:
         self._closed = False
 
     def read(self, calls: Sequence[Any]) -> None:
-        """Make cache reads in parallel, at most one per node."""
-        core, caches, user = self._driver.core, self._driver.cache_plugin, self._user
-        if core is None or caches is None or calls[0].name is not None:
+        """Make node reads in parallel, at most one per node."""
+        core, user = self._driver.core, self._user
+        plugin = self._driver.plugins.get(calls[0].plugin)
+        if core is None or plugin is None or calls[0].name is not None:
             return
         try:
             if not self._enter(calls):
                 return
             by_node: dict[str, Call] = {}
             for call in calls:
-                endpoint = caches.endpoint_for(call)
+                endpoint = plugin.endpoint_for(call)
                 if endpoint is None or endpoint in by_node or not self._is_connected(endpoint):
                     return
                 by_node[endpoint] = call
@@ -137,7 +136,8 @@ class DirectPath:
         try:
             if not self._enter(call) or (sleep := selector.sleep) is None or self._inbox:
                 return False
-            attempt = self._prepare(core, call)
+            plugin = self._driver.plugins.get(call.plugin) if call.is_direct_write else None
+            attempt = _prepare(core, plugin, call)
             if attempt is None or selector.sleep is not sleep or core.closing:
                 return False
             frame = core.direct.encode(attempt)
@@ -149,7 +149,9 @@ class DirectPath:
             if (result := self._decode(core, frame, [attempt.sequence])) is None:
                 return False
             attempt.response = frame
-            if (result := _success(result)) is not _NO_SUCCESS:
+            if plugin is not None:
+                result = plugin.direct_result(result)
+            if result is not NotImplemented and type(result) not in (Failure, Queued):
                 call.session, call.group = attempt.session, attempt.group
                 call.sequence, call.state = attempt.sequence, DONE
                 call.result, call.completed, call.future.submitted = result, True, True
@@ -204,13 +206,6 @@ class DirectPath:
             self._sockets.close()
         return self.unfinished is None
 
-    def _prepare(self, core: Core, call: Call) -> Attempt | None:
-        operation: Message | None = call.operation
-        if type(call) is not Call:
-            queues = self._driver.queue_plugin
-            operation = queues.direct_operation(call) if queues else None
-        return None if operation is None else core.direct.prepare(call, operation, now())
-
     def _is_connected(self, endpoint: str) -> bool:
         if self._sockets.ways.get(endpoint) == self._driver.way_to(endpoint):
             return True
@@ -233,19 +228,17 @@ class DirectPath:
         self._sockets.close()
 
 
+def _prepare(core: Core, plugin: DirectWriter | None, call: Call) -> Attempt | None:
+    operation: Message | None = call.operation
+    if call.is_direct_write:
+        operation = plugin.direct_operation(call) if plugin else None
+    return None if operation is None else core.direct.prepare(call, operation, now())
+
+
 def _is_direct_write(call: Call) -> bool:
     if type(call) is not Call:
-        return type(call) is PutRequest or type(call) is SettleRequest
+        return call.is_direct_write
     kind = type(call.operation)
     if call.plugin == "lock":
         return kind is Acquire or kind is Release
-    return call.plugin == "mesi" and call.key is not None and not IS_QUERY[kind]
-
-
-def _success(result: object) -> object:
-    """Return what the core would complete the call with, if it would do nothing else."""
-    if type(result) is queue.Stored:
-        return result.ids or _NO_SUCCESS
-    if type(result) is queue.Settled:
-        return None if result.outcomes[-1] == queue.DONE else _NO_SUCCESS
-    return _NO_SUCCESS if type(result) is Failure or type(result) is Queued else result
+    return call.key is not None and kind in OVERWRITES

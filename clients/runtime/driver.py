@@ -23,17 +23,11 @@ from ...bus import timers
 from ...bus.routes import Way
 from ...bus.zeromq.options import RawSocket
 from ...protocols.plugin import Plugin, Query
-from ..core.cache import CacheClientPlugin, WriteRequest
 from ..core.core import CONTROL_PLUGINS, Call, Core
 from ..core.direct import Attempt
-from ..core.near_writes import FlushRequest
 from ..core.operations import ACQUIRING
-from ..core.queues.plugin import QueueClientPlugin
-from ..core.queues.records import JoinRequest, QueueRequest, Receiver
-from ..core.reads import ReadRequest
+from ..core.plugin import ClientPlugin, Environment
 from ..core.records import Session
-from ..core.topics.plugin import TopicClientPlugin
-from ..core.topics.records import TopicRequest
 from ..errors import CLOSED, Busy, CoterieError, Indeterminate, PermissionDenied, Unavailable
 from ..settings import Settings
 from . import forks, lifecycle, uwsgi
@@ -48,6 +42,7 @@ from .wire_codec import codec_for
 
 T = TypeVar("T")
 S = TypeVar("S", bound=ClientState)
+P = TypeVar("P", bound=ClientPlugin)
 BATCH_MIN, BATCH_MAX = 64, 512
 """A turn flushes early once it has batched half of the calls in flight, within these bounds.
 Without that, client and cluster would alternate instead of working in parallel (the early flush
@@ -57,8 +52,10 @@ adds 20 % throughput at 256 tasks)."""
 class Driver:
     """Owns a core, its sockets and its timer. It is also the `Channel` of the async API."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, kinds: Sequence[type[ClientPlugin]] = ()) -> None:
         self.settings = settings
+        self.kinds = {kind.plugin: kind for kind in kinds}
+        """The classes of the client plugins that requests may name."""
         self.run_callbacks: Callable[[list[Callable[[], object]]], None] = self._call_soon
         self.closer = Closer(self)
         self.secure: Callable[[RawSocket, str], None]
@@ -75,7 +72,7 @@ class Driver:
         self.eager = False
         """Flush without another loop iteration. For callers that are threads and not tasks."""
         self.states = ClientStates()
-        self._plugins: list[Plugin] = []
+        self._third_party: list[Plugin] = []
         self._reset()
         forks.register(self)
 
@@ -90,9 +87,8 @@ class Driver:
         self.cancelling: set[Call] = set()
         """Calls that a thread has cancelled, until the loop has told the core."""
         self.core: Core | None = None
-        self.cache_plugin: CacheClientPlugin | None = None
-        self.queue_plugin: QueueClientPlugin | None = None
-        self.topic_plugin: TopicClientPlugin | None = None
+        self.plugins: dict[str, Any] = {}
+        """The client plugins that the core has so far, by name."""
         self._refusal: PermissionDenied | None = None
         self._thread_id = 0
         self.loop: asyncio.AbstractEventLoop | None = None
@@ -204,7 +200,8 @@ class Driver:
         """As `submit`, for a call that its thread has already sent."""
         core = self.core
         assert core is not None
-        submit = core.submit if type(attempt.call) is Call else self.queues().submit_alone
+        handler = self._handler_for(attempt.call)
+        submit = core.submit if handler is core else handler.submit_alone
         core.adopt(attempt, submit, now())
         self._in_flight += 1
         self.flush_soon()
@@ -214,15 +211,15 @@ class Driver:
             call.future = self.future()
             self.submit(call)
 
-    def submit_together(self, requests: Sequence[QueueRequest]) -> None:
+    def submit_together(self, requests: Sequence[Call]) -> None:
         """Start requests with no early flush between them. One that is refused ends with `Busy`."""
         core = self.core
         if core is None or self.loop is None:
             raise CoterieError(CLOSED)
-        queues, at = self.queues(), now()
+        at = now()
         for request in requests:
             try:
-                queues.submit(request, at)
+                self._handler_for(request).submit(request, at)
             except Busy as error:
                 core.complete(request, error)
         self.flush_soon()
@@ -239,54 +236,27 @@ class Driver:
 
     def cancel(self, call: Call) -> None:
         """Withdraw a call and give back anything it acquired."""
-        if isinstance(call, QueueRequest) and self.core and call.queue.client != self.core.client:
-            return  # submitted to an earlier core
         if self.core is not None and self.loop is not None and not self.loop.is_closed():
-            if type(call) is ReadRequest and not call.completed:
+            if call.is_node_read and not call.completed:
                 self._in_flight -= 1  # A cancelled read never completes, so stop counting it.
             self._handler_for(call).cancel(call, now())
             self.flush_soon()
 
-    def _handler_for(
-        self, call: Call
-    ) -> Core | CacheClientPlugin | QueueClientPlugin | TopicClientPlugin:
-        if isinstance(call, QueueRequest):
-            return self.queues()
-        if isinstance(call, (ReadRequest, WriteRequest, FlushRequest)):
-            return self.caches()
-        if isinstance(call, TopicRequest):
-            return self.topics()
-        assert self.core is not None
-        return self.core
+    def _handler_for(self, call: Call) -> Any:
+        if type(call) is Call:
+            return self.core
+        return self.plugins.get(call.plugin) or self.plugin(self.kinds[call.plugin])
 
-    def caches(self) -> CacheClientPlugin:
-        """Return the client-side cache plugin, adding it on first use."""
-        if self.cache_plugin is None:
-            core, settings = self.core, self.settings
-            assert core is not None
-            source = random.Random(core.client)
-            read_at = self.read_at or settings.endpoints
-            self.cache_plugin = CacheClientPlugin(core, now, read_at, source, settings.timeout)
-            core.add_plugin(self.cache_plugin)
-        return self.cache_plugin
-
-    def queues(self) -> QueueClientPlugin:
-        """Return the client-side queue plugin, adding it on first use."""
-        if self.queue_plugin is None:
+    def plugin(self, kind: type[P]) -> P:
+        """Return a client plugin, adding it to the core on first use."""
+        found: P | None = self.plugins.get(kind.plugin)
+        if found is None:
             assert self.core is not None
-            self.queue_plugin = QueueClientPlugin(
-                self.core, logging.getLogger("coterie.client").warning
-            )
-            self.core.add_plugin(self.queue_plugin)
-        return self.queue_plugin
-
-    def topics(self) -> TopicClientPlugin:
-        """Return the client-side topic plugin, adding it on first use."""
-        if self.topic_plugin is None:
-            assert self.core is not None
-            self.topic_plugin = TopicClientPlugin(self.core)
-            self.core.add_plugin(self.topic_plugin)
-        return self.topic_plugin
+            warn = logging.getLogger("coterie.client").warning
+            environment = Environment(now, warn, self.read_at or self.settings.endpoints)
+            found = self.plugins[kind.plugin] = kind.create(self.core, environment)
+            self.core.add_plugin(found)
+        return found
 
     async def request(self, call: Call, cancel: bool = False) -> Any:
         """See `Channel.request`."""
@@ -313,7 +283,7 @@ class Driver:
 
     def use_plugins(self, plugins: list[Plugin]) -> None:
         """Add third-party plugins to the codec."""
-        self._plugins = plugins
+        self._third_party = plugins
         if self.core is not None:
             self.core.set_codec(codec_for(plugins), [plugin.name for plugin in plugins])
 
@@ -378,11 +348,11 @@ class Driver:
     def _start_over(self) -> None:
         """Become a client that has never connected. What the old session held counts as lost."""
         lifecycle.unregister(self.closer)
-        core, caches = self.core, self.cache_plugin  # a finalizer may run this method meanwhile
+        core, plugins = self.core, self.plugins  # a finalizer may run this method meanwhile
         if core is not None and core.session is not None:
             core.session.lost = True
-        if caches is not None:
-            caches.forget()
+        for plugin in plugins.values():
+            plugin.forget()
         self._reset()
         self.closer.after_fork()
         self.states.after_fork()
@@ -440,9 +410,9 @@ class Driver:
         settings = self.settings
         core = Core(
             settings.endpoints,
-            codec_for(self._plugins),
+            codec_for(self._third_party),
             random.Random(random.SystemRandom().getrandbits(128)),
-            plugins=("session", *CONTROL_PLUGINS, *(plugin.name for plugin in self._plugins)),
+            plugins=("session", *CONTROL_PLUGINS, *(plugin.name for plugin in self._third_party)),
             name=self.name,
             session_ttl=settings.session_ttl,
             timeout=settings.timeout,
@@ -470,15 +440,13 @@ class Driver:
         session = old.session
         old.close(now(), 0.0)
         old.on_deadline(now())
-        self.core, self.cache_plugin, self.queue_plugin = self._new_core(), None, None
-        self.topic_plugin = None
+        self.core, self.plugins = self._new_core(), {}
         if not (old.replacement.certain or old.choice.error):
             self.core.choice.assume(old.nodes.cluster)
             self.core.nodes.endpoints = old.nodes.distinct()
         calls = old.take_completed()
         for call in calls:
-            harmless = isinstance(call, Receiver | JoinRequest) or isinstance(call.operation, Query)
-            harmless = harmless or type(call.operation) in ACQUIRING
+            harmless = isinstance(call.operation, Query) or type(call.operation) in ACQUIRING
             harmless = harmless or not (old.nodes.cluster and old.nodes.responded_at)  # unsent
             call.result = error(text) if harmless else Indeterminate(text)
         self._resolve(calls)

@@ -5,10 +5,12 @@ from __future__ import annotations
 import secrets
 import sys
 import warnings
+from collections.abc import Sequence
 from typing import Any, ClassVar
 
 from msgspec.structs import replace
 
+from ..core.plugin import ClientPlugin
 from ..settings import Settings
 from . import forks
 from .channel import Channel
@@ -28,11 +30,13 @@ class Handle:
     test_cluster: ClassVar[Settings | None] = None
     """Set by the pytest fixture, because a module-level client has read the environment before."""
 
-    def __init__(self, settings: Settings, blocking: bool) -> None:
+    def __init__(
+        self, settings: Settings, blocking: bool, kinds: Sequence[type[ClientPlugin]]
+    ) -> None:
         self._id = secrets.token_bytes(16)
         self._settings = settings
         self._made_during = self.test_cluster
-        self.driver = Driver(settings)
+        self.driver = Driver(settings, kinds)
         self.thread = LoopThread(self.driver) if blocking else None
         channel: Channel = self.thread or self.driver
         # Bound once, so that the handle adds no call layer.
@@ -59,7 +63,8 @@ class Handle:
             self.driver.settings = own
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _copy, (self._id, self.driver.settings, self.thread is not None)
+        kinds = list(self.driver.kinds.values())
+        return _copy, (self._id, self.driver.settings, self.thread is not None, kinds)
 
     def __del__(self) -> None:
         if sys.is_finalizing():
@@ -73,10 +78,13 @@ class Handle:
         warnings.warn(text, ResourceWarning, stacklevel=2)
 
 
-def _copy(original: bytes, settings: Settings, blocking: bool) -> Handle:
+def _copy(
+    original: bytes, settings: Settings, blocking: bool, kinds: Sequence[type[ClientPlugin]]
+) -> Handle:
     handle = _copies.pop(original, None)
     if handle is None or handle.closed:
-        handle = Handle(settings, blocking)
+        handle = Handle(settings, blocking, ())
+    handle.driver.kinds |= {kind.plugin: kind for kind in kinds}
     _copies[original] = handle
     for oldest in list(_copies)[:-COPIES_MAX]:
         _copies.pop(oldest, None)

@@ -17,7 +17,6 @@ from typing import Any, Generic, TypeVar
 from ...bus.signals import is_from_signal, reraise_if_from_signal
 from ..core.core import Call
 from ..core.operations import ACQUIRING
-from ..core.reads import ReadRequest
 from ..errors import CLOSED, CoterieError
 from . import forks, uwsgi
 from .client_loop import ClientLoop
@@ -131,7 +130,7 @@ class LoopThread:
 
     async def request(self, call: Call, cancel: bool = False) -> Any:
         self.attach()
-        if type(call) is ReadRequest:
+        if call.is_node_read:
             self._direct.read((call,))
             if call.completed:
                 return call.result
@@ -183,7 +182,7 @@ class LoopThread:
 
     def submit_all(self, calls: Sequence[Call]) -> None:
         self.attach()
-        if calls and type(calls[0]) is ReadRequest:
+        if calls and calls[0].is_node_read:
             self._direct.read(calls)
         for call in calls:
             call.future = Waiter()

@@ -9,14 +9,7 @@ from __future__ import annotations
 import functools
 
 from ...bus.codec import Codec, MessageTypes
-from ...protocols.coordination.messages import MESSAGES as COORDINATION
-from ...protocols.lock.messages import MESSAGES as LOCK
-from ...protocols.mesi.messages import MESSAGES as MESI
-from ...protocols.placement.messages import MESSAGES as PLACEMENT
 from ...protocols.plugin import Plugin
-from ...protocols.queue.messages import MESSAGES as QUEUE
-from ...protocols.session.messages import MESSAGES as SESSION
-from ...protocols.topic import messages as topic
 
 
 def codec_for(plugins: list[Plugin]) -> Codec:
@@ -31,18 +24,9 @@ def _builtin() -> Codec:
 
 def _build(plugins: list[Plugin]) -> Codec:
     # Imported late because the registry loads the state machines.
-    from ...protocols.registry import message_types
+    from ...protocols.registry import builtin, message_types
 
-    ours = {
-        "session": SESSION,
-        "lock": LOCK,
-        "coordination": COORDINATION,
-        "queue": QUEUE,
-        "mesi": MESI,
-        "placement": PLACEMENT,
-        topic.PLUGIN: topic.MESSAGES,
-    }
-    messages = {**ours, **{plugin.name: plugin.messages for plugin in plugins}}
+    messages = {plugin.name: plugin.messages for plugin in (*builtin(), *plugins)}
     return Codec({name: MessageTypes(**message_types(types)) for name, types in messages.items()})
 
 

@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, TypeVar
 
+from ...clients.assembly import BUILTIN
 from ...clients.cache.cache import AsyncCache
 from ...clients.config.key_files import KeyPath
 from ...clients.core.calls import RESPONSE_GRACE_S
@@ -92,7 +93,7 @@ class Cluster:
         user: int = 0,
         own_cluster: Callable[[], int] = lambda: 0,
     ) -> None:
-        self._driver = Driver(settings(list(endpoints), name, 10.0, 5.0, keys))
+        self._driver = Driver(settings(list(endpoints), name, 10.0, 5.0, keys), BUILTIN)
         self._driver.user = user
         self._driver.own_cluster = own_cluster
         self._driver.read_at = tuple(endpoints[:1])

@@ -22,7 +22,7 @@ CLAIMS_PER_OWNER_MAX = 1_000
 """Grants and waits of one owner. A single command must be able to release them all."""
 
 
-@declare(permission=writes("name"))
+@declare(permission=writes("name"), prevalidated=True)
 class Acquire(Operation, frozen=True, tag=0):
     """Request a lock. Returns `Granted` or `Queued` (WOULD_BLOCK if `wait` is false).
 
@@ -56,7 +56,7 @@ class Queued(Result, frozen=True, tag=2):
     wait: int
 
 
-@declare(permission=writes("name"))
+@declare(permission=writes("name"), prevalidated=True)
 class Release(Operation, frozen=True, tag=3):
     """Release a grant of this session, or fail with NOT_HELD. A wait's number withdraws the wait.
     `grant` 0 means the claim made with `once`. A non-zero `token` must match."""

@@ -55,11 +55,15 @@ def _key(request: Any) -> str:
     return f"{request.cache}/{request.key}"
 
 
+def _line(write: Any) -> Name:
+    return write.cache, write.key
+
+
 def _fill_bytes(message: Any) -> int:
     return sum([len(fill.value) for fill in message.grants.fills if fill.value])
 
 
-@declare(permission=reads("cache"), key=_key)
+@declare(permission=reads("cache"), key=_key, prevalidated=True)
 class Read(Query, frozen=True, tag=0):
     """Read at a node's cacher (sent to group 0 of any node). `bounded`: may be up to 250 ms old."""
 
@@ -95,7 +99,7 @@ class Entries(Result, frozen=True, tag=3):
     """Why entries were left out, unless it was the frame size."""
 
 
-@declare(permission=writes("cache"), key=_key)
+@declare(permission=writes("cache"), key=_key, overwrites=_line, prevalidated=True)
 class Set(Operation, frozen=True, tag=4):
     """Write a value; `ttl_us` 0 means no expiry.
 
@@ -110,7 +114,7 @@ class Set(Operation, frozen=True, tag=4):
     number: int = 0
 
 
-@declare(permission=writes("cache"), key=_key)
+@declare(permission=writes("cache"), key=_key, overwrites=_line)
 class Add(Operation, frozen=True, tag=5):
     """Write if absent. Returns `Written`, or with `return_value` a `Taken` with the resulting
     value, where `found` means that it already existed."""
@@ -124,7 +128,7 @@ class Add(Operation, frozen=True, tag=5):
 
 
 @since(3, "any_version")
-@declare(permission=writes("cache"), key=_key)
+@declare(permission=writes("cache"), key=_key, overwrites=_line)
 class Cas(Operation, frozen=True, tag=6):
     """Write only if the version is still this one (0: absent), or with `any_version` if the key
     exists."""
@@ -141,14 +145,14 @@ class Cas(Operation, frozen=True, tag=6):
         return version != 0 if self.any_version else version == self.version
 
 
-@declare(permission=writes("cache"), key=_key)
+@declare(permission=writes("cache"), key=_key, overwrites=_line, removal=True)
 class Delete(Operation, frozen=True, tag=7):
     cache: str
     key: str
     number: int = 0
 
 
-@declare(permission=writes("cache"), key=_key)
+@declare(permission=writes("cache"), key=_key, overwrites=_line)
 class Take(Operation, frozen=True, tag=8):
     """Read and delete: `Taken`."""
 
@@ -158,7 +162,7 @@ class Take(Operation, frozen=True, tag=8):
 
 
 @since(2, "ttl_us", "must_exist")
-@declare(permission=writes("cache"), key=_key)
+@declare(permission=writes("cache"), key=_key, overwrites=_line)
 class Increment(Operation, frozen=True, tag=9):
     """Add `by` to a signed 64-bit decimal (0 if absent), keeping its expiry; else MALFORMED.
     `ttl_us` applies only if the key has no expiry. With `must_exist`, an absent key fails."""
@@ -174,7 +178,7 @@ class Increment(Operation, frozen=True, tag=9):
 NO_KEY = Failure(Code.MALFORMED, "the key does not exist")
 
 
-@declare(permission=writes("cache"), key=_key)
+@declare(permission=writes("cache"), key=_key, overwrites=_line)
 class Touch(Operation, frozen=True, tag=10):
     """Set the TTL (0 for none) without changing the version."""
 
@@ -184,7 +188,7 @@ class Touch(Operation, frozen=True, tag=10):
     number: int = 0
 
 
-@declare(permission=writes("cache"))
+@declare(permission=writes("cache"), overwrites=lambda clear: (clear.cache, ""), removal=True)
 class Clear(Operation, frozen=True, tag=11):
     """Remove all keys of a cache in this partition, at once."""
 
@@ -311,6 +315,7 @@ class LineGrants(Message, frozen=True):
     items=lambda request: len(request.line_requests.fetches),
     urgent=lambda request: not request.line_requests.fetches,
     label="Attend",
+    prevalidated=True,
 )
 class NearRequest(Query, frozen=True, tag=20):
     """From a near cache to a home. Answered only if it fetches, renews or leaves (`capacity` 0); a
@@ -449,7 +454,7 @@ class CacheStats(Result, frozen=True, tag=34):
 
 
 @since(2)
-@declare(permission=reads("cache"), key=_key)
+@declare(permission=reads("cache"), key=_key, prevalidated=True)
 class Get(Query, frozen=True, tag=35):
     """A `Read` for the node that is the key's home. Others refuse it with NOT_LEADER.
 
@@ -474,7 +479,7 @@ class GetMany(Query, frozen=True, tag=36):
 
 
 @since(2)
-@declare(permission=writes("cache"), key=_key, urgent=lambda write: write.term)
+@declare(permission=writes("cache"), key=_key, urgent=lambda write: write.term, overwrites=_line)
 class WriteBack(Operation, frozen=True, tag=37):
     """A `Set` by a write-back near cache. The home logs it as a `Set` or `Cas`.
 
@@ -645,7 +650,12 @@ Owed: TypeAlias = tuple[tuple[str, str, int], ...]
 
 
 @since(3)
-@declare(permission=CURRENT_USER, renewal=lambda request: not request.may_shorten, urgent=True)
+@declare(
+    permission=CURRENT_USER,
+    renewal=lambda request: not request.may_shorten,
+    urgent=True,
+    prevalidated=True,
+)
 class RenewLeases(Query, frozen=True, tag=54):
     """Renew a cacher's leases, expired or not, with the homes of `groups` on one node. The frame
     goes to group 0. `number` is as in `LineRequests`. `may_shorten` says that a reader waits, and

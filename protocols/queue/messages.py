@@ -105,7 +105,9 @@ class Declared(Result, frozen=True, tag=2):
     created: bool = False
 
 
-@declare(permission=writes("queue"), key="queue", items=lambda put: len(put.rows))
+@declare(
+    permission=writes("queue"), key="queue", items=lambda put: len(put.rows), prevalidated=True
+)
 class Put(Operation, frozen=True, tag=3):
     """Enqueue up to 10,000 messages: all or none if `atomic`, otherwise as many as fit, in order
     (used to batch the puts of several callers)."""
@@ -142,7 +144,11 @@ class Settlement(Message, frozen=True):
 
 
 @declare(
-    permission=writes("queue"), key="queue", items=lambda settle: len(settle.rows), urgent=True
+    permission=writes("queue"),
+    key="queue",
+    items=lambda settle: len(settle.rows),
+    urgent=True,
+    prevalidated=True,
 )
 class Settle(Operation, frozen=True, tag=5):
     """Settle up to 1,000 messages. An expired lease is valid until the message is leased again.
@@ -184,7 +190,7 @@ class ConsumerCredit(Message, frozen=True):
     resend: bool = False
 
 
-@declare(permission=writes(_queues_of), urgent=True, label="Attend")
+@declare(permission=writes(_queues_of), urgent=True, label="Attend", prevalidated=True)
 class UpdateCredit(Query, frozen=True, tag=7):
     """Register or refresh consumers. Sent when credit changes and with each keepalive. The leader
     responds immediately and keeps them in memory for a second."""
@@ -419,7 +425,7 @@ class SettleOwn(Settle, frozen=True, tag=26):
 
 
 @since(3)
-@declare(permission=writes(_queues_of), renewal=True, urgent=True)
+@declare(permission=writes(_queues_of), renewal=True, urgent=True, prevalidated=True)
 class ParkConsumers(UpdateCredit, frozen=True, tag=27):
     """An `UpdateCredit` of consumers that have waited in vain for a while. The leader leases them
     nothing, and sends `MessagesReady` instead."""

@@ -103,7 +103,13 @@ class CleanUpSession(Internal, frozen=True, tag=9):
 
 
 @since(3, "linger_us")
-@declare(permission=ANY_USER, renewal=lambda request: request.linger_us, urgent=True, label="Pulse")
+@declare(
+    permission=ANY_USER,
+    renewal=lambda request: request.linger_us,
+    urgent=True,
+    label="Pulse",
+    prevalidated=True,
+)
 class KeepAliveRequest(Query, frozen=True, tag=10):
     """The keepalive and poll that a client sends every 333 ms, or rarely while it is quiet.
 

@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from typing import TypeAlias
 
 from ....protocols.load import cost_of, is_urgent
-from ....protocols.mesi.messages import NearRequest
 from ....protocols.plugin import Failure, GroupId, Message
 from ..outbox import Outbox
 from ..policy import LONG_AGO
@@ -43,8 +42,8 @@ class Backlog:
     def add(self, group: Partition, call: Call, too_old: float) -> bool:
         """Return False to refuse the call, because those ahead of it are `too_old` already."""
         operation = call.operation
-        # A wait would keep its room for long. A near cache's fetches carry its acknowledgements.
-        if call.waits or type(operation) is NearRequest or is_urgent(operation):
+        # A wait would keep its room for long.
+        if call.waits or not call.cost or is_urgent(operation):
             call.cost = 0
             group.unsent.append(call)
             return True

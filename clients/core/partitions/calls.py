@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ....protocols.errors import Code
-from ....protocols.mesi.messages import Name
 from ....protocols.placement.ring import partition_of
 from ....protocols.plugin import Failure, GroupId, Query
 from ...errors import CLOSED, CoterieError, Indeterminate, Timeout
@@ -14,7 +13,7 @@ from ..records import DONE, SENT, UNSENT, Call, Partition
 from ..window import held_too_long
 from .backlog import Backlog
 from .routing import PartitionMap
-from .write_order import is_cache_write, is_removal, name_of, note_given_up
+from .write_order import is_overwrite, is_removal, name_of, note_given_up
 
 CANCELLED = Failure(Code.CANCELLED, "the caller stopped waiting for the write")
 
@@ -36,8 +35,8 @@ class PartitionCalls:
         """Calls wait here until the turn ends and the partition count is known."""
         self.active: dict[GroupId, Partition] = {}
         """Partitions that have pending calls, or recently had."""
-        self.given_up_handlers: list[Callable[[GroupId, Name], None]] = []
-        """Called when a cache write is given up that may still be applied."""
+        self.given_up_handlers: list[Callable[[GroupId, tuple[str, str]], None]] = []
+        """Called when an overwrite is given up that may still be applied."""
         self._routes = routes
         self._completions = completions
         self._abandoned = abandoned
@@ -80,13 +79,13 @@ class PartitionCalls:
         self._abandoned.add(call)
 
     def cancel(self, call: Call) -> None:
-        """Drop an unsent call, or give up a cache write. Any other call keeps running."""
+        """Drop an unsent call, or give up an overwrite. Any other call keeps running."""
         if call.state == UNSENT:
             self.abandon(call)
             is_awaited = call.submitted_at or call.done  # not if `submit` refused it
-            if is_awaited and is_cache_write(call):
+            if is_awaited and is_overwrite(call):
                 self._completions.complete(call, CANCELLED)
-        elif call.state == SENT and is_cache_write(call):
+        elif call.state == SENT and is_overwrite(call):
             self._give_up(call, CANCELLED)
 
     def _give_up(self, call: Call, result: object) -> None:
@@ -124,7 +123,7 @@ class PartitionCalls:
 
     def fail(self, call: Call, error: CoterieError) -> None:
         """Fail a call with `error`, or with `Indeterminate` if it may have been applied. In that
-        case the request stays in flight, unless it is a cache write (see `write_order.py`)."""
+        case the request stays in flight, unless it is an overwrite (see `write_order.py`)."""
         if call.state == UNSENT:
             self.abandon(call)
             self._completions.complete(call, error)
@@ -132,7 +131,7 @@ class PartitionCalls:
             self.finish(call, error)
         else:
             unknown = Indeterminate(f"the request may have been applied: {error}")
-            if is_cache_write(call):
+            if is_overwrite(call):
                 self._give_up(call, unknown)
             else:
                 self._completions.complete(call, unknown)

@@ -1,4 +1,4 @@
-"""The client plugin interface, and the keepalives that the core sends for plugins.
+"""The client plugins of a core, and the keepalives that it sends for them.
 
 A leader keeps a client's soft state (credit, waits) in memory for about a second, so a plugin
 restates it in every keepalive.
@@ -7,51 +7,15 @@ restates it in every keepalive.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Protocol
 
 from ....protocols.errors import Code
-from ....protocols.plugin import Failure, GroupId, Message, Notification, Query, Result
+from ....protocols.plugin import Failure, GroupId, Message
 from ..discovery import PARTITION_COUNT, Discovery
 from ..outbox import Outbox
+from ..plugin import ClientPlugin
 from ..policy import KEEPALIVES_MAX, RETRYABLE
 from ..records import Partition, remember
 from .routing import PartitionMap, is_unresponsive
-
-
-class ClientPlugin(Protocol):
-    """The sans-I/O client side of a partitioned plugin: batches requests, maintains soft state."""
-
-    @property
-    def plugin(self) -> str: ...
-
-    def flush(self, now: float) -> None:
-        """Submit the requests batched during this turn."""
-
-    def groups(self) -> Iterable[GroupId]:
-        """Return the partitions that currently need keepalives."""
-
-    def keepalive(self, group: GroupId, now: float) -> Query | None:
-        """Build a keepalive. Called periodically, on a leader change and after `keepalive_soon`."""
-
-    def on_keepalive(
-        self, group: GroupId, term: int, sent_at: float, result: Result, now: float
-    ) -> None:
-        """Handle the response of the leader of `term`. The core handles retryable failures."""
-
-    def on_notification(self, notification: Notification, now: float) -> None:
-        """Handle a message pushed by a leader. Notifications can be lost or duplicated."""
-
-    def on_leader(self, group: GroupId, term: int, now: float) -> None:
-        """Handle a partition's first known leader, or a change of leader or term."""
-
-    def deadline(self) -> float | None:
-        """Return when `on_deadline` is next due."""
-
-    def on_deadline(self, now: float) -> None: ...
-
-    def close(self, now: float) -> None:
-        """Submit final requests. The core waits for these, and for earlier calls with a `done`
-        callback, until the grace period ends."""
 
 
 class PluginHost:
@@ -130,6 +94,10 @@ class PluginHost:
             self.keepalive_soon(group.number)
         for plugin in self.by_name.values():
             plugin.on_leader(group.number, group.term, now)
+
+    def on_notifications_lost(self, now: float) -> None:
+        for plugin in self.running:
+            plugin.on_notifications_lost(now)
 
     def close(self, now: float) -> None:
         for plugin in self.running:

@@ -1,4 +1,6 @@
-"""Keeps a cache write that its caller has given up from overwriting a later one.
+"""Keeps a write that its caller has given up from overwriting a later one.
+
+This concerns operations that declare `overwrites`, such as those of a cache.
 
 Such a write is not resent, but a copy may still be on its way. The partition refuses that copy once
 it has applied a request with a higher `done_below`. An older call that is still unanswered keeps
@@ -11,10 +13,9 @@ of the key wait for its response.
 from __future__ import annotations
 
 import math
-from typing import Any
 
 from ....protocols.load import is_urgent
-from ....protocols.mesi import messages as mesi
+from ....protocols.traits import OVERWRITES, REMOVALS
 from ..records import Call, Partition
 
 KEYS_MAX = 1_000
@@ -23,25 +24,19 @@ KEYS_MAX = 1_000
 ALL = ""
 """In a name, stands for every key or every cache."""
 
-REMOVALS = frozenset((mesi.Delete, mesi.Clear))
-WRITES = REMOVALS.union(
-    (mesi.Set, mesi.Add, mesi.Cas, mesi.Take, mesi.Increment, mesi.Touch, mesi.WriteBack)
-)
-
 WAITS = "the write was not sent, because an earlier write of its key may still be applied; retry"
 
 
-def is_cache_write(call: Call) -> bool:
-    return type(call.operation) in WRITES
+def is_overwrite(call: Call) -> bool:
+    return type(call.operation) in OVERWRITES
 
 
 def is_removal(call: Call) -> bool:
     return type(call.operation) in REMOVALS
 
 
-def name_of(write: Call) -> mesi.Name:
-    operation: Any = write.operation
-    return (operation.cache, getattr(operation, "key", ALL))
+def name_of(write: Call) -> tuple[str, str]:
+    return OVERWRITES[type(write.operation)](write.operation)
 
 
 def note_given_up(group: Partition, call: Call) -> None:
@@ -76,7 +71,7 @@ def take_waiting(group: Partition, reserved: int) -> list[Call]:
 def _must_wait(group: Partition, call: Call) -> bool:
     given_up = group.given_up
     # The older call may itself wait for a write-back.
-    if not given_up or not is_cache_write(call) or is_urgent(call.operation):
+    if not given_up or not is_overwrite(call) or is_urgent(call.operation):
         return False
     cache, key = name_of(call)
     if key == ALL:

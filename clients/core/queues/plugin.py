@@ -7,10 +7,12 @@ what to do; `flush` does it.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from typing import Self
 
 from ....protocols.plugin import GroupId, Notification, Query, Result
 from ....protocols.queue.messages import (
     ACK,
+    DONE,
     DRAINED,
     EXTEND,
     ConditionMet,
@@ -21,11 +23,14 @@ from ....protocols.queue.messages import (
     Put,
     QueueSettings,
     Settle,
+    Settled,
     Settlement,
+    Stored,
     UpdateCredit,
 )
 from ...errors import CLOSED, Busy, CoterieError
 from ..core import Core
+from ..plugin import ClientPlugin, Environment
 from ..policy import NEVER
 from ..records import Call
 from .automatic import AutomaticSettlements
@@ -57,8 +62,8 @@ from .timeouts import ReceiverTimeouts
 from .waits import QueueWaits
 
 
-class QueueClientPlugin:
-    """Implements `ClientPlugin` for queues."""
+class QueueClientPlugin(ClientPlugin):
+    """It is also a `DirectWriter`."""
 
     plugin = PLUGIN
 
@@ -77,6 +82,10 @@ class QueueClientPlugin:
             registry, self._streams, self._receivers, self._timeouts, automatic
         )
         self._closing = False
+
+    @classmethod
+    def create(cls, port: Core, environment: Environment) -> Self:
+        return cls(port, environment.warn)
 
     # Called by the driver
 
@@ -117,6 +126,13 @@ class QueueClientPlugin:
             # The extension schedule must learn of an extend.
             return None if request.row.verb == EXTEND else operation_alone(request)
         return None
+
+    def direct_result(self, response: object) -> object:
+        if type(response) is Stored and response.ids:
+            return response.ids
+        if type(response) is Settled and response.outcomes[-1] == DONE:
+            return None
+        return NotImplemented
 
     def prepare_start(
         self, subscription: Subscription, now: float, prefetch_min: int = PREFETCH_MIN
@@ -181,6 +197,9 @@ class QueueClientPlugin:
 
     def cancel(self, request: Call, now: float) -> None:
         """Abandon a request. Puts and settlements that were sent are not undone."""
+        assert isinstance(request, QueueRequest)
+        if request.queue.client != self._registry.core.client:
+            return  # submitted to an earlier core
         if type(request) is PutRequest:
             self._puts.cancel(request)
         elif type(request) is Receiver:

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from ....protocols.errors import Code
-from ....protocols.plugin import Failure, GroupId, Message
+from ....protocols.plugin import Failure, GroupId, Message, Query
 from ....protocols.queue.messages import (
     BLOCK,
     DROP_OLDEST,
@@ -118,8 +118,9 @@ def declaration(name: str, settings: QueueSettings) -> Declare:
 
 
 class QueueRequest(Call, eq=False, kw_only=True):
-    """A caller's request on the queue `key`. Requests are merged into batches, so `operation` is
-    unused. `defaults` are the settings if the queue must be created. Submitting sets `queue`."""
+    """A caller's request on the queue `key`. Requests are merged into batches, so `operation` only
+    says whether it has effects. `defaults` are the settings if the queue must be created.
+    Submitting sets `queue`."""
 
     plugin: str = PLUGIN
     operation: Message = DEFAULT_SETTINGS
@@ -137,6 +138,8 @@ class PutRequest(QueueRequest, eq=False, kw_only=True):
     - `number`: submission order, which retries preserve.
     """
 
+    is_direct_write = True
+
     rows: tuple[Row, ...]
     size: int = 0
     atomic: bool = False
@@ -152,6 +155,8 @@ class SettleRequest(QueueRequest, eq=False, kw_only=True):
     `lease` is set if this client received the message. `persistent`: the program cannot repeat it,
     so the client retries it even after reporting an error."""
 
+    is_direct_write = True
+
     row: Settlement
     lease: Lease | None = None
     persistent: bool = False
@@ -159,6 +164,8 @@ class SettleRequest(QueueRequest, eq=False, kw_only=True):
 
 class JoinRequest(QueueRequest, eq=False, kw_only=True):
     """A wait until the queue is drained."""
+
+    operation: Message = Query()
 
 
 class Receipt(msgspec.Struct, eq=False):
@@ -253,6 +260,7 @@ class Receiver(QueueRequest, eq=False, kw_only=True):
     - `unserved_at`: the first keepalive response after that with nothing on its way.
     """
 
+    operation: Message = Query()
     subscription: Subscription | None = None
     stream: Stream = msgspec.field(default_factory=lambda: NO_STREAM)
     max_messages: int = 1

@@ -22,8 +22,7 @@ from ....protocols.topic.messages import (
     UpdateFeed,
 )
 from ...errors import CLOSED, Busy, CoterieError, Unavailable
-from ..core import Core
-from ..records import Call
+from ..plugin import Call, ClientPort
 from .publisher import denied_topic
 from .records import Subscriber, SubscribeRequest
 
@@ -35,7 +34,11 @@ class Feed:
     """`on_ready` asks for a `flush`."""
 
     def __init__(
-        self, core: Core, group: GroupId, on_ready: Callable[[Feed], None], acknowledge_bytes: int
+        self,
+        core: ClientPort,
+        group: GroupId,
+        on_ready: Callable[[Feed], None],
+        acknowledge_bytes: int,
     ) -> None:
         self._acknowledge_bytes = acknowledge_bytes
         self._core = core

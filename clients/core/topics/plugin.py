@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
-from ....protocols.plugin import GroupId, Notification, Result
+from ....protocols.plugin import GroupId, Notification
 from ....protocols.topic.messages import FEED_S, PLUGIN, Publish, Relayed
 from ...errors import CLOSED, CoterieError
-from ..calls import Deadlines
-from ..core import DEADLINES_MIN, Core
-from ..policy import NEVER, next_keepalive
-from ..records import Call
+from ..plugin import NEVER, Call, ClientPlugin, ClientPort, Deadlines, next_keepalive
 from .feed import Feed
 from .publisher import Publisher
 from .records import PublishRequest, SubscribeRequest, UnsubscribeRequest, WaitRequest
@@ -24,10 +19,10 @@ ACKNOWLEDGE_BYTES = 1 << 20
 UNSUBSCRIBED = "the subscription is closed; subscribe again"
 
 
-class TopicClientPlugin:
+class TopicClientPlugin(ClientPlugin):
     plugin = PLUGIN
 
-    def __init__(self, core: Core, acknowledge_bytes: int = ACKNOWLEDGE_BYTES) -> None:
+    def __init__(self, core: ClientPort, acknowledge_bytes: int = ACKNOWLEDGE_BYTES) -> None:
         self._core = core
         self._acknowledge_bytes = acknowledge_bytes
         self._publishers: dict[GroupId, Publisher] = {}
@@ -36,9 +31,8 @@ class TopicClientPlugin:
         """They wait for the partition count."""
         self._probing = False
         self._ready: dict[Publisher | Feed, None] = {}
-        self._deadlines = Deadlines(DEADLINES_MIN)
+        self._deadlines = Deadlines()
         self._renew_at = NEVER
-        core.watch.poll_handlers.append(self._renew)
 
     def submit(self, call: Call, now: float) -> None:
         """Take a `TopicRequest`. Raises `CoterieError` after `close`."""
@@ -141,18 +135,10 @@ class TopicClientPlugin:
             for part in ready:
                 part.flush(now)
             if any(type(part) is Feed and not part.is_idle for part in ready):
-                self._core.watch.renew(now)
+                self._core.watch_leaders(now)
 
-    def groups(self) -> Iterable[GroupId]:
-        return ()  # Feeds need no fast keepalives.
-
-    def keepalive(self, group: GroupId, now: float) -> None:
-        return None
-
-    def on_keepalive(
-        self, group: GroupId, term: int, sent_at: float, result: Result, now: float
-    ) -> None:
-        """There are none."""
+    def on_notifications_lost(self, now: float) -> None:
+        self._renew(now)
 
     def on_notification(self, notification: Notification, now: float) -> None:
         if type(notification) is Relayed and notification.group in self._feeds:

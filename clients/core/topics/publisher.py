@@ -17,15 +17,18 @@ from ....protocols.topic.messages import (
     size_of,
 )
 from ...errors import Busy, CoterieError, Indeterminate, Unavailable
-from ..core import CALLS_MAX, Core
-from ..records import Call
+from ..plugin import Call, ClientPort
 from .records import PublishRequest
+
+WAITING_MAX = 65_536
 
 
 class Publisher:
     """`on_ready` asks for a `flush`."""
 
-    def __init__(self, core: Core, group: GroupId, on_ready: Callable[[Publisher], None]) -> None:
+    def __init__(
+        self, core: ClientPort, group: GroupId, on_ready: Callable[[Publisher], None]
+    ) -> None:
         self._core = core
         self._group = group
         self._on_ready = on_ready
@@ -34,8 +37,8 @@ class Publisher:
         self._numbered = 0
 
     def add(self, request: PublishRequest) -> None:
-        if len(self._waiting) >= CALLS_MAX:
-            text = f"{CALLS_MAX} messages wait to be published; wait for some to complete"
+        if len(self._waiting) >= WAITING_MAX:
+            text = f"{WAITING_MAX} messages wait to be published; wait for some to complete"
             self._core.complete(request, Busy(text))
             return
         self._numbered += 1

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from ....protocols.plugin import Message, Query
 from ....protocols.topic.messages import PLUGIN
-from ..records import Call
+from ..plugin import Call
 
 
 class Buffered(NamedTuple):

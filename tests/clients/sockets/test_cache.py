@@ -15,6 +15,7 @@ import pytest
 import coterie
 from coterie.clients.cache import cache as cache_api
 from coterie.clients.core import cache as core_cache
+from coterie.clients.core.cache import CacheClientPlugin
 from coterie.clients.core.core import Call
 from coterie.protocols.mesi.messages import Inspect, Inspected
 
@@ -152,7 +153,7 @@ def test_a_near_hit_sends_nothing_and_a_remote_write_invalidates_it(
     client: coterie.Client, other: coterie.Client, name: str
 ) -> None:
     cache, near = client.cache(name), other.cache(name, near=100)
-    cacher = lambda: other._driver.caches().cacher  # noqa: E731
+    cacher = lambda: other._driver.plugin(CacheClientPlugin).cacher  # noqa: E731
     cache["k"] = b"0"
     for number in range(1, 50):
         assert near["k"] == b"%d" % (number - 1)
@@ -198,7 +199,7 @@ def test_one_near_cache_per_name_of_the_largest_size(client: coterie.Client, nam
     small.set_many({f"k{number}": b"v" for number in range(40)})
     for cache in (small, large, small):
         cache.get_many([f"k{number}" for number in range(40)])
-    lru = client._driver.caches().open_lru(name, 1)
+    lru = client._driver.plugin(CacheClientPlugin).open_lru(name, 1)
     assert lru.capacity == 30 and len(lru.lines) == 30
 
 

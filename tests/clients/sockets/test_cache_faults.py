@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 import coterie
+from coterie.clients.core.cache import CacheClientPlugin
 from coterie.protocols.placement.ring import partition_of
 
 from support.clusters import new_cluster
@@ -133,7 +134,7 @@ def test_a_node_that_slept_through_a_write_serves_the_new_value(
     cache["k"] = b"1"
     where = "/cache/slept/k"
     assert http_request(own.http[sleeper], "GET", where).body == b"1"
-    clients[2]._driver.caches()._reads._node = own.endpoints[(sleeper + 1) % 3]
+    clients[2]._driver.plugin(CacheClientPlugin)._reads._node = own.endpoints[(sleeper + 1) % 3]
     own.pause(sleeper)
     try:
         cache["k"] = b"2"

@@ -89,7 +89,7 @@ def test_a_dirty_line_survives_eviction_and_expires_with_its_ttl(caches, no_time
 def test_the_timer_cleans_the_line(caches):
     owner, _ = caches
     modify(owner, b"1")
-    until(lambda: not owner._channel.driver.cache_plugin.has_dirty_lines(), "the write-back")
+    until(lambda: not owner._channel.driver.plugins["mesi"].has_dirty_lines(), "the write-back")
 
 
 def test_threads_write_while_lines_are_recalled(caches):
@@ -140,7 +140,7 @@ def test_a_task_that_never_suspends_loses_nothing(cluster):
             while await cache.set("k", b"1"):
                 pass
             end = time.monotonic() + 10
-            while client._driver.cache_plugin.has_dirty_lines():
+            while client._driver.plugins["mesi"].has_dirty_lines():
                 assert await cache.get("k") == b"1" and time.monotonic() < end
             await cache.flush()
 

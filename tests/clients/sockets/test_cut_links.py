@@ -15,6 +15,7 @@ import pytest
 import coterie
 from coterie.bench.verification.chaos import namespaces
 from coterie.clients.core.policy import NEVER, QUIET_S
+from coterie.clients.core.queues.plugin import QueueClientPlugin
 from coterie.clients.runtime import driver
 from coterie.clients.runtime.clock import now
 
@@ -135,7 +136,9 @@ def test_clients_outlast_a_cut_link_to_the_leader(on_site, way):
         consumed = asyncio.create_task(consumer.queue(name).get())
         subscription = await site.client().topic(name).subscribe().__aenter__()
         heard = asyncio.create_task(subscription.get())
-        await eventually(lambda: consumer._driver.queues()._flow.refresh_at < NEVER, "it parks")
+        await eventually(
+            lambda: consumer._driver.plugin(QueueClientPlugin)._flow.refresh_at < NEVER, "it parks"
+        )
         await eventually(lambda: -now() % QUIET_S < 0.3, "the renewals are about to leave")
 
         site.cut(leader)

@@ -8,6 +8,7 @@ import pytest
 
 import coterie
 from coterie.bus.direct_sockets import DirectSockets
+from coterie.clients.core.cache import CacheClientPlugin
 from coterie.clients.core.outbox import UNRESERVED
 from coterie.clients.core.records import Call
 from coterie.clients.errors import result_of
@@ -35,7 +36,10 @@ def client(current_cluster, name, monkeypatch):
             client.queue(name).put(b"")
             client.queue(name).get().ack()
         cache = client.cache(name)
-        until(lambda: cache.get("k") or client._driver.caches()._reads.homes.settled, "homes")
+        until(
+            lambda: cache.get("k") or client._driver.plugin(CacheClientPlugin)._reads.homes.settled,
+            "homes",
+        )
         settle(client)
         yield client
         sockets = [*sockets_of(client._driver), *client._thread._direct._sockets.open.values()]

@@ -14,6 +14,7 @@ import pytest
 
 import coterie
 from coterie.clients.core.queues import settlements
+from coterie.clients.core.queues.plugin import QueueClientPlugin
 from coterie.clients.core.queues.settlements import Settlements
 from coterie.clients.queues import message as message_module
 
@@ -465,7 +466,10 @@ def test_a_switch_to_block_applies_to_the_next_put(client: coterie.Client, name:
     results: list[str] = []
     putting = threading.Thread(target=lambda: results.append(q.put(b"2", timeout=DEADLINE_S)))
     putting.start()
-    until(lambda: client._driver.queues()._registry.queues[name].blocked, "it waits for room")
+    until(
+        lambda: client._driver.plugin(QueueClientPlugin)._registry.queues[name].blocked,
+        "it waits for room",
+    )
     q.get().ack()
     putting.join(DEADLINE_S)
     assert len(results) == 1

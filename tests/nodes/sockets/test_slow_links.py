@@ -151,7 +151,7 @@ def test_queues_and_caches_work_over_slow_links(cluster):
             if n % 5 == 4:
                 assert b.cache("progress")["k"] == b"%d" % n
             elif n % 5 == 2:
-                until(lambda: not a._driver.cache_plugin.has_dirty_lines(), "the write-back")
+                until(lambda: not a._driver.plugins["mesi"].has_dirty_lines(), "the write-back")
         cache.flush()
 
     def bounded(a, b):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 from typing import Any
 
+from .....clients.core.plugin import ClientPlugin
 from .....protocols.errors import Code, definite
 from .....protocols.placement.ring import partition_of
 from .....protocols.plugin import Failure, GroupId, Notification, Query, Result
@@ -34,7 +35,7 @@ READS = 0.4
 CLOSING_AMOUNT = 2
 
 
-class PartitionWorkload(Workload):
+class PartitionWorkload(Workload, ClientPlugin):
     """A workload that is also a client-side plugin, whose keepalives read the counters."""
 
     plugin = "tally"
