@@ -6,10 +6,12 @@ Windows and their responses keep their order, so that equal states give equal sn
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import msgspec
 
+from .faults import PluginError, indeterminate, is_third_party
 from .plugin import (
     Cancel,
     Cancelled,
@@ -22,9 +24,13 @@ from .plugin import (
     Result,
     SessionId,
 )
+from .round_trip import RoundTrip
 
 CHUNK_RESPONSES, CHUNK_BYTES = 1_000, 64 * 1024
 """The approximate size of a snapshot chunk of windows."""
+
+_SHARED = RoundTrip(())
+_UNENCODABLE = indeterminate("a plugin returned an invalid result")
 
 
 class Payload(msgspec.Struct, array_like=True, gc=False):
@@ -58,12 +64,15 @@ class CommandCodec:
         self._encoder = msgspec.msgpack.Encoder()
         self._outer = msgspec.msgpack.Decoder(list[Payload])
         self._inner: dict[str, msgspec.msgpack.Decoder[Any]] = {}
-        self._owners: dict[type[Any], str] = {Failure: "", Cancelled: ""}
+        self._owners: dict[type[Any], str] = {Failure: "", Cancelled: "", type(None): ""}
         self._results = {"": msgspec.msgpack.Decoder(Failure | Cancelled)}
         self._rows = msgspec.msgpack.Decoder(list[WindowRow])
         self._trim: dict[type[Any], Any] = {}
         """By type, how to omit unset fields that older nodes do not know (`versions.since`)."""
+        self.third_party: dict[str, RoundTrip] = {}
         for plugin, messages in types_by_plugin.items():
+            if any(map(is_third_party, messages)):
+                self.third_party[plugin] = RoundTrip(messages)
             self._trim |= {m: m.__trimmed__ for m in messages if hasattr(m, "__trimmed__")}
             results: list[Any] = [m for m in messages if issubclass(m, Result)]
             if results:
@@ -92,8 +101,12 @@ class CommandCodec:
             count += 1
             for sequence, response in window.responses.items():
                 trim = self._trim.get(type(response))
-                encoded = encode(trim(response) if trim else response)
-                row.responses.append((sequence, owners[type(response)], msgspec.Raw(encoded)))
+                try:
+                    owner = owners[type(response)]
+                    encoded = encode(trim(response) if trim else response)
+                except Exception:  # stored before `features.CHECKED_RESULTS`
+                    owner, encoded = "", encode(_UNENCODABLE)
+                row.responses.append((sequence, owner, msgspec.Raw(encoded)))
                 count += 1
                 size += len(encoded)
                 if count >= CHUNK_RESPONSES or size >= CHUNK_BYTES:
@@ -114,7 +127,31 @@ class CommandCodec:
                 head = (row.client, row.done_below, row.last_not_after_us)
                 window = windows[row.key] = Window(*head, responses={})
             for sequence, owner, response in row.responses:
-                window.responses[sequence] = self._results[owner].decode(response)
+                window.responses[sequence] = self._decode_result(owner, response)
+
+    def _decode_result(self, owner: str, data: msgspec.Raw) -> Any:
+        if owner and owner not in self.third_party:
+            return self._results[owner].decode(data)
+        with suppress(Exception):
+            result = self._results[owner].decode(data)
+            trim = self._trim.get(type(result))
+            if self._encoder.encode(trim(result) if trim else result) == bytes(data):
+                return result
+        return self._rebuild(owner, data) if owner else _SHARED.rebuild(data)
+
+    def _rebuild(self, plugin: str, data: msgspec.Raw) -> Any:
+        try:
+            return self.third_party[plugin].rebuild(data)
+        except Exception as error:
+            raise PluginError(plugin, "reading a stored message", error) from error
+
+    def storable(self, plugin: str, result: Result) -> Result:
+        """What a window keeps of a third-party result: a copy, as it may share mutable state."""
+        try:
+            copy: Result = self.third_party[plugin].copy(result, Result)
+        except Exception:  # Its text may differ between nodes, so only the first response has it.
+            return indeterminate(f"plugin {plugin!r} returned an invalid result")
+        return copy
 
     def encode(self, commands: Sequence[Command]) -> bytes:
         return self._encoder.encode([self._row(command) for command in commands])
@@ -135,11 +172,21 @@ class CommandCodec:
                 outer.done_below,
                 outer.not_after_us,
                 outer.sequences,
-                self._inner[outer.plugin].decode(outer.operations),
+                self._decode_operations(outer),
                 outer.principals,
             )
             for outer in self._outer.decode(payload)
         ]
+
+    def _decode_operations(self, outer: Payload) -> Any:
+        try:
+            return self._inner[outer.plugin].decode(outer.operations)
+        except Exception:
+            if outer.plugin not in self.third_party:
+                raise
+        # A leader of an older release does not check what a plugin proposes.
+        operations = msgspec.msgpack.decode(outer.operations, type=list[msgspec.Raw])
+        return [self._rebuild(outer.plugin, data) for data in operations]
 
 
 class Window(msgspec.Struct):

@@ -10,13 +10,10 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
+from .faults import UnsupportedVersion as UnsupportedVersion
 from .plugin import CONTROL, GroupId, Migration, Plugin, StateMachine
 from .records import Configuration
 from .versions import Versions, check_support
-
-
-class UnsupportedVersion(Exception):
-    """The replicated state needs newer software than this node has."""
 
 
 class Migrations:

@@ -14,9 +14,11 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
 
+from . import features
 from .body_files import Ledger
 from .commands import CommandCodec, Window
 from .errors import Code
+from .faults import blaming, is_third_party
 from .migrations import Migrations
 from .plugin import (
     CONTROL,
@@ -35,7 +37,7 @@ from .plugin import (
     StateMachine,
 )
 from .records import COMMANDS, CONFIGURATION, ClockMark, Entry
-from .snapshot import BODIES, VERSION, WINDOWS, Header, encode
+from .snapshot import BODIES, READABLE_BYTES_MAX, VERSION, WINDOWS, Header, encode
 from .versions import Versions, cluster_version
 
 WINDOW_MAX = 65_536
@@ -72,6 +74,9 @@ NO_PRINCIPAL = Failure(
 
 Reply: TypeAlias = list[Result]
 
+OnFault: TypeAlias = Callable[[str, str, Exception], object]
+"""Gets the plugin, the method and the exception of a fault that the replica survives."""
+
 
 def leader_command(plugin: str, operations: Sequence[Operation | Internal]) -> Command:
     """A command of the leader itself. It has no client, no deadline and no deduplication."""
@@ -105,8 +110,10 @@ class Replica:
         codec: CommandCodec,
         digest_operations: int = DIGEST_OPERATIONS,
         migrations: Migrations | None = None,
+        on_fault: OnFault = lambda *_: None,
     ) -> None:
         self.group = group
+        self.on_fault = on_fault
         self.versions: Versions = ()
         """The versions in force; empty until the first configuration is applied."""
         self._migrations = migrations
@@ -127,8 +134,18 @@ class Replica:
             attach = getattr(machine, "attach", None)
             if attach is not None:
                 attach(self)
-        hooks = [getattr(machine, "deadlines_pending", None) for machine in self.machines.values()]
-        self._pending: list[Callable[[], bool]] = [hook for hook in hooks if hook is not None]
+        self._pending = [n for n, one in self.machines.items() if hasattr(one, "deadlines_pending")]
+
+    def _ask(self, plugin: str, method: str, convert: Callable[[Any], int] = int) -> int:
+        """A machine's estimate. The node can do without that of a faulty plugin."""
+        machine = self.machines[plugin]
+        try:
+            return convert(getattr(machine, method)())
+        except Exception as error:
+            if not is_third_party(type(machine)):
+                raise
+            self.on_fault(plugin, method, error)
+            return 0
 
     @property
     def number(self) -> int:
@@ -189,7 +206,9 @@ class Replica:
 
     def deadlines_pending(self) -> bool:
         """True while something here waits for log time to pass."""
-        return bool(self.windows) or any(pending() for pending in self._pending)
+        return bool(self.windows) or any(
+            self._ask(name, "deadlines_pending", bool) for name in self._pending
+        )
 
     def snapshot(
         self,
@@ -221,19 +240,21 @@ class Replica:
             (BODIES, bodies),
             (WINDOWS, self.codec.encode_windows(windows)),
         ]
-        sections += [(name, machine.snapshot()) for name, machine in self.machines.items()]
+        sections += [(name, _capture(name, machine)) for name, machine in self.machines.items()]
         return encode(header, sections)
 
     def size(self) -> int:
         """How many records a snapshot would hold now."""
         windows = sum(1 + len(window.responses) for window in self.windows.values())
-        return windows + sum(machine.size() for machine in self.machines.values())
+        return windows + sum(self._ask(name, "size") for name in self.machines)
 
     def footprint(self) -> int:
         """An estimate of the machines' bytes, to notice that they have shrunk. Not replicated."""
         return sum(
-            machine.footprint() if hasattr(machine, "footprint") else RECORD_BYTES * machine.size()
-            for machine in self.machines.values()
+            self._ask(name, "footprint")
+            if hasattr(machine, "footprint")
+            else RECORD_BYTES * self._ask(name, "size")
+            for name, machine in self.machines.items()
         )
 
     def schedule_digest(self) -> None:
@@ -248,9 +269,11 @@ class Replica:
         """
         large: list[Any] = [self.windows]
         steps: list[Iterator[None]] = []
-        for machine in self.machines.values():
+        for name, machine in self.machines.items():
             release = getattr(machine, "release", None)
-            if release is not None:
+            if release is not None and is_third_party(type(machine)):
+                steps.append(self._release_guarded(name, release))
+            elif release is not None:
                 released = release()
                 if isinstance(released, Iterator):
                     steps.append(released)
@@ -258,17 +281,16 @@ class Replica:
                     large += released
         self.machines.clear()
         self._pending.clear()
-        for records in large:
-            while records:
-                if isinstance(records, list):
-                    del records[-RELEASE_STEP:]
-                else:
-                    for _ in range(min(len(records), RELEASE_STEP)):
-                        records.popitem()
-                yield
-            records.clear()  # an emptied dict keeps its table
+        yield from _empty(large)
         for step in steps:
             yield from step
+
+    def _release_guarded(self, plugin: str, release: Callable[[], Any]) -> Iterator[None]:
+        try:
+            released = release()
+            yield from released if isinstance(released, Iterator) else _empty(released)
+        except Exception as error:
+            self.on_fault(plugin, "release", error)
 
     def check(self) -> None:
         for machine in self.machines.values():
@@ -294,6 +316,9 @@ class Replica:
             window.forget_below(command.done_below)
         done_below, responses, apply = window.done_below, window.responses, machine.apply
         acting, principals = bool(command.principals), iter(command.principals)
+        checks = command.plugin in self.codec.third_party and moment.supports(
+            features.CHECKED_RESULTS
+        )
         replies: Reply = []
         for sequence, operation in zip(command.sequences, operations, strict=True):
             result: Result | None
@@ -318,7 +343,9 @@ class Replica:
                             result = NO_PRINCIPAL
                         else:
                             result = apply(moment, operation)
-                        responses[sequence] = result
+                        responses[sequence] = (
+                            self.codec.storable(command.plugin, result) if checks else result
+                        )
             replies.append(result)
         return replies
 
@@ -407,6 +434,33 @@ class Replica:
             del windows[oldest]
 
 
+def _capture(plugin: str, machine: StateMachine) -> Iterator[bytes]:
+    """Call `snapshot` now, and check its chunks as they are encoded."""
+    with blaming(plugin, machine, "snapshot"):
+        chunks = machine.snapshot()
+
+    def checked() -> Iterator[bytes]:
+        with blaming(plugin, machine, "snapshot"):
+            for chunk in chunks:
+                if memoryview(chunk).nbytes > READABLE_BYTES_MAX:
+                    raise OverflowError("a chunk exceeds 1 GiB")
+                yield chunk
+
+    return checked()
+
+
+def _empty(containers: Iterable[Any]) -> Iterator[None]:
+    for records in containers:
+        while records:
+            if isinstance(records, list):
+                del records[-RELEASE_STEP:]
+            else:
+                for _ in range(min(len(records), RELEASE_STEP)):
+                    records.popitem()
+            yield
+        records.clear()  # an emptied dict keeps its table
+
+
 class Replicas(dict[GroupId, Replica]):
     """The replicas on a node. `machines` creates the state machines of a group."""
 
@@ -419,6 +473,7 @@ class Replicas(dict[GroupId, Replica]):
     ) -> None:
         super().__init__()
         self.migrations = migrations
+        self.on_fault: OnFault = lambda *_: None
         self._machines = machines
         self._codec = codec
         self._digest_operations = digest_operations
@@ -426,5 +481,10 @@ class Replicas(dict[GroupId, Replica]):
     def make(self, group: GroupId) -> Replica:
         """Create an empty replica without registering it."""
         return Replica(
-            group, self._machines(group), self._codec, self._digest_operations, self.migrations
+            group,
+            self._machines(group),
+            self._codec,
+            self._digest_operations,
+            self.migrations,
+            self.on_fault,
         )

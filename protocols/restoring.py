@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import msgspec
 
 from .body_files import BackupPiece
-from .migrations import UnsupportedVersion
+from .faults import UnsupportedVersion, blaming
 from .replica import Replica
 from .snapshot import BODIES, WINDOWS, DamagedSnapshot, Header, Reader
 
@@ -17,7 +17,7 @@ OnBodies = Callable[[BackupPiece], None]
 
 @contextmanager
 def _as_damage() -> Iterator[None]:
-    """Turn any exception, including a third-party machine's, into `DamagedSnapshot`."""
+    """Turn any exception, except a third-party plugin's, into `DamagedSnapshot`."""
     try:
         yield
     except (DamagedSnapshot, UnsupportedVersion):
@@ -51,7 +51,8 @@ class Restoring:
                 elif section == BODIES and self._on_bodies is not None:
                     pieces.append(msgspec.msgpack.decode(chunk, type=BackupPiece))
                 else:
-                    replica.machines[section].restore(chunk)
+                    with blaming(section, replica.machines[section], "restore"):
+                        replica.machines[section].restore(chunk)
         if self._on_bodies is not None:
             for piece in pieces:  # outside the block, because a disk error is not damage
                 self._on_bodies(piece)
@@ -62,8 +63,9 @@ class Restoring:
         if header is None or not self._reader.complete:
             raise DamagedSnapshot("its end is missing")
         with _as_damage():
-            for machine in replica.machines.values():
-                machine.restored()
+            for name, machine in replica.machines.items():
+                with blaming(name, machine, "restored"):
+                    machine.restored()
         replica.header, replica.applied = header, header.index
         replica.moment.number, replica.moment.time_us = header.number, header.time_us
         replica.digest_at = header.digest_at

@@ -22,7 +22,10 @@ HEADER, WINDOWS, BODIES, END = "", "/windows", "/bodies", "."
 """Reserved section names. All others are plugin names. Only a backup has `BODIES`."""
 
 ITEM_BYTES_MAX = 4 << 20
-"""No chunk is larger: about 1,000 records, or a single one of 1 MiB."""
+"""No built-in chunk is larger: about 1,000 records, or a single one of 1 MiB."""
+
+READABLE_BYTES_MAX = 1 << 30
+"""A third-party machine may put its whole state in one chunk."""
 
 CHUNK_ROWS, CHUNK_BYTES = 1_000, 64 * 1024
 
@@ -48,8 +51,7 @@ class Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 def cut(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
-    """Split rows into chunks of at most 1,000 rows and about 64 KiB. A chunk above `ITEM_BYTES_MAX`
-    could be written but never read."""
+    """Split rows into chunks of at most 1,000 rows and about 64 KiB."""
     first = size = 0
     for position, row in enumerate(rows):
         size += len(msgspec.msgpack.encode(row))
@@ -85,7 +87,9 @@ def encode(header: Header, sections: Iterable[Section]) -> Iterator[bytes]:
     yield item(HEADER, msgspec.msgpack.encode(fields if header.clock_mark else fields[:-1]))
     for section, chunks in sections:
         for chunk in chunks:
-            yield item(section, chunk)
+            packed = item(section, chunk)
+            for start in range(0, len(packed), ITEM_BYTES_MAX):  # a backup sends them in frames
+                yield packed[start : start + ITEM_BYTES_MAX]
     yield item(END, b"")
 
 
@@ -97,7 +101,10 @@ class Reader:
         self.complete = False
         self._group = group
         self._crc = 0
-        self._unpacker = msgpack.Unpacker(max_buffer_size=2 * ITEM_BYTES_MAX)
+        # A damaged length must allocate nothing beyond the bytes that were fed.
+        self._unpacker = msgpack.Unpacker(
+            max_buffer_size=READABLE_BYTES_MAX + 2 * ITEM_BYTES_MAX, max_array_len=16
+        )
 
     def feed(self, data: bytes) -> Iterator[tuple[str, bytes]]:
         """Yield the (section, chunk) pairs that `data` completes, except the header. The caller

@@ -16,6 +16,7 @@ import msgspec
 
 from ..body_files import BackupPiece, Blocks, BodyFile, BodySource
 from ..errors import Code
+from ..faults import PLUGIN_FAULT, PluginError
 from ..plugin import ClientId, Failure, GroupId, Result
 from .groups import Groups
 from .messages import StatePiece
@@ -128,6 +129,14 @@ class Copies:
 
     def read(self, client: ClientId, name: Name, piece: int, now: float) -> Result:
         """Return the next piece. Call it only after a read round has confirmed our leadership."""
+        try:
+            return self._read(client, name, piece, now)
+        except PluginError as error:  # only the backup needs this snapshot
+            if client in self._copies:
+                self._close(client)
+            return Failure(Code.MALFORMED, str(error), (PLUGIN_FAULT,))
+
+    def _read(self, client: ClientId, name: Name, piece: int, now: float) -> Result:
         if piece == 0:
             if client in self._copies:
                 self._close(client)

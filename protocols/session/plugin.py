@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from .. import faults
 from ..checking import ValidatingPlugin
 from ..errors import Code
 from ..placement.machine import PlacementTable
@@ -26,7 +27,8 @@ from ..plugin import (
     Request,
     Result,
 )
-from ..replica import NO_DEDUP
+from ..replica import NO_DEDUP, Replica
+from ..round_trip import encode
 from ..term_stamp import stamped
 from ..versions import Versions
 from .batching import KeepaliveBatch
@@ -249,14 +251,11 @@ class SessionPlugin(ValidatingPlugin):
         tokens: list[tuple[int, tuple[int, ...]]] = []
         principals = keepalive.principals or (0,) * len(keepalive.waits)
         for place, (plugin, number) in enumerate(keepalive.waits):
-            machine = machines.get(plugin)
-            if machine is None:
+            if plugin not in machines:
                 return Failure(Code.UNKNOWN_PLUGIN, f"no plugin {plugin!r} has waits here")
             principal = principals[place]
             session = table.by_client.get(principal, 0) if principal else request.session
-            # `news` is the released name, which third-party machines may define instead.
-            wait_state = getattr(machine, "news", None) or machine.wait_state
-            found = wait_state(moment, session, number) if alive else None
+            found = _wait_state(table.replica, plugin, session, number) if alive else None
             together: tuple[int, ...] | None = getattr(found, "tokens", None)
             if type(found) is Failure:
                 if len(failures) < FAILURES_MAX:
@@ -334,6 +333,25 @@ class SessionPlugin(ValidatingPlugin):
         table = self.port.machine(CONTROL)
         assert isinstance(table, SessionTable)
         return table
+
+
+def _wait_state(replica: Replica, plugin: str, session: int, number: int) -> Result | None:
+    """A third-party machine's bug fails its wait, and not the keepalive that carries it."""
+    machine, messages = replica.machines[plugin], replica.codec.third_party.get(plugin)
+    if messages is None:
+        return machine.wait_state(replica.moment, session, number)
+    try:
+        # `news` is the released name.
+        wait_state = getattr(machine, "news", None) or machine.wait_state
+        found = wait_state(replica.moment, session, number)
+        if isinstance(found, Failure):
+            messages.copy(found, Result)
+        tokens = (getattr(found, "token", 0), getattr(found, "tokens", None))
+        msgspec.msgpack.decode(encode(tokens), type=tuple[int, tuple[int, ...] | None])
+    except Exception as error:
+        replica.on_fault(plugin, "wait_state", error)
+        return faults.failure(plugin, "wait_state", error)
+    return found
 
 
 def _is_valid_name(name: str) -> bool:

@@ -171,7 +171,7 @@ def test_contents_of_which_a_machine_can_make_nothing_at_the_end_are_refused(
 ) -> None:
     """The checksums may be right, and a claim name an owner that is nowhere."""
     other = fresh(group)
-    monkeypatch.setattr(type(other.machines["counter"]), "restored", lambda _: {}[10])
+    monkeypatch.setattr(type(other.machines["lock"]), "restored", lambda _: {}[10])
     with pytest.raises(DamagedSnapshot, match="cannot be loaded: KeyError"):
         restore(other, [stream_of(group.replica)])
 

@@ -1,0 +1,68 @@
+"""What becomes of a bug in a third-party plugin.
+
+A node cannot go on without its replicated state. So an error in code that changes, saves or loads
+that state stops the node, with `PluginError`. Any other error fails at most one call, and is
+logged. A bug in a built-in protocol always stops the node.
+"""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from .errors import Code
+from .plugin import Failure
+
+PLUGIN_FAULT = "plugin fault"
+"""In the `detail` of a failure that a plugin's bug caused."""
+
+TEXT_MAX = 500
+
+
+class UnsupportedVersion(Exception):
+    """The replicated state needs newer software than this node has."""
+
+
+class PluginError(UnsupportedVersion):
+    """The replicated state needs a fixed version of a plugin."""
+
+    def __init__(self, plugin: str, where: str, error: Exception) -> None:
+        super().__init__(
+            f"{failure(plugin, where, error).text}{origin(error)}. The data is intact, so keep it,"
+            " and install a fixed version of the plugin"
+        )
+
+
+def is_third_party(kind: type) -> bool:
+    """Whether a plugin, machine or message class is defined outside this package."""
+    return not kind.__module__.startswith(f"{__package__}.")
+
+
+def failure(plugin: str, where: str, error: Exception) -> Failure:
+    """The response to a call that had no effect. No released client retries its code."""
+    cause = traceback.format_exception_only(error)[0].strip()[:TEXT_MAX]
+    text = f"plugin {plugin!r} failed in {where}: {cause}"
+    return Failure(Code.MALFORMED, text.encode(errors="replace").decode(), (PLUGIN_FAULT,))
+
+
+def indeterminate(text: str) -> Failure:
+    """As `failure`, for an operation that may have been applied."""
+    return Failure(Code.STORE_UNSURE, f"{text}; it may have taken effect", (PLUGIN_FAULT,))
+
+
+def origin(error: Exception) -> str:
+    """The line that raised, for the operator."""
+    frames = list(traceback.walk_tb(error.__traceback__))
+    return f" ({frames[-1][0].f_code.co_filename}:{frames[-1][1]})" if frames else ""
+
+
+@contextmanager
+def blaming(plugin: str, machine: object, where: str) -> Iterator[None]:
+    """Turn an exception of a third-party machine into `PluginError`."""
+    try:
+        yield
+    except Exception as error:
+        if is_third_party(type(machine)):
+            raise PluginError(plugin, where, error) from error
+        raise
