@@ -1,0 +1,7 @@
+"""The client halves of the built-in protocols. The runtime and the generic core know none."""
+
+from .core.cache import CacheClientPlugin
+from .core.queues.plugin import QueueClientPlugin
+from .core.topics.plugin import TopicClientPlugin
+
+BUILTIN = (CacheClientPlugin, QueueClientPlugin, TopicClientPlugin)

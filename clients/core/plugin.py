@@ -1,0 +1,113 @@
+"""The interface of a protocol's client half. Like a node's plugin, it does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, ClassVar, NamedTuple, Protocol, Self
+
+from ...protocols.plugin import GroupId, Notification, Query, Result
+from .calls import Deadlines
+from .policy import NEVER, next_keepalive
+from .records import Call
+
+__all__ = [
+    "NEVER", "Call", "ClientPlugin", "ClientPort", "Deadlines", "Environment", "next_keepalive",
+]  # fmt: skip
+
+
+class ClientPort(Protocol):
+    """A client plugin's access to its client."""
+
+    client: int
+    """This client's id. It is a secret."""
+    closing: bool
+
+    @property
+    def partitions(self) -> int:
+        """The number of partitions, or 0 until a call with a key has been sent."""
+
+    @property
+    def group_of(self) -> Callable[[str], GroupId]:
+        """Gives the partition of a key, or 0 while their number is unknown."""
+
+    def submit(self, call: Call, now: float) -> None:
+        """Send a call, with retries. Its `done` callback follows. Raises `CoterieError`."""
+
+    def complete(self, call: Call, result: object) -> None:
+        """Give a result, a `Failure` or an exception to the caller of a request."""
+
+    def watch_leaders(self, now: float) -> None:
+        """Have the nodes announce new leaders for a while. Call it with each renewal."""
+
+
+class Environment(NamedTuple):
+    """What a process gives its client plugins. `endpoints` are the nodes that it prefers."""
+
+    clock: Callable[[], float]
+    warn: Callable[[str], None]
+    endpoints: Sequence[str]
+
+
+class ClientPlugin:
+    """Batches a protocol's requests, and keeps its soft state.
+
+    A plain `Call` goes to the cluster. An instance of a subclass is a *request*, which goes to the
+    client plugin that it names. A client creates that at the first request, and again after a fork.
+    """
+
+    plugin: ClassVar[str]
+    """The name of the node's plugin."""
+
+    def __init__(self, port: ClientPort) -> None:
+        self.port = port
+
+    @classmethod
+    def create(cls, port: Any, environment: Environment) -> Self:
+        """Override this if the constructor needs more than the port."""
+        return cls(port)
+
+    def submit(self, call: Call, now: float, /) -> None:
+        """Take a request, and `complete` it now or later. May raise `CoterieError`."""
+        raise NotImplementedError
+
+    def cancel(self, call: Call, now: float, /) -> None:
+        """The caller has left. The request may have completed, even in an earlier instance."""
+
+    def flush(self, now: float) -> None:
+        """Submit the requests batched during this turn."""
+
+    def groups(self) -> Iterable[GroupId]:
+        """Return the partitions that currently need keepalives."""
+        return ()
+
+    def keepalive(self, group: GroupId, now: float) -> Query | None:
+        """Build a keepalive. Called periodically, and on a leader change."""
+        return None
+
+    def on_keepalive(
+        self, group: GroupId, term: int, sent_at: float, result: Result, now: float
+    ) -> None:
+        """Handle the response of the leader of `term`. The core handles retryable failures."""
+
+    def on_notification(self, notification: Notification, now: float) -> None:
+        """Handle a message pushed by a leader. Notifications can be lost or duplicated."""
+
+    def on_notifications_lost(self, now: float) -> None:
+        """A connection was replaced while `ClientPort.watch_leaders` was in force."""
+
+    def on_leader(self, group: GroupId, term: int, now: float) -> None:
+        """Handle a partition's first known leader, or a change of leader or term."""
+
+    def deadline(self) -> float | None:
+        """Return when `on_deadline` is next due."""
+        return None
+
+    def on_deadline(self, now: float) -> None:
+        """Run the timers that are due."""
+
+    def close(self, now: float) -> None:
+        """Submit final requests. The core waits for these, and for earlier calls with a `done`
+        callback, until the grace period ends."""
+
+    def forget(self) -> None:
+        """Drop what other threads could still read, in a forked child or a reopened client."""
