@@ -7,9 +7,18 @@ from __future__ import annotations
 
 from importlib.metadata import entry_points
 
+from ..protocols.mesi.messages import EXTERNAL
 from ..protocols.plugin import Plugin
+from ..protocols.records import Configuration
 from ..protocols.registry import builtin, discover
 from .config.configuration import NodeConfiguration
+
+CHARTED = ("lock", "queue", "mesi")
+"""The columns of the throughput history, which the dashboards of other releases read too."""
+
+
+def uses_external_store(configuration: Configuration) -> bool:
+    return ("mesi", EXTERNAL) in configuration.plugins
 
 
 def installed(node: NodeConfiguration | None = None, *, external: bool = False) -> list[Plugin]:

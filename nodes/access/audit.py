@@ -10,9 +10,9 @@ from collections.abc import Callable
 from typing import Any, TypeAlias
 
 from ...protocols.errors import Code
-from ...protocols.labels import label_of
 from ...protocols.placement.messages import ReadState, ReportBackup
 from ...protocols.plugin import Failure, Query, Result
+from ...protocols.traits import label_of
 from ...protocols.users.messages import AddUser, UpdateUser
 
 LINES_PER_S = 20
@@ -80,7 +80,7 @@ class Audit:
         for field in _FIELDS:
             if value := getattr(subject, field, None):
                 label = "target" if field in ("name", "node") else field
-                fields[label] = ",".join(value) if isinstance(value, tuple) else value
+                fields[label] = ",".join(map(str, value)) if isinstance(value, tuple) else value
         if token_hash := getattr(subject, "token_hash", b""):
             fields["token_id"] = token_hash[:4].hex()  # shows that a token was replaced
         outcome = code.name.lower() if code else "ok"

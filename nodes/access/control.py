@@ -7,17 +7,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from msgspec.structs import replace
 
 from ...protocols import scopes
+from ...protocols.access import AccessPolicy, policy_of
 from ...protocols.errors import Code
-from ...protocols.labels import label_of
-from ...protocols.mesi.plugin import MesiPlugin
 from ...protocols.placement.messages import ReadState
 from ...protocols.plugin import (
     CONTROL,
+    Cancel,
     ClientId,
     Failure,
     Notification,
@@ -26,30 +26,24 @@ from ...protocols.plugin import (
     Request,
     Result,
 )
-from ...protocols.queue.messages import Settle, SettleOwn
-from ...protocols.queue.plugin import QueuePlugin
 from ...protocols.raft.plugin import Raft
-from ...protocols.session.messages import KeepAliveRequest, LeaderNotification, Locate, SessionList
-from ...protocols.session.plugin import SessionPlugin
-from ...protocols.topic.messages import Relayed, UpdateFeed
-from ...protocols.topic.plugin import TopicPlugin
-from ...protocols.users.messages import PLUGIN, User
-from ...protocols.users.permissions import (
-    ADMIN,
-    ANY_USER,
-    PERMISSIONS,
-    permissions_of,
-    rule_kind,
-    third_party,
+from ...protocols.replica import SESSIONS
+from ...protocols.session.messages import (
+    Described,
+    KeepAliveRequest,
+    LeaderNotification,
+    Locate,
+    SessionList,
 )
+from ...protocols.session.plugin import SessionPlugin
+from ...protocols.traits import ADMIN, ANY_USER, Permission, label_of
+from ...protocols.users.messages import PLUGIN, User
+from ...protocols.users.permissions import permissions_of
 from ...protocols.users.rules import (
     BACKUP,
     INITIAL_ADMIN,
     NODE,
-    QUEUE,
     READ,
-    TOPIC,
-    WRITE,
     Rights,
     Rule,
     governed_by,
@@ -59,7 +53,7 @@ from ..engine.engine import Effects, Engine
 from ..engine.version_gate import select
 from .audit import Audit, Log
 from .freshness import Freshness
-from .redaction import REDACTIONS
+from .redaction import REDACTIONS, redact_described
 
 TICK_S = 0.05
 CATCH_UP_S = 3.0
@@ -78,8 +72,8 @@ OUT_OF_DATE = Failure(
 _UNREPLICATED = {rights.user.id: rights for rights in (NODE, INITIAL_ADMIN)}
 _IN_KEY_FILES = tuple(_UNREPLICATED.values())
 """No log entry revokes these, so a node need not be current to accept them."""
+_NO_POLICY = AccessPolicy()
 _REMOVED = Rights(User("(removed)"))
-_REWRITTEN = frozenset((KeepAliveRequest, Settle))
 
 
 class AccessControl:
@@ -107,18 +101,21 @@ class AccessControl:
         self._address_of = address_of
         self._admins: dict[tuple[int, str], str] = {}
         """Names by id and key. An action is logged with its outcome, when its user may be gone."""
-        self._queues = next(plugin for plugin in plugins if isinstance(plugin, QueuePlugin))
-        self._sessions = next(plugin for plugin in plugins if isinstance(plugin, SessionPlugin))
-        self._topics = next(plugin for plugin in plugins if isinstance(plugin, TopicPlugin))
-        next(plugin for plugin in plugins if isinstance(plugin, MesiPlugin)).private = True
-        self._permissions = dict(PERMISSIONS)
-        for plugin in third_party(plugins):
+        self._sessions = cast(SessionPlugin, engine.called(SessionPlugin.name))
+        self._policies = {plugin.name: policy_of(plugin) for plugin in plugins}
+        self._owners = {kind: plugin.name for plugin in plugins for kind in plugin.messages}
+        self._permissions: dict[type[Any], Permission] = {Cancel: ANY_USER}
+        for plugin in plugins:
             self._permissions |= permissions_of(plugin)
-            if plugin.name == BACKUP:  # The rules for that plugin must not open all data.
+        for policy in self._policies.values():
+            if policy.kind == BACKUP:  # The rules for that plugin must not open all data.
                 self._permissions[ReadState] = ADMIN
-        self._audited = {kind for kind, needed in PERMISSIONS.items() if needed is ADMIN}
+            if policy.on_enforced is not None:
+                policy.on_enforced()
+        self._audited = {kind for kind, needed in self._permissions.items() if needed is ADMIN}
         self._audited.add(ReadState)
         self._redactions = dict(REDACTIONS)
+        self._redactions[Described] = partial(redact_described, plugins)
         self._redactions[SessionList] = self._own_sessions
         self._freshness = Freshness(engine.identity.node)
         self._tick_at = 0.0
@@ -189,11 +186,10 @@ class AccessControl:
             return None
         if not user.admin:
             request = self._permitted(rights, request)
-            request.readable = partial(rights.allows, rule_kind(request.plugin), READ)
         if not self._audited.isdisjoint(map(type, request.operations)):
             self._remember_admin(user, key)
-        if not _REWRITTEN.isdisjoint(map(type, request.operations)):
-            request.operations = [self._scope(rights, o) for o in request.operations]
+        if request.plugin == SESSIONS:
+            request.operations = [_scope(user, o) for o in request.operations]
         request.client = scopes.scoped(user.id, request.client)
         if request.principals:
             request.principals = [scopes.scoped(user.id, one) for one in request.principals]
@@ -228,25 +224,35 @@ class AccessControl:
 
     def _permitted(self, rights: Rights, request: Request) -> Request:
         denied: dict[int, Failure] = {}
-        deny = partial(self._deny, rights, request.route)
-        for position, operation in enumerate(request.operations):
-            kind, mode, names_of = self._permissions.get(type(operation), ADMIN)
-            names = names_of(operation)
-            if names is None:
-                if not rights.allows_all(kind, mode):
-                    denied[position] = deny(type(operation), Rule(kind, "*", mode))
-                continue
-            for name in names:
-                if not rights.allows(kind, mode, name):
-                    denied[position] = deny(type(operation), Rule(kind, name[:255], mode))
-                    break
+        policy = self._policies.get(request.plugin, _NO_POLICY)
+        request.readable = partial(rights.allows, policy.kind, READ)
+        restrict = policy.restrict
+        operations = request.operations = list(request.operations)
+        for position, operation in enumerate(operations):
+            message = type(operation)
+            needed = self._permissions.get(message, ADMIN)
+            try:
+                if names := _denied_names(rights, needed, operation):
+                    denied[position] = self._deny(rights, request.route, needed, message, names[0])
+                elif message in restrict:
+                    operations[position] = restrict[message](operation)
+            except Exception as error:
+                denied[position] = self._failed(request.plugin, error)
         if not denied:
             return request
         self._refused.append((select(request, list(denied)), list(denied.values())))
         return select(request, [n for n in range(len(request.operations)) if n not in denied])
 
-    def _deny(self, rights: Rights, route: Any, request: type[Any], needed: Rule) -> Failure:
-        user, (kind, name, mode) = rights.user.name, needed
+    def _failed(self, plugin: str, error: Exception) -> Failure:
+        """A bug in a plugin's permissions allows nothing, and stops nothing else."""
+        text = f"the plugin {plugin!r} raised {error!r:.200} in a permission check; fix the plugin"
+        self.audit.denied("", "", plugin, text)
+        return Failure(Code.PERMISSION_DENIED, text)
+
+    def _deny(
+        self, rights: Rights, route: Any, needed: Permission, request: type[Any], name: str
+    ) -> Failure:
+        user, kind, mode, name = rights.user.name, needed.kind or "", needed.mode, name[:255]
         rule = Rule(*governed_by(kind, name), mode)
         needs = f"the rule {str(rule)!r}" if kind else "the admin role"
         self.audit.denied(user, self._address_of(route), label_of(request), f"needs {needs}")
@@ -254,16 +260,6 @@ class AccessControl:
         if rights.user.id == scopes.NODE:
             advice = "that node is being removed, so use another key"
         return Failure(Code.PERMISSION_DENIED, f"user {user!r} needs {needs}; {advice}", (name,))
-
-    def _scope(self, rights: Rights, operation: Any) -> Any:
-        """Handle the requests that refer to a client other than through the frame's header."""
-        user, kind = rights.user, type(operation)
-        if kind is Settle and not user.admin:
-            return SettleOwn(operation.queue, operation.rows)
-        if kind is KeepAliveRequest and operation.principals:
-            principals = tuple(scopes.scoped(user.id, one) for one in operation.principals)
-            return replace(operation, principals=principals)
-        return operation
 
     # Responses
 
@@ -274,16 +270,27 @@ class AccessControl:
         if type(notification) is LeaderNotification:
             return notification  # like `Located`, which a removed user gets too
         user = scopes.user_of(client)
-        current = self._engine.now < self._freshness.until
-        if type(notification) is Relayed and user >= scopes.FIRST_USER and not current:
-            return None  # A feed lasts longer than a removal may take.
         rights = self._rights_of_receiver(user, route)
         if rights is None:
             return None
-        if type(notification) is Relayed and not rights.allows_all(TOPIC, READ):
-            return self._readable_rows(rights, client, route, notification)
-        shown: Notification = self._redact(rights, notification)
-        return shown
+        needed = self._permissions.get(type(notification))
+        if needed is None:
+            shown: Notification = self._redact(rights, notification)
+            return shown
+        if user >= scopes.FIRST_USER and self._engine.now >= self._freshness.until:
+            return None  # A subscription lasts longer than a removal may take.
+        if rights.allows_all(needed.kind or "", needed.mode):
+            return notification
+        plugin = self._owners[type(notification)]
+        try:
+            if not (names := _denied_names(rights, needed, notification)):
+                return notification
+            if trim := self._policies[plugin].trim:
+                deny = partial(self._deny, rights, route, needed)
+                return trim(client, notification, dict.fromkeys(names), deny)
+        except Exception as error:
+            self._failed(plugin, error)
+        return None
 
     def _rights_of_receiver(self, user: int, route: Any) -> Rights | None:
         """None if the user was removed, or the route has a key that was replaced."""
@@ -293,19 +300,6 @@ class AccessControl:
         if may_be_replaced and self._rights_of_key(self._key_of(route)) is None:
             return None
         return self.rights_of(user)
-
-    def _readable_rows(
-        self, rights: Rights, client: ClientId, route: Any, relayed: Relayed
-    ) -> Relayed:
-        """A subscription can outlast its rule. The feed's next renewal tells the client."""
-        names = dict.fromkeys([row[1] for row in relayed.rows])
-        revoked = {name: None for name in names if not rights.allows(TOPIC, READ, name)}
-        if not revoked:
-            return relayed
-        for name in revoked:
-            why = partial(self._deny, rights, route, UpdateFeed, Rule(TOPIC, name, READ))
-            self._topics.feeds.deny(relayed.group, client, name, why)
-        return replace(relayed, rows=tuple(row for row in relayed.rows if row[1] not in revoked))
 
     def finish(self, effects: Effects) -> None:
         """Filter a turn's responses and add its refusals."""
@@ -323,13 +317,22 @@ class AccessControl:
             self.audit.tick(now)
         if removed_at != self._removed_at:
             self._removed_at = removed_at
-            self._queues.stop_deliveries(self._has_lost_queue)
+            self._report_revocation()
             self._sessions.request_polls(self._has_lost_session)
             self._engine.called(self._sessions.name)
 
-    def _has_lost_queue(self, client: ClientId, queue: str) -> bool:
+    def _report_revocation(self) -> None:
+        for plugin, policy in self._policies.items():
+            if policy.on_revoked is not None:
+                self._engine.called(plugin)
+                try:
+                    policy.on_revoked(partial(self._allows, policy.kind))
+                except Exception as error:
+                    self._failed(plugin, error)
+
+    def _allows(self, kind: str, client: ClientId, mode: str, name: str) -> bool:
         rights = self.rights_of(scopes.user_of(client))
-        return rights is None or not rights.allows(QUEUE, WRITE, queue)
+        return rights is not None and rights.allows(kind, mode, name)
 
     def _has_lost_session(self, client: ClientId) -> bool:
         sessions: Any = self._engine.replicas[CONTROL].machines[self._sessions.name]
@@ -368,3 +371,21 @@ class AccessControl:
 
 def _is_discovery(request: Request) -> bool:
     return all(type(operation) is Locate for operation in request.operations)
+
+
+def _denied_names(rights: Rights, needed: Permission, message: Any) -> Sequence[str]:
+    kind, mode, names_of, _ = needed
+    names, kind = names_of(message), kind or ""
+    if isinstance(names, str):
+        return () if rights.allows(kind, mode, names) else (names,)
+    if names is None:
+        return () if rights.allows_all(kind, mode) else ("*",)
+    return [name for name in dict.fromkeys(names) if not rights.allows(kind, mode, name)]
+
+
+def _scope(user: User, operation: Any) -> Any:
+    """A keepalive refers to clients other than through the frame's header."""
+    if type(operation) is KeepAliveRequest and operation.principals:
+        principals = tuple(scopes.scoped(user.id, one) for one in operation.principals)
+        return replace(operation, principals=principals)
+    return operation

@@ -2,47 +2,57 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
+from ...protocols.access import AccessPolicy, Status, policy_of
 from ...protocols.errors import Code
 from ...protocols.lock.messages import AbortNotification, GraphEdges, LockEvents
-from ...protocols.plugin import Cancelled, Failure
+from ...protocols.plugin import Cancelled, Failure, Plugin
 from ...protocols.session.messages import ClientList, Described, KeepAliveResponse
-from ...protocols.topic.messages import PLUGIN as TOPICS
-from ...protocols.users.permissions import BUILT_IN
-from ...protocols.users.rules import LOCK, QUEUE, READ, TOPIC, Rights
+from ...protocols.users.rules import LOCK, READ, Rights
+
+_CONTROL_PLUGINS = ("session", "placement", "lock", "coordination")
+"""Every user sees their totals."""
 
 HIDDEN = "<hidden>"
 """Stands for a lock in a deadlock cycle, whose edges the client needs to find the victim."""
 
 
-def redact_status(rights: Rights, status: dict[str, Any]) -> dict[str, Any]:
-    """A node's status as this user may see it. Totals are kept."""
+def redact_status(
+    rights: Rights, status: dict[str, Any], plugins: Sequence[Plugin]
+) -> dict[str, Any]:
+    """A node's status as this user may see it."""
     if rights.user.admin:
         return status
     shown = dict(status)
-    for name, section in status.items():
-        opaque = isinstance(section, dict) and name not in (*BUILT_IN, "process")
-        if opaque and not rights.allows_all(name, READ):
-            shown[name] = {}
-    queues = {n: q for n, q in status[QUEUE]["queues"].items() if rights.allows(QUEUE, READ, n)}
+    for plugin in plugins:
+        if plugin.name in status and plugin.name not in _CONTROL_PLUGINS:
+            shown[plugin.name] = _section(rights, policy_of(plugin), status[plugin.name])
     victims = [
         {**victim, "cycle": [(*edge[:2], _lock(rights, edge[2])) for edge in victim["cycle"]]}
         for victim in status[LOCK]["victims"]
     ]
-    shown[QUEUE] = {**status[QUEUE], "queues": queues}
     shown[LOCK] = {**status[LOCK], "victims": victims}
-    if TOPICS in status:  # An older node has none.
-        listed = status[TOPICS]["topics"].items()
-        topics = {name: counts for name, counts in listed if rights.allows(TOPIC, READ, name)}
-        shown[TOPICS] = {**status[TOPICS], "topics": topics}
     if overload := status.get("process", {}).get("overload"):
         shown["process"] = {**status["process"], "overload": {**overload, "clients": {}}}
     return shown
+
+
+def _section(rights: Rights, policy: AccessPolicy, section: Status) -> Status:
+    if rights.allows_all(policy.kind, READ):
+        return section
+    if policy.status is None:
+        return {}
+    try:
+        shown = policy.status(section, partial(rights.allows, policy.kind, READ))
+        return msgspec.json.decode(msgspec.json.encode(shown), type=Status)
+    except Exception as error:  # Its text could hold a name.
+        return {"error": f"the plugin's access_policy.status raised {type(error).__name__}"}
 
 
 def _lock(rights: Rights, name: str) -> str:
@@ -77,8 +87,8 @@ def _events(rights: Rights, found: LockEvents) -> LockEvents:
     return replace(found, events=tuple(e for e in found.events if rights.allows(LOCK, READ, e[1])))
 
 
-def _status(rights: Rights, described: Described) -> Described:
-    status = redact_status(rights, msgspec.json.decode(described.status))
+def redact_described(plugins: Sequence[Plugin], rights: Rights, described: Described) -> Described:
+    status = redact_status(rights, msgspec.json.decode(described.status), plugins)
     return Described(msgspec.json.encode(status))
 
 
@@ -93,6 +103,5 @@ REDACTIONS: dict[type[Any], Callable[[Rights, Any], Any]] = {
     KeepAliveResponse: _keepalive,
     GraphEdges: _graph,
     LockEvents: _events,
-    Described: _status,
     ClientList: _own_clients,
 }

@@ -14,8 +14,9 @@ from ...protocols.raft.settings import PARTITIONS_MAX
 from ...protocols.snapshot import DamagedSnapshot
 from ..admin.status import aligned
 from ..monitoring.reasons import describe_groups
+from ..plugins import uses_external_store
 from ..storage.recovery import CannotRecover, RecoveryReport, recover_cluster
-from ..storage.verify import InUse, uses_external_store
+from ..storage.verify import InUse
 from ..storage.wal import ForeignLog
 from .new_cluster import NewCluster, new_cluster_options
 from .progress import byte_bar

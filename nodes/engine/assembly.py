@@ -1,26 +1,26 @@
 """Builds an engine from plugins, replicas and Raft.
 
 Real and simulated nodes both use `assemble`, so the simulator tests the production wiring.
+Only here do plugins get more than their `Port`: those of group 0 that run the cluster, and those
+that use body files or hand their memory to the next leader.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from ...bus.codec import Codec, MessageTypes
+from ...protocols.access import policy_of
 from ...protocols.bodies.messages import MESSAGES as BODY_MESSAGES
 from ...protocols.bodies.service import BodyService
 from ...protocols.bodies.settings import BodySettings
 from ...protocols.bodies.store import Bodies
 from ...protocols.body_files import FileName
 from ...protocols.commands import CommandCodec
-from ...protocols.mesi.plugin import MesiPlugin
 from ...protocols.migrations import Migrations
-from ...protocols.placement.plugin import PlacementPlugin
 from ...protocols.plugin import CONTROL, Plugin
-from ...protocols.queue.plugin import QueuePlugin
 from ...protocols.raft.consensus.application import Application
 from ...protocols.raft.consensus.state.detector import ConnectionAge, no_connection
 from ...protocols.raft.messages import MESSAGES as RAFT_MESSAGES
@@ -29,11 +29,8 @@ from ...protocols.raft.plugin import Raft
 from ...protocols.raft.settings import Settings
 from ...protocols.records import CONFIGURATION, GroupId, GroupState, Identity, Member, Snapshot
 from ...protocols.registry import Registry
-from ...protocols.replica import DIGEST_OPERATIONS, Replica, Replicas
-from ...protocols.session.plugin import SessionPlugin
-from ...protocols.topic.plugin import TopicPlugin
-from ...protocols.users.permissions import third_party
-from ...protocols.users.plugin import UsersPlugin
+from ...protocols.replica import DIGEST_OPERATIONS, SESSIONS, Replica, Replicas
+from ...protocols.users.messages import PLUGIN as USERS
 from ...protocols.versions import CLUSTER, CLUSTER_VERSION, Versions
 from .engine import Engine, machines_of
 
@@ -57,9 +54,7 @@ def replicas_of(plugins: Sequence[Plugin], digest_operations: int = DIGEST_OPERA
 def versions_of(plugins: Sequence[Plugin]) -> Versions:
     """The versions that a node with these plugins supports."""
     # Users and topics came with cluster versions 2 and 4, and have no version of their own.
-    versioned = [
-        (p.name, p.version) for p in plugins if not isinstance(p, UsersPlugin | TopicPlugin)
-    ]
+    versioned = [(p.name, p.version) for p in plugins if not hasattr(p, "follows_cluster_version")]
     return tuple(sorted([(CLUSTER, CLUSTER_VERSION), *versioned]))
 
 
@@ -111,26 +106,31 @@ def assemble(
     engine: Engine = Engine(
         identity, plugins, raft, bodies, replicas, (Introduce, Introduced), seed
     )
-    for plugin in plugins:
-        if isinstance(plugin, PlacementPlugin):
-            plugin.attach(
-                raft.hosted,
-                store,
-                identity.incarnation,
-                settings.partitions,
-                settings.partitions_required,
-                settings.return_s,
-            )
-        elif isinstance(plugin, SessionPlugin):
-            plugin.supported = raft.supported
-            plugin.disk_full = engine.disk_full
-        elif isinstance(plugin, MesiPlugin):
-            plugin.handovers.attach(raft.hosted, partial(engine.called, plugin.name))
-        elif isinstance(plugin, QueuePlugin):
-            plugin.attach(store, bodies.repair, partial(engine.called, plugin.name))
-        elif isinstance(plugin, UsersPlugin):
-            plugin.kinds += tuple(other.name for other in third_party(plugins))
+    named: dict[str, Any] = {plugin.name: plugin for plugin in plugins}
+    if placement := named.pop("placement", None):
+        placement.attach(
+            raft.hosted,
+            store,
+            identity.incarnation,
+            settings.partitions,
+            settings.partitions_required,
+            settings.return_s,
+        )
+    if sessions := named.pop(SESSIONS, None):
+        sessions.supported = raft.supported
+        sessions.disk_full = engine.disk_full
+    if users := named.pop(USERS, None):
+        users.kinds = (*dict.fromkeys(policy_of(one).kind for one in named.values()), *users.kinds)
+    for plugin in _having("leadership_handover", plugins):
+        plugin.leadership_handover.attach(raft.hosted, partial(engine.called, plugin.name))
+    for plugin in _having("attach_body_files", plugins):
+        plugin.attach_body_files(store, bodies.repair, partial(engine.called, plugin.name))
+        bodies.owners[plugin.name] = plugin.quotas.set_room
     return engine
+
+
+def _having(attribute: str, plugins: Sequence[Plugin]) -> list[Any]:
+    return [plugin for plugin in plugins if hasattr(plugin, attribute)]
 
 
 def _application(
@@ -141,8 +141,8 @@ def _application(
 ) -> Application:
     """Without the placement plugin, the configured nodes are the voters."""
     names = [member.node for member in configured]
-    policies = (one.may_promote for one in plugins if isinstance(one, PlacementPlugin))
-    steps = (one.handovers for one in plugins if isinstance(one, MesiPlugin))
+    policies = (one.may_promote for one in _having("may_promote", plugins))
+    steps = (one.leadership_handover for one in _having("leadership_handover", plugins))
     return Application(
         store, next(policies, lambda _, node: node in names), next(steps, None), can_serve
     )

@@ -6,12 +6,13 @@ They use the node's local state, so they work without a quorum.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from importlib.metadata import version
 from typing import Any
 
 import msgspec
 
+from ...protocols.plugin import Plugin
 from ..access.redaction import redact_status
 from ..descriptors import with_descriptors
 from ..monitoring import metrics
@@ -76,10 +77,14 @@ class About:
     """`status` is `NodeProcess.status`; `responding` counts the members that answer."""
 
     def __init__(
-        self, status: Callable[[], dict[str, Any]], responding: Callable[[], Awaitable[int]]
+        self,
+        status: Callable[[], dict[str, Any]],
+        responding: Callable[[], Awaitable[int]],
+        plugins: Sequence[Plugin] = (),
     ) -> None:
         self._status = status
         self._responding = responding
+        self._plugins = plugins
         self.document: Callable[[], dict[str, Any]] = dict
         self._document: asyncio.Task[dict[str, Any]] | None = None
         self._rendering = asyncio.Lock()
@@ -130,7 +135,7 @@ class About:
         if wanted == "prometheus":
             text = await self._render_prometheus(request) + _prometheus(self.figures())
             return Response(text, headers={"Content-Type": metrics.CONTENT_TYPE, "Vary": "Accept"})
-        status = redact_status(request.rights, self._status())
+        status = redact_status(request.rights, self._status(), self._plugins)
         return Response(
             {**metrics.document(status), "http": self.figures()}, 200, {"Vary": "Accept"}
         )
@@ -141,9 +146,11 @@ class About:
         if deprecated not in ("true", "false"):
             raise HttpError(400, "BadRequest", "deprecated must be true or false")
         async with self._rendering:
-            status = msgspec.to_builtins(redact_status(request.rights, self._status()))
+            status = msgspec.to_builtins(
+                redact_status(request.rights, self._status(), self._plugins)
+            )
             return await asyncio.to_thread(
-                metrics.prometheus, status, deprecated=deprecated == "true"
+                metrics.prometheus, status, self._plugins, deprecated=deprecated == "true"
             )
 
     @route("GET /whoami", Caller)

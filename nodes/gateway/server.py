@@ -21,6 +21,7 @@ from ...bus.zeromq import descriptors
 from ...clients.config.key_files import KeyPath, KeysInUse
 from ...clients.errors import CoterieError
 from ...clients.runtime.wire_codec import codec_for
+from ...protocols.plugin import Plugin
 from ...protocols.users.messages import User
 from ...protocols.users.rules import NODE, Rights
 from ..access.control import OUT_OF_DATE, TICK_S, AccessControl
@@ -85,6 +86,7 @@ async def serve(
     stopped: asyncio.Future[int],
     access: AccessControl | None,
     engine: Engine,
+    plugins: Sequence[Plugin],
 ) -> int:
     """Serve HTTP until the node stops, and return its exit code."""
     own = client_endpoint.replace("//0.0.0.0:", "//127.0.0.1:").replace("//[::]:", "//[::1]:")
@@ -98,7 +100,7 @@ async def serve(
     )
     # Or the first request would build it, and stall Raft and the cache leases on this loop.
     await asyncio.to_thread(codec_for, [])
-    gateway = with_descriptors(Gateway, options, status, access, engine)
+    gateway = with_descriptors(Gateway, options, status, access, engine, plugins)
     certificate, key = configuration.http_tls_cert, configuration.http_tls_key
     tls = with_descriptors(Certificate, certificate, key) if certificate else None
     try:
@@ -127,6 +129,7 @@ class Gateway:
         status: Callable[[], dict[str, Any]],
         access: AccessControl | None = None,
         engine: Engine | None = None,
+        plugins: Sequence[Plugin] = (),
     ) -> None:
         self._options = options
         self._access = access
@@ -142,7 +145,7 @@ class Gateway:
         self._streams = asyncio.Semaphore(STREAMS_MAX)
         proxied = self._routes_through(self._cluster, options.token)
         self._proxied = {route.path for route in proxied}
-        about = About(status, self._cluster.responding)
+        about = About(status, self._cluster.responding, plugins)
         clients = ClientViews(options.endpoints, options.keys)
         routes = [*routes_of(about, Files(), self._overview, clients), *proxied]
         # Longest paths first, or a verb would be read as part of the name.

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from ...protocols.errors import Code
-from ...protocols.labels import label_of
 from ...protocols.plugin import Failure, Notification, Request, Result
+from ...protocols.traits import label_of
 
 BOUNDS_S = (
     0.0001, 0.0002, 0.0003, 0.0005, 0.00075, 0.001, 0.0015, 0.002, 0.003, 0.005, 0.0075,

@@ -5,7 +5,8 @@ Names follow Prometheus conventions: they carry their unit, and counters end in 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import accumulate, chain
 from typing import Any
@@ -19,7 +20,9 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from ...protocols.topic.messages import PLUGIN as TOPICS
+from ...protocols.metrics import numbers
+from ...protocols.plugin import Plugin
+from . import logs
 from .counters import BOUNDS_S
 
 PLUGINLESS = ("node", "cluster", "raft", "process", "proposals", "reads")
@@ -121,29 +124,35 @@ def _protocols(status: Mapping[str, Any]) -> dict[str, Any]:
     return protocols
 
 
-def prometheus(status: Mapping[str, Any], *, deprecated: bool = True) -> bytes:
+def prometheus(
+    status: Mapping[str, Any], plugins: Sequence[Plugin], *, deprecated: bool = True
+) -> bytes:
     """The metrics in Prometheus's text format (`CONTENT_TYPE`); every sample carries the node."""
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(_Status(status, () if deprecated else DEPRECATED))
+    registry.register(_Status(status, plugins, () if deprecated else DEPRECATED))
     return generate_latest(registry)
 
 
 class _Status(Collector):
-    def __init__(self, status: Mapping[str, Any], omitted: tuple[str, ...]) -> None:
+    def __init__(
+        self, status: Mapping[str, Any], plugins: Sequence[Plugin], omitted: tuple[str, ...]
+    ) -> None:
         self._status = status
+        self._plugins = plugins
         self._omitted = omitted
 
     def collect(self) -> Iterable[Metric]:
-        status = self._status
+        status, omitted = self._status, set(self._omitted)
         for metric in chain(
             _of_groups(status["raft"]["groups"]),
             _of_bodies(status["raft"]),
             _of_process(status["process"]),
-            _of_plugins(status),
+            _of_plugins(status, self._plugins),
         ):
             for sample in metric.samples:
                 sample.labels["node"] = status["node"]
-            if metric.name not in self._omitted:
+            if metric.name not in omitted:
+                omitted.add(metric.name)  # A plugin may repeat a name, which is invalid.
                 yield metric
 
 
@@ -245,7 +254,7 @@ def _of_bus(process: Mapping[str, Any]) -> Iterator[Metric]:
         yield _counter(f"bus_{unit}", text, totals, "role", "direction")
 
 
-def _of_plugins(status: Mapping[str, Any]) -> Iterator[Metric]:
+def _of_plugins(status: Mapping[str, Any], plugins: Sequence[Plugin]) -> Iterator[Metric]:
     process = status["process"]
     yield _counter("proposals", "Commands proposed on this node.", status["proposals"])
     yield _counter("reads", "Linearizable reads asked for on this node.", status["reads"])
@@ -262,88 +271,23 @@ def _of_plugins(status: Mapping[str, Any]) -> Iterator[Metric]:
     yield _counter("hints", "Notifications sent to clients.", process["hints"], "protocol")
     times = {plugin: responses["answer"] for plugin, responses in process["answers"].items()}
     yield _histogram("answer_seconds", "Time from request to response.", times, "protocol")
-    for plugin in (key for key in status if key not in PLUGINLESS):
-        if plugin == TOPICS:
-            yield from _of_topics(status[plugin])
-        else:
-            yield from _of_plugin(plugin, status[plugin])
+    for plugin in plugins:
+        if report := status.get(plugin.name):
+            yield from _of_plugin(plugin, report)
 
 
-QUEUE_COUNTERS = (
-    "put", "delivered", "redelivered", "acked", "dropped", "expired", "duplicates",
-)  # fmt: skip
-COUNTERS = {
-    ("session", "ended"),
-    ("session", "expired"),
-    *(("queue", key) for key in QUEUE_COUNTERS),
-}
-"""Plugin values exported as counters; all others are gauges."""
-DESCRIPTIONS = {
-    ("placement", "backup_timestamp_seconds"): (
-        "Unix time of the last scheduled backup reported to this node since it started, or 0."
-        " Each is reported to one node."
-    ),
-}
+def _of_plugin(plugin: Plugin, report: Mapping[str, Any]) -> Iterator[Metric]:
+    metrics_of = getattr(plugin, "metrics_of", partial(numbers, plugin.name))
+    try:
+        for name, text, values, labels, is_counter in metrics_of(report):
+            make = _counter if is_counter else _gauge
+            yield make(_valid(name), str(text), values, *map(_valid, labels))
+    except Exception as error:  # A plugin's bug must not hide the other metrics.
+        logs.log(logs.warning, "metrics failed", plugin=plugin.name, reason=repr(error))
 
 
-def _of_plugin(plugin: str, report: Mapping[str, Any]) -> Iterator[Metric]:
-    for key, value in report.items():
-        if isinstance(value, int | float) and not isinstance(value, bool):
-            make = _counter if (plugin, key) in COUNTERS else _gauge
-            text = f"The {plugin} protocol's {key!r} statistic on this node."
-            yield make(f"{plugin}_{key}", DESCRIPTIONS.get((plugin, key), text), value)
-    if plugin == "queue":
-        yield _gauge("queue_queues", "Queues that this node leads.", report["count"])
-        yield _gauge(
-            "queue_oldest_seconds", "Age of their oldest ready message.", report["oldest_s"]
-        )
-        yield from _of_queues(report["queues"])
-    elif plugin == "mesi":
-        yield from _of_cache(report)
-
-
-def _of_cache(report: Mapping[str, Any]) -> Iterator[Metric]:
-    cacher, homes, memory = report["cacher"], report["homes"], report["memory"]
-    for make, name, text, value in (
-        (_counter, "hits", "Reads served from this node's memory, with no fetch.", cacher["hits"]),
-        (_counter, "stale_reads", "Sampled hits that differed from the home.", cacher["stale"]),
-        (_counter, "writes", "Writes at this node's homes.", homes["writes"]),
-        (_counter, "invalidations", "Invalidations sent to holders.", homes["invalidated"]),
-        (_counter, "lease_waits", "Holders whose lease a write waited out.", homes["lease_waits"]),
-        (_counter, "evictions", "Values evicted at this node's homes.", memory["evictions"]),
-        (_gauge, "keys", "Keys in memory at this node's homes.", homes["keys"]),
-        (_gauge, "dirty_lines", "Lines owned for write-back.", homes["dirty"]),
-        (_gauge, "memory_limit_bytes", "--cache-memory-bytes, or 0.", memory["limit_bytes"]),
-    ):
-        yield make(f"cache_{name}", text, value)
-    yield _counter("cache_misses", "Reads that needed a fetch.", cacher["misses"], "cause")
-    sizes = {mode: memory[f"{mode}_bytes"] for mode in ("durable", "volatile")}
-    yield _gauge("cache_memory_bytes", "Values, with overhead.", sizes, "mode")
-
-
-def _of_queues(queues: Mapping[str, Mapping[str, Any]]) -> Iterator[Metric]:
-    """Each queue by name, from the leader of its partition."""
-    for key in next(iter(queues.values()), ()):
-        make = _counter if key in QUEUE_COUNTERS else _gauge
-        unit = {"bytes": "size_bytes", "oldest_s": "oldest_seconds"}.get(key, key)
-        text = f"The {key!r} statistic of a queue, reported by its leader."
-        yield make(f"queues_{unit}", text, {n: queue[key] for n, queue in queues.items()}, "queue")
-
-
-def _of_topics(report: Mapping[str, Any]) -> Iterator[Metric]:
-    """The node's totals, and the topics that it lists by name."""
-    topics = report["topics"]
-    text = "Subscriptions at this node, one per client and topic."
-    yield _gauge("topic_subscriptions", text, report["subscriptions"])
-    subscribers = {name: topic["subscribers"] for name, topic in topics.items()}
-    yield _gauge("topics_subscribers", "Clients that subscribe to a topic.", subscribers, "topic")
-    for key, text in (
-        ("published", "Messages published."),
-        ("delivered", "Messages relayed, once per subscribing client."),
-        ("dropped", "Messages not relayed to a client that was too far behind."),
-    ):
-        yield _counter(f"topic_{key}", text, report[key])
-        yield _counter(f"topics_{key}", text, {n: one[key] for n, one in topics.items()}, "topic")
+def _valid(name: str) -> str:
+    return re.sub(r"[^a-zA-Z0-9_:]", "_", name)
 
 
 def _samples(values: Any, labels: tuple[str, ...]) -> Iterator[tuple[list[str], Any]]:

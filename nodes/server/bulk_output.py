@@ -1,4 +1,4 @@
-"""Spreads the sending of large cached values over turns.
+"""Spreads the sending of large values over turns.
 
 A read's size is not known when it is admitted, and many reads can complete at once, as when they
 wait for one key. Until they are encoded, their responses share that value.
@@ -8,14 +8,11 @@ Receivers take turns. Small messages overtake the waiting ones, as they may on a
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Hashable, Sequence
+from collections.abc import Container, Hashable, Sequence
 from typing import Any, NamedTuple
 
 from ...protocols.load import value_bytes
 from ..engine.engine import Effects
-
-PLUGIN = "mesi"
-"""Raft, queues and topics bound their own output."""
 
 
 class OutputLimits(NamedTuple):
@@ -40,9 +37,10 @@ class _Waiting(NamedTuple):
 
 
 class BulkOutput:
-    """`pace` must see the effects of every turn."""
+    """`pace` must see the effects of every turn. It looks only at the output of `plugins`."""
 
-    def __init__(self, limits: OutputLimits) -> None:
+    def __init__(self, limits: OutputLimits, plugins: Container[str]) -> None:
+        self._plugins = plugins
         self._limits = limits
         self.waiting_bytes = 0
         self._waiting: dict[Hashable, deque[_Waiting]] = {}
@@ -58,7 +56,7 @@ class BulkOutput:
             effects.responses = [
                 response
                 for response in effects.responses
-                if response[0].plugin != PLUGIN
+                if response[0].plugin not in self._plugins
                 or self._passes(response[0].route, "responses", None, response, response[1])
             ]
         if effects.notifications:
@@ -71,7 +69,7 @@ class BulkOutput:
 
     def _filter(self, field: str, batches: dict[tuple[Any, str], list[Any]]) -> None:
         for key in list(batches):
-            if key[1] != PLUGIN:
+            if key[1] not in self._plugins:
                 continue
             kept = [one for one in batches[key] if self._passes(key[0], field, key, one, (one,))]
             if kept:

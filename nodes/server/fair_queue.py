@@ -170,7 +170,7 @@ class FairQueue:
         if size <= limits.bulk_bytes or engine.refusing is not None:
             return False
         uncommitted, unwritten = engine.bytes_ahead(request.group)
-        if request.plugin == "queue" and unwritten >= limits.unwritten_bytes:
+        if unwritten >= limits.unwritten_bytes and request.plugin in engine.bodies.owners:
             return True
         return uncommitted + self._bulk_bytes >= limits.uncommitted_bytes
 

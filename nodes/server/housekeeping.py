@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import shutil
 
+from ...protocols.bodies.service import BodyService
 from ...protocols.bodies.store import Bodies
-from ...protocols.queue.quotas import ALLOWANCE_BYTES, ALLOWANCE_DIVISOR, RESIDENT_DIVISOR, Quotas
+from ...protocols.queue.quotas import ALLOWANCE_BYTES, ALLOWANCE_DIVISOR, RESIDENT_DIVISOR
 from ...protocols.room import Room
 from ..config.configuration import NodeConfiguration
 from ..storage.log import SEGMENTS_MAX
@@ -37,21 +38,21 @@ def budget_of(configuration: NodeConfiguration) -> Budget:
 
 
 class Housekeeping:
-    """Keeps the room of `quotas` and `bodies` current."""
+    """Keeps the room of `bodies` and their `owners` current."""
 
     def __init__(
         self,
         configuration: NodeConfiguration,
         loop: asyncio.AbstractEventLoop,
         execute: Execute,
-        quotas: Quotas,
+        owners: BodyService,
         bodies: Bodies,
         space: SpaceMonitor,
     ) -> None:
         self._configuration = configuration
         self._loop = loop
         self._execute = execute
-        self._quotas = quotas
+        self._owners = owners
         self._bodies = bodies
         self._space = space
         self._budget = budget_of(configuration)
@@ -86,7 +87,7 @@ class Housekeeping:
 
     def _set_room(self, room: Room) -> None:
         self._bodies.room = room
-        self._quotas.set_room(room)
+        self._owners.set_room(room)
 
     def _schedule(self) -> None:
         if not self._closed:

@@ -25,9 +25,9 @@ import zmq
 
 from ...bus.node_sockets import IO_THREADS, NodeSockets
 from ...bus.zeromq import descriptors
+from ...protocols.load import with_values
 from ...protocols.migrations import UnsupportedVersion
 from ...protocols.plugin import Failure, Plugin
-from ...protocols.queue.plugin import QueuePlugin
 from ...protocols.raft.joining.bootstrap import SECOND_CLUSTER
 from ...protocols.raft.plugin import Raft
 from ...protocols.session.plugin import SessionPlugin
@@ -43,7 +43,7 @@ from ..monitoring.counters import Counters
 from ..monitoring.health import HealthMonitor
 from ..monitoring.history import History
 from ..monitoring.reasons import Reason, version_mismatch
-from ..plugins import installed
+from ..plugins import CHARTED, installed
 from ..ports import http_socket
 from ..storage.data_directory import open_storage
 from ..storage.disk import disk_error
@@ -86,7 +86,7 @@ class NodeProcess:
         self._timer_at = float("inf")
         self._turn_scheduled = False
         self._counters = Counters()
-        self._history = History(loop, self._counters)
+        self._history = History(loop, self._counters, CHARTED)
         self._version = version("coterie")
         self._build = build_id()
         self._began_s = monotonic_s()
@@ -102,7 +102,7 @@ class NodeProcess:
             if storage.identity.cluster:
                 bootstrap_files.delete_request(configuration.bootstrap_file)
             self._store_urls = choose_store(configuration, storage)
-            plugins = installed(configuration, external=bool(self._store_urls))
+            plugins = self._plugins = installed(configuration, external=bool(self._store_urls))
             self._codec = bus_codec(plugins)
             self._sockets = NodeSockets(
                 self._context,
@@ -137,7 +137,7 @@ class NodeProcess:
         identify = self._access.identify if self._access else lambda _, client: (client, None)
         on_connection = self._access.on_connection if self._access else lambda _: None
         clients: ClientTracker = ClientTracker(self._sockets, monotonic_s, identify, on_connection)
-        next(one for one in plugins if isinstance(one, SessionPlugin)).connected = clients.rows
+        cast(SessionPlugin, self.engine.called(SessionPlugin.name)).connected = clients.rows
         self.engine.is_open = self._sockets.is_open
         self._receiver = Receiver(
             self._codec,
@@ -150,7 +150,12 @@ class NodeProcess:
         )
         self._requests = self._receiver.requests
         self._sender = Sender(
-            self._codec, self._sockets, self._counters, monotonic_s, self._requests.charge
+            self._codec,
+            self._sockets,
+            self._counters,
+            monotonic_s,
+            self._requests.charge,
+            paced=with_values(plugins),
         )
         assert isinstance(self.engine.log, Raft)
         self._member_keys, self._followed_changes = self.engine.log.keys, 0
@@ -175,7 +180,7 @@ class NodeProcess:
             configuration,
             loop,
             self._disk_thread.execute,
-            next(one for one in plugins if isinstance(one, QueuePlugin)).quotas,
+            self.engine.bodies,
             self.engine.bodies.store,
             self._space,
         )
@@ -304,6 +309,7 @@ class NodeProcess:
                 self._stopped,
                 self._access,
                 self.engine,
+                self._plugins,
             )
             return int(await serving)
         finally:

@@ -6,7 +6,7 @@ and frames for one receiver leave together. An oversized message is reported, ne
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Any, Protocol
 
 from ...bus.codec import Codec, TooLarge
@@ -43,15 +43,16 @@ class Sender:
         clock: Callable[[], float],
         charge: Callable[[bytes, int], None] = lambda *_: None,
         limits: OutputLimits | None = None,
+        paced: Container[str] = (),
     ) -> None:
-        """`charge` is `FairQueue.charge`."""
+        """`charge` is `FairQueue.charge`. `paced` are the plugins that declare large values."""
         self._charge = charge
         self._codec = codec
         self._sockets = sockets
         self._counters = counters
         self._clock = clock
         self._numbering = Numbering()
-        self._bulk = BulkOutput(limits or OutputLimits())
+        self._bulk = BulkOutput(limits or OutputLimits(), paced)
 
     def has_work(self) -> bool:
         """Whether output waits for another turn."""

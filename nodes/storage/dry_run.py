@@ -22,14 +22,14 @@ from ...protocols.replica import Replica
 from ...protocols.versions import check_support
 from .. import identity
 from ..engine.assembly import assemble, versions_of
-from ..plugins import installed
+from ..plugins import installed, uses_external_store
 from .data_directory import BODIES
 from .log import Log
 from .progress import Progress, silent
 from .restore import PluginsDiffer
 from .saved_bodies import path_of, read_blocks, replay
 from .snapshots import SnapshotStore, file_name
-from .verify import LOG, SNAPSHOTS, read_lock, uses_external_store, verify_snapshot
+from .verify import LOG, SNAPSHOTS, read_lock, verify_snapshot
 
 
 class LogLost(Exception):

@@ -15,9 +15,6 @@ from typing import NamedTuple
 
 from ...protocols import features
 from ...protocols.plugin import CONTROL
-from ...protocols.queue.messages import Compact
-from ...protocols.queue.state.files import compact_block
-from ...protocols.queue.state.table import QueueTable
 from ...protocols.raft.settings import PARTITIONS
 from ...protocols.records import COMMANDS, Configuration, Entry, GroupId
 from ...protocols.replica import Replica, Replicas, leader_command
@@ -27,7 +24,7 @@ from ...protocols.versions import cluster_version
 from ..config.configuration import Peer
 from .progress import Progress, silent
 from .restore import BodiesOf, create_cluster, partition_count, place_partitions
-from .saved_bodies import NewBodies, read_blocks, replay
+from .saved_bodies import NewBodies, body_owners, read_blocks, replay
 from .survivors import Copy, Survivor, node_directories
 from .verify import LOG, blocks, read_lock
 
@@ -157,25 +154,21 @@ class _Salvage:
         self._progress = progress
         self.lost: dict[GroupId, int] = {}
 
-    def copy(self, replica: Replica, term: int, bodies: NewBodies) -> None:
-        """Write the files that the state needs and `bodies` lacks."""
-        queues, group = replica.machines.get("queue"), replica.group
-        if not isinstance(queues, QueueTable):
-            return
-        uses = [(n, use) for n, use in queues.shared.files.uses.items() if use.file not in bodies]
-        advance = self._progress(f"copying group {group}", sum(use.file.size for _, use in uses))
-        for number, use in uses:
-            found = read_blocks(self._directories, group, use.file)
-            advance(use.file.size)
+    def copy(self, replica: Replica, plugin: str, term: int, bodies: NewBodies) -> None:
+        """Write the files that a plugin's state needs and `bodies` lacks."""
+        owner, group = body_owners(replica)[plugin], replica.group
+        files = [(n, file) for n, file in owner.files_in_use().items() if file not in bodies]
+        advance = self._progress(f"copying group {group}", sum(file.size for _, file in files))
+        for number, file in files:
+            found = read_blocks(self._directories, group, file)
+            advance(file.size)
             if None not in found:
-                bodies.write(use.file.number, b"".join(filter(None, found)))
+                bodies.write(file.number, b"".join(filter(None, found)))
                 continue
-            masked = list(zip(found, use.masks, strict=True))
-            if lost := sum(mask.bit_count() for block, mask in masked if block is None):
+            command, lost = owner.salvage_body_file(number, found)
+            if lost:
                 self.lost[group] = self.lost.get(group, 0) + lost
-            # As a leader gives up blocks. Their messages become dead letters at delivery.
-            kept = tuple(compact_block(block or b"", mask) for block, mask in masked)
-            payload = replica.codec.encode([leader_command("queue", [Compact(number, kept)])])
+            payload = replica.codec.encode([leader_command(plugin, [command])])
             entry = Entry(replica.applied + 1, term, replica.time_us, COMMANDS, payload)
             _apply(replica, entry, bodies)
 
@@ -200,7 +193,8 @@ def _replay(
         for entry in copy.entries:
             _apply(replica, entry, bodies)
         bodies.keep(replica.body_files.live)
-        salvage.copy(replica, copy.last.term, bodies)
+        for plugin in body_owners(replica):
+            salvage.copy(replica, plugin, copy.last.term, bodies)
         if group == CONTROL:
             if not partition_count(replica):  # this copy ends before they were created
                 count = _unrecorded_count(sources, given_count)

@@ -17,7 +17,6 @@ from typing import TypeAlias
 
 import msgspec
 
-from ...protocols.mesi.machine import CacheMachine
 from ...protocols.migrations import UnsupportedVersion
 from ...protocols.placement.machine import PlacementTable
 from ...protocols.placement.messages import CreatePartitions
@@ -43,7 +42,7 @@ from .. import identity
 from ..config.configuration import Peer
 from ..engine.assembly import replicas_of, versions_of
 from ..files import sync_directory
-from ..plugins import installed
+from ..plugins import installed, uses_external_store
 from . import backup
 from .data_directory import LOG, SNAPSHOTS
 from .disk import FileDisk
@@ -51,7 +50,7 @@ from .log import Log
 from .progress import Progress, silent
 from .saved_bodies import NewBodies, PieceJoiner
 from .snapshots import SnapshotStore, new_digest
-from .verify import BackupReport, uses_external_store, verify_backup
+from .verify import BackupReport, verify_backup
 
 RISE = 10**10
 """The jump in operation numbers: 28 hours at 100,000 per second in one group. Message ids are
@@ -177,9 +176,10 @@ def _restore_groups(
             _detach_sessions(replica)
             configuration = initial
         else:
-            if isinstance(caches := replica.machines.get("mesi"), CacheMachine):
-                caches.declarations.reopen()
             configuration = table.initial_configuration(group, initial.cluster)
+        for machine in replica.machines.values():
+            if hasattr(machine, "on_new_cluster"):
+                machine.on_new_cluster()
         stream = replica.snapshot(term, replica.applied, encode(configuration))
         holders = [nodes[member.node] for member in configuration.members]
         _store_snapshot(group, replica.applied, term, stream, holders)

@@ -9,15 +9,29 @@ import errno
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
+from typing import Any, Protocol
 
 from ...protocols.body_files import BackupPiece, Blocks, BodyFile, FileName
-from ...protocols.queue.state.table import QueueTable
+from ...protocols.plugin import Internal
 from ...protocols.records import Entry, GroupId
 from ...protocols.replica import Replica
 from .backup import DamagedBackup
 from .bodies import BodyStore, file_name
 from .data_directory import BODIES
 from .disk import FileDisk
+
+
+class BodyOwner(Protocol):
+    """A state machine that keeps data in body files."""
+
+    def free_all(self) -> None: ...
+    def files_in_use(self) -> dict[int, BodyFile]: ...
+    def salvage_body_file(self, number: int, found: Blocks) -> tuple[Internal, int]: ...
+
+
+def body_owners(replica: Replica) -> dict[str, BodyOwner]:
+    machines: Mapping[str, Any] = replica.machines
+    return {name: one for name, one in machines.items() if hasattr(one, "salvage_body_file")}
 
 
 def path_of(directory: Path, group: GroupId, file: BodyFile) -> Path:
@@ -57,9 +71,8 @@ def replay(replica: Replica, entry: Entry) -> list[tuple[BodyFile, bytes]]:
     that only files which the state needs stay live."""
     replica.apply(entry)
     replica.take_notifications()
-    if isinstance(queues := replica.machines.get("queue"), QueueTable):
-        while queues.has_garbage:
-            queues.free()
+    for owner in body_owners(replica).values():
+        owner.free_all()
     return replica.body_files.take_created()
 
 

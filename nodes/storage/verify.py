@@ -20,9 +20,9 @@ import msgpack  # type: ignore[import-untyped]
 import msgspec
 
 from ...protocols.body_files import BackupPiece
-from ...protocols.mesi.messages import EXTERNAL
 from ...protocols.records import Configuration, EntryRecord, GroupId, GroupState, Snapshot
 from ...protocols.snapshot import BODIES, HEADER, DamagedSnapshot, Header, Reader, UnknownFormat
+from ..plugins import uses_external_store
 from . import backup, wal
 from .progress import Progress, silent
 from .replay import Replay
@@ -126,10 +126,6 @@ class BackupReport(NamedTuple):
             "body_bytes": self.body_bytes,
             "groups": [found.as_json() for found in self.groups],
         }
-
-
-def uses_external_store(configuration: Configuration) -> bool:
-    return ("mesi", EXTERNAL) in configuration.plugins
 
 
 def verify_log(directory: Path) -> LogReport:

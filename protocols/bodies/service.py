@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 from ..plugin import Message
 from ..records import GroupId, NodeId
+from ..room import Room
 from ..versions import Versions
 from .disk_reports import DiskReports
 from .messages import BlocksFetched, DiskReport, FetchBlocks, FilesInUse
@@ -24,6 +25,12 @@ class BodyService:
         self.store = store
         self.repair = BodyRepair(store)
         self._reports = DiskReports(store, supported_by)
+        self.owners: dict[str, Callable[[Room], None]] = {}
+        """The plugins that use body files, and how each learns of the room for them."""
+
+    def set_room(self, room: Room) -> None:
+        for set_room in self.owners.values():
+            set_room(room)
 
     def set_full(self, is_full: bool) -> None:
         """This node's disk has become full, or has room again."""

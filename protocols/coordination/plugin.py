@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, ClassVar
 
+from ..access import AccessPolicy
 from ..checking import Checks, ValidatingPlugin, is_valid_name, refuse_name
 from ..errors import Code
 from ..long_polls import LongPolls
@@ -82,6 +83,7 @@ class CoordinationPlugin(ValidatingPlugin):
 
     name = "coordination"
     version = 1
+    access_policy = AccessPolicy("lock")
     messages: Sequence[type[Message]] = MESSAGES
     checks: ClassVar[Checks] = {
         AcquirePermit: _check_value,

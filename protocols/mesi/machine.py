@@ -264,6 +264,10 @@ class CacheMachine:
     def restored(self) -> None:
         """`restore` has already built the indexes."""
 
+    def on_new_cluster(self) -> None:
+        """Called by a restore or a recovery, whose groups may be from different moments."""
+        self.declarations.reopen()
+
     def footprint(self) -> int:
         return self.bytes + self.unsaved_bytes
 

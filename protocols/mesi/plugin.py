@@ -13,6 +13,7 @@ from typing import Any, Literal
 import msgspec
 
 from .. import features
+from ..access import AccessPolicy
 from ..errors import Code
 from ..placement.ring import partition_of
 from ..plugin import (
@@ -80,7 +81,7 @@ from .renewals import Renewals
 from .replies import Replies, part
 from .routes import Routes
 from .settings_coordinator import SettingsCoordinator, SettingsMessage
-from .status import retire, summary
+from .status import metrics_of, retire, summary
 from .validation import validate
 
 READ_TIMEOUT_S = 2.0
@@ -101,6 +102,7 @@ class MesiPlugin:
     version: int
     messages: Sequence[type[Message]] = MESSAGES
     placement: Literal["control", "partitioned"] = "partitioned"
+    metrics_of = staticmethod(metrics_of)
 
     def __init__(
         self,
@@ -113,6 +115,9 @@ class MesiPlugin:
         self.version = EXTERNAL if external else EMBEDDED
         self._lines, self._eviction = lines, eviction
         self._external = external
+        self.access_policy = AccessPolicy(
+            "cache", status=lambda totals, _: totals, on_enforced=self._keep_private
+        )
         self.private = False
         """Set on a node with keys; see `InvalidationTracker.private`."""
         self.homes: dict[GroupId, Home] = {}
@@ -129,12 +134,15 @@ class MesiPlugin:
         self._deadline: float | None = None
         self.memory = Memory(memory_bytes, self._durable_memory)
         self._cleared = self.memory.cleared
-        self.handovers = HandoverManager(self.homes, self.memory)
+        self.handovers = self.leadership_handover = HandoverManager(self.homes, self.memory)
         self._quick_writes = self._applied_writes = self._flushed_evictions = 0
         self._addressed: dict[GroupId, Home] = {}
         """Homes that got requests in this turn."""
         self._retired: dict[str, int] = {}
         """The counts of closed homes, so that totals never fall."""
+
+    def _keep_private(self) -> None:
+        self.private = True
 
     def start(self, port: Port) -> None:
         self.port = self.handovers.port = port

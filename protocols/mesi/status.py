@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from ..metrics import Metric, counter, gauge
 from .cacher import Cacher
 from .home.home import Home
 from .memory import Memory
@@ -63,3 +64,22 @@ def _percentile_ms(waits: Sequence[float], share: float) -> float:
     if not waits:
         return 0.0
     return round(1000 * waits[min(len(waits) - 1, int(share * len(waits)))], 3)
+
+
+def metrics_of(report: Mapping[str, Any]) -> Iterator[Metric]:
+    cacher, homes, memory = report["cacher"], report["homes"], report["memory"]
+    for make, name, text, value in (
+        (counter, "hits", "Reads served from this node's memory, with no fetch.", cacher["hits"]),
+        (counter, "stale_reads", "Sampled hits that differed from the home.", cacher["stale"]),
+        (counter, "writes", "Writes at this node's homes.", homes["writes"]),
+        (counter, "invalidations", "Invalidations sent to holders.", homes["invalidated"]),
+        (counter, "lease_waits", "Holders whose lease a write waited out.", homes["lease_waits"]),
+        (counter, "evictions", "Values evicted at this node's homes.", memory["evictions"]),
+        (gauge, "keys", "Keys in memory at this node's homes.", homes["keys"]),
+        (gauge, "dirty_lines", "Lines owned for write-back.", homes["dirty"]),
+        (gauge, "memory_limit_bytes", "--cache-memory-bytes, or 0.", memory["limit_bytes"]),
+    ):
+        yield make(f"cache_{name}", text, value)
+    yield counter("cache_misses", "Reads that needed a fetch.", cacher["misses"], "cause")
+    sizes = {mode: memory[f"{mode}_bytes"] for mode in ("durable", "volatile")}
+    yield gauge("cache_memory_bytes", "Values, with overhead.", sizes, "mode")

@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Literal
 
 import msgspec
 
+from ..access import AccessPolicy, Allows, listing
 from ..body_files import BodySource, RepairSource
 from ..checking import RETRY_S, Checks, ValidatingPlugin
 from ..errors import Code
@@ -32,6 +33,7 @@ from ..plugin import (
     Result,
     run_queries,
 )
+from ..traits import WRITE
 from . import admission
 from .backlog.disk import BodyDisk
 from .backlog.peeks import PendingResponse
@@ -59,6 +61,7 @@ from .messages import (
     QueueStatsList,
     ReportShortage,
     Settle,
+    SettleOwn,
     Started,
     UpdateCredit,
     WatchCondition,
@@ -67,7 +70,7 @@ from .quotas import CACHE_DIVISOR, DISK_IS_BEHIND, Quotas, Weight
 from .state.queue import Queue
 from .state.records import Record
 from .state.table import NO_QUEUE, QueueTable, is_satisfied
-from .stats import summarize
+from .stats import metrics_of, summarize
 
 MEMORY_BYTES = 256 * 1024 * 1024
 """Default of `queue_memory_bytes`."""
@@ -108,16 +111,22 @@ def _concerns_losses(request: Request) -> bool:
 
 
 class QueuePlugin(ValidatingPlugin):
-    """Serves the requests in `messages.py`. Until `attach` is called, bodies stay in memory."""
+    """Serves the requests in `messages.py`. Until `attach_body_files`, bodies stay in memory."""
 
     name = "queue"
     version = 1
     placement: Literal["control", "partitioned"] = "partitioned"
     messages: Sequence[type[Message]] = MESSAGES
     checks: ClassVar[Checks] = admission.CHECKS
+    metrics_of = staticmethod(metrics_of)
 
     def __init__(self, memory_bytes: int = MEMORY_BYTES) -> None:
         super().__init__()
+        self.access_policy = AccessPolicy(
+            status=listing("queues"),
+            restrict={Settle: lambda settle: SettleOwn(settle.queue, settle.rows)},
+            on_revoked=self._stop_deliveries,
+        )
         self.quotas = Quotas(memory_bytes)
         self.spill_settings = SpillSettings()
         self.cache_bytes = memory_bytes // CACHE_DIVISOR
@@ -133,7 +142,9 @@ class QueuePlugin(ValidatingPlugin):
         """Whether the last flush visited the partitions that this node only follows."""
         self._lingering: dict[GroupId, _Lingering] = {}
 
-    def attach(self, source: BodySource, repair: RepairSource, wake: Callable[[], object]) -> None:
+    def attach_body_files(
+        self, source: BodySource, repair: RepairSource, wake: Callable[[], object]
+    ) -> None:
         """Use the node's body files. `wake` gives this plugin a turn."""
         self._disk = BodyDisk(source, repair, self.spill_settings, self.cache_bytes, wake)
         self._reader, self.quotas.spills = self._disk.reader, True
@@ -413,12 +424,12 @@ class QueuePlugin(ValidatingPlugin):
         assert self._disk is not None
         self._disk.markers[group].on_read_failed(records)
 
-    def stop_deliveries(self, to: Callable[[int, str], bool]) -> None:
-        """Withdraw the credit of the consumers that `to` selects by client and queue."""
+    def _stop_deliveries(self, allows: Allows) -> None:
+        """Withdraw the credit of the consumers that have lost their rule."""
         for dispatcher in self._dispatchers.values():
             for queue, consumers in dispatcher.registry.queues.items():
                 for consumer in consumers.values():
-                    if to(consumer.client, queue):
+                    if not allows(consumer.client, WRITE, queue):
                         consumer.credit = 0
 
     def deadline(self) -> float | None:

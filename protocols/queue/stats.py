@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from heapq import nlargest
 from itertools import chain, zip_longest
 from operator import attrgetter
 from typing import Any
 
+from ..metrics import Metric, counter, gauge, numbers
 from .messages import QueueStats
 from .state.table import QueueTable
 
@@ -19,6 +20,8 @@ SUMS = (
     "expired", "duplicates", "consumers",
 )  # fmt: skip
 """Fields summed over all queues."""
+
+COUNTERS = ("put", "delivered", "redelivered", "acked", "dropped", "expired", "duplicates")
 
 RANKINGS: tuple[Callable[[QueueStats], int], ...] = (
     lambda stats: 0 if stats.paused else stats.oldest_us,
@@ -67,3 +70,15 @@ def _listed(queues: list[QueueStats]) -> list[QueueStats]:
     rankings = [nlargest(LISTED_MAX, filter(key, queues), key) for key in RANKINGS]
     ranked = chain(*zip_longest(*rankings), queues[:LISTED_MAX])
     return list({stats.queue: stats for stats in ranked if stats is not None}.values())[:LISTED_MAX]
+
+
+def metrics_of(report: Mapping[str, Any]) -> Iterator[Metric]:
+    yield from numbers("queue", report, COUNTERS)
+    yield gauge("queue_queues", "Queues that this node leads.", report["count"])
+    yield gauge("queue_oldest_seconds", "Age of their oldest ready message.", report["oldest_s"])
+    queues = report["queues"]
+    for key in next(iter(queues.values()), ()):
+        make = counter if key in COUNTERS else gauge
+        unit = {"bytes": "size_bytes", "oldest_s": "oldest_seconds"}.get(key, key)
+        text = f"The {key!r} statistic of a queue, reported by its leader."
+        yield make(f"queues_{unit}", text, {n: queue[key] for n, queue in queues.items()}, "queue")

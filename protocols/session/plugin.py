@@ -6,7 +6,7 @@ checks again when the entry is applied.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -14,6 +14,7 @@ import msgspec
 from .. import faults
 from ..checking import ValidatingPlugin
 from ..errors import Code
+from ..metrics import Metric, numbers
 from ..placement.machine import PlacementTable
 from ..plugin import (
     CONTROL,
@@ -214,6 +215,9 @@ class SessionPlugin(ValidatingPlugin):
             "ended": table.ended,
             "expired": table.expirations,
         }
+
+    def metrics_of(self, status: Mapping[str, Any]) -> Iterator[Metric]:
+        return numbers(self.name, status, counters=("ended", "expired"))
 
     def _on_keepalive(self, request: Request) -> None:
         keepalive = request.operations[0]

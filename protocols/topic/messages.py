@@ -84,6 +84,7 @@ class FeedState(Result, frozen=True, tag=3):
     position: int = 0
 
 
+@declare(permission=reads(lambda relayed: [row[1] for row in relayed.rows]))
 class Relayed(Notification, frozen=True, tag=4):
     """One publisher's messages. A feed's next notification has `position + size`, unless
     something was lost or dropped. `publisher` is a hash, because client ids are secrets."""

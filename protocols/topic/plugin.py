@@ -7,14 +7,17 @@ its client then knows that it may have missed messages.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Literal
 
 from msgspec.structs import replace
 
+from ..access import AccessPolicy, Deny, listing
 from ..checking import BAD_NAME, is_valid_name
 from ..errors import Code
-from ..plugin import Failure, GroupId, Message, NodeId, Port, Replicated, Request
+from ..metrics import Metric, counter, gauge
+from ..plugin import ClientId, Failure, GroupId, Message, NodeId, Port, Replicated, Request
 from .feeds import Feeds
 from .messages import (
     BATCH_BYTES_MAX,
@@ -23,6 +26,7 @@ from .messages import (
     MESSAGES,
     PLUGIN,
     Publish,
+    Relayed,
     UpdateFeed,
     size_of,
 )
@@ -43,10 +47,12 @@ _TOO_LARGE = Failure(
 
 class TopicPlugin(Replicated):
     name = PLUGIN
+    follows_cluster_version = True
     messages: Sequence[type[Message]] = MESSAGES
     placement: Literal["control", "partitioned"] = "partitioned"
 
     def __init__(self) -> None:
+        self.access_policy = AccessPolicy("topic", status=listing("topics"), trim=self._trim)
         self.feeds = Feeds()
         self.limits = RelayLimits()
         self._led: dict[GroupId, tuple[int, float]] = {}
@@ -115,6 +121,34 @@ class TopicPlugin(Replicated):
 
     def status(self) -> dict[str, Any]:
         return self.feeds.status()
+
+    @staticmethod
+    def metrics_of(report: Mapping[str, Any]) -> Iterator[Metric]:
+        """The node's totals, and the topics that it lists by name."""
+        topics = report["topics"]
+        text = "Subscriptions at this node, one per client and topic."
+        yield gauge("topic_subscriptions", text, report["subscriptions"])
+        subscribers = {name: topic["subscribers"] for name, topic in topics.items()}
+        yield gauge(
+            "topics_subscribers", "Clients that subscribe to a topic.", subscribers, "topic"
+        )
+        for key, text in (
+            ("published", "Messages published."),
+            ("delivered", "Messages relayed, once per subscribing client."),
+            ("dropped", "Messages not relayed to a client that was too far behind."),
+        ):
+            yield counter(f"topic_{key}", text, report[key])
+            yield counter(
+                f"topics_{key}", text, {n: one[key] for n, one in topics.items()}, "topic"
+            )
+
+    def _trim(
+        self, client: ClientId, relayed: Relayed, denied: Collection[str], deny: Deny
+    ) -> Relayed:
+        """A subscription can outlast its rule. The feed's next renewal tells the client."""
+        for name in denied:
+            self.feeds.deny(relayed.group, client, name, partial(deny, UpdateFeed, name))
+        return replace(relayed, rows=tuple(row for row in relayed.rows if row[1] not in denied))
 
 
 def _only_renews(query: object) -> bool:

@@ -10,7 +10,7 @@ from ..checking import ValidatingPlugin
 from ..errors import Code
 from ..plugin import CONTROL, Cancel, Failure, GroupId, Message, Request
 from .messages import MESSAGES, PLUGIN, AddUser, AppliedRevision, GrantRules, UpdateUser, User
-from .rules import BACKUP, INITIAL_ADMIN, KINDS, NODE
+from .rules import BACKUP, INITIAL_ADMIN, NODE
 from .table import UserTable
 
 _NAME = re.compile(r"\w[\w.@-]{0,63}")
@@ -19,12 +19,13 @@ _NAME = re.compile(r"\w[\w.@-]{0,63}")
 class UsersPlugin(ValidatingPlugin):
     name = PLUGIN
     version = 1
+    follows_cluster_version = True
     messages: Sequence[type[Message]] = MESSAGES
 
     def __init__(self) -> None:
         super().__init__()
-        self.kinds: tuple[str, ...] = (*KINDS, BACKUP)
-        """What a rule may name. The node adds its third-party plugins."""
+        self.kinds: tuple[str, ...] = (BACKUP,)
+        """What a rule may name. The node adds the kinds of its plugins."""
 
     def machine(self, group: GroupId) -> UserTable | None:
         return UserTable() if group == CONTROL else None

@@ -11,12 +11,15 @@ from typing import NamedTuple
 
 from .. import scopes
 from ..checking import is_valid_name
+from ..traits import READ as READ
+from ..traits import WRITE as WRITE
 from .messages import User
 
-LOCK, QUEUE, CACHE, TOPIC = KINDS = ("lock", "queue", "cache", "topic")
+LOCK = "lock"
+CACHE = "cache"
+"""The kind of the rules that govern the locks of memoized functions."""
 BACKUP = "backup"
 """The kind of the rule `backup:*:read`, which allows saving backups."""
-READ, WRITE = "read", "write"
 
 
 class Rule(NamedTuple):

@@ -18,9 +18,9 @@ from coterie.bus.frame import HEADER_BYTES, Kind
 from coterie.nodes.admin.status import collect, to_json
 from coterie.nodes.engine.assembly import bus_codec, replicas_of
 from coterie.protocols.features import BACKUP_REPORTS
-from coterie.protocols.labels import label_of
 from coterie.protocols.records import COMMANDS, Entry
 from coterie.protocols.registry import builtin
+from coterie.protocols.traits import label_of
 from coterie.protocols.versions import CLUSTER, CLUSTER_VERSION
 
 from support.clusters import new_cluster

@@ -208,9 +208,9 @@ def write_frames():
     """One frame for every message type, and a bundle."""
     from coterie.bus.bundle import bundle
     from coterie.nodes.engine.assembly import bus_codec
-    from coterie.protocols.labels import label_of
     from coterie.protocols.raft.messages import MESSAGES
     from coterie.protocols.registry import Registry, builtin
+    from coterie.protocols.traits import label_of
 
     codec, draw, rows = bus_codec(builtin()), random.Random(1), []
     encoders = {

@@ -26,6 +26,7 @@ from coterie.protocols.lock import inspection
 from coterie.protocols.lock import messages as lock
 from coterie.protocols.mesi import messages as mesi
 from coterie.protocols.placement import messages as placement
+from coterie.protocols.placement.messages import SAVE_BACKUP
 from coterie.protocols.plugin import Cancel, Failure, Operation, Query, Request
 from coterie.protocols.queue import messages as queue
 from coterie.protocols.queue.state import table as queue_table
@@ -36,15 +37,8 @@ from coterie.protocols.registry import builtin
 from coterie.protocols.restoring import restore
 from coterie.protocols.session import messages as session
 from coterie.protocols.topic import messages as topic
+from coterie.protocols.traits import ADMIN, ANY_USER, CURRENT_USER, PERMISSIONS
 from coterie.protocols.users import messages as users
-from coterie.protocols.users.permissions import (
-    ADMIN,
-    ANY_USER,
-    BUILT_IN,
-    CURRENT_USER,
-    PERMISSIONS,
-    SAVE_BACKUP,
-)
 from coterie.protocols.users.rules import INITIAL_ADMIN, NODE, Rights, node_rights, parse_rule
 
 REQUESTS = [m for p in builtin() for m in p.messages if issubclass(m, Operation | Query)]
@@ -168,8 +162,7 @@ def about(kind, name):
 
 
 def test_every_request_has_a_permission():
-    assert {*REQUESTS, Cancel} == set(PERMISSIONS), "see protocols/users/permissions.py"
-    assert {"raft", *(plugin.name for plugin in builtin())} == set(BUILT_IN)
+    assert not set(REQUESTS) - set(PERMISSIONS), "add @declare(permission=...)"
 
 
 def test_every_route_has_a_permission():
@@ -219,9 +212,9 @@ def test_a_node_that_may_have_missed_a_removal_relays_nothing_to_users(node):
     assert node.access.notification(client, "ann", relayed) is None
 
 
-def test_an_unlisted_request_needs_the_admin_role(monkeypatch):
+def test_an_undeclared_request_needs_a_rule_for_all_names(monkeypatch):
     monkeypatch.delitem(PERMISSIONS, lock.Inspect)
-    assert "admin role" in Node().call("ann", lock.Inspect("open")).text
+    assert "'lock:*:read'" in Node().call("ann", lock.Inspect("open")).text
 
 
 def test_a_denial_leaves_the_rest_of_its_frame_alone(node):

@@ -42,7 +42,7 @@ class Leader(Harness):
         self.port.send = lambda to, message: self.sent.append((to, message))  # type: ignore[method-assign]
         self.plugin.quotas.resident_bytes = 8 * KIB
         self.plugin.spill_settings = SpillSettings(block_bytes=4_000)
-        self.plugin.attach(self, self, lambda: None)
+        self.plugin.attach_body_files(self, self, lambda: None)
         self.elect()
         self.declare("q", "short")
 

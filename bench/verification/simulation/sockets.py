@@ -18,11 +18,15 @@ from ....nodes.server.bulk_output import OutputLimits
 from ....nodes.server.fair_queue import Limits
 from ....nodes.server.receiver import FRAMES_PER_TURN, Receiver
 from ....nodes.server.sender import Sender
+from ....protocols.load import with_values
+from ....protocols.registry import builtin
 from .network import Frame
 from .violation import Violation
 
 PEER, PUBLISH = Kind.PEER, Kind.PUBLISH
 KINDS: dict[type, Kind] = {PeerFrame: PEER, PublishFrame: PUBLISH, RequestFrame: Kind.REQUEST}
+
+_PACED = with_values(builtin())
 
 
 class SimulatedCodec(Codec):
@@ -111,7 +115,7 @@ class SimulatedSockets:
         counters, clock = NoCounters(), float  # time stands still within a turn
         self._receiver = Receiver(codec, self, counters, clock, limits=limits)
         self.requests = self._receiver.requests
-        self._sender = Sender(codec, self, counters, clock, self.requests.charge, output)
+        self._sender = Sender(codec, self, counters, clock, self.requests.charge, output, _PACED)
 
     def has_work(self, engine: Engine) -> bool:
         return bool(self.inbox) or self._sender.has_work() or self.requests.has_work(engine)

@@ -15,7 +15,7 @@ from ....clients.errors import CoterieError, expect
 from ....clients.queues.queue import AsyncQueue
 from ....clients.queues.views import LISTED_MAX, PeekedMessage
 from ....protocols.queue.messages import GetStats, QueueStats, QueueStatsList
-from ....protocols.users.rules import QUEUE, Rights
+from ....protocols.users.rules import Rights
 from ..cluster import Cluster
 from ..errors import HttpError
 from ..locks import operation_number
@@ -147,7 +147,7 @@ class QueueReader:
         after = ""
         while True:
             request = self._cluster.driver.request(
-                Call(QUEUE, GetStats("", after), group=group), True
+                Call("queue", GetStats("", after), group=group), True
             )
             try:
                 found = expect(await asyncio.wait_for(request, PARTITION_S), QueueStatsList).queues
@@ -169,7 +169,7 @@ class QueueViews:
         """Search, sort and page queues."""
         found = await self._readings.get()
         page, total = await select(
-            list(found.queues), found.value(query.sort), query, rights, QUEUE
+            list(found.queues), found.value(query.sort), query, rights, "queue"
         )
         return QueuePage([found.row(name) for name in page], total, found.unavailable)
 

@@ -14,6 +14,7 @@ from itertools import chain, islice
 from operator import itemgetter
 from typing import Any
 
+from ...body_files import Blocks, BodyFile
 from ...errors import Code
 from ...plugin import Failure, Moment, Result, SessionId
 from ...replica import Replica
@@ -56,7 +57,7 @@ from ..messages import (
     WatchCondition,
 )
 from . import invariants, snapshot
-from .files import FileBuilder
+from .files import FileBuilder, compact_block
 from .queue import Queue
 from .records import CONSUMERS_MAX, QUEUES_MAX, STEP, Record, SealedRow, size
 from .store import ID_MASK, MessageStore, Shared
@@ -323,6 +324,23 @@ class QueueTable:
         while self.queues:
             _, queue = self.queues.popitem()
             yield from queue.delete()
+
+    # --- for the offline tools ------------------------------------------------------------------
+
+    def free_all(self) -> None:
+        while self.has_garbage:
+            self.free()
+
+    def files_in_use(self) -> dict[int, BodyFile]:
+        return {number: use.file for number, use in self.shared.files.uses.items()}
+
+    def salvage_body_file(self, number: int, found: Blocks) -> tuple[Compact, int]:
+        """The command that keeps only the blocks found, and the number of bodies that it gives up.
+        Their messages become dead letters at delivery."""
+        masked = list(zip(found, self.shared.files.uses[number].masks, strict=True))
+        kept = tuple(compact_block(block or b"", mask) for block, mask in masked)
+        lost = sum(mask.bit_count() for block, mask in masked if block is None)
+        return Compact(number, kept), lost
 
     # --- state machine interface ----------------------------------------------------------------
 

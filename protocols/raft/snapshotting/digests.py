@@ -10,9 +10,9 @@ from collections import Counter
 from collections.abc import Mapping
 
 from ...errors import Code
-from ...labels import label_of
 from ...plugin import Failure
 from ...records import COMMANDS, CONFIGURATION, Entry, GroupId, NodeId
+from ...traits import label_of
 from ..consensus.state.group import Group
 from ..consensus.state.turn import Turn
 from ..messages import Digested

@@ -4,17 +4,25 @@ from __future__ import annotations
 
 import json
 import re
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from coterie.nodes.monitoring import metrics
 from coterie.nodes.monitoring.counters import BOUNDS_S, Counters, Histogram, quantile_s
-from coterie.nodes.monitoring.metrics import document, prometheus
+from coterie.nodes.monitoring.metrics import document
 from coterie.nodes.monitoring.overload import OverloadMeter
 from coterie.protocols.errors import Code
 from coterie.protocols.lock.messages import Granted, GrantNotification, Queued, Released
+from coterie.protocols.metrics import counter, gauge
 from coterie.protocols.plugin import Failure, Request, Result
+from coterie.protocols.registry import builtin
+
+
+def prometheus(status, *extra):
+    return metrics.prometheus(status, [*builtin(), *extra])
 
 
 def request(plugin: str, received_s: float, operations: int = 1) -> Request:
@@ -212,3 +220,22 @@ def test_queue_metrics_are_labelled_by_name(status: dict[str, Any]) -> None:
     assert families["coterie_queues_paused"].samples[0].value == 0
     status["queue"]["queues"] = {}
     assert b"coterie_queues" not in prometheus(status)
+
+
+def test_the_numbers_of_a_plugins_status_are_gauges(status):
+    status["top-ten"] = {"all boards": 2, "best": "ann"}
+    found = samples(prometheus(status, SimpleNamespace(name="top-ten")))
+    assert found["coterie_top_ten_all_boards", ()] == 2
+
+
+def test_a_plugin_names_its_metrics_and_cannot_spoil_others(status):
+    def metrics_of(report):
+        yield counter("scores_added", "Scores added.", report["added"], "board")
+        yield gauge("healthy", "This name is taken.", 0)
+        yield gauge("scores_best", "This is no number.", "ann")
+
+    status |= {"scores": {"added": {"eu": 2}}, "later": {"size": 1}}
+    plugins = SimpleNamespace(name="scores", metrics_of=metrics_of), SimpleNamespace(name="later")
+    found = samples(prometheus(status, *plugins))
+    assert found["coterie_scores_added_total", (("board", "eu"),)] == 2
+    assert found["coterie_healthy", ()] == found["coterie_later_size", ()] == 1

@@ -10,8 +10,10 @@ from coterie.nodes.engine.engine import Effects
 from coterie.nodes.monitoring.counters import Counters
 from coterie.nodes.server.bulk_output import OutputLimits
 from coterie.nodes.server.sender import Sender
+from coterie.protocols.load import with_values
 from coterie.protocols.mesi import messages as mesi
 from coterie.protocols.plugin import Request
+from coterie.protocols.registry import builtin
 
 MIB = 1 << 20
 PER_TURN = OutputLimits().turn_bytes // MIB
@@ -27,7 +29,12 @@ class Node:
     def __init__(self, **limits):
         self.counters = Counters()
         self.sender = Sender(
-            codec_for([]), self, self.counters, float, limits=OutputLimits(**limits)
+            codec_for([]),
+            self,
+            self.counters,
+            float,
+            limits=OutputLimits(**limits),
+            paced=with_values(builtin()),
         )
 
     def send_client(self, receiver, *frames):

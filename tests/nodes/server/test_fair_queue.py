@@ -1,5 +1,7 @@
 """The order in which an overloaded node serves and refuses requests."""
 
+from types import SimpleNamespace
+
 from coterie.nodes.server.fair_queue import REFUSED, FairQueue, Limits
 from coterie.protocols.mesi.messages import Read, Set
 from coterie.protocols.plugin import Request
@@ -23,6 +25,8 @@ class Node:
         self.sequences = []
         self.refused = []
         self.queue = FairQueue(Limits(**limits), lambda: self.now)
+
+    bodies = SimpleNamespace(owners={"queue"})
 
     def bytes_ahead(self, group):
         return self.uncommitted, self.unwritten

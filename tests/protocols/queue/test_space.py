@@ -143,7 +143,7 @@ def with_small_cache():
     env = Leader()
     env.plugin.cache_bytes = 16 * KIB
     env.plugin.spill_settings = SpillSettings(block_bytes=4_000, quiet_s=1e9)
-    env.plugin.attach(env, env, lambda: None)
+    env.plugin.attach_body_files(env, env, lambda: None)
     env.elect()
     return env
 
