@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import Any, TypeVar, overload
 
-import msgspec
-
-from ..protocols.plugin import Message, Operation, Query
-from .arguments import Duration, check_key
+from ..protocols.plugin import Message, Query, Result
+from ..protocols.traits import Returns
+from . import plugin_calls
+from .arguments import Duration
 from .assembly import BUILTIN
 from .cache.cache import AsyncCache
 from .cache.requests import Consistency
@@ -18,14 +18,14 @@ from .cache.settings import CacheInfo, list_caches
 from .cache.write_backs import WriteBacks
 from .codecs import Codec
 from .config.key_files import KeyPath
-from .core.core import CONTROL_PLUGINS, Call
-from .errors import CLOSED, CoterieError, TooLarge, result_of
+from .core.notifications import Listener
+from .core.plugin import ClientPlugin
+from .errors import CLOSED, CoterieError
 from .locks.barrier import AsyncBarrier
 from .locks.condition import AsyncCondition
 from .locks.election import AsyncElection
 from .locks.event import AsyncEvent
 from .locks.fence import AsyncClusterFence
-from .locks.holdings import Holdings
 from .locks.inspection import LockEvent, LockInfo, LockInspector, Owner, Wait, Watcher
 from .locks.lock import AsyncLock
 from .locks.rlock import AsyncRLock
@@ -35,16 +35,14 @@ from .queues.queue import AsyncQueue, checks_given_settings
 from .queues.requests import OnFull, settings_of
 from .queues.views import all_queues, replicas
 from .runtime import forks
-from .runtime.channel import on_loop
+from .runtime.channel import Channel, on_loop
 from .runtime.clock import now
 from .runtime.handle import Handle
 from .settings import settings
-from .topics import AsyncTopic
+from .topics import MAX_BYTES, MAX_LENGTH, AsyncSubscription, AsyncTopic
 
-if TYPE_CHECKING:
-    from ..protocols.plugin import Plugin
+R = TypeVar("R", bound=Result)
 
-MESSAGE_BYTES_MAX = 1024 * 1024
 STATUS_S = 0.5
 """How long `status` waits for nodes that may be down."""
 
@@ -84,7 +82,6 @@ class AsyncClient:
         self._connected_by = 0.0
         self._channel = handle
         self._driver = handle.driver
-        self._third_party: dict[str, Plugin] | None = None
 
     @property
     def name(self) -> str:
@@ -241,37 +238,56 @@ class AsyncClient:
         """
         return await LockInspector(self._channel).force_release(name)
 
-    async def call(self, plugin: str, request: Message, *, key: str | None = None) -> Message:
+    @overload
+    async def call(
+        self,
+        plugin: str,
+        request: Returns[R],
+        *,
+        key: str | None = None,
+        wait: Duration | None = 0.0,
+    ) -> R: ...
+    @overload
+    async def call(
+        self, plugin: str, request: Message, *, key: str | None = None, wait: Duration | None = 0.0
+    ) -> Message: ...
+    async def call(
+        self, plugin: str, request: Any, *, key: str | None = None, wait: Duration | None = 0.0
+    ) -> Any:
         """Send an operation or query to a plugin and return its result.
 
         Args:
             plugin: Name of a plugin installed here under the "coterie.protocols" entry point.
             request: An `Operation` or `Query` of at most 1 MiB.
-            key: Selects the partition. Required for partitioned plugins, refused for others.
+            key: Selects the partition of a partitioned plugin, if the request declares no key.
+            wait: Seconds to wait while the request would block, or None for no limit.
 
         Raises:
-            CoterieError: The plugin is unknown or returned a failure.
+            Timeout: The request would still block.
+            CoterieError: The plugin is unknown, or returned a failure with this `code`.
         """
-        placement = "control"
-        if plugin not in (*CONTROL_PLUGINS, "session"):
-            placement = (
-                (self._third_party or {}).get(plugin) or await self._load(plugin)
-            ).placement
-        if placement == "control" and key is not None:
-            raise CoterieError(f"{plugin!r} is not partitioned; call it without key=")
-        if placement == "partitioned" and key is None:
-            raise CoterieError(f"{plugin!r} is partitioned; pass key= to select the partition")
-        if key is not None:
-            check_key(key)
-        if not isinstance(request, (Operation, Query)):
-            raise TypeError(f"send an Operation or a Query, not {request!r}")
-        size = len(msgspec.msgpack.encode(request))
-        if size > MESSAGE_BYTES_MAX:
-            raise TooLarge(f"the request has {size} bytes; the limit is {MESSAGE_BYTES_MAX}")
-        self._driver.state(Holdings)  # the request may set an event
-        result = result_of(await self._channel.request(Call(plugin, request, key=key)))
-        assert isinstance(result, Message)
-        return result
+        return await plugin_calls.call(self._channel, plugin, request, key, wait)
+
+    @overload
+    async def call_all(self, plugin: str, query: Returns[R]) -> list[R]: ...
+    @overload
+    async def call_all(self, plugin: str, query: Query) -> list[Any]: ...
+    async def call_all(self, plugin: str, query: Any) -> Any:
+        """Send a query to every partition. Return all their results, or raise the first error."""
+        return await plugin_calls.call_all(self._channel, plugin, query)
+
+    def notifications(
+        self, plugin: str, *, max_length: int = MAX_LENGTH, max_bytes: int = MAX_BYTES
+    ) -> AsyncSubscription:
+        """As `Client.notifications`. The subscription is active once it is awaited or entered."""
+        listener = Listener(plugin, max_length, max_bytes)
+        return AsyncSubscription(self._channel, listener, plugin_calls.notification_decoder(plugin))
+
+    def channel(self, kind: type[ClientPlugin]) -> Channel:
+        """Add a plugin's client half, and return the channel for its requests."""
+        if self._driver.kinds.setdefault(kind.plugin, kind) is not kind:
+            raise ValueError(f"{kind.plugin!r} already has another client plugin")
+        return self._channel
 
     @on_loop()
     async def status(self) -> dict[str, Any]:
@@ -344,18 +360,3 @@ class AsyncClient:
         traceback: TracebackType | None,
     ) -> None:
         await self.close()
-
-    @on_loop()
-    async def _load(self, plugin: str) -> Plugin:
-        if self._third_party is None:
-            from .runtime.wire_codec import third_party_plugins
-
-            self._third_party = {found.name: found for found in third_party_plugins()}
-            self._driver.use_plugins(list(self._third_party.values()))
-        found = self._third_party.get(plugin)
-        if found is None:
-            raise CoterieError(
-                f"no plugin {plugin!r} is installed here; pip install the distribution that "
-                "offers it"
-            )
-        return found

@@ -26,7 +26,14 @@ class CoterieError(Exception):
     except coterie.CoterieError as error:
         print(error)
     ```
+
+    Attributes:
+        code: The `Code` of a plugin's `Failure`, or None.
+        detail: The `detail` of that failure.
     """
+
+    code: Code | None = None
+    detail: tuple[str, ...] = ()
 
 
 class Timeout(CoterieError, TimeoutError):
@@ -343,7 +350,9 @@ def error_of(failure: Failure) -> CoterieError:
             "; it keeps that until every client that used it has closed, so to change it in a "
             "rolling deploy, use a new name"
         )
-    return CLASSES[failure.code](text)
+    error = CLASSES[failure.code](text)
+    error.code, error.detail = failure.code, failure.detail
+    return error
 
 
 def result_of(result: object) -> object:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
-from typing import TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
+from ..protocols.plugin import Message, Query, Result
+from ..protocols.traits import Returns
 from .aio import AsyncClient
 from .arguments import Duration
 from .assembly import BUILTIN
@@ -15,6 +17,7 @@ from .cache.requests import Consistency
 from .cache.write_backs import WriteBacks
 from .codecs import Codec
 from .config.key_files import KeyPath
+from .core.plugin import ClientPlugin
 from .locks.barrier import Barrier
 from .locks.condition import Condition
 from .locks.election import Election
@@ -27,13 +30,15 @@ from .locks.semaphore import Semaphore
 from .locks.transaction import AsyncTransaction, Transaction, run_blocking
 from .queues.queue import Queue, checks_given_settings
 from .queues.requests import OnFull, settings_of
+from .runtime.channel import Channel
 from .runtime.handle import Handle
 from .runtime.interrupts import guarded
 from .runtime.sync_api import BlockingIterator, blocking
 from .settings import settings
-from .topics import Topic
+from .topics import MAX_BYTES, MAX_LENGTH, Subscription, Topic
 
 T = TypeVar("T")
+R = TypeVar("R", bound=Result)
 
 
 class Client:
@@ -255,8 +260,56 @@ class Client:
     wait_graph = blocking(AsyncClient.wait_graph)
     force_release = blocking(AsyncClient.force_release)
     _graph = blocking(AsyncClient._graph)
-    call = blocking(AsyncClient.call)
     status = blocking(AsyncClient.status)
+
+    if TYPE_CHECKING:  # `blocking` would keep only the first overload.
+
+        @overload
+        def call(
+            self,
+            plugin: str,
+            request: Returns[R],
+            *,
+            key: str | None = None,
+            wait: Duration | None = 0.0,
+        ) -> R: ...
+        @overload
+        def call(
+            self,
+            plugin: str,
+            request: Message,
+            *,
+            key: str | None = None,
+            wait: Duration | None = 0.0,
+        ) -> Message: ...
+        def call(
+            self, plugin: str, request: Any, *, key: str | None = None, wait: Duration | None = 0.0
+        ) -> Any: ...
+        @overload
+        def call_all(self, plugin: str, query: Returns[R]) -> list[R]: ...
+        @overload
+        def call_all(self, plugin: str, query: Query) -> list[Any]: ...
+        def call_all(self, plugin: str, query: Any) -> Any: ...
+    else:
+        call = blocking(AsyncClient.call)
+        call_all = blocking(AsyncClient.call_all)
+
+    def notifications(
+        self, plugin: str, *, max_length: int = MAX_LENGTH, max_bytes: int = MAX_BYTES
+    ) -> Subscription:
+        """Return a subscription to what a plugin sends to this client from now on.
+
+        Each message's `body` is a `Notification`. The limits are those of `Topic.subscribe`.
+        `missed` reports only that they were exceeded, and not a notification lost on its way.
+        """
+        impl = self._impl.notifications(plugin, max_length=max_length, max_bytes=max_bytes)
+        subscription = Subscription(self._channel, impl)
+        subscription._start()
+        return subscription
+
+    def channel(self, kind: type[ClientPlugin]) -> Channel:
+        """Add a plugin's client half, and return the channel for its requests."""
+        return self._impl.channel(kind)
 
     def watch_locks(self, prefix: str = "") -> Iterator[LockEvent]:
         """Iterate over changes to locks whose names start with `prefix`, until the client closes.

@@ -11,9 +11,6 @@ from types import TracebackType
 from typing import Any, Self
 
 from ..protocols.topic.messages import BODY_BYTES_MAX
-from .arguments import Duration, check_name, wait_of
-from .callbacks import keywords_only
-from .codecs import Codec, Loads, encoder_of
 from .core.topics.records import (
     PublishRequest,
     Subscriber,
@@ -22,12 +19,23 @@ from .core.topics.records import (
     WaitRequest,
 )
 from .errors import CLOSED, CoterieError, Empty, TooLarge, expect, result_of, unexpected
-from .runtime import forks
-from .runtime.channel import Channel
-from .runtime.clock import now
-from .runtime.interrupts import guarded
-from .runtime.pickling import Named, refuse_pickling
-from .runtime.sync_api import BlockingIterator, blocking
+from .plugin import (
+    BlockingIterator,
+    Channel,
+    Codec,
+    Duration,
+    Loads,
+    Named,
+    blocking,
+    check_name,
+    client_id,
+    encoder_of,
+    guarded,
+    keywords_only,
+    now,
+    refuse_pickling,
+    wait_of,
+)
 
 MAX_LENGTH = 10_000
 MAX_BYTES = 16 << 20
@@ -68,6 +76,7 @@ class AsyncSubscription:
     def __init__(self, channel: Channel, subscriber: Subscriber, loads: Loads | None) -> None:
         self._channel = channel
         self._subscriber = subscriber
+        self._plugin = subscriber.plugin
         self._loads = loads
         self._taking = threading.RLock()
         self._started = False
@@ -81,7 +90,7 @@ class AsyncSubscription:
     async def _start(self) -> Self:
         if not self._started:
             self._started = True
-            request = SubscribeRequest(subscriber=self._subscriber)
+            request = SubscribeRequest(plugin=self._plugin, subscriber=self._subscriber)
             result_of(await self._channel.request(request, True))
         elif not self._subscriber.client:  # The first attempt has failed, or is still under way.
             raise CoterieError(NOT_ACTIVE)
@@ -105,7 +114,9 @@ class AsyncSubscription:
         while (taken := self._take()) is None:
             if deadline is not None and now() >= deadline:
                 raise Empty(f"the topic {self._subscriber.topic!r} had no message in time")
-            wait = WaitRequest(subscriber=self._subscriber, waits=True, deadline=deadline)
+            wait = WaitRequest(
+                plugin=self._plugin, subscriber=self._subscriber, waits=True, deadline=deadline
+            )
             result_of(await self._channel.request(wait, True))
         body, missed = taken
         try:
@@ -119,14 +130,13 @@ class AsyncSubscription:
         return await self.get(False)
 
     def _take(self) -> tuple[bytes, bool] | None:
-        forks.check()
         subscriber = self._subscriber
-        core = self._channel.driver.core
+        client = client_id(self._channel)
         if self._channel.closed:
             raise CoterieError(CLOSED)
         if self._closed or not subscriber.client:
             raise CoterieError(NOT_ACTIVE)
-        if core is None or core.client != subscriber.client:
+        if client != subscriber.client:
             raise CoterieError(
                 "the subscription ended with a fork or a close, or because the cluster was "
                 "replaced or refused the keys; subscribe again"
@@ -144,7 +154,9 @@ class AsyncSubscription:
     def _close(self) -> None:
         if self._started and not self._closed:
             self._closed = True
-            self._channel.submit_soon(UnsubscribeRequest(subscriber=self._subscriber))
+            self._channel.submit_soon(
+                UnsubscribeRequest(plugin=self._plugin, subscriber=self._subscriber)
+            )
 
     def __del__(self) -> None:
         if not sys.is_finalizing():
@@ -222,9 +234,6 @@ class AsyncTopic(Named):
     ) -> AsyncSubscription:
         """Return a subscription, which is active once it is awaited or entered. See
         `Topic.subscribe` for the arguments."""
-        for name, limit in (("max_length", max_length), ("max_bytes", max_bytes)):
-            if not isinstance(limit, int) or not 1 <= limit <= sys.maxsize:
-                raise ValueError(f"{name} must be a positive integer, not {limit!r}")
         subscriber = Subscriber(self.name, max_length, max_bytes)
         return AsyncSubscription(self._channel, subscriber, self._encoder.loads)
 

@@ -1,4 +1,4 @@
-"""Queries that wait at the leader until their result is new: lock watches and election observers.
+"""Queries that wait at the leader until their result is new, such as lock watches.
 
 One change can end every poll, and a response can be large. So a turn checks only a few polls, and
 the others keep their place. Nothing is replicated: a client can repeat its query at any leader.
@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from .plugin import FOREVER, Port, Query, Request, Result
+from .plugin import FOREVER, Failure, Port, Query, Request, Result
 
 LINGER_MAX_US = 2_000_000
 
@@ -32,7 +32,7 @@ class LongPolls:
     """`check` returns a query's result and, unless that is new, the query to repeat.
 
     `revision` returns a number that changes whenever a result may have changed. Changes within
-    `pause_s` of each other share one check of each poll.
+    `pause_s` of each other share one check of each poll. Each poll adds `pause_per_poll_s`.
     """
 
     def __init__(
@@ -40,10 +40,12 @@ class LongPolls:
         check: Callable[[Any], tuple[Result, Query | None]],
         revision: Callable[[], int],
         pause_s: float = 0.0,
+        pause_per_poll_s: float = 0.0,
     ) -> None:
         self._check = check
         self._revision = revision
         self._pause_s = pause_s
+        self._pause_per_poll_s = pause_per_poll_s
         self._due: deque[_Poll] = deque()
         self._parked: list[_Poll] = []
         """They had no new result at `_seen_revision`, or later."""
@@ -74,7 +76,7 @@ class LongPolls:
             self._seen_revision = self._revision()
         elif self._revision() != self._seen_revision and now >= self._paused_until_s:
             self._seen_revision = self._revision()
-            self._paused_until_s = now + self._pause_s
+            self._paused_until_s = now + self._pause_s + self._pause_per_poll_s * len(self._parked)
             self._unpark(FOREVER)
         elif now >= self._first_timeout_s:
             self._unpark(now)
@@ -89,6 +91,11 @@ class LongPolls:
                 checks += 1
                 self._parked.append(_Poll(request, repeated, until_s))
                 self._first_timeout_s = min(self._first_timeout_s, until_s)
+
+    def fail(self, port: Port, failure: Failure) -> None:
+        self._unpark(FOREVER)
+        while self._due:
+            port.reply(self._due.popleft().request, [failure])
 
     def _unpark(self, ending_by_s: float) -> None:
         self._due += [poll for poll in self._parked if poll.until_s <= ending_by_s]

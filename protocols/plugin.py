@@ -187,6 +187,8 @@ class Moment(msgspec.Struct, gc=False):
 class StateMachine(Protocol):
     """A plugin's replicated state in one group. Deterministic: no set iteration, no `hash()`.
 
+    A subclass needs only `apply`, `query`, `snapshot`, `restore` and `size`.
+
     `apply` and `query` must return a `Failure` for invalid input and never raise. An exception
     stops every replica, again at each restart, until the plugin is fixed.
 
@@ -205,7 +207,7 @@ class StateMachine(Protocol):
 
     def end_session(self, moment: Moment, session: SessionId, limit: int) -> int:
         """Release up to `limit` items of an ended session and return how many were released."""
-        ...
+        return 0
 
     def cancel(self, moment: Moment, answered: Result) -> Failure | None:
         """Undo the operation of `moment.session` whose result was `answered`, as far as possible.
@@ -213,12 +215,12 @@ class StateMachine(Protocol):
         For example, remove a waiter or release a grant. Returns a failure if the operation has
         failed since and its client needs to know.
         """
-        ...
+        return None
 
     def wait_state(self, moment: Moment, session: SessionId, number: int) -> Result | None:
         """The state of the wait with this operation number, polled by keepalives. None if the
         session has no such wait."""
-        ...
+        return None
 
     if not TYPE_CHECKING:  # A machine needs only one of the two names.
 
@@ -240,7 +242,7 @@ class StateMachine(Protocol):
 
     def restored(self) -> None:
         """Called after the last chunk."""
-        ...
+        return
 
     def size(self) -> int:
         """How many records a snapshot would hold now; the same on every replica."""
@@ -248,7 +250,7 @@ class StateMachine(Protocol):
 
     def check(self) -> None:
         """Assert the invariants of the state; the simulator calls it."""
-        ...
+        return
 
 
 class Migration(msgspec.Struct, frozen=True):
@@ -488,7 +490,11 @@ class Replicated:
 
     def on_read(self, group: GroupId, token: Any) -> None:
         machine, moment = self.port.machine(group), self.port.moment(group)
-        self.port.reply(token, run_queries(token.operations, lambda q: machine.query(moment, q)))
+        results = run_queries(token.operations, lambda q: machine.query(moment, q))
+        self._reply_to_queries(token, results)
+
+    def _reply_to_queries(self, request: Request, results: Sequence[Result]) -> None:
+        self.port.reply(request, results)
 
     def on_failed(self, group: GroupId, token: Any, failure: Failure) -> None:
         if token is not None:

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from operator import attrgetter
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar, get_args, get_origin
 
-from .plugin import Cancel, Message, Result
+from .plugin import Cancel, Message, Operation, Query, Result
 
-__all__ = ["ADMIN", "ANY_USER", "declare", "reads", "writes"]
+__all__ = ["ADMIN", "ANY_USER", "Returns", "declare", "reads", "writes"]
 
 M = TypeVar("M", bound=Message)
+R_co = TypeVar("R_co", bound=Result, covariant=True)
 
 READ, WRITE = "read", "write"
 
@@ -58,6 +59,8 @@ def writes(names: str | Names) -> Permission:
 PERMISSIONS: dict[type[Any], Permission] = {Cancel: ANY_USER}
 KEYS: dict[type[Any], Callable[[Any], str]] = {}
 RESULTS: dict[type[Any], type[Result]] = {}
+READY: dict[type[Any], Callable[[Any], Query]] = {}
+UNDO: dict[type[Any], Callable[[Any, Any], Operation]] = {}
 ITEMS: dict[type[Any], Callable[[Any], int]] = {}
 VALUE_BYTES: dict[type[Any], Callable[[Any], int]] = {}
 URGENT: dict[type[Any], Callable[[Any], object] | bool] = {}
@@ -69,11 +72,27 @@ OVERWRITES: dict[type[Any], Callable[[Any], tuple[str, str]]] = {}
 REMOVALS: dict[type[Any], bool] = {}
 
 
+class Returns(Generic[R_co]):
+    """A request's second base class, which names its result: `class Add(Operation, Returns[Sum])`.
+
+    It is not an argument of `declare`, because type checkers cannot follow a class decorator.
+    """
+
+    __slots__ = ()
+
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
+        for base in getattr(cls, "__orig_bases__", ()):
+            if get_origin(base) is Returns and isinstance(result := get_args(base)[0], type):
+                RESULTS[cls] = result
+
+
 def declare(
     *,
     permission: Permission | None = None,
     key: str | Callable[[Any], str] | None = None,
-    result: type[Result] | None = None,
+    ready: Callable[[Any], Query] | None = None,
+    undo: Callable[[Any, Any], Operation] | None = None,
     items: Callable[[Any], int] | None = None,
     value_bytes: Callable[[Any], int] | None = None,
     urgent: Callable[[Any], object] | bool = False,
@@ -88,7 +107,8 @@ def declare(
 
     - `permission`: `reads(…)`, `writes(…)`, `ADMIN` or `ANY_USER`.
     - `key`: the field or function that gives the text which selects the partition.
-    - `result`: the type of a successful response.
+    - `ready`: for an operation that can fail with WOULD_BLOCK, a query that fails likewise.
+    - `undo`: gets an operation and a result whose caller has left, and returns the reverse.
     - `items`: how many items a request holds. Four cost as much as one more request.
     - `value_bytes`: the size of a response that can be large, so that small ones go first.
     - `urgent`: a delay could end a lease, so the request overtakes others under load.
@@ -103,7 +123,8 @@ def declare(
     traits: list[tuple[dict[type[Any], Any], object]] = [
         (PERMISSIONS, permission),
         (KEYS, attrgetter(key) if isinstance(key, str) else key),
-        (RESULTS, result),
+        (READY, ready),
+        (UNDO, undo),
         (ITEMS, items),
         (VALUE_BYTES, value_bytes),
         (URGENT, urgent),

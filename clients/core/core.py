@@ -92,6 +92,8 @@ class Core:
         """The number of malformed frames received."""
         self.leader_handlers: list[Callable[[str, Sequence[tuple[int, int, int]], int], None]] = []
         """Called with a node's endpoint, the groups that it leads and the partition count."""
+        self.listeners: dict[str, Callable[[Sequence[Any]], None]] = {}
+        """By plugin, who gets its notifications besides its client plugin."""
         self._codec = codec
         self._node_handlers: dict[str, NodeHandler] = {}
         self._capacity = CALLS_MAX
@@ -243,6 +245,17 @@ class Core:
         call.state = DONE
         self._completions.complete(call, result)
 
+    def withdraw(self, call: Call) -> bool:
+        """End a call without a result, unless it is an operation that was sent."""
+        if call.state != UNSENT and not isinstance(call.operation, Query):
+            return False
+        call.completed = True
+        if call.state == UNSENT:
+            self._partition_calls.abandon(call)
+        else:
+            (self._partition_calls if call.group else self._control_calls).finish(call, None)
+        return True
+
     def watch_leaders(self, now: float) -> None:
         self.watch.renew(now)
 
@@ -328,6 +341,8 @@ class Core:
         if type(envelope) is ResponseFrame:
             self._on_response(endpoint, plugin, envelope, now)
         elif type(envelope) is NotificationFrame:
+            if plugin in self.listeners:
+                self.listeners[plugin](envelope.notifications)
             notify = self._plugins.by_name.get(plugin, self._control).on_notification
             for notification in envelope.notifications:
                 if type(notification) is LeaderNotification:

@@ -138,6 +138,7 @@ class Outbox:
             call.copies = 1
             if IS_QUERY[type(call.operation)]:
                 queries[sequence] = call
+                call.sent_at += call.linger_s
             else:
                 call.not_after_us = not_after_us
                 if call.expires_at is not None:
@@ -154,7 +155,7 @@ class Outbox:
         outgoing = [call for call in calls if call.state == SENT]
         outgoing.sort(key=lambda call: call.sequence)
         for call in outgoing:
-            call.sent_at = now
+            call.sent_at = now + call.linger_s
             call.copies += 1
         self._batch_partition(group, outgoing)
 

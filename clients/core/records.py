@@ -79,6 +79,7 @@ class Call(msgspec.Struct, eq=False):
     - `fails_in_outage`: although it `waits`, it fails once the leader is silent for the timeout.
     - `keeps_locks`: if it fails in a deadlock, its owner is not aborted.
     - `expires_at`: when a partition stops applying it, even a copy that is already on its way.
+    - `linger_s`: how long a partition may hold this query. `sent_at` is later by that much.
     """
 
     plugin: str
@@ -110,6 +111,7 @@ class Call(msgspec.Struct, eq=False):
     fails_in_outage: bool = False
     keeps_locks: bool = False
     expires_at: float | None = None
+    linger_s: float = 0.0
 
     is_node_read: ClassVar[bool] = False
     """A thread may send it itself, to the node that its plugin's `endpoint_for` names, unless its
@@ -250,11 +252,12 @@ class Partition(msgspec.Struct, eq=False):
         return max(1, self.log_time_us + ahead_ms * 1_000)
 
     def oldest(self) -> Call | None:
-        """Return the oldest operation in flight, or else the oldest query."""
+        """Return the oldest operation in flight, or else the oldest query. Polls come last."""
         for calls in (self.open, self.queries):
             for call in calls.values():
-                return call
-        return None
+                if not call.linger_s:
+                    return call
+        return next(iter(self.queries.values()), None)
 
     def sent_before(self, limit: float) -> list[Call]:
         """Return the unanswered calls last sent at or before `limit`."""

@@ -38,7 +38,7 @@ from .context import shared
 from .deadline_timer import DeadlineTimer
 from .state import ClientState, ClientStates
 from .threads import os_thread_id, run_callback, running_loop
-from .wire_codec import codec_for
+from .wire_codec import codec_for, installed
 
 T = TypeVar("T")
 S = TypeVar("S", bound=ClientState)
@@ -72,7 +72,7 @@ class Driver:
         self.eager = False
         """Flush without another loop iteration. For callers that are threads and not tasks."""
         self.states = ClientStates()
-        self._third_party: list[Plugin] = []
+        self.third_party: dict[str, Plugin] = {}
         self._reset()
         forks.register(self)
 
@@ -252,6 +252,8 @@ class Driver:
         found: P | None = self.plugins.get(kind.plugin)
         if found is None:
             assert self.core is not None
+            if not kind.__module__.startswith("coterie."):
+                self.use_plugins([installed(kind.plugin)])
             warn = logging.getLogger("coterie.client").warning
             environment = Environment(now, warn, self.read_at or self.settings.endpoints)
             found = self.plugins[kind.plugin] = kind.create(self.core, environment)
@@ -281,11 +283,12 @@ class Driver:
             self.core.undo(call, now())
             self.flush_soon()
 
-    def use_plugins(self, plugins: list[Plugin]) -> None:
+    def use_plugins(self, plugins: Sequence[Plugin]) -> None:
         """Add third-party plugins to the codec."""
-        self._third_party = plugins
+        known = self.third_party | {plugin.name: plugin for plugin in plugins}
         if self.core is not None:
-            self.core.set_codec(codec_for(plugins), [plugin.name for plugin in plugins])
+            self.core.set_codec(codec_for(list(known.values())), known)
+        self.third_party = known  # last, because other threads read it
 
     def wake(self) -> None:
         """As `flush_soon`, which also updates the timer. Thread-safe."""
@@ -410,9 +413,9 @@ class Driver:
         settings = self.settings
         core = Core(
             settings.endpoints,
-            codec_for(self._third_party),
+            codec_for(list(self.third_party.values())),
             random.Random(random.SystemRandom().getrandbits(128)),
-            plugins=("session", *CONTROL_PLUGINS, *(plugin.name for plugin in self._third_party)),
+            plugins=("session", *CONTROL_PLUGINS, *self.third_party),
             name=self.name,
             session_ttl=settings.session_ttl,
             timeout=settings.timeout,

@@ -10,6 +10,7 @@ import functools
 
 from ...bus.codec import Codec, MessageTypes
 from ...protocols.plugin import Plugin
+from ..errors import CoterieError
 
 
 def codec_for(plugins: list[Plugin]) -> Codec:
@@ -30,10 +31,14 @@ def _build(plugins: list[Plugin]) -> Codec:
     return Codec({name: MessageTypes(**message_types(types)) for name, types in messages.items()})
 
 
-def third_party_plugins() -> list[Plugin]:
-    """Discover third-party plugins. Raises `BrokenDistribution`."""
+def installed(name: str) -> Plugin:
+    """Load a third-party plugin. Raises `CoterieError` or `BrokenDistribution`."""
     from importlib.metadata import entry_points
 
     from ...protocols.registry import ENTRY_POINT_GROUP, discover
 
-    return discover(entry_points(group=ENTRY_POINT_GROUP))
+    if found := discover(entry_points(group=ENTRY_POINT_GROUP, name=name)):
+        return found[0]
+    raise CoterieError(
+        f"no plugin {name!r} is installed here; pip install the distribution that offers it"
+    )

@@ -156,7 +156,10 @@ class ControlChannel:
                 if not call.completed:
                     call.completed = True
                     call.result = result
-                    ready.append(call)
+                    if call.done is None:
+                        ready.append(call)
+                    else:
+                        call.done(call)
 
     def _on_sessionless(self, endpoint: str, sequence: int, result: Message, now: float) -> None:
         if isinstance(result, Located):

@@ -74,7 +74,7 @@ class Feed:
     def unsubscribe(self, subscriber: Subscriber, cause: object) -> None:
         if subscriber.ended is None:
             subscriber.ended = cause
-        self._wake(subscriber)
+        subscriber.wake(self._core)
         others = self._subscribers.get(subscriber.topic, {})
         others.pop(subscriber, None)
         if not others:
@@ -91,11 +91,6 @@ class Feed:
                 self._core.complete(request, cause)
             for subscriber in list(self._subscribers.get(topic, ())):
                 self.unsubscribe(subscriber, cause)
-
-    def _wake(self, subscriber: Subscriber) -> None:
-        for wait in subscriber.waits:
-            self._core.complete(wait, None)
-        subscriber.waits.clear()
 
     def close(self, now: float) -> None:
         error = CoterieError(CLOSED)
@@ -229,7 +224,7 @@ class Feed:
                 last = number
                 for subscriber in self._subscribers.get(topic, ()):
                     subscriber.add(body, self._gaps)
-                    self._wake(subscriber)
+                    subscriber.wake(self._core)
         self._last_numbers[relayed.publisher] = last
         if len(self._last_numbers) > PUBLISHERS_MAX:
             self._last_numbers.popitem(last=False)

@@ -39,7 +39,7 @@ class TopicClientPlugin(ClientPlugin):
         if self._core.closing:
             raise CoterieError(CLOSED)
         if isinstance(call, WaitRequest):
-            self._wait(call)
+            call.subscriber.wait(call, self._core, self._deadlines)
         elif isinstance(call, UnsubscribeRequest):
             self._unsubscribe(call)
             self._core.complete(call, None)
@@ -53,15 +53,6 @@ class TopicClientPlugin(ClientPlugin):
             self._core.complete(call, None)
         elif isinstance(call, SubscribeRequest):
             self._unsubscribe(call)
-
-    def _wait(self, wait: WaitRequest) -> None:
-        subscriber = wait.subscriber
-        if subscriber.buffer or subscriber.ended is not None:
-            self._core.complete(wait, None)
-            return
-        subscriber.waits[wait] = None
-        if wait.deadline is not None:
-            self._deadlines.set(wait, wait.deadline)
 
     def _unsubscribe(self, call: SubscribeRequest | UnsubscribeRequest) -> None:
         subscriber = call.subscriber

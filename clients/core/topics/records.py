@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from ....protocols.plugin import Message, Query
 from ....protocols.topic.messages import PLUGIN
-from ..plugin import Call
+from ..plugin import Call, ClientPort, Deadlines
 
 
 class Buffered(NamedTuple):
@@ -24,7 +24,13 @@ class Subscriber:
     """One subscription. The core adds to its buffer, and one reader at a time may `take` from any
     thread: they share only the deque."""
 
+    plugin = PLUGIN
+    """The client plugin that fills it."""
+
     def __init__(self, topic: str, max_length: int, max_bytes: int, key: str = "") -> None:
+        for name, limit in (("max_length", max_length), ("max_bytes", max_bytes)):
+            if not isinstance(limit, int) or not 1 <= limit < 1 << 63:
+                raise ValueError(f"{name} must be a positive integer, not {limit!r}")
         self.topic = topic
         self.key = key or topic
         """Selects the partition. Publishers must use the same."""
@@ -51,6 +57,19 @@ class Subscriber:
                 self.buffer.popleft()
         self.buffer.append(Buffered(self._added, self._offset, body))
         self._offset = end
+
+    def wait(self, wait: Call, port: ClientPort, deadlines: Deadlines) -> None:
+        if self.buffer or self.ended is not None:
+            port.complete(wait, None)
+            return
+        self.waits[wait] = None
+        if wait.deadline is not None:
+            deadlines.set(wait, wait.deadline)
+
+    def wake(self, port: ClientPort) -> None:
+        for wait in self.waits:
+            port.complete(wait, None)
+        self.waits.clear()
 
     def take(self) -> tuple[bytes, bool] | None:
         """Return the next body, and whether messages before it may be missing."""
