@@ -34,7 +34,7 @@ class RoundTrip:
     """The messages of one plugin."""
 
     def __init__(self, messages: Iterable[type[Message]]) -> None:
-        kinds = (*messages, Cancel, Cancelled, Failure)
+        kinds: tuple[type[Message], ...] = (*messages, Cancel, Cancelled, Failure)
         self._by_tag = {kind.__struct_config__.tag: kind for kind in kinds}
         self._decoders = {kind: Decoder(kind).decode for kind in kinds}
 

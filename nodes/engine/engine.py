@@ -18,7 +18,7 @@ from __future__ import annotations
 import random
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 import msgspec
 
@@ -27,6 +27,7 @@ from ...protocols.bodies.messages import MESSAGES as BODY_MESSAGES
 from ...protocols.bodies.service import BodyService
 from ...protocols.body_files import FileTask
 from ...protocols.errors import Code
+from ...protocols.faults import is_third_party
 from ...protocols.log_plugin import LogPlugin
 from ...protocols.placement.machine import PlacementTable
 from ...protocols.plugin import (
@@ -48,8 +49,9 @@ from ...protocols.plugin import (
     WriteNumber,
 )
 from ...protocols.records import Identity, Member, Record, Retained, Snapshot
-from ...protocols.replica import SESSIONS, Replica
+from ...protocols.replica import SESSIONS, Replicas
 from ...protocols.users.messages import PLUGIN as USERS
+from .guard import FaultLog, Guard, checked_notification
 from .scheduler import Scheduler
 from .version_gate import VersionGate, select
 
@@ -108,7 +110,7 @@ class Engine:
         plugins: Sequence[Plugin],
         log: LogPlugin,
         bodies: BodyService,
-        replicas: Mapping[GroupId, Replica],
+        replicas: Replicas,
         introductions: tuple[type[Message], ...],
         seed: int,
     ) -> None:
@@ -122,6 +124,12 @@ class Engine:
         self.proposals = self.reads = 0
         """Counters for metrics."""
         self._introductions = introductions
+        self.faults = FaultLog(lambda: self.now, self._warn)
+        replicas.on_fault = self.faults.report
+        for replica in replicas.values():
+            replica.on_fault = self.faults.report
+        self._guards: list[Guard] = []
+        plugins = list(map(self._guarded, plugins))
         self._plugins: dict[str, Plugin] = {plugin.name: plugin for plugin in plugins}
         self._plugins[log.name] = log
         self._others = tuple(plugins)
@@ -131,6 +139,7 @@ class Engine:
             for message in plugin.messages
             if issubclass(message, Notification)
         }
+        self._trusted = {kind for kind in self._notification_owner if not is_third_party(kind)}
         self._routes: OrderedDict[ClientId, Any] = OrderedDict()
         self._write_number = 0
         self._effects = Effects()
@@ -149,6 +158,12 @@ class Engine:
         self.access: Access | None = None
         self.refusing: Failure | None = None
         """While set (full or slow disk), client operations fail with this. Queries still run."""
+
+    def _guarded(self, plugin: Plugin) -> Plugin:
+        if plugin.messages and not any(map(is_third_party, plugin.messages)):
+            return plugin
+        self._guards.append(Guard(plugin, self.replicas, self.faults, lambda: not self.refusing))
+        return cast(Plugin, self._guards[-1])
 
     def start(self, now: float) -> Effects:
         """Start the plugins and return their first effects."""
@@ -354,7 +369,15 @@ class Engine:
     def _drop(self, cause: str) -> None:
         self.dropped[cause] = self.dropped.get(cause, 0) + 1
 
+    def _warn(self, event: str, reason: str) -> None:
+        self._effects.warnings += ((event, reason),)
+
     def _notify(self, client: ClientId, notification: Notification) -> None:
+        if type(notification) not in self._trusted:
+            checked = checked_notification(self._guards, client, notification, self.faults)
+            if checked is None:
+                return
+            notification = checked
         route = self._routes.get(client)
         if route is None:
             self._drop("hint_without_route")
@@ -457,7 +480,7 @@ class EnginePort:
         self._engine._effects.notes.append(text)
 
     def warn(self, event: str, reason: str) -> None:
-        self._engine._effects.warnings += ((event, reason),)
+        self._engine._warn(event, reason)
 
     def persist(self, records: Sequence[Record]) -> WriteNumber:
         engine = self._engine

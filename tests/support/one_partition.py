@@ -12,10 +12,10 @@ SECOND = 1_000_000
 class OnePartition(Simulation):
     """Idle nodes with exact clocks on a good network."""
 
-    def __init__(self, nodes):
+    def __init__(self, nodes, extra_plugins=list):
         options = Options(seconds=1e6, groups=2, nodes=nodes)
         seed = next(n for n in range(99) if not scenario.Scenario(n, options, list).caches.external)
-        super().__init__(seed, options)
+        super().__init__(seed, options, extra_plugins=extra_plugins)
         self.sequence = 0
         for node in self.nodes.values():
             node.clock.run_at(1.0, 0.0)

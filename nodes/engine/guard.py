@@ -1,0 +1,343 @@
+"""Stands between the engine and a third-party plugin; `protocols/faults.py` has the rule.
+
+`Guard` catches what the plugin raises, and `GuardedPort` checks what it sends. Built-in protocols
+run without them.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+
+from ...protocols import faults
+from ...protocols.errors import Code
+from ...protocols.plugin import (
+    CONTROL,
+    FOREVER,
+    ClientId,
+    Command,
+    Failure,
+    GroupId,
+    Internal,
+    Message,
+    NodeId,
+    Notification,
+    Operation,
+    Plugin,
+    Port,
+    Query,
+    Replicated,
+    Request,
+    Result,
+    run_queries,
+)
+from ...protocols.replica import SESSIONS, Replica, leader_command
+from ...protocols.round_trip import MESSAGE_BYTES_MAX, RoundTrip
+from .plugin_time import STALE_US, NeedsTime, TimedOperations, WatchedMoment
+from .version_gate import select
+
+LOG_INTERVAL_S = 60.0
+
+RETRY_S = 0.1
+"""A deadline that raised is probably still due, and must not keep the node busy."""
+
+
+class FaultLog:
+    """Logs each place where a plugin fails at once, and then once per `LOG_INTERVAL_S`."""
+
+    def __init__(self, now: Callable[[], float], warn: Callable[[str, str], None]) -> None:
+        self._now = now
+        self._warn = warn
+        self._logged_s: dict[tuple[str, str], float] = {}
+
+    def report(self, plugin: str, where: str, error: Exception) -> Failure:
+        failure = faults.failure(plugin, where, error)
+        if self._now() >= self._logged_s.get((plugin, where), -FOREVER) + LOG_INTERVAL_S:
+            self._logged_s[plugin, where] = self._now()
+            self._warn(faults.PLUGIN_FAULT, failure.text + faults.origin(error))
+        return failure
+
+
+class _Token(NamedTuple):
+    """The plugin's `own` token, and the request that fails if its callback raises."""
+
+    own: Any
+    request: Request | None
+    is_read: bool
+
+
+class GuardedPort:
+    """`request` is the one that the plugin is working on. Other methods pass through."""
+
+    def __init__(
+        self, plugin: Guard, port: Any, replicas: Mapping[GroupId, Replica], log: FaultLog
+    ) -> None:
+        self._name = plugin.name
+        self._messages = plugin.round_trip
+        self._port = port
+        self._replicas = replicas
+        self._log = log
+        self.request: Request | None = None
+        self.watched: dict[GroupId, WatchedMoment] = {}
+        self.received: Command | None = None
+        """The command of the request that has just been decoded, which needs no check."""
+        self.submitted = 0
+        self.last_result: Result = Result()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._port, name)
+
+    def moment(self, group: GroupId) -> Any:
+        return self.watched.get(group) or self._port.moment(group)
+
+    def send(self, to: NodeId, message: Message) -> None:
+        self._port.send(to, self._messages.copy(message, Message))
+
+    def publish(self, topic: bytes, message: Message) -> None:
+        self._port.publish(bytes(topic), self._messages.copy(message, Message))
+
+    def reply(self, request: Request, results: Sequence[Result | Exception]) -> None:
+        if not isinstance(request, Request) or len(results) != len(request.operations):
+            raise TypeError("reply() takes a request, and one result for each of its operations")
+        if checked := list(map(self._checked, request.operations, results)):
+            self.last_result = checked[-1]
+            self._port.reply(request, checked)
+
+    def _checked(self, operation: Message, result: Result | Exception) -> Any:
+        where = type(operation).__name__
+        if not isinstance(result, Exception):
+            try:
+                return self._messages.copy(result, Result)
+            except Exception as error:
+                result, where = error.with_traceback(None), f"the result of {where}"
+        failure = self._log.report(self._name, where, result)
+        if not isinstance(operation, Query):
+            return faults.indeterminate(failure.text)
+        if isinstance(result, OverflowError):
+            return Failure(Code.TOO_LARGE, failure.text, failure.detail)
+        return failure
+
+    def read(self, group: GroupId, token: Any) -> None:
+        self._port.read(group, self._wrap(token, is_read=True))
+
+    def propose(self, group: GroupId, command: Command, token: Any) -> None:
+        self.submit(group, command, self._wrap(token, is_read=False))
+
+    def _wrap(self, token: Any, is_read: bool) -> _Token:
+        self.submitted += 1
+        return _Token(token, token if type(token) is Request else self.request, is_read)
+
+    def submit(self, group: GroupId, command: Command, token: Any) -> None:
+        try:
+            command = self._as_followers_read(command)
+        except Exception as error:
+            failure = self._log.report(self._name, "a proposal", error.with_traceback(None))
+            self._port.failed(self._name, group, token, failure)
+        else:
+            self._port.propose(group, command, token)
+
+    def _as_followers_read(self, command: Command) -> Command:
+        received = self.received
+        if command == received and all(map(operator.is_, command.operations, received.operations)):
+            return command
+        codec, count = self._replicas[CONTROL].codec, len(command.operations)
+        if command.client and (
+            len(command.sequences) != count or len(command.principals) not in (0, count)
+        ):
+            raise ValueError("a command needs one sequence number and principal per operation")
+        if (messages := codec.third_party.get(command.plugin)) is not None:
+            operations = [messages.copy(one, (Operation, Internal)) for one in command.operations]
+            command = msgspec.structs.replace(command, operations=operations)
+        if len(payload := codec.encode([command])) > MESSAGE_BYTES_MAX:
+            raise OverflowError(f"a command of {len(payload)} bytes is too large")
+        return codec.decode(payload)[0]
+
+
+class Guard:
+    """A `Plugin` that never raises. `can_write` is false while the disk is full or slow."""
+
+    def __init__(
+        self,
+        plugin: Plugin,
+        replicas: Mapping[GroupId, Replica],
+        log: FaultLog,
+        can_write: Callable[[], bool],
+    ) -> None:
+        self.name = plugin.name
+        self.round_trip = RoundTrip(plugin.messages)
+        self._plugin: Any = plugin
+        self._replicas = replicas
+        self._log = log
+        self._can_write = can_write
+        self._paused_until_s = 0.0
+        # A plugin's own `on_read` may have effects, so it cannot be abandoned or repeated.
+        self._repeats_reads = getattr(plugin.on_read, "__func__", None) is Replicated.on_read
+        if hasattr(plugin, "is_idle"):
+            self.is_idle = lambda: self._ask("is_idle", bool, False)
+        if hasattr(plugin, "request_fan_out"):
+            self.request_fan_out = lambda request: self._ask("request_fan_out", int, 0, request)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._plugin, name)
+
+    def _ask(self, hook: str, convert: Callable[[Any], Any], default: Any, *arguments: Any) -> Any:
+        try:
+            found = getattr(self._plugin, hook)(*arguments)
+            return default if found is None else convert(found)
+        except Exception as error:
+            self._log.report(self.name, hook, error)
+            return default
+
+    def _attempt(self, hook: str, request: Request | None, *arguments: Any) -> Exception | None:
+        port = self._guarded
+        outer, port.request = port.request, request
+        try:
+            getattr(self._plugin, hook)(*arguments)
+        except Exception as error:
+            return error
+        finally:
+            port.request = outer
+        return None
+
+    def _call(self, hook: str, request: Request | None, *arguments: Any) -> None:
+        if (error := self._attempt(hook, request, *arguments)) is not None:
+            self._fail(hook, request, error)
+
+    def _fail(self, hook: str, request: Request | None, error: Exception) -> None:
+        if request is not None:
+            self._guarded.reply(request, [error] * len(request.operations))
+        else:
+            self._log.report(self.name, hook, error)
+            self._paused_until_s = self._port.now() + RETRY_S
+
+    def start(self, port: Port) -> None:
+        self._port = port
+        self._guarded = GuardedPort(self, port, self._replicas, self._log)
+        self._timed = TimedOperations(self.name, port, self._replicas)
+        self._call("start", None, self._guarded)
+
+    def on_request(self, request: Request) -> None:
+        submitted = self._guarded.submitted
+        received = self._guarded.received = Replicated.command(self._plugin, request)
+        received.operations = [one for one in request.operations if isinstance(one, Operation)]
+        error = self._attempt("on_request", request, request)
+        self._guarded.received = None
+        if error is None:
+            return
+        if self._guarded.submitted != submitted:
+            self._fail("on_request", request, error)
+        elif len(request.operations) == 1:
+            self._port.reply(request, [self._log.report(self.name, "on_request", error)])
+        else:  # A frame batches unrelated calls.
+            for position in range(len(request.operations)):
+                self.on_request(select(request, [position]))
+
+    def on_read(self, group: GroupId, token: _Token) -> None:
+        moment = self._port.moment(group)
+        lag_us = self._port.log_time_us(group) - moment.time_us if self._can_write() else 0
+        if self._repeats_reads:
+            self._guarded.watched[group] = WatchedMoment(moment, max(0, lag_us))
+            self._read(group, token)
+            self._guarded.watched.clear()
+        elif lag_us > STALE_US:
+            self._read_after_tick(group, token)
+        else:
+            self._read(group, token)
+
+    def _read_after_tick(self, group: GroupId, token: _Token) -> None:
+        self._port.propose(group, leader_command(SESSIONS, []), token)
+
+    def _read(self, group: GroupId, token: _Token) -> None:
+        request = token.request
+        try:
+            error = self._attempt("on_read", request, group, token.own)
+        except NeedsTime:
+            self._read_after_tick(group, token)
+            return
+        if error is None:
+            return
+        if self._repeats_reads and request is not None and len(request.operations) > 1:
+            self._read_each(group, request)
+        else:
+            self._fail("on_read", request, error)
+
+    def _read_each(self, group: GroupId, request: Request) -> None:
+        """Fail only the query that raised, within the bound on a frame's responses."""
+        rest = list(reversed(range(len(request.operations))))
+
+        def read_next(_: Any) -> Result:
+            part = select(request, [rest.pop()])
+            self._read(group, _Token(part, part, is_read=True))
+            return self._guarded.last_result
+
+        results = run_queries(request.operations, read_next)
+        if rest:
+            self._port.reply(select(request, rest), results[-len(rest) :])
+
+    def on_applied(self, group: GroupId, token: _Token | float, results: Sequence[Result]) -> None:
+        if not isinstance(token, _Token):
+            self._timed.on_finished(group, pause_s=token)
+        elif token.is_read:
+            self._read(group, token)
+        else:
+            self._call("on_applied", token.request, group, token.own, results)
+
+    def on_failed(self, group: GroupId, token: _Token | float, failure: Failure) -> None:
+        if isinstance(token, _Token):
+            self._call("on_failed", token.request, group, token.own, failure)
+        else:
+            self._timed.on_finished(group, pause_s=token)
+
+    def on_message(self, sender: NodeId, message: Message) -> None:
+        self._call("on_message", None, sender, message)
+
+    def on_stored(self, group: GroupId, token: Any, outcome: Any) -> None:
+        self._call("on_stored", token if type(token) is Request else None, group, token, outcome)
+
+    def on_leader(self, group: GroupId, leader: NodeId | None, term: int) -> None:
+        self._call("on_leader", None, group, leader, term)
+
+    def _own_deadline(self) -> float:
+        at_s: float = self._ask("deadline", float, FOREVER)
+        return max(at_s, self._paused_until_s)
+
+    def deadline(self) -> float:
+        return min(self._timed.deadline(), self._own_deadline())
+
+    def on_deadline(self) -> None:
+        for group, operations, pause_s in self._timed.take_due():
+            if self._can_write():
+                self._guarded.submit(group, leader_command(self.name, operations), pause_s)
+            else:
+                self._timed.on_finished(group, pause_s)
+        if self._own_deadline() <= self._port.now():
+            self._call("on_deadline", None)
+
+    def flush(self) -> None:
+        self._call("flush", None)
+
+    def status(self) -> Any:
+        return self._ask("status", _as_json, {})
+
+
+def checked_notification(
+    guards: Sequence[Guard], client: ClientId, notification: Any, log: FaultLog
+) -> Notification | None:
+    """None if it cannot be sent. Only its type shows which plugin made a notification."""
+    kind = type(notification)
+    suspects = [one for one in guards if kind in one.messages] or guards
+    try:
+        operator.index(client)
+        copy: Notification = suspects[0].round_trip.copy(notification, Notification)
+    except Exception as error:
+        names = " or ".join(one.name for one in suspects)
+        log.report(names, "a notification", error.with_traceback(None))
+        return None
+    return copy
+
+
+def _as_json(status: Any) -> dict[str, Any]:
+    return msgspec.json.decode(msgspec.json.encode(status), type=dict[str, Any])
