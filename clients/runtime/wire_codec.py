@@ -7,27 +7,28 @@ every installed distribution.
 from __future__ import annotations
 
 import functools
+from collections.abc import Sequence
 
 from ...bus.codec import Codec, MessageTypes
-from ...protocols.plugin import Plugin
+from ...protocols.plugin import Message, Plugin
 from ..errors import CoterieError
 
 
 def codec_for(plugins: list[Plugin]) -> Codec:
     """Return a codec for the built-in plugins and `plugins`."""
-    return _build(plugins) if plugins else _builtin()
+    return _shared(tuple((plugin.name, tuple(plugin.messages)) for plugin in plugins))
 
 
-@functools.cache
-def _builtin() -> Codec:
-    return _build([])
+@functools.lru_cache(maxsize=16)  # A node's gateway has a client for each user.
+def _shared(plugins: tuple[tuple[str, Sequence[type[Message]]], ...]) -> Codec:
+    return _build(dict(plugins))
 
 
-def _build(plugins: list[Plugin]) -> Codec:
+def _build(plugins: dict[str, Sequence[type[Message]]]) -> Codec:
     # Imported late because the registry loads the state machines.
     from ...protocols.registry import builtin, message_types
 
-    messages = {plugin.name: plugin.messages for plugin in (*builtin(), *plugins)}
+    messages = {plugin.name: plugin.messages for plugin in builtin()} | plugins
     return Codec({name: MessageTypes(**message_types(types)) for name, types in messages.items()})
 
 

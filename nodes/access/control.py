@@ -287,7 +287,10 @@ class AccessControl:
                 return notification
             if trim := self._policies[plugin].trim:
                 deny = partial(self._deny, rights, route, needed)
-                return trim(client, notification, dict.fromkeys(names), deny)
+                rest = trim(client, notification, dict.fromkeys(names), deny)
+                if rest is not None and type(rest) is not type(notification):
+                    raise TypeError(f"trim returned a {type(rest).__name__}")
+                return rest
         except Exception as error:
             self._failed(plugin, error)
         return None

@@ -46,7 +46,7 @@ from ...protocols.lock.messages import (
     LockStates,
     Release,
 )
-from ...protocols.plugin import Message, Operation
+from ...protocols.plugin import Message, Operation, Plugin
 from ...protocols.queue.messages import QueueSettings
 from ...protocols.session.messages import (
     EndSession,
@@ -92,8 +92,10 @@ class Cluster:
         keys: KeyPath = "",
         user: int = 0,
         own_cluster: Callable[[], int] = lambda: 0,
+        plugins: Sequence[Plugin] = (),
     ) -> None:
         self._driver = Driver(settings(list(endpoints), name, 10.0, 5.0, keys), BUILTIN)
+        self._driver.use_plugins(list(plugins))
         self._driver.user = user
         self._driver.own_cluster = own_cluster
         self._driver.read_at = tuple(endpoints[:1])

@@ -151,8 +151,8 @@ def fingerprint(request: Request, operation: str, key: str) -> bytes:
 
 
 def _size(content: object) -> int:
-    """Estimate a response's memory. Only received messages are large."""
-    size = OVERHEAD_BYTES
+    """Estimate a response's memory. Only received messages and plugins' results are large."""
+    size = OVERHEAD_BYTES + (len(content) if isinstance(content, bytes) else 0)
     for message in getattr(content, "messages", ()):
         size += OVERHEAD_BYTES + sys.getsizeof(message.body or message.body_base64)
         size += sum(OVERHEAD_BYTES + len(k) + len(v) for k, v in message.headers.items())

@@ -25,6 +25,7 @@ FAILURES: dict[int, str] = {
     417: "Unsupported Expect header",
     429: "A limit was reached (Busy, Full); retry later",
     431: "The header fields are too large",
+    500: "The plugin has a bug; see the message",
     503: "No quorum, or the cluster did not respond; retry later",
 }
 EVERYWHERE = (400, 401, 403, 429, 503)
@@ -67,14 +68,13 @@ IDEMPOTENCY_KEY = parameter(
 )  # fmt: skip
 
 
-def _operation(route: Route, kinds: list[type[Any]]) -> dict[str, Any]:
-    """Describe a route, and collect its JSON types in `kinds`."""
+def _operation(route: Route, kinds: dict[Any, dict[str, Any]]) -> dict[str, Any]:
+    """Describe a route, and add an empty schema to `kinds` for each of its JSON types."""
 
     def content(kind: Content) -> dict[str, Any]:
         if isinstance(kind, str):
             return {text: {} for text in kind.split()}
-        kinds.append(kind)
-        return {JSON: {"schema": {"$ref": REF.format(name=kind.__name__)}}}
+        return {JSON: {"schema": kinds.setdefault(kind, {})}}
 
     operation: dict[str, Any] = {"summary": route.summary}
     keyed = [IDEMPOTENCY_KEY] if route.method == "POST" and route.body else []
@@ -97,13 +97,16 @@ def _operation(route: Route, kinds: list[type[Any]]) -> dict[str, Any]:
 
 def document(routes: Iterable[Route], version: str, token: bool) -> dict[str, Any]:
     described: dict[str, dict[str, Any]] = {}
-    kinds: list[type[Any]] = []
+    kinds: dict[Any, dict[str, Any]] = {}
     for route in routes:
         operation = _operation(route, kinds)
         if token and not route.open:
             operation["security"] = [{"token": []}]
         described.setdefault(route.path, {})[route.method.lower()] = operation
-    _, schemas = msgspec.json.schema_components(dict.fromkeys(kinds), ref_template=REF)
+    # msgspec chooses the references, because a plugin's type may have the name of one of ours.
+    found, schemas = msgspec.json.schema_components(kinds, ref_template=REF)
+    for empty, schema in zip(kinds.values(), found, strict=True):
+        empty.update(schema)
     return {
         "openapi": "3.1.0",
         "info": {"title": "coterie", "version": version},

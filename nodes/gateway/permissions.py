@@ -34,6 +34,7 @@ PERMISSIONS = {
     "/queue/{name}/{message}/reject": RULES,
     "/topic/{name}": RULES,
     "/cache/{name}/{key}": RULES,
+    "/plugin/{name}/{message}": RULES,
     "/api/cluster": ANY_USER,
     "/api/locks": FILTERED,
     "/api/waits": FILTERED,

@@ -93,7 +93,8 @@ class Route(NamedTuple):
     """One method on one path.
 
     - `path`: a literal path, or "/resource" followed by "/{name}", "/{name}/verb",
-      "/{name}/{message}/verb" or "/{name}/{key}". A key is the whole rest of the path.
+      "/{name}/{message}/verb", "/{name}/{message}" or "/{name}/{key}". The last two end with the
+      whole rest of the path.
     - `returns`, `errors`: the content of each successful status, and the error statuses besides
       those that every route, or every route with a body, has.
     - `parameters`: from `openapi.parameter`.
@@ -147,7 +148,7 @@ class Route(NamedTuple):
         _, _, words = pattern.partition("/")
         if not words:
             return rest, ""
-        if words == "{key}":
+        if words in ("{key}", "{message}"):
             name, _, key = rest.partition("/")
             return (name, key) if name and key else None
         name, *last = rest.rsplit("/", words.count("/") + 1)

@@ -21,6 +21,7 @@ from ...bus.zeromq import descriptors
 from ...clients.config.key_files import KeyPath, KeysInUse
 from ...clients.errors import CoterieError
 from ...clients.runtime.wire_codec import codec_for
+from ...protocols.faults import is_third_party
 from ...protocols.plugin import Plugin
 from ...protocols.users.messages import User
 from ...protocols.users.rules import NODE, Rights
@@ -50,6 +51,7 @@ from .locks import LockRoutes
 from .openapi import document
 from .pacing import BULK_IN_FLIGHT_BYTES, BulkWindow, Pacer
 from .permissions import ADMIN, FILTERED, PERMISSIONS, PUBLIC
+from .plugins import PluginRoutes, described
 from .queues import QueueRoutes
 from .routing import Request, Response, Route, routes_of
 from .sessions import SessionRoutes
@@ -99,7 +101,7 @@ async def serve(
         keys=KeysInUse(configuration.keys) if configuration.keys else "",
     )
     # Or the first request would build it, and stall Raft and the cache leases on this loop.
-    await asyncio.to_thread(codec_for, [])
+    await asyncio.to_thread(codec_for, _third_party(plugins))
     gateway = with_descriptors(Gateway, options, status, access, engine, plugins)
     certificate, key = configuration.http_tls_cert, configuration.http_tls_key
     tls = with_descriptors(Certificate, certificate, key) if certificate else None
@@ -132,6 +134,7 @@ class Gateway:
         plugins: Sequence[Plugin] = (),
     ) -> None:
         self._options = options
+        self._plugins = _third_party(plugins)
         self._access = access
         self._users = UserClients(access, self._connect) if access is not None else None
         self._own_cluster = lambda: engine.identity.cluster if engine is not None else 0
@@ -154,7 +157,10 @@ class Gateway:
         for route in self._routes:
             self._by_resource.setdefault(route.resource, []).append(route)
         about.figures = self.figures
-        about.document = lambda: document(routes, VERSION, bool(options.token or access))
+        generic = self._by_resource["plugin"][0]
+        about.document = lambda: document(
+            [*routes, *described(generic, self._plugins)], VERSION, bool(options.token or access)
+        )
         self._encode = msgspec.json.Encoder().encode
         self._in_flight = 0
         self._uploads = Uploads()
@@ -166,7 +172,9 @@ class Gateway:
     def _new_client(self, user: int = 0) -> Cluster:
         options = self._options
         name = f"http@{options.node}"
-        return Cluster(options.endpoints, name, options.keys, user, self._own_cluster)
+        return Cluster(
+            options.endpoints, name, options.keys, user, self._own_cluster, self._plugins
+        )
 
     def _connect(self, user: User) -> tuple[Cluster, list[Route]]:
         """A cluster client that acts as this user, and the routes that use it."""
@@ -182,6 +190,7 @@ class Gateway:
             QueueRoutes(cluster, self._idempotency),
             TopicRoutes(cluster, self._idempotency, self._streams, self._pacer),
             CacheRoutes(cluster),
+            PluginRoutes(cluster, self._idempotency, self._plugins),
             LockViews(cluster, self._replica),
             QueueViews(cluster, self._queues),
             CacheViews(cluster, self._caches, self._replica),
@@ -343,6 +352,10 @@ class Gateway:
     def _failed(self, status: int, message: str) -> web.StreamResponse:
         error = "BadRequest" if status < 500 else "CoterieError"
         return self._response({"error": error, "message": message}, status, {})
+
+
+def _third_party(plugins: Sequence[Plugin]) -> list[Plugin]:
+    return [plugin for plugin in plugins if is_third_party(type(plugin))]
 
 
 def _no_route(method: str, methods: Mapping[str, object]) -> HttpError:

@@ -20,6 +20,7 @@ from coterie.nodes.gateway.server import Gateway, GatewayOptions
 from coterie.nodes.server import permissions
 from coterie.nodes.server.fair_queue import REFUSED
 from coterie.protocols import scopes
+from coterie.protocols.access import AccessPolicy, listing
 from coterie.protocols.coordination import messages as coordination
 from coterie.protocols.errors import Code
 from coterie.protocols.lock import inspection
@@ -27,7 +28,16 @@ from coterie.protocols.lock import messages as lock
 from coterie.protocols.mesi import messages as mesi
 from coterie.protocols.placement import messages as placement
 from coterie.protocols.placement.messages import SAVE_BACKUP
-from coterie.protocols.plugin import Cancel, Failure, Operation, Query, Request
+from coterie.protocols.plugin import (
+    Cancel,
+    Failure,
+    Notification,
+    Operation,
+    Query,
+    Replicated,
+    Request,
+    Result,
+)
 from coterie.protocols.queue import messages as queue
 from coterie.protocols.queue.state import table as queue_table
 from coterie.protocols.raft.consensus.membership import encode
@@ -37,7 +47,15 @@ from coterie.protocols.registry import builtin
 from coterie.protocols.restoring import restore
 from coterie.protocols.session import messages as session
 from coterie.protocols.topic import messages as topic
-from coterie.protocols.traits import ADMIN, ANY_USER, CURRENT_USER, PERMISSIONS
+from coterie.protocols.traits import (
+    ADMIN,
+    ANY_USER,
+    CURRENT_USER,
+    PERMISSIONS,
+    declare,
+    reads,
+    writes,
+)
 from coterie.protocols.users import messages as users
 from coterie.protocols.users.rules import INITIAL_ADMIN, NODE, Rights, node_rights, parse_rule
 
@@ -728,3 +746,82 @@ def test_backups_are_logged_at_a_bounded_rate(node):
         node.access.audit.admin_action("backup", "", 0, request, placement.Changed())
     node.run(1.1)
     assert node.log[LINES_PER_S:] == [("admin", {"user": "backup", "not_logged": 80})]
+
+
+@declare(permission=writes("room"))
+class Shout(Query, frozen=True, tag=0):
+    room: str
+    echo: str = ""
+
+
+@declare(permission=ADMIN)
+class Evict(Operation, frozen=True, tag=1):
+    name: tuple[int, ...]
+
+
+@declare(permission=reads(lambda _: {}["typo"]))
+class Mumble(Query, frozen=True, tag=2):
+    pass
+
+
+class Heard(Result, frozen=True, tag=3):
+    pass
+
+
+@declare(permission=reads("room"))
+class Echo(Notification, frozen=True, tag=4):
+    room: str
+
+
+class Rooms(Replicated):
+    name = "rooms"
+    messages = (Shout, Evict, Mumble, Heard, Echo)
+
+    def machine(self, group):
+        return None
+
+    def on_request(self, request):
+        if echo := getattr(request.operations[0], "echo", ""):
+            self.port.notify(request.client, Echo(echo))
+        self.port.reply(request, [Heard()] * len(request.operations))
+
+    def status(self):
+        return {"rooms": {"hall": 1, "secret": 2}}
+
+
+def with_rooms(**policy):
+    plugin = Rooms()
+    plugin.access_policy = AccessPolicy(**policy)
+    node = Node(plugin)
+    node.add("eve", "rooms:hall:write", "rooms:loft:read")
+    return node
+
+
+def test_a_third_party_declares_its_permissions():
+    node = with_rooms(status=listing("rooms"))
+    assert node.call("eve", Shout("hall", "loft")) == node.call("eve", Shout("hall", "secret"))
+    assert node.notifications["eve"] == [Echo("loft")]
+    assert "'rooms:loft:write'" in node.call("eve", Shout("loft")).text
+    assert "admin role" in node.call("eve", Evict((1,))).text
+    assert node.call("admin", Evict((1,))) == Heard()
+    assert (node.log[-1][0], node.log[-1][1]["action"]) == ("admin", "Evict")
+    assert b'"rooms":{"rooms":{"hall":1}}' in node.call("eve", session.Describe()).status
+
+
+@pytest.mark.parametrize("bug", [lambda *_: {}["typo"], lambda *_: object()])
+def test_a_bug_in_a_plugins_permissions_allows_nothing_and_stops_nothing(bug):
+    node = with_rooms(status=bug, trim=bug, on_revoked=bug)
+    failure, heard = node.call("eve", Mumble(), Shout("hall", "secret"))
+    assert "'rooms'" in failure.text and "KeyError" in failure.text
+    assert heard == Heard() and "eve" not in node.notifications
+    assert b"secret" not in node.call("eve", session.Describe()).status
+    node.remove("eve")
+    assert node.call("ann", lock.Acquire("open")).token
+
+
+def test_the_rules_for_caches_do_not_cover_a_plugin_named_cache():
+    plugin = counter.Counter()
+    plugin.name = "cache"
+    node = Node(plugin)
+    node.add("eve", "cache:*:write")
+    assert "admin role" in node.call("eve", counter.Add(1)).text

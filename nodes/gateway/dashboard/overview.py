@@ -207,7 +207,7 @@ class Overview:
             self._history(reports),
             _overloads(reports),
         )
-        queues = sum(report["queue"]["count"] for report in reports.values())
+        queues = sum(report.get("queue", {}).get("count", 0) for report in reports.values())
         return overview, queues if status.available else 0  # the end of an outage shows at once
 
     def _history(self, reports: dict[str, Report]) -> list[LoadSample]:
@@ -252,7 +252,7 @@ def _totals(reports: list[Report], partitions: int) -> dict[str, int]:
     led = [number for number, state in groups if number != "0" and state["role"] == "leader"]
     if len(led) == len(set(led)) == partitions:
         for key in ("count", "ready", "dead"):
-            totals[f"queue_{key}"] = sum(report["queue"][key] for report in reports)
+            totals[f"queue_{key}"] = sum(report.get("queue", {}).get(key, 0) for report in reports)
     return totals
 
 
@@ -261,8 +261,9 @@ def _node(
 ) -> NodeRow:
     if report is None:
         return NodeRow(name, endpoint, slow=endpoint in slow)
-    process, cacher, cache = report["process"], report["mesi"]["cacher"], None
-    if memory := report["mesi"].get("memory"):  # the first release does not report it
+    process, cache = report["process"], None
+    if memory := report.get("mesi", {}).get("memory"):  # the first release does not report it
+        cacher = report["mesi"]["cacher"]
         cache = NodeCache(
             hits=cacher["hits"],
             misses=sum(cacher["misses"].values()),
@@ -289,7 +290,7 @@ def _node(
 
 
 def _queues(report: Report) -> NodeQueues | None:
-    queue = report["queue"]
+    queue = report.get("queue", {})
     if "disk_bytes" not in queue:  # an older release
         return None
     return NodeQueues(

@@ -9,54 +9,28 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from http.client import HTTPException, HTTPSConnection
-from itertools import count, islice
+from itertools import islice
 from pathlib import Path
 from urllib.request import Request, urlopen
 
 import pytest
-from click.testing import CliRunner
 
 from coterie import PermissionDenied
-from coterie.__main__ import cli
 from coterie.clients.config import key_files as keys
 from coterie.nodes.config.configuration import ConfigurationError, NodeConfiguration
 from coterie.nodes.gateway import permissions
 from coterie.nodes.gateway.certificate import Certificate
 from coterie.nodes.gateway.server import Gateway, GatewayOptions
-from coterie.protocols.users.rules import KINDS
 
 from support.clusters import new_cluster
 from support.fixtures import secure_cluster  # noqa: F401
 from support.http_client import http_request
 from support.ports import free_base
 from support.processes import until
+from support.users import User, run
 
 pytestmark = pytest.mark.slow
-NUMBERS = count()
-
-
-def run(cluster, *arguments, key=None):
-    env = {"COTERIE_KEYS": str(key or cluster.keys), "COTERIE_ENDPOINTS": cluster.endpoints[0]}
-    return CliRunner().invoke(cli, list(map(str, arguments)), env=env, catch_exceptions=False)
-
-
-class User:
-    def __init__(self, cluster, *rules, admin=False):
-        self.cluster, self.name = cluster, f"user{next(NUMBERS)}"
-        self.key = cluster.data_dir / f"{self.name}.key"
-        options = [f"--allow={rule}" for rule in rules] + ["--admin"] * admin
-        added = run(cluster, "user", "add", self.name, "--out", self.key, "--token", *options)
-        assert added.exit_code == 0, added.output
-        self.token = added.stdout.strip()
-        self.headers = {"Authorization": f"Bearer {self.token}"}
-
-    def client(self):
-        return self.cluster.client(keys=self.key, timeout=30)
-
-    def http(self, method, path, body=None, node=0, **headers):
-        return http_request(
-            self.cluster.http[node], method, path, body, headers=self.headers | headers
-        )
+KINDS = ("lock", "queue", "cache", "topic")
 
 
 def increment(number):
@@ -289,7 +263,7 @@ def test_every_route_checks_the_token_the_origin_and_the_rules(cluster):
         assert user.http(route.method, path, Authorization="Bearer wrong").status == 401
         assert user.http(route.method, path, Origin="http://other.example").status == 403
         assert user.http(route.method, path, Host="other.example").status == 403
-        if needed == permissions.RULES:
+        if needed == permissions.RULES and route.resource != "plugin":  # see test_http_plugins.py
             body = {"token": 1} if "{message}" in route.path else None
             body = {"token": 1, "seconds": 5} if path.endswith("extend") else body
             path += f"?session={session}&token=1" * ((route.method, path) == ("DELETE", "/lock/1"))

@@ -1,0 +1,167 @@
+"""The route for the operations and queries of third-party plugins.
+
+The caller's own cluster client sends them, so the nodes check its permissions. The built-in
+protocols are not offered: their requests could act on the sessions that this client serves.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from ...clients import plugin_calls
+from ...clients.core.core import Call
+from ...clients.errors import CoterieError, SessionExpired
+from ...protocols.errors import Code
+from ...protocols.faults import PLUGIN_FAULT, failure
+from ...protocols.plugin import Message, Operation, Plugin, Query
+from ...protocols.traits import RESULTS, UNDO, key_of, label_of
+from . import paths, plugin_json
+from .cluster import Cluster
+from .errors import STATUSES, HttpError, to_http_error
+from .idempotency import IdempotencyCache
+from .openapi import name_parameter, query
+from .plugin_json import PluginResult
+from .queues import WAIT_MAX_S
+from .routing import Request, Response, Route, route
+
+PATH = (name_parameter("name", "The plugin"), name_parameter("message", "The request's class"))
+OPTIONS = (
+    query("key", "selects the partition, unless the request declares its key"),
+    query(
+        "wait", "seconds that the request may wait", type="number", minimum=0, maximum=WAIT_MAX_S
+    ),
+    query(
+        "all", "true sends a query to all partitions, and returns a list", enum=["true", "false"]
+    ),
+)
+
+
+def _one_or_all(result: Any) -> Any:
+    return result | list[result]
+
+
+class PluginRoutes:
+    def __init__(
+        self, cluster: Cluster, idempotency: IdempotencyCache, plugins: Sequence[Plugin]
+    ) -> None:
+        self._cluster = cluster
+        self._idempotency = idempotency
+        self._plugins = {plugin.name: (plugin, _requests(plugin)) for plugin in plugins}
+
+    @route(
+        "POST /plugin/{name}/{message}",
+        {200: _one_or_all(PluginResult)},
+        *PATH,
+        *OPTIONS,
+        body=dict,
+        errors=[404, 409, 500],
+    )
+    async def call(self, request: Request) -> Response:
+        """Send an operation or query to a plugin. The body holds its fields."""
+        plugin, kind = self._find(request.name, paths.name(request.message))
+        message = plugin_json.decode(plugin.name, kind, request)
+        key, wait_s, to_all = options = _options(plugin, message, request)
+        send = partial(self._send, plugin.name, message, key, wait_s, to_all)
+        operation = f"plugin {label_of(kind)} {options}"
+        if kind in UNDO:
+            return await self._idempotency.once(request, operation, send)
+        response = await self._idempotency.once_shielded(request, operation, send)
+        # With `confirm`, a wait that has outlasted its caller's token gets no result.
+        return response._replace(confirm=lambda _: None) if wait_s else response
+
+    def _find(self, name: str, label: str) -> tuple[Plugin, type[Message]]:
+        if name not in self._plugins:
+            text = f"this node has no third-party plugin {name!r}; see 'coterie status'"
+            raise HttpError(404, "NotFound", text)
+        plugin, requests = self._plugins[name]
+        if label not in requests:
+            text = f"{name} has no request {label!r}; use {', '.join(requests)}"
+            raise HttpError(404, "NotFound", text)
+        return plugin, requests[label]
+
+    async def _send(
+        self, plugin: str, message: Any, key: str | None, wait_s: float, to_all: bool
+    ) -> Response:
+        driver, encode = self._cluster.driver, partial(plugin_json.encode, plugin)
+        try:
+            if to_all:
+                results = await plugin_calls.call_all(driver, plugin, message)
+                return Response(b"[%b]\n" % b",".join(map(encode, results)))
+            result = await plugin_calls.call(driver, plugin, message, key=key, wait=wait_s)
+        except CoterieError as error:
+            raise _http_error(error) from None
+        except TypeError as error:  # such as a wait for a request that cannot wait
+            raise HttpError(400, "BadRequest", str(error)) from None
+        undo = UNDO.get(type(message))
+
+        def confirm(written: bool) -> None:
+            if undo is not None and not written:
+                driver.submit(Call(plugin, undo(message, result), key=key))
+
+        return Response(encode(result) + b"\n", confirm=confirm if undo else None)
+
+
+def described(generic: Route, plugins: Sequence[Plugin]) -> Iterator[Route]:
+    """For the OpenAPI document: the route for each request, with its own schemas."""
+    for plugin in plugins:
+        for label, kind in _requests(plugin).items():
+            body, result = plugin_json.object_type(plugin.name, kind), RESULTS.get(kind)
+            try:
+                one = plugin_json.object_type(plugin.name, result) if result else PluginResult
+                msgspec.json.schema_components([body, one])
+            except (TypeError, ValueError):  # no schema for these types
+                continue
+            yield generic._replace(
+                path=f"/plugin/{plugin.name}/{label}",
+                summary=" ".join((kind.__doc__ or label).split()),
+                returns={200: _one_or_all(one) if issubclass(kind, Query) else one},
+                parameters=OPTIONS,
+                body=body,
+            )
+
+
+def _requests(plugin: Plugin) -> dict[str, type[Message]]:
+    return {label_of(kind): kind for kind in plugin.messages if issubclass(kind, Operation | Query)}
+
+
+def _options(plugin: Plugin, message: Message, request: Request) -> tuple[str | None, float, bool]:
+    """The parameters `key`, `wait` and `all`. Raises `HttpError`."""
+    key, to_all = request.query.get("key"), request.query.get("all", "false").lower()
+    try:
+        wait_s = float(request.query.get("wait", 0))
+    except ValueError:
+        wait_s = -1
+    is_partitioned = plugin.placement == "partitioned"
+    try:
+        declared = key_of(message) if is_partitioned else None
+    except Exception as error:
+        raise HttpError(500, "CoterieError", failure(plugin.name, "key", error).text) from None
+    if not 0 <= wait_s <= WAIT_MAX_S:
+        text = f"wait must be from 0 to {WAIT_MAX_S:g} seconds"
+    elif to_all not in ("true", "false"):
+        text = "all must be true or false"
+    elif not is_partitioned and (key is not None or to_all == "true"):
+        text = f"{plugin.name} is not partitioned; omit key and all"
+    elif to_all == "true" and (key is not None or wait_s or not isinstance(message, Query)):
+        text = "all takes a query, and neither key nor wait"
+    elif is_partitioned and to_all == "false" and key is None and declared is None:
+        text = "this request declares no key; add ?key= to select the partition"
+    elif declared is not None and key not in (None, declared):
+        text = "this request declares another key; omit key"
+    else:
+        return declared if key is None else key, wait_s, to_all == "true"
+    raise HttpError(400, "BadRequest", text)
+
+
+def _http_error(error: CoterieError) -> HttpError:
+    """A plugin may refuse with any code. That is no reason to retry, nor a fault of the node."""
+    name = type(error).__name__
+    if PLUGIN_FAULT in error.detail:
+        return HttpError(500, name, str(error))
+    if error.code is None or type(error) in (*STATUSES, SessionExpired):
+        return to_http_error(error)
+    return HttpError(400 if error.code is Code.MALFORMED else 409, name, str(error))
