@@ -245,9 +245,7 @@ class AccessControl:
 
     def _failed(self, plugin: str, error: Exception) -> Failure:
         """A bug in a plugin's permissions allows nothing, and stops nothing else."""
-        text = f"the plugin {plugin!r} raised {error!r:.200} in a permission check; fix the plugin"
-        self.audit.denied("", "", plugin, text)
-        return Failure(Code.PERMISSION_DENIED, text)
+        return self._engine.faults.report(plugin, "a permission check", error)
 
     def _deny(
         self, rights: Rights, route: Any, needed: Permission, request: type[Any], name: str

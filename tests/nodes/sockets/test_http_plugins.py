@@ -93,7 +93,7 @@ def test_the_users_rules_apply(node):
         ("sortedset/Range", {"name": "a", "strat": 1}, 400, "strat"),
         ("sortedset/Range", {"name": "a", "start": 1 << 70}, 400, "$.start"),
         ("sortedset/Range", {"name": "a", "start": -1}, 400, "start"),
-        ("sortedset/Range", {"name": ""}, 400, "key"),
+        ("sortedset/Add", {"name": "", "member": "m", "score": 1}, 400, "name"),
         ("sortedset/Range", ["a"], 400, "object"),
         ("sortedset/Range?key=b", {"name": "a"}, 400, "omit key"),
         ("sortedset/Range?wait=1", {"name": "a"}, 400, "cannot wait"),
