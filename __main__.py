@@ -46,6 +46,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str, str]]] = {
         "node": (".nodes.cli.commands", "node", "Run one node in this process."),
         "member": (".nodes.cli.member_check", "member", "List, add and remove nodes."),
         "leader": (".nodes.cli.members", "leader", "Transfer leadership."),
+        "plugin": (".nodes.cli.plugin", "plugin", "Enable or remove a plugin."),
         "upgrade": (".nodes.cli.upgrade", "upgrade", "Finish an upgrade of the nodes."),
         "user": (".nodes.cli.users", "user", "Add, change and remove users."),
         "keys": (".nodes.cli.keys", "keys", "Rotate the cluster key or the admin key."),

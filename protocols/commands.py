@@ -7,10 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from copy import copy
 from typing import Any
 
 import msgspec
 
+from .absent import UnreadResult, unread_operation
 from .faults import PluginError, indeterminate, is_third_party
 from .plugin import (
     Cancel,
@@ -29,6 +31,7 @@ from .round_trip import RoundTrip
 CHUNK_RESPONSES, CHUNK_BYTES = 1_000, 64 * 1024
 """The approximate size of a snapshot chunk of windows."""
 
+_split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _SHARED = RoundTrip(())
 _UNENCODABLE = indeterminate("a plugin returned an invalid result")
 
@@ -69,6 +72,7 @@ class CommandCodec:
         self._rows = msgspec.msgpack.Decoder(list[WindowRow])
         self._trim: dict[type[Any], Any] = {}
         """By type, how to omit unset fields that older nodes do not know (`versions.since`)."""
+        self._unread: Sequence[str] = ()
         self.third_party: dict[str, RoundTrip] = {}
         for plugin, messages in types_by_plugin.items():
             if any(map(is_third_party, messages)):
@@ -90,6 +94,18 @@ class CommandCodec:
                     union |= kind
                 self._inner[plugin] = msgspec.msgpack.Decoder(list[union])
 
+    def without(self, plugins: Sequence[str]) -> CommandCodec:
+        """A codec that decodes the messages of all plugins but these."""
+        codec = copy(self)
+        codec._unread = plugins
+        return codec
+
+    def owner(self, response: Result) -> str:
+        """The plugin that defines a response's type, or "" if none does."""
+        if type(response) is UnreadResult:
+            return response.plugin
+        return self._owners.get(type(response), "")
+
     def encode_windows(self, windows: Iterable[tuple[int, Window]]) -> Iterator[bytes]:
         """Windows as chunks of a snapshot."""
         encode, owners = self._encoder.encode, self._owners
@@ -106,6 +122,8 @@ class CommandCodec:
                     encoded = encode(trim(response) if trim else response)
                 except Exception:  # stored before `features.CHECKED_RESULTS`
                     owner, encoded = "", encode(_UNENCODABLE)
+                if type(response) is UnreadResult:
+                    owner, encoded = response.plugin, response.data
                 row.responses.append((sequence, owner, msgspec.Raw(encoded)))
                 count += 1
                 size += len(encoded)
@@ -130,6 +148,8 @@ class CommandCodec:
                 window.responses[sequence] = self._decode_result(owner, response)
 
     def _decode_result(self, owner: str, data: msgspec.Raw) -> Any:
+        if owner in self._unread:
+            return UnreadResult(owner, bytes(data))
         if owner and owner not in self.third_party:
             return self._results[owner].decode(data)
         with suppress(Exception):
@@ -148,10 +168,10 @@ class CommandCodec:
     def storable(self, plugin: str, result: Result) -> Result:
         """What a window keeps of a third-party result: a copy, as it may share mutable state."""
         try:
-            copy: Result = self.third_party[plugin].copy(result, Result)
+            stored: Result = self.third_party[plugin].copy(result, Result)
         except Exception:  # Its text may differ between nodes, so only the first response has it.
             return indeterminate(f"plugin {plugin!r} returned an invalid result")
-        return copy
+        return stored
 
     def encode(self, commands: Sequence[Command]) -> bytes:
         return self._encoder.encode([self._row(command) for command in commands])
@@ -179,14 +199,15 @@ class CommandCodec:
         ]
 
     def _decode_operations(self, outer: Payload) -> Any:
+        if outer.plugin in self._unread:
+            return list(map(unread_operation, _split(outer.operations)))
         try:
             return self._inner[outer.plugin].decode(outer.operations)
         except Exception:
             if outer.plugin not in self.third_party:
                 raise
         # A leader of an older release does not check what a plugin proposes.
-        operations = msgspec.msgpack.decode(outer.operations, type=list[msgspec.Raw])
-        return [self._rebuild(outer.plugin, data) for data in operations]
+        return [self._rebuild(outer.plugin, data) for data in _split(outer.operations)]
 
 
 class Window(msgspec.Struct):

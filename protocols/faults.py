@@ -30,7 +30,8 @@ class PluginError(UnsupportedVersion):
     def __init__(self, plugin: str, where: str, error: Exception) -> None:
         super().__init__(
             f"{failure(plugin, where, error).text}{origin(error)}. The data is intact, so keep it,"
-            " and install a fixed version of the plugin"
+            " and install a fixed version of the plugin, or go on without it: see 'A plugin stops"
+            " the nodes' in docs/runbook.md"
         )
 
 

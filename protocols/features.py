@@ -72,5 +72,7 @@ VICTIMS_KEEP_LOCKS = 6
 """A deadlock victim that is not a transaction loses only its wait."""
 REPORTED_VERSION = 6
 """A new session learns the cluster version."""
+REMOVABLE_PLUGINS = 6
+"""No other state depends on that of a third-party plugin; see `absent.py`."""
 CHECKED_RESULTS = 6
 """A window stores a third-party result as a client would decode it, or else a failure."""

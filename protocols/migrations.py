@@ -10,10 +10,13 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
+from . import features
+from .absent import AbsentMachine
+from .faults import PluginError, blaming
 from .faults import UnsupportedVersion as UnsupportedVersion
 from .plugin import CONTROL, GroupId, Migration, Plugin, StateMachine
 from .records import Configuration
-from .versions import Versions, check_support
+from .versions import Versions, check_support, cluster_version, is_removable, removals, stage_of
 
 
 class Migrations:
@@ -21,34 +24,66 @@ class Migrations:
 
     def __init__(self, plugins: Sequence[Plugin], supported: Versions) -> None:
         self.initial: Versions = ()
-        self._supported = dict(supported)
+        self._supported = supported
+        self.third_party = {p.name: p for p in plugins if is_removable(p.name)}
+        self._removals: dict[str, int] = {}
         self._steps: dict[str, Mapping[int, Migration]] = {
             plugin.name: getattr(plugin, "migrations", {}) for plugin in plugins
         }
 
     def versions(self, group: GroupId, payload: bytes) -> Versions:
-        """The versions that a configuration entry puts in force. Raises `UnsupportedVersion`.
+        """The versions that a configuration entry puts in force.
 
         A partition lists none until its first upgrade, so group 0 must be read first.
         """
         configuration = msgspec.msgpack.decode(payload, type=Configuration)
         if group == CONTROL:
             self.initial = configuration.initial_plugins or configuration.plugins
-        versions = configuration.plugins or self.initial
-        ours = tuple(pair for pair in self._supported.items() if pair[0] in dict(versions))
-        failure = check_support(ours, versions)
-        if failure is not None:
+            self.foresee(configuration.plugins)
+        return configuration.plugins or self.initial
+
+    def foresee(self, versions: Versions) -> None:
+        """Note the cluster's removals, which a replica may not have reached yet."""
+        for name, count in removals(versions).items():
+            self._removals[name] = max(count, self._removals.get(name, 0))
+
+    def create(self, plugin: str, group: GroupId, versions: Versions) -> StateMachine | None:
+        """The machine of a third-party plugin that `versions` enable.
+
+        The entries before a removal are skipped, since today's package may not fit them.
+        """
+        is_removed = self._removals.get(plugin, 0) > stage_of(versions, plugin).removals
+        may_skip = cluster_version(versions) >= features.REMOVABLE_PLUGINS
+        if plugin not in self.third_party or (is_removed and may_skip):
+            return AbsentMachine()
+        return self.empty(plugin, group)
+
+    def require(self, versions: Versions) -> None:
+        """Raises `UnsupportedVersion`."""
+        if failure := check_support(self._supported, versions):
             raise UnsupportedVersion(failure.text)
-        return versions
+
+    def empty(self, name: str, group: GroupId) -> StateMachine | None:
+        """A third-party plugin's newest machine, if it has one in this group."""
+        plugin = self.third_party[name]
+        is_placed = (plugin.placement == "control") == (group == CONTROL)
+        with blaming(name, plugin, "machine"):
+            return plugin.machine(group) if is_placed else None
 
     def migrate(
         self, plugin: str, group: GroupId, machine: StateMachine, old: int | None, new: int
     ) -> StateMachine:
         """The machine for version `new`. `old` is None for an empty one of the newest version."""
         steps = sorted(self._steps.get(plugin, {}).items())
-        if old is None:
-            return next((step.machine(group) for last, step in steps if last >= new), machine)
-        for last, step in steps:
-            if old <= last < new:
-                machine = step.convert(machine)
+        try:
+            if old is None:
+                return next((step.machine(group) for last, step in steps if last >= new), machine)
+            for last, step in steps:
+                if old <= last < new:
+                    machine = step.convert(machine)
+                    if machine is None:
+                        raise TypeError("convert must return the new state machine")
+        except Exception as error:
+            where = "machine" if old is None else f"convert from version {old} to {new}"
+            raise PluginError(plugin, where, error) from error
         return machine

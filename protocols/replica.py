@@ -15,10 +15,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
 
 from . import features
+from .absent import DROPPED, AbsentMachine
 from .body_files import Ledger
 from .commands import CommandCodec, Window
 from .errors import Code
-from .faults import blaming, is_third_party
+from .faults import PluginError, UnsupportedVersion, blaming, is_third_party
 from .migrations import Migrations
 from .plugin import (
     CONTROL,
@@ -38,7 +39,7 @@ from .plugin import (
 )
 from .records import COMMANDS, CONFIGURATION, ClockMark, Entry
 from .snapshot import BODIES, READABLE_BYTES_MAX, VERSION, WINDOWS, Header, encode
-from .versions import Versions, cluster_version
+from .versions import Versions, cluster_version, is_removable, not_enabled, removals
 
 WINDOW_MAX = 65_536
 """Responses stored per window. Further operations get BUSY."""
@@ -117,6 +118,12 @@ class Replica:
         self.versions: Versions = ()
         """The versions in force; empty until the first configuration is applied."""
         self._migrations = migrations
+        self.disabled: Sequence[str] = tuple(migrations.third_party) if migrations else ()
+        """The third-party plugins that do not run here."""
+        self.absent: Sequence[str] = ()
+        """Those of them that are enabled; see `absent.py`."""
+        self.discarded: list[Iterator[None]] = []
+        """Per removed plugin, the steps that free its state. The caller of `apply` takes them."""
         self.header: Header | None = None
         self.digest_at = self._digest_operations = digest_operations
         self.machines = dict(sorted(machines.items()))
@@ -185,17 +192,51 @@ class Replica:
             self.set_versions(self._migrations.versions(self.group, payload))
 
     def set_versions(self, versions: Versions) -> None:
-        """Put versions in force, migrating the state of plugins that need it."""
-        assert self._migrations is not None
-        old, self.versions = dict(self.versions), versions
+        """Put versions in force: drop, create and migrate the state of plugins."""
+        migrations = self._migrations
+        assert migrations is not None
         self.moment.cluster_version = cluster_version(versions)
-        for name, version in versions:
-            machine = self.machines.get(name)
-            if machine is not None:
-                new = self._migrations.migrate(name, self.group, machine, old.get(name), version)
-                if new is not machine:
-                    self.machines[name] = new
-                    self._attach([new])
+        if versions == self.versions:
+            return
+        old, new = dict(self.versions), dict(versions)
+        removed_before, removed = removals(self.versions), removals(versions)
+        names = sorted(filter(is_removable, {**migrations.third_party, **old, **new, **removed}))
+        for name in names:
+            was_removed = name not in new or removed.get(name, 0) > removed_before.get(name, 0)
+            if was_removed and old.pop(name, None):
+                self._discard(name)
+        before = dict(self.machines)
+        for name in names:
+            if name not in old:
+                self.machines.pop(name, None)
+                if (
+                    name in new
+                    and (made := migrations.create(name, self.group, versions)) is not None
+                ):
+                    self.machines[name] = made
+        self.absent = [name for name in names if type(self.machines.get(name)) is AbsentMachine]
+        self.disabled = [name for name in names if name in self.absent or name not in new]
+        migrations.require(tuple(pair for pair in versions if pair[0] not in self.absent))
+        for name in sorted(self.machines):  # in place, since the order is that of snapshots
+            machine = self.machines[name] = self.machines.pop(name)
+            if name in new and name not in self.absent:
+                machine = migrations.migrate(name, self.group, machine, old.get(name), new[name])
+                self.machines[name] = machine
+        self.versions, self.codec = versions, self.codec.without(self.disabled)
+        self._attach([one for name, one in self.machines.items() if one is not before.get(name)])
+
+    def _discard(self, plugin: str) -> None:
+        """Drop all that depends on a plugin's state."""
+        release = getattr(self.machines.pop(plugin, None), "release", list)
+        self.discarded.append(self._release_guarded(plugin, release))
+        self._drop_responses(self.windows.values(), plugin)
+        self.digest_at = self.number + self._digest_operations
+
+    def _drop_responses(self, windows: Iterable[Window], owner: str) -> None:
+        for window in windows:
+            for sequence, response in window.responses.items():
+                if self.codec.owner(response) == owner:
+                    window.responses[sequence] = DROPPED
 
     def take_notifications(self) -> list[tuple[ClientId, Notification]]:
         """Return and clear the pending client notifications."""
@@ -216,6 +257,8 @@ class Replica:
         configuration_index: int,
         configuration: bytes,
         bodies: Iterable[bytes] = (),
+        *,
+        to_compare: bool = False,
     ) -> Iterator[bytes]:
         """Capture the state now and encode it lazily. The term and configuration are those in force
         at the last applied entry. A backup passes `bodies`, which follow the header."""
@@ -236,6 +279,10 @@ class Replica:
             (key, Window(w.client, w.done_below, w.last_not_after_us, w.responses.copy()))
             for key, w in self.windows.items()
         ]
+        if to_compare and removals(self.versions):
+            # A stored failure names no plugin, so it outlives a removal. A replica that skipped
+            # the operation has stored another failure.
+            self._drop_responses((window for _, window in windows), owner="")
         sections: list[tuple[str, Iterable[bytes]]] = [
             (BODIES, bodies),
             (WINDOWS, self.codec.encode_windows(windows)),
@@ -304,6 +351,8 @@ class Replica:
             return [late] * len(operations)
         moment.client, moment.session, moment.principal = command.client, command.session, 0
         machine = self.machines.get(command.plugin)
+        if machine is None and command.plugin in self.disabled:
+            return [not_enabled(command.plugin)] * len(operations)
         if machine is None:
             unknown = Failure(Code.UNKNOWN_PLUGIN, f"{command.plugin!r} has no state in this group")
             return [unknown] * len(operations)
@@ -342,7 +391,11 @@ class Replica:
                         if acting and self._acts_for_nobody(command.plugin):
                             result = NO_PRINCIPAL
                         else:
-                            result = apply(moment, operation)
+                            try:
+                                result = apply(moment, operation)
+                            except Exception as error:
+                                self._blame(machine, "apply", operation, error)
+                                raise
                         responses[sequence] = (
                             self.codec.storable(command.plugin, result) if checks else result
                         )
@@ -398,7 +451,19 @@ class Replica:
         moment = self.moment
         moment.number += 1
         moment.sequence = 0
-        return machine.apply(moment, operation)
+        try:
+            return machine.apply(moment, operation)
+        except Exception as error:
+            self._blame(machine, "apply", operation, error)
+            raise
+
+    def _blame(self, machine: StateMachine, method: str, message: object, error: Exception) -> None:
+        """Raise `PluginError` if the machine is a third party's. The message's fields stay private."""
+        for name, one in self.machines.items():
+            if one is machine and is_third_party(type(machine)):
+                entry = f"entry {self.applied} of group {self.group}"
+                where = f"{method} of {type(message).__name__}, at {entry}"
+                raise PluginError(name, where, error) from error
 
     def _cancel(self, machine: StateMachine, window: Window, operation: Operation) -> Result:
         assert isinstance(operation, Cancel)
@@ -409,11 +474,21 @@ class Replica:
         if result is None and len(window.responses) >= WINDOW_MAX:
             return Failure(Code.BUSY, "too many unfinished operations; wait for some")
         failure = result if isinstance(result, Failure) else None
+        if self.moment.supports(features.REMOVABLE_PLUGINS):
+            self.moment.number += result is not None
+        elif result is DROPPED:
+            text = f"entry {self.applied} of group {self.group} needs {', '.join(self.absent)}"
+            raise UnsupportedVersion(f"{text}: install that plugin")
+        else:
+            self.moment.number += result is not None and failure is None
         if result is not None and failure is None:
-            self.moment.number += 1
             self.moment.sequence = sequence
-            failure = machine.cancel(self.moment, result)
-        if failure is None or failure.code is not Code.DEADLOCK:
+            try:
+                failure = machine.cancel(self.moment, result)
+            except Exception as error:
+                self._blame(machine, "cancel", result, error)
+                raise
+        if not isinstance(failure, Failure) or failure.code is not Code.DEADLOCK:
             failure = None
         # Stored even if the operation has not arrived, so that it does nothing when it does.
         cancelled = Failure(Code.CANCELLED, "the operation was cancelled")

@@ -2,16 +2,17 @@
 
 A node *supports* versions up to those it has installed. The versions *in force* are recorded in a
 group's Raft configuration and rise only when every member supports them
-(`raft/joining/upgrades.py`).
+(`raft/joining/upgrades.py`). A third-party plugin is *enabled* while it has a version in force.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any, TypeAlias, TypeVar
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
 
+from . import features
 from .errors import Code
 from .labels import label_of
 from .plugin import Failure, Message
@@ -26,6 +27,12 @@ Nodes that predate it thus refuse a newer cluster, directory or backup for lack 
 _CACHE = "mesi"
 """Its version names the kind of store, so it must match exactly."""
 
+_OURS = (CLUSTER, _CACHE, "coordination", "lock", "placement", "queue", "session", "topic", "users")
+
+_REMOVALS = "removals of "
+"""Before a plugin's name, it lists how often that was removed. So a group that has missed a removal
+drops the old state, even if the plugin is enabled again."""
+
 Versions: TypeAlias = tuple[tuple[str, int], ...]
 """Sorted (name, version) pairs."""
 
@@ -38,6 +45,42 @@ def cluster_version(versions: Versions) -> int:
 
 def without_cluster_version(versions: Versions) -> Versions:
     return tuple(pair for pair in versions if pair[0] != CLUSTER)
+
+
+def is_removable(name: str) -> bool:
+    """Whether this is the name of a third-party plugin."""
+    return name not in _OURS and not name.startswith(_REMOVALS)
+
+
+def removals(versions: Iterable[tuple[str, int]]) -> dict[str, int]:
+    """How often each plugin was removed, if at all."""
+    return {name.removeprefix(_REMOVALS): n for name, n in versions if name.startswith(_REMOVALS)}
+
+
+class Stage(NamedTuple):
+    """A plugin's place in its history, which only rises. `version` is 0 unless it is enabled."""
+
+    removals: int
+    version: int
+
+
+def stage_of(versions: Versions, name: str) -> Stage:
+    listed = {CLUSTER: 1} | dict(versions)
+    return Stage(listed.get(_REMOVALS + name, 0), listed.get(name, 0))
+
+
+def with_stage(versions: Versions, name: str, stage: Stage) -> Versions:
+    listed = dict(versions) | {_REMOVALS + name: stage.removals, name: stage.version}
+    return tuple(sorted(pair for pair in listed.items() if pair[1]))
+
+
+def raised(in_force: Versions, nodes: Collection[Versions]) -> Versions:
+    """The versions in force, each raised as far as all nodes support. It enables no plugin."""
+    for name, version in ({CLUSTER: 1} | dict(in_force)).items():
+        common = min(dict(supported).get(name, 0) for supported in nodes)
+        if common > version and name != _CACHE:
+            in_force = tuple(sorted((dict(in_force) | {name: common}).items()))
+    return in_force
 
 
 def common_versions(ours: Versions, others: Iterable[Versions]) -> Versions:
@@ -54,14 +97,11 @@ def check_support(ours: Versions, in_force: Versions) -> Failure | None:
     """Why a node with the versions `ours` cannot run a cluster, if it cannot."""
     have, need = {CLUSTER: 1} | dict(ours), {CLUSTER: 1} | dict(in_force)
     problems = []
-    for name in sorted(have | need):
+    may_lack = need[CLUSTER] >= features.REMOVABLE_PLUGINS
+    for name in sorted(need):
         if name not in have:
-            problems.append(f"lacks {name} {need[name]}: install that plugin")
-        elif name not in need:
-            problems.append(
-                f"has extra plugins {name} {have[name]}: remove them (plugins are added by "
-                "restoring a backup)"
-            )
+            if name in _OURS or not may_lack:
+                problems.append(f"lacks {name} {need[name]}: install that plugin")
         elif name == _CACHE and have[name] != need[name]:
             problems.append(
                 f"lacks {name} {need[name]} and has {name} {have[name]}: give every node the same "
@@ -80,7 +120,16 @@ def check_support(ours: Versions, in_force: Versions) -> Failure | None:
 
 
 def is_upgrade(new: Versions, old: Versions) -> bool:
-    return new != old and check_support(new, old) is None
+    """False if `new` is outdated, as on a node that lags in group 0."""
+    return new != old and all(stage_of(new, name) >= stage_of(old, name) for name, _ in old)
+
+
+def not_enabled(plugin: str) -> Failure:
+    text = (
+        "the plugin is not enabled in this cluster. Install it on every node, and run"
+        f" 'coterie plugin enable {plugin}'"
+    )
+    return Failure(Code.UNSUPPORTED, text)
 
 
 def since(version: int, *fields: str, plugin: bool = False) -> Callable[[type[M]], type[M]]:

@@ -28,6 +28,7 @@ from ...protocols.placement.messages import (
     RemoveMember,
     ReportBackup,
     Ring,
+    SetPlugin,
     StatePiece,
     TransferLeadership,
     TransferStarted,
@@ -35,7 +36,7 @@ from ...protocols.placement.messages import (
 from ...protocols.plugin import CONTROL, Failure, GroupId, Operation, Query, Result
 from ...protocols.session.messages import Describe
 from ...protocols.users.messages import AppliedRevision, ListUsers, Revision, UserList
-from ...protocols.versions import CLUSTER
+from ...protocols.versions import CLUSTER, Stage, stage_of, unsupported
 from .diagnosis import Report
 from .probe import NodeProbe, find_leader, find_members, reports, rounds
 
@@ -153,6 +154,29 @@ class Administration:
             return old, old
         self._request(FinishUpgrade(new), Changed)
         return old, new
+
+    def plugin_stage(self, name: str) -> Stage:
+        """Raises `Unsupported` if the cluster is too old to change its plugins."""
+        versions = {CLUSTER: self.cluster_version()}
+        if failure := unsupported("placement", SetPlugin(name, True, 0), versions):
+            raise error_of(failure)  # an old leader would drop the request
+        return max((_stage(one, name) for one in self.described().values()), default=Stage(0, 0))
+
+    def set_plugin(self, name: str, enabled: bool, before: Stage) -> None:
+        """Enable or remove a plugin, and wait for all groups on the nodes that respond.
+
+        Enabling raises `Unsupported` if a member lacks it, and `Busy` if one is down.
+        """
+        is_repeated = not enabled and not before.version
+        self._request(SetPlugin(name, enabled, max(0, before.removals - is_repeated)), Changed)
+        for _ in rounds(time.monotonic() + self._wait_s):
+            switched = [
+                bool(_stage(report, name).version) == enabled and not report["raft"]["switching"]
+                for report in self.described().values()
+            ]
+            if switched and all(switched):
+                return
+        raise Unavailable("the change is committed, but some replicas lag; see 'coterie status'")
 
     def state(self, group: GroupId) -> Iterator[bytes]:
         """Stream a snapshot of one group in chunks. A chunk is empty while the leader reads or
@@ -291,6 +315,10 @@ class Administration:
             text += f"; could not reach {', '.join(silent)}"
         hints = self._probe.wrong_ports.values()
         raise Unavailable("; ".join((text, *hints, "try 'coterie status'")))
+
+
+def _stage(report: Report, plugin: str) -> Stage:
+    return stage_of(tuple(report["raft"].get("versions", {}).items()), plugin)
 
 
 def _by_name(by_endpoint: dict[str, Report]) -> dict[str, Report]:

@@ -15,7 +15,7 @@ from ...clients.config.key_files import KeyPath
 from ...clients.config.parsing import describe_bytes
 from ...protocols.body_files import UNLIMITED
 from ...protocols.session.messages import Describe
-from ...protocols.versions import CLUSTER
+from ...protocols.versions import CLUSTER, is_removable
 from ..monitoring.reasons import OUTAGES, Cause, Reason, version_mismatch
 from . import loaded_keys
 from .diagnosis import Diagnosis, Node, diagnose
@@ -224,6 +224,7 @@ def to_json(status: Status) -> dict[str, Any]:
         "ok": status.ok,
         "cluster_version": _cluster_version(status),
         "unfinished_upgrade": _unfinished_upgrade(status),
+        "plugins": _plugins(status),
         "failures_tolerated": status.diagnosis.tolerates,
         "problems": msgspec.to_builtins(status.diagnosis.problems),
         "nodes": nodes,
@@ -315,6 +316,10 @@ def summary(status: Status) -> str:
     if status.ok:
         lines.append(tolerance(diagnosis))
         lines.append(_version_line(status))
+    for plugin in _plugins(status):
+        state = f"version {plugin['version']} is enabled" if plugin["version"] else "not enabled"
+        lacking = ", ".join(plugin["missing_on"])
+        lines.append(f"plugin {plugin['name']}: {state}" + (lacking and f"; missing on {lacking}"))
     for problem in diagnosis.problems:
         level = "error" if problem in diagnosis.errors else "warning"
         lines += [f"{level}: {problem.message}", f"  next: {problem.next_step}"]
@@ -385,6 +390,22 @@ def _unfinished_upgrade(status: Status) -> int | None:
     return version if version > (_cluster_version(status) or 1) else None
 
 
+def _plugins(status: Status) -> list[dict[str, Any]]:
+    """The third-party plugins that are enabled, or installed on a node that responds."""
+    rafts = {name: report["raft"] for name, _, report in status.nodes if report}
+    latest: Any = max(rafts.values(), key=lambda raft: raft["groups"]["0"]["commit"], default={})
+    in_force = latest.get("versions", {})
+    installed = {node: raft.get("supported_versions", in_force) for node, raft in rafts.items()}
+    return [
+        {
+            "name": name,
+            "version": in_force.get(name),
+            "missing_on": [node for node, theirs in installed.items() if name not in theirs],
+        }
+        for name in sorted(filter(is_removable, set(in_force).union(*installed.values())))
+    ]
+
+
 def _version_line(status: Status) -> str:
     """The cluster version, and the nodes that each pending upgrade waits for."""
     rafts: dict[str, Any] = {
@@ -393,6 +414,9 @@ def _version_line(status: Status) -> str:
     supported = {name: raft.get("supported_versions", {}) for name, raft in rafts.items()}
     newest = dict(sorted(pair for versions in supported.values() for pair in versions.items()))
     parts = [f"{CLUSTER} {_cluster_version(status)}"]
+    for plugin in _plugins(status):
+        if not plugin["version"]:
+            del newest[plugin["name"]]
     for what, version in newest.items():
         behind = [name for name, versions in supported.items() if versions.get(what, 1) < version]
         if behind and all(r.get("versions", {}).get(what, 1) < version for r in rafts.values()):

@@ -22,6 +22,13 @@ _OPTIONS = (
     ),
     port_option,
     click.option("--peers", help="The --peers of a cluster that runs on several machines."),
+    click.option(
+        "--without-plugin",
+        "without",
+        multiple=True,
+        metavar="NAME",
+        help="Leave out this plugin and its data.",
+    ),
 )
 
 

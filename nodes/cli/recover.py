@@ -45,6 +45,7 @@ def recover(
     nodes: int | None,
     port: int | None,
     peers: str | None,
+    without: tuple[str, ...],
     partitions: int | None,
 ) -> None:
     """Create a new cluster in --data after a majority of the nodes lost their data.
@@ -59,7 +60,7 @@ def recover(
             raise WrongUsage(f"--data: give a new directory outside {survivor}")
     with cluster.creating(), byte_bar() as progress:
         try:
-            report = recover_cluster(survivors, data, cluster.peers, partitions, progress)
+            report = recover_cluster(survivors, data, cluster.peers, partitions, progress, without)
         except (CannotRecover, InUse) as error:
             raise click.ClickException(str(error)) from None
         except (DamagedSnapshot, ForeignLog) as error:

@@ -168,7 +168,14 @@ def _publish(unfinished: Path, file: Path) -> None:
 @snapshot.command()
 @click.argument("file", type=ShellPath(), metavar="FILE")
 @new_cluster_options
-def restore(file: Path, data: Path, nodes: int | None, port: int | None, peers: str | None) -> None:
+def restore(
+    file: Path,
+    data: Path,
+    nodes: int | None,
+    port: int | None,
+    peers: str | None,
+    without: tuple[str, ...],
+) -> None:
     """Create the data directories of a new cluster from the backup FILE (- for standard input).
 
     Fencing tokens continue above those of the saved cluster, and its sessions expire by their TTL.
@@ -178,5 +185,5 @@ def restore(file: Path, data: Path, nodes: int | None, port: int | None, peers: 
     with reading(data):
         cluster.require_empty()  # before a piped backup is consumed
     with reading(file), byte_bar() as progress, given(file, progress) as read, cluster.creating():
-        found = restore_backup(read, data, cluster.peers, progress)
+        found = restore_backup(read, data, cluster.peers, progress, without)
     cluster.print_start_command(str(file), found.external)

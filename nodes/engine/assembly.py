@@ -11,6 +11,8 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeAlias
 
+import msgspec
+
 from ...bus.codec import Codec, MessageTypes
 from ...protocols.access import policy_of
 from ...protocols.bodies.messages import MESSAGES as BODY_MESSAGES
@@ -27,7 +29,15 @@ from ...protocols.raft.messages import MESSAGES as RAFT_MESSAGES
 from ...protocols.raft.messages import Introduce, Introduced
 from ...protocols.raft.plugin import Raft
 from ...protocols.raft.settings import Settings
-from ...protocols.records import CONFIGURATION, GroupId, GroupState, Identity, Member, Snapshot
+from ...protocols.records import (
+    CONFIGURATION,
+    Configuration,
+    GroupId,
+    GroupState,
+    Identity,
+    Member,
+    Snapshot,
+)
 from ...protocols.registry import Registry
 from ...protocols.replica import DIGEST_OPERATIONS, SESSIONS, Replica, Replicas
 from ...protocols.users.messages import PLUGIN as USERS
@@ -42,10 +52,16 @@ LOG_MESSAGES = (*RAFT_MESSAGES, *BODY_MESSAGES)
 """The messages that travel under Raft's name."""
 
 
-def replicas_of(plugins: Sequence[Plugin], digest_operations: int = DIGEST_OPERATIONS) -> Replicas:
-    """An empty replica collection that creates state machines from these plugins."""
+def replicas_of(
+    plugins: Sequence[Plugin], digest_operations: int = DIGEST_OPERATIONS, committed: Versions = ()
+) -> Replicas:
+    """An empty replica collection that creates state machines from these plugins.
+
+    `committed` are the cluster's latest known versions.
+    """
     commands = CommandCodec({plugin.name: plugin.messages for plugin in plugins})
     migrations = Migrations(plugins, versions_of(plugins))
+    migrations.foresee(committed)
     return Replicas(
         lambda group: machines_of(plugins, group), commands, digest_operations, migrations
     )
@@ -77,7 +93,8 @@ def assemble(
     `restore_snapshot` is required if `recovered` names a snapshot; its errors propagate.
     With `supported`, the node claims these versions in place of its own, as an older release would.
     """
-    replicas = replicas_of(plugins, settings.digest_operations)
+    committed = _committed_versions(recovered.get(CONTROL) or GroupState())
+    replicas = replicas_of(plugins, settings.digest_operations, committed)
     held = [group for group, state in recovered.items() if state.held]
     for group in sorted({CONTROL, *held}):
         replica = replicas[group] = replicas.make(group)
@@ -131,6 +148,13 @@ def assemble(
 
 def _having(attribute: str, plugins: Sequence[Plugin]) -> list[Any]:
     return [plugin for plugin in plugins if hasattr(plugin, attribute)]
+
+
+def _committed_versions(control: GroupState) -> Versions:
+    for entry in reversed(control.entries):
+        if entry.kind == CONFIGURATION and entry.index <= control.commit:
+            return msgspec.msgpack.decode(entry.payload, type=Configuration).plugins
+    return ()
 
 
 def _application(

@@ -1,4 +1,4 @@
-"""Keeps messages declared with `since` out of a group until their version is in force."""
+"""Keeps messages out of a group until their plugin is enabled and their version is in force."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ...protocols.errors import Code
 from ...protocols.log_plugin import LogPlugin
 from ...protocols.plugin import Failure, GroupId, NodeId, Request
 from ...protocols.replica import Replica
-from ...protocols.versions import unsupported
+from ...protocols.versions import Versions, not_enabled, raised, unsupported
 
 UPGRADING = Failure(Code.BUSY, "the group is switching to a new version; retry")
 
@@ -20,27 +20,47 @@ class VersionGate:
         self._node = node
         self._log = log
         self._replicas = replicas
+        self._newest: Versions = log.supported
+        """Versions in force under which every message of an enabled plugin passes."""
+        self._older: Versions = ()
 
     def failures(
         self, plugin: str, group: GroupId, messages: Sequence[object]
     ) -> dict[int, Failure]:
         """The failure of each message that may not pass, by position."""
         replica = self._replicas.get(group)
-        if replica is None or replica.versions == self._log.supported:
+        if replica is None:
             return {}
+        if plugin in replica.disabled:
+            return dict.fromkeys(range(len(messages)), self.refusal(plugin, group))
+        if replica.versions == self._newest:
+            return {}
+        if replica.versions != self._older:
+            if raised(replica.versions, [self._log.supported]) == replica.versions:
+                self._newest = replica.versions
+            else:
+                self._older = replica.versions
         applied = dict(replica.versions)
         return {
-            position: self._explain(plugin, group, message)
+            position: self.refusal(plugin, group, message)
             for position, message in enumerate(messages)
             if unsupported(plugin, message, applied)
         }
 
-    def _explain(self, plugin: str, group: GroupId, message: object) -> Failure:
-        """Only a leader refuses for good: another replica may simply be behind."""
+    def refusal(self, plugin: str, group: GroupId, message: object = None) -> Failure:
+        """Only a leader refuses for good: another replica may simply be behind.
+
+        Without `message`, the plugin does not run in this replica at all.
+        """
         leader, configuration = self._log.leader(group)[0], self._log.configuration()
         if leader != self._node or configuration is None:
             return Failure(Code.NOT_LEADER, "retry at the leader", (leader,) if leader else ())
-        return unsupported(plugin, message, dict(configuration.plugins)) or UPGRADING
+        in_force = dict(configuration.plugins)
+        if message is None and plugin not in in_force:
+            return not_enabled(plugin)
+        if plugin in self._replicas[group].absent:  # a node that has it will take over
+            return Failure(Code.BUSY, f"{self._node} lacks the plugin {plugin}; install it there")
+        return unsupported(plugin, message, in_force) or UPGRADING
 
 
 def select(request: Request, positions: Sequence[int]) -> Request:

@@ -25,6 +25,7 @@ from .reasons import (
     disk_full,
     foreign_cluster,
     group_reasons,
+    plugin_missing,
     unresponsive_peers,
 )
 
@@ -191,6 +192,8 @@ class HealthMonitor:
         """The problems that do not belong to one group."""
         for peer, cluster in self._raft.foreign.confirmed().items():
             yield foreign_cluster(self._node, self._raft.cluster, peer, cluster)
+        for plugin in self._raft.groups[CONTROL].replica.absent:
+            yield plugin_missing(self._node, plugin)
         row = table.nodes.get(self._node)
         if row is None or row.state == "joining":
             message = f"{self._node} has not finished joining a cluster"

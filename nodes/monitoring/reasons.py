@@ -22,6 +22,7 @@ class Cause(StrEnum):
     DISK_FULL = "disk_full"
     FOREIGN_CLUSTER = "foreign_cluster"
     VERSION_MISMATCH = "version_mismatch"
+    PLUGIN_MISSING = "plugin_missing"
     # Only visible across nodes.
     UNAVAILABLE = "unavailable"
     MAJORITY_LOST = "majority_lost"
@@ -162,6 +163,14 @@ def foreign_cluster(node: str, ours: int, peer: str, theirs: int) -> Reason:
 
 def version_mismatch(who: str, difference: str) -> Reason:
     return Reason(Cause.VERSION_MISMATCH, f"{who} {difference}", "upgrade the older side")
+
+
+def plugin_missing(node: str, plugin: str) -> Reason:
+    return Reason(
+        Cause.PLUGIN_MISSING,
+        f"{node} lacks the plugin {plugin}, so it takes no snapshots and its log grows",
+        f"install it and restart {node}, or drop its data with 'coterie plugin remove {plugin}'",
+    )
 
 
 def store_problem(nodes: list[str], text: str) -> Reason:

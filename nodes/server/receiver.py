@@ -20,6 +20,7 @@ from ...protocols.plugin import FOREVER, Request
 from ..engine.engine import Engine
 from ..monitoring.counters import Counters
 from .fair_queue import FairQueue, Limits
+from .unknown_plugins import refuse_unknown
 
 FRAMES_PER_TURN = 256
 RECEIVING_S = 0.010
@@ -183,6 +184,8 @@ class Receiver:
         except Malformed as malformed:
             if isinstance(malformed, VersionMismatch):
                 self._sockets.send_client(route, version_notice())
+            elif malformed.reason == "plugin" and (response := refuse_unknown(engine, frame)):
+                self._sockets.send_client(route, response)
             self._drop(malformed.reason)
             return 0
         assert isinstance(envelope, RequestFrame)

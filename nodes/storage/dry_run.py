@@ -19,7 +19,7 @@ from ...protocols.plugin import CONTROL
 from ...protocols.raft.settings import Settings
 from ...protocols.records import CONFIGURATION, Configuration, GroupId, GroupState
 from ...protocols.replica import Replica
-from ...protocols.versions import check_support
+from ...protocols.versions import check_support, is_removable
 from .. import identity
 from ..engine.assembly import assemble, versions_of
 from ..plugins import installed, uses_external_store
@@ -111,7 +111,6 @@ def dry_run(directory: Path, progress: Progress = silent) -> DirectoryReport:
                     f" cluster {configuration.cluster:016x}: move the directory away and start"
                     " again; the node then rejoins and copies the data from its peers"
                 )
-            # First, because the data of a missing plugin would look damaged.
             if differ := check_support(versions_of(plugins), configuration.plugins):
                 raise PluginsDiffer(differ.text)
         try:
@@ -125,7 +124,11 @@ def dry_run(directory: Path, progress: Progress = silent) -> DirectoryReport:
         except UnsupportedVersion as error:
             raise PluginsDiffer(str(error)) from None
         _verify_bodies(directory / BODIES, needed, progress)
-    warnings = []
+    warnings = [
+        f"the plugin {name} is not installed here, so only the checksums of its data were verified"
+        for name, _ in (configuration.plugins if configuration else ())
+        if is_removable(name) and name not in dict(versions_of(plugins))
+    ]
     if log.unclean and not identity.same_boot(directory):
         warnings.append(
             "the log was not synced (relaxed mode) before this machine started; a node here would"

@@ -72,6 +72,7 @@ def recover_cluster(
     peers: Sequence[Peer],
     partitions: int | None = None,
     progress: Progress = silent,
+    without: Sequence[str] = (),
 ) -> RecoveryReport:
     """Create a new subdirectory of `directory` for each peer. Raises `CannotRecover`, `InUse`,
     `ForeignLog` and the errors of `create_cluster`."""
@@ -92,7 +93,7 @@ def recover_cluster(
         saved = sources[CONTROL].configuration
         salvage = _Salvage(survivors, progress)
         load = partial(_replay, sources, partitions, salvage)
-        groups = create_cluster(directory, peers, saved, load)
+        groups = create_cluster(directory, peers, saved, load, without)
     missing = [group for group in range(groups) if group not in sources]
     return RecoveryReport(survivors, sources, missing, salvage.lost)
 

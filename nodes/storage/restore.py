@@ -21,7 +21,7 @@ from ...protocols.migrations import UnsupportedVersion
 from ...protocols.placement.machine import PlacementTable
 from ...protocols.placement.messages import CreatePartitions
 from ...protocols.placement.plugin import REPLICATION
-from ...protocols.plugin import CONTROL, GroupId, Moment
+from ...protocols.plugin import CONTROL, GroupId, Moment, Plugin
 from ...protocols.raft.consensus.membership import encode
 from ...protocols.records import (
     VOTERS_MAX,
@@ -37,7 +37,14 @@ from ...protocols.records import (
 from ...protocols.replica import SESSIONS, Replica, Replicas
 from ...protocols.restoring import restore
 from ...protocols.session.machine import SessionTable
-from ...protocols.versions import check_support
+from ...protocols.versions import (
+    Versions,
+    check_support,
+    is_removable,
+    removals,
+    stage_of,
+    with_stage,
+)
 from .. import identity
 from ..config.configuration import Peer
 from ..engine.assembly import replicas_of, versions_of
@@ -91,7 +98,11 @@ class Node:
 
 
 def restore_backup(
-    path: Path, directory: Path, peers: Sequence[Peer], progress: Progress = silent
+    path: Path,
+    directory: Path,
+    peers: Sequence[Peer],
+    progress: Progress = silent,
+    without: Sequence[str] = (),
 ) -> BackupReport:
     """Create a new subdirectory of `directory` for each peer. Raises `DamagedSnapshot`,
     `PluginsDiffer`, `DiskError`, OSError."""
@@ -111,7 +122,7 @@ def restore_backup(
                 advance(file.size)
             yield replica, header.term
 
-    create_cluster(directory, peers, found.configuration, load)
+    create_cluster(directory, peers, found.configuration, load, without)
     return found
 
 
@@ -120,25 +131,22 @@ def create_cluster(
     peers: Sequence[Peer],
     old: Configuration,
     load: Load,
+    without: Sequence[str] = (),
 ) -> int:
     """Write the node directories and return the number of groups. Raises `PluginsDiffer`,
     `DiskError`, OSError."""
-    saved, plugins = old.plugins, installed(external=uses_external_store(old))
-    ours = versions_of(plugins)
-    # Plugins that the saved cluster did not have start empty.
-    differ = check_support(tuple(one for one in ours if one[0] in dict(saved)), saved)
-    if differ is not None:
-        raise PluginsDiffer(differ.text)
+    plugins, ours = _choose_plugins(old, without)
     members = [
         Member(peer.name, identity.draw_incarnation(), number < VOTERS_MAX, *peer[1:])
         for number, peer in enumerate(peers)
     ]
     initial = Configuration(secrets.randbits(64) or 1, tuple(members), ours)
     nodes: dict[NodeId, Node] = {}
+    replicas = replicas_of(plugins, committed=old.plugins)
     try:
         for member in members:
             nodes[member.node] = Node(directory / member.node, member)
-        groups = _restore_groups(load, replicas_of(plugins), initial, nodes)
+        groups = _restore_groups(load, replicas, initial, nodes)
         for node in nodes.values():
             node.write_log()
         for name, node in nodes.items():
@@ -154,6 +162,25 @@ def create_cluster(
             raise PluginsDiffer(str(error)) from None
         raise
     return groups
+
+
+def _choose_plugins(old: Configuration, without: Sequence[str]) -> tuple[list[Plugin], Versions]:
+    """The new cluster's plugins and versions. One that the old cluster never had starts empty."""
+    saved, removed = dict(old.plugins), removals(old.plugins)
+    left_out = [*filter(is_removable, without), *(name for name in removed if name not in saved)]
+    plugins = [p for p in installed(external=uses_external_store(old)) if p.name not in left_out]
+    ours, needed = versions_of(plugins), tuple(p for p in old.plugins if p[0] not in left_out)
+    for name, version in needed:
+        if is_removable(name) and name not in dict(ours):
+            raise PluginsDiffer(
+                f"this node lacks {name} {version}: install that plugin, or leave out its data"
+                f" with --without-plugin {name}"
+            )
+    if differ := check_support(ours, needed):
+        raise PluginsDiffer(differ.text)
+    for name, count in removed.items():  # A partition may have been saved before the removal.
+        ours = with_stage(ours, name, stage_of(ours, name)._replace(removals=count))
+    return plugins, ours
 
 
 def _restore_groups(

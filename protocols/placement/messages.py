@@ -5,7 +5,9 @@ Positions in `MESSAGES` are wire codes, so only append to it.
 
 from __future__ import annotations
 
-from typing import Literal, TypeAlias
+from typing import Annotated, Literal, TypeAlias
+
+import msgspec
 
 from ..plugin import Internal, Message, Operation, Query, Result
 from ..records import Member
@@ -209,8 +211,21 @@ class ReportBackup(Operation, frozen=True, tag=16):
     time_s: int
 
 
+@since(6)
+@declare(permission=ADMIN)
+class SetPlugin(Operation, frozen=True, tag=17):
+    """Enable a third-party plugin, or remove it with its data. Handled like `FinishUpgrade`.
+
+    `removals` is how often it has been removed so far, so a late copy has no effect.
+    """
+
+    name: Annotated[str, msgspec.Meta(max_length=32)]
+    enabled: bool
+    removals: Annotated[int, msgspec.Meta(ge=0, le=1 << 32)]
+
+
 MESSAGES: tuple[type[Message], ...] = (
     AddMember, RemoveMember, Changed, TransferLeadership, TransferStarted, ListMembers, MemberList,
     DescribeRing, Ring, CreatePartitions, Place, RecordMembers, MembersReport, ReadState,
-    StatePiece, FinishUpgrade, ReportBackup,
+    StatePiece, FinishUpgrade, ReportBackup, SetPlugin,
 )  # fmt: skip

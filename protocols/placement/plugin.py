@@ -30,6 +30,7 @@ from ..plugin import (
 )
 from ..records import VOTERS_MAX, Member
 from ..replica import leader_command
+from ..versions import CLUSTER, Stage, is_removable
 from .addition import check_key
 from .copies import Copies
 from .groups import Groups
@@ -48,6 +49,7 @@ from .messages import (
     RecordMembers,
     RemoveMember,
     ReportBackup,
+    SetPlugin,
     TransferLeadership,
     TransferStarted,
 )
@@ -159,8 +161,8 @@ class PlacementPlugin(Replicated):
             if alone:
                 self._backup_time_s = reports[0].time_s
             self.port.reply(request, [Changed() if alone else _NOT_ALONE] * len(operations))
-        elif any(type(one) is FinishUpgrade for one in operations):
-            self._finish_upgrade(request)
+        elif any(type(one) in (FinishUpgrade, SetPlugin) for one in operations):
+            self._change_versions(request)
         elif not all(map(self._reachable, operations)):
             self.port.reply(request, [_NO_ENDPOINT] * len(operations))
         elif refusal := self._check_removals(operations) or self._check_keys(operations):
@@ -168,15 +170,20 @@ class PlacementPlugin(Replicated):
         else:
             super().on_request(request)
 
-    def _finish_upgrade(self, request: Request) -> None:
+    def _change_versions(self, request: Request) -> None:
         def respond(failure: Failure | None) -> None:
             self.port.reply(request, [failure or Changed()] * len(request.operations))
 
         match request.operations:
             case [FinishUpgrade(version)] if self._groups is not None:
-                self._groups.finish_upgrade(version, respond)
+                self._groups.advance(CLUSTER, Stage(0, version), respond)
+            case [SetPlugin(name)] if not is_removable(name):
+                respond(Failure(Code.UNSUPPORTED, f"{name} is built in, and always enabled"))
+            case [SetPlugin(name, enabled, removals)] if self._groups is not None:
+                goal = Stage(removals, 1) if enabled else Stage(removals + 1, 0)
+                self._groups.advance(name, goal, respond)
             case _:
-                respond(Failure(Code.MALFORMED, "send the end of an upgrade in a frame of its own"))
+                respond(Failure(Code.MALFORMED, "send a change of versions in a frame of its own"))
 
     def _check_removals(self, operations: Sequence[object]) -> Failure | None:
         """Checked before proposing, because liveness is not replicated state."""
@@ -502,13 +509,15 @@ class PlacementPlugin(Replicated):
         """Return partitions to preferred leaders that have been healthy for a while.
 
         At most one per second, to avoid a burst of elections after a restart. A leader that lacks
-        body files, or cannot check permissions, gives way sooner and to any fit voter.
+        body files or a plugin, or cannot check permissions, gives way sooner and to any fit voter.
         """
         now = self.port.now()
         for group in groups.led():
             row = table.groups.get(group)
             complete = groups.is_complete(group)
             candidates = () if row is None else row.nodes[:1] if complete else row.nodes
+            if group == CONTROL and groups.absent_plugins(group):
+                candidates = tuple(groups.known())
             preferred = next((n for n in candidates if groups.is_fit_to_lead(group, n)), None)
             if preferred is None:
                 self._healthy_since.pop(group, None)

@@ -41,7 +41,9 @@ def apply_committed(group: Group, left: int, snapshots: Snapshots, digests: Dige
             size = ENTRY_BYTES + len(entry.payload)
             group.growth.on_applied(size)
             group.turn.on_applied(size)
-            if compaction.is_due(group):
+            if replica.discarded or compaction.is_due(group):
+                snapshots.released += replica.discarded
+                replica.discarded.clear()
                 snapshots.take(group)
             if left <= 0:
                 break

@@ -19,6 +19,7 @@ from ..records import (
     StateRecord,
 )
 from ..replica import Replicas
+from ..versions import Stage
 from .consensus import membership, transfer
 from .consensus.state.group import Group, Role
 from .consensus.state.progress import NEVER
@@ -178,8 +179,11 @@ class HostedGroups:
         """Propose a change of one member. Returns None if it was appended."""
         return membership.reconfigure(self._groups[group], members, keys)
 
-    def finish_upgrade(self, version: int, respond: Callable[[Failure | None], None]) -> None:
-        self._upgrades.finish(version, respond)
+    def advance(self, name: str, goal: Stage, respond: Callable[[Failure | None], None]) -> None:
+        self._upgrades.advance(name, goal, respond)
+
+    def absent_plugins(self, group: GroupId) -> Sequence[str]:
+        return self._replicas[group].absent
 
     def is_healthy_voter(self, group: GroupId, node: NodeId) -> bool:
         """Whether the peer is a voter that responded recently and is nearly caught up."""

@@ -342,6 +342,8 @@ class Raft:
             if self.cluster and message.cluster == self.cluster:
                 self.admission.on_introduced(message)
         if self.cluster and message.cluster == self.cluster:
+            if self.replicas.migrations and not self.groups[CONTROL].replica.applied:
+                self.replicas.migrations.foresee(message.plugins)  # before it gets old entries
             self.keys.on_list(message.keys)
             self.keys.update()
 
@@ -698,6 +700,9 @@ class Raft:
             "cluster_version": cluster_version(self.bootstrap.in_force()),
             "versions": dict(self.bootstrap.in_force()),
             "supported_versions": dict(self.supported),
+            "switching": any(
+                replica.versions != self.bootstrap.in_force() for replica in self.replicas.values()
+            ),
             "foreign": self.foreign.confirmed(),
             "waiting_for": self.bootstrap.waiting_for(),
             "groups": {

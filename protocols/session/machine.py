@@ -17,9 +17,11 @@ import msgspec
 from .. import features
 from ..commands import Window
 from ..errors import Code
-from ..plugin import ClientId, Failure, Moment, Result, SessionId
+from ..faults import blaming
+from ..plugin import ClientId, Failure, Moment, Result, SessionId, StateMachine
 from ..replica import NO_PRINCIPAL, Replica
 from ..scopes import user_of
+from ..versions import is_removable
 from .messages import (
     CleanUpSession,
     EndSession,
@@ -41,6 +43,9 @@ TTL_MIN_US, TTL_MAX_US = 1_000_000, 3_600_000_000
 
 STEP = 1_000
 """Resources of an ended session released by one command."""
+
+PLUGIN_STEPS_MAX = 100_000
+"""Ends the loop over a third-party machine that never finishes."""
 
 EXPIRY_STEP = 64
 """The smaller step for an expiry, because one entry carries many expiries."""
@@ -287,8 +292,12 @@ class SessionTable:
     def _clean_up(self, moment: Moment, number: SessionId, limit: int) -> None:
         """Release up to `limit` resources. The session leaves `ending` once it has none."""
         left = limit
-        for machine in self.replica.machines.values():
-            left -= machine.end_session(moment, number, left)
+        for name, machine in self.replica.machines.items():
+            if is_removable(name):
+                with blaming(name, machine, "end_session"):
+                    left -= _end_in_plugin(machine, moment, number, left)
+            else:
+                left -= machine.end_session(moment, number, left)
             if left <= 0:
                 return
         del self.ending[number]
@@ -309,6 +318,17 @@ class SessionTable:
     def _rebuild_heap(self) -> None:
         self._heap = [(session.deadline_us, number) for number, session in self.sessions.items()]
         heapq.heapify(self._heap)
+
+
+def _end_in_plugin(machine: StateMachine, moment: Moment, session: SessionId, limit: int) -> int:
+    """A removable plugin releases everything, and uses none of the limit. Otherwise its state would
+    decide at which entry the session's locks pass on."""
+    if not moment.supports(features.REMOVABLE_PLUGINS):
+        return machine.end_session(moment, session, limit)
+    for _ in range(PLUGIN_STEPS_MAX):
+        if (machine.end_session(moment, session, STEP) or 0) < STEP:
+            return 0
+    raise OverflowError(f"it has released {PLUGIN_STEPS_MAX * STEP:,} items, and reports more")
 
 
 _Chunk = tuple[list[Session], list[tuple[SessionId, bool]]]

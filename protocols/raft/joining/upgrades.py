@@ -5,12 +5,14 @@ they have in common. Partition leaders copy committed versions into their own lo
 switches at one definite entry.
 
 No node can go back to its previous release after that. So a leader that supports a newer cluster
-version raises nothing, not even a plugin's version, until the operator asks it to `finish`.
+version raises nothing, not even a plugin's version, until the operator asks it to.
+
+The operator enables a plugin in the same way. A removal needs no poll, since any node can apply it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple
 
 import msgspec
@@ -18,7 +20,16 @@ import msgspec
 from ...errors import Code
 from ...plugin import CONTROL, Failure, GroupId, NodeId
 from ...records import CONFIGURATION, Member
-from ...versions import Versions, cluster_version, common_versions, is_upgrade
+from ...versions import (
+    CLUSTER,
+    Stage,
+    Versions,
+    cluster_version,
+    is_upgrade,
+    raised,
+    stage_of,
+    with_stage,
+)
 from ..consensus import membership
 from ..consensus.state.group import Group, Role
 
@@ -28,7 +39,8 @@ POLL_EVERY_BEATS = 10
 class _Request(NamedTuple):
     """The operator's request. It lasts for one poll, so a refused one has no effect later."""
 
-    version: int
+    name: str
+    goal: Stage
     respond: Callable[[Failure | None], None]
     term: int
     until_beat: int
@@ -45,6 +57,8 @@ class Upgrades:
         self._poll = poll
         self._reports: dict[NodeId, tuple[int, Versions]] = {}
         self._polled = (0, 0)  # term and beat
+        self._settled: Versions = ()
+        """Versions in force that this node could not raise."""
         self._request: _Request | None = None
 
     def on_report(self, member: Member, supported: Versions) -> None:
@@ -55,19 +69,21 @@ class Upgrades:
         """The versions in the node's last report, if any. A node without a leader asks for them."""
         return self._reports.get(node, (0, ()))[1]
 
-    def finish(self, version: int, respond: Callable[[Failure | None], None]) -> None:
-        """Raise the cluster version to `version`. `respond` gets None once that is in force.
+    def advance(self, name: str, goal: Stage, respond: Callable[[Failure | None], None]) -> None:
+        """Bring the cluster version or a plugin to `goal`. `respond` gets None once it is there.
 
         A retry takes the place of the request that is waiting, which then gets no response.
         """
         control, beat = self._groups[CONTROL], self._groups[CONTROL].turn.beat
         if control.role is not Role.LEADER:
             respond(control.not_leader())
-        elif self._request is not None and self._request.term == control.term:
-            self._request = self._request._replace(version=version, respond=respond)
-        else:
-            self._request = _Request(version, respond, control.term, beat + POLL_EVERY_BEATS)
+        elif self._request is None or self._request.term != control.term:
+            self._request = _Request(name, goal, respond, control.term, beat + POLL_EVERY_BEATS)
             self._poll_all(control, beat)
+        elif (self._request.name, self._request.goal) == (name, goal):
+            self._request = self._request._replace(respond=respond)
+        else:
+            respond(Failure(Code.BUSY, f"a change of {self._request.name} is in progress; retry"))
 
     def on_heartbeat(self, beat: int, awake: Iterable[Group]) -> None:
         """`awake` are the groups that this node leads. One that hibernates is up to date."""
@@ -75,9 +91,11 @@ class Upgrades:
         committed = control.replica.versions
         if self._request is not None:
             self._serve(self._request, control, beat)
-        elif control.role is Role.LEADER and committed not in ((), self._supported):
+        elif control.role is Role.LEADER and committed not in ((), self._settled):
             only_plugins = cluster_version(committed) == cluster_version(self._supported)
-            if only_plugins or control.settings.finishes_upgrades:
+            if raised(committed, [self._supported]) == committed:
+                self._settled = committed
+            elif only_plugins or control.settings.finishes_upgrades:
                 self._negotiate(control, beat)
         for group in awake:
             if group.replica.versions != committed:
@@ -89,23 +107,29 @@ class Upgrades:
             self._poll_all(control, beat)
         reports, silent = self._poll_results(control)
         if not silent:
-            _propose(control, common_versions(self._supported, reports.values()))
+            _propose(control, raised(control.replica.versions, reports.values()))
 
     def _serve(self, request: _Request, control: Group, beat: int) -> None:
         """Propose what the operator asked for, and respond once the outcome is known."""
         reports, silent = self._poll_results(control)
-        behind = [node for node, ours in reports.items() if cluster_version(ours) < request.version]
+        name, goal, in_force = request.name, request.goal, control.replica.versions
+        installed = {node: stage_of(theirs, name).version for node, theirs in reports.items()}
+        behind = ", ".join(sorted(node for node in installed if installed[node] < goal.version))
+        if not goal.version:
+            silent = []
         failure: Failure | None
-        if cluster_version(control.replica.versions) >= request.version:
+        if stage_of(in_force, name) >= goal:
             failure = None
         elif control.role is not Role.LEADER or control.term != request.term:
             failure = control.not_leader()
-        elif behind:
-            text = f"cluster version {request.version} waits for an upgrade of {', '.join(behind)}"
+        elif behind and (not silent or beat >= request.until_beat):
+            text = f"{name} is not installed on {behind}; install it there and restart each node"
+            if name == CLUSTER:
+                text = f"cluster version {goal.version} waits for an upgrade of {behind}"
             failure = Failure(Code.UNSUPPORTED, text)
         elif beat < request.until_beat:
             if not silent:
-                _propose(control, common_versions(self._supported, reports.values()))
+                _propose(control, _requested(request, in_force, reports.values()))
             return
         elif silent:
             text = (
@@ -135,6 +159,16 @@ class Upgrades:
         return reports, silent
 
 
+def _requested(request: _Request, in_force: Versions, nodes: Collection[Versions]) -> Versions:
+    name, goal = request.name, request.goal
+    if name == CLUSTER:
+        return raised(in_force, nodes)
+    if goal.version:  # Enabling keeps the count of removals, so it can never drop data.
+        common = min(stage_of(supported, name).version for supported in nodes)
+        goal = Stage(stage_of(in_force, name).removals, common)
+    return with_stage(in_force, name, goal)
+
+
 def _propose(group: Group, versions: Versions) -> None:
     stable = membership.stable_configuration(group)
     if stable is None or stable[0] > group.replica.applied:
@@ -145,5 +179,5 @@ def _propose(group: Group, versions: Versions) -> None:
         upgraded = msgspec.structs.replace(present, plugins=versions, initial_plugins=initial)
         group.lead(CONFIGURATION, membership.encode(upgraded))
         if group.group == CONTROL:
-            raised = [f"{name} {n}" for name, n in versions if (name, n) not in present.plugins]
-            group.turn.port.note(f"upgrading to {', '.join(raised)}")
+            news = [f"{name} {n}" for name, n in versions if (name, n) not in present.plugins]
+            group.turn.port.note(f"upgrading to {', '.join(news)}")

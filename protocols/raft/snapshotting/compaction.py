@@ -27,7 +27,9 @@ def _trim(group: Group, tail_bytes: int, limit: int) -> None:
         del configurations[0]
 
 
-def stream(group: Group, external: Iterable[bytes] = ()) -> Iterator[bytes]:
+def stream(
+    group: Group, external: Iterable[bytes] = (), *, to_compare: bool = False
+) -> Iterator[bytes]:
     """Encode the applied state as a snapshot stream."""
     applied = group.replica.applied
     term = group.log.term_at(applied)
@@ -36,7 +38,7 @@ def stream(group: Group, external: Iterable[bytes] = ()) -> Iterator[bytes]:
     for configured in group.configurations:
         if configured.at <= applied:
             found = (configured.at, configured.payload)
-    return group.replica.snapshot(term, *found, external)
+    return group.replica.snapshot(term, *found, external, to_compare=to_compare)
 
 
 def is_due(group: Group) -> bool:

@@ -40,9 +40,9 @@ class Digests:
     def begin(self, group: Group) -> None:
         """Start hashing a group whose operation number has reached `Replica.digest_at`."""
         group.replica.schedule_digest()
-        if self.busy is None:
+        if self.busy is None and not group.replica.absent:
             self.busy = group.group
-            stream = compaction.stream(group)
+            stream = compaction.stream(group, to_compare=True)
             self.turn.port.digest(group.group, group.replica.applied, stream)
 
     def on_digested(self, number: GroupId, index: int, digest: bytes) -> None:

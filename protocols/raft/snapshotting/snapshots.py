@@ -190,6 +190,8 @@ class Snapshots:
             return
         if not applied:
             return  # scheduled for an incoming snapshot that was abandoned
+        if group.replica.absent:
+            return  # only the log has the entries that it skipped
         self.saving = number
         self._captures[number] = Capture.of(group.replica)
         term = group.log.term_at(applied)

@@ -291,6 +291,8 @@ class RaftChecker:
         assert node.engine is not None
         replica = node.engine.replicas[group]
         found = state_digest(replica)
+        if replica.absent:
+            return found
         if self._states.setdefault((group, replica.applied), found) != found:
             raise Violation(f"{node.name}: another state at {replica.applied} of group {group}")
         return found
@@ -299,6 +301,6 @@ class RaftChecker:
 def state_digest(replica: Any) -> bytes:
     """Hash the replicated state of a group."""
     digest = hashlib.blake2b(digest_size=16)
-    for chunk in replica.snapshot(0, 0, b""):
+    for chunk in replica.snapshot(0, 0, b"", to_compare=True):
         digest.update(chunk)
     return digest.digest()

@@ -1,0 +1,68 @@
+"""Lets a replica go on without a third-party plugin.
+
+No other state depends on the plugin's: its operations take their numbers and their places in the
+windows, whatever it does with them. So a node without its code skips them, and computes the same
+locks, queues and caches. That reads the old entries of a removed plugin, and also passes an entry
+at which a plugin crashes.
+
+Such a replica takes no snapshot, so the log keeps all that it has skipped. It is whole again after
+a restart with the plugin, or at the entry that removes the plugin.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+
+from .errors import Code
+from .plugin import Cancel, Failure, Moment, Operation, Result, SessionId
+
+DROPPED = Failure(Code.UNSUPPORTED, "the plugin was removed, with the effect of this operation")
+"""Takes the place of a removed plugin's stored responses."""
+
+
+class UnreadResult(Result, frozen=True):
+    """A stored response of an absent plugin, as it is in the snapshot."""
+
+    plugin: str
+    data: bytes
+
+
+def unread_operation(data: msgspec.Raw) -> Operation:
+    """Only a `Cancel` matters, because the replica itself applies it."""
+    try:
+        return msgspec.msgpack.decode(data, type=Cancel)
+    except msgspec.ValidationError:
+        return Operation()
+
+
+class AbsentMachine:
+    """Keeps the chunks of a snapshot, because a node must store a received one unchanged."""
+
+    def __init__(self) -> None:
+        self._chunks: list[bytes] = []
+
+    def apply(self, moment: Moment, operation: Any) -> Result:
+        return DROPPED
+
+    def query(self, moment: Moment, query: Any) -> Result:
+        return DROPPED
+
+    def end_session(self, moment: Moment, session: SessionId, limit: int) -> int:
+        return 0
+
+    def snapshot(self) -> Iterable[bytes]:
+        return self._chunks
+
+    def restore(self, chunk: bytes) -> None:
+        self._chunks.append(chunk)
+
+    def size(self) -> int:
+        return 0
+
+    def _ignore(self, *arguments: Any, **named: Any) -> None:
+        pass
+
+    cancel = wait_state = restored = check = _ignore
