@@ -209,10 +209,8 @@ class Replica:
         for name in names:
             if name not in old:
                 self.machines.pop(name, None)
-                if (
-                    name in new
-                    and (made := migrations.create(name, self.group, versions)) is not None
-                ):
+                made = migrations.create(name, self.group, versions) if name in new else None
+                if made is not None:
                     self.machines[name] = made
         self.absent = [name for name in names if type(self.machines.get(name)) is AbsentMachine]
         self.disabled = [name for name in names if name in self.absent or name not in new]
@@ -458,7 +456,7 @@ class Replica:
             raise
 
     def _blame(self, machine: StateMachine, method: str, message: object, error: Exception) -> None:
-        """Raise `PluginError` if the machine is a third party's. The message's fields stay private."""
+        """Raise `PluginError` if the machine is a third party's. It shows no user's data."""
         for name, one in self.machines.items():
             if one is machine and is_third_party(type(machine)):
                 entry = f"entry {self.applied} of group {self.group}"

@@ -1,4 +1,4 @@
-"""Responds to a request for a plugin that is not installed, so that its client need not time out."""
+"""Responds to a request for a plugin that is not installed, or its client would time out."""
 
 from __future__ import annotations
 

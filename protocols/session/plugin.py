@@ -256,6 +256,9 @@ class SessionPlugin(ValidatingPlugin):
         principals = keepalive.principals or (0,) * len(keepalive.waits)
         for place, (plugin, number) in enumerate(keepalive.waits):
             if plugin not in machines:
+                if plugin in table.replica.disabled:  # Its removal must not cost the session.
+                    wait_states.append((GONE, 0))
+                    continue
                 return Failure(Code.UNKNOWN_PLUGIN, f"no plugin {plugin!r} has waits here")
             principal = principals[place]
             session = table.by_client.get(principal, 0) if principal else request.session

@@ -40,7 +40,11 @@ class UsersPlugin(ValidatingPlugin):
         if type(operation) is Cancel:  # it would pass the version gate, into older nodes' logs
             return Failure(Code.MALFORMED, "changes to users cannot be cancelled")
         if isinstance(operation, AddUser | UpdateUser):
-            return _check_user(operation.user) or self._check_kinds(operation.user.rules)
+            # A user may keep the rules of a plugin that has been uninstalled.
+            table: Any = self.port.machine(CONTROL)
+            old = table.by_id.get(operation.user.id)
+            added = [rule for rule in operation.user.rules if not old or rule not in old.user.rules]
+            return _check_user(operation.user) or self._check_kinds(added)
         return self._check_kinds(operation.rules) if type(operation) is GrantRules else None
 
     def _check_kinds(self, rules: Sequence[str]) -> Failure | None:

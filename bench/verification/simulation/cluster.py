@@ -52,6 +52,7 @@ class Cluster:
         self.noticed = 0
         self.down_until_s = 0.0
         """No node is restarted before this time."""
+        self.installs_visitor = False
         self.installed_version = scenario.deployment.first_version
         """The cluster version that a node supports if it starts now."""
         self.nodes: dict[str, SimulatedNode] = {}

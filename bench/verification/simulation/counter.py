@@ -5,7 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, Literal
 
-from ....protocols.plugin import Message, Moment, Operation, Query, Replicated, Result, SessionId
+from ....protocols.errors import Code
+from ....protocols.plugin import (
+    Failure,
+    Message,
+    Moment,
+    Operation,
+    Query,
+    Replicated,
+    Result,
+    SessionId,
+)
 
 
 class Add(Operation, frozen=True, tag=0):
@@ -32,12 +42,22 @@ class ValueHere(Result, frozen=True, tag=2):
     total: int
 
 
+class Visit(Operation, frozen=True, tag=0):
+    amount: int
+
+
+class Visits(Result, frozen=True, tag=1):
+    total: int
+
+
 class CounterMachine:
-    def __init__(self, value: type[Value | ValueHere]) -> None:
+    def __init__(self, value: type[Value | ValueHere | Visits]) -> None:
         self.total = 0
         self._value = value
 
     def apply(self, moment: Moment, operation: Any) -> Result:
+        if type(operation) is Visit and not operation.amount:
+            return Failure(Code.MALFORMED, "nothing to add")
         self.total += operation.amount
         return self._value(self.total)
 
@@ -86,3 +106,13 @@ class Tally(Replicated):
 
     def machine(self, group: int) -> CounterMachine:
         return CounterMachine(ValueHere)
+
+
+class Visitor(Tally):
+    """It comes and goes while the cluster runs."""
+
+    name = "visitor"
+    messages = (Visit, Visits)
+
+    def machine(self, group: int) -> CounterMachine:
+        return CounterMachine(Visits)

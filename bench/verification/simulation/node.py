@@ -33,6 +33,7 @@ from ....protocols.users.rules import INITIAL_ADMIN
 from ....protocols.versions import CLUSTER, common_versions
 from .clock import Clock
 from .connections import Connections
+from .counter import Visitor
 from .disk import SimulatedDisk
 from .housekeeping import Housekeeping
 from .network import Network
@@ -85,6 +86,7 @@ class Host(Protocol):
 
     nodes: dict[str, SimulatedNode]
     store: SimulatedStore | None
+    installs_visitor: bool
     installed_version: int
     connections: Connections
     on_response: Callable[[Request, Sequence[Result]], None]
@@ -201,6 +203,8 @@ class SimulatedNode:
             )
             assert storage.log is not None and storage.snapshots is not None
             plugins = self.scenario.plugins()
+            if self.host.installs_visitor:
+                plugins.append(Visitor())
             settings = msgspec.structs.replace(
                 self.scenario.settings,
                 peer_grace_s=self.peer_grace_s,

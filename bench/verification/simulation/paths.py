@@ -16,6 +16,8 @@ from .node import engines_of
 PATHS = {
     "version_upgrade": "a running replica switched to a newer cluster version",
     "node_rolled_back": "an upgraded node went back to its previous release",
+    "plugin_removed": "a plugin was enabled and removed",
+    "plugin_absent": "a node ran without a plugin that was enabled",
     "unsupported_request": "a request was refused because its version was not in force",
     "permission_denied": "a node refused a user's request",
     "node_key_refused": "a node refused a peer whose key it did not know, or no longer",

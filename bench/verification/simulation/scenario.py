@@ -22,7 +22,7 @@ from ....protocols.queue.plugin import QueuePlugin
 from ....protocols.raft.settings import Settings
 from ....protocols.registry import builtin
 from ....protocols.topic.plugin import TopicPlugin
-from .counter import Counter, Tally
+from .counter import Counter, Tally, Visitor
 from .mix import (
     BACKLOG_PUT_BYTES,
     CacheSetup,
@@ -40,6 +40,7 @@ from .network import Conditions, draw_conditions
 
 STRICT_GROUPS = 4
 
+PLUGINS_SHARE = 0.25
 SMALL_DISKS_SHARE = 0.25
 SMALL_DISKS_USERS_SHARE = 0.4
 
@@ -135,7 +136,11 @@ class Scenario:
         self._draw_small_disks()
         if options.is_calm:
             self._remove_hazards()
-        self.codec = shared_codec(self.plugins())
+        is_open = not (options.groups or options.is_calm or self.small_disks)
+        self.changes_plugins = (
+            is_open and self.drawn.groups > 1 and self.stream("plugins").random() < PLUGINS_SHARE
+        )
+        self.codec = shared_codec([*self.plugins(), Visitor()])
 
     def _draw_reclaiming(self, source: random.Random) -> None:
         replace, bodies = msgspec.structs.replace, self.body_settings

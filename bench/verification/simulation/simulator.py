@@ -29,6 +29,7 @@ from .membership import Membership, Operator
 from .network import Network
 from .node_keys import NodeKeys
 from .paths import NodePaths
+from .plugin_changes import PluginChanges
 from .scenario import Options, Scenario
 from .scheduler import Scheduler
 from .trace import Trace
@@ -122,6 +123,7 @@ class Simulation:
         self.clients = ClientPool(cluster, self.checkers, scenario.stream("clients"), raw_source)
         self.users = Users(cluster) if deployment.users else None
         self.upgrade = RollingUpgrade(cluster, self.checkers.reached)
+        self.plugin_changes = PluginChanges(cluster, self.checkers.reached)
         self._paths = NodePaths(cluster, self.checkers.reached)
         self.faults = Faults(scenario, cluster, self.membership, self.clients, KINDS)
         small = scenario.small_disks
@@ -170,6 +172,7 @@ class Simulation:
             self.scheduler.at(source.random() * 0.3, node.start)
         self.clients.start()
         self.upgrade.start()
+        self.plugin_changes.start()
         if self.keys is not None:
             self.keys.start()
         self._paths.start()
@@ -229,6 +232,8 @@ class Simulation:
             self.operator.receive(frame)
         elif to == self.upgrade.operator.name:
             self.upgrade.operator.receive(frame)
+        elif to == self.plugin_changes.operator.name:
+            self.plugin_changes.operator.receive(frame)
         elif self.shortage is not None and to in self.shortage.clients:
             self.shortage.clients[to].receive(frame)
         else:
@@ -255,6 +260,7 @@ class Simulation:
             or self.membership.unplaced()
             or self.membership.lagging()
             or self.upgrade.unfinished()
+            or self.plugin_changes.unfinished()
             or (self.keys.unfinished() if self.keys else "")
             or self.clients.unfinished(engines[0])
             or "; ".join(problem for node in nodes for problem in node.health_problems())

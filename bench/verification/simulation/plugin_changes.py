@@ -1,0 +1,110 @@
+"""An operator installs, enables, uninstalls and removes a plugin, again and again.
+
+Its counter must start at 0 after each removal, and lose nothing while nodes run without it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import Any, TypeAlias
+
+from ....protocols import features
+from ....protocols.placement.messages import Changed, SetPlugin
+from ....protocols.plugin import CONTROL, Failure, Message, Result
+from ....protocols.versions import CLUSTER, Stage, stage_of
+from .cluster import Cluster
+from .counter import Visit, Visitor, Visits
+from .node import engines_of
+from .raw_client import RawClient
+from .violation import Violation
+
+NAME, GROUP = Visitor.name, 1
+
+Steps: TypeAlias = Generator[Message | None, Any, None]
+"""Yields a request and gets its response, or yields None for a pause."""
+
+
+class PluginChanges:
+    def __init__(self, cluster: Cluster, reached: set[str]) -> None:
+        self._cluster = cluster
+        self._reached = reached
+        self._scheduler = cluster.scheduler
+        self._random = cluster.scenario.stream("plugin changes")
+        self.operator = RawClient(cluster, "operator3", self._random)
+        self._steps = self._run()
+        self._is_running = cluster.scenario.changes_plugins
+        self._total = 0
+
+    def start(self) -> None:
+        if self._is_running:
+            self._next()
+
+    def unfinished(self) -> str:
+        return "the plugin has not been removed" if self._is_running else ""
+
+    def _next(self, result: Result | None = None) -> None:
+        request, scheduler = self._steps.send(result), self._scheduler
+        if isinstance(request, SetPlugin):
+            self.operator.request("placement", CONTROL, request, self._next)
+        elif request is not None:
+            not_after_us = self.operator.log_time_us(GROUP) + 200_000_000
+            self.operator.request(NAME, GROUP, request, self._next, not_after_us)
+        elif self._is_running:
+            after_s = max(scheduler.now, scheduler.awake_s)
+            scheduler.at(after_s + self._random.uniform(0.05, 0.5), self._next)
+
+    def _run(self) -> Steps:
+        yield from self._await(CLUSTER, Stage(0, features.REMOVABLE_PLUGINS))
+        removals = 0
+        while self._has_time():
+            yield from self._cycle(removals)
+            removals += 1
+        self._is_running = False
+        yield None
+
+    def _has_time(self) -> bool:
+        return self._scheduler.now < self._cluster.scenario.options.seconds + 3
+
+    def _cycle(self, removals: int) -> Steps:
+        yield from self._install(True)
+        while isinstance((yield SetPlugin(NAME, True, removals)), Failure):
+            yield from self._install(True)
+        yield from self._await(NAME, Stage(removals, 1))
+        self._total = 0
+        yield from self._count()
+        if self._has_time() and self._random.random() < 0.6:
+            self._reached.add("plugin_absent")
+            yield from self._install(False)
+            if self._random.random() < 0.5:
+                yield from self._install(True)
+                yield from self._count()
+        if (result := (yield SetPlugin(NAME, False, removals))) != Changed():
+            raise Violation(f"the plugin cannot be removed: {result}")
+        self._reached.add("plugin_removed")
+        if self._random.random() < 0.5:
+            yield from self._install(False)
+
+    def _install(self, is_installed: bool) -> Steps:
+        """Restart the nodes one by one. Uninstalling may stop halfway."""
+        self._cluster.installs_visitor = is_installed
+        for node in list(self._cluster.nodes.values()):
+            if node.engine and (NAME in dict(node.engine.log.supported)) != is_installed:
+                node.leave()
+                yield None
+                if not is_installed and self._random.random() < 0.3:
+                    return
+
+    def _await(self, name: str, stage: Stage) -> Steps:
+        while not any(
+            GROUP in engine.replicas and stage_of(engine.replicas[GROUP].versions, name) >= stage
+            for engine in engines_of(self._cluster.nodes)
+        ):
+            yield None
+
+    def _count(self) -> Steps:
+        """An amount of 0 leaves a stored failure."""
+        for amount in (1, self._random.choice((0, 2))):
+            self._total += amount
+            result = yield Visit(amount)
+            if amount and result != Visits(self._total):
+                raise Violation(f"the plugin's counter is {result}, not {self._total}")
