@@ -258,7 +258,11 @@ def random_log(plugin, seed, external):
     kinds = [kind for kind in plugin.messages if issubclass(kind, Operation | Internal)]
     kinds = [kind for kind in kinds if kind.__name__ != "WriteBack"]  # logged as a Set
     kinds = [kind for kind in kinds if kind.__name__ != "GiveUpBodies"]  # logged as a Compact
-    kinds = [kind for kind in kinds if kind.__name__ not in ("FinishUpgrade", "ReportBackup")]
+    kinds = [
+        kind
+        for kind in kinds
+        if kind.__name__ not in ("FinishUpgrade", "ReportBackup", "SetPlugin")
+    ]
     kinds = [inspect.type_info(kind) for kind in kinds + [Cancel] * (not group)]
     while len(rows) < 100:
         recent = range(max(0, replica.number - 5), replica.number + 1)

@@ -193,7 +193,7 @@ class TestCancel:
         assert code(send(group, session, 2, Acquire("a", wait=False))) is Code.WOULD_BLOCK
         number = group.replica.number
         assert send(group, session, 3, Cancel(2)) == Cancelled()
-        assert group.replica.number == number and group.locks.index.holders
+        assert group.replica.number == number + 1 and group.locks.index.holders
 
     def test_without_a_session_is_refused(self, group: ControlGroup) -> None:
         assert code(group.one("lock", Cancel(1), client=7)) is Code.MALFORMED

@@ -12,6 +12,7 @@ import pytest
 
 import coterie
 
+from support.examples import install
 from support.ports import find_free
 from support.processes import clean_environment, processes_of, until
 from support.releases import ROOT, export_release
@@ -42,7 +43,7 @@ sudo() {
             done
             rm $root/stopping ;;
         "$BIN/pip install --dry-run "*) ;;
-        "$BIN/pip install "*) rm -rf $root/release ;;
+        "$BIN/pip install "* | "$BIN/pip uninstall "*) rm -rf $root/release ;;
         *) echo "unexpected: sudo $*" >&2; return 1 ;;
     esac
 }
@@ -180,6 +181,53 @@ def test_upgrade_from_the_first_release_which_has_no_keys_or_config_file(site):
     site.check_and_write()
     site.run(SCRIPTS["Upgrade"])
     assert "rose from 1 to" in site.run(SCRIPTS["Finish an upgrade"])
+    site.check_and_write()
+
+
+def test_the_ways_back_from_a_plugin_that_stops_the_nodes(site):
+    section = next(text for text in SECTIONS if text.startswith("A plugin stops the nodes"))
+    fix, uninstall, remove = re.findall(r"```sh\n(.*?)```", section, re.S)
+    for name, bound in (("fixed", 0), ("faulty", 13), ("worse", 14)):
+        (site.directory / name).mkdir()
+        module = install("tallies", "Tallies", site.directory / name) / "coterie_tallies.py"
+        bug = f"        1 / (count.amount - {bound})\n        total = self"
+        module.write_text(module.read_text().replace("        total = self", bug))
+    site.setup += "PLUGIN=tallies PACKAGE=coterie-tallies\n"
+    site.setup += "upgrade_node() { rm -rf $1/release; cp -r $WHEEL $1/release; }\n"
+
+    def count(amount, code=0):
+        call = f"Client(timeout=5).call('tallies', Count('a', {amount}), key='a').total"
+        imports = "from coterie import Client; from coterie_tallies import Count"
+        return site.run(
+            f'PYTHONPATH=fixed:$PYTHONPATH $PYTHON -Pc "{imports}; print({call})"', code
+        )
+
+    site.run("WHEEL=faulty\n" + fix)
+    site.check_and_write()
+    count(1), count(13, code=1)
+    logs = [(site.directory / node / "log").read_text() for node in NODES]
+    assert sum("plugin 'tallies' failed in apply of Count" in log for log in logs) >= 2
+    site.run(uninstall)
+    site.check_and_write()
+    status = "plugin tallies: version 1 is enabled; missing on node1, node2, node3"
+    until(lambda: status in site.run("coterie status || :"), "every node responds")
+    assert "lacks tallies" in site.run("! coterie snapshot save partial.backup")
+    site.run("WHEEL=worse\n" + fix + "coterie snapshot save old.backup")
+    assert count(1) == "15\n"
+
+    count(14, code=1)
+    site.run("for node in $NODES; do stop_node $node; done")
+    assert "tallies is not installed" in site.run(f"coterie wal verify {site.data('node1')}")
+    directories = " ".join(str(site.data(node)) for node in NODES)
+    for command in (f"recover {directories} --data a", "snapshot restore old.backup --data b"):
+        assert "--without-plugin tallies" in site.run(f"coterie {command}", code=1)
+        site.run(f"coterie {command} --without-plugin tallies")
+    site.run("coterie wal verify a/node1; coterie wal verify b/node1")
+    site.run(uninstall)
+    site.check_and_write()
+    site.run(remove)
+    assert "coterie plugin enable tallies" in count(1, code=1)
+    site.run("coterie snapshot save new.backup; coterie snapshot restore new.backup --data c")
     site.check_and_write()
 
 

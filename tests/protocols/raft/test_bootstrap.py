@@ -248,17 +248,15 @@ def test_other_plugins_do_not_join() -> None:
     cluster.advance(0.01)
     failure = cluster.ports["n3"].stopped
     assert failure is not None and failure.code is Code.PLUGINS_DIFFER
-    assert "lacks note 1" in failure.text and "has extra plugins other 1" in failure.text
+    assert "lacks note 1" in failure.text
     assert cluster.nodes["n3"].cluster == 0
 
 
-def test_other_plugins_do_not_restart() -> None:
+def test_a_node_restarts_with_a_further_plugin() -> None:
     cluster = bootstrapped()
     cluster.plugins["n3"] = (*PLUGINS, ("late", 2))
     cluster.restart("n3")
-    failure = cluster.ports["n3"].stopped
-    assert failure is not None and failure.code is Code.PLUGINS_DIFFER
-    assert failure.text.startswith("this node has extra plugins late 2")
+    assert cluster.ports["n3"].stopped is None
 
 
 def test_a_node_of_another_cluster_gets_no_response() -> None:

@@ -1,0 +1,117 @@
+"""Real engines on a perfect network and disk, each with its own third-party plugins."""
+
+from collections import deque
+from hashlib import blake2b
+
+from coterie.nodes.engine.assembly import assemble, versions_of
+from coterie.nodes.storage.replay import Replay
+from coterie.nodes.storage.wal import Batch
+from coterie.protocols.faults import UnsupportedVersion
+from coterie.protocols.plugin import Request
+from coterie.protocols.raft.settings import Settings
+from coterie.protocols.records import CLUSTER_VERSION, Identity, Member, Snapshot
+from coterie.protocols.registry import builtin
+from coterie.protocols.restoring import restore
+from coterie.protocols.versions import CLUSTER, common_versions
+
+NODES = ("n0", "n1", "n2")
+
+
+class Engines:
+    """Raft's messages of the groups in `cut` are lost. `stops` says why nodes stopped."""
+
+    def __init__(self, *plugins, version=CLUSTER_VERSION, **settings):
+        self.settings = Settings(partitions=1, **settings)
+        self.version = version
+        self.records = {node: [] for node in NODES}
+        self.incarnations = dict.fromkeys(NODES, 1)
+        self.engines, self.inboxes, self.results, self.stops, self.files = {}, {}, {}, {}, {}
+        self.now, self.sequence, self.cut = 0.0, 0, ()
+        self.restart(*plugins)
+
+    def restart(self, *plugins, nodes=NODES):
+        for node in nodes:
+            replay = Replay()
+            replay.take(Batch(1, 0, 0, self.records[node]))
+            installed = [*builtin(), *(plugin() for plugin in plugins)]
+            self.engines[node] = engine = assemble(
+                Identity(0, node, self.incarnations[node]), installed, self.settings,
+                [Member(name, 0, True) for name in NODES], replay.groups(), int(node[1:]),
+                lambda replica, snapshot: restore(replica, [self.files[snapshot]]),
+                common_versions(versions_of(installed), [((CLUSTER, self.version),)]),
+            )  # fmt: skip
+            self.inboxes[node] = deque()
+            self.stops.pop(node, None)
+            self._turn(node, engine.start, self.now)
+        self.run(300)
+
+    def wipe(self, node):
+        self.records[node].clear()
+        self.incarnations[node] += 1
+
+    def run(self, turns):
+        for _ in range(turns):
+            self.now += 0.01
+            for node, engine in list(self.engines.items()):
+                engine.begin(self.now)
+                while self.inboxes[node]:
+                    method, *arguments = self.inboxes[node].popleft()
+                    method(*arguments)
+                self._turn(node, engine.end)
+
+    def _turn(self, node, step, *arguments):
+        try:
+            effects = step(*arguments)
+            self._execute(node, effects)
+            stop = effects.stop and effects.stop.text
+        except UnsupportedVersion as error:
+            stop = str(error)
+        if stop:
+            self.stops[node] = stop
+            del self.engines[node]
+
+    def _execute(self, node, effects):
+        engine, inbox = self.engines[node], self.inboxes[node]
+        self.records[node] += effects.records
+        if effects.records:
+            inbox.append((engine.durable, effects.write_number))
+        for (to, plugin), messages in effects.messages.items():
+            kept = [one for one in messages if getattr(one, "group", None) not in self.cut]
+            if to in self.engines:
+                sender = (node, self.incarnations[node])
+                self.inboxes[to].append((self.engines[to].receive, *sender, 0, plugin, kept))
+        for request, results in effects.responses:
+            self.results.update(zip(request.sequences, results, strict=True))
+        for task in effects.disk_tasks:
+            match task:
+                case "save", (group, index, term, stream):
+                    data = b"".join(stream)
+                    snapshot = Snapshot(index, term, len(data), blake2b(data).digest())
+                    self.files[snapshot] = data
+                    inbox.append((engine.log.on_saved, group, snapshot))
+                case "digest", (group, index, stream):
+                    inbox.append((engine.log.on_digested, group, index, b"".join(stream)))
+                case "fetch", (group, first, _):
+                    inbox.append((engine.log.on_fetched, group, first, []))
+                case "fetch_snapshot", (group, snapshot, offset, size):
+                    data = self.files[snapshot][offset : offset + size]
+                    inbox.append((engine.log.on_snapshot_fetched, group, snapshot, offset, data))
+
+    def leader(self, group):
+        return next(node for node, e in self.engines.items() if e.log.leader(group)[0] == node)
+
+    def call(self, plugin, group, operation, *, client=7, session=0, turns=10):
+        """The response, or None if there is none yet. All responses stay in the window."""
+        self.sequence += 1
+        request = Request(plugin, client, session, group, 0, 10**8, [self.sequence], [operation])
+        node = self.leader(group)
+        self.inboxes[node].append((self.engines[node].on_request, request))
+        self.run(turns)
+        return self.results.get(self.sequence)
+
+    def assert_equal(self):
+        self.run(30)
+        assert not self.stops
+        for group in (0, 1):
+            replicas = [engine.replicas[group] for engine in self.engines.values()]
+            assert len({b"".join(r.snapshot(0, 0, b"", to_compare=True)) for r in replicas}) == 1
