@@ -27,7 +27,9 @@ Nodes that predate it thus refuse a newer cluster, directory or backup for lack 
 _CACHE = "mesi"
 """Its version names the kind of store, so it must match exactly."""
 
-_OURS = (CLUSTER, _CACHE, "coordination", "lock", "placement", "queue", "session", "topic", "users")
+_OURS = (
+    CLUSTER, _CACHE, "coordination", "lock", "placement", "queue", "session", "_topic", "_users",
+)  # fmt: skip
 
 _REMOVALS = "removals of "
 """Before a plugin's name, it lists how often that was removed. So a group that has missed a removal

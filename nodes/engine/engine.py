@@ -27,7 +27,7 @@ from ...protocols.bodies.messages import MESSAGES as BODY_MESSAGES
 from ...protocols.bodies.service import BodyService
 from ...protocols.body_files import FileTask
 from ...protocols.errors import Code
-from ...protocols.faults import is_third_party
+from ...protocols.faults import blaming, is_third_party
 from ...protocols.log_plugin import LogPlugin
 from ...protocols.placement.machine import PlacementTable
 from ...protocols.plugin import (
@@ -227,11 +227,7 @@ class Engine:
             # Client 0 marks a leader's own proposals, which may act for any session.
             failure = Failure(Code.MALFORMED, "client id 0 is reserved; use a random id")
         elif plugin is None or plugin is self.log:
-            failure = Failure(
-                Code.UNKNOWN_PLUGIN,
-                f"node {self.identity.node} has no plugin {request.plugin!r}; install it on every"
-                " node",
-            )
+            failure = self.gate.refusal(request.plugin, request.group)
         elif request.group not in self.replicas:
             failure = self._not_held(request.group)
         elif gated := self._refused(request):
@@ -280,7 +276,9 @@ class Engine:
         return 0 if count is None else int(count(request))
 
     def can_serve(self) -> bool:
-        """False if this node would have to refuse every user."""
+        """False if this node would have to refuse every user, or a plugin's calls."""
+        if self.replicas[CONTROL].absent:
+            return False
         return self.access is None or not self.access.is_cut_off()
 
     def _leads(self, group: GroupId) -> bool:
@@ -496,6 +494,8 @@ class EnginePort:
     def changed(self, group: GroupId, plugin: str | None = None) -> None:
         if plugin is None or plugin == USERS:
             self._engine._scheduler.wake_all()
+            for guard in self._engine._guards:
+                guard.on_changed(group)
         elif plugin == SESSIONS:
             # The end of a session releases what it held in the group's other state machines.
             self._engine._scheduler.wake_control()
@@ -560,7 +560,8 @@ def machines_of(plugins: Sequence[Plugin], group: GroupId) -> dict[str, StateMac
     placement = "control" if group == CONTROL else "partitioned"
     machines = {}
     for plugin in plugins:
-        machine = plugin.machine(group) if plugin.placement == placement else None
+        with blaming(plugin.name, plugin, "machine"):
+            machine = plugin.machine(group) if plugin.placement == placement else None
         if machine is not None:
             machines[plugin.name] = machine
     return machines

@@ -36,8 +36,9 @@ from ...protocols.plugin import (
 )
 from ...protocols.replica import SESSIONS, Replica, leader_command
 from ...protocols.round_trip import MESSAGE_BYTES_MAX, RoundTrip
+from ...protocols.versions import stage_of
 from .plugin_time import STALE_US, NeedsTime, TimedOperations, WatchedMoment
-from .version_gate import select
+from .version_gate import UPGRADING, select
 
 LOG_INTERVAL_S = 60.0
 
@@ -84,11 +85,23 @@ class GuardedPort:
         self.watched: dict[GroupId, WatchedMoment] = {}
         self.received: Command | None = None
         """The command of the request that has just been decoded, which needs no check."""
+        self._make = plugin.machine
         self.submitted = 0
         self.last_result: Result = Result()
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._port, name)
+
+    def is_disabled(self, group: GroupId) -> bool:
+        """Where a plugin does not run, it sees an empty machine and no leader."""
+        return group in self._replicas and self._name in self._replicas[group].disabled
+
+    def machine(self, group: GroupId) -> Any:
+        return self._make(group) if self.is_disabled(group) else self._port.machine(group)
+
+    def leader(self, group: GroupId) -> tuple[NodeId | None, int]:
+        leader, term = self._port.leader(group)
+        return None if self.is_disabled(group) else leader, term
 
     def moment(self, group: GroupId) -> Any:
         return self.watched.get(group) or self._port.moment(group)
@@ -173,6 +186,8 @@ class Guard:
         self._log = log
         self._can_write = can_write
         self._paused_until_s = 0.0
+        self._lives: dict[GroupId, int | None] = {}
+        """Each group's `_life` at its last `on_leader`."""
         # A plugin's own `on_read` may have effects, so it cannot be abandoned or repeated.
         self._repeats_reads = getattr(plugin.on_read, "__func__", None) is Replicated.on_read
         if hasattr(plugin, "is_idle"):
@@ -252,6 +267,9 @@ class Guard:
 
     def _read(self, group: GroupId, token: _Token) -> None:
         request = token.request
+        if self._guarded.is_disabled(group):  # since the read began
+            self.on_failed(group, token, UPGRADING)
+            return
         try:
             error = self._attempt("on_read", request, group, token.own)
         except NeedsTime:
@@ -298,7 +316,22 @@ class Guard:
         self._call("on_stored", token if type(token) is Request else None, group, token, outcome)
 
     def on_leader(self, group: GroupId, leader: NodeId | None, term: int) -> None:
-        self._call("on_leader", None, group, leader, term)
+        life = self._lives[group] = self._life(group)
+        self._call("on_leader", None, group, None if life is None else leader, term)
+
+    def on_changed(self, group: GroupId) -> None:
+        """Show enabling and removal as a change of leader, at which a plugin resets local state."""
+        if group in self._lives and self._lives[group] != self._life(group):
+            leader, term = self._guarded.leader(group)
+            self.on_leader(group, None, term)
+            if leader is not None:
+                self.on_leader(group, leader, term)
+
+    def _life(self, group: GroupId) -> int | None:
+        """The plugin's earlier removals, or None while it does not run."""
+        if group not in self._replicas or self._guarded.is_disabled(group):
+            return None
+        return stage_of(self._replicas[group].versions, self.name).removals
 
     def _own_deadline(self) -> float:
         at_s: float = self._ask("deadline", float, FOREVER)

@@ -142,6 +142,9 @@ class Copies:
 
     def _read(self, client: ClientId, name: Name, piece: int, now: float) -> Result:
         if piece == 0:
+            if absent := ", ".join(self._groups.absent_plugins(name[0])):
+                text = f"the leader of group {name[0]} lacks {absent}; install or remove it"
+                return Failure(Code.BUSY, text)
             if client in self._copies:
                 self._close(client)
             elif len(self._copies) >= COPIES_MAX:

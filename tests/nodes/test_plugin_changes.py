@@ -17,6 +17,7 @@ from coterie.protocols.plugin import (
     Replicated,
     Result,
 )
+from coterie.protocols.registry import builtin
 from coterie.protocols.session.messages import EndSession, OpenSession
 from coterie.protocols.versions import Stage, is_upgrade, with_stage
 
@@ -253,6 +254,7 @@ def test_an_older_cluster_keeps_its_plugins():
     assert "lacks demo 1: install that plugin" in cluster.stops["n2"]
 
 
-@pytest.mark.parametrize("name", ["queue", "topic", "cluster version", "removals of demo"])
-def test_only_third_party_plugins_are_removable(name):
-    assert "built in" in change(Engines(), False, name=name).text
+def test_only_third_party_plugins_are_removable():
+    cluster = Engines()
+    for name in ("cluster version", "removals of demo", *(plugin.name for plugin in builtin())):
+        assert "built in" in change(cluster, False, name=name).text

@@ -35,6 +35,9 @@ class Leader:
         self.reads, self.pins, self.damaged = [], 0, False
         self.copies = Copies(self, self)
 
+    def absent_plugins(self, group):
+        return ()
+
     def state(self, group, bodies):
         yield from bodies
         yield from ITEMS

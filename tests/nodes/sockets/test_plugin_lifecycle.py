@@ -108,7 +108,7 @@ def test_a_plugin_is_added_survives_a_kill_is_upgraded_and_is_removed(tmp_path):
         site.restart(site.first, 1, 2)
         site.command("plugin", "enable", "sortedset", keys=site.key, code=77)
         site.command("plugin", "enable", "sortedset")
-        site.command("user", "grant", "app", "sortedset:*:write")
+        site.command("user", "grant", "app", "--allow=sortedset:*:write")
         site.command("user", "add", "other", "--out", "other.key", "--allow=sortedset:*:read")
         assert site.call(ADD) == "{0}"
         waiting = site.start_call("c.call('sortedset', Pop('empty'), wait=600)")
