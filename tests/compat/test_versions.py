@@ -9,7 +9,6 @@ import pytest
 from coterie.bench.verification.simulation.counter import CounterMachine
 from coterie.nodes import identity
 from coterie.nodes.engine import assembly
-from coterie.nodes.engine.engine import EnginePort
 from coterie.nodes.local.layout import PlanDiffers, load_layout, save_layout
 from coterie.nodes.storage.replay import Replay
 from coterie.nodes.storage.wal import Batch
@@ -157,7 +156,7 @@ def test_a_plugin_cannot_propose_a_message_too_early():
     cluster = Engines(3, 3, 2)
     del cluster.engines["n2"]
     cluster.run()
-    port = EnginePort(cluster.engines[cluster.leader()], "counter", None)
+    port = cluster.engines[cluster.leader()].called("counter").port
     port.propose(1, Command("counter", 0, 0, 0, 0, [-1], [AddMore()]), None)
     assert cluster.call(Add()) == [Total(1)]
 

@@ -63,7 +63,7 @@ class PluginChanges:
         yield None
 
     def _has_time(self) -> bool:
-        return self._scheduler.now < self._cluster.scenario.options.seconds + 3
+        return self._scheduler.now < self._cluster.scenario.options.seconds
 
     def _cycle(self, removals: int) -> Steps:
         yield from self._install(True)

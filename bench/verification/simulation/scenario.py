@@ -136,7 +136,7 @@ class Scenario:
         self._draw_small_disks()
         if options.is_calm:
             self._remove_hazards()
-        is_open = not (options.groups or options.is_calm or self.small_disks)
+        is_open = not (options.groups or options.is_calm or self.small_disks or extra_plugins())
         self.changes_plugins = (
             is_open and self.drawn.groups > 1 and self.stream("plugins").random() < PLUGINS_SHARE
         )
