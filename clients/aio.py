@@ -11,7 +11,6 @@ from ..protocols.plugin import Message, Query, Result
 from ..protocols.traits import Returns
 from . import plugin_calls
 from .arguments import Duration
-from .assembly import BUILTIN
 from .cache.cache import AsyncCache
 from .cache.requests import Consistency
 from .cache.settings import CacheInfo, list_caches
@@ -72,8 +71,7 @@ class AsyncClient:
         timeout: Duration = 5.0,
         keys: KeyPath | None = None,
     ) -> None:
-        chosen = settings(endpoints, name, session_ttl, timeout, keys)
-        self.__setstate__(Handle(chosen, False, BUILTIN))
+        self.__setstate__(Handle(settings(endpoints, name, session_ttl, timeout, keys), False))
 
     def __getstate__(self) -> Handle:
         return self._channel

@@ -11,7 +11,6 @@ from ..protocols.plugin import Message, Query, Result
 from ..protocols.traits import Returns
 from .aio import AsyncClient
 from .arguments import Duration
-from .assembly import BUILTIN
 from .cache.cache import Cache
 from .cache.requests import Consistency
 from .cache.write_backs import WriteBacks
@@ -74,8 +73,7 @@ class Client:
         timeout: Duration = 5.0,
         keys: KeyPath | None = None,
     ) -> None:
-        chosen = settings(endpoints, name, session_ttl, timeout, keys)
-        self.__setstate__(Handle(chosen, True, BUILTIN))
+        self.__setstate__(Handle(settings(endpoints, name, session_ttl, timeout, keys), True))
 
     def __getstate__(self) -> Handle:
         return self._channel

@@ -84,7 +84,7 @@ class Waits(ClientPlugin):
         if call.completed:
             self._undo(call, call.result)
             call.result = None
-        else:
+        elif call in self._pending:
             if call.attempt is not None:
                 self._core.withdraw(call.attempt)
             self._finish(call, None)

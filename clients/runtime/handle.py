@@ -5,11 +5,11 @@ from __future__ import annotations
 import secrets
 import sys
 import warnings
-from collections.abc import Sequence
 from typing import Any, ClassVar
 
 from msgspec.structs import replace
 
+from ..assembly import BUILTIN
 from ..core.plugin import ClientPlugin
 from ..settings import Settings
 from . import forks
@@ -30,13 +30,11 @@ class Handle:
     test_cluster: ClassVar[Settings | None] = None
     """Set by the pytest fixture, because a module-level client has read the environment before."""
 
-    def __init__(
-        self, settings: Settings, blocking: bool, kinds: Sequence[type[ClientPlugin]]
-    ) -> None:
+    def __init__(self, settings: Settings, blocking: bool) -> None:
         self._id = secrets.token_bytes(16)
         self._settings = settings
         self._made_during = self.test_cluster
-        self.driver = Driver(settings, kinds)
+        self.driver = Driver(settings, BUILTIN)
         self.thread = LoopThread(self.driver) if blocking else None
         channel: Channel = self.thread or self.driver
         # Bound once, so that the handle adds no call layer.
@@ -63,8 +61,8 @@ class Handle:
             self.driver.settings = own
 
     def __reduce__(self) -> tuple[Any, ...]:
-        kinds = list(self.driver.kinds.values())
-        return _copy, (self._id, self.driver.settings, self.thread is not None, kinds)
+        added = [kind for kind in list(self.driver.kinds.values()) if kind not in BUILTIN]
+        return _copy, (self._id, self.driver.settings, self.thread is not None, *added)
 
     def __del__(self) -> None:
         if sys.is_finalizing():
@@ -79,12 +77,12 @@ class Handle:
 
 
 def _copy(
-    original: bytes, settings: Settings, blocking: bool, kinds: Sequence[type[ClientPlugin]]
+    original: bytes, settings: Settings, blocking: bool, *added: type[ClientPlugin]
 ) -> Handle:
     handle = _copies.pop(original, None)
     if handle is None or handle.closed:
-        handle = Handle(settings, blocking, ())
-    handle.driver.kinds |= {kind.plugin: kind for kind in kinds}
+        handle = Handle(settings, blocking)
+    handle.driver.kinds |= {kind.plugin: kind for kind in added}
     _copies[original] = handle
     for oldest in list(_copies)[:-COPIES_MAX]:
         _copies.pop(oldest, None)
