@@ -9,6 +9,7 @@ import importlib
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from .bench.verification.plugin_simulation import simulate_plugin as simulate_plugin
     from .clients.aio import AsyncClient as AsyncClient
     from .clients.cache.cache import AsyncCache as AsyncCache
     from .clients.cache.cache import Cache as Cache
@@ -124,6 +125,7 @@ _MODULES = {
     "Transaction": ".clients.locks.transaction",
     "Wait": ".clients.locks.inspection",
     "key": ".clients.cache.keys",
+    "simulate_plugin": ".bench.verification.plugin_simulation",
     **dict.fromkeys(_ERRORS, ".clients.errors"),
 }
 

@@ -189,8 +189,11 @@ class StateMachine(Protocol):
 
     A subclass needs only `apply`, `query`, `snapshot`, `restore` and `size`.
 
-    `apply` and `query` must return a `Failure` for invalid input and never raise. An exception
-    stops every replica, again at each restart, until the plugin is fixed.
+    Return a `Failure` for invalid input. An exception in `query` fails that call. One in `apply`
+    stops every replica, again at each restart, until the plugin is fixed or removed.
+
+    A machine may define `next_internal()`, which returns None, or a `real_time_us` and the
+    `Internal` that the leader proposes then.
 
     Freeing a large state at once could stall the node, so a machine may define `release()`. It
     returns either the dicts and lists to empty gradually, or an iterator that frees one step each

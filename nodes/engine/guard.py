@@ -90,7 +90,8 @@ class GuardedPort:
         self.last_result: Result = Result()
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._port, name)
+        setattr(self, name, found := getattr(self._port, name))  # so that the next use is quick
+        return found
 
     def is_disabled(self, group: GroupId) -> bool:
         """Where a plugin does not run, it sees an empty machine and no leader."""
@@ -179,7 +180,8 @@ class Guard:
         log: FaultLog,
         can_write: Callable[[], bool],
     ) -> None:
-        self.name = plugin.name
+        self.name, self.version, self.placement = plugin.name, plugin.version, plugin.placement
+        self.messages, self.machine, self.check = plugin.messages, plugin.machine, plugin.check
         self.round_trip = RoundTrip(plugin.messages)
         self._plugin: Any = plugin
         self._replicas = replicas
@@ -194,9 +196,6 @@ class Guard:
             self.is_idle = lambda: self._ask("is_idle", bool, False)
         if hasattr(plugin, "request_fan_out"):
             self.request_fan_out = lambda request: self._ask("request_fan_out", int, 0, request)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._plugin, name)
 
     def _ask(self, hook: str, convert: Callable[[Any], Any], default: Any, *arguments: Any) -> Any:
         try:

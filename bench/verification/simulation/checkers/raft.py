@@ -16,7 +16,7 @@ the node wrote and compares the shadows.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from typing import Any
 
@@ -70,6 +70,7 @@ class RaftChecker:
         self.rollbacks_reported = 0
         self.real_time = RealTimeChecker()
         self.check_every = 16
+        self.on_effects: Callable[[Effects], None] = lambda _: None
         self._turns = 0
         self._serving_cluster = 0
         self._rollbacks = False
@@ -128,6 +129,7 @@ class RaftChecker:
         engine = node.engine
         assert engine is not None
         view = self._views[node.name]
+        self.on_effects(effects)
         self._check_one_cluster(node, engine)
         if effects.records:
             for record in effects.records:

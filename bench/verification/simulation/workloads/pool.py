@@ -47,6 +47,7 @@ class ClientPool:
         self.scheduler = cluster.scheduler
         self.checkers = checkers
         self.random = source
+        self.workloads = WORKLOADS
         self._all: dict[str, SimulatedClient] = {}
         self._raw: dict[str, RawCounterClient] = {}
         self._closing = False
@@ -73,7 +74,7 @@ class ClientPool:
                     client.after(0, client.on_connected, name)
         self.scheduler.at(self.scheduler.awake_s + RECONNECT_S, self._reconnect)
 
-    def _add(self, kinds: tuple[type[Workload], ...] = WORKLOADS) -> None:
+    def _add(self, kinds: tuple[type[Workload], ...] = ()) -> None:
         name, scenario = f"client{len(self._all) + 1}", self.cluster.scenario
         source = random.Random(self.random.getrandbits(62))
         client = self._all[name] = SimulatedClient(
@@ -83,13 +84,15 @@ class ClientPool:
             self.scheduler,
             self.cluster.network,
             endpoints=list(self.cluster.nodes),
-            plugins=list(dict.fromkeys(kind.plugin for kind in WORKLOADS)),
+            plugins=list(dict.fromkeys(kind.plugin for kind in (*WORKLOADS, *self.workloads))),
             on_session_lost=self._on_session_lost,
         )
         client.lag_s = source.choice((0.0, 0.0005, 0.003))
         client.on_completed = self.checkers.strict.on_completed
         client.core.locate(client.now())
-        drawn = [kind for kind in kinds for _ in range(kind.draw(scenario, source))]
+        drawn = [
+            kind for kind in kinds or self.workloads for _ in range(kind.draw(scenario, source))
+        ]
         for kind in drawn or [LockWorkload]:
             client.running += 1
             workload = kind(client, random.Random(source.getrandbits(62)), self.checkers)

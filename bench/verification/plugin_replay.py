@@ -1,0 +1,166 @@
+"""Replays a simulation's logs on replicas that differ in one way each, to name a plugin's bug.
+
+One replica only applies the log. A second also serves queries, a third is restored from a snapshot
+before each entry, and a fourth runs in a process with another hash seed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pkgutil
+import subprocess
+import sys
+import warnings
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from itertools import cycle, islice
+from typing import Any
+
+import msgspec
+
+from ...nodes.engine.assembly import replicas_of
+from ...protocols.faults import PluginError, failure, origin
+from ...protocols.plugin import GroupId, Plugin, Query
+from ...protocols.records import COMMANDS, CONFIGURATION, Entry
+from ...protocols.registry import builtin
+from ...protocols.replica import Replica
+from ...protocols.restoring import restore
+from ...protocols.round_trip import encode
+from .simulation.counter import Counter, Tally, Visitor
+from .simulation.violation import Violation
+
+Logs = dict[GroupId, list[Entry]]
+
+QUERIES_PER_ENTRY = 3
+
+
+def instantiate(make: Callable[[], Plugin]) -> Plugin:
+    """A new plugin whose name is not that of the simulator's own counters."""
+    plugin = make()
+    if plugin.name in (Counter.name, Tally.name, Visitor.name):
+        plugin.name += "_"
+    return plugin
+
+
+class Replay:
+    def __init__(self, make: Callable[[], Plugin], logs: Logs, external: bool) -> None:
+        plugin = instantiate(make)
+        self._make, self._name, self._logs, self._external = make, plugin.name, logs, external
+        self._replicas = replicas_of([*builtin(external=external), Counter(), Tally(), plugin])
+        self._where = "the start"
+
+    def check(self, queries: Sequence[Query]) -> None:
+        """Raises `Violation`."""
+        try:
+            expected = self.checksums()
+            self._compare(expected, self.checksums(), "a clock, randomness or a global variable")
+            self._compare(expected, self._in_other_process(), "a set's order, hash() or a clock")
+            self._check_snapshots_and_queries(cycle(queries))
+        except Violation:
+            raise
+        except Exception as error:
+            text = failure(self._name, self._where, error).text + origin(error)
+            raise Violation(str(error) if isinstance(error, PluginError) else text) from error
+
+    def _steps(self) -> Iterator[tuple[Replica, Entry, bytes]]:
+        """Yield each entry that may concern the plugin, to be applied, and its configuration."""
+        for group, log in self._logs.items():
+            replica, configuration = self._replicas.make(group), b""
+            for entry in log:
+                if entry.kind == COMMANDS and self._name in replica.machines:
+                    commands = replica.codec.decode(entry.payload)
+                    operations = [one for command in commands for one in command.operations]
+                    self._where = f"entry {entry.index} of group {group}, {operations!r:.300}"
+                    yield replica, entry, configuration
+                else:
+                    replica.apply(entry)
+                    configuration = entry.payload if entry.kind == CONFIGURATION else configuration
+
+    def _state(self, replica: Replica) -> bytes:
+        return b"".join(replica.machines[self._name].snapshot())
+
+    def _apply(self, replica: Replica, entry: Entry) -> bytes:
+        """Return all that the entry's outcome shows."""
+        outcome = replica.apply(entry), replica.take_notifications()
+        return encode((outcome, self._state(replica), replica.machines[self._name].size()))
+
+    def checksums(self) -> list[tuple[str, int]]:
+        return [
+            (self._where, zlib.crc32(self._apply(replica, entry)))
+            for replica, entry, _ in self._steps()
+        ]
+
+    def _compare(self, ours: list[tuple[str, int]], theirs: list[Any], cause: str) -> None:
+        for (self._where, expected), (_, found) in zip(ours, theirs, strict=False):
+            self._require(found == expected, f"replicas diverge, probably because it uses {cause}")
+
+    def _require(self, holds: bool, bug: str) -> None:
+        if not holds:
+            raise Violation(f"plugin {self._name!r}: {bug}; at {self._where}")
+
+    def _check_snapshots_and_queries(self, queries: Iterator[Query]) -> None:
+        incomplete = "a snapshot does not restore the whole state"
+        for replica, entry, configuration in self._steps():
+            machine, before = replica.machines[self._name], self._state(replica)
+            copy = self._replicas.make(replica.group)
+            restore(copy, replica.snapshot(entry.term, 0, configuration))
+            self._require(self._state(copy) == before, f"{incomplete}: the copy's snapshot differs")
+            self._check(copy, f"{incomplete}: the copy's check() fails")
+            for query in islice(queries, QUERIES_PER_ENTRY):
+                result = self._query(replica, query)
+                is_pure = self._state(replica) == before and self._query(replica, query) == result
+                self._require(is_pure, f"the query {query!r} changes the state, or is random")
+                self._require(
+                    self._query(copy, query) == result,
+                    f"{incomplete}: {query!r} gets another result",
+                )
+            chunks, late = machine.snapshot(), None
+            is_same = self._apply(replica, entry) == self._apply(copy, entry)
+            self._check(replica, "check() fails")
+            self._require(is_same, f"{incomplete}: the copy applies the next entry differently")
+            with contextlib.suppress(Exception):  # such as a dict that changed size
+                late = b"".join(chunks)
+            self._require(
+                late == before,
+                "snapshot() must copy the state before it returns: later changes show in it",
+            )
+
+    def _query(self, replica: Replica, query: Query) -> bytes | None:
+        """The simulation judges exceptions, because `on_request` may keep a query from here."""
+        with contextlib.suppress(Exception):
+            return encode(replica.machines[self._name].query(replica.moment, query))
+        return None
+
+    def _check(self, replica: Replica, bug: str) -> None:
+        try:
+            replica.machines[self._name].check()
+        except Exception as error:
+            self._require(False, f"{bug} with {error!r}{origin(error)}")
+
+    def _in_other_process(self) -> list[Any]:
+        name = f"{self._make.__module__}:{getattr(self._make, '__qualname__', '')}"
+        seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
+        child = subprocess.run(
+            [sys.executable, "-m", __name__],
+            input=encode((name, self._logs, self._external)),
+            env=os.environ | {"PYTHONHASHSEED": seed, "PYTHONPATH": os.pathsep.join(sys.path)},
+            capture_output=True,
+        )
+        if child.returncode:
+            cause = child.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+            warnings.warn(
+                f"set order was not checked: a new process cannot run {name} ({cause})",
+                stacklevel=1,
+            )
+            return []
+        return msgspec.msgpack.decode(child.stdout, type=list[tuple[str, int]])
+
+
+if __name__ == "__main__":
+    name, logs, external = msgspec.msgpack.decode(
+        sys.stdin.buffer.read(), type=tuple[str, Logs, bool]
+    )
+    with contextlib.redirect_stdout(sys.stderr):
+        checksums = Replay(pkgutil.resolve_name(name), logs, external).checksums()
+    sys.stdout.buffer.write(encode(checksums))

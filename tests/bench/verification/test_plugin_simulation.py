@@ -1,0 +1,131 @@
+"""`simulate_plugin` passes a sound plugin, and names the bug of each faulty one."""
+
+import random
+import time
+
+import pytest
+from msgspec.msgpack import decode, encode
+
+import coterie
+from coterie.protocols.errors import Code
+from coterie.protocols.plugin import Failure
+
+from support.rows_plugin import Get, Number, Put, Rows, Table
+
+pytestmark = pytest.mark.slow
+
+
+def draw(source):
+    name = f"name {source.randrange(8)}"
+    return source.choice([Put(name, source.randrange(3_000_000)), Get(name)])
+
+
+class InGroupZero(Rows):
+    name = "counter"  # as one of the simulator's own
+    placement = "control"
+
+
+class Clock(Rows):
+    class table(Table):
+        def put(self, moment, put):
+            return Number(time.time_ns())
+
+
+class Random(InGroupZero):
+    class table(Table):
+        def put(self, moment, put):
+            return super().put(moment, Put(put.name, random.randrange(1_000_000)))
+
+
+class SetOrder(Rows):
+    class table(Table):
+        def put(self, moment, put):
+            self.rows = {name: self.rows[name] for name in set(self.rows)}
+            return super().put(moment, put)
+
+
+class ForgottenField(Rows):
+    class table(Table):
+        puts = 0
+
+        def put(self, moment, put):
+            self.puts += 1
+            return Number(self.puts)
+
+
+class LazySnapshot(Rows):
+    class table(Table):
+        def snapshot(self):
+            yield encode(self.rows)
+
+
+class WrongRestore(Rows):
+    class table(Table):
+        def restore(self, chunk):
+            self.rows = decode(chunk, type=dict[str, str])
+
+
+class MutatingQuery(Rows):
+    class table(Table):
+        def query(self, moment, get):
+            return Number(self.rows.pop(get.name, 0))
+
+
+class RaisingQuery(Rows):
+    class table(Table):
+        def query(self, moment, get):
+            return Number(self.rows[get.name])
+
+
+class RaisingApply(Rows):
+    class table(Table):
+        def put(self, moment, put):
+            return 1 / 0
+
+
+class MistypedResult(Rows):
+    class table(Table):
+        def put(self, moment, put):
+            return Number(None)
+
+
+class BrokenInvariant(Rows):
+    class table(Table):
+        def check(self):
+            assert len(self.rows) < 2
+
+
+class Refusing(Rows):
+    class table(Table):
+        put = query = staticmethod(lambda *_: Failure(Code.MALFORMED, "never"))
+
+
+@pytest.mark.parametrize("plugin", [Rows, InGroupZero])
+def test_a_sound_plugin_passes(plugin):
+    coterie.simulate_plugin(plugin, draw, seeds=range(3))
+
+
+@pytest.mark.parametrize(
+    ("plugin", "words"),
+    [
+        (Clock, "replicas diverge.*a clock"),
+        (Random, "replicas diverge.*randomness"),
+        (SetOrder, "replicas diverge.*a set's order"),
+        (ForgottenField, "does not restore the whole state"),
+        (LazySnapshot, "must copy the state"),
+        (WrongRestore, "failed in restore: .*Expected `str`"),
+        (MutatingQuery, "the query Get.* changes the state"),
+        (RaisingQuery, "failed in Get: KeyError"),
+        (RaisingApply, "ZeroDivisionError"),
+        (MistypedResult, "result of Put.*wrong type"),
+        (BrokenInvariant, r"check\(\) fails"),
+    ],
+)
+def test_a_bug_is_named_with_its_seed(plugin, words):
+    with pytest.raises(AssertionError, match=rf"(?s)^seed 1: .*{words}.*seeds=\[1\]"):
+        coterie.simulate_plugin(plugin, draw, seeds=[1], seconds=4)
+
+
+def test_a_run_in_which_all_requests_fail_proves_nothing():
+    with pytest.raises(AssertionError, match=r"nothing was tested.*never"):
+        coterie.simulate_plugin(Refusing, draw, seeds=[1], seconds=3)
