@@ -8,6 +8,7 @@ from coterie.bench.verification.simulation import scenario
 from coterie.bench.verification.simulation.network import Conditions
 from coterie.clients.core.policy import RETRYABLE
 from coterie.protocols.errors import Code, definite
+from coterie.protocols.placement.messages import ReadState
 from coterie.protocols.plugin import Failure, Replicated, Request
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.replica import leader_command
@@ -240,3 +241,9 @@ def test_a_restart_sets_a_deadline_in_group_0_back_only_a_little():
 def test_an_expiry_that_removes_nothing_does_not_flood_the_log(monkeypatch):
     monkeypatch.setattr(Table, "next_internal", lambda _: (0, Expire()))
     assert 1 < Cluster().replica.number < 9
+
+
+def test_a_snapshot_that_raises_for_a_backup_fails_only_the_backup(monkeypatch):
+    sim = Cluster(group=0)
+    monkeypatch.setattr(Table, "snapshot", bug)
+    assert_fault(sim.call(ReadState(0, 1, 0), plugin="placement")[0], "snapshot")
