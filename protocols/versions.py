@@ -14,9 +14,9 @@ import msgspec
 
 from . import features
 from .errors import Code
-from .labels import label_of
 from .plugin import Failure, Message
 from .records import CLUSTER_VERSION
+from .traits import label_of
 
 __all__ = ["CLUSTER_VERSION", "since"]
 
@@ -24,12 +24,14 @@ CLUSTER = "cluster version"
 """The cluster version is listed among the plugins under this name, and omitted while it is 1.
 Nodes that predate it thus refuse a newer cluster, directory or backup for lack of a plugin."""
 
-_CACHE = "mesi"
-"""Its version names the kind of store, so it must match exactly."""
+EXACT: dict[str, str] = {}
+"""A protocol whose version stands for a setting enters both names here. Nodes must then have the
+same version of it, which never rises."""
 
 _OURS = (
-    CLUSTER, _CACHE, "coordination", "lock", "placement", "queue", "session", "_topic", "_users",
+    CLUSTER, "mesi", "coordination", "lock", "placement", "queue", "session", "_topic", "_users",
 )  # fmt: skip
+"""Reserved names. Replicated state depends on them, so they do not follow what is installed."""
 
 _REMOVALS = "removals of "
 """Before a plugin's name, it lists how often that was removed. So a group that has missed a removal
@@ -80,7 +82,7 @@ def raised(in_force: Versions, nodes: Collection[Versions]) -> Versions:
     """The versions in force, each raised as far as all nodes support. It enables no plugin."""
     for name, version in ({CLUSTER: 1} | dict(in_force)).items():
         common = min(dict(supported).get(name, 0) for supported in nodes)
-        if common > version and name != _CACHE:
+        if common > version and name not in EXACT:
             in_force = tuple(sorted((dict(in_force) | {name: common}).items()))
     return in_force
 
@@ -90,7 +92,7 @@ def common_versions(ours: Versions, others: Iterable[Versions]) -> Versions:
     lowest = dict(ours)
     for other in others:
         for name, version in ({CLUSTER: 1} | dict(other)).items():
-            if name in lowest and name != _CACHE:
+            if name in lowest and name not in EXACT:
                 lowest[name] = min(lowest[name], version)
     return tuple(pair for pair in lowest.items() if pair != (CLUSTER, 1))
 
@@ -104,10 +106,10 @@ def check_support(ours: Versions, in_force: Versions) -> Failure | None:
         if name not in have:
             if name in _OURS or not may_lack:
                 problems.append(f"lacks {name} {need[name]}: install that plugin")
-        elif name == _CACHE and have[name] != need[name]:
+        elif name in EXACT and have[name] != need[name]:
             problems.append(
                 f"lacks {name} {need[name]} and has {name} {have[name]}: give every node the same "
-                "--store"
+                f"{EXACT[name]}"
             )
         elif have[name] < need[name]:
             problems.append(

@@ -18,7 +18,7 @@ from msgspec import Meta
 from ..errors import Code
 from ..plugin import Failure, Internal, Message, Notification, Operation, Query, Result
 from ..traits import ANY_USER, CURRENT_USER, declare, reads, writes
-from ..versions import since
+from ..versions import EXACT, since
 
 Name: TypeAlias = tuple[str, str]
 """A line's name: (cache, key). Key "" stands for all keys of the cache."""
@@ -35,6 +35,7 @@ MODIFIED, EXCLUSIVE, SHARED, INVALID = "M", "E", "S", "I"
 
 EMBEDDED, EXTERNAL = 1, 2
 """Plugin versions. Group 0 records them, so they also identify the backend."""
+EXACT["mesi"] = "--store"
 
 HOME_CHANGED = "home changed"
 """The `detail` of a volatile write's STALE_REQUEST: an earlier home may have applied it."""

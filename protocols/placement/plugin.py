@@ -8,13 +8,14 @@ own log has no newer configuration.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 from .. import features
 from ..body_files import BodySource
 from ..errors import Code
+from ..metrics import Metric, numbers
 from ..plugin import (
     CONTROL,
     ClientId,
@@ -555,6 +556,14 @@ class PlacementPlugin(Replicated):
             "moving": [row.group for row in table.groups.values() if row.moving],
             "nodes": {node: row.state for node, row in table.nodes.items()},
         }
+
+    def metrics_of(self, status: Mapping[str, Any]) -> Iterator[Metric]:
+        text = (
+            "Unix time of the last scheduled backup reported to this node since it started, or 0."
+            " Each is reported to one node."
+        )
+        for metric in numbers(self.name, status):
+            yield metric._replace(text=text) if "backup_timestamp" in metric.name else metric
 
     def _known(self) -> Mapping[NodeId, Member]:
         """The members of group 0 as this node knows them."""
