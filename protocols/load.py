@@ -6,24 +6,21 @@ These traits only order work, so one whose function raises counts as undeclared.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from .plugin import Plugin
-from .traits import ITEMS, RENEWALS, URGENT, VALUE_BYTES
+from .traits import ITEMS, RENEWALS, URGENT, VALUE_BYTES, WITH_ITEMS, WITH_VALUES
 
 BYTES_PER_COST = 2048
 ITEMS_PER_COST = 4
 """Keys or messages within one operation."""
 
-_BATCHES = ITEMS.keys()
-_WITH_VALUES = VALUE_BYTES.keys()
-
 
 def cost_of(operations: Sequence[Any], size: int) -> int:
     """The cost of operations that are `size` bytes long when encoded."""
     cost = len(operations) + size // BYTES_PER_COST
-    if not _BATCHES.isdisjoint(map(type, operations)):
+    if not WITH_ITEMS.isdisjoint(map(type, operations)):
         try:
             items = sum([ITEMS[type(one)](one) for one in operations if type(one) in ITEMS])
             cost += int(items) // ITEMS_PER_COST if items > 0 else 0
@@ -34,7 +31,7 @@ def cost_of(operations: Sequence[Any], size: int) -> int:
 
 def value_bytes(messages: Sequence[Any]) -> int:
     """The size of the values in a node's outgoing messages."""
-    if _WITH_VALUES.isdisjoint(map(type, messages)):
+    if WITH_VALUES.isdisjoint(map(type, messages)):
         return 0
     try:
         return sum([VALUE_BYTES[type(one)](one) for one in messages if type(one) in VALUE_BYTES])
@@ -44,17 +41,17 @@ def value_bytes(messages: Sequence[Any]) -> int:
 
 def is_urgent(operation: Any) -> bool:
     """Whether a delay could end a lease, or make a live node look dead."""
-    test = URGENT.get(type(operation), False)
-    return test is not False and (test is True or _holds(test, operation))
+    kind = type(operation)
+    return kind in URGENT and ((test := URGENT[kind]) is True or _holds(test, operation))
 
 
 def is_renewal(operation: Any) -> bool:
     """Whether it only keeps something alive, and no caller waits for it."""
-    test = RENEWALS.get(type(operation), False)
-    return test is not False and (test is True or _holds(test, operation))
+    kind = type(operation)
+    return kind in RENEWALS and ((test := RENEWALS[kind]) is True or _holds(test, operation))
 
 
-def _holds(test: Callable[[Any], object], operation: Any) -> bool:
+def _holds(test: Any, operation: Any) -> bool:
     try:
         return bool(test(operation))
     except Exception:
@@ -63,4 +60,4 @@ def _holds(test: Callable[[Any], object], operation: Any) -> bool:
 
 def with_values(plugins: Iterable[Plugin]) -> frozenset[str]:
     """The plugins for whose messages `value_bytes` can be above 0."""
-    return frozenset(one.name for one in plugins if not _WITH_VALUES.isdisjoint(one.messages))
+    return frozenset(one.name for one in plugins if not WITH_VALUES.isdisjoint(one.messages))

@@ -67,6 +67,8 @@ URGENT: dict[type[Any], Callable[[Any], object] | bool] = {}
 RENEWALS: dict[type[Any], Callable[[Any], object] | bool] = {}
 BACKGROUND: dict[type[Any], bool] = {}
 LABELS: dict[type[Any], str] = {}
+WITH_ITEMS: set[type[Any]] = set()  # A set is tested faster than the keys of a dict.
+WITH_VALUES: set[type[Any]] = set()
 PREVALIDATED: set[type[Any]] = set()
 OVERWRITES: dict[type[Any], Callable[[Any], tuple[str, str]]] = {}
 REMOVALS: dict[type[Any], bool] = {}
@@ -146,8 +148,10 @@ def declare(
         for table, value in traits:
             if value:
                 table[kind] = value
-        if prevalidated:
-            PREVALIDATED.add(kind)
+        marks = (PREVALIDATED, prevalidated), (WITH_ITEMS, items), (WITH_VALUES, value_bytes)
+        for kinds, is_declared in marks:
+            if is_declared:
+                kinds.add(kind)
         return kind
 
     return record

@@ -825,3 +825,9 @@ def test_the_rules_for_caches_do_not_cover_a_plugin_named_cache():
     node = Node(plugin)
     node.add("eve", "cache:*:write")
     assert "admin role" in node.call("eve", counter.Add(1)).text
+
+
+def test_a_listing_beside_a_denied_request_is_still_filtered(node):
+    node.call("admin", lock.Acquire("secret"))
+    refused, listed = node.call("ann", lock.Inspect("secret"), lock.ListLocks())
+    assert denied(refused) and listed.locks == ()
