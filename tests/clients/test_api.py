@@ -26,7 +26,7 @@ from support.processes import until
 SIGNATURES = {
     "Client": "(endpoints=None, *, name=None, session_ttl=10.0, timeout=5.0, keys=None)",
     "Client.lock": "(self, name, *, shared=False, timeout=None, lock_delay=0.0)",
-    "Client.call": "(self, plugin, request, *, key=None)",
+    "Client.call": "(self, plugin, request, *, key=None, wait=0.0)",
     "Client.status": "(self)",
     "Client.locks": "(self, prefix='')",
     "Client.wait_graph": "(self)",
@@ -107,6 +107,7 @@ def test_sync_and_async_are_the_same_but_for_await(sync: str, aio: str) -> None:
         else {
             "caches",
             "call",
+            "call_all",
             "close",
             "force_release",
             "locks",

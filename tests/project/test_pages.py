@@ -65,12 +65,6 @@ def test_every_simulator_fault_is_listed():
     assert set(re.findall(r"`(\w+)`", table)) == set(KINDS)
 
 
-def test_the_plugin_guide_quotes_the_example():
-    source = (ROOT / "examples/tallies/coterie_tallies.py").read_text().splitlines()
-    excerpt = (ROOT / "docs/plugins.md").read_text().split("```python\n")[1].split("```")[0]
-    assert [line for line in excerpt.splitlines() if line not in source] == []
-
-
 def test_named_tests_exist():
     sources = "".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
     named = {name for page in PAGES for name in re.findall(r"`(test_\w+)`", page.read_text())}

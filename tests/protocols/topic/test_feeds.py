@@ -98,13 +98,11 @@ class Client:
     def __init__(self, number, leader):
         self.client = number
         self.leader = leader
-        self.watch = self
-        self.poll_handlers = []
         self.calls = []
         self.complete = Completions().complete
         self.topics = TopicClientPlugin(self, acknowledge_bytes=100)
 
-    def renew(self, now):
+    def watch_leaders(self, now):
         pass
 
     def group_of(self, name):
