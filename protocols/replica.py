@@ -203,7 +203,8 @@ class Replica:
         names = sorted(filter(is_removable, {**migrations.third_party, **old, **new, **removed}))
         for name in names:
             was_removed = name not in new or removed.get(name, 0) > removed_before.get(name, 0)
-            if was_removed and old.pop(name, None):
+            if was_removed and name in old:
+                del old[name]
                 self._discard(name)
         before = dict(self.machines)
         for name in names:
@@ -222,6 +223,14 @@ class Replica:
                 self.machines[name] = machine
         self.versions, self.codec = versions, self.codec.without(self.disabled)
         self._attach([one for name, one in self.machines.items() if one is not before.get(name)])
+
+    def require_plugins(self) -> None:
+        """Refuse an entry whose effect depended on plugins before they became removable."""
+        if self.absent and not self.moment.supports(features.REMOVABLE_PLUGINS):
+            raise UnsupportedVersion(
+                f"entry {self.applied} of group {self.group} was written before cluster version 6,"
+                f" and needs {', '.join(self.absent)}: install that plugin until it is applied"
+            )
 
     def _discard(self, plugin: str) -> None:
         """Drop all that depends on a plugin's state."""
@@ -475,8 +484,7 @@ class Replica:
         if self.moment.supports(features.REMOVABLE_PLUGINS):
             self.moment.number += result is not None
         elif result is DROPPED:
-            text = f"entry {self.applied} of group {self.group} needs {', '.join(self.absent)}"
-            raise UnsupportedVersion(f"{text}: install that plugin")
+            self.require_plugins()
         else:
             self.moment.number += result is not None and failure is None
         if result is not None and failure is None:

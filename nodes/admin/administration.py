@@ -163,20 +163,22 @@ class Administration:
         return max((_stage(one, name) for one in self.described().values()), default=Stage(0, 0))
 
     def set_plugin(self, name: str, enabled: bool, before: Stage) -> None:
-        """Enable or remove a plugin, and wait for all groups on the nodes that respond.
+        """Enable or remove a plugin, and wait for the leaders of all groups.
 
         Enabling raises `Unsupported` if a member lacks it, and `Busy` if one is down.
         """
         is_repeated = not enabled and not before.version
         self._request(SetPlugin(name, enabled, max(0, before.removals - is_repeated)), Changed)
         for _ in rounds(time.monotonic() + self._wait_s):
+            described = self.described()
             switched = [
                 bool(_stage(report, name).version) == enabled and not report["raft"]["switching"]
-                for report in self.described().values()
+                for node, report in described.items()
+                if node in _leaders(described).values()
             ]
             if switched and all(switched):
                 return
-        raise Unavailable("the change is committed, but some replicas lag; see 'coterie status'")
+        raise Unavailable("the change is committed, but a partition lags; see 'coterie status'")
 
     def state(self, group: GroupId) -> Iterator[bytes]:
         """Stream a snapshot of one group in chunks. A chunk is empty while the leader reads or

@@ -8,9 +8,9 @@ import msgspec
 
 from ...protocols.errors import Code
 from ...protocols.log_plugin import LogPlugin
-from ...protocols.plugin import Failure, GroupId, NodeId, Request
+from ...protocols.plugin import CONTROL, Failure, GroupId, NodeId, Request
 from ...protocols.replica import Replica
-from ...protocols.versions import Versions, not_enabled, raised, unsupported
+from ...protocols.versions import Versions, not_enabled, raised, stage_of, unsupported
 
 UPGRADING = Failure(Code.BUSY, "the group is switching to a new version; retry")
 
@@ -31,7 +31,9 @@ class VersionGate:
         replica = self._replicas.get(group)
         if replica is None:
             return {}
-        if plugin in replica.disabled:
+        if plugin in replica.disabled or (
+            plugin in replica.codec.third_party and self._awaits_removal(plugin, replica)
+        ):
             return dict.fromkeys(range(len(messages)), self.refusal(plugin, group))
         if replica.versions == self._newest:
             return {}
@@ -46,6 +48,13 @@ class VersionGate:
             for position, message in enumerate(messages)
             if unsupported(plugin, message, applied)
         }
+
+    def _awaits_removal(self, plugin: str, replica: Replica) -> bool:
+        """A write would be dropped with the old state, although the plugin may be enabled again."""
+        ours, latest = replica.versions, self._replicas[CONTROL].versions
+        return (
+            ours != latest and stage_of(ours, plugin).removals < stage_of(latest, plugin).removals
+        )
 
     def refusal(self, plugin: str, group: GroupId, message: object = None) -> Failure:
         """Only a leader refuses for good: another replica may simply be behind.

@@ -701,7 +701,8 @@ class Raft:
             "versions": dict(self.bootstrap.in_force()),
             "supported_versions": dict(self.supported),
             "switching": any(
-                replica.versions != self.bootstrap.in_force() for replica in self.replicas.values()
+                group.role is Role.LEADER and group.replica.versions != self.bootstrap.in_force()
+                for group in self.groups.values()
             ),
             "foreign": self.foreign.confirmed(),
             "waiting_for": self.bootstrap.waiting_for(),

@@ -274,6 +274,7 @@ class SessionTable:
         return _ENDED
 
     def _empty(self, moment: Moment, operation: CleanUpSession) -> Result:
+        self.replica.require_plugins()  # They may have used up the previous step.
         if operation.session in self.ending:
             self._clean_up(moment, operation.session, STEP)
         return _ENDED

@@ -127,6 +127,7 @@ def test_a_partition_that_missed_the_removal_starts_empty():
     cluster.cut = [1]
     cluster.restart(Demo)
     assert [change(cluster, False), change(cluster, True, 1)] == [Changed()] * 2
+    assert cluster.engines["n0"].gate.failures("demo", 1, [Add()])
     cluster.cut = []
     cluster.run(200)
     assert add(cluster) == Total(1)
@@ -178,6 +179,35 @@ def test_sessions_and_numbers_do_not_depend_on_a_plugin():
     assert cluster.engines["n0"].replicas[0].machines["demo"].total == 0
     change(cluster, False)
     cluster.assert_equal()
+
+
+@pytest.mark.parametrize("cancels", [False, True])
+def test_an_old_entry_that_depends_on_the_plugin_is_never_guessed(cancels):
+    cluster = Engines(ControlDemo, version=5)
+    session = open_session(cluster)
+    cluster.call("demo", 0, Add(2_500), session=session)
+    if cancels:
+        cluster.call("demo", 0, Cancel(cluster.sequence), session=session)
+    else:
+        cluster.call("session", 0, EndSession(session), turns=50)
+    cluster.version = 6
+    cluster.restart(ControlDemo)
+    cluster.call("placement", 0, FinishUpgrade(6), turns=60)
+    cluster.restart(nodes=["n2"])
+    assert "needs demo: install that plugin" in cluster.stops["n2"]
+    change(cluster, False)
+    cluster.restart(ControlDemo, nodes=["n2"])
+    cluster.restart()  # The removal has taken a snapshot.
+    cluster.assert_equal()
+
+
+def test_digests_agree_after_a_node_has_skipped_a_failed_operation():
+    cluster = Engines(ControlDemo, digest_operations=1)
+    cluster.restart(nodes=["n2"])
+    cluster.call("demo", 0, Add(0), session=open_session(cluster))
+    change(cluster, False)
+    open_session(cluster)
+    assert not cluster.stops and cluster.engines["n2"].log.digests.compared
 
 
 def test_a_removal_ends_waiting_calls():

@@ -112,7 +112,7 @@ class Visitor(Tally):
     """It comes and goes while the cluster runs."""
 
     name = "visitor"
-    messages = (Visit, Visits)
+    messages: Sequence[type[Message]] = (Visit, Visits)
 
     def machine(self, group: int) -> CounterMachine:
         return CounterMachine(Visits)

@@ -179,5 +179,7 @@ def _propose(group: Group, versions: Versions) -> None:
         upgraded = msgspec.structs.replace(present, plugins=versions, initial_plugins=initial)
         group.lead(CONFIGURATION, membership.encode(upgraded))
         if group.group == CONTROL:
+            new = dict(versions)
             news = [f"{name} {n}" for name, n in versions if (name, n) not in present.plugins]
-            group.turn.port.note(f"upgrading to {', '.join(news)}")
+            gone = ", ".join(name for name, _ in present.plugins if name not in new)
+            group.turn.port.note(f"removing {gone}" if gone else f"upgrading to {', '.join(news)}")

@@ -121,7 +121,7 @@ def test_a_plugin_is_added_survives_a_kill_is_upgraded_and_is_removed(tmp_path):
         until(lambda: site.call(SCORES) == "{2.0}", "every partition is converted", 120)
         assert site.plugins()["sortedset"] == {"name": "sortedset", "version": 2, "missing_on": []}
 
-        assert "--yes" in site.command("plugin", "remove", "sortedset", code=2)
+        assert "--yes" in site.command("plugin", "remove", "sortedset", code=64)
         assert waiting.poll() is None
         site.command("plugin", "remove", "sortedset", "--yes")
         assert "coterie plugin enable sortedset" in finish(waiting)
