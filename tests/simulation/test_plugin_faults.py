@@ -246,4 +246,4 @@ def test_an_expiry_that_removes_nothing_does_not_flood_the_log(monkeypatch):
 def test_a_snapshot_that_raises_for_a_backup_fails_only_the_backup(monkeypatch):
     sim = Cluster(group=0)
     monkeypatch.setattr(Table, "snapshot", bug)
-    assert_fault(sim.call(ReadState(0, 1, 0), plugin="placement")[0], "snapshot")
+    assert_fault(sim.call(ReadState(1, 0), plugin="placement")[0], "snapshot")
