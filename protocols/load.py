@@ -16,11 +16,14 @@ BYTES_PER_COST = 2048
 ITEMS_PER_COST = 4
 """Keys or messages within one operation."""
 
+# Bound once, because CPython does not optimize a method call on an imported name.
+_have_no_items, _have_no_values = WITH_ITEMS.isdisjoint, WITH_VALUES.isdisjoint
+
 
 def cost_of(operations: Sequence[Any], size: int) -> int:
     """The cost of operations that are `size` bytes long when encoded."""
     cost = len(operations) + size // BYTES_PER_COST
-    if not WITH_ITEMS.isdisjoint(map(type, operations)):
+    if not _have_no_items(map(type, operations)):
         try:
             items = sum([ITEMS[type(one)](one) for one in operations if type(one) in ITEMS])
             cost += int(items) // ITEMS_PER_COST if items > 0 else 0
@@ -31,7 +34,7 @@ def cost_of(operations: Sequence[Any], size: int) -> int:
 
 def value_bytes(messages: Sequence[Any]) -> int:
     """The size of the values in a node's outgoing messages."""
-    if WITH_VALUES.isdisjoint(map(type, messages)):
+    if _have_no_values(map(type, messages)):
         return 0
     try:
         return sum([VALUE_BYTES[type(one)](one) for one in messages if type(one) in VALUE_BYTES])
@@ -60,4 +63,4 @@ def _holds(test: Any, operation: Any) -> bool:
 
 def with_values(plugins: Iterable[Plugin]) -> frozenset[str]:
     """The plugins for whose messages `value_bytes` can be above 0."""
-    return frozenset(one.name for one in plugins if not WITH_VALUES.isdisjoint(one.messages))
+    return frozenset(one.name for one in plugins if not _have_no_values(one.messages))
