@@ -196,12 +196,12 @@ class ClientPool:
         while True:
             self.check()
             late = [
-                one.config.name
+                f"{one.config.name} completed only {done} of {more} operations"
                 for one in self.living()
-                if _done(one) < before.get(one.config.name, 0) + more
+                if (done := _done(one) - before.get(one.config.name, 0)) < more
             ]
             if not late or time.monotonic() > deadline:
-                return f"{', '.join(late)} made no progress" if late else ""
+                return ", ".join(late)
             time.sleep(0.1)
 
     def recovery_s(self, since: int) -> float:
