@@ -58,7 +58,7 @@ class Site:
         self.nodes.create_keys(self.plain)
         for n in range(3):
             self.nodes.start(n, self.plain)
-        until(self.nodes.are_healthy, "the cluster is up", 120)
+        self.command("member", "wait", "--timeout", 120)
         self.command("user", "add", "app", "--out", self.key, *RULES)
         application = Installation(directory / "application")
         application.env["COTERIE_KEYS"] = str(self.key)
@@ -67,7 +67,9 @@ class Site:
         self._client = stack.enter_context(Client(self.nodes.endpoints, keys=self.key, timeout=60))
 
     def command(self, *arguments, code=0, keys=None):
-        done = coterie(*arguments, "--keys", keys or self.nodes.keys, cwd=self.directory)
+        done = coterie(
+            *arguments, "--keys", keys or self.nodes.keys, cwd=self.directory, deadline_s=150
+        )
         assert done.returncode == code, done.stdout + done.stderr
         return done.stdout + done.stderr
 
@@ -85,13 +87,14 @@ class Site:
     def restart(self, installation, *numbers):
         for n in numbers:
             self.nodes.start(n, installation)
-            until(self.nodes.are_healthy, "the node is back", 120)
+            self.command("member", "wait", "--timeout", 120)
             self._await_round()
 
     def _await_round(self):
         before = self._client.cache("load").get("rounds")
 
         def went_on():
+            self.nodes.check()
             assert self.load.poll() is None, self.load.stderr.read()
             return self._client.cache("load").get("rounds") != before
 
