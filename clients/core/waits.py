@@ -112,7 +112,9 @@ class Waits(ClientPlugin):
 
     def _on_attempt(self, call: WaitingCall, attempt: Call) -> None:
         call.attempt = None
-        if call.completed:
+        if call.completed and isinstance(attempt.result, Indeterminate):
+            self._check_undone(call, attempt.result)
+        elif call.completed:
             self._undo(call, attempt.result)
         elif not (call.waits and would_block(attempt.result)):
             self._finish(call, attempt.result)
@@ -129,21 +131,18 @@ class Waits(ClientPlugin):
         undo = UNDO.get(type(call.operation))
         if undo is None or not _is_success(result):
             return
-
-        def check(outcome: object) -> None:
-            if not _is_success(outcome):
-                kind = type(call.operation).__name__
-                self._warn(
-                    f"{call.name}: a cancelled {kind} may stay applied: {unexpected(outcome)!r}"
-                )
-
         try:
             reverse = Call(call.name, undo(call.operation, result), key=call.key, waits=True)
         except Exception as error:  # third-party code may raise anything
-            check(error)
+            self._check_undone(call, error)
         else:
-            reverse.done = lambda sent: check(sent.result)
+            reverse.done = lambda sent: self._check_undone(call, sent.result)
             self._send(reverse)
+
+    def _check_undone(self, call: WaitingCall, outcome: object) -> None:
+        if not _is_success(outcome):
+            kind = type(call.operation).__name__
+            self._warn(f"{call.name}: a cancelled {kind} may stay applied: {unexpected(outcome)!r}")
 
     # Polls
 
