@@ -27,7 +27,7 @@ from ..records import (
 from ..replica import Replicas
 from ..versions import Versions, check_support, cluster_version
 from . import applying, inspection
-from .consensus import election, membership, replication, standby, transfer
+from .consensus import election, membership, replication, rollback, standby, transfer
 from .consensus.application import Application
 from .consensus.catch_up import Fetches
 from .consensus.messages import (
@@ -281,6 +281,8 @@ class Raft:
             group = self.groups.get(message.group)  # type: ignore[attr-defined]
             if group is not None and (self.turn.is_fit or group.role is Role.LEADER):
                 self._on_group_message(group, sender, message)
+            elif group is not None and isinstance(message, RequestPreVote | RequestVote):
+                rollback.note_candidate(group, sender, message)  # for its vote once it is fit
 
     def _on_group_message(self, group: Group, sender: NodeId, message: Message) -> None:
         """A message that changes nothing leaves the group hibernating."""
@@ -501,6 +503,8 @@ class Raft:
         self.turn.is_fit = is_fit
         for group in self.groups.values():
             group.touch()  # a hibernating leader would not check its quorum
+            if is_fit and group.guard is not None:
+                group.guard.on_leader()  # It has ignored any leader, so the logs may have grown.
 
     def is_transferring(self) -> bool:
         for group in self.groups.values():

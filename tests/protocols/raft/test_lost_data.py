@@ -237,6 +237,36 @@ def test_a_majority_elects_once_the_holder_of_a_longer_log_has_long_been_silent(
     assert len(cluster.leaders()) == 1
 
 
+def supports(cluster, candidate, last_index):
+    """Whether n2 grants a pre-vote. Nothing else reaches it."""
+    packets, term = [], cluster.group("n2").term
+    cluster.cut = lambda packet: packets.append(packet) or True
+    cluster.advance(cluster.settings.election_timeout_max_s)
+    cluster.hand(candidate, "n2", RequestPreVote(0, term + 1, last_index, term))
+    cluster.settle()
+    return any(getattr(packet.message, "granted", False) for packet in packets)
+
+
+def test_a_node_with_a_full_disk_remembers_a_longer_log():
+    cluster, disks = started()
+    roll_back(cluster, "n2", disks)
+    cluster.set_full("n2")
+    assert not supports(cluster, "n1", 90)
+    cluster.set_full("n2", False)
+    assert not any(supports(cluster, "n3", 80) for _ in range(10))
+    assert supports(cluster, "n1", 90)
+
+
+def test_the_grace_begins_again_when_a_full_disk_has_room():
+    cluster, disks = started()
+    roll_back(cluster, "n2", disks)
+    cluster.set_full("n2")
+    assert not supports(cluster, "n1", 80)
+    cluster.set_full("n2", False)
+    assert not supports(cluster, "n3", 80)
+    assert any(supports(cluster, "n3", 80) for _ in range(10))
+
+
 def guard_after_the_grace(*events):
     guard = VoteGuard(Settings())
     guard.tick(0.0, 0.3)
