@@ -16,7 +16,6 @@ from coterie.protocols.plugin import Message
 
 from support.clusters import new_cluster
 from support.examples import install
-from support.processes import until
 
 
 @pytest.fixture(scope="module")
@@ -65,19 +64,11 @@ def test_an_invalid_call_is_refused_by_the_client(
             client.call("ratelimit", ratelimit.Take("door", 1, 1.0, 1), key="door")
 
 
-def test_a_cluster_without_the_protocol_keeps_silent(
+def test_a_cluster_without_the_protocol_says_so(
     cluster: coterie.LocalCluster, ratelimit: ModuleType
 ) -> None:
-    """A node drops a frame of a protocol it does not know."""
-    with cluster.client(timeout=0.5) as client:
-
-        def reported() -> bool:
-            with pytest.raises((coterie.Indeterminate, coterie.Unavailable)) as raised:
-                client.call("ratelimit", ratelimit.Take("door", 1, 1.0, 1))
-            sent = raised.errisinstance(coterie.Indeterminate)
-            return sent and "check that it runs plugin 'ratelimit'" in str(raised.value)
-
-        until(reported, "it says so as soon as it knows who leads")
+    with cluster.client() as client, pytest.raises(coterie.Unsupported, match="plugin enable"):
+        client.call("ratelimit", ratelimit.Take("door", 1, 1.0, 1))
 
 
 def test_the_protocols_of_coterie_are_called_too(cluster: coterie.LocalCluster) -> None:
