@@ -146,7 +146,7 @@ def test_outdated_versions_are_no_upgrade():
 
 @pytest.mark.parametrize("plugins", [(), (broken("apply"),)])
 def test_a_refilled_node_skips_the_entries_of_a_removed_plugin(plugins):
-    cluster = Engines(Demo)
+    cluster = Engines(Demo, digest_operations=2)
     add(cluster), add(cluster, 0), change(cluster, False)
     cluster.wipe("n2")
     cluster.restart(*plugins, nodes=["n2"])
