@@ -31,10 +31,7 @@ async def call(
     """See `AsyncClient.call`."""
     is_partitioned = await _is_partitioned(channel, name)
     _check(request)
-    if is_partitioned:
-        key = _key(name, request, key)
-    elif key is not None:
-        raise CoterieError(f"{name!r} is not partitioned; call it without key=")
+    key = key_for(name, is_partitioned, request, key)
     seconds = math.inf if wait is None else to_seconds(wait)
     if wait is True or not seconds >= 0:
         raise ValueError(f"wait must be a duration, or None for no limit, not {wait!r}")
@@ -93,7 +90,11 @@ def _check(request: object) -> None:
         raise TooLarge(f"the request has {size} bytes; the limit is {MESSAGE_BYTES_MAX}")
 
 
-def _key(name: str, request: object, given: str | None) -> str:
+def key_for(name: str, is_partitioned: bool, request: object, given: str | None) -> str | None:
+    if not is_partitioned:
+        if given is not None:
+            raise CoterieError(f"{name!r} is not partitioned; call it without key=")
+        return None
     declared = key_of(request)
     key = given if declared is None else declared
     if key is None:

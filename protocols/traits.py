@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from operator import attrgetter
-from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar, get_args, get_origin
+from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
 from .plugin import Cancel, Message, Operation, Query, Result
 
@@ -58,7 +58,6 @@ def writes(names: str | Names) -> Permission:
 # One table per trait, by message type. A hot path tests a whole frame with `isdisjoint`.
 PERMISSIONS: dict[type[Any], Permission] = {Cancel: ANY_USER}
 KEYS: dict[type[Any], Callable[[Any], str]] = {}
-RESULTS: dict[type[Any], type[Result]] = {}
 READY: dict[type[Any], Callable[[Any], Query]] = {}
 UNDO: dict[type[Any], Callable[[Any, Any], Operation]] = {}
 ITEMS: dict[type[Any], Callable[[Any], int]] = {}
@@ -81,12 +80,6 @@ class Returns(Generic[R_co]):
     """
 
     __slots__ = ()
-
-    def __init_subclass__(cls) -> None:
-        super().__init_subclass__()
-        for base in getattr(cls, "__orig_bases__", ()):
-            if get_origin(base) is Returns and isinstance(result := get_args(base)[0], type):
-                RESULTS[cls] = result
 
 
 def declare(

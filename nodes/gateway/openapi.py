@@ -103,7 +103,6 @@ def document(routes: Iterable[Route], version: str, token: bool) -> dict[str, An
         if token and not route.open:
             operation["security"] = [{"token": []}]
         described.setdefault(route.path, {})[route.method.lower()] = operation
-    # msgspec chooses the references, because a plugin's type may have the name of one of ours.
     found, schemas = msgspec.json.schema_components(kinds, ref_template=REF)
     for empty, schema in zip(kinds.values(), found, strict=True):
         empty.update(schema)

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from ...protocols import faults
-from ...protocols.plugin import Message, Result
+from ...protocols.plugin import Message
 from ...protocols.traits import label_of
 from .errors import HttpError
 from .routing import Request
@@ -21,20 +21,18 @@ class PluginResult(msgspec.Struct):
 
 
 @functools.cache
-def object_type(plugin: str, kind: type[Message]) -> type[msgspec.Struct]:
+def _object_type(kind: type[Message]) -> type[msgspec.Struct]:
     """A struct with the fields of `kind`, which is encoded as an object."""
     fields = []
     for field in msgspec.structs.fields(kind):
         defaults: Any = {"default": field.default, "default_factory": field.default_factory}
         fields.append((field.name, field.type, msgspec.field(**defaults)))
-    name = f"{plugin}.{label_of(kind)}"
-    tag = label_of(kind) if issubclass(kind, Result) else None
-    return msgspec.defstruct(name, fields, tag=tag, kw_only=True, forbid_unknown_fields=True)
+    return msgspec.defstruct(kind.__name__, fields, kw_only=True, forbid_unknown_fields=True)
 
 
-def decode(plugin: str, kind: type[Message], request: Request) -> Message:
+def decode(kind: type[Message], request: Request) -> Message:
     """Raises `HttpError`."""
-    fields = msgspec.structs.asdict(request.json(object_type(plugin, kind)))
+    fields = msgspec.structs.asdict(request.json(_object_type(kind)))
     for name, value in fields.items():
         try:
             msgspec.msgpack.encode(value)

@@ -6,11 +6,9 @@ protocols are not offered: their requests could act on the sessions that this cl
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
-
-import msgspec
 
 from ...clients import plugin_calls
 from ...clients.core.core import Call
@@ -18,7 +16,7 @@ from ...clients.errors import CoterieError, SessionExpired
 from ...protocols.errors import Code
 from ...protocols.faults import PLUGIN_FAULT, failure
 from ...protocols.plugin import Message, Operation, Plugin, Query
-from ...protocols.traits import RESULTS, UNDO, key_of, label_of
+from ...protocols.traits import UNDO, label_of
 from . import paths, plugin_json
 from .cluster import Cluster
 from .errors import STATUSES, HttpError, to_http_error
@@ -26,7 +24,7 @@ from .idempotency import IdempotencyCache
 from .openapi import name_parameter, query
 from .plugin_json import PluginResult
 from .queues import WAIT_MAX_S
-from .routing import Request, Response, Route, route
+from .routing import Request, Response, route
 
 PATH = (name_parameter("name", "The plugin"), name_parameter("message", "The request's class"))
 OPTIONS = (
@@ -38,10 +36,7 @@ OPTIONS = (
         "all", "true sends a query to all partitions, and returns a list", enum=["true", "false"]
     ),
 )
-
-
-def _one_or_all(result: Any) -> Any:
-    return result | list[result]
+RESULT: Any = PluginResult | list[PluginResult]
 
 
 class PluginRoutes:
@@ -54,7 +49,7 @@ class PluginRoutes:
 
     @route(
         "POST /plugin/{name}/{message}",
-        {200: _one_or_all(PluginResult)},
+        {200: RESULT},
         *PATH,
         *OPTIONS,
         body=dict,
@@ -63,7 +58,7 @@ class PluginRoutes:
     async def call(self, request: Request) -> Response:
         """Send an operation or query to a plugin. The body holds its fields."""
         plugin, kind = self._find(request.name, paths.name(request.message))
-        message = plugin_json.decode(plugin.name, kind, request)
+        message = plugin_json.decode(kind, request)
         key, wait_s, to_all = options = _options(plugin, message, request)
         send = partial(self._send, plugin.name, message, key, wait_s, to_all)
         operation = f"plugin {label_of(kind)} {options}"
@@ -105,25 +100,6 @@ class PluginRoutes:
         return Response(encode(result) + b"\n", confirm=confirm if undo else None)
 
 
-def described(generic: Route, plugins: Sequence[Plugin]) -> Iterator[Route]:
-    """For the OpenAPI document: the route for each request, with its own schemas."""
-    for plugin in plugins:
-        for label, kind in _requests(plugin).items():
-            body, result = plugin_json.object_type(plugin.name, kind), RESULTS.get(kind)
-            try:
-                one = plugin_json.object_type(plugin.name, result) if result else PluginResult
-                msgspec.json.schema_components([body, one])
-            except (TypeError, ValueError):  # no schema for these types
-                continue
-            yield generic._replace(
-                path=f"/plugin/{plugin.name}/{label}",
-                summary=" ".join((kind.__doc__ or label).split()),
-                returns={200: _one_or_all(one) if issubclass(kind, Query) else one},
-                parameters=OPTIONS,
-                body=body,
-            )
-
-
 def _requests(plugin: Plugin) -> dict[str, type[Message]]:
     return {label_of(kind): kind for kind in plugin.messages if issubclass(kind, Operation | Query)}
 
@@ -136,24 +112,19 @@ def _options(plugin: Plugin, message: Message, request: Request) -> tuple[str | 
     except ValueError:
         wait_s = -1
     is_partitioned = plugin.placement == "partitioned"
-    try:
-        declared = key_of(message) if is_partitioned else None
-    except Exception as error:
-        raise HttpError(500, "CoterieError", failure(plugin.name, "key", error).text) from None
     if not 0 <= wait_s <= WAIT_MAX_S:
         text = f"wait must be from 0 to {WAIT_MAX_S:g} seconds"
-    elif to_all not in ("true", "false"):
-        text = "all must be true or false"
-    elif not is_partitioned and (key is not None or to_all == "true"):
-        text = f"{plugin.name} is not partitioned; omit key and all"
-    elif to_all == "true" and (key is not None or wait_s or not isinstance(message, Query)):
-        text = "all takes a query, and neither key nor wait"
-    elif is_partitioned and to_all == "false" and key is None and declared is None:
-        text = "this request declares no key; add ?key= to select the partition"
-    elif declared is not None and key not in (None, declared):
-        text = "this request declares another key; omit key"
+    elif to_all == "true" and is_partitioned and key is None and not wait_s:
+        return None, 0, True
+    elif to_all != "false":
+        text = "all must be false, or true for a partitioned plugin with neither key nor wait"
     else:
-        return declared if key is None else key, wait_s, to_all == "true"
+        try:
+            return plugin_calls.key_for(plugin.name, is_partitioned, message, key), wait_s, False
+        except CoterieError as error:
+            text = str(error)
+        except Exception as error:
+            raise HttpError(500, "CoterieError", failure(plugin.name, "key", error).text) from None
     raise HttpError(400, "BadRequest", text)
 
 

@@ -51,7 +51,7 @@ from .locks import LockRoutes
 from .openapi import document
 from .pacing import BULK_IN_FLIGHT_BYTES, BulkWindow, Pacer
 from .permissions import ADMIN, FILTERED, PERMISSIONS, PUBLIC
-from .plugins import PluginRoutes, described
+from .plugins import PluginRoutes
 from .queues import QueueRoutes
 from .routing import Request, Response, Route, routes_of
 from .sessions import SessionRoutes
@@ -157,10 +157,7 @@ class Gateway:
         for route in self._routes:
             self._by_resource.setdefault(route.resource, []).append(route)
         about.figures = self.figures
-        generic = self._by_resource["plugin"][0]
-        about.document = lambda: document(
-            [*routes, *described(generic, self._plugins)], VERSION, bool(options.token or access)
-        )
+        about.document = lambda: document(routes, VERSION, bool(options.token or access))
         self._encode = msgspec.json.Encoder().encode
         self._in_flight = 0
         self._uploads = Uploads()
