@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import msgspec
@@ -37,6 +38,7 @@ from ...protocols.plugin import (
 from ...protocols.replica import SESSIONS, Replica, leader_command
 from ...protocols.round_trip import MESSAGE_BYTES_MAX, RoundTrip
 from ...protocols.versions import stage_of
+from ...protocols.waiting import would_block
 from .plugin_time import STALE_US, NeedsTime, TimedOperations, WatchedMoment
 from .version_gate import UPGRADING, select
 
@@ -82,12 +84,10 @@ class GuardedPort:
         self._replicas = replicas
         self._log = log
         self.request: Request | None = None
-        self.watched: dict[GroupId, WatchedMoment] = {}
         self.received: Command | None = None
         """The command of the request that has just been decoded, which needs no check."""
         self._make = plugin.machine
         self.submitted = 0
-        self.last_result: Result = Result()
 
     def __getattr__(self, name: str) -> Any:
         setattr(self, name, found := getattr(self._port, name))  # so that the next use is quick
@@ -104,9 +104,6 @@ class GuardedPort:
         leader, term = self._port.leader(group)
         return None if self.is_disabled(group) else leader, term
 
-    def moment(self, group: GroupId) -> Any:
-        return self.watched.get(group) or self._port.moment(group)
-
     def send(self, to: NodeId, message: Message) -> None:
         self._port.send(to, self._messages.copy(message, Message))
 
@@ -116,9 +113,15 @@ class GuardedPort:
     def reply(self, request: Request, results: Sequence[Result | Exception]) -> None:
         if not isinstance(request, Request) or len(results) != len(request.operations):
             raise TypeError("reply() takes a request, and one result for each of its operations")
-        if checked := list(map(self._checked, request.operations, results)):
-            self.last_result = checked[-1]
-            self._port.reply(request, checked)
+        if results:
+            self._port.reply(request, list(map(self._checked, request.operations, results)))
+
+    def query(self, machine: Any, moment: Any, query: Query) -> Any:
+        """A frame batches unrelated queries, so each one fails alone."""
+        try:
+            return self._checked(query, machine.query(moment, query))
+        except Exception as error:
+            return self._checked(query, error)
 
     def _checked(self, operation: Message, result: Result | Exception) -> Any:
         where = type(operation).__name__
@@ -191,7 +194,7 @@ class Guard:
         self._lives: dict[GroupId, int | None] = {}
         """Each group's `_life` at its last `on_leader`."""
         # A plugin's own `on_read` may have effects, so it cannot be abandoned or repeated.
-        self._repeats_reads = getattr(plugin.on_read, "__func__", None) is Replicated.on_read
+        self._has_plain_reads = getattr(plugin.on_read, "__func__", None) is Replicated.on_read
         if hasattr(plugin, "is_idle"):
             self.is_idle = lambda: self._ask("is_idle", bool, False)
         if hasattr(plugin, "request_fan_out"):
@@ -205,27 +208,24 @@ class Guard:
             self._log.report(self.name, hook, error)
             return default
 
-    def _attempt(self, hook: str, request: Request | None, *arguments: Any) -> Exception | None:
+    def _call(self, hook: str, request: Request | None, *arguments: Any) -> None:
         port = self._guarded
-        outer, port.request = port.request, request
+        outer, port.request, submitted = port.request, request, port.submitted
         try:
             getattr(self._plugin, hook)(*arguments)
         except Exception as error:
-            return error
+            if request is None:
+                self._log.report(self.name, hook, error)
+                self._paused_until_s = self._port.now() + RETRY_S
+            elif hook != "on_request" or port.submitted != submitted:  # It may have had effects.
+                port.reply(request, [error] * len(request.operations))
+            elif len(request.operations) == 1:
+                self._port.reply(request, [self._log.report(self.name, hook, error)])
+            else:  # A frame batches unrelated calls.
+                for position in range(len(request.operations)):
+                    self.on_request(select(request, [position]))
         finally:
             port.request = outer
-        return None
-
-    def _call(self, hook: str, request: Request | None, *arguments: Any) -> None:
-        if (error := self._attempt(hook, request, *arguments)) is not None:
-            self._fail(hook, request, error)
-
-    def _fail(self, hook: str, request: Request | None, error: Exception) -> None:
-        if request is not None:
-            self._guarded.reply(request, [error] * len(request.operations))
-        else:
-            self._log.report(self.name, hook, error)
-            self._paused_until_s = self._port.now() + RETRY_S
 
     def start(self, port: Port) -> None:
         self._port = port
@@ -234,65 +234,34 @@ class Guard:
         self._call("start", None, self._guarded)
 
     def on_request(self, request: Request) -> None:
-        submitted = self._guarded.submitted
         received = self._guarded.received = Replicated.command(self._plugin, request)
         received.operations = [one for one in request.operations if isinstance(one, Operation)]
-        error = self._attempt("on_request", request, request)
+        self._call("on_request", request, request)
         self._guarded.received = None
-        if error is None:
-            return
-        if self._guarded.submitted != submitted:
-            self._fail("on_request", request, error)
-        elif len(request.operations) == 1:
-            self._port.reply(request, [self._log.report(self.name, "on_request", error)])
-        else:  # A frame batches unrelated calls.
-            for position in range(len(request.operations)):
-                self.on_request(select(request, [position]))
 
     def on_read(self, group: GroupId, token: _Token) -> None:
-        moment = self._port.moment(group)
-        lag_us = self._port.log_time_us(group) - moment.time_us if self._can_write() else 0
-        if self._repeats_reads:
-            self._guarded.watched[group] = WatchedMoment(moment, max(0, lag_us))
-            self._read(group, token)
-            self._guarded.watched.clear()
-        elif lag_us > STALE_US:
-            self._read_after_tick(group, token)
-        else:
-            self._read(group, token)
+        lag_us = self._port.log_time_us(group) - self._port.moment(group).time_us
+        try:
+            self._read(group, token, max(0, lag_us) if self._can_write() else 0)
+        except NeedsTime:
+            self._port.propose(group, leader_command(SESSIONS, []), token)
 
-    def _read_after_tick(self, group: GroupId, token: _Token) -> None:
-        self._port.propose(group, leader_command(SESSIONS, []), token)
-
-    def _read(self, group: GroupId, token: _Token) -> None:
-        request = token.request
+    def _read(self, group: GroupId, token: _Token, lag_us: int = 0) -> None:
+        own, request, _ = token
+        machine = self._replicas[group].machines.get(self.name)
         if self._guarded.is_disabled(group):  # since the read began
             self.on_failed(group, token, UPGRADING)
-            return
-        try:
-            error = self._attempt("on_read", request, group, token.own)
-        except NeedsTime:
-            self._read_after_tick(group, token)
-            return
-        if error is None:
-            return
-        if self._repeats_reads and request is not None and len(request.operations) > 1:
-            self._read_each(group, request)
+        elif self._has_plain_reads and type(own) is Request:
+            moment = WatchedMoment(self._port.moment(group), lag_us)
+            results = run_queries(own.operations, partial(self._guarded.query, machine, moment))
+            if any(map(would_block, results)):  # The plugin may hold these.
+                self._call("_reply_to_queries", own, own, results)
+            else:
+                self._port.reply(own, results)
+        elif lag_us > STALE_US:
+            raise NeedsTime
         else:
-            self._fail("on_read", request, error)
-
-    def _read_each(self, group: GroupId, request: Request) -> None:
-        """Fail only the query that raised, within the bound on a frame's responses."""
-        rest = list(reversed(range(len(request.operations))))
-
-        def read_next(_: Any) -> Result:
-            part = select(request, [rest.pop()])
-            self._read(group, _Token(part, part, is_read=True))
-            return self._guarded.last_result
-
-        results = run_queries(request.operations, read_next)
-        if rest:
-            self._port.reply(select(request, rest), results[-len(rest) :])
+            self._call("on_read", request, group, own)
 
     def on_applied(self, group: GroupId, token: _Token | float, results: Sequence[Result]) -> None:
         if not isinstance(token, _Token):
