@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from .errors import Code
-from .plugin import Cancel, Failure, Moment, Operation, Result, SessionId
+from .plugin import Cancel, Failure, Moment, Operation, Result, StateMachine
 
 DROPPED = Failure(Code.UNSUPPORTED, "the plugin was removed, with the effect of this operation")
 """Takes the place of a removed plugin's stored responses."""
@@ -38,7 +38,7 @@ def unread_operation(data: msgspec.Raw) -> Operation:
         return Operation()
 
 
-class AbsentMachine:
+class AbsentMachine(StateMachine):
     """Keeps the chunks of a snapshot, because a node must store a received one unchanged."""
 
     def __init__(self) -> None:
@@ -50,9 +50,6 @@ class AbsentMachine:
     def query(self, moment: Moment, query: Any) -> Result:
         return DROPPED
 
-    def end_session(self, moment: Moment, session: SessionId, limit: int) -> int:
-        return 0
-
     def snapshot(self) -> Iterable[bytes]:
         return self._chunks
 
@@ -61,8 +58,3 @@ class AbsentMachine:
 
     def size(self) -> int:
         return 0
-
-    def _ignore(self, *arguments: Any, **named: Any) -> None:
-        pass
-
-    cancel = wait_state = restored = check = _ignore

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from ..errors import Code
-from ..plugin import Failure, Moment, Result, SessionId
+from ..plugin import Failure, Moment, Result, StateMachine
 from ..replica import Replica
 from .deadlines import BUCKET_US, Deadlines
 from .messages import (
@@ -94,7 +94,7 @@ def parse_number(value: bytes) -> int | None:
     return number if -INTEGER_MAX - 1 <= number <= INTEGER_MAX else None
 
 
-class CacheMachine:
+class CacheMachine(StateMachine):
     """Applies the operations of `messages.py`.
 
     `unsaved` holds committed writes that the external store may not have yet. `cleared` is shared
@@ -218,15 +218,6 @@ class CacheMachine:
                 return NOW_VOLATILE
         return self._apply[kind](moment, operation)
 
-    def end_session(self, moment: Moment, session: SessionId, limit: int) -> int:
-        return 0
-
-    def cancel(self, moment: Moment, result: Result) -> None:
-        """Writes cannot be cancelled."""
-
-    def wait_state(self, moment: Moment, session: SessionId, number: int) -> Result | None:
-        return None
-
     def deadlines_pending(self) -> bool:
         return bool(self.deadlines.buckets)
 
@@ -260,9 +251,6 @@ class CacheMachine:
                 self._put((cache, key), row)
         for keep in decoded.unsaved:
             self._add_unsaved(RowToSave(*keep))
-
-    def restored(self) -> None:
-        """`restore` has already built the indexes."""
 
     def on_new_cluster(self) -> None:
         """Called by a restore or a recovery, whose groups may be from different moments."""

@@ -15,7 +15,7 @@ import msgspec
 
 from .. import features
 from ..errors import Code
-from ..plugin import CONTROL, Failure, Moment, Result, SessionId
+from ..plugin import CONTROL, Failure, Moment, Result, StateMachine
 from ..records import Configuration, GroupId, Member, NodeId
 from ..replica import Replica
 from .balance import place_evenly
@@ -91,7 +91,7 @@ def endpoints_of(member: Member) -> tuple[str, str, str]:
     return member.client_endpoint, member.peer_endpoint, member.publish_endpoint
 
 
-class PlacementTable:
+class PlacementTable(StateMachine):
     """The state machine. `changes` is a local counter that wakes the plugin; it is not
     replicated."""
 
@@ -267,15 +267,6 @@ class PlacementTable:
                 del self.nodes[row.node]
 
     # --- the rest of a state machine ------------------------------------------------------------
-
-    def end_session(self, moment: Moment, session: SessionId, limit: int) -> int:
-        return 0
-
-    def cancel(self, moment: Moment, result: Result) -> None:
-        """Placement operations have no session, so there is nothing to cancel."""
-
-    def wait_state(self, moment: Moment, session: SessionId, number: int) -> Result | None:
-        return None
 
     def size(self) -> int:
         return 1 + len(self.nodes) + len(self.groups)

@@ -71,7 +71,7 @@ class Session(msgspec.Struct, array_like=True, frozen=True, gc=False):
     name: str
 
 
-class SessionTable:
+class SessionTable(StateMachine):
     """Tracks sessions and their deadlines. Call `attach` before applying anything."""
 
     def __init__(self) -> None:
@@ -113,15 +113,6 @@ class SessionTable:
             if len(listed) == 10_000 or size > LIST_BYTES_MAX:
                 break
         return SessionList(tuple(listed))
-
-    def end_session(self, moment: Moment, session: SessionId, limit: int) -> int:
-        return 0
-
-    def cancel(self, moment: Moment, result: Result) -> None:
-        """Session operations cannot be undone; they are idempotent instead."""
-
-    def wait_state(self, moment: Moment, session: SessionId, number: int) -> Result | None:
-        return None
 
     def alive(self, session: SessionId, client: ClientId) -> bool:
         found = self.sessions.get(session)
@@ -194,9 +185,6 @@ class SessionTable:
             self.by_client[session.client] = session.number
             heapq.heappush(self._heap, (session.deadline_us, session.number))
         self.ending.update(ending)
-
-    def restored(self) -> None:
-        """Nothing to do: `restore` builds the indexes."""
 
     def size(self) -> int:
         return len(self.sessions) + len(self.ending)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from ..coordination.table import CoordinationTable
 from ..errors import Code
 from ..lock.table import LockTable
-from ..plugin import Failure, Moment, Result, SessionId
+from ..plugin import Failure, Moment, Result, SessionId, StateMachine
 from ..replica import SESSIONS, Replica
 from ..scopes import FIRST_USER, LAST_USER
 from ..session.machine import SessionTable
@@ -38,7 +38,7 @@ _TAKEN = Failure(Code.SETTINGS_DIFFER, "another user has this key or token")
 _decode = msgspec.msgpack.Decoder(tuple[int, int, int, list[User]]).decode
 
 
-class UserTable:
+class UserTable(StateMachine):
     def __init__(self) -> None:
         self.revision = 0
         self.removed_at = 0
@@ -166,15 +166,6 @@ class UserTable:
         names = sorted(name for name in self._users if name > query.after)[:PAGE]
         return UserList(tuple(self._users[name] for name in names), self.revision)
 
-    def end_session(self, moment: Moment, session: SessionId, limit: int) -> int:
-        return 0
-
-    def cancel(self, moment: Moment, result: Result) -> None:
-        """Changes to users cannot be cancelled."""
-
-    def wait_state(self, moment: Moment, session: SessionId, number: int) -> Result | None:
-        return None
-
     def snapshot(self) -> Iterable[bytes]:
         """Nothing until the first change, so that version 1 nodes produce the same bytes."""
         head, users = (self.revision, self.removed_at, self._last_id), list(self._users.values())
@@ -185,9 +176,6 @@ class UserTable:
         self.revision, self.removed_at, self._last_id, users = _decode(chunk)
         for user in users:
             self._store(user)
-
-    def restored(self) -> None:
-        """`restore` builds the indexes."""
 
     def size(self) -> int:
         return len(self._users)

@@ -14,7 +14,7 @@ from ....protocols.plugin import (
     Query,
     Replicated,
     Result,
-    SessionId,
+    StateMachine,
 )
 
 
@@ -50,7 +50,7 @@ class Visits(Result, frozen=True, tag=1):
     total: int
 
 
-class CounterMachine:
+class CounterMachine(StateMachine):
     def __init__(self, value: type[Value | ValueHere | Visits]) -> None:
         self.total = 0
         self._value = value
@@ -64,23 +64,11 @@ class CounterMachine:
     def query(self, moment: Moment, query: Any) -> Result:
         return self._value(self.total)
 
-    def end_session(self, moment: Moment, session: SessionId, limit: int) -> int:
-        return 0
-
-    def cancel(self, moment: Moment, result: Result) -> None:
-        """Increments are not undone."""
-
-    def wait_state(self, moment: Moment, session: SessionId, number: int) -> Result | None:
-        return None
-
     def snapshot(self) -> Iterable[bytes]:
         return [self.total.to_bytes(16, "big")]
 
     def restore(self, chunk: bytes) -> None:
         self.total = int.from_bytes(chunk, "big")
-
-    def restored(self) -> None:
-        """Nothing to rebuild."""
 
     def size(self) -> int:
         return 1

@@ -16,7 +16,7 @@ from typing import Any
 
 from ...body_files import Blocks, BodyFile
 from ...errors import Code
-from ...plugin import Failure, Moment, Result, SessionId
+from ...plugin import Failure, Moment, Result, StateMachine
 from ...replica import Replica
 from ..messages import (
     IDS_PER_OPERATION,
@@ -77,7 +77,7 @@ _TABLE_FULL = Failure(
 _NOT_READ = Failure(Code.MALFORMED, "only the leader's plugin answers this")
 
 
-class QueueTable:
+class QueueTable(StateMachine):
     """All queues of a partition. `dirty` names those that changed since the plugin last checked for
     possible leases and finished waits."""
 
@@ -343,15 +343,6 @@ class QueueTable:
         return Compact(number, kept), lost
 
     # --- state machine interface ----------------------------------------------------------------
-
-    def end_session(self, moment: Moment, session: SessionId, limit: int) -> int:
-        return 0
-
-    def cancel(self, moment: Moment, result: Result) -> None:
-        """Partitions do not support `Cancel`."""
-
-    def wait_state(self, moment: Moment, session: SessionId, number: int) -> Result | None:
-        return None
 
     def snapshot(self) -> Iterable[bytes]:
         return snapshot.capture(self.queues, self.shared)

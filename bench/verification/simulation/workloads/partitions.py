@@ -11,7 +11,7 @@ from typing import Any
 from .....clients.core.plugin import ClientPlugin
 from .....protocols.errors import Code, definite
 from .....protocols.placement.ring import partition_of
-from .....protocols.plugin import Failure, GroupId, Notification, Query, Result
+from .....protocols.plugin import Failure, GroupId, Query, Result
 from ..checkers.counter import CounterChecker
 from ..checkers.suite import Checkers
 from ..client import SimulatedClient
@@ -109,9 +109,6 @@ class PartitionWorkload(Workload, ClientPlugin):
 
     # The client-side plugin
 
-    def flush(self, now: float) -> None:
-        """Nothing is batched."""
-
     def groups(self) -> list[GroupId]:
         return self._wanted
 
@@ -130,19 +127,10 @@ class PartitionWorkload(Workload, ClientPlugin):
         elif not isinstance(result, Failure) or not definite(result.code):
             raise Violation(f"{self.client.name} was answered {result}")
 
-    def on_notification(self, notification: Notification, now: float) -> None:
-        """The counter sends no notifications."""
-
     def on_leader(self, group: GroupId, term: int, now: float) -> None:
         if term < self._terms.get(group, 0):
             raise Violation(f"{self.client.name}: group {group} went back to term {term}")
         self._terms[group] = term
-
-    def deadline(self) -> float | None:
-        return None
-
-    def on_deadline(self, now: float) -> None:
-        """No timers are used."""
 
     def close(self, now: float) -> None:
         """Submit one last increment while the client closes."""
