@@ -19,6 +19,18 @@ from .records import Configuration
 from .versions import Versions, check_support, cluster_version, is_removable, removals, stage_of
 
 
+def machines_of(plugins: Sequence[Plugin], group: GroupId) -> dict[str, StateMachine]:
+    """Fresh machines of the plugins placed in a group."""
+    placement = "control" if group == CONTROL else "partitioned"
+    machines = {}
+    for plugin in plugins:
+        with blaming(plugin.name, plugin, "machine"):
+            machine = plugin.machine(group) if plugin.placement == placement else None
+        if machine is not None:
+            machines[plugin.name] = machine
+    return machines
+
+
 class Migrations:
     """Shared by a node's replicas. `initial` holds the versions the cluster was created with."""
 
@@ -56,19 +68,12 @@ class Migrations:
         may_skip = cluster_version(versions) >= features.REMOVABLE_PLUGINS
         if plugin not in self.third_party or (is_removed and may_skip):
             return AbsentMachine()
-        return self.empty(plugin, group)
+        return machines_of([self.third_party[plugin]], group).get(plugin)
 
     def require(self, versions: Versions) -> None:
         """Raises `UnsupportedVersion`."""
         if failure := check_support(self._supported, versions):
             raise UnsupportedVersion(failure.text)
-
-    def empty(self, name: str, group: GroupId) -> StateMachine | None:
-        """A third-party plugin's newest machine, if it has one in this group."""
-        plugin = self.third_party[name]
-        is_placed = (plugin.placement == "control") == (group == CONTROL)
-        with blaming(name, plugin, "machine"):
-            return plugin.machine(group) if is_placed else None
 
     def migrate(
         self, plugin: str, group: GroupId, machine: StateMachine, old: int | None, new: int

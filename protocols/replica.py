@@ -321,28 +321,19 @@ class Replica:
         Freeing a million records at once would stall the node. Only containers that the machines
         name are emptied; others may be shared. That must also break their reference cycles.
         """
-        large: list[Any] = [self.windows]
-        steps: list[Iterator[None]] = []
+        steps = [_free([self.windows])]
         for name, machine in self.machines.items():
-            release = getattr(machine, "release", None)
-            if release is not None and is_third_party(type(machine)):
-                steps.append(self._release_guarded(name, release))
-            elif release is not None:
-                released = release()
-                if isinstance(released, Iterator):
-                    steps.append(released)
-                else:
-                    large += released
+            release = getattr(machine, "release", list)
+            is_ours = not is_third_party(type(machine))
+            steps.append(_free(release()) if is_ours else self._release_guarded(name, release))
         self.machines.clear()
         self._pending.clear()
-        yield from _empty(large)
         for step in steps:
             yield from step
 
     def _release_guarded(self, plugin: str, release: Callable[[], Any]) -> Iterator[None]:
         try:
-            released = release()
-            yield from released if isinstance(released, Iterator) else _empty(released)
+            yield from _free(release())
         except Exception as error:
             self.on_fault(plugin, "release", error)
 
@@ -530,8 +521,11 @@ def _capture(plugin: str, machine: StateMachine) -> Iterator[bytes]:
     return checked()
 
 
-def _empty(containers: Iterable[Any]) -> Iterator[None]:
-    for records in containers:
+def _free(released: Iterable[Any]) -> Iterator[None]:
+    if isinstance(released, Iterator):
+        yield from released
+        return
+    for records in released:
         while records:
             if isinstance(records, list):
                 del records[-RELEASE_STEP:]

@@ -21,7 +21,7 @@ from ...protocols.bodies.settings import BodySettings
 from ...protocols.bodies.store import Bodies
 from ...protocols.body_files import FileName
 from ...protocols.commands import CommandCodec
-from ...protocols.migrations import Migrations
+from ...protocols.migrations import Migrations, machines_of
 from ...protocols.plugin import CONTROL, Plugin
 from ...protocols.raft.consensus.application import Application
 from ...protocols.raft.consensus.state.detector import ConnectionAge, no_connection
@@ -42,7 +42,7 @@ from ...protocols.registry import Registry
 from ...protocols.replica import DIGEST_OPERATIONS, SESSIONS, Replica, Replicas
 from ...protocols.users.messages import PLUGIN as USERS
 from ...protocols.versions import CLUSTER, CLUSTER_VERSION, Versions
-from .engine import Engine, machines_of
+from .engine import Engine
 
 RestoreSnapshot: TypeAlias = Callable[[Replica, Snapshot], None]
 """Loads a snapshot that the WAL refers to into an empty replica."""

@@ -27,7 +27,7 @@ from ...protocols.bodies.messages import MESSAGES as BODY_MESSAGES
 from ...protocols.bodies.service import BodyService
 from ...protocols.body_files import FileTask
 from ...protocols.errors import Code
-from ...protocols.faults import blaming, is_third_party
+from ...protocols.faults import is_third_party
 from ...protocols.log_plugin import LogPlugin
 from ...protocols.placement.machine import PlacementTable
 from ...protocols.plugin import (
@@ -553,15 +553,3 @@ class EnginePort:
 
     def stop(self, failure: Failure) -> None:
         self._engine._effects.stop = failure
-
-
-def machines_of(plugins: Sequence[Plugin], group: GroupId) -> dict[str, StateMachine]:
-    """Fresh machines of the plugins placed in a group."""
-    placement = "control" if group == CONTROL else "partitioned"
-    machines = {}
-    for plugin in plugins:
-        with blaming(plugin.name, plugin, "machine"):
-            machine = plugin.machine(group) if plugin.placement == placement else None
-        if machine is not None:
-            machines[plugin.name] = machine
-    return machines
