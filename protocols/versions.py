@@ -8,6 +8,7 @@ group's Raft configuration and rise only when every member supports them
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import lru_cache
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
@@ -85,6 +86,11 @@ def raised(in_force: Versions, nodes: Collection[Versions]) -> Versions:
         if common > version and name not in EXACT:
             in_force = tuple(sorted((dict(in_force) | {name: common}).items()))
     return in_force
+
+
+@lru_cache(maxsize=16)
+def can_rise(in_force: Versions, supported: Versions) -> bool:
+    return raised(in_force, [supported]) != in_force
 
 
 def common_versions(ours: Versions, others: Iterable[Versions]) -> Versions:

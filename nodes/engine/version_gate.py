@@ -10,7 +10,7 @@ from ...protocols.errors import Code
 from ...protocols.log_plugin import LogPlugin
 from ...protocols.plugin import CONTROL, Failure, GroupId, NodeId, Request
 from ...protocols.replica import Replica
-from ...protocols.versions import Versions, not_enabled, raised, stage_of, unsupported
+from ...protocols.versions import can_rise, not_enabled, stage_of, unsupported
 
 UPGRADING = Failure(Code.BUSY, "the group is switching to a new version; retry")
 
@@ -20,9 +20,6 @@ class VersionGate:
         self._node = node
         self._log = log
         self._replicas = replicas
-        self._newest: Versions = log.supported
-        """Versions in force under which every message of an enabled plugin passes."""
-        self._older: Versions = ()
 
     def failures(
         self, plugin: str, group: GroupId, messages: Sequence[object]
@@ -35,13 +32,9 @@ class VersionGate:
             plugin in replica.codec.third_party and self._awaits_removal(plugin, replica)
         ):
             return dict.fromkeys(range(len(messages)), self.refusal(plugin, group))
-        if replica.versions == self._newest:
+        supported = self._log.supported
+        if replica.versions == supported or not can_rise(replica.versions, supported):
             return {}
-        if replica.versions != self._older:
-            if raised(replica.versions, [self._log.supported]) == replica.versions:
-                self._newest = replica.versions
-            else:
-                self._older = replica.versions
         applied = dict(replica.versions)
         return {
             position: self.refusal(plugin, group, message)

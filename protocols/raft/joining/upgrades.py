@@ -24,6 +24,7 @@ from ...versions import (
     CLUSTER,
     Stage,
     Versions,
+    can_rise,
     cluster_version,
     is_upgrade,
     raised,
@@ -57,8 +58,6 @@ class Upgrades:
         self._poll = poll
         self._reports: dict[NodeId, tuple[int, Versions]] = {}
         self._polled = (0, 0)  # term and beat
-        self._settled: Versions = ()
-        """Versions in force that this node could not raise."""
         self._request: _Request | None = None
 
     def on_report(self, member: Member, supported: Versions) -> None:
@@ -91,11 +90,9 @@ class Upgrades:
         committed = control.replica.versions
         if self._request is not None:
             self._serve(self._request, control, beat)
-        elif control.role is Role.LEADER and committed not in ((), self._settled):
+        elif control.role is Role.LEADER and committed and can_rise(committed, self._supported):
             only_plugins = cluster_version(committed) == cluster_version(self._supported)
-            if raised(committed, [self._supported]) == committed:
-                self._settled = committed
-            elif only_plugins or control.settings.finishes_upgrades:
+            if only_plugins or control.settings.finishes_upgrades:
                 self._negotiate(control, beat)
         for group in awake:
             if group.replica.versions != committed:
