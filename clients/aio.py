@@ -17,8 +17,8 @@ from .cache.settings import CacheInfo, list_caches
 from .cache.write_backs import WriteBacks
 from .codecs import Codec
 from .config.key_files import KeyPath
-from .core.notifications import Listener
 from .core.plugin import ClientPlugin
+from .core.topics.listeners import Listener
 from .errors import CLOSED, CoterieError
 from .locks.barrier import AsyncBarrier
 from .locks.condition import AsyncCondition

@@ -76,7 +76,6 @@ class AsyncSubscription:
     def __init__(self, channel: Channel, subscriber: Subscriber, loads: Loads | None) -> None:
         self._channel = channel
         self._subscriber = subscriber
-        self._plugin = subscriber.plugin
         self._loads = loads
         self._taking = threading.RLock()
         self._started = False
@@ -90,7 +89,7 @@ class AsyncSubscription:
     async def _start(self) -> Self:
         if not self._started:
             self._started = True
-            request = SubscribeRequest(plugin=self._plugin, subscriber=self._subscriber)
+            request = SubscribeRequest(subscriber=self._subscriber)
             result_of(await self._channel.request(request, True))
         elif not self._subscriber.client:  # The first attempt has failed, or is still under way.
             raise CoterieError(NOT_ACTIVE)
@@ -114,9 +113,7 @@ class AsyncSubscription:
         while (taken := self._take()) is None:
             if deadline is not None and now() >= deadline:
                 raise Empty(f"the topic {self._subscriber.topic!r} had no message in time")
-            wait = WaitRequest(
-                plugin=self._plugin, subscriber=self._subscriber, waits=True, deadline=deadline
-            )
+            wait = WaitRequest(subscriber=self._subscriber, waits=True, deadline=deadline)
             result_of(await self._channel.request(wait, True))
         body, missed = taken
         try:
@@ -154,9 +151,7 @@ class AsyncSubscription:
     def _close(self) -> None:
         if self._started and not self._closed:
             self._closed = True
-            self._channel.submit_soon(
-                UnsubscribeRequest(plugin=self._plugin, subscriber=self._subscriber)
-            )
+            self._channel.submit_soon(UnsubscribeRequest(subscriber=self._subscriber))
 
     def __del__(self) -> None:
         if not sys.is_finalizing():

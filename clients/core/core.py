@@ -93,7 +93,6 @@ class Core:
         self.leader_handlers: list[Callable[[str, Sequence[tuple[int, int, int]], int], None]] = []
         """Called with a node's endpoint, the groups that it leads and the partition count."""
         self.listeners: dict[str, Callable[[Sequence[Any]], None]] = {}
-        """By plugin, who gets its notifications besides its client plugin."""
         self._codec = codec
         self._node_handlers: dict[str, NodeHandler] = {}
         self._capacity = CALLS_MAX

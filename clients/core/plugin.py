@@ -21,6 +21,8 @@ class ClientPort(Protocol):
     client: int
     """This client's id. It is a secret."""
     closing: bool
+    listeners: dict[str, Callable[[Sequence[Any]], None]]
+    """By plugin, who gets its notifications besides its client plugin."""
 
     @property
     def partitions(self) -> int:

@@ -7,6 +7,7 @@ from ....protocols.topic.messages import FEED_S, PLUGIN, Publish, Relayed
 from ...errors import CLOSED, CoterieError
 from ..plugin import NEVER, Call, ClientPlugin, ClientPort, Deadlines, next_keepalive
 from .feed import Feed
+from .listeners import Listener, Listeners
 from .publisher import Publisher
 from .records import PublishRequest, SubscribeRequest, UnsubscribeRequest, WaitRequest
 
@@ -27,6 +28,7 @@ class TopicClientPlugin(ClientPlugin):
         self._acknowledge_bytes = acknowledge_bytes
         self._publishers: dict[GroupId, Publisher] = {}
         self._feeds: dict[GroupId, Feed] = {}
+        self._listeners = Listeners(core)
         self._unrouted: list[PublishRequest | SubscribeRequest] = []
         """They wait for the partition count."""
         self._probing = False
@@ -43,6 +45,10 @@ class TopicClientPlugin(ClientPlugin):
         elif isinstance(call, UnsubscribeRequest):
             self._unsubscribe(call)
             self._core.complete(call, None)
+        elif isinstance(call, SubscribeRequest) and isinstance(call.subscriber, Listener):
+            self._listeners.subscribe(call.subscriber)
+            self._contact_nodes(now)
+            self._core.complete(call, None)
         else:
             assert isinstance(call, PublishRequest | SubscribeRequest)
             self._unrouted.append(call)
@@ -57,7 +63,9 @@ class TopicClientPlugin(ClientPlugin):
     def _unsubscribe(self, call: SubscribeRequest | UnsubscribeRequest) -> None:
         subscriber = call.subscriber
         error = CoterieError(UNSUBSCRIBED)
-        if subscriber.client == self._core.client:
+        if isinstance(subscriber, Listener):
+            self._listeners.unsubscribe(subscriber, error)
+        elif subscriber.client == self._core.client:
             self._feeds[self._core.group_of(subscriber.key)].unsubscribe(subscriber, error)
         subscriber.ended = error
         subscriber.buffer.clear()
@@ -114,6 +122,13 @@ class TopicClientPlugin(ClientPlugin):
         self._renew_at = next_keepalive(now, RENEW_S) if active else NEVER
         for feed in active:
             feed.renew()
+        self._contact_nodes(now)
+
+    def _contact_nodes(self, now: float) -> None:
+        """Any node may become the leader, and it can notify only a client that has contacted it."""
+        if self._listeners.active:
+            self._renew_at = min(self._renew_at, next_keepalive(now, RENEW_S))
+            self._core.watch_leaders(now)
 
     # The interface of a client plugin
 
@@ -136,6 +151,7 @@ class TopicClientPlugin(ClientPlugin):
             self._feeds[notification.group].on_notification(notification)
 
     def on_leader(self, group: GroupId, term: int, now: float) -> None:
+        self._contact_nodes(now)
         if group in self._feeds:
             self._feeds[group].renew()
 
@@ -156,3 +172,5 @@ class TopicClientPlugin(ClientPlugin):
             publisher.fail_waiting(error)
         for feed in self._feeds.values():
             feed.close(now)
+        for listener in list(self._listeners.active):
+            self._listeners.unsubscribe(listener, error)

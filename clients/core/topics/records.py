@@ -24,9 +24,6 @@ class Subscriber:
     """One subscription. The core adds to its buffer, and one reader at a time may `take` from any
     thread: they share only the deque."""
 
-    plugin = PLUGIN
-    """The client plugin that fills it."""
-
     def __init__(self, topic: str, max_length: int, max_bytes: int, key: str = "") -> None:
         for name, limit in (("max_length", max_length), ("max_bytes", max_bytes)):
             if not isinstance(limit, int) or not 1 <= limit < 1 << 63:
