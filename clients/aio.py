@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from types import TracebackType
-from typing import Any, TypeVar, overload
+from typing import Any, TypeVar, cast
 
-from ..protocols.plugin import Message, Query, Result
-from ..protocols.traits import Returns
+from ..protocols.plugin import Message
+from ..protocols.traits import Returning
 from . import plugin_calls
 from .arguments import Duration
 from .cache.cache import AsyncCache
@@ -40,7 +40,7 @@ from .runtime.handle import Handle
 from .settings import settings
 from .topics import MAX_BYTES, MAX_LENGTH, AsyncSubscription, AsyncTopic
 
-R = TypeVar("R", bound=Result)
+R = TypeVar("R", bound=Message)
 
 STATUS_S = 0.5
 """How long `status` waits for nodes that may be down."""
@@ -236,22 +236,14 @@ class AsyncClient:
         """
         return await LockInspector(self._channel).force_release(name)
 
-    @overload
     async def call(
         self,
         plugin: str,
-        request: Returns[R],
+        request: Returning[R],
         *,
         key: str | None = None,
         wait: Duration | None = 0.0,
-    ) -> R: ...
-    @overload
-    async def call(
-        self, plugin: str, request: Message, *, key: str | None = None, wait: Duration | None = 0.0
-    ) -> Message: ...
-    async def call(
-        self, plugin: str, request: Any, *, key: str | None = None, wait: Duration | None = 0.0
-    ) -> Any:
+    ) -> R:
         """Send an operation or query to a plugin and return its result.
 
         Args:
@@ -264,13 +256,9 @@ class AsyncClient:
             Timeout: The request would still block.
             CoterieError: The plugin is unknown, or returned a failure with this `code`.
         """
-        return await plugin_calls.call(self._channel, plugin, request, key, wait)
+        return cast(R, await plugin_calls.call(self._channel, plugin, request, key, wait))
 
-    @overload
-    async def call_all(self, plugin: str, query: Returns[R]) -> list[R]: ...
-    @overload
-    async def call_all(self, plugin: str, query: Query) -> list[Any]: ...
-    async def call_all(self, plugin: str, query: Any) -> Any:
+    async def call_all(self, plugin: str, query: Returning[R]) -> list[R]:
         """Send a query to every partition. Return all their results, or raise the first error."""
         return await plugin_calls.call_all(self._channel, plugin, query)
 

@@ -5,10 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TypeVar
 
-from ..protocols.plugin import Message, Query, Result
-from ..protocols.traits import Returns
 from .aio import AsyncClient
 from .arguments import Duration
 from .cache.cache import Cache
@@ -37,7 +35,6 @@ from .settings import settings
 from .topics import MAX_BYTES, MAX_LENGTH, Subscription, Topic
 
 T = TypeVar("T")
-R = TypeVar("R", bound=Result)
 
 
 class Client:
@@ -258,39 +255,9 @@ class Client:
     wait_graph = blocking(AsyncClient.wait_graph)
     force_release = blocking(AsyncClient.force_release)
     _graph = blocking(AsyncClient._graph)
+    call = blocking(AsyncClient.call)
+    call_all = blocking(AsyncClient.call_all)
     status = blocking(AsyncClient.status)
-
-    if TYPE_CHECKING:  # `blocking` would keep only the first overload.
-
-        @overload
-        def call(
-            self,
-            plugin: str,
-            request: Returns[R],
-            *,
-            key: str | None = None,
-            wait: Duration | None = 0.0,
-        ) -> R: ...
-        @overload
-        def call(
-            self,
-            plugin: str,
-            request: Message,
-            *,
-            key: str | None = None,
-            wait: Duration | None = 0.0,
-        ) -> Message: ...
-        def call(
-            self, plugin: str, request: Any, *, key: str | None = None, wait: Duration | None = 0.0
-        ) -> Any: ...
-        @overload
-        def call_all(self, plugin: str, query: Returns[R]) -> list[R]: ...
-        @overload
-        def call_all(self, plugin: str, query: Query) -> list[Any]: ...
-        def call_all(self, plugin: str, query: Any) -> Any: ...
-    else:
-        call = blocking(AsyncClient.call)
-        call_all = blocking(AsyncClient.call_all)
 
     def notifications(
         self, plugin: str, *, max_length: int = MAX_LENGTH, max_bytes: int = MAX_BYTES

@@ -48,6 +48,10 @@ class Message(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A message between nodes. Its `tag` is its wire code and must equal its position in
     `Plugin.messages`. Add fields only at the end, with defaults."""
 
+    if TYPE_CHECKING:
+
+        def __result__(self) -> Message: ...  # `traits.Returns` narrows it.
+
 
 class Operation(Message, frozen=True, forbid_unknown_fields=True):
     """A write requested by a client."""

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from operator import attrgetter
-from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
-from .plugin import Cancel, Message, Operation, Query, Result
+from .plugin import Cancel, Message, Operation, Query
 
 __all__ = ["ADMIN", "ANY_USER", "Returns", "declare", "reads", "writes"]
 
 M = TypeVar("M", bound=Message)
-R_co = TypeVar("R_co", bound=Result, covariant=True)
+R_co = TypeVar("R_co", bound=Message, covariant=True)
 
 READ, WRITE = "read", "write"
 
@@ -73,13 +73,25 @@ OVERWRITES: dict[type[Any], Callable[[Any], tuple[str, str]]] = {}
 REMOVALS: dict[type[Any], bool] = {}
 
 
-class Returns(Generic[R_co]):
-    """A request's second base class, which names its result: `class Add(Operation, Returns[Sum])`.
+class Returning(Protocol[R_co]):
+    """For type checkers: any message, and the result of a call with it."""
 
-    It is not an argument of `declare`, because type checkers cannot follow a class decorator.
-    """
+    def __result__(self) -> R_co: ...
 
-    __slots__ = ()
+
+if TYPE_CHECKING:  # At run time, a second struct base would reset the options of the first.
+
+    class Returns(Message, Generic[R_co], frozen=True):
+        def __result__(self) -> R_co: ...
+else:
+
+    class Returns(Generic[R_co]):
+        """A second base class that names a request's result: `class Add(Operation, Returns[Sum])`.
+
+        It is not an argument of `declare`, because type checkers cannot follow a class decorator.
+        """
+
+        __slots__ = ()
 
 
 def declare(
