@@ -80,7 +80,7 @@ class GuardedPort:
     ) -> None:
         self._name = plugin.name
         self._messages = plugin.round_trip
-        self._port = port
+        self._unguarded = port
         self._replicas = replicas
         self._log = log
         self.request: Request | None = None
@@ -90,7 +90,9 @@ class GuardedPort:
         self.submitted = 0
 
     def __getattr__(self, name: str) -> Any:
-        setattr(self, name, found := getattr(self._port, name))  # so that the next use is quick
+        setattr(
+            self, name, found := getattr(self._unguarded, name)
+        )  # so that the next use is quick
         return found
 
     def is_disabled(self, group: GroupId) -> bool:
@@ -98,23 +100,23 @@ class GuardedPort:
         return group in self._replicas and self._name in self._replicas[group].disabled
 
     def machine(self, group: GroupId) -> Any:
-        return self._make(group) if self.is_disabled(group) else self._port.machine(group)
+        return self._make(group) if self.is_disabled(group) else self._unguarded.machine(group)
 
     def leader(self, group: GroupId) -> tuple[NodeId | None, int]:
-        leader, term = self._port.leader(group)
+        leader, term = self._unguarded.leader(group)
         return None if self.is_disabled(group) else leader, term
 
     def send(self, to: NodeId, message: Message) -> None:
-        self._port.send(to, self._messages.copy(message, Message))
+        self._unguarded.send(to, self._messages.copy(message, Message))
 
     def publish(self, topic: bytes, message: Message) -> None:
-        self._port.publish(bytes(topic), self._messages.copy(message, Message))
+        self._unguarded.publish(bytes(topic), self._messages.copy(message, Message))
 
     def reply(self, request: Request, results: Sequence[Result | Exception]) -> None:
         if not isinstance(request, Request) or len(results) != len(request.operations):
             raise TypeError("reply() takes a request, and one result for each of its operations")
         if results:
-            self._port.reply(request, list(map(self._checked, request.operations, results)))
+            self._unguarded.reply(request, list(map(self._checked, request.operations, results)))
 
     def query(self, machine: Any, moment: Any, query: Query) -> Any:
         """A frame batches unrelated queries, so each one fails alone."""
@@ -138,7 +140,7 @@ class GuardedPort:
         return failure
 
     def read(self, group: GroupId, token: Any) -> None:
-        self._port.read(group, self._wrap(token, is_read=True))
+        self._unguarded.read(group, self._wrap(token, is_read=True))
 
     def propose(self, group: GroupId, command: Command, token: Any) -> None:
         self.submit(group, command, self._wrap(token, is_read=False))
@@ -152,9 +154,9 @@ class GuardedPort:
             command = self._as_followers_read(command)
         except Exception as error:
             failure = self._log.report(self._name, "a proposal", error.with_traceback(None))
-            self._port.failed(self._name, group, token, failure)
+            self._unguarded.failed(self._name, group, token, failure)
         else:
-            self._port.propose(group, command, token)
+            self._unguarded.propose(group, command, token)
 
     def _as_followers_read(self, command: Command) -> Command:
         received = self.received
@@ -209,18 +211,18 @@ class Guard:
             return default
 
     def _call(self, hook: str, request: Request | None, *arguments: Any) -> None:
-        port = self._guarded
+        port = self.port
         outer, port.request, submitted = port.request, request, port.submitted
         try:
             getattr(self._plugin, hook)(*arguments)
         except Exception as error:
             if request is None:
                 self._log.report(self.name, hook, error)
-                self._paused_until_s = self._port.now() + RETRY_S
+                self._paused_until_s = self._unguarded.now() + RETRY_S
             elif hook != "on_request" or port.submitted != submitted:  # It may have had effects.
                 port.reply(request, [error] * len(request.operations))
             elif len(request.operations) == 1:
-                self._port.reply(request, [self._log.report(self.name, hook, error)])
+                self._unguarded.reply(request, [self._log.report(self.name, hook, error)])
             else:  # A frame batches unrelated calls.
                 for position in range(len(request.operations)):
                     self.on_request(select(request, [position]))
@@ -228,36 +230,36 @@ class Guard:
             port.request = outer
 
     def start(self, port: Port) -> None:
-        self._port = port
-        self._guarded = GuardedPort(self, port, self._replicas, self._log)
+        self._unguarded = port
+        self.port = GuardedPort(self, port, self._replicas, self._log)
         self._timed = TimedOperations(self.name, port, self._replicas)
-        self._call("start", None, self._guarded)
+        self._call("start", None, self.port)
 
     def on_request(self, request: Request) -> None:
-        received = self._guarded.received = Replicated.command(self._plugin, request)
+        received = self.port.received = Replicated.command(self._plugin, request)
         received.operations = [one for one in request.operations if isinstance(one, Operation)]
         self._call("on_request", request, request)
-        self._guarded.received = None
+        self.port.received = None
 
     def on_read(self, group: GroupId, token: _Token) -> None:
-        lag_us = self._port.log_time_us(group) - self._port.moment(group).time_us
+        lag_us = self._unguarded.log_time_us(group) - self._unguarded.moment(group).time_us
         try:
             self._read(group, token, max(0, lag_us) if self._can_write() else 0)
         except NeedsTime:
-            self._port.propose(group, leader_command(SESSIONS, []), token)
+            self._unguarded.propose(group, leader_command(SESSIONS, []), token)
 
     def _read(self, group: GroupId, token: _Token, lag_us: int = 0) -> None:
         own, request, _ = token
         machine = self._replicas[group].machines.get(self.name)
-        if self._guarded.is_disabled(group):  # since the read began
+        if self.port.is_disabled(group):  # since the read began
             self.on_failed(group, token, UPGRADING)
         elif self._has_plain_reads and type(own) is Request:
-            moment = WatchedMoment(self._port.moment(group), lag_us)
-            results = run_queries(own.operations, partial(self._guarded.query, machine, moment))
+            moment = WatchedMoment(self._unguarded.moment(group), lag_us)
+            results = run_queries(own.operations, partial(self.port.query, machine, moment))
             if any(map(would_block, results)):  # The plugin may hold these.
                 self._call("_reply_to_queries", own, own, results)
             else:
-                self._port.reply(own, results)
+                self._unguarded.reply(own, results)
         elif lag_us > STALE_US:
             raise NeedsTime
         else:
@@ -290,14 +292,14 @@ class Guard:
     def on_changed(self, group: GroupId) -> None:
         """Show enabling and removal as a change of leader, at which a plugin resets local state."""
         if group in self._lives and self._lives[group] != self._life(group):
-            leader, term = self._guarded.leader(group)
+            leader, term = self.port.leader(group)
             self.on_leader(group, None, term)
             if leader is not None:
                 self.on_leader(group, leader, term)
 
     def _life(self, group: GroupId) -> int | None:
         """The plugin's earlier removals, or None while it does not run."""
-        if group not in self._replicas or self._guarded.is_disabled(group):
+        if group not in self._replicas or self.port.is_disabled(group):
             return None
         return stage_of(self._replicas[group].versions, self.name).removals
 
@@ -311,10 +313,10 @@ class Guard:
     def on_deadline(self) -> None:
         for group, operations, pause_s in self._timed.take_due():
             if self._can_write():
-                self._guarded.submit(group, leader_command(self.name, operations), pause_s)
+                self.port.submit(group, leader_command(self.name, operations), pause_s)
             else:
                 self._timed.on_finished(group, pause_s)
-        if self._own_deadline() <= self._port.now():
+        if self._own_deadline() <= self._unguarded.now():
             self._call("on_deadline", None)
 
     def flush(self) -> None:
