@@ -12,12 +12,11 @@ from typing import Any, Literal
 import msgspec
 
 from ...clients.sync import Client
-from ..harness.loops import repeat
+from ..harness.loops import repeat, warm_up
 from ..harness.processes import Worker, expect_all
 from ..harness.worker import Parent
 
 PROCESSES = 16
-WARM_UP_S = 0.05
 LOCK_TIMEOUT_S = 30
 
 Kind = Literal["get", "set", "put", "lock"]
@@ -53,7 +52,7 @@ def run(load: ProcessLoad, parent: Parent) -> float:
 
     connect = _redis if load.urls[0].startswith("redis:") else _coterie
     with connect(load, key) as calls:
-        repeat(calls[load.kind], WARM_UP_S)
+        warm_up(calls[load.kind])
         parent.ready()
         count = repeat(calls[load.kind], load.seconds)
         parent.done()

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, TypeAlias
 import msgspec
 
 from ..harness.figures import milliseconds
-from ..harness.loops import Operation, repeat, repeat_in_tasks, schedule
+from ..harness.loops import WARM_UP_CALLS, Operation, repeat, repeat_in_tasks, schedule, warm_up
 from ..harness.processes import Worker
 from ..harness.worker import Parent
 from ..workloads.zipf import Keys
@@ -40,7 +40,7 @@ BACKLOG_TASKS, BACKLOG_BATCH = 4, 100
 JOBS_PER_SECOND = 5_000
 """What one worker drains for each second of `--seconds`."""
 HEAP_PERIOD_S = 0.25
-WARM_UP_S = 0.2
+WARM_UP_ROUNDS = 10
 WAIT_S = 30.0
 _STAMP = struct.Struct("d")
 
@@ -70,15 +70,14 @@ def zipf_batches() -> list[list[str]]:
 
 def blocking_rate(call: Call, seconds: float) -> float:
     """Return the calls per second of this thread."""
-    call()  # connects
-    repeat(call, min(seconds, WARM_UP_S))
+    warm_up(call)
     return repeat(call, seconds).per_s
 
 
 async def task_rate(calls: Sequence[Operation], seconds: float) -> float:
     """Repeat each call in a task of its own, and return the total calls per second."""
-    for warm_up_s in (0, min(seconds, WARM_UP_S)):  # the first round connects
-        await repeat_in_tasks(calls, warm_up_s)
+    for _ in range(max(WARM_UP_ROUNDS, WARM_UP_CALLS // len(calls))):
+        await repeat_in_tasks(calls, 0)
     return (await repeat_in_tasks(calls, seconds)).per_s
 
 
@@ -196,8 +195,8 @@ async def delivery_ms(
     Puts start on schedule, whether or not earlier ones have returned. Acks run in the background.
     """
     clock = time.perf_counter
-    warm_up = RATE  # a whole second, since prefetch buffers adapt to the rate
-    count = warm_up + round(RATE * seconds)
+    skipped = RATE  # a whole second, since prefetch buffers adapt to the rate
+    count = skipped + round(RATE * seconds)
     latencies = []
 
     async def send() -> None:
@@ -216,7 +215,7 @@ async def delivery_ms(
             body, message = await receive()
             latencies.append(clock() - _STAMP.unpack_from(body)[0])
             tasks.create_task(settle(message))
-    return milliseconds(sorted(latencies[warm_up:]), 0.5)
+    return milliseconds(sorted(latencies[skipped:]), 0.5)
 
 
 async def backlog_figures(

@@ -19,6 +19,8 @@ import msgspec
 from .worker import Parent
 
 WARM_UP_S = 1.0
+WARM_UP_CALLS = 100
+"""A blocking client reaches its full speed after a number of calls, however long they take."""
 
 Operation: TypeAlias = Callable[[], Awaitable[object]]
 Record: TypeAlias = Callable[[float], None]
@@ -65,6 +67,11 @@ class Count(NamedTuple):
     @property
     def per_s(self) -> float:
         return self.calls / self.elapsed_s
+
+
+def warm_up(call: Callable[[], object]) -> None:
+    for _ in range(WARM_UP_CALLS):
+        call()
 
 
 def repeat(call: Callable[[], object], seconds: float) -> Count:

@@ -38,12 +38,8 @@ WARM_UP = 16
 """Calls made through the loop first, so that a short-lived client opens no extra connections."""
 
 PAUSE = 256
-"""Calls made through the loop after two threads met here, because it batches them, or after
-repeated timeouts."""
-
-SHORT_PAUSE, HEALTHY = 8, 32
-"""The pause after a timeout that followed so many responses. A call through the loop costs three
-times as much, and one stall of a busy node makes all its clients time out."""
+"""Calls made through the loop after two threads met here, because it batches them. Also the
+limit of the backoff."""
 
 FRAME_BYTES_MAX = 64 * 1024
 """A larger request gains little and would be costly to send twice."""
@@ -89,8 +85,9 @@ class DirectPath:
         self._user: dict[int, object] = {}
         """A try-lock that records its holder, under the key 0, in the same atomic step."""
         self._skip = WARM_UP
-        self._responses = HEALTHY
-        """Since the last timeout."""
+        self._backoff = 0
+        """The pause after the next timeout. Timeouts double it and responses count it down. So a
+        stall costs no pause, but a node that is always late does not get every request twice."""
         self._read_numbers = itertools.count(1 << 62)
         self._closed = False
 
@@ -217,14 +214,14 @@ class DirectPath:
         if frame:
             reply: Any = core.direct.outbox.codec.decode(frame, core.nodes.cluster, _RESPONSES)[2]
             if reply.sequences == sequences:
-                self._responses += 1
+                if self._backoff:
+                    self._backoff -= 1
                 return reply.results[0]
         self._pause()
         return None
 
     def _pause(self) -> None:
-        self._skip = min(SHORT_PAUSE, PAUSE) if self._responses >= HEALTHY else PAUSE
-        self._responses = 0
+        self._skip, self._backoff = self._backoff, min(2 * (self._backoff + 1), PAUSE)
         self._sockets.close()
 
 

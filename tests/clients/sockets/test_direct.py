@@ -124,8 +124,10 @@ def test_a_write_whose_response_is_lost_is_applied_once(client, name, intercept)
 
 def test_only_repeated_timeouts_pause_direct_calls_for_long(client, name, intercept, monkeypatch):
     path, cache = client._thread._direct, client.cache(name)
-    monkeypatch.setattr(direct, "PAUSE", 20)
-    for pause in direct.SHORT_PAUSE, 20:
+    monkeypatch.setattr(direct, "PAUSE", 8)
+    for responses, pause in (0, 0), (2, 0), (0, 2), (0, 6), (0, 8), (8, 0):
+        for _ in range(responses):
+            intercept(lambda: cache.incr("n"), lambda frame: frame)
         intercept(lambda: cache.incr("n"), lambda _: b"")
         assert path._skip == pause
 
