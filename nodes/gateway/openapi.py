@@ -7,10 +7,15 @@ from typing import Annotated, Any
 
 import msgspec
 
+from .operation_ids import OPERATION_IDS
 from .routing import Content, Route
 
 REF = "#/components/schemas/{name}"
 JSON = "application/json"
+BINARY = "application/octet-stream"
+UNTYPED = {JSON: {"type": "object"}, BINARY: {"type": "string", "format": "binary"}}
+"""Schemas by content type. Any other content is text."""
+FORMATS = {"integer": "int64", "number": "double"}
 FAILURES: dict[int, str] = {
     400: "The request is invalid; see the message",
     401: "The token is missing or wrong",
@@ -73,18 +78,25 @@ def _operation(route: Route, kinds: dict[Any, dict[str, Any]]) -> dict[str, Any]
 
     def content(kind: Content) -> dict[str, Any]:
         if isinstance(kind, str):
-            return {text: {} for text in kind.split()}
+            return {
+                text: {"schema": UNTYPED.get(text, {"type": "string"})} for text in kind.split()
+            }
         return {JSON: {"schema": kinds.setdefault(kind, {})}}
 
-    operation: dict[str, Any] = {"summary": route.summary}
+    operation: dict[str, Any] = {
+        "operationId": OPERATION_IDS[f"{route.method} {route.path}"],
+        "summary": route.summary,
+    }
     keyed = [IDEMPOTENCY_KEY] if route.method == "POST" and route.body else []
     if parameters := [*route.parameters, *keyed]:
         operation["parameters"] = parameters
     if isinstance(route.body, str):
-        binary: dict[str, Any] = {"application/octet-stream": {"schema": {}}}
+        binary = content(BINARY)
         operation["requestBody"] = {"required": True, "description": route.body, "content": binary}
     elif route.body:
-        operation["requestBody"] = {"required": False, "content": content(route.body)}
+        fields = () if route.body is dict else msgspec.structs.fields(route.body)
+        required = any(field.required for field in fields)  # no body counts as {}
+        operation["requestBody"] = {"required": required, "content": content(route.body)}
     responses = operation["responses"] = {
         str(status): {"description": "Success", "content": content(kind)}
         for status, kind in route.returns.items()
@@ -93,6 +105,18 @@ def _operation(route: Route, kinds: dict[Any, dict[str, Any]]) -> dict[str, Any]
         failure = {"description": FAILURES[status], "content": content(Error)}
         responses.setdefault(str(status), failure)
     return operation
+
+
+def _with_formats(part: Any) -> Any:
+    """Without a format, generators for Java and Go give tokens and times only 32 bits."""
+    if isinstance(part, list):
+        return [_with_formats(item) for item in part]
+    if not isinstance(part, dict):
+        return part
+    copy = {key: _with_formats(value) for key, value in part.items()}
+    if isinstance(kind := part.get("type"), str) and kind in FORMATS:
+        copy["format"] = FORMATS[kind]
+    return copy
 
 
 def document(routes: Iterable[Route], version: str, token: bool) -> dict[str, Any]:
@@ -109,9 +133,9 @@ def document(routes: Iterable[Route], version: str, token: bool) -> dict[str, An
     return {
         "openapi": "3.1.0",
         "info": {"title": "coterie", "version": version},
-        "paths": described,
+        "paths": _with_formats(described),
         "components": {
-            "schemas": schemas,
+            "schemas": _with_formats(schemas),
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
     }

@@ -49,5 +49,12 @@ PERMISSIONS = {
     "/api/queue/resume": RULES,
     "/api/queue/purge": RULES,
     "/api/queue/redrive": RULES,
+    "/api/queue/configure": RULES,
+    "/api/queue/put": RULES,
+    "/api/queue/settle": RULES,
     "/api/cache/line": RULES,
+    "/api/cache/get": RULES,
+    "/api/cache/set": RULES,
+    "/api/cache/delete": RULES,
+    "/api/cache/incr": RULES,
 }

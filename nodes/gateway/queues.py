@@ -28,7 +28,7 @@ from .idempotency import IdempotencyCache, fingerprint
 from .locks import TOKEN_MAX, operation_number
 from .near_misses import has_stray_slash, is_mistyped_put
 from .openapi import name_parameter, parameter, query
-from .routing import Request, Response, route
+from .routing import BINARY_BYTES_MAX, Request, Response, route
 
 MANY_MAX = 1_000
 RECEIVED_MAX = 100
@@ -47,6 +47,7 @@ OPTIONS = (
     query(
         "group", "FIFO group: its messages are delivered one at a time", minLength=1, maxLength=255
     ),
+    query("headers", "the headers of each message, as a JSON object of strings"),
 )
 BODY = "The message, or a JSON list of them"
 ON_MESSAGE = "POST /queue/{name}/{message}"
@@ -165,22 +166,22 @@ class QueueRoutes:
         """Enqueue the body as one message, or a JSON array as an atomic batch. Strings in the array
         are stored as text, other values as JSON."""
         given = request.query
-        queue, key = self._cluster.queue(request.name), request.idempotency_key()
+        queue = self._cluster.queue(request.name)
         if is_mistyped_put(request.target.rest or "", request.body):
             await self._require_queue(request)
         delay, ttl = _number(given, "delay") or 0.0, _number(given, "ttl")
         priority = _number(given, "priority") or 0.0
         if priority % 1:
             raise HttpError(400, "BadRequest", f"priority must be an integer, not {priority:g}")
-        rows: list[Row] = []
+        options = delay, ttl, int(priority), None, given.get("group"), _headers(given)
         try:
-            for index, body in enumerate(_bodies(request)):
-                dedup_id = f"http-{fingerprint(request, 'put', key).hex()}-{index}" if key else None
-                group = given.get("group")
-                rows.append(make_row(body, delay, ttl, int(priority), dedup_id, group, None))
+            rows = [make_row(body, *options) for body in _bodies(request)]
         except ValueError as error:
             raise HttpError(400, "BadRequest", str(error)) from None
-        return Response(Put(await queue._put_rows(tuple(rows))))
+        if len(rows) * len(given.get("headers", "").encode()) > BINARY_BYTES_MAX:
+            text = f"the headers of all messages exceed {BINARY_BYTES_MAX} bytes; split the request"
+            raise HttpError(413, "TooLarge", text)
+        return Response(Put(await queue._put_rows(deduplicated(request, rows))))
 
     @route("POST /queue/{name}/receive", ReceivedList, NAME, body=ReceiveBody, errors=[404])
     async def receive(self, request: Request) -> Response:
@@ -259,6 +260,28 @@ class QueueRoutes:
         except StaleLease:
             text = f"message {message} was redelivered or removed; see GET /queue/NAME"
             raise HttpError(409, "StaleLease", text) from None
+
+
+def deduplicated(request: Request, rows: list[Row]) -> tuple[Row, ...]:
+    """Derive a `dedup_id` from the Idempotency-Key, if there is one, for each row that has none."""
+    key = request.idempotency_key()
+    if not key:
+        return tuple(rows)
+    digest = fingerprint(request, "put", key).hex()
+    return tuple(
+        msgspec.structs.replace(row, dedup_id=row.dedup_id or f"http-{digest}-{index}")
+        for index, row in enumerate(rows)
+    )
+
+
+def _headers(given: Mapping[str, str]) -> dict[str, str] | None:
+    if "headers" not in given:
+        return None
+    try:
+        return msgspec.json.decode(given["headers"], type=dict[str, str])
+    except (msgspec.DecodeError, UnicodeError) as error:
+        text = f"headers must be a JSON object of strings: {error}"
+        raise HttpError(400, "BadRequest", text) from None
 
 
 def _bodies(request: Request) -> list[bytes]:

@@ -25,6 +25,8 @@ B = TypeVar("B")
 H = TypeVar("H", bound=Callable[..., Awaitable[object]])
 BODY_BYTES_MAX = 64 * 1024
 BINARY_BYTES_MAX = 1024 * 1024
+BATCH_BYTES_MAX = 2 * BINARY_BYTES_MAX
+"""It holds the largest message or value in base64."""
 KEY = re.compile(r"[\x21-\x7e]{1,255}")
 
 
@@ -99,6 +101,7 @@ class Route(NamedTuple):
       those that every route, or every route with a body, has.
     - `parameters`: from `openapi.parameter`.
     - `body`: its JSON type, or the description of a binary body.
+    - `is_batch`: its JSON body holds many rows, so it may be large and waits like a binary one.
     """
 
     method: str
@@ -109,6 +112,7 @@ class Route(NamedTuple):
     errors: Sequence[int] = ()
     parameters: Sequence[Mapping[str, Any]] = ()
     body: type[Any] | str | None = None
+    is_batch: bool = False
 
     @property
     def open(self) -> bool:
@@ -121,6 +125,8 @@ class Route(NamedTuple):
 
     @property
     def body_bytes(self) -> int:
+        if self.is_batch:
+            return BATCH_BYTES_MAX
         return BINARY_BYTES_MAX if self.raw else BODY_BYTES_MAX
 
     def parse_query(self, query: str) -> dict[str, str]:
@@ -163,6 +169,7 @@ def route(
     *parameters: Mapping[str, Any],
     body: type[Any] | str | None = None,
     errors: Sequence[int] = (),
+    is_batch: bool = False,
 ) -> Callable[[H], H]:
     """Declare a method as the handler of "METHOD /path". Its docstring is the route's summary."""
     method, path = target.split()
@@ -170,7 +177,9 @@ def route(
 
     def declare(handler: Any) -> Any:
         summary = " ".join((handler.__doc__ or "").split()).removesuffix(".")
-        handler.route = Route(method, path, handler, summary, by_status, errors, parameters, body)
+        handler.route = Route(
+            method, path, handler, summary, by_status, errors, parameters, body, is_batch
+        )
         return handler
 
     return declare

@@ -32,6 +32,7 @@ from ..engine.engine import Engine
 from . import paths
 from .about import VERSION, About
 from .acceptor import Acceptor
+from .cache_batches import CacheBatchRoutes
 from .caches import CacheRoutes
 from .certificate import Certificate
 from .cluster import Cluster
@@ -52,6 +53,7 @@ from .openapi import document
 from .pacing import BULK_IN_FLIGHT_BYTES, BulkWindow, Pacer
 from .permissions import ADMIN, FILTERED, PERMISSIONS, PUBLIC
 from .plugins import PluginRoutes
+from .queue_batches import QueueBatchRoutes
 from .queues import QueueRoutes
 from .routing import Request, Response, Route, routes_of
 from .sessions import SessionRoutes
@@ -185,11 +187,13 @@ class Gateway:
             LockRoutes(cluster, sessions),
             TransactionRoutes(cluster, sessions, self._idempotency),
             QueueRoutes(cluster, self._idempotency),
+            QueueBatchRoutes(cluster, self._idempotency),
             TopicRoutes(cluster, self._idempotency, self._streams, self._pacer),
             CacheRoutes(cluster),
+            CacheBatchRoutes(cluster, self._idempotency),
             PluginRoutes(cluster, self._idempotency, self._plugins),
             LockViews(cluster, self._replica),
-            QueueViews(cluster, self._queues),
+            QueueViews(cluster, self._queues, self._idempotency),
             CacheViews(cluster, self._caches, self._replica),
         )
 
@@ -272,7 +276,7 @@ class Gateway:
             body = await _body(request, route, self._uploads, held) if takes_body else b""
             query = route.parse_query(target.query)
             checked = Request(route.method, target, headers, body, message, rights, query)
-            if route.raw:
+            if route.raw or route.is_batch:
                 await held.enter_async_context(self._passed_on.room(len(body)))
             else:
                 await held.aclose()  # A long poll must not keep the room of its JSON body.

@@ -12,10 +12,15 @@ import msgspec
 
 from ....clients.arguments import check_name
 from ..errors import HttpError
+from ..openapi import parameter
 from ..routing import H, Request, Response, route
 
 Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 Limit = Annotated[int, msgspec.Meta(ge=1, le=200)]
+
+NAME = parameter(
+    "name", "the queue or cache", place="query", required=True, minLength=1, maxLength=255
+)
 
 
 class NoQuery(msgspec.Struct):
@@ -27,9 +32,17 @@ class Named(msgspec.Struct):
 
 
 class Affected(msgspec.Struct):
-    """The number of messages or holders that an action affected."""
+    """The number of messages, keys or holders that an action affected."""
 
     count: int
+
+
+def name_in_query(request: Request) -> str:
+    """The `NAME` of a route that has a body, and so is no view."""
+    if "name" not in request.query:
+        raise HttpError(400, "BadRequest", "the query parameter `name` is missing")
+    check_name(request.query["name"])
+    return request.query["name"]
 
 
 def view(target: str) -> Callable[[H], H]:

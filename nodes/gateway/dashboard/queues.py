@@ -1,4 +1,4 @@
-"""Lists queues with their rates, shows messages, and pauses, purges and redrives."""
+"""Lists queues with their rates, shows messages, and manages a queue as a whole."""
 
 from __future__ import annotations
 
@@ -8,26 +8,34 @@ from time import monotonic
 from typing import Annotated, Literal, NamedTuple
 
 import msgspec
+from msgspec import UNSET, Meta, UnsetType
 
+from ....clients.arguments import LEASE_MAX_S, LEASE_MIN_S, SECONDS_MAX
 from ....clients.cache.requests import partitions
 from ....clients.core.core import Call
 from ....clients.errors import CoterieError, expect
 from ....clients.queues.queue import AsyncQueue
+from ....clients.queues.requests import OnFull
 from ....clients.queues.views import LISTED_MAX, PeekedMessage
+from ....protocols.queue.admission import COUNT_MAX
 from ....protocols.queue.messages import GetStats, QueueStats, QueueStatsList
 from ....protocols.users.rules import Rights
 from ..cluster import Cluster
 from ..errors import HttpError
+from ..idempotency import IdempotencyCache
 from ..locks import operation_number
 from ..queues import QueueStats as QueueStatsBody
+from ..routing import Request, Response, route
 from .listing import Listing, Shared, select
-from .previews import preview
-from .queries import Affected, Limit, Named, view
+from .previews import PREVIEW_BYTES, preview
+from .queries import NAME, Affected, Limit, Named, name_in_query, view
 
 PARTITION_S = 2.0
 RATE_WINDOW_MAX_S = 60.0
 PEEK_MAX = 1_000
 RATES = {"put_rate": "put", "ack_rate": "acked"}
+
+Maximum = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
 
 
 class QueueListing(Listing):
@@ -41,6 +49,7 @@ class MessageQuery(Named):
     dead: bool = False
     offset: Annotated[int, msgspec.Meta(ge=0, lt=PEEK_MAX)] = 0
     limit: Limit = 20
+    full: bool = False
 
 
 class PurgeQuery(Named):
@@ -49,6 +58,23 @@ class PurgeQuery(Named):
 
 class RedriveQuery(Named):
     id: str | msgspec.UnsetType = msgspec.UNSET
+
+
+class SettingsBody(msgspec.Struct, forbid_unknown_fields=True):
+    """An omitted setting keeps its value, and null removes a limit. Durations are seconds."""
+
+    visibility: Annotated[float, Meta(ge=LEASE_MIN_S, le=LEASE_MAX_S)] | UnsetType = UNSET
+    max_deliveries: Maximum | UnsetType = UNSET
+    max_length: Maximum | UnsetType | None = UNSET
+    max_bytes: Maximum | UnsetType | None = UNSET
+    on_full: OnFull | UnsetType = UNSET
+    dead_retention: Annotated[float, Meta(ge=1e-6, le=SECONDS_MAX)] | UnsetType | None = UNSET
+
+
+class QueueDeleted(msgspec.Struct):
+    """`deleted` is false if the queue did not exist."""
+
+    deleted: bool
 
 
 class QueueRow(msgspec.Struct):
@@ -76,7 +102,7 @@ class QueuePage(msgspec.Struct):
 
 
 class MessageRow(msgspec.Struct):
-    """`body` is the first 2 KiB of `size` bytes, in base64 if it is `binary`."""
+    """`body` is the first 2 KiB of `size` bytes, or all with `full`, in base64 if `binary`."""
 
     id: str
     body: str
@@ -160,9 +186,12 @@ class QueueReader:
 
 
 class QueueViews:
-    def __init__(self, cluster: Cluster, readings: Shared[Reading]) -> None:
+    def __init__(
+        self, cluster: Cluster, readings: Shared[Reading], idempotency: IdempotencyCache
+    ) -> None:
         self._cluster = cluster
         self._readings = readings
+        self._idempotency = idempotency
 
     @view("GET /api/queues")
     async def page(self, query: QueueListing, rights: Rights) -> QueuePage:
@@ -179,12 +208,32 @@ class QueueViews:
         queue = await self._existing(query)
         return msgspec.convert(await queue.stats(), QueueStatsBody)
 
+    @route("POST /api/queue/configure", QueueStatsBody, NAME, body=SettingsBody, errors=[404, 409])
+    async def configure(self, request: Request) -> Response:
+        """Change a queue's settings, and create it if necessary."""
+        name, settings = name_in_query(request), msgspec.to_builtins(request.json(SettingsBody))
+
+        async def configure() -> Response:
+            await self._cluster.queue(name).configure(**settings)
+            self._readings.expire()
+            return Response(await self.one(Named(name), request.rights))
+
+        return await self._idempotency.once_shielded(request, f"configure {name}", configure)
+
+    @view("DELETE /api/queue")
+    async def delete(self, query: Named, rights: Rights) -> QueueDeleted:
+        """Delete a queue with its messages and settings."""
+        deleted = await self._cluster.queue(query.name).delete()
+        self._readings.expire()
+        return QueueDeleted(deleted)
+
     @view("GET /api/queue/messages")
     async def messages(self, query: MessageQuery, rights: Rights) -> MessagePage:
         """Peek at messages or dead letters."""
         queue, end = await self._existing(query), query.offset + query.limit
         found = await (queue.dead_letters if query.dead else queue.peek)(min(end + 1, PEEK_MAX))
-        return MessagePage([_message(one) for one in found[query.offset : end]], len(found) > end)
+        page = [_message(one, query.full) for one in found[query.offset : end]]
+        return MessagePage(page, len(found) > end)
 
     @view("POST /api/queue/pause")
     async def pause(self, query: Named, rights: Rights) -> QueueStatsBody:
@@ -212,8 +261,10 @@ class QueueViews:
 
     @view("POST /api/queue/redrive")
     async def redrive(self, query: RedriveQuery, rights: Rights) -> Affected:
-        """Requeue one dead letter, or all."""
-        ids = [str(operation_number(query.id, "message id"))] if isinstance(query.id, str) else None
+        """Requeue the dead letters that `id` lists, separated by commas, or all."""
+        ids = None
+        if isinstance(query.id, str):
+            ids = [str(operation_number(one, "message id")) for one in query.id.split(",")]
         count = await (await self._existing(query)).redrive(ids)
         self._readings.expire()
         return Affected(count)
@@ -225,9 +276,9 @@ class QueueViews:
         return queue
 
 
-def _message(message: PeekedMessage) -> MessageRow:
-    body, binary = preview(message.body)
+def _message(message: PeekedMessage, full: bool) -> MessageRow:
     size = len(message.body)
+    body, binary = preview(message.body, size if full else PREVIEW_BYTES)
     return MessageRow(
         message.id, body, binary, size, message.headers, message.deliveries, message.enqueued_at,
         message.reason,

@@ -31,6 +31,14 @@ from support.users import User, run
 
 pytestmark = pytest.mark.slow
 KINDS = ("lock", "queue", "cache", "topic")
+BODIES = {
+    "/api/queue/put": {"messages": [{"body": "a"}]},
+    "/api/queue/settle": {"ack": [{"id": "1", "token": 1}]},
+    "/api/cache/get": {"keys": ["a"]},
+    "/api/cache/set": {"entries": [{"key": "a", "value": "1"}]},
+    "/api/cache/delete": {"keys": ["a"]},
+    "/api/cache/incr": {"key": "a"},
+}
 
 
 def increment(number):
@@ -264,7 +272,7 @@ def test_every_route_checks_the_token_the_origin_and_the_rules(cluster):
         assert user.http(route.method, path, Origin="http://other.example").status == 403
         assert user.http(route.method, path, Host="other.example").status == 403
         if needed == permissions.RULES and route.resource != "plugin":  # see test_http_plugins.py
-            body = {"token": 1} if "{message}" in route.path else None
+            body = {"token": 1} if "{message}" in route.path else BODIES.get(route.path)
             body = {"token": 1, "seconds": 5} if path.endswith("extend") else body
             path += f"?session={session}&token=1" * ((route.method, path) == ("DELETE", "/lock/1"))
             path += "?name=1" * path.startswith("/api/") + "&key=1" * path.endswith("/line")

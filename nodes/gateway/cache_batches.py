@@ -1,0 +1,185 @@
+"""Reads, writes and deletes many keys, and increments one. A batch is not atomic."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Annotated
+
+import msgspec
+
+from ...clients.arguments import check_name
+from ...clients.cache.cache import AsyncCache
+from ...clients.cache.requests import TTL_MAX_S, ttl_us
+from ...clients.core.cache import node_read, node_read_many
+from ...clients.errors import BadName, CoterieError, Indeterminate, TooLarge, expect
+from ...protocols.errors import Code
+from ...protocols.mesi.machine import INTEGER_MAX
+from ...protocols.mesi.messages import Entries, Entry, Set, Written
+from ...protocols.mesi.table import memory_needed
+from ...protocols.mesi.validation import VALUE_BYTES_MAX
+from .batches import MANY, convert_rows, invalid_field, text_or_binary
+from .cluster import Cluster
+from .dashboard.queries import NAME, Affected, name_in_query
+from .errors import HttpError
+from .idempotency import IdempotencyCache
+from .routing import Request, Response, route
+
+READ_BYTES_MAX = 4 << 20
+
+Key = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
+Ttl = Annotated[float, msgspec.Meta(gt=0, le=TTL_MAX_S)]
+
+
+class KeysBody(msgspec.Struct, forbid_unknown_fields=True):
+    keys: Annotated[list[Key], MANY]
+
+
+class NewEntry(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    """It has either `value` or `value_base64`, and expires after `ttl` seconds."""
+
+    key: Key
+    value: str | None = None
+    value_base64: bytes | None = None
+    ttl: Ttl | None = None
+
+
+class SetBody(msgspec.Struct, forbid_unknown_fields=True):
+    """Of several entries with the same key, the last one counts."""
+
+    entries: Annotated[list[NewEntry], MANY]
+
+
+class StoredEntry(msgspec.Struct, omit_defaults=True, gc=False):
+    """A value that is not UTF-8 is returned in `value_base64`."""
+
+    key: str
+    version: int
+    value: str | None = None
+    value_base64: bytes | None = None
+
+
+class StoredEntries(msgspec.Struct):
+    """The keys that exist, in request order."""
+
+    entries: list[StoredEntry]
+
+
+class IncrementBody(msgspec.Struct, forbid_unknown_fields=True):
+    """`ttl` applies only if the key has no expiry yet. With `create`, an absent key counts as 0."""
+
+    key: Key
+    by: Annotated[int, msgspec.Meta(ge=-INTEGER_MAX - 1, le=INTEGER_MAX)] = 1
+    ttl: Ttl | None = None
+    create: bool = True
+
+
+class KeyIncremented(msgspec.Struct):
+    value: int
+
+
+class CacheBatchRoutes:
+    def __init__(self, cluster: Cluster, idempotency: IdempotencyCache) -> None:
+        self._cluster = cluster
+        self._idempotency = idempotency
+
+    @route("POST /api/cache/get", StoredEntries, NAME, body=KeysBody, is_batch=True)
+    async def get(self, request: Request) -> Response:
+        """Read many keys, with up to 4 MiB of values."""
+        name, keys = name_in_query(request), _keys(request)
+        found = await self._read(name, keys)
+        return Response(StoredEntries([_stored(k, found[k]) for k in keys if found[k].version]))
+
+    async def _read(self, name: str, keys: list[str]) -> dict[str, Entry]:
+        """Unlike `get_many`, it keeps the versions, and stops before values fill the memory."""
+        send = self._cluster.driver.request
+        found: dict[str, Entry] = {}
+        while keys:
+            [call] = node_read_many(name, keys, False)
+            entries = expect(await send(call, True), Entries).entries
+            found |= {k: entry for k, entry in zip(keys, entries, strict=True) if entry is not None}
+            if keys := [key for key in keys if key not in found]:
+                # A single read waits for whatever made the node omit keys, or reports it.
+                key = keys.pop()
+                found[key] = expect(await send(node_read(name, key, False), True), Entry)
+            if sum([len(entry.value) for entry in found.values()]) > READ_BYTES_MAX:
+                raise TooLarge(f"the values exceed {READ_BYTES_MAX} bytes; ask for fewer keys")
+        return found
+
+    @route("POST /api/cache/set", Affected, NAME, body=SetBody, is_batch=True)
+    async def set(self, request: Request) -> Response:
+        """Store many values."""
+        cache = self._cluster.cache(name_in_query(request))
+        entries = request.json(SetBody).entries
+        convert_rows("entries[{}].key", [new.key for new in entries], check_name)
+        rows = convert_rows("entries[{}]", entries, partial(_set, cache.name))
+        write = partial(_write, cache, rows)
+        return await self._idempotency.once_shielded(request, f"set {cache.name}", write)
+
+    @route("POST /api/cache/delete", Affected, NAME, body=KeysBody, is_batch=True)
+    async def delete(self, request: Request) -> Response:
+        """Remove many keys, and count those that existed."""
+        cache, keys = self._cluster.cache(name_in_query(request)), _keys(request)
+
+        async def delete() -> Response:
+            return Response(Affected(await cache.delete_many(keys)))
+
+        return await self._idempotency.once_shielded(request, f"delete {cache.name}", delete)
+
+    @route("POST /api/cache/incr", KeyIncremented, NAME, body=IncrementBody, errors=[404, 409])
+    async def incr(self, request: Request) -> Response:
+        """Atomically add to a decimal value, and return the sum."""
+        cache = self._cluster.cache(name_in_query(request))
+        increment = partial(_increment, cache, request.json(IncrementBody))
+        return await self._idempotency.once_shielded(request, f"incr {cache.name}", increment)
+
+
+async def _write(cache: AsyncCache, rows: list[Set]) -> Response:
+    """The largest entry goes first, so that nothing changes if the cache's max_bytes refuses it."""
+    latest = {row.key: row for row in rows}
+    if not latest:
+        return Response(Affected(0))
+    largest = max(latest.values(), key=lambda row: memory_needed(row.key, row.value))
+    try:
+        await cache._write(largest, Written)
+    except TooLarge as error:
+        raise invalid_field(f"entries[{rows.index(largest)}]", error) from None
+    try:
+        await cache._write_all([row for row in latest.values() if row is not largest])
+    except CoterieError as error:
+        raise Indeterminate(f"only some keys were written; repeat the request: {error}") from None
+    return Response(Affected(len(latest)))
+
+
+async def _increment(cache: AsyncCache, body: IncrementBody) -> Response:
+    try:
+        value = await cache.incr(body.key, body.by, ttl=body.ttl, create=body.create)
+    except BadName as error:
+        raise invalid_field("key", error) from None
+    except KeyError:
+        raise HttpError(404, "NotFound", f"the key {body.key!r} is not in this cache") from None
+    except CoterieError as error:
+        if error.code is not Code.MALFORMED:
+            raise
+        text = f"the key {body.key!r} cannot be incremented by {body.by}: {error}"
+        raise HttpError(409, "CoterieError", text) from None
+    return Response(KeyIncremented(value))
+
+
+def _keys(request: Request) -> list[str]:
+    keys = request.json(KeysBody).keys
+    convert_rows("keys[{}]", keys, check_name)
+    return list(dict.fromkeys(keys))
+
+
+def _set(cache: str, new: NewEntry) -> Set:
+    value = text_or_binary("value", new.value, new.value_base64)
+    if len(value) > VALUE_BYTES_MAX:
+        raise TooLarge(f"the value has {len(value)} bytes; the limit is {VALUE_BYTES_MAX}")
+    return Set(cache, new.key, value, ttl_us(new.ttl))
+
+
+def _stored(key: str, entry: Entry) -> StoredEntry:
+    try:
+        return StoredEntry(key, entry.version, entry.value.decode())
+    except UnicodeDecodeError:
+        return StoredEntry(key, entry.version, value_base64=entry.value)
