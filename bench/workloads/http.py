@@ -1,26 +1,25 @@
-"""`coterie bench http`: lock throughput over HTTP, and its effect on ZeroMQ clients.
-
-The HTTP client is minimal, so that the node is the bottleneck.
-"""
+"""`coterie bench http`: throughput over HTTP, and its effect on ZeroMQ clients."""
 
 from __future__ import annotations
 
-import asyncio
 import json
-import socket
-from urllib.parse import urlsplit
+from typing import Any
 
 import click
 import msgspec
 
 from ..harness import options
 from ..harness.clusters import NODES, read_counters, temporary_cluster
-from ..harness.figures import report, table
+from ..harness.figures import Figures, report, table
 from ..harness.loops import Load, Operation, measure
 from ..harness.processes import Worker, WorkerFailed
 from ..harness.runs import in_turns, paired_ratio, run_workers
 from ..harness.worker import Parent
-from . import lock_load
+from . import http_load, lock_load
+from .http_connection import connect, request
+
+OVER_HTTP = ("locks", *http_load.WORKLOADS)
+WORKLOADS = (*OVER_HTTP, http_load.IN_PYTHON)
 
 PROBES = 8
 PROBE_RATE = 400.0
@@ -34,61 +33,9 @@ class HttpLoad(Load, frozen=True, kw_only=True):
     url: str
 
 
-class Connection(asyncio.Protocol):
-    """One keep-alive connection with one request at a time."""
-
-    def __init__(self) -> None:
-        self._transport: asyncio.Transport | None = None
-        self._received = b""
-        self._response: asyncio.Future[bytes] | None = None
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        assert isinstance(transport, asyncio.Transport)
-        transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._transport = transport
-
-    def connection_lost(self, error: Exception | None) -> None:
-        if self._response is not None and not self._response.done():
-            self._response.set_exception(error or ConnectionResetError("the node hung up"))
-
-    def data_received(self, data: bytes) -> None:
-        received = self._received = self._received + data
-        end = received.find(b"\r\n\r\n")
-        if end < 0 or self._response is None:
-            return
-        at = received.find(b"Content-Length: ") + 16
-        length = int(received[at : received.index(b"\r", at)])
-        body = received[end + 4 :]
-        if len(body) < length:
-            return
-        self._received = b""
-        response, self._response = self._response, None
-        if received.startswith(b"HTTP/1.1 200 "):
-            response.set_result(body)
-        else:
-            response.set_exception(RuntimeError(f"the node answered {received!r}"))
-
-    async def request(self, request: bytes) -> bytes:
-        """Send a request and return the response body. Raises RuntimeError unless it is a 200."""
-        assert self._transport is not None
-        self._response = asyncio.get_running_loop().create_future()
-        self._transport.write(request)
-        return await self._response
-
-
-def request(method: str, path: str, body: object = None) -> bytes:
-    content = b"" if body is None else json.dumps(body).encode()
-    kind = "Content-Type: application/json\r\n" if content else ""
-    head = f"{method} {path} HTTP/1.1\r\nHost: 127.0.0.1\r\n{kind}Content-Length: {len(content)}"
-    return head.encode() + b"\r\n\r\n" + content
-
-
 async def lock_operation(url: str, number: int) -> Operation:
     """Alternately acquire and release an uncontended lock."""
-    parts = urlsplit(url)
-    loop = asyncio.get_running_loop()
-    host, port = parts.hostname or "", parts.port or 80
-    _, connection = await loop.create_connection(Connection, host, port)
+    connection = await connect(url)
     session = json.loads(await connection.request(request("POST", "/session", {"ttl": 600})))[
         "session"
     ]
@@ -134,29 +81,60 @@ def zeromq_p99_ms(load: HttpLoad, http_rate: float, repeat: int) -> dict[str, li
     return in_turns({"idle": p99_ms, "loaded": loaded_p99_ms}, repeat)
 
 
+def measure_locks(load: HttpLoad, repeat: int) -> tuple[dict[str, Any], list[str]]:
+    """Return the keys of the JSON report, and the lines that describe ZeroMQ's latency."""
+    figures = run_workers(run, [load]).figures("http", role="driver")
+    p99_ms = zeromq_p99_ms(load, figures.ops_per_s / 2, repeat)
+    ratio = paired_ratio(p99_ms["loaded"], p99_ms["idle"])
+    lines, pairs = [], []
+    for idle_ms, loaded_ms in zip(p99_ms["idle"], p99_ms["loaded"], strict=True):
+        pairs.append({"idle_ms": idle_ms, "loaded_ms": loaded_ms})
+        lines.append(f"ZeroMQ p99: {idle_ms:.2f} ms alone, {loaded_ms:.2f} ms with HTTP")
+    if ratio is not None:
+        lines.append(f"at half of that lock load, ZeroMQ's p99 is {ratio:.2f} x its idle value")
+    return {"http": figures, "p99_ratio": ratio, "pairs": pairs}, lines
+
+
+def measure_items(name: str, load: HttpLoad, seconds: float) -> Figures:
+    """Rates count messages or keys. Latencies are those of a whole batch."""
+    items = http_load.ItemLoad(
+        url=load.url, endpoints=load.endpoints, seconds=seconds, tasks=load.tasks, workload=name
+    )
+    done = run_workers(http_load.run, [items])
+    [(latencies, elapsed_s)] = done.results
+    figures = done._replace(results=[latencies]).figures(name, role="driver")
+    count = figures.operations * (http_load.BATCH if name.endswith("_100") else 1)
+    return msgspec.structs.replace(
+        figures,
+        operations=count,
+        seconds=round(elapsed_s, 3),
+        ops_per_s=round(count / elapsed_s, 1),
+    )
+
+
 @click.command()
-@options.integer("--connections", 32, 1, 512, "Connections, each with its own session and lock.")
+@options.integer("--connections", 32, 1, 512, "Connections, each with one request at a time.")
 @options.seconds
 @options.choice("--at", "follower", ["leader", "follower"], "Node that receives the HTTP requests.")
+@options.only(WORKLOADS)
 @options.repeat
 @options.as_json
-def http(connections: int, seconds: float, at: str, repeat: int, as_json: bool) -> None:
-    """Measure locks over HTTP, and ZeroMQ latency under half of that load."""
+def http(
+    connections: int, seconds: float, at: str, only: tuple[str, ...], repeat: int, as_json: bool
+) -> None:
+    """Measure HTTP: locks, ZeroMQ latency under half of their load, and messages and cache keys,
+    singly and in batches of 100. Without --only, messages and keys get a quarter of --seconds.
+    python_100 is messages_100 through the Python client, and runs only if it is named."""
+    names = only or OVER_HTTP
+    items_s = seconds if only else seconds / 4
     with temporary_cluster("fsync") as cluster:
         leader = cluster.leader()
         url = cluster.http[leader if at == "leader" else (leader + 1) % NODES]
         load = HttpLoad(url=url, endpoints=cluster.endpoints, seconds=seconds, tasks=connections)
         before = read_counters(cluster.endpoints)
-        figures = run_workers(run, [load]).figures("http", role="driver")
-        p99_ms = zeromq_p99_ms(load, figures.ops_per_s / 2, repeat)
+        found, lines = measure_locks(load, repeat) if "locks" in names else ({}, [])
+        runs = [measure_items(name, load, items_s) for name in names if name != "locks"]
         elections = read_counters(cluster.endpoints).elections_since(before)
-    ratio = paired_ratio(p99_ms["loaded"], p99_ms["idle"])
-    lines, pairs = [table([figures])], []
-    for idle_ms, loaded_ms in zip(p99_ms["idle"], p99_ms["loaded"], strict=True):
-        pairs.append({"idle_ms": idle_ms, "loaded_ms": loaded_ms})
-        lines.append(f"ZeroMQ p99: {idle_ms:.2f} ms alone, {loaded_ms:.2f} ms with HTTP")
-    if ratio is not None:
-        lines.append(f"at half of that HTTP load, ZeroMQ's p99 is {ratio:.2f} x its idle value")
-    lines.append(f"elections during the run: {elections}")
-    found = {"http": figures, "elections": elections, "p99_ratio": ratio, "pairs": pairs}
-    report(found, "\n".join(lines), as_json)
+    locks = [msgspec.structs.replace(found["http"], name="locks")] if found else []
+    lines = [table([*locks, *runs]), *lines, f"elections during the run: {elections}"]
+    report({**found, "runs": runs, "elections": elections}, "\n".join(lines), as_json)

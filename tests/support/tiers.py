@@ -43,6 +43,7 @@ SLOW = {
     "systemd": ("docker/test_systemd.py",),
     "deployment": ("docker/",),
     "micro": ("micro/",),
+    "openapi": ("nodes/sockets/test_http_schema.py",),
     "nodes": ("bus/", "nodes/"),
     "simulation": ("protocols/", "simulation/"),
 }

@@ -205,6 +205,11 @@ def test_it_measures_http_and_its_effect_on_other_clients() -> None:
     found = timed("http", "--connections", "4")
     assert found["http"]["operations"] > 0 and found["http"]["tasks"] == 4
     assert len(found["pairs"]) == 1 and found["p99_ratio"] > 0
+    counts = {run["name"]: run["operations"] for run in found["runs"]}
+    for kind in ("messages", "get", "set"):
+        assert counts[kind] > 0 and counts[f"{kind}_100"] >= 100
+    [run] = timed("http", "--connections", "4", "--only", "python_100")["runs"]
+    assert run["operations"] >= 400
 
 
 def test_it_measures_lock_handovers_and_transactions(

@@ -242,3 +242,11 @@ def test_bad_input_names_its_field_and_changes_nothing(api, client, name):
         assert all(word in reply.json["message"] for word in words.split()), reply
     assert api("queue", method="GET").status == 404
     assert dict(client.cache(name).items()) == {"a": b"1"}
+
+
+def test_a_name_may_end_like_any_of_these_routes(nodes, client):
+    for word in ("configure", "put", "settle", "messages", "get", "set", "delete", "incr"):
+        assert http_request(nodes[0], "POST", f"/queue/ends/{word}", b"a").status == 200
+        assert http_request(nodes[0], "GET", f"/queue/ends/{word}").json["ready"] == 1
+        assert http_request(nodes[0], "PUT", f"/cache/ends/{word}", b"a").status == 201
+        assert client.cache("ends").get(word) == b"a"

@@ -1,66 +1,77 @@
-"""Responses of real nodes conform to the OpenAPI document."""
+"""Third-party tools work with the OpenAPI document of real nodes.
 
-from __future__ import annotations
+OPENAPI_TOOLS is the bin folder of an environment that has them. `.ci/full openapi` creates one.
+"""
 
-from typing import Any
+import os
+import subprocess
+from pathlib import Path
 
 import pytest
-import schemathesis
-from hypothesis import HealthCheck, given, settings
-from hypothesis.errors import Unsatisfiable
-from schemathesis import GenerationMode
-from schemathesis.specs.openapi import checks
 
-import coterie
-
+from support.clusters import new_cluster
 from support.http_client import http_request
 
-pytestmark = pytest.mark.slow
-
+TOOLS = os.environ.get("OPENAPI_TOOLS")
 CHECKS = (
-    checks.status_code_conformance,
-    checks.content_type_conformance,
-    checks.response_headers_conformance,
-    checks.response_schema_conformance,
-    checks.unsupported_method,
+    "not_a_server_error,status_code_conformance,content_type_conformance,"
+    "response_headers_conformance,response_schema_conformance,unsupported_method"
 )
+SHORT_WAITS = """
+import schemathesis
+
+@schemathesis.hook
+def before_call(context, case, kwargs):
+    if case.operation.label in ("POST /lock/{name}", "POST /queue/{name}/receive"):
+        body = case.body if isinstance(case.body, dict) else {}
+        if isinstance(timeout := body.get("timeout", 30), int | float) and 0 < timeout <= 3600:
+            case.body, case.media_type = {**body, "timeout": 0.05}, "application/json"
+"""
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(not TOOLS, reason="run '.ci/full openapi'"),
+]
 
 
-@pytest.fixture(scope="module")
-def document(cluster: coterie.LocalCluster) -> Any:
-    """The document, with waits cut short: what is sent for one test holds locks of another."""
-    document: dict[str, Any] = http_request(cluster.http[1], "GET", "/openapi.json").json
-    document["paths"]["/lock/{name}"]["post"]["requestBody"]["required"] = True
-    body = document["components"]["schemas"]["LockBody"]
-    body["required"] = ["timeout"]
-    body["properties"]["timeout"]["maximum"] = 0.1
-    receive = document["components"]["schemas"]["ReceiveBody"]
-    receive["required"] = ["timeout"]
-    receive["properties"]["timeout"]["maximum"] = 0.1
-    document["paths"]["/queue/{name}/receive"]["post"]["requestBody"]["required"] = True
-    del document["paths"]["/topic/{name}"]["get"]  # Its response never ends.
-    loaded = schemathesis.openapi.from_dict(document)
-    loaded.config.update(base_url=cluster.http[1])
-    return loaded
+@pytest.fixture
+def own_cluster(tmp_path):
+    with new_cluster(3) as cluster:
+        # A node loads its gateway at the first request, which the tools may not wait for.
+        documents = [http_request(url, "GET", "/openapi.json").body for url in cluster.http]
+        (tmp_path / "openapi.json").write_bytes(documents[0])
+        yield cluster
 
 
-@pytest.mark.parametrize("mode", list(GenerationMode))
-def test_responses_match_the_schema(document: Any, mode: GenerationMode) -> None:
-    tried = 0
-    for found in document.get_all_operations():
-        operation = found.ok()
+def run(folder, command, *more):
+    env = {**os.environ, "PYTHONPATH": str(folder), "NO_PROXY": "*"}
+    env["PATH"] = TOOLS + os.pathsep + env["PATH"]
+    arguments = [*command.split(), *map(str, more)]
+    done = subprocess.run(arguments, cwd=folder, env=env, capture_output=True, text=True)
+    print(done.stdout, done.stderr)
+    assert done.returncode == 0
 
-        @given(case=operation.as_strategy(generation_mode=mode))
-        @settings(max_examples=10, deadline=None, suppress_health_check=list(HealthCheck))
-        def serves(case: Any) -> None:
-            response = case.call()
-            assert response.status_code < 500, response.content
-            case.validate_response(response, checks=CHECKS)
 
-        try:
-            serves()
-        except Unsatisfiable:  # nothing wrong can be sent to what takes nothing
-            assert mode is GenerationMode.NEGATIVE
-        else:
-            tried += 1
-    assert tried > (10 if mode is GenerationMode.POSITIVE else 3)
+def test_a_generated_client_works_off_a_queue_while_a_node_is_killed(own_cluster, tmp_path, root):
+    generate = "openapi-python-client generate --meta none --output-path generated"
+    run(tmp_path, generate, "--fail-on-warning", "--path", "openapi.json")
+    with own_cluster.client() as client:
+        queue = client.queue("tenant/jobs")
+        leader = own_cluster.leader(queue.stats()["partition"])
+        urls = own_cluster.http[leader:] + own_cluster.http[:leader]
+        program = Path(root, "tests/support/generated_worker.py")
+        run(tmp_path, "python -P", program, queue.name, own_cluster.pid(leader), *urls)
+        assert not queue.delete()
+
+
+def test_schemathesis_finds_no_fault(own_cluster, tmp_path):
+    url = own_cluster.http[1]
+    (tmp_path / "hooks.py").write_text(SHORT_WAITS)
+    (tmp_path / "schemathesis.toml").write_text('hooks = "hooks"')
+    run(
+        tmp_path,
+        f"schemathesis run openapi.json --url {url} --checks {CHECKS} --phases coverage,fuzzing "
+        "--max-examples 20 --seed 1 --suppress-health-check all --request-timeout 60 --no-color "
+        "--exclude-operation-id subscribe",  # Its response never ends.
+    )
