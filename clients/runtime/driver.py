@@ -66,6 +66,8 @@ class Driver:
         """The cluster of a gateway's node. With 0, the endpoints decide."""
         self.read_at: tuple[str, ...] = ()
         """Endpoints for cache reads. Empty means any configured endpoint."""
+        self.expects_more: Callable[[int], bool] | None = None
+        """Lets a gateway put off the flush of so many calls by one iteration of the loop."""
         self.closed = False
         self.reopenings = 0
         self.is_sync = False
@@ -491,6 +493,9 @@ class Driver:
 
     def _flush(self) -> None:
         self._flush_scheduled = False
+        if self.expects_more is not None and self.expects_more(self._batched):
+            self.flush_soon()
+            return
         self._batch_limit = min(max(BATCH_MIN, self._in_flight // 2), BATCH_MAX)
         self._send()
 

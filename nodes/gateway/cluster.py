@@ -56,6 +56,7 @@ from ...protocols.session.messages import (
     SessionRenewed,
 )
 from .errors import drop_tracebacks
+from .pacing import Gatherer
 
 ATTEMPTS = 3
 """Attempts at a request whose outcome is unknown, as when the gateway's own session expired."""
@@ -99,6 +100,7 @@ class Cluster:
         self._driver.user = user
         self._driver.own_cluster = own_cluster
         self._driver.read_at = tuple(endpoints[:1])
+        self._driver.expects_more = Gatherer().expects_more
         self._acquiring: dict[_AcquireKey, _SharedAcquire] = {}
         self._probed: set[str] = set()
 
@@ -180,28 +182,26 @@ class Cluster:
     def try_acquire(self, principal: int, name: str, shared: bool, transaction: int) -> Acquisition:
         """Start an acquire that fails with `Timeout` if the lock is not free."""
         key = _AcquireKey(principal, name, shared, transaction)
-        return Acquisition(self, _SharedAcquire(key, self._acquire(*key, wait=False)))
+        return Acquisition(self, self._acquire(key, wait=False))
 
     def acquire(self, principal: int, name: str, shared: bool, transaction: int) -> Acquisition:
         """Start a blocking acquire. Identical requests at this node share one call."""
         key = _AcquireKey(principal, name, shared, transaction)
         found = self._acquiring.get(key)
-        if found is None:
-            found = self._acquiring[key] = _SharedAcquire(key, self._acquire(*key, wait=True))
-            found.call.future.add_done_callback(lambda _: self._unshare(found))
+        if found is None or found.call.future.done():
+            found = self._acquiring[key] = self._acquire(key, wait=True)
         return Acquisition(self, found)
 
     def _unshare(self, shared: _SharedAcquire) -> None:
         if self._acquiring.get(shared.key) is shared:
             del self._acquiring[shared.key]
 
-    def _acquire(
-        self, principal: int, name: str, shared: bool, transaction: int, *, wait: bool
-    ) -> Call:
+    def _acquire(self, key: _AcquireKey, *, wait: bool) -> _SharedAcquire:
+        principal, name, shared, transaction = key
         operation = Acquire(name, shared, wait, transaction, once=not transaction)
         call = Call("lock", operation, self._driver.future(), wait, principal=principal)
-        self.driver.submit(call)
-        return call
+        self._driver.submit(call)
+        return _SharedAcquire(key, call)
 
     def reacquire(self, shared: _SharedAcquire, deadlock: Deadlock) -> _SharedAcquire:
         """Retry a plain acquire that was a deadlock victim. It lost only its place in the queue."""
@@ -216,9 +216,10 @@ class Cluster:
     def leave(self, shared: _SharedAcquire) -> None:
         """Remove a caller. The last one cancels the acquire unless a caller received the lock."""
         shared.callers -= 1
-        if not shared.callers and not shared.kept:
+        if not shared.callers:
             self._unshare(shared)  # later callers start a new acquire
-            self._driver.cancel(shared.call)
+            if not shared.kept:
+                self._driver.cancel(shared.call)
 
     async def withdraw(self, shared: _SharedAcquire) -> None:
         """Cancel the acquire if its only caller timed out, and wait for confirmation."""
@@ -315,7 +316,7 @@ class Cluster:
     ) -> M:
         """Send one request. `key` selects a partition; partitions have no principals."""
         call = Call(plugin, request, self._driver.future(), principal=principal, key=key)
-        self.driver.submit(call)
+        self._driver.submit(call)
         result = result_of(await call.future)
         assert isinstance(result, kind), result
         return result
@@ -352,7 +353,7 @@ class Acquisition:
     async def granted(self, timeout_s: float) -> int:
         """Wait for the lock, renewing the session meanwhile, and return the fencing token. Raises
         `Timeout`, or `Deadlock` if the transaction was a victim."""
-        deadline = asyncio.get_running_loop().time() + timeout_s
+        deadline = now() + timeout_s
         while True:
             try:
                 return await self._granted(timeout_s, deadline)
@@ -363,12 +364,12 @@ class Acquisition:
 
     async def _granted(self, timeout_s: float, deadline: float) -> int:
         shared, cluster = self._shared, self._cluster
-        future, loop = shared.call.future, asyncio.get_running_loop()
+        future = shared.call.future
         while not future.done():
-            left_s = deadline - loop.time()
-            grace_s = cluster.lengthen(RESPONSE_GRACE_S)
-            if -grace_s < left_s <= 0 and shared.call.state in (UNSENT, SENT):
-                left_s += grace_s  # a tiny timeout can still acquire a free lock
+            left_s = deadline - now()
+            if left_s <= 0 and shared.call.state in (UNSENT, SENT):
+                # A tiny timeout can still acquire a free lock.
+                left_s += cluster.lengthen(RESPONSE_GRACE_S)
             if left_s <= 0:
                 await cluster.withdraw(shared)
                 if shared.key.transaction and future.done():
@@ -380,9 +381,27 @@ class Acquisition:
                     f"the lock {shared.key.name!r} was not acquired within {timeout_s:g} s; "
                     + (cluster.outage or "GET /lock shows who holds it")
                 )
-            done, _ = await asyncio.wait([future], timeout=min(left_s, shared.renew_s))
-            if not done:
+            await _wait(future, min(left_s, shared.renew_s))
+            if not future.done():
                 cluster.renew(shared)
         granted = result_of(future.result())
         assert isinstance(granted, (Granted, Converted)), granted
         return granted.token
+
+
+async def _wait(future: asyncio.Future[object], timeout_s: float) -> None:
+    """As `asyncio.wait` for one future, at a fraction of its cost."""
+    loop = future.get_loop()
+    woken = loop.create_future()
+
+    def wake(_: object) -> None:
+        if not woken.done():
+            woken.set_result(None)
+
+    timer = loop.call_later(timeout_s, wake, None)
+    future.add_done_callback(wake)
+    try:
+        await woken
+    finally:
+        timer.cancel()
+        future.remove_done_callback(wake)

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import hmac
 import ipaddress
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
+from functools import lru_cache
 
 from ...protocols.users.rules import NODE, Rights, hash_token
 from ..access.control import OUT_OF_DATE, AccessControl
@@ -35,7 +36,8 @@ def _is_port(text: str) -> bool:
     return text.startswith(":") and text[1:].isascii() and text[1:].isdigit()
 
 
-def host_is_allowed(authority: str, names: Collection[str]) -> bool:
+@lru_cache(maxsize=64)
+def host_is_allowed(authority: str, names: frozenset[str]) -> bool:
     """Accept localhost, a configured name, or an IP address (which cannot be rebound)."""
     host = host_of(authority)
     if host == "localhost" or host in names:
@@ -47,7 +49,7 @@ def host_is_allowed(authority: str, names: Collection[str]) -> bool:
     return True
 
 
-def check_origin(hosts: Sequence[str], origins: Sequence[str], names: Collection[str]) -> None:
+def check_origin(hosts: Sequence[str], origins: Sequence[str], names: frozenset[str]) -> None:
     """Raise `HttpError` for a missing or unknown Host, or an Origin that differs from it."""
     if len(hosts) != 1 or not host_is_allowed(hosts[0], names):
         text = "this Host is not known; use an address, localhost, or a name given by --http-hosts"

@@ -12,8 +12,10 @@ _TAG = r'(?:W/)?"[^"\x00-\x20\x7f]*"'
 
 def field(headers: Mapping[str, str], name: str) -> str | None:
     """A list header, which may be spread over several lines."""
+    if name not in headers:
+        return None
     lines = [value for key, value in headers.items() if key.lower() == name.lower()]
-    return ",".join(lines) if lines else None
+    return ",".join(lines)
 
 
 def etag(version: int) -> str:

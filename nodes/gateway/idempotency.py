@@ -145,7 +145,7 @@ class IdempotencyCache:
 
 def fingerprint(request: Request, operation: str, key: str) -> bytes:
     """Hash the path, operation, key and body. A different body makes a different request."""
-    path = paths.decode(request.target.rest or "")
+    path = paths.decode(request.target.rest)
     known_by = f"{path}\n{operation}\n{key}\n".encode("utf-8", "surrogateescape")
     return hashlib.blake2b(known_by + request.body, digest_size=16).digest()
 

@@ -16,6 +16,12 @@ SLICE_S = 0.005
 WOKEN_MAX = 32
 """Waiting requests that may try to start in one iteration."""
 
+QUIET_ITERATIONS = 3
+"""A request takes up to so many iterations of the loop from its socket to its handler."""
+
+GATHER_S = 0.002
+"""How long a call waits for others, at most."""
+
 BULK_BYTES = 16 << 10
 """A body up to this size never waits for room."""
 
@@ -35,9 +41,13 @@ class Pacer:
         """The end of the current slice."""
         self._scheduled = False
 
+    def admits(self) -> bool:
+        """Whether the caller may run without `wait`."""
+        return not self._waiting and self._has_time()
+
     async def wait(self, route: Hashable) -> None:
         """Return when the caller may run up to its next `await`."""
-        if not self._waiting and self._has_time():
+        if self.admits():
             return
         woken = asyncio.Event()
         lane = self._waiting.setdefault(route, {})
@@ -71,6 +81,28 @@ class Pacer:
             for woken in islice(filter(None, in_turns), WOKEN_MAX):
                 woken.set()
             self._schedule()
+
+
+class Gatherer:
+    """Holds back the gateway's calls while further requests keep arriving.
+
+    A commit costs the nodes as much as ten requests, and callers do not send in step. There
+    is no timer, so a lone request waits only for a few empty iterations of the loop.
+    """
+
+    def __init__(self) -> None:
+        self._calls = 0
+        self._quiet = 0
+        self._until = 0.0
+
+    def expects_more(self, calls: int) -> bool:
+        """Called once per iteration with the number of unsent calls, until it returns False."""
+        if not self._calls:
+            self._until = monotonic() + GATHER_S
+        self._quiet = self._quiet + 1 if calls == self._calls else 0
+        goes_on = self._quiet < QUIET_ITERATIONS and monotonic() < self._until
+        self._calls = calls if goes_on else 0
+        return self._calls > 0
 
 
 class BulkWindow:

@@ -8,8 +8,9 @@ so a name means the same lock for every caller.
 from __future__ import annotations
 
 import re
-from typing import NamedTuple
-from urllib.parse import parse_qsl
+from urllib.parse import unquote_plus
+
+import msgspec
 
 from ...clients.arguments import quote_name
 from ...protocols.lock.plugin import is_valid_name
@@ -17,29 +18,22 @@ from .errors import HttpError
 
 _ESCAPE = re.compile(rb"%([0-9A-Fa-f]{2})")
 _STRAY = re.compile(rb"%(?![0-9A-Fa-f]{2})")
+_DOTS = frozenset((".", ".."))
+PARAMETERS_MAX = 16
 
 
-class Target(NamedTuple):
-    """`resource` is the first path segment. `rest` is the undecoded remainder, or None."""
+class Target(msgspec.Struct, frozen=True):
+    """`resource` is the first path segment. `rest` is the first path parameter, undecoded."""
 
     resource: str
-    rest: str | None
-    query: str
-
-
-def split(target: str) -> Target:
-    """Split a request target. Raises `HttpError`."""
-    if not target.startswith("/"):
-        raise HttpError(400, "BadRequest", "the target must be a path, as in GET /lock/orders/42")
-    path, _, query = target.partition("?")
-    resource, slash, rest = path[1:].partition("/")
-    return Target(resource, rest if slash else None, query)
+    rest: str
+    query: str = ""
 
 
 def name(raw: str) -> str:
     """Decode and validate a name. Raises `HttpError`."""
     decoded = decode(raw)
-    if not is_valid_name(decoded) or any(part in (".", "..") for part in decoded.split("/")):
+    if not is_valid_name(decoded) or not _DOTS.isdisjoint(decoded.split("/")):
         text = (
             f"{quote_name(decoded)} is not a valid name: use 1 to 255 bytes of UTF-8 without "
             "control characters or the segments . and .."
@@ -50,6 +44,8 @@ def name(raw: str) -> str:
 
 def decode(raw: str) -> str:
     """Percent-decode once, strictly. Raises `HttpError`."""
+    if raw.isascii() and "%" not in raw:
+        return raw
     encoded = raw.encode("utf-8", "surrogateescape")
     if _STRAY.search(encoded):
         raise HttpError(400, "BadName", "a percent sign must be followed by two hex digits")
@@ -61,14 +57,26 @@ def decode(raw: str) -> str:
 
 def parameters(query: str) -> dict[str, str]:
     """Parse a query string. Raises `HttpError` if it is malformed or repeats a parameter."""
-    try:
-        pairs = parse_qsl(
-            query, keep_blank_values=True, strict_parsing=bool(query), errors="strict",
-            max_num_fields=16,
-        )  # fmt: skip
-    except (ValueError, UnicodeError):
-        raise HttpError(400, "BadRequest", "the query string is malformed") from None
-    found = dict(pairs)
-    if len(found) != len(pairs):
-        raise HttpError(400, "BadRequest", "a parameter is given twice")
+    found: dict[str, str] = {}
+    is_escaped = "%" in query or "+" in query
+    for pair in query.split("&") if query else ():
+        key, equals, value = pair.partition("=")
+        if not equals or len(found) == PARAMETERS_MAX:
+            raise _malformed_query()
+        if is_escaped:
+            key, value = _unquote(key), _unquote(value)
+        if key in found:
+            raise HttpError(400, "BadRequest", "a parameter is given twice")
+        found[key] = value
     return found
+
+
+def _unquote(text: str) -> str:
+    try:
+        return unquote_plus(text, errors="strict")
+    except UnicodeError:
+        raise _malformed_query() from None
+
+
+def _malformed_query() -> HttpError:
+    return HttpError(400, "BadRequest", "the query string is malformed")

@@ -10,6 +10,8 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
+import msgspec
+
 from ...clients import plugin_calls
 from ...clients.core.core import Call
 from ...clients.errors import CoterieError, SessionExpired
@@ -66,7 +68,7 @@ class PluginRoutes:
             return await self._idempotency.once(request, operation, send)
         response = await self._idempotency.once_shielded(request, operation, send)
         # With `confirm`, a wait that has outlasted its caller's token gets no result.
-        return response._replace(confirm=lambda _: None) if wait_s else response
+        return msgspec.structs.replace(response, confirm=lambda _: None) if wait_s else response
 
     def _find(self, name: str, label: str) -> tuple[Plugin, type[Message]]:
         if name not in self._plugins:

@@ -10,6 +10,7 @@ node gets the same session.
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from hashlib import blake2b
 
 ID_BYTES = 16
@@ -18,8 +19,11 @@ ID = re.compile(r"[0-9a-f]{32}")
 
 def client_of(session: str) -> int:
     """Return the principal of a session id, or 0 if the id is malformed."""
-    if not ID.fullmatch(session):
-        return 0
+    return _hash(session) if ID.fullmatch(session) else 0
+
+
+@lru_cache(maxsize=1_024)
+def _hash(session: str) -> int:
     digest = blake2b(bytes.fromhex(session), digest_size=8, person=b"coterie-client").digest()
     return int.from_bytes(digest, "big") or 1
 

@@ -167,7 +167,7 @@ class QueueRoutes:
         are stored as text, other values as JSON."""
         given = request.query
         queue = self._cluster.queue(request.name)
-        if is_mistyped_put(request.target.rest or "", request.body):
+        if is_mistyped_put(request.target.rest, request.body):
             await self._require_queue(request)
         delay, ttl = _number(given, "delay") or 0.0, _number(given, "ttl")
         priority = _number(given, "priority") or 0.0
@@ -187,7 +187,7 @@ class QueueRoutes:
     async def receive(self, request: Request) -> Response:
         """Receive and lease messages."""
         body = request.json(ReceiveBody)
-        if has_stray_slash(request.target.rest or ""):
+        if has_stray_slash(request.target.rest):
             await self._require_queue(request)
         return await self._idempotency.once(
             request, "receive", lambda: self._receive(request.name, body)

@@ -11,15 +11,16 @@ from __future__ import annotations
 import re
 from codecs import BOM_UTF8
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
-from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from typing import Any, TypeVar
 
 import msgspec
 
 from ...protocols.users.rules import NODE, Rights
 from . import paths
 from .errors import HttpError
-from .permissions import PERMISSIONS, PUBLIC
+from .permissions import ADMIN, PERMISSIONS, PUBLIC
 
 B = TypeVar("B")
 H = TypeVar("H", bound=Callable[..., Awaitable[object]])
@@ -30,7 +31,7 @@ BATCH_BYTES_MAX = 2 * BINARY_BYTES_MAX
 KEY = re.compile(r"[\x21-\x7e]{1,255}")
 
 
-class Response(NamedTuple):
+class Response(msgspec.Struct, frozen=True):
     """`content` is encoded as JSON unless it is bytes. `confirm` is called with whether the
     response was written, so a handler can undo what the caller never received. `rest` makes it a
     stream, of which `content` is the first part. The server closes it, and then calls `on_end`.
@@ -45,7 +46,7 @@ class Response(NamedTuple):
     is_barred: Callable[[], bool] = lambda: False
 
 
-class Request(NamedTuple):
+class Request(msgspec.Struct, frozen=True):
     """A request that passed the guard. `message` is the second path parameter, undecoded."""
 
     method: str
@@ -61,7 +62,7 @@ class Request(NamedTuple):
     @property
     def name(self) -> str:
         """The first path parameter, decoded and validated. Raises `HttpError`."""
-        return paths.name(self.target.rest or "")
+        return paths.name(self.target.rest)
 
     def json(self, kind: type[B]) -> B:
         """Decode the body, treating an empty one as `{}`. Raises `HttpError`."""
@@ -91,8 +92,9 @@ Content = type[Any] | str
 """A JSON type, or content types separated by spaces."""
 
 
-class Route(NamedTuple):
-    """One method on one path.
+@dataclass(frozen=True, eq=False)
+class Route:
+    """One method on one path. What follows from its fields is computed once, not per request.
 
     - `path`: a literal path, or "/resource" followed by "/{name}", "/{name}/verb",
       "/{name}/{message}/verb", "/{name}/{message}" or "/{name}/{key}". The last two end with the
@@ -114,28 +116,34 @@ class Route(NamedTuple):
     body: type[Any] | str | None = None
     is_batch: bool = False
 
-    @property
+    @cached_property
+    def permission(self) -> str:
+        return PERMISSIONS.get(self.path, ADMIN)
+
+    @cached_property
     def open(self) -> bool:
         """Whether no bearer token is required."""
-        return PERMISSIONS.get(self.path) == PUBLIC
+        return self.permission == PUBLIC
 
-    @property
+    @cached_property
     def raw(self) -> bool:
         return isinstance(self.body, str)
 
-    @property
+    @cached_property
     def body_bytes(self) -> int:
         if self.is_batch:
             return BATCH_BYTES_MAX
         return BINARY_BYTES_MAX if self.raw else BODY_BYTES_MAX
 
+    @cached_property
+    def _query_names(self) -> set[str]:
+        return {known["name"] for known in self.parameters if known["in"] == "query"}
+
     def parse_query(self, query: str) -> dict[str, str]:
         """Raises `HttpError` for a parameter that this route does not declare."""
         found = paths.parameters(query)
         for name in found:
-            if not any(
-                known["name"] == name and known["in"] == "query" for known in self.parameters
-            ):
+            if name not in self._query_names:
                 raise HttpError(400, "BadRequest", f"unknown query parameter {name!r}")
         return found
 
@@ -144,23 +152,57 @@ class Route(NamedTuple):
         """The first segment of its path."""
         return self.path[1:].partition("/")[0]
 
-    def match(self, rest: str | None) -> tuple[str | None, str] | None:
-        """Return the two path parameters if `rest` matches this route."""
-        _, slash, pattern = self.path[1:].partition("/")
-        if rest is None or not slash:
-            return (None, "") if rest is None and not slash else None
-        if "{" not in pattern:
-            return (None, "") if rest == pattern else None
-        _, _, words = pattern.partition("/")
-        if not words:
-            return rest, ""
-        if words in ("{key}", "{message}"):
-            name, _, key = rest.partition("/")
-            return (name, key) if name and key else None
-        name, *last = rest.rsplit("/", words.count("/") + 1)
-        if len(last) != words.count("/") + 1 or last[-1] != words.rpartition("/")[2] or not name:
-            return None
-        return name, last[0] if len(last) > 1 else ""
+    @cached_property
+    def pattern(self) -> re.Pattern[str]:
+        """Matches the undecoded paths of this route. Its two groups are the path parameters."""
+        literal, brace, rest = self.path.partition("{")
+        words = rest.partition("/")[2]
+        if not brace:
+            parameters = "()()"
+        elif not words:
+            parameters = "(.*)()"
+        elif words in ("{key}", "{message}"):
+            parameters = "([^/]+)/(.+)"
+        elif words.startswith("{"):
+            parameters = "(.+)/([^/]*)/" + re.escape(words.partition("/")[2])
+        else:
+            parameters = "(.+)/()" + re.escape(words)
+        return re.compile(re.escape(literal) + parameters, re.DOTALL)
+
+
+class Router:
+    """Finds the route of a request."""
+
+    def __init__(self, routes: Sequence[Route]) -> None:
+        # Longest paths first, or a verb would be read as part of the name.
+        self._routes = sorted(routes, key=lambda route: -route.path.count("/"))
+        self._candidates: dict[tuple[str, str], list[Route]] = {}
+        for one in self._routes:
+            # For HEAD, aiohttp leaves the body out.
+            for method in ("GET", "HEAD") if one.method == "GET" else (one.method,):
+                self._candidates.setdefault((method, one.resource), []).append(one)
+
+    def find(self, method: str, target: str) -> tuple[Route, paths.Target, str] | None:
+        """Return the route, the target with the first path parameter, and the second one."""
+        path, _, query = target.partition("?")
+        resource = path[1:].partition("/")[0]
+        for one in self._candidates.get((method, resource), ()):
+            if found := one.pattern.fullmatch(path):
+                return one, paths.Target(resource, found[1], query), found[2]
+        return None
+
+    def refusal(self, method: str, target: str) -> HttpError:
+        """The error for a request without a route."""
+        if not target.startswith("/"):
+            text = "the target must be a path, as in GET /lock/orders/42"
+            return HttpError(400, "BadRequest", text)
+        path = target.partition("?")[0]
+        methods = {one.method: None for one in self._routes if one.pattern.fullmatch(path)}
+        if not methods:
+            return HttpError(404, "NotFound", "no such route; GET /openapi.json lists the routes")
+        allowed = ", ".join(methods).replace("GET", "GET, HEAD")
+        text = f"{method[:32]} is not allowed on this path; use {allowed}"
+        return HttpError(405, "MethodNotAllowed", text, {"Allow": allowed})
 
 
 def route(
@@ -188,7 +230,7 @@ def route(
 def routes_of(*resources: object) -> list[Route]:
     """The routes that these objects declare, bound to them."""
     return [
-        member.route._replace(handler=partial(member.route.handler, resource))
+        replace(member.route, handler=partial(member.route.handler, resource))
         for resource in resources
         for member in vars(type(resource)).values()
         if hasattr(member, "route")

@@ -29,7 +29,6 @@ from ..access.control import OUT_OF_DATE, TICK_S, AccessControl
 from ..config.configuration import NodeConfiguration
 from ..descriptors import with_descriptors
 from ..engine.engine import Engine
-from . import paths
 from .about import VERSION, About
 from .acceptor import Acceptor
 from .cache_batches import CacheBatchRoutes
@@ -50,20 +49,18 @@ from .guard import authenticate, check_origin, check_token
 from .idempotency import IdempotencyCache
 from .locks import LockRoutes
 from .openapi import document
-from .pacing import BULK_IN_FLIGHT_BYTES, BulkWindow, Pacer
-from .permissions import ADMIN, FILTERED, PERMISSIONS, PUBLIC
+from .pacing import BULK_BYTES, BULK_IN_FLIGHT_BYTES, BulkWindow, Pacer
+from .permissions import ADMIN, FILTERED, PUBLIC
 from .plugins import PluginRoutes
 from .queue_batches import QueueBatchRoutes
 from .queues import QueueRoutes
-from .routing import Request, Response, Route, routes_of
+from .replies import HEADERS, Reply
+from .routing import Request, Response, Route, Router, routes_of
 from .sessions import SessionRoutes
 from .topics import STREAMS_MAX, TopicRoutes
 from .transactions import TransactionRoutes
 from .uploads import Uploads
 from .users import UserClients
-
-DELIVERY_S = 10.0
-"""Timeout for writing a response that has a `confirm` callback."""
 
 REQUESTS_MAX = 768
 """Concurrent requests, including long polls. Below `CONNECTIONS_MAX`, so that health checks can
@@ -71,13 +68,6 @@ always connect."""
 
 UNGUARDED = ("health", "live")
 ANONYMOUS = Rights(User(""))
-
-HEADERS = {
-    "Content-Type": "application/json",
-    "Server": "coterie",
-    "Cache-Control": "no-store",
-    "X-Content-Type-Options": "nosniff",
-}
 
 logger = logging.getLogger("coterie.http")
 
@@ -152,14 +142,10 @@ class Gateway:
         self._proxied = {route.path for route in proxied}
         about = About(status, self._cluster.responding, plugins)
         clients = ClientViews(options.endpoints, options.keys)
-        routes = [*routes_of(about, Files(), self._overview, clients), *proxied]
-        # Longest paths first, or a verb would be read as part of the name.
-        self._routes = sorted(routes, key=lambda route: -route.path.count("/"))
-        self._by_resource: dict[str, list[Route]] = {}
-        for route in self._routes:
-            self._by_resource.setdefault(route.resource, []).append(route)
+        self._routes = [*routes_of(about, Files(), self._overview, clients), *proxied]
+        self._router = Router(self._routes)
         about.figures = self.figures
-        about.document = lambda: document(routes, VERSION, bool(options.token or access))
+        about.document = lambda: document(self._routes, VERSION, bool(options.token or access))
         self._encode = msgspec.json.Encoder().encode
         self._in_flight = 0
         self._uploads = Uploads()
@@ -233,7 +219,7 @@ class Gateway:
             if result.rest is not None:
                 self._responses[result.status] += 1
                 return await _stream(request, result)
-            response = self._response(result.content, result.status, result.headers)
+            return self._response(result.content, result.status, result.headers, result.confirm)
         except HttpError as error:
             response = self._error(request, error)
             drop_tracebacks(error)
@@ -247,50 +233,57 @@ class Gateway:
         finally:
             self._in_flight -= 1
         if result is not None and result.confirm is not None:
-            await _deliver(request, response, result.confirm)
+            result.confirm(False)  # It could not be encoded.
         return response
 
     async def _dispatch(self, request: web.BaseRequest) -> Response:
-        headers, rights = request.headers, ANONYMOUS
-        target = paths.split(request.raw_path)
-        methods: dict[str, tuple[Route, str | None, str]] = {}
-        for candidate in self._by_resource.get(target.resource, ()):
-            if found := candidate.match(target.rest):
-                methods.setdefault(candidate.method, (candidate, *found))
-        matched = methods.get(request.method)
-        if matched is None and request.method == "HEAD":  # aiohttp leaves the body out
-            matched = methods.get("GET")
-        route, rest, message = matched or (None, None, "")
-        if route is None or target.resource not in UNGUARDED:
-            if route is not None and PERMISSIONS.get(route.path) == FILTERED:
+        found = self._router.find(request.method, request.raw_path)
+        if found is None:
+            self._authorize(request, None)
+            raise self._router.refusal(request.method, request.raw_path)
+        route, target, message = found
+        rights = ANONYMOUS
+        if target.resource not in UNGUARDED:
+            if route.permission == FILTERED:
                 await self._await_current_users()
             rights = self._authorize(request, route)
             if self._in_flight > REQUESTS_MAX:
                 text = f"{REQUESTS_MAX} requests are in progress at this node; retry later"
                 raise HttpError(429, "Busy", text)
-        if route is None:
-            raise _no_route(request.method, methods)
-        takes_body = route.method == "POST" or route.raw
-        target = target._replace(rest=rest)
-        async with AsyncExitStack() as held:
-            body = await _body(request, route, self._uploads, held) if takes_body else b""
-            query = route.parse_query(target.query)
-            checked = Request(route.method, target, headers, body, message, rights, query)
-            if route.raw or route.is_batch:
-                await held.enter_async_context(self._passed_on.room(len(body)))
-            else:
-                await held.aclose()  # A long poll must not keep the room of its JSON body.
-            if self._access is not None and PERMISSIONS.get(route.path, ADMIN) == ADMIN:
+        held = None
+        try:
+            if (body := _buffered_body(request, route)) is None:
+                held = AsyncExitStack()
+                body = await self._upload(request, route, held)
+            query = route.parse_query(target.query) if target.query else {}
+            checked = Request(route.method, target, request.headers, body, message, rights, query)
+            if self._access is not None and route.permission == ADMIN:
                 caller = rights.user.name, request.remote or ""
                 action = f"{route.method} {route.path}"
                 self._access.audit.admin_route(*caller, action, query.get("name", "")[:255])
-            return await self._run(route, checked)
+            if not self._pacer.admits():
+                await self._pacer.wait(route)
+            if self._users is not None and rights is not NODE and route.path in self._proxied:
+                return await self._users.handle(route, checked)
+            return await route.handler(checked)
+        finally:
+            if held is not None:
+                await held.aclose()
 
-    async def _run(self, route: Route, request: Request) -> Response:
-        await self._pacer.wait((route.method, route.path))
-        if self._users is not None and request.rights is not NODE and route.path in self._proxied:
-            return await self._users.handle(route, request)
-        return await route.handler(request)
+    async def _upload(self, request: web.BaseRequest, route: Route, held: AsyncExitStack) -> bytes:
+        """Read a body that is large or still on its way. Raises `HttpError`."""
+        size = request.content_length or route.body_bytes  # A chunked body may reach the limit.
+        try:
+            body = await self._uploads.receive(request.content.read, size, held)
+        except web.RequestPayloadError:
+            raise HttpError(400, "BadRequest", "the body cannot be read") from None
+        if len(body) > route.body_bytes:
+            raise _too_large(route)
+        if route.raw or route.is_batch:
+            await held.enter_async_context(self._passed_on.room(len(body)))
+        else:
+            await held.aclose()  # A long poll must not keep the room of its JSON body.
+        return body
 
     async def _await_current_users(self) -> None:
         """Other routes go through a client, which retries while this node catches up."""
@@ -307,7 +300,7 @@ class Gateway:
                 if options.token and not (route is not None and route.open):
                     check_token(tokens, options.token)
                 return NODE
-            needed = PERMISSIONS.get(route.path, ADMIN) if route else None
+            needed = route.permission if route else None
             if needed != PUBLIC:
                 rights = authenticate(tokens, options.token, access)
                 access.audit.connected(rights.user.name, request.remote or "", "token")
@@ -329,17 +322,21 @@ class Gateway:
     def _needs_our_role(self, route: Route, rights: Rights) -> bool:
         """Listings are read with this node's admin role, and admins act with it. A session needs
         none, so its owner can always keep or close it."""
-        if PERMISSIONS.get(route.path) == FILTERED:
+        if route.permission == FILTERED:
             return True
         proxied = route.path in self._proxied and not route.path.startswith("/session")
         return proxied and rights.user.admin
 
     def _response(
-        self, content: object, status: int, headers: Mapping[str, str]
+        self,
+        content: object,
+        status: int,
+        headers: Mapping[str, str],
+        confirm: Callable[[bool], None] | None = None,
     ) -> web.StreamResponse:
         self._responses[status] += 1
         body = content if isinstance(content, bytes) else self._encode(content) + b"\n"
-        response = web.Response(body=body, status=status, headers={**HEADERS, **headers})
+        response = Reply(body, status, headers, confirm)
         if status in (408, 413):
             response.force_close()  # the rest of the body may still be on its way
         return response
@@ -359,19 +356,10 @@ def _third_party(plugins: Sequence[Plugin]) -> list[Plugin]:
     return [plugin for plugin in plugins if is_third_party(type(plugin))]
 
 
-def _no_route(method: str, methods: Mapping[str, object]) -> HttpError:
-    if not methods:
-        return HttpError(404, "NotFound", "no such route; GET /openapi.json lists the routes")
-    allowed = ", ".join(methods).replace("GET", "GET, HEAD")
-    text = f"{method[:32]} is not allowed on this path; use {allowed}"
-    return HttpError(405, "MethodNotAllowed", text, {"Allow": allowed})
-
-
-async def _body(
-    request: web.BaseRequest, route: Route, uploads: Uploads, held: AsyncExitStack
-) -> bytes:
-    """Read a request body, enforcing its size, content type and timeout. Raises `HttpError`."""
-    if not request.can_read_body:
+def _buffered_body(request: web.BaseRequest, route: Route) -> bytes | None:
+    """Check the headers that describe the body. Return the body if it is small and has arrived, so
+    that it needs neither room nor a timeout. Raises `HttpError`."""
+    if not (route.method == "POST" or route.raw) or not request.can_read_body:
         return b""
     headers = request.headers
     kind = headers.get("Content-Type", "").partition(";")[0].strip().lower()
@@ -380,7 +368,8 @@ async def _body(
     if kind != "application/json" and not route.raw:
         text = "send the body as application/json (curl: -H 'Content-Type: application/json')"
         raise HttpError(415, "UnsupportedMediaType", text)
-    if (request.content_length or 0) > route.body_bytes:
+    size = request.content_length or 0
+    if size > route.body_bytes:
         raise _too_large(route)
     expectation = headers.get("Expect", "").lower()
     if expectation == "100-continue" and request.version >= HttpVersion11:
@@ -388,14 +377,8 @@ async def _body(
             request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
     elif expectation and expectation != "100-continue":
         raise HttpError(417, "BadRequest", "Expect supports only 100-continue")
-    size = request.content_length or route.body_bytes  # A chunked body may reach the limit.
-    try:
-        body = await uploads.receive(request.content.read, size, held)
-    except web.RequestPayloadError:
-        raise HttpError(400, "BadRequest", "the body cannot be read") from None
-    if len(body) > route.body_bytes:
-        raise _too_large(route)
-    return body
+    content = request.content
+    return content.read_nowait() if 0 < size <= BULK_BYTES and content.is_eof() else None
 
 
 def _too_large(route: Route) -> HttpError:
@@ -421,24 +404,3 @@ async def _stream(request: web.BaseRequest, result: Response) -> web.StreamRespo
     finally:
         result.on_end()
     return response
-
-
-async def _deliver(
-    request: web.BaseRequest, response: web.StreamResponse, confirm: Callable[[bool], None]
-) -> None:
-    """Write a response and tell `confirm` whether that succeeded."""
-    written = False
-    try:
-        async with asyncio.timeout(DELIVERY_S):
-            await response.prepare(request)
-            await response.write_eof()
-        transport = request.transport
-        written = transport is not None and not transport.is_closing()
-    except ConnectionError:
-        logger.debug("client disconnected before the response was written")
-    except TimeoutError:
-        logger.debug("client did not read the response in time")
-        if request.transport is not None:
-            request.transport.abort()
-    finally:
-        confirm(written)

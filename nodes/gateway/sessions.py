@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from typing import Annotated, NamedTuple
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from typing import Annotated
 
 import msgspec
 
@@ -46,7 +46,7 @@ class SessionEnded(msgspec.Struct):
     ended: bool = True
 
 
-class Session(NamedTuple):
+class Session(msgspec.Struct, frozen=True):
     """`private`: only this request knows the id. An id derived from an Idempotency-Key is not,
     because a retry may be using it."""
 
@@ -74,29 +74,33 @@ class SessionRoutes:
     @route("PUT /session/{id}", SessionOpened, ID, errors=[404])
     async def keep_alive(self, request: Request) -> Response:
         """Keep a session alive."""
-        session = request.target.rest or ""
+        session = request.target.rest
         ttl_s = await self._cluster.keep_alive(self.principal(session))
         return Response(SessionOpened(session, ttl_s))
 
     @route("DELETE /session/{id}", SessionEnded, ID)
     async def end(self, request: Request) -> Response:
         """End a session and release its locks."""
-        if principal := principals.client_of(request.target.rest or ""):
+        if principal := principals.client_of(request.target.rest):
             await self._cluster.end_session(principal)
         return Response(SessionEnded())
 
-    @asynccontextmanager
-    async def session_for(
+    def session_for(
         self, request: Request, given: str | None, ttl_s: float, name: str = ""
-    ) -> AsyncIterator[Session]:
+    ) -> AbstractAsyncContextManager[Session]:
         """Yield the `given` session, or open one. A failure ends it if it is private."""
         key = request.idempotency_key()
-        if given is not None:
-            yield Session(given, self.principal(given), private=False, ttl_s=ttl_s)
-            return
+        if given is None:
+            return self._new_session(request, key, ttl_s, name)
+        return nullcontext(Session(given, self.principal(given), private=False, ttl_s=ttl_s))
+
+    @asynccontextmanager
+    async def _new_session(
+        self, request: Request, key: str, ttl_s: float, name: str
+    ) -> AsyncIterator[Session]:
         session = secrets.token_hex(principals.ID_BYTES)
         if key:
-            path = f"{request.target.resource}/{paths.decode(request.target.rest or '')}"
+            path = f"{request.target.resource}/{paths.decode(request.target.rest)}"
             session = principals.from_key(key, path, self._secret)
         principal, private = principals.client_of(session), not key
         try:

@@ -78,7 +78,7 @@ class TransactionRoutes:
     async def end(self, request: Request) -> Response:
         """End a transaction; 409 with the cycle if it was a deadlock victim."""
         given = request.query
-        number = operation_number(request.target.rest or "", "transaction")
+        number = operation_number(request.target.rest, "transaction")
         if "session" not in given:
             text = "session is required: DELETE /transaction/ID?session=…"
             raise HttpError(400, "BadRequest", text)

@@ -10,6 +10,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+import msgspec
+
 from ...bus.zeromq import descriptors
 from ...protocols.users.messages import User
 from ..access.control import AccessControl
@@ -58,7 +60,7 @@ class UserClients:
             if response.rest is None:
                 return response
             client.in_flight += 1
-            return response._replace(on_end=client.on_end, is_barred=is_barred)
+            return msgspec.structs.replace(response, on_end=client.on_end, is_barred=is_barred)
         finally:
             client.on_end()
 

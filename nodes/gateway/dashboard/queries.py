@@ -6,6 +6,7 @@ Names travel in the query string, so none can be mistaken for a route or rewritt
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Annotated, Any, get_type_hints
 
 import msgspec
@@ -71,5 +72,5 @@ def _declare(target: str, handler: Any) -> Any:
         return Response(await handler(resource, query, request.rights))
 
     route(target, type_hints["return"], *parameters, errors=[404, 408, 409, 413, 415])(handler)
-    handler.route = handler.route._replace(handler=handle)
+    handler.route = replace(handler.route, handler=handle)
     return handler

@@ -29,7 +29,8 @@ from coterie.nodes.gateway.idempotency import IdempotencyCache
 from coterie.nodes.gateway.locks import LockBody, LockRoutes
 from coterie.nodes.gateway.openapi import document
 from coterie.nodes.gateway.queues import QueueRoutes
-from coterie.nodes.gateway.routing import Request, routes_of
+from coterie.nodes.gateway.routing import Request, Router, routes_of
+from coterie.nodes.gateway.server import Gateway, GatewayOptions
 from coterie.nodes.gateway.sessions import SessionBody, SessionRoutes
 
 
@@ -41,26 +42,47 @@ def refused(function: Any, *arguments: Any) -> int:
     return caught.value.status
 
 
+@pytest.fixture(scope="module")
+def router() -> Router:
+    return Gateway(GatewayOptions("n", ["tcp://127.0.0.1:1"]), dict)._router
+
+
 @pytest.mark.parametrize(
-    ("target", "room", "rest", "query"),
+    ("line", "path", "name", "message", "query"),
     [
-        ("/", "", None, ""),
-        ("/lock", "lock", None, ""),
-        ("/lock?prefix=a", "lock", None, "prefix=a"),
-        ("/lock/", "lock", "", ""),
-        ("/lock/orders/42", "lock", "orders/42", ""),
-        ("/lock/a%3Fb?session=1", "lock", "a%3Fb", "session=1"),
-        ("/lock//a", "lock", "/a", ""),
-        ("/lock/a?b?c", "lock", "a", "b?c"),
+        ("GET /", "/", "", "", ""),
+        ("HEAD /lock", "/lock", "", "", ""),
+        ("GET /lock?prefix=a/b", "/lock", "", "", "prefix=a/b"),
+        ("GET /lock/", "/lock/{name}", "", "", ""),
+        ("GET /lock/orders/42", "/lock/{name}", "orders/42", "", ""),
+        ("GET /lock/a%3Fb?session=1", "/lock/{name}", "a%3Fb", "", "session=1"),
+        ("GET /lock//a", "/lock/{name}", "/a", "", ""),
+        ("GET /lock/a?b?c", "/lock/{name}", "a", "", "b?c"),
+        ("PUT /cache/a/b/c", "/cache/{name}/{key}", "a", "b/c", ""),
+        ("POST /queue/receive", "/queue/{name}", "receive", "", ""),
+        ("POST /queue/a/ack", "/queue/{name}", "a/ack", "", ""),
+        ("GET /queue/a/receive", "/queue/{name}", "a/receive", "", ""),
+        ("POST /queue/a/receive/receive", "/queue/{name}/receive", "a/receive", "", ""),
+        ("POST /queue/a/b/7/ack", "/queue/{name}/{message}/ack", "a/b", "7", ""),
     ],
 )
-def test_a_target_is_taken_apart(target: str, room: str, rest: str | None, query: str) -> None:
-    assert paths.split(target) == (room, rest, query)
+def test_a_target_is_taken_apart(router, line, path, name, message, query) -> None:
+    route, target, second = router.find(*line.split())
+    assert (route.path, target.rest, second, target.query) == (path, name, message, query)
 
 
-@pytest.mark.parametrize("target", ["", "*", "lock/a", "http://node1/lock/a", "node1:443"])
-def test_invalid_paths_are_rejected(target: str) -> None:
-    assert refused(paths.split, target) == 400
+@pytest.mark.parametrize(
+    ("status", "targets"),
+    [
+        (400, ["", "*", "lock/a", "xlock/a", "http://node1/lock/a", "node1:443"]),
+        (404, ["/cache/a", "/cache/a/", "/cache//k", "/health/", "/openapixjson"]),
+        (405, ["/session", "/session/a?b=c"]),
+    ],
+)
+def test_a_target_without_a_route_is_refused(router, status, targets) -> None:
+    for target in targets:
+        assert router.find("GET", target) is None
+        assert router.refusal("GET", target).status == status
 
 
 @pytest.mark.parametrize(
@@ -103,6 +125,7 @@ def test_query_parameters_are_parsed_and_invalid_ones_rejected() -> None:
     assert paths.parameters("session=a&token=7") == {"session": "a", "token": "7"}
     assert paths.parameters("prefix=") == {"prefix": ""}
     assert paths.parameters("prefix=a%2Fb") == {"prefix": "a/b"}
+    assert paths.parameters("a+b=c+d=e") == {"a b": "c d=e"}
     for query in ("a", "a=1&a=2", "a=1&&b=2", "a=%ff", "&".join(f"k{n}=" for n in range(17))):
         assert refused(paths.parameters, query) == 400
     nobody: Any = None
@@ -138,7 +161,7 @@ HOSTS = {
 
 @pytest.mark.parametrize(("host", "good"), HOSTS.items())
 def test_only_known_hosts_are_allowed(host: str, good: bool) -> None:
-    assert guard.host_is_allowed(host, {"node1"}) is good
+    assert guard.host_is_allowed(host, frozenset({"node1"})) is good
 
 
 @pytest.mark.parametrize(
@@ -164,7 +187,7 @@ def test_cross_origin_requests_are_refused(hosts: list[str], origins: list[str])
 def test_same_origin_requests_are_allowed() -> None:
     guard.check_origin(["localhost:8001"], [], ())
     guard.check_origin(["localhost:8001"], ["http://localhost:8001"], ())
-    guard.check_origin(["Node1:8001"], ["https://node1:8001"], {"node1"})
+    guard.check_origin(["Node1:8001"], ["https://node1:8001"], frozenset({"node1"}))
 
 
 @pytest.mark.parametrize(
@@ -203,10 +226,10 @@ def test_a_key_leads_to_one_id_per_path_and_secret() -> None:
 
 def test_an_invalid_idempotency_key_is_rejected() -> None:
     def requested(key: str) -> Request:
-        return Request("POST", paths.split("/session"), {"Idempotency-Key": key}, b"")
+        return Request("POST", paths.Target("session", ""), {"Idempotency-Key": key}, b"")
 
     assert requested("0b54-1").idempotency_key() == "0b54-1"
-    assert Request("POST", paths.split("/session"), {}, b"").idempotency_key() == ""
+    assert Request("POST", paths.Target("session", ""), {}, b"").idempotency_key() == ""
     for wrong in ("", " ", "a b", "é", "x" * 256, "a\n"):
         assert refused(requested(wrong).idempotency_key) == 400
 
@@ -217,7 +240,7 @@ def test_an_invalid_idempotency_key_is_rejected() -> None:
      b'{"ttl":1e999}', b'{"more":1}', b"\xff", b'{"name":"a\\t"}', b'{"name":"\\n"}', b"[" * 9_000],
 )  # fmt: skip
 def test_wrong_bodies_are_refused(body: bytes) -> None:
-    assert refused(Request("POST", paths.split("/session"), {}, body).json, SessionBody) == 400
+    assert refused(Request("POST", paths.Target("session", ""), {}, body).json, SessionBody) == 400
 
 
 @pytest.mark.parametrize(
@@ -225,11 +248,11 @@ def test_wrong_bodies_are_refused(body: bytes) -> None:
     [b'{"timeout":-1}', b'{"timeout":3601}', b'{"shared":1}', b'{"session":1}', b'{"token":1}'],
 )
 def test_wrong_bodies_of_locks_are_refused(body: bytes) -> None:
-    assert refused(Request("POST", paths.split("/lock/a"), {}, body).json, LockBody) == 400
+    assert refused(Request("POST", paths.Target("lock", "a"), {}, body).json, LockBody) == 400
 
 
 def test_no_body_is_an_empty_one() -> None:
-    assert Request("POST", paths.split("/lock/a"), {}, b"").json(LockBody) == LockBody()
+    assert Request("POST", paths.Target("lock", "a"), {}, b"").json(LockBody) == LockBody()
 
 
 @pytest.mark.parametrize(
@@ -273,7 +296,7 @@ def test_the_dashboard_loads_nothing_from_outside(root) -> None:
 
 def test_a_path_that_is_no_text_is_refused_under_a_key_too() -> None:
     nobody: Any = None
-    requested = Request("POST", paths.split("/queue/\udcff"), {"Idempotency-Key": "k"}, b"")
+    requested = Request("POST", paths.Target("queue", "\udcff"), {"Idempotency-Key": "k"}, b"")
     with pytest.raises(HttpError) as caught:
         asyncio.run(QueueRoutes(nobody, IdempotencyCache()).receive(requested))
     assert caught.value.status == 400

@@ -19,7 +19,7 @@ class Queue:
         self.ids, self.leased = count(), set()
 
     async def receive(self, key):
-        request = Request("POST", paths.split("/queue/q"), {"Idempotency-Key": key}, b"")
+        request = Request("POST", paths.Target("queue", "q"), {"Idempotency-Key": key}, b"")
         response = await self.cache.once(request, "receive", self._lease)
         response.confirm(True)
         return response.content.messages[0].id

@@ -2,6 +2,7 @@
 
 import asyncio
 import io
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -9,7 +10,7 @@ from multidict import CIMultiDict
 
 from coterie.nodes.gateway import pacing, server, uploads
 from coterie.nodes.gateway.errors import HttpError
-from coterie.nodes.gateway.routing import Response
+from coterie.nodes.gateway.routing import Response, Router
 
 MIB = 1 << 20
 CHUNK = 32 << 10
@@ -25,8 +26,8 @@ class Site:
         self.finish = asyncio.Event()
         self.resume = asyncio.Event()
         self.gateway = server.Gateway(server.GatewayOptions("n", ["tcp://127.0.0.1:1"]), dict)
-        for routes in self.gateway._by_resource.values():
-            routes[:] = [route._replace(handler=self._handle) for route in routes]
+        routes = [replace(route, handler=self._handle) for route in self.gateway._routes]
+        self.gateway._router = Router(routes)
         monkeypatch.setattr(pacing, "monotonic", lambda: self.now)
 
     async def _handle(self, request):
@@ -50,7 +51,9 @@ class Site:
         request = SimpleNamespace(method=method, raw_path=path, headers=headers)
         request.can_read_body = bool(body)
         request.content_length = None if chunked else len(body)
-        request.content = SimpleNamespace(read=read)
+        request.content = SimpleNamespace(
+            read=read, read_nowait=stream.read, is_eof=lambda: stalls_at is None
+        )
         return asyncio.ensure_future(self.gateway._dispatch(request))
 
     async def take_turns(self, count):
@@ -98,9 +101,7 @@ def test_large_bodies_wait_for_each_other_but_small_ones_do_not(monkeypatch):
         assert site.log.count("cache") == pacing.BULK_IN_FLIGHT_BYTES // MIB
         assert "queue" in site.log
         waiting = len(flood) - uploads.PROMPT_BYTES // MIB
-        assert site.read_bytes == uploads.PROMPT_BYTES + waiting * (pacing.BULK_BYTES + 1) + len(
-            b"job"
-        )
+        assert site.read_bytes == uploads.PROMPT_BYTES + waiting * (pacing.BULK_BYTES + 1)
         with monkeypatch.context() as patch, pytest.raises(HttpError) as refused:
             patch.setattr(pacing, "BULK_WAIT_S", 0)
             await site.request("PUT", "/cache/c/k", bytes(MIB))
@@ -186,3 +187,38 @@ def test_long_polls_with_large_bodies_hold_up_no_upload(monkeypatch):
         await asyncio.gather(*polls, upload)
 
     asyncio.run(run())
+
+
+def test_a_small_body_is_awaited_until_it_has_arrived(monkeypatch):
+    site = Site(monkeypatch)
+
+    async def run():
+        site.finish.set()
+        request = site.request("POST", "/queue/q", b"job", stalls_at=0)
+        await site.take_turns(10)
+        assert not request.done()
+        site.resume.set()
+        await request
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize(("iteration_s", "batches"), [(0, [12]), (pacing.GATHER_S, [1] * 12)])
+def test_calls_that_trickle_in_share_a_flush_for_a_limited_time(monkeypatch, iteration_s, batches):
+    site, sent = Site(monkeypatch), []
+
+    async def run():
+        cluster = site.gateway._cluster
+        driver = cluster.driver
+        send = driver._send
+        monkeypatch.setattr(driver, "_send", lambda: (sent.append(driver._batched), send()))
+        for iteration in range(30):
+            if iteration in range(0, 24, 2):
+                cluster.forget_session(1)
+            site.now += 2 * iteration_s
+            await asyncio.sleep(0)
+        found = [count for count in sent if count]
+        await cluster.close()
+        return found
+
+    assert asyncio.run(run()) == batches

@@ -13,7 +13,7 @@ import pytest
 from aiohttp import web
 
 import coterie
-from coterie.nodes.gateway import guard, server, uploads
+from coterie.nodes.gateway import guard, replies, uploads
 from coterie.nodes.gateway.connections import CONNECTIONS_MAX
 from coterie.nodes.gateway.routing import BODY_BYTES_MAX
 
@@ -321,15 +321,13 @@ def test_idle_connections_do_no_harm(node: str) -> None:
 
 def test_a_client_that_does_not_read_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     """It would hold the connection, and what it was given, without end."""
-    monkeypatch.setattr(server, "DELIVERY_S", 0.05)
+    monkeypatch.setattr(replies, "DELIVERY_S", 0.05)
 
     async def test() -> None:
         reported: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
         async def handle(request: web.BaseRequest) -> web.StreamResponse:
-            response = web.Response(body=b"x" * (64 << 20))
-            await server._deliver(request, response, reported.set_result)
-            return response
+            return replies.Reply(b"x" * (64 << 20), 200, {}, reported.set_result)
 
         listener = web.Server(handle)
         listening = await asyncio.get_running_loop().create_server(listener, "127.0.0.1", 0)

@@ -136,7 +136,7 @@ def test_a_result_that_no_caller_received_is_undone(node, user):
     async def pop_twice(plugins):
         cluster = Cluster(node.endpoints, "test", user.key, plugins=plugins)
         routes = PluginRoutes(cluster, IdempotencyCache(), plugins)
-        target, body = paths.split("/plugin/sortedset"), b'{"name": "u"}'
+        target, body = paths.Target("plugin", "sortedset"), b'{"name": "u"}'
         try:
             for written in (False, True):
                 request = Request("POST", target, {}, body, "Pop", query={"wait": "5"})

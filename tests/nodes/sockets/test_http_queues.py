@@ -192,7 +192,7 @@ def test_an_ack_is_remembered_though_its_caller_hung_up(
 ) -> None:
     put(nodes[0], name, b"a")
     (message,) = receive(nodes[0], name)
-    target = paths.split(f"/queue/{name}")._replace(rest=name)
+    target = paths.Target("queue", name)
     body = json.dumps({"token": message["token"]}).encode()
     requested = Request("POST", target, {"Idempotency-Key": "a1"}, body, message["id"])
 

@@ -1,0 +1,105 @@
+"""Writes a response whose whole body is known.
+
+`web.Response` builds, checks and serializes its headers anew each time, which costs as much as a
+lock's handler. Most of our responses differ only in their length, so they share the rest.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import Callable, Mapping
+from email.utils import formatdate
+from functools import lru_cache
+from http import HTTPStatus
+
+from aiohttp import HttpVersion, HttpVersion11, web
+
+DELIVERY_S = 10.0
+"""Timeout for writing a response that has a `confirm` callback."""
+
+HEADERS = {
+    "Content-Type": "application/json",
+    "Server": "coterie",
+    "Cache-Control": "no-store",
+    "X-Content-Type-Options": "nosniff",
+}
+
+_WITHOUT_BODY = (204, 304)
+_CONTROL = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
+
+
+class Reply(web.StreamResponse):
+    """`prepare` writes all of it, and tells `confirm` whether that succeeded. aiohttp calls
+    `prepare` as soon as the handler returns."""
+
+    def __init__(
+        self,
+        body: bytes,
+        status: int,
+        headers: Mapping[str, str],
+        confirm: Callable[[bool], None] | None = None,
+    ) -> None:
+        super().__init__(status=status)
+        self._content = body
+        self._fields = _serialize({**HEADERS, **headers}) if headers else _COMMON_FIELDS
+        self._confirm = confirm
+        self._stays_open = True
+
+    @property
+    def keep_alive(self) -> bool:
+        return self._stays_open
+
+    def force_close(self) -> None:
+        self._stays_open = False
+
+    async def prepare(self, request: web.BaseRequest) -> None:
+        transport, written = request.transport, False
+        confirm, self._confirm = self._confirm, None  # An idle connection keeps its last response.
+        self._stays_open = self._stays_open and request.keep_alive
+        try:
+            if transport is None or transport.is_closing():
+                raise ConnectionResetError("the client has disconnected")
+            transport.write(self._encode(request))
+            if transport.get_write_buffer_size():
+                try:
+                    async with asyncio.timeout(DELIVERY_S if confirm else None):
+                        await request.writer.drain()
+                except TimeoutError:
+                    transport.abort()
+                    raise ConnectionResetError("the client does not read") from None
+            written = not transport.is_closing()
+        finally:
+            if confirm is not None:
+                confirm(written)
+
+    async def write_eof(self, data: bytes = b"") -> None:
+        """Nothing is left to write."""
+
+    def _encode(self, request: web.BaseRequest) -> bytes:
+        status, body, self._content = self.status, self._content, b""
+        start = _first_lines(request.version, status, self._stays_open, int(time.time()))
+        if status in _WITHOUT_BODY:
+            return b"%b%b\r\n" % (start, self._fields)
+        sent = b"" if request.method == "HEAD" else body
+        return b"%b%bContent-Length: %d\r\n\r\n%b" % (start, self._fields, len(body), sent)
+
+
+@lru_cache(maxsize=32)
+def _first_lines(version: HttpVersion, status: int, keep_alive: bool, time_s: int) -> bytes:
+    fields = {"Date": formatdate(time_s, usegmt=True)}
+    if keep_alive != (version >= HttpVersion11):  # unlike the version's default
+        fields["Connection"] = "keep-alive" if keep_alive else "close"
+    line = f"HTTP/{version.major}.{version.minor} {status} {HTTPStatus(status).phrase}\r\n"
+    return line.encode() + _serialize(fields)
+
+
+def _serialize(fields: Mapping[str, str]) -> bytes:
+    lines = [f"{name}: {value}" for name, value in fields.items()]
+    if _CONTROL.search("".join(lines)):
+        raise ValueError("a response header has a control character")
+    return "\r\n".join(lines).encode() + b"\r\n"
+
+
+_COMMON_FIELDS = _serialize(HEADERS)
