@@ -98,7 +98,10 @@ def key_for(name: str, is_partitioned: bool, request: object, given: str | None)
     declared = key_of(request)
     key = given if declared is None else declared
     if key is None:
-        raise CoterieError(f"{name!r} is partitioned; pass key= to select the partition")
+        text = f"{name!r} is partitioned; pass key= to select the partition"
+        if isinstance(request, Query):
+            text += ", or query every partition with call_all() (over HTTP, all=true)"
+        raise CoterieError(text)
     check_key(key)
     if given not in (None, key):
         kind = type(request).__name__

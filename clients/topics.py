@@ -112,7 +112,7 @@ class AsyncSubscription:
         deadline = None if seconds is None else now() + seconds
         while (taken := self._take()) is None:
             if deadline is not None and now() >= deadline:
-                raise Empty(f"the topic {self._subscriber.topic!r} had no message in time")
+                raise Empty(f"no message from {self._subscriber.topic!r} arrived in time")
             wait = WaitRequest(subscriber=self._subscriber, waits=True, deadline=deadline)
             result_of(await self._channel.request(wait, True))
         body, missed = taken

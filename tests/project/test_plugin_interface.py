@@ -15,8 +15,9 @@ import pytest
 import coterie
 from coterie.clients.core.plugin import Call, ClientPlugin, ClientPort
 from coterie.clients.plugin import Channel, Named, blocking
+from coterie.clients.plugin_calls import key_for
 from coterie.protocols.placement.ring import partition_of
-from coterie.protocols.plugin import Port
+from coterie.protocols.plugin import Operation, Port, Query
 
 from support.clusters import new_cluster
 from support.examples import install
@@ -76,6 +77,13 @@ def test_the_guide_uses_only_the_public_interface():
 def test_a_private_use_is_detected():
     source = "from .clients.core.core import Core\nself._core.nodes, self._channel.driver"
     assert private_uses(source) == ["Core", "nodes", "driver"]
+
+
+@pytest.mark.parametrize("kind", [Query, Operation])
+def test_only_a_query_without_a_key_is_pointed_to_call_all(kind):
+    with pytest.raises(coterie.CoterieError, match="pass key=") as raised:
+        key_for("tallies", True, kind(), None)
+    assert ("call_all()" in str(raised.value)) == (kind is Query)
 
 
 NOTIFYING = """
@@ -141,7 +149,7 @@ def test_notifications_are_bounded_and_end_with_the_client(guide, nodes):
                 assert (await every.get(timeout=5)).body == guide.Changed(amount)
             assert await few.get() == coterie.TopicMessage(guide.Changed(3), missed=True)
             reading = asyncio.ensure_future(anext(every, None))
-            with pytest.raises(coterie.Empty):
+            with pytest.raises(coterie.Empty, match="no message from 'tallies'"):
                 await every.get(timeout=0.05)
         assert await reading is None
 
