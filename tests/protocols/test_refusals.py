@@ -110,7 +110,7 @@ FIELDS = {
     "settings": any_queue_settings, "paused": one_of(None, None, False, True),
     "before": lambda world: world.random.choice([None, any_queue_settings(world)]),
     "ids": one_of((), (1,)), "max_bytes": one_of(0, 0, 300), "added": one_of(-1, 0),
-    "user": any_user, "rules": any_rules,
+    "user": any_user, "rules": any_rules, "removals": one_of(0, 1),
     "id": lambda world: world.random.choice([0, *world.replica.machines["_users"].by_id]),
     "client_endpoint": any_name, "peer_endpoint": any_name, "publish_endpoint": any_name,
     (queue.Configure, "dead_retention_us"): one_of(None, 0, SECOND),
