@@ -7,6 +7,9 @@ at which a plugin crashes.
 
 Such a replica takes no snapshot, so the log keeps all that it has skipped. It is whole again after
 a restart with the plugin, or at the entry that removes the plugin.
+
+Before cluster version 6, sessions did depend on plugins. So a group takes a snapshot when it
+reaches that version, and an empty follower gets a snapshot in place of the older entries.
 """
 
 from __future__ import annotations
@@ -43,8 +46,10 @@ class AbsentMachine(StateMachine):
 
     def __init__(self) -> None:
         self._chunks: list[bytes] = []
+        self._has_skipped = False
 
     def apply(self, moment: Moment, operation: Any) -> Result:
+        self._has_skipped = True
         return DROPPED
 
     def query(self, moment: Moment, query: Any) -> Result:
@@ -57,4 +62,5 @@ class AbsentMachine(StateMachine):
         self._chunks.append(chunk)
 
     def size(self) -> int:
-        return 0
+        """0 only if the plugin has never had state in this group."""
+        return len(self._chunks) + self._has_skipped

@@ -124,6 +124,8 @@ class Replica:
         """Those of them that are enabled; see `absent.py`."""
         self.discarded: list[Iterator[None]] = []
         """Per removed plugin, the steps that free its state. The caller of `apply` takes them."""
+        self.needs_snapshot = False
+        """Set when the entries so far should never be applied again. That caller resets it."""
         self.header: Header | None = None
         self.digest_at = self._digest_operations = digest_operations
         self.machines = dict(sorted(machines.items()))
@@ -195,7 +197,10 @@ class Replica:
         """Put versions in force: drop, create and migrate the state of plugins."""
         migrations = self._migrations
         assert migrations is not None
+        could_skip = self.moment.supports(features.REMOVABLE_PLUGINS)
         self.moment.cluster_version = cluster_version(versions)
+        if self.versions and not could_skip and self.has_unskippable_past():
+            self.needs_snapshot = True
         if versions == self.versions:
             return
         old, new = dict(self.versions), dict(versions)
@@ -224,18 +229,27 @@ class Replica:
         self.versions, self.codec = versions, self.codec.without(self.disabled)
         self._attach([one for name, one in self.machines.items() if one is not before.get(name)])
 
+    def has_unskippable_past(self) -> bool:
+        """Whether nodes may lack a plugin now, although the first entries may need it."""
+        initial = self._migrations.initial if self._migrations else ()
+        now = self.moment.cluster_version
+        had_plugins = any(is_removable(name) for name, _ in initial)
+        return had_plugins and cluster_version(initial) < features.REMOVABLE_PLUGINS <= now
+
     def require_plugins(self) -> None:
         """Refuse an entry whose effect depended on plugins before they became removable."""
-        if self.absent and not self.moment.supports(features.REMOVABLE_PLUGINS):
+        needed = [name for name in self.absent if self.machines[name].size()]
+        if needed and not self.moment.supports(features.REMOVABLE_PLUGINS):
             raise UnsupportedVersion(
                 f"entry {self.applied} of group {self.group} was written before cluster version 6,"
-                f" and needs {', '.join(self.absent)}: install that plugin until it is applied"
+                f" and needs {', '.join(needed)}: install that plugin until it is applied"
             )
 
     def _discard(self, plugin: str) -> None:
         """Drop all that depends on a plugin's state."""
         release = getattr(self.machines.pop(plugin, None), "release", list)
         self.discarded.append(self._release_guarded(plugin, release))
+        self.needs_snapshot = True
         self._drop_responses(self.windows.values(), plugin)
         self.digest_at = self.number + self._digest_operations
 

@@ -41,7 +41,8 @@ def apply_committed(group: Group, left: int, snapshots: Snapshots, digests: Dige
             size = ENTRY_BYTES + len(entry.payload)
             group.growth.on_applied(size)
             group.turn.on_applied(size)
-            if replica.discarded or compaction.is_due(group):
+            if replica.needs_snapshot or compaction.is_due(group):
+                replica.needs_snapshot = False
                 snapshots.released += replica.discarded
                 replica.discarded.clear()
                 snapshots.take(group)

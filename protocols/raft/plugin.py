@@ -662,6 +662,9 @@ class Raft:
         self.digests.on_digested(group, index, digest)
 
     def on_fetched(self, group: GroupId, first: int, entries: Sequence[Entry]) -> None:
+        held = self.groups.get(group)
+        if first == 1 and held and held.snapshot and held.replica.has_unskippable_past():
+            entries = ()  # The follower gets the snapshot; see `absent.py`.
         self.fetches.on_fetched(group, first, entries)
 
     def on_snapshot_fetched(

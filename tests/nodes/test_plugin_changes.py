@@ -4,9 +4,10 @@ import pytest
 
 from coterie.bench.verification.simulation.counter import CounterMachine
 from coterie.bus.frame import Kind
-from coterie.nodes.engine.assembly import bus_codec
+from coterie.nodes.engine.assembly import bus_codec, replicas_of
 from coterie.nodes.server.unknown_plugins import refuse_unknown
 from coterie.protocols.errors import Code
+from coterie.protocols.faults import UnsupportedVersion
 from coterie.protocols.placement.messages import Changed, FinishUpgrade, ReadState, SetPlugin
 from coterie.protocols.plugin import (
     Cancel,
@@ -18,7 +19,7 @@ from coterie.protocols.plugin import (
     Result,
 )
 from coterie.protocols.registry import builtin
-from coterie.protocols.session.messages import EndSession, OpenSession
+from coterie.protocols.session.messages import CleanUpSession, EndSession, OpenSession, SessionEnded
 from coterie.protocols.versions import Stage, is_upgrade, with_stage
 
 from support.plugin_engines import NODES, Engines
@@ -190,15 +191,33 @@ def test_an_old_entry_that_depends_on_the_plugin_is_never_guessed(cancels):
         cluster.call("demo", 0, Cancel(cluster.sequence), session=session)
     else:
         cluster.call("session", 0, EndSession(session), turns=50)
-    cluster.version = 6
+    with pytest.raises(UnsupportedVersion, match="needs demo: install that plugin"):
+        replay_without_plugins(cluster)
+    cluster.version, cluster.keeps_entries = 6, True
     cluster.restart(ControlDemo)
     cluster.call("placement", 0, FinishUpgrade(6), turns=60)
-    cluster.restart(nodes=["n2"])
-    assert "needs demo: install that plugin" in cluster.stops["n2"]
+    follower = next(node for node in NODES if node != cluster.leader(0))
+    cluster.restart(nodes=[follower])
+    assert not cluster.stops
     change(cluster, False)
-    cluster.restart(ControlDemo, nodes=["n2"])
-    cluster.restart()  # The removal has taken a snapshot.
+    cluster.wipe(follower)
+    cluster.restart(nodes=[follower])
     cluster.assert_equal()
+
+
+def replay_without_plugins(cluster):
+    """As `coterie recover --without-plugin` does."""
+    replica = replicas_of(builtin()).make(0)
+    for entry in cluster.engines["n0"].log.groups[0].log.entries:
+        replica.apply(entry)
+    return replica
+
+
+def test_old_sessions_do_not_need_a_partitioned_plugin():
+    cluster = Engines(Demo, version=5)
+    add(cluster)
+    assert cluster.call("session", 0, CleanUpSession(1)) == SessionEnded()
+    assert replay_without_plugins(cluster).number == cluster.engines["n0"].replicas[0].number
 
 
 def test_digests_agree_after_a_node_has_skipped_a_failed_operation():

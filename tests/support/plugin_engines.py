@@ -9,7 +9,7 @@ from coterie.nodes.storage.wal import Batch
 from coterie.protocols.faults import UnsupportedVersion
 from coterie.protocols.plugin import Request
 from coterie.protocols.raft.settings import Settings
-from coterie.protocols.records import CLUSTER_VERSION, Identity, Member, Snapshot
+from coterie.protocols.records import CLUSTER_VERSION, EntryRecord, Identity, Member, Snapshot
 from coterie.protocols.registry import builtin
 from coterie.protocols.restoring import restore
 from coterie.protocols.versions import CLUSTER, common_versions
@@ -19,6 +19,9 @@ NODES = ("n0", "n1", "n2")
 
 class Engines:
     """Raft's messages of the groups in `cut` are lost. `stops` says why nodes stopped."""
+
+    keeps_entries = False
+    """Whether the disk still has the entries that a snapshot covers."""
 
     def __init__(self, *plugins, version=CLUSTER_VERSION, **settings):
         self.settings = Settings(partitions=1, **settings)
@@ -92,7 +95,10 @@ class Engines:
                 case "digest", (group, index, stream):
                     inbox.append((engine.log.on_digested, group, index, b"".join(stream)))
                 case "fetch", (group, first, _):
-                    inbox.append((engine.log.on_fetched, group, first, []))
+                    written = [r for r in self.records[node] if type(r) is EntryRecord]
+                    log = {r.entry.index: r.entry for r in written if r.group == group}
+                    entries = [log[n] for n in sorted(log) if n >= first and self.keeps_entries]
+                    inbox.append((engine.log.on_fetched, group, first, entries))
                 case "fetch_snapshot", (group, snapshot, offset, size):
                     data = self.files[snapshot][offset : offset + size]
                     inbox.append((engine.log.on_snapshot_fetched, group, snapshot, offset, data))

@@ -227,6 +227,8 @@ class Snapshots:
         elif compaction.is_newer(group, snapshot):
             self.taken += 1
             group.record_snapshot(snapshot)
+            if group.replica.has_unskippable_past():  # An empty follower then gets the snapshot.
+                group.log.trim(min(1, group.disk.index))
 
     def on_save_failed(self, number: GroupId) -> None:
         """Retry our own snapshot after a pause, and discard a received one."""
