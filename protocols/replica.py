@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from inspect import isgeneratorfunction
 from typing import Any, TypeAlias
 
 from . import features
@@ -524,6 +525,8 @@ def _capture(plugin: str, machine: StateMachine) -> Iterator[bytes]:
     """Call `snapshot` now, and check its chunks as they are encoded."""
     with blaming(plugin, machine, "snapshot"):
         chunks = machine.snapshot()
+        if isgeneratorfunction(machine.snapshot):  # It would read the state of a later entry.
+            chunks = list(chunks)
 
     def checked() -> Iterator[bytes]:
         with blaming(plugin, machine, "snapshot"):

@@ -63,6 +63,15 @@ def test_a_mistyped_entry_is_read_as_its_leader_applied_it():
     assert command.operations == [Expire(None)]
 
 
+def test_a_snapshot_method_that_yields_saves_the_state_of_its_entry(monkeypatch):
+    monkeypatch.setattr(Table, "snapshot", lambda self: (yield encode(self.rows)))
+    replica, copy = new(), new()
+    stream = replica.snapshot(1, 0, b"")
+    replica.machines["rows"].rows["later"] = 1
+    restore(copy, stream)
+    assert not copy.machines["rows"].rows
+
+
 def test_a_state_in_one_large_chunk_restores():
     replica, copy = new(), new()
     replica.machines["rows"].rows = {"a" * (9 << 20): 1}
