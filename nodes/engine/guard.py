@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ...protocols import faults
+from ...protocols.checking import ValidatingPlugin
 from ...protocols.errors import Code
 from ...protocols.plugin import (
     CONTROL,
@@ -79,7 +80,7 @@ class GuardedPort:
         self, plugin: Guard, port: Any, replicas: Mapping[GroupId, Replica], log: FaultLog
     ) -> None:
         self._name = plugin.name
-        self._messages = plugin.round_trip
+        self._messages, self._checks = plugin.round_trip, plugin.checks
         self._unguarded = port
         self._replicas = replicas
         self._log = log
@@ -121,7 +122,9 @@ class GuardedPort:
     def query(self, machine: Any, moment: Any, query: Query) -> Any:
         """A frame batches unrelated queries, so each one fails alone."""
         try:
-            return self._checked(query, machine.query(moment, query))
+            check = self._checks.get(type(query))
+            refusal = check(query) if check else None
+            return self._checked(query, refusal or machine.query(moment, query))
         except Exception as error:
             return self._checked(query, error)
 
@@ -188,6 +191,7 @@ class Guard:
         self.name, self.version, self.placement = plugin.name, plugin.version, plugin.placement
         self.messages, self.machine, self.check = plugin.messages, plugin.machine, plugin.check
         self.round_trip = RoundTrip(plugin.messages)
+        self.checks = plugin.checks if isinstance(plugin, ValidatingPlugin) else {}
         self._plugin: Any = plugin
         self._replicas = replicas
         self._log = log

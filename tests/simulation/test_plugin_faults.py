@@ -1,12 +1,14 @@
 """A third-party plugin's bug fails one call, and its items expire in a quiet group."""
 
 import json
+from typing import ClassVar
 
 import pytest
 
 from coterie.bench.verification.simulation import scenario
 from coterie.bench.verification.simulation.network import Conditions
 from coterie.clients.core.policy import RETRYABLE
+from coterie.protocols.checking import BAD_NAME, ValidatingPlugin, refuse_name
 from coterie.protocols.errors import Code, definite
 from coterie.protocols.placement.messages import ReadState
 from coterie.protocols.plugin import Failure, Replicated, Request
@@ -103,6 +105,14 @@ def test_a_query_that_raises_fails_alone_and_is_logged_once(monkeypatch):
         assert first == last == Number(1)
         assert_fault(bad, "Get: KeyError: 'bug'")
     assert len(sim.logged) == 1 and "test_plugin_faults.py" in sim.logged[0]
+
+
+def test_a_check_refuses_a_query_beside_valid_ones(monkeypatch):
+    class Checked(ValidatingPlugin, Rows):
+        checks: ClassVar = {Get: refuse_name}
+
+    monkeypatch.setitem(globals(), "Rows", Checked)
+    assert Cluster().call(Get("a"), Get(""), Get("b")) == [Number(0), BAD_NAME, Number(0)]
 
 
 def test_the_responses_beside_a_query_that_raises_stay_bounded(monkeypatch):
