@@ -25,8 +25,8 @@ import zmq
 
 from ...bus.node_sockets import IO_THREADS, NodeSockets
 from ...bus.zeromq import descriptors
+from ...protocols.faults import PluginError, UnsupportedVersion
 from ...protocols.load import with_values
-from ...protocols.migrations import UnsupportedVersion
 from ...protocols.plugin import Failure, Plugin
 from ...protocols.raft.joining.bootstrap import SECOND_CLUSTER
 from ...protocols.raft.plugin import Raft
@@ -361,6 +361,8 @@ class NodeProcess:
             return
         try:
             self._take_turn()
+        except PluginError as error:  # A restart may help, as after a MemoryError.
+            self._stop(EXIT_SOFTWARE, str(error))
         except UnsupportedVersion as error:
             self._stop(EXIT_REFUSED, str(error))
         except Exception:
