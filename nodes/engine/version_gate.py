@@ -60,8 +60,13 @@ class VersionGate:
         in_force = dict(configuration.plugins)
         if message is None and plugin not in in_force:
             return not_enabled(plugin)
-        if plugin in self._replicas[group].absent:  # a node that has it will take over
-            return Failure(Code.BUSY, f"{self._node} lacks the plugin {plugin}; install it there")
+        if plugin in self._replicas[group].absent:
+            text = f"{self._node} lacks the plugin {plugin}; install it there"
+            if group != CONTROL or self._log.has_complete_peer(group):  # which will take over
+                return Failure(Code.BUSY, text)
+            # A client retries a write of unknown outcome for as long as its session lasts. Its
+            # later responses would stay stored, until the full window blocks its locks.
+            return Failure(Code.STORE_UNSURE, f"{text}. An earlier attempt may have taken effect")
         return unsupported(plugin, message, in_force) or UPGRADING
 
 

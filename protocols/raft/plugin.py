@@ -506,6 +506,9 @@ class Raft:
             if is_fit and group.guard is not None:
                 group.guard.on_leader()  # It has ignored any leader, so the logs may have grown.
 
+    def has_complete_peer(self, group: GroupId) -> bool:
+        return not all(peer.incomplete for peer in self.groups[group].voting_peers)
+
     def is_transferring(self) -> bool:
         for group in self.groups.values():
             if group.role is Role.CANDIDATE or group.transfer.target is not None:

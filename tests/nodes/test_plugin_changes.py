@@ -4,9 +4,10 @@ import pytest
 
 from coterie.bench.verification.simulation.counter import CounterMachine
 from coterie.bus.frame import Kind
+from coterie.clients.core.policy import RETRYABLE
 from coterie.nodes.engine.assembly import bus_codec, replicas_of
 from coterie.nodes.server.unknown_plugins import refuse_unknown
-from coterie.protocols.errors import Code
+from coterie.protocols.errors import Code, definite
 from coterie.protocols.faults import UnsupportedVersion
 from coterie.protocols.placement.messages import Changed, FinishUpgrade, ReadState, SetPlugin
 from coterie.protocols.plugin import (
@@ -250,6 +251,16 @@ def test_a_node_without_the_plugin_loses_nothing(wiped):
     assert not cluster.stops
     cluster.restart(Demo, nodes=["n2"])
     cluster.assert_equal()
+
+
+def test_retries_in_a_session_end_once_no_node_has_the_plugin():
+    cluster = Engines(ControlDemo)
+    cluster.restart()
+    code = cluster.call("demo", 0, Add()).code
+    assert code not in RETRYABLE and not definite(code)
+    leader = cluster.engines[cluster.leader(0)]
+    leader.log.groups[0].voting_peers[0].incomplete = False
+    assert leader.gate.refusal("demo", 0).code is Code.BUSY
 
 
 def test_leaders_without_the_plugin_make_no_backup_and_give_way():

@@ -1,0 +1,69 @@
+"""A released cluster's plugin stops the upgraded nodes, and an old client goes on without it."""
+
+import contextlib
+
+import pytest
+
+from support.mixed_nodes import Nodes
+from support.processes import until
+from support.releases import Installation, export_release, finish
+
+pytestmark = pytest.mark.slow
+
+BUG = "Buckets.apply = lambda self, moment, take: Taken(True, 1 // take.amount)\n"
+
+CLIENT = """
+import asyncio, contextlib, coterie, sys
+from coterie_ratelimit import Take
+
+async def cycle(lock):
+    for _ in range(70):
+        async with lock:
+            pass
+
+async def main():
+    async with coterie.AsyncClient(sys.argv[1], session_ttl=600) as c:
+        with contextlib.suppress(coterie.Indeterminate):
+            await c.call("ratelimit", Take("a", 0, 1.0, 1))
+        # More operations than a session's window holds.
+        await asyncio.gather(*(cycle(c.lock(str(n))) for n in range(500)))
+
+asyncio.run(main())
+"""
+
+HOLDER = """
+import asyncio, coterie, sys
+from coterie_ratelimit import Take
+
+async def main():
+    async with coterie.AsyncClient(sys.argv[1], timeout=60) as c:
+        await c.call("ratelimit", Take("a", 1, 1.0, 1))
+        locks = [c.lock(str(n)) for n in range(1_100)]  # Their release takes two entries.
+        await asyncio.gather(*(lock.acquire() for lock in locks))
+
+asyncio.run(main())
+"""
+
+
+def test_an_upgraded_cluster_goes_on_without_its_plugin(tmp_path):
+    (source := tmp_path / "source").mkdir()
+    if not export_release(source, "cb93b509"):
+        pytest.skip("needs the git history")
+    old = Installation(tmp_path / "old", source)
+    faulty, bare = (Installation(tmp_path / name, plugins=source) for name in ("faulty", "bare"))
+    (bare.directory / "examples-1.dist-info" / "entry_points.txt").unlink()
+    with open(faulty.directory / "coterie_ratelimit.py", "a") as module:
+        module.write(BUG)
+    with contextlib.closing(Nodes(tmp_path, 1)) as nodes, contextlib.ExitStack() as stack:
+        nodes.start(0, old)
+        until(lambda: nodes.cluster_versions() == {5}, "the old cluster", 90)
+        old.run("-c", HOLDER, *nodes.endpoints)
+        nodes.start(0, faulty)
+        until(lambda: nodes.cluster_versions() == {5}, "the upgraded cluster", 90)
+        nodes.finish_upgrade()
+        client = old.start("-c", CLIENT, *nodes.endpoints)
+        stack.callback(client.kill)
+        assert nodes.processes[0].wait(60) == 70
+        nodes.kill(0)
+        nodes.start(0, bare)
+        finish(client)
