@@ -56,6 +56,7 @@ from ...protocols.session.messages import (
     SessionRenewed,
 )
 from .errors import drop_tracebacks
+from .outcome import Outcome, Timeouts
 from .pacing import Gatherer
 
 ATTEMPTS = 3
@@ -102,6 +103,7 @@ class Cluster:
         self._driver.read_at = tuple(endpoints[:1])
         self._driver.expects_more = Gatherer().expects_more
         self._acquiring: dict[_AcquireKey, _SharedAcquire] = {}
+        self._timeouts = Timeouts()
         self._probed: set[str] = set()
 
     @property
@@ -188,7 +190,7 @@ class Cluster:
         """Start a blocking acquire. Identical requests at this node share one call."""
         key = _AcquireKey(principal, name, shared, transaction)
         found = self._acquiring.get(key)
-        if found is None or found.call.future.done():
+        if found is None or found.outcome.done():
             found = self._acquiring[key] = self._acquire(key, wait=True)
         return Acquisition(self, found)
 
@@ -199,8 +201,8 @@ class Cluster:
     def _acquire(self, key: _AcquireKey, *, wait: bool) -> _SharedAcquire:
         principal, name, shared, transaction = key
         operation = Acquire(name, shared, wait, transaction, once=not transaction)
-        call = Call("lock", operation, self._driver.future(), wait, principal=principal)
-        self._driver.submit(call)
+        call = Call("lock", operation, Outcome(self._timeouts), wait, principal=principal)
+        self.driver.submit(call)
         return _SharedAcquire(key, call)
 
     def reacquire(self, shared: _SharedAcquire, deadlock: Deadlock) -> _SharedAcquire:
@@ -230,7 +232,7 @@ class Cluster:
                 # A transaction must wait for the confirmation, or it could continue at another node
                 # with a grant that the cancellation removes. Our session's ttl bounds the wait.
                 limit = None if shared.key.transaction else self.lengthen(CANCEL_S)
-                await asyncio.wait([shared.call.future], timeout=limit)
+                await shared.outcome.wait(limit)
 
     def renew(self, shared: _SharedAcquire) -> None:
         """Renew a waiting caller's session. If it has expired, the acquire itself fails."""
@@ -328,6 +330,7 @@ class _SharedAcquire:
     def __init__(self, key: _AcquireKey, call: Call) -> None:
         self.key = key
         self.call = call
+        self.outcome: Outcome = call.future
         self.callers = 0
         self.kept = False
         """True once a caller has received the grant."""
@@ -364,44 +367,25 @@ class Acquisition:
 
     async def _granted(self, timeout_s: float, deadline: float) -> int:
         shared, cluster = self._shared, self._cluster
-        future = shared.call.future
-        while not future.done():
+        outcome = shared.outcome
+        while not outcome.done():
             left_s = deadline - now()
             if left_s <= 0 and shared.call.state in (UNSENT, SENT):
                 # A tiny timeout can still acquire a free lock.
                 left_s += cluster.lengthen(RESPONSE_GRACE_S)
             if left_s <= 0:
                 await cluster.withdraw(shared)
-                if shared.key.transaction and future.done():
+                if shared.key.transaction and outcome.done():
                     try:
-                        result_of(future.result())  # raises on a deadlock or an unconfirmed cancel
+                        result_of(outcome.result)  # raises on a deadlock or an unconfirmed cancel
                     except Timeout as error:
                         drop_tracebacks(error)
                 raise Timeout(
                     f"the lock {shared.key.name!r} was not acquired within {timeout_s:g} s; "
                     + (cluster.outage or "GET /lock shows who holds it")
                 )
-            await _wait(future, min(left_s, shared.renew_s))
-            if not future.done():
+            if not await outcome.wait(min(left_s, shared.renew_s)):
                 cluster.renew(shared)
-        granted = result_of(future.result())
+        granted = result_of(outcome.result)
         assert isinstance(granted, (Granted, Converted)), granted
         return granted.token
-
-
-async def _wait(future: asyncio.Future[object], timeout_s: float) -> None:
-    """As `asyncio.wait` for one future, at a fraction of its cost."""
-    loop = future.get_loop()
-    woken = loop.create_future()
-
-    def wake(_: object) -> None:
-        if not woken.done():
-            woken.set_result(None)
-
-    timer = loop.call_later(timeout_s, wake, None)
-    future.add_done_callback(wake)
-    try:
-        await woken
-    finally:
-        timer.cancel()
-        future.remove_done_callback(wake)
