@@ -6,7 +6,7 @@
 # Otherwise pip downloads the dependencies from its index. BASE is any image with Python >= 3.11 and
 # its venv module; docker/make-base builds one from Debian packages, without a registry.
 
-ARG BASE=python:3.12-slim
+ARG BASE=python:3.14-slim
 
 FROM ${BASE} AS build
 COPY . /source

@@ -8,7 +8,7 @@
 # Python on this machine:  coterie.Client("tcp://localhost:7001,tcp://localhost:7002,tcp://localhost:7003")
 # Python in a container of the network "coterie": the same with node1:7001, node2:7002, node3:7003.
 #
-# Without a registry: run docker/make-base, docker/make-wheelhouse, and
+# Without a registry: run docker/make-base, docker/make-wheelhouse 3.11, and
 #   export COTERIE_BASE=coterie-base:bookworm COTERIE_REDIS=coterie-redis:7
 
 x-node: &node
@@ -49,7 +49,7 @@ services:
       context: ..
       dockerfile: docker/Dockerfile
       args:
-        BASE: "${COTERIE_BASE:-python:3.12-slim}"
+        BASE: "${COTERIE_BASE:-python:3.14-slim}"
     container_name: distributed-sync-node1
     environment:
       <<: *environment
