@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Annotated
+from typing import Annotated, Any
 
 import msgspec
 
 from ...clients.arguments import check_name
 from ...clients.cache.cache import AsyncCache
-from ...clients.cache.requests import TTL_MAX_S, ttl_us
-from ...clients.core.cache import node_read, node_read_many
+from ...clients.cache.requests import TTL_MAX_S, request_all, ttl_us
+from ...clients.core.cache import CacheClientPlugin, node_read
 from ...clients.errors import BadName, CoterieError, Indeterminate, TooLarge, expect
 from ...protocols.errors import Code
 from ...protocols.mesi.machine import INTEGER_MAX
@@ -91,16 +91,17 @@ class CacheBatchRoutes:
 
     async def _read(self, name: str, keys: list[str]) -> dict[str, Entry]:
         """Unlike `get_many`, it keeps the versions, and stops before values fill the memory."""
-        send = self._cluster.driver.request
+        driver = self._cluster.driver
         found: dict[str, Entry] = {}
         while keys:
-            [call] = node_read_many(name, keys, False)
-            entries = expect(await send(call, True), Entries).entries
-            found |= {k: entry for k, entry in zip(keys, entries, strict=True) if entry is not None}
+            calls: list[Any] = driver.plugin(CacheClientPlugin).home_read_many(name, keys, False)
+            for call, result in zip(calls, await request_all(driver, calls), strict=True):
+                read = zip(call.operation.keys, expect(result, Entries).entries, strict=True)
+                found |= {key: entry for key, entry in read if entry is not None}
             if keys := [key for key in keys if key not in found]:
-                # A single read waits for whatever made the node omit keys, or reports it.
+                # A single read waits for whatever made a node omit keys, or reports it.
                 key = keys.pop()
-                found[key] = expect(await send(node_read(name, key, False), True), Entry)
+                found[key] = expect(await driver.request(node_read(name, key, False), True), Entry)
             if sum([len(entry.value) for entry in found.values()]) > READ_BYTES_MAX:
                 raise TooLarge(f"the values exceed {READ_BYTES_MAX} bytes; ask for fewer keys")
         return found
