@@ -17,6 +17,14 @@ CHECKS = (
     "not_a_server_error,status_code_conformance,content_type_conformance,"
     "response_headers_conformance,response_schema_conformance,unsupported_method"
 )
+CONFIGURATION = """
+hooks = "hooks"
+
+# GET /queue/a/receive is valid: it names the queue "a/receive".
+[[operations]]
+include-path-regex = "^/queue/.+/"
+checks.unsupported_method.enabled = false
+"""
 SHORT_WAITS = """
 import schemathesis
 
@@ -68,7 +76,7 @@ def test_a_generated_client_works_off_a_queue_while_a_node_is_killed(own_cluster
 def test_schemathesis_finds_no_fault(own_cluster, tmp_path):
     url = own_cluster.http[1]
     (tmp_path / "hooks.py").write_text(SHORT_WAITS)
-    (tmp_path / "schemathesis.toml").write_text('hooks = "hooks"')
+    (tmp_path / "schemathesis.toml").write_text(CONFIGURATION)
     run(
         tmp_path,
         f"schemathesis run openapi.json --url {url} --checks {CHECKS} --phases coverage,fuzzing "
