@@ -44,6 +44,11 @@ SECURE_TITLES = {
     "secure_reads": "Cache reads, 64 tasks",
     "secure_writes": "Cache writes with two other holders",
 }
+HTTP_TITLES = {
+    "messages": "Messages from put to ack",
+    "get": "Cache reads",
+    "set": "Cache writes, durable",
+}
 MODES = ("durable", "volatile", "write-back")
 
 
@@ -168,6 +173,30 @@ def secure(results: Results) -> str:
     return table(head, (row(name, title) for name, title in SECURE_TITLES.items()))
 
 
+def http(results: Results) -> str:
+    [over_http] = results.runs("http")
+    runs = [run for each in over_http.rounds for run in (each["http"], *each["runs"])]
+
+    def figures(name: str, figure: str = "ops_per_s") -> list[float]:
+        return [run[figure] for run in runs if run["name"] == name]
+
+    def cells(name: str) -> tuple[str, str]:
+        return rate(median(figures(name))), f"{number(median(figures(name, 'p95_ms')))} ms"
+
+    rows = [("Acquires and releases", "`locks`", *cells("http"), "", "")]
+    for name, title in HTTP_TITLES.items():
+        rows.append((title, f"`{name}`, `{name}_100`", *cells(name), *cells(f"{name}_100")))
+    head = ("Workload", "NAME", "Per second, singly", "p95", "In batches of 100", "p95 of a batch")
+    in_python = figures("python_100")
+    ratio = median(a / b for a, b in zip(figures("messages_100"), in_python, strict=True))
+    measured = results.origins["http"]
+    return (
+        f"{table(head, rows)}\n\nBatched messages run at {number(ratio)} of the Python client's "
+        f"rate for the same work (`python_100`), as the median of the pairs.\n"
+        f"These figures were measured at commit {measured['commit']}, on {measured['machine']}."
+    )
+
+
 def failover(results: Results) -> str:
     def row(run: Run) -> tuple[str, ...]:
         pauses = (f"{number(run.result['task_gap_ms'][k] / 1000)} s" for k in ("median", "max"))
@@ -240,6 +269,7 @@ PARTS = {
     "backlog": backlog,
     "large_backlogs": large_backlogs,
     "secure": secure,
+    "http": http,
     "failover": failover,
     "cache_modes": cache_modes,
     "headline": headline,

@@ -1,7 +1,8 @@
 """Runs the command of every published figure, and writes the results to one JSON file.
 
 Without arguments it runs the sets that the file lacks, so an interrupted run can resume. All
-results in the file come from the same code and machine. `render.py` puts them into the manual.
+results in the file come from the same code and machine, apart from the sets whose tables name
+their own origin. `render.py` puts them into the manual.
 """
 
 import json
@@ -18,6 +19,7 @@ import click
 
 import coterie
 from coterie.bench.compare.workloads import WORKLOADS
+from coterie.bench.workloads import http
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = Path(__file__).with_name("results.json")
@@ -29,6 +31,7 @@ class Set(NamedTuple):
 
     commands: tuple[str, ...]
     rounds: int = 1
+    has_own_origin: bool = False
 
 
 def once(*commands: str) -> Set:
@@ -61,6 +64,11 @@ SETS = {
         f"cache --only headline {MODES}",
         f"cache --only mix --writes 0.02 {MODES}",
         "cache --only rewrites --repeat 3 --seconds 1.5",
+    ),
+    "http": Set(
+        (" --only ".join(("http --seconds 1.5", *http.WORKLOADS)),),
+        rounds=3,
+        has_own_origin=True,
     ),
     "failover": once(
         "failover --kills 9",
@@ -101,20 +109,26 @@ def machine() -> str:
     )
 
 
-def results_to_extend(path: Path, some_sets: bool) -> dict[str, Any]:
+def results_to_extend(path: Path, names: tuple[str, ...]) -> dict[str, Any]:
     """The stored results if they are of this code and machine, or else empty ones."""
     if path.exists():
         stored: dict[str, Any] = json.loads(path.read_text())
         if stored["machine"] == machine() and has_code_of(stored["commit"]):
             return stored
-        if some_sets:
+        if names and all(SETS[name].has_own_origin for name in names):
+            return stored
+        if names:
             raise click.ClickException(
                 f"{path} is from commit {stored['commit']} on {stored['machine']}; "
                 "name no set, to measure all of them again"
             )
+    return {**origin(), "origins": {}, "sets": {}}
+
+
+def origin() -> dict[str, str]:
     if not has_code_of("HEAD"):
         raise click.ClickException("the code has uncommitted changes; commit them first")
-    return {"commit": git("rev-parse", "--short", "HEAD"), "machine": machine(), "sets": {}}
+    return {"commit": git("rev-parse", "--short", "HEAD"), "machine": machine()}
 
 
 def command_line(command: str) -> str:
@@ -151,7 +165,7 @@ def run_set(chosen: Set) -> dict[str, list[dict[str, Any]]]:
 
 def save(results: dict[str, Any], path: Path) -> None:
     """Write one line per set, and replace the file in one step."""
-    head = json.dumps({"commit": results["commit"], "machine": results["machine"]})
+    head = json.dumps({key: results[key] for key in ("commit", "machine", "origins")})
     lines = [f"{json.dumps(name)}: {json.dumps(runs)}" for name, runs in results["sets"].items()]
     unfinished = path.with_suffix(".tmp")
     unfinished.write_text(head[:-1] + ', "sets": {\n' + ",\n".join(lines) + "\n}}\n")
@@ -170,14 +184,16 @@ def main(names: tuple[str, ...], list_sets: bool, path: Path) -> None:
         return
     if Path(coterie.__file__).resolve().parent != ROOT:
         raise click.ClickException(f"{coterie.__file__} is another copy; run 'pip install -e .'")
-    results = results_to_extend(path, some_sets=bool(names))
+    results = results_to_extend(path, names)
     wanted = names or [name for name in SETS if name not in results["sets"]]
     failed = []
     for number, name in enumerate(wanted, 1):
         click.echo(f"[{number}/{len(wanted)}] {name}: ", nl=False)
         began = time.monotonic()
         try:
+            own_origin = {name: origin()} if SETS[name].has_own_origin else {}
             results["sets"][name] = run_set(SETS[name])
+            results["origins"] |= own_origin
         except click.ClickException as error:
             click.echo(error.message)
             failed.append(name)

@@ -22,6 +22,8 @@ class Run(NamedTuple):
 class Results(NamedTuple):
     commit: str
     machine: str
+    origins: dict[str, dict[str, str]]
+    """The commit and machine of each set that can be measured alone."""
     sets: dict[str, dict[str, list[dict[str, Any]]]]
 
     def runs(self, name: str) -> list[Run]:

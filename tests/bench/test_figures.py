@@ -58,6 +58,10 @@ def made_up(command):
     if name == "cost":
         used = {kind: Usage(1, 0.9, 0.3, 2) for kind in options["only"] or KINDS}
         return Cost(options["nodes"], "fsync", 1, options["body"], 1, 1, Usage(0, 0.3, 0.1), used)
+    if name == "http":
+        runs = [{"name": each, "ops_per_s": 600, "p95_ms": 9} for each in options["only"]]
+        runs[-1]["ops_per_s"] = 1000
+        return {"http": {**runs[0], "name": "http"}, "runs": runs[1:]}
     if name == "failover":
         return {"workload": options["workload"], "task_gap_ms": {"median": 200, "max": 300}}
     run = {"ops_per_s": 900 if options["secure"] else 1000}
@@ -119,6 +123,20 @@ def test_results_of_different_code_are_never_mixed(measure):
     assert invoke(measure).exit_code == 0 and first in measure.ran
     stored = json.loads((measure.ROOT / "out.json").read_text())
     assert measure.git("rev-parse", "HEAD").startswith(stored["commit"])
+
+
+def test_a_set_that_names_its_own_origin_is_measured_alone(load, measure):
+    invoke(measure)
+    old = measure.origin()["commit"]
+    (measure.ROOT / "__init__.py").write_text("changed = True\n")
+    assert "uncommitted" in invoke(measure, "http").output
+    commit(measure)
+    assert invoke(measure, "http", "get").exit_code == 1
+    assert invoke(measure, "http").exit_code == 0
+    page = load("render").rendered(measure.ROOT / "out.json")["docs/benchmarks.md"]
+    assert f"The figures were measured at commit {old}" in page
+    assert f"These figures were measured at commit {measure.origin()['commit']}" in page
+    assert "0.60 of the Python client's" in page
 
 
 def test_a_failed_set_spares_the_others_and_is_not_rendered(load, measure, monkeypatch):
