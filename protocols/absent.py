@@ -27,7 +27,7 @@ DROPPED = Failure(Code.UNSUPPORTED, "the plugin was removed, with the effect of 
 
 
 class UnreadResult(Result, frozen=True):
-    """A stored response of an absent plugin, as it is in the snapshot."""
+    """A stored response as it is in the snapshot, because this node could not encode it so."""
 
     plugin: str
     data: bytes

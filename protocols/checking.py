@@ -57,6 +57,16 @@ def refuse_name(operation: Any) -> Failure | None:
     return None if is_valid_name(operation.name) else BAD_NAME
 
 
+def select(request: Request, positions: Sequence[int]) -> Request:
+    """The part of a request at these positions."""
+    return msgspec.structs.replace(
+        request,
+        sequences=[request.sequences[n] for n in positions],
+        operations=[request.operations[n] for n in positions],
+        principals=[request.principals[n] for n in positions] if request.principals else (),
+    )
+
+
 class _Checked(msgspec.Struct):
     """A request in flight, and the operations that validation removed from it."""
 
@@ -95,6 +105,10 @@ class ValidatingPlugin(Replicated):
                 refused[position] = failure
         if refused and len(refused) == len(operations):
             self.port.reply(request, list(refused.values()))
+        elif refused and all(map(isinstance, operations, repeat(Query))):
+            self.port.reply(select(request, list(refused)), list(refused.values()))
+            valid = [n for n in range(len(operations)) if n not in refused]
+            super().on_request(select(request, valid))
         elif any(map(isinstance, operations, repeat(Query))):
             super().on_request(request)
         elif refused:

@@ -155,9 +155,18 @@ class CommandCodec:
         with suppress(Exception):
             result = self._results[owner].decode(data)
             trim = self._trim.get(type(result))
-            if self._encoder.encode(trim(result) if trim else result) == bytes(data):
+            again = self._encoder.encode(trim(result) if trim else result)
+            if again == bytes(data):
                 return result
+            if owner and len(again) == len(data):  # A set has another order in each process.
+                return UnreadResult(owner, bytes(data))
         return self._rebuild(owner, data) if owner else _SHARED.rebuild(data)
+
+    def read(self, stored: Result) -> Result:
+        """A stored response in its own type, unless its plugin is absent."""
+        if type(stored) is UnreadResult and stored.plugin not in self._unread:
+            stored = self._results[stored.plugin].decode(stored.data)
+        return stored
 
     def _rebuild(self, plugin: str, data: msgspec.Raw) -> Any:
         try:

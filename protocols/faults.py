@@ -1,8 +1,8 @@
 """What becomes of a bug in a third-party plugin.
 
-A node cannot go on without its replicated state. So an error in code that changes, saves or loads
-that state stops the node, with `PluginError`. Any other error fails at most one call, and is
-logged. A bug in a built-in protocol always stops the node.
+A node cannot go on without its replicated state. So an error in code that changes or loads that
+state stops the node, with `PluginError`. Any other error fails at most one call or one snapshot,
+and is logged. A bug in a built-in protocol always stops the node.
 """
 
 from __future__ import annotations

@@ -11,8 +11,9 @@ snapshots, so stored failure texts must not change between versions.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from inspect import isgeneratorfunction
+from itertools import chain, islice
 from typing import Any, TypeAlias
 
 from . import features
@@ -20,7 +21,7 @@ from .absent import DROPPED, AbsentMachine
 from .body_files import Ledger
 from .commands import CommandCodec, Window
 from .errors import Code
-from .faults import PluginError, UnsupportedVersion, blaming, is_third_party
+from .faults import PluginError, UnsupportedVersion, is_third_party
 from .migrations import Migrations
 from .plugin import (
     CONTROL,
@@ -123,6 +124,8 @@ class Replica:
         """The third-party plugins that do not run here."""
         self.absent: Sequence[str] = ()
         """Those of them that are enabled; see `absent.py`."""
+        self.unsavable: dict[str, str] = {}
+        """The error of each plugin whose last `snapshot` failed. Not replicated."""
         self.discarded: list[Iterator[None]] = []
         """Per removed plugin, the steps that free its state. The caller of `apply` takes them."""
         self.needs_snapshot = False
@@ -251,13 +254,14 @@ class Replica:
         release = getattr(self.machines.pop(plugin, None), "release", list)
         self.discarded.append(self._release_guarded(plugin, release))
         self.needs_snapshot = True
-        self._drop_responses(self.windows.values(), plugin)
+        self.unsavable.pop(plugin, None)
+        self._drop_responses(self.windows.values(), [plugin])
         self.digest_at = self.number + self._digest_operations
 
-    def _drop_responses(self, windows: Iterable[Window], owner: str) -> None:
+    def _drop_responses(self, windows: Iterable[Window], owners: Container[str]) -> None:
         for window in windows:
             for sequence, response in window.responses.items():
-                if self.codec.owner(response) == owner:
+                if self.codec.owner(response) in owners:
                     window.responses[sequence] = DROPPED
 
     def take_notifications(self) -> list[tuple[ClientId, Notification]]:
@@ -301,16 +305,46 @@ class Replica:
             (key, Window(w.client, w.done_below, w.last_not_after_us, w.responses.copy()))
             for key, w in self.windows.items()
         ]
-        if to_compare and removals(self.versions):
-            # A stored failure names no plugin, so it outlives a removal. A replica that skipped
-            # the operation has stored another failure.
-            self._drop_responses((window for _, window in windows), owner="")
+        if to_compare and moment.supports(features.REMOVABLE_PLUGINS):
+            ignored = list(self.codec.third_party)  # A set in a result has no fixed order.
+            if removals(self.versions):
+                # A stored failure names no plugin, so it outlives a removal. A replica that skipped
+                # the operation has stored another failure.
+                ignored.append("")
+            self._drop_responses((window for _, window in windows), ignored)
         sections: list[tuple[str, Iterable[bytes]]] = [
             (BODIES, bodies),
             (WINDOWS, self.codec.encode_windows(windows)),
         ]
-        sections += [(name, _capture(name, machine)) for name, machine in self.machines.items()]
+        for name, machine in self.machines.items():
+            if is_third_party(type(machine)):
+                next(chunks := self._capture(name, machine))
+                sections.append((name, chunks))
+            else:
+                sections.append((name, machine.snapshot()))
         return encode(header, sections)
+
+    def _capture(self, plugin: str, machine: StateMachine) -> Iterator[bytes]:
+        """The first step captures the state. The others yield chunks, or raise `PluginError`."""
+        early = None
+        try:
+            # A generator reads the state only when it runs, which would be at a later entry.
+            chunks = iter(machine.snapshot())
+            early = list(chunks if isgeneratorfunction(machine.snapshot) else islice(chunks, 1))
+            yield b""
+            for chunk in chain(early, chunks):
+                if memoryview(chunk).nbytes > READABLE_BYTES_MAX:
+                    raise OverflowError("a chunk exceeds 1 GiB")
+                yield bytes(chunk)
+        except Exception as error:
+            if early is None:
+                yield b""
+            self.on_fault(plugin, "snapshot", error)
+            if self.machines.get(plugin) is machine:
+                self.unsavable[plugin] = type(error).__name__
+                self.needs_snapshot = True  # Only another attempt shows that the fault has ended.
+            raise PluginError(plugin, "snapshot", error) from error
+        self.unsavable.pop(plugin, None)
 
     def size(self) -> int:
         """How many records a snapshot would hold now."""
@@ -412,6 +446,8 @@ class Replica:
                         responses[sequence] = (
                             self.codec.storable(command.plugin, result) if checks else result
                         )
+                else:
+                    result = self.codec.read(result)
             replies.append(result)
         return replies
 
@@ -496,7 +532,7 @@ class Replica:
         if result is not None and failure is None:
             self.moment.sequence = sequence
             try:
-                failure = machine.cancel(self.moment, result)
+                failure = machine.cancel(self.moment, self.codec.read(result))
             except Exception as error:
                 self._blame(machine, "cancel", result, error)
                 raise
@@ -519,23 +555,6 @@ class Replica:
             if oldest is None or windows[oldest].last_not_after_us >= time_us:
                 return
             del windows[oldest]
-
-
-def _capture(plugin: str, machine: StateMachine) -> Iterator[bytes]:
-    """Call `snapshot` now, and check its chunks as they are encoded."""
-    with blaming(plugin, machine, "snapshot"):
-        chunks = machine.snapshot()
-        if isgeneratorfunction(machine.snapshot):  # It would read the state of a later entry.
-            chunks = list(chunks)
-
-    def checked() -> Iterator[bytes]:
-        with blaming(plugin, machine, "snapshot"):
-            for chunk in chunks:
-                if memoryview(chunk).nbytes > READABLE_BYTES_MAX:
-                    raise OverflowError("a chunk exceeds 1 GiB")
-                yield chunk
-
-    return checked()
 
 
 def _free(released: Iterable[Any]) -> Iterator[None]:

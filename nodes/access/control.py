@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from ...protocols import scopes
 from ...protocols.access import AccessPolicy, policy_of
+from ...protocols.checking import select
 from ...protocols.errors import Code
 from ...protocols.placement.messages import ReadState
 from ...protocols.plugin import (
@@ -50,7 +51,6 @@ from ...protocols.users.rules import (
 )
 from ...protocols.users.table import UserTable
 from ..engine.engine import Effects, Engine
-from ..engine.version_gate import select
 from .audit import Audit, Log
 from .freshness import Freshness
 from .redaction import REDACTIONS, redact_described

@@ -26,6 +26,7 @@ from ...bus.frame import DIRECT_ROUTE
 from ...protocols.bodies.messages import MESSAGES as BODY_MESSAGES
 from ...protocols.bodies.service import BodyService
 from ...protocols.body_files import FileTask
+from ...protocols.checking import select
 from ...protocols.errors import Code
 from ...protocols.faults import is_third_party
 from ...protocols.log_plugin import LogPlugin
@@ -53,7 +54,7 @@ from ...protocols.replica import SESSIONS, Replicas
 from ...protocols.users.messages import PLUGIN as USERS
 from .guard import FaultLog, Guard, checked_notification
 from .scheduler import Scheduler
-from .version_gate import VersionGate, select
+from .version_gate import VersionGate
 
 ROUTES_MAX = 100_000
 """Size of the LRU cache of client routes, which notifications need."""
@@ -162,7 +163,7 @@ class Engine:
     def _guarded(self, plugin: Plugin) -> Plugin:
         if plugin.messages and not any(map(is_third_party, plugin.messages)):
             return plugin
-        self._guards.append(Guard(plugin, self.replicas, self.faults, lambda: not self.refusing))
+        self._guards.append(Guard(plugin, self.replicas, self.faults, lambda: self.refusing))
         return cast(Plugin, self._guards[-1])
 
     def start(self, now: float) -> Effects:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ...protocols import faults
-from ...protocols.checking import ValidatingPlugin
+from ...protocols.checking import select
 from ...protocols.errors import Code
 from ...protocols.plugin import (
     CONTROL,
@@ -41,7 +41,7 @@ from ...protocols.round_trip import MESSAGE_BYTES_MAX, RoundTrip
 from ...protocols.versions import stage_of
 from ...protocols.waiting import would_block
 from .plugin_time import STALE_US, NeedsTime, TimedOperations, WatchedMoment
-from .version_gate import UPGRADING, select
+from .version_gate import UPGRADING
 
 LOG_INTERVAL_S = 60.0
 
@@ -80,7 +80,7 @@ class GuardedPort:
         self, plugin: Guard, port: Any, replicas: Mapping[GroupId, Replica], log: FaultLog
     ) -> None:
         self._name = plugin.name
-        self._messages, self._checks = plugin.round_trip, plugin.checks
+        self._messages = plugin.round_trip
         self._unguarded = port
         self._replicas = replicas
         self._log = log
@@ -122,9 +122,7 @@ class GuardedPort:
     def query(self, machine: Any, moment: Any, query: Query) -> Any:
         """A frame batches unrelated queries, so each one fails alone."""
         try:
-            check = self._checks.get(type(query))
-            refusal = check(query) if check else None
-            return self._checked(query, refusal or machine.query(moment, query))
+            return self._checked(query, machine.query(moment, query))
         except Exception as error:
             return self._checked(query, error)
 
@@ -179,23 +177,22 @@ class GuardedPort:
 
 
 class Guard:
-    """A `Plugin` that never raises. `can_write` is false while the disk is full or slow."""
+    """A `Plugin` that never raises. `refusal` gives a failure while the disk is full or slow."""
 
     def __init__(
         self,
         plugin: Plugin,
         replicas: Mapping[GroupId, Replica],
         log: FaultLog,
-        can_write: Callable[[], bool],
+        refusal: Callable[[], Failure | None],
     ) -> None:
         self.name, self.version, self.placement = plugin.name, plugin.version, plugin.placement
         self.messages, self.machine, self.check = plugin.messages, plugin.machine, plugin.check
         self.round_trip = RoundTrip(plugin.messages)
-        self.checks = plugin.checks if isinstance(plugin, ValidatingPlugin) else {}
         self._plugin: Any = plugin
         self._replicas = replicas
         self._log = log
-        self._can_write = can_write
+        self._refusal = refusal
         self._paused_until_s = 0.0
         self._lives: dict[GroupId, int | None] = {}
         """Each group's `_life` at its last `on_leader`."""
@@ -248,9 +245,12 @@ class Guard:
     def on_read(self, group: GroupId, token: _Token) -> None:
         lag_us = self._unguarded.log_time_us(group) - self._unguarded.moment(group).time_us
         try:
-            self._read(group, token, max(0, lag_us) if self._can_write() else 0)
+            self._read(group, token, max(0, lag_us))
         except NeedsTime:
-            self._unguarded.propose(group, leader_command(SESSIONS, []), token)
+            if (refusal := self._refusal()) is not None:
+                self.on_failed(group, token, refusal)
+            else:
+                self._unguarded.propose(group, leader_command(SESSIONS, []), token)
 
     def _read(self, group: GroupId, token: _Token, lag_us: int = 0) -> None:
         own, request, _ = token
@@ -316,7 +316,7 @@ class Guard:
 
     def on_deadline(self) -> None:
         for group, operations, pause_s in self._timed.take_due():
-            if self._can_write():
+            if self._refusal() is None:
                 self.port.submit(group, leader_command(self.name, operations), pause_s)
             else:
                 self._timed.on_finished(group, pause_s)

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-import msgspec
-
 from ...protocols.errors import Code
 from ...protocols.log_plugin import LogPlugin
-from ...protocols.plugin import CONTROL, Failure, GroupId, NodeId, Request
+from ...protocols.plugin import CONTROL, Failure, GroupId, NodeId
 from ...protocols.replica import Replica
 from ...protocols.versions import can_rise, not_enabled, stage_of, unsupported
 
@@ -68,13 +66,3 @@ class VersionGate:
             # later responses would stay stored, until the full window blocks its locks.
             return Failure(Code.STORE_UNSURE, f"{text}. An earlier attempt may have taken effect")
         return unsupported(plugin, message, in_force) or UPGRADING
-
-
-def select(request: Request, positions: Sequence[int]) -> Request:
-    """The part of a request at these positions."""
-    return msgspec.structs.replace(
-        request,
-        sequences=[request.sequences[n] for n in positions],
-        operations=[request.operations[n] for n in positions],
-        principals=[request.principals[n] for n in positions] if request.principals else (),
-    )

@@ -25,6 +25,7 @@ from .reasons import (
     disk_full,
     foreign_cluster,
     group_reasons,
+    plugin_fault,
     plugin_missing,
     unresponsive_peers,
 )
@@ -194,6 +195,9 @@ class HealthMonitor:
             yield foreign_cluster(self._node, self._raft.cluster, peer, cluster)
         for plugin in self._raft.groups[CONTROL].replica.absent:
             yield plugin_missing(self._node, plugin)
+        groups = self._raft.groups.values()
+        for fault in sorted({one for group in groups for one in group.replica.unsavable.items()}):
+            yield plugin_fault(self._node, *fault)
         row = table.nodes.get(self._node)
         if row is None or row.state == "joining":
             message = f"{self._node} has not finished joining a cluster"

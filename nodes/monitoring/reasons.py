@@ -22,6 +22,7 @@ class Cause(StrEnum):
     DISK_FULL = "disk_full"
     FOREIGN_CLUSTER = "foreign_cluster"
     VERSION_MISMATCH = "version_mismatch"
+    PLUGIN_FAULT = "plugin_fault"
     PLUGIN_MISSING = "plugin_missing"
     # Only visible across nodes.
     UNAVAILABLE = "unavailable"
@@ -163,6 +164,14 @@ def foreign_cluster(node: str, ours: int, peer: str, theirs: int) -> Reason:
 
 def version_mismatch(who: str, difference: str) -> Reason:
     return Reason(Cause.VERSION_MISMATCH, f"{who} {difference}", "upgrade the older side")
+
+
+def plugin_fault(node: str, plugin: str, error: str) -> Reason:
+    return Reason(
+        Cause.PLUGIN_FAULT,
+        f"snapshots of the plugin {plugin} fail on {node} with {error}, so the node's log grows",
+        f"install a fixed version, or drop its data with 'coterie plugin remove {plugin}'",
+    )
 
 
 def plugin_missing(node: str, plugin: str) -> Reason:

@@ -16,11 +16,11 @@ from typing import NamedTuple
 
 import msgspec
 
+from ...protocols.checking import select
 from ...protocols.errors import OVERLOADED, Code
 from ...protocols.load import BYTES_PER_COST, ITEMS_PER_COST, cost_of, is_urgent
 from ...protocols.plugin import Failure, Request
 from ..engine.engine import Engine
-from ..engine.version_gate import select
 from ..monitoring.overload import OverloadMeter
 
 SERVING_S = 0.010

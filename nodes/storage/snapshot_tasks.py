@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol, TypeAlias
 
+from ...protocols.faults import PluginError
 from ...protocols.records import Entry, GroupId, Retained, Snapshot
 from .disk import DiskFull, disk_error
 from .log import Log
@@ -158,7 +159,11 @@ class SnapshotTasks:
         if not self._pulled:
             return False
         while (stream := self._next()) is not None:
-            chunk = next(stream.stream, None)
+            try:
+                chunk = next(stream.stream, None)
+            except PluginError:  # The replica has reported it, and the log keeps its entries.
+                self._give_up(stream)
+                continue
             if chunk is None:
                 self._pulled.remove(stream)
                 self._complete(stream)
@@ -188,6 +193,14 @@ class SnapshotTasks:
             if save in self._pulled:
                 self._pulled.remove(save)
             self._run(lambda: self._abandon(save), _ignore)
+
+    def _give_up(self, stream: _Stream) -> None:
+        self._pulled.remove(stream)
+        if isinstance(stream, _Save):
+            self._cancel_save(stream.group)
+            self._receiver.on_save_failed(stream.group)
+        else:
+            self._receiver.on_digested(stream.group, stream.index, b"")
 
     def _complete(self, stream: _Stream) -> None:
         """Finish a fully encoded stream."""

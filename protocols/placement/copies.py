@@ -98,11 +98,7 @@ class Copy:
     def __init__(self, name: Name, groups: Groups, source: BodySource, now: float) -> None:
         self.name = name
         self.bodies = BodyChunks(source, name[0], source.files(name[0]))
-        try:
-            self._stream = groups.state(name[0], self.bodies)
-        except PluginError:
-            self.bodies.close()
-            raise
+        self._stream = groups.state(name[0], self.bodies)
         self.piece = 0
         self.latest: StatePiece | None = None
         self.used_at = self.advanced_at = now

@@ -507,7 +507,8 @@ class Raft:
                 group.guard.on_leader()  # It has ignored any leader, so the logs may have grown.
 
     def has_complete_peer(self, group: GroupId) -> bool:
-        return not all(peer.incomplete for peer in self.groups[group].voting_peers)
+        peers = [peer for peer in self.groups[group].voting_peers if not peer.incomplete]
+        return any(self.turn.is_recent(peer.last_contact_beat) for peer in peers)
 
     def is_transferring(self) -> bool:
         for group in self.groups.values():

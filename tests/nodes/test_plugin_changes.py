@@ -263,6 +263,13 @@ def test_retries_in_a_session_end_once_no_node_has_the_plugin():
     assert leader.gate.refusal("demo", 0).code is Code.BUSY
 
 
+def test_retries_in_a_session_do_not_wait_for_a_node_that_is_down():
+    cluster = Engines(ControlDemo)
+    del cluster.engines["n2"]
+    cluster.restart(nodes=["n0", "n1"])
+    assert cluster.call("demo", 0, Add()).code not in RETRYABLE
+
+
 def test_leaders_without_the_plugin_make_no_backup_and_give_way():
     cluster = Engines(Demo)
     cluster.restart()

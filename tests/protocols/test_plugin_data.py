@@ -5,7 +5,7 @@ from msgspec.msgpack import encode
 
 from coterie.protocols.commands import CommandCodec
 from coterie.protocols.faults import PluginError
-from coterie.protocols.plugin import Command, Failure
+from coterie.protocols.plugin import Cancel, Command, Failure, Result
 from coterie.protocols.records import COMMANDS, Entry
 from coterie.protocols.replica import Replica, leader_command
 from coterie.protocols.restoring import restore
@@ -13,7 +13,12 @@ from coterie.protocols.snapshot import ITEM_BYTES_MAX
 
 from support.rows_plugin import Expire, Number, Put, Rows, Table, Unlisted
 
-CODEC = CommandCodec({"rows": Rows.messages})
+
+class Members(Result, frozen=True, tag=6):
+    members: set[int]
+
+
+CODEC = CommandCodec({"rows": (*Rows.messages, Members)})
 MISTYPED = [Number(None), Number(1.5), Number(1, (1,)), Failure("text")]
 
 
@@ -63,8 +68,31 @@ def test_a_mistyped_entry_is_read_as_its_leader_applied_it():
     assert command.operations == [Expire(None)]
 
 
-def test_a_snapshot_method_that_yields_saves_the_state_of_its_entry(monkeypatch):
-    monkeypatch.setattr(Table, "snapshot", lambda self: (yield encode(self.rows)))
+def test_the_order_of_a_set_in_a_result_is_saved_but_not_compared():
+    replica, other, copy = new(), new(), new()
+    put(replica, result := Members({0, 8}))
+    put(other, result)
+    other.windows[7].responses[1] = Members((8, 0))  # as another process may order it
+    assert (
+        len({b"".join(one.snapshot(1, 0, b"", to_compare=True)) for one in (replica, other)}) == 1
+    )
+    other.windows[7].responses[1] = Members((2, 1))
+    restore(copy, saved(other))
+    assert saved(copy) == saved(other)
+    seen = [put(copy, None)]
+    copy.machines["rows"].cancel = lambda _, result: seen.append(result)
+    payload = CODEC.encode([Command("rows", 7, 0, 0, 9, [2], [Cancel(1)])])
+    copy.apply(Entry(copy.applied + 1, 1, 0, COMMANDS, payload))
+    assert seen == [Members({1, 2})] * 2
+
+
+def chunks_of(table):
+    yield encode(table.rows)
+
+
+@pytest.mark.parametrize("snapshot", [chunks_of, lambda self: iter(chunks_of(self))])
+def test_a_snapshot_method_that_yields_saves_the_state_of_its_entry(monkeypatch, snapshot):
+    monkeypatch.setattr(Table, "snapshot", snapshot)
     replica, copy = new(), new()
     stream = replica.snapshot(1, 0, b"")
     replica.machines["rows"].rows["later"] = 1

@@ -8,6 +8,8 @@ import pytest
 from coterie.bench.verification.simulation import scenario
 from coterie.bench.verification.simulation.network import Conditions
 from coterie.clients.core.policy import RETRYABLE
+from coterie.nodes.monitoring.health import HealthMonitor
+from coterie.nodes.server import turn
 from coterie.protocols.checking import BAD_NAME, ValidatingPlugin, refuse_name
 from coterie.protocols.errors import Code, definite
 from coterie.protocols.placement.messages import ReadState
@@ -107,7 +109,10 @@ def test_a_query_that_raises_fails_alone_and_is_logged_once(monkeypatch):
     assert len(sim.logged) == 1 and "test_plugin_faults.py" in sim.logged[0]
 
 
-def test_a_check_refuses_a_query_beside_valid_ones(monkeypatch):
+@pytest.mark.parametrize("on_read", [Replicated.on_read, lambda *given: Replicated.on_read(*given)])
+def test_a_check_refuses_a_query_beside_valid_ones(monkeypatch, on_read):
+    monkeypatch.setattr(Rows, "on_read", on_read)
+
     class Checked(ValidatingPlugin, Rows):
         checks: ClassVar = {Get: refuse_name}
 
@@ -257,3 +262,31 @@ def test_a_snapshot_that_raises_for_a_backup_fails_only_the_backup(monkeypatch):
     sim = Cluster(group=0)
     monkeypatch.setattr(Table, "snapshot", bug)
     assert_fault(sim.call(ReadState(1, 0), plugin="placement")[0], "snapshot")
+
+
+@pytest.mark.parametrize("broken", [bug, lambda _: [bytes(2 << 20), "text"]])
+def test_a_node_serves_without_snapshots_until_they_work_again(monkeypatch, broken):
+    sim = Cluster()
+    engine = sim.leader().engine
+    with monkeypatch.context() as patch:
+        patch.setattr(Table, "snapshot", broken)
+        sim.replica.digest_at = 0
+        for _ in range(3):
+            assert sim.call(Put("a")) == [Number(1)]
+            sim.wait(0.1)
+        assert [one.code for one in HealthMonitor(engine).check(engine.now)] == ["plugin_fault"]
+        assert len(sim.logged) == 1 and "failed in snapshot" in sim.logged[0]
+        assert engine.log.digests.busy is None and not engine.log.digests.compared
+    sim.wait_for(lambda: engine.log.groups[1].snapshot, 9)
+    assert not HealthMonitor(engine).check(engine.now)
+    sim.outage("restart", 0.01)
+    assert sim.call(Get("a")) == [Number(1)]
+
+
+def test_a_slow_disk_refuses_only_the_reads_that_need_the_time(monkeypatch):
+    sim = Cluster()
+    sim.call(Put("a", SECOND // 10), Put("b"))
+    monkeypatch.setattr(turn, "BACKLOG_RECORDS", -1)
+    sim.wait(0.2)
+    assert sim.call(Get("a")) == [turn.DISK_IS_SLOW]
+    assert sim.call(Get("b")) == [Number(1)]

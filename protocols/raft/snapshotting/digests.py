@@ -46,10 +46,10 @@ class Digests:
             self.turn.port.digest(group.group, group.replica.applied, stream)
 
     def on_digested(self, number: GroupId, index: int, digest: bytes) -> None:
-        """Send our digest at `index` to every member."""
+        """Send our digest at `index` to every member. It is empty if hashing failed."""
         self.dropped(number)
         group = self.groups.get(number)
-        if group is None:
+        if group is None or not digest:
             return
         message = Digested(number, index, digest, group.incarnation)
         for member in group.members.values():
