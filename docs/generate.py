@@ -14,6 +14,7 @@ import click
 
 from coterie.__main__ import cli
 from coterie.clients.cli.values import Seconds
+from coterie.clients.core.queues import states as stream_states
 from coterie.nodes.config.configuration import SETTINGS, NodeConfiguration
 from coterie.nodes.config.sources import Sources
 from coterie.protocols.mesi.cacher import states as holder_states
@@ -159,7 +160,12 @@ def line_states() -> str:
 
 
 def message_life() -> str:
-    return state_machine("States and transitions", message_states.TRANSITIONS)
+    machines = {
+        "A message": message_states.TRANSITIONS,
+        "A client's stream": stream_states.STREAM_TRANSITIONS,
+        "A stream's deliveries": stream_states.DELIVERY_TRANSITIONS,
+    }
+    return "\n\n".join(state_machine(*machine) for machine in machines.items())
 
 
 def follower_states() -> str:

@@ -76,3 +76,5 @@ REMOVABLE_PLUGINS = 6
 """No other state depends on that of a third-party plugin; see `absent.py`."""
 CHECKED_RESULTS = 6
 """A window stores a third-party result as a client would decode it, or else a failure."""
+TAKES = 6
+"""A delivery tells its consumer whether a `Take` would get messages."""

@@ -23,7 +23,7 @@ except ImportError as missing:
 
 from ...protocols.queue.messages import ACK, EXTEND, NACK, REJECTED, RELEASE, Row
 from ..cache.cache import AsyncCache, Cache
-from ..core.queues.records import Receiver
+from ..core.queues.records import Receiver, Subscription
 from ..errors import Empty
 from ..locks.lock import AsyncLock, Lock
 from ..locks.rlock import AsyncRLock, RLock
@@ -92,6 +92,7 @@ def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
     # Both APIs go through these coroutines.
     _patch(AsyncQueue, "_put", _send)
     _patch(Inbox, "receive", _receive)
+    _patch(Inbox, "receive_shared", _receive)
     _patch(BaseMessage, "_settle", _settle)
     _patch(BaseMessage, "_ack_in_background", _ack_in_background)
     _patch(Message, "__enter__", _sync_enter)
@@ -230,13 +231,14 @@ def _creation_context(message: BaseMessage) -> trace.SpanContext:
 
 
 def _receive(method: Method) -> Method:
-    async def receive(self: Inbox, receiver: Receiver) -> Any:
+    async def receive(self: Inbox, source: Receiver | Subscription, **options: Any) -> Any:
+        name = str(source.key) if isinstance(source, Receiver) else source.name
         messages: list[BaseMessage] = []
         try:
-            with _ending(_messaging_span("receive", str(receiver.key), SpanKind.CLIENT)) as span:
-                messages = await method(self, receiver)
+            with _ending(_messaging_span("receive", name, SpanKind.CLIENT)) as span:
+                messages = await method(self, source, **options)
                 if span.is_recording():
-                    if receiver.max_messages > 1:
+                    if isinstance(source, Receiver) and source.max_messages > 1:
                         span.set_attribute("messaging.batch.message_count", len(messages))
                     else:
                         span.set_attribute("messaging.message.id", messages[0].id)

@@ -82,6 +82,16 @@ class Completions:
             else:
                 call.done(call)
 
+    def complete_all(self, calls: Iterable[Call], results: Iterable[object]) -> None:
+        """Complete a client plugin's requests that shared an operation."""
+        for call, result in zip(calls, results, strict=False):
+            if not call.completed:
+                call.state, call.completed, call.result = DONE, True, result
+                if call.done is None:
+                    self.ready.append(call)
+                else:
+                    call.done(call)
+
 
 class AbandonedCalls:
     """Lazily removes calls that were cancelled before sending, so cancelling is O(1)."""

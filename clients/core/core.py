@@ -144,6 +144,7 @@ class Core:
         self.needs.sources += (self._control.needs, self._partitions.needs)
 
         # Methods of the parts that belong to the core's interface, bound to save a call layer.
+        self.complete_all = completions.complete_all
         self.undo = self._control_calls.undo
         self.given_up_handlers = self._partition_calls.given_up_handlers
         self.locate = discovery.locate

@@ -42,7 +42,7 @@ class DirectWriter(Protocol):
     def direct_operation(self, request: Call) -> Message | None:
         """Return a request's operation if it need not wait behind another. For any thread."""
 
-    def direct_result(self, response: object) -> object:
+    def direct_result(self, attempt: Attempt, response: object) -> object:
         """Return the request's result, or NotImplemented if there is more to do. For any thread."""
 
     def submit_alone(self, request: Call, now: float) -> None:

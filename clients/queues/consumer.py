@@ -18,7 +18,7 @@ from typing import Any
 from ..arguments import Duration, check_integer, refuse_awaitable, wait_of
 from ..callbacks import check_callback
 from ..core.queues.records import Receiver, Subscription, Unsubscribe
-from ..errors import CLOSED, CoterieError, Empty, Unavailable
+from ..errors import CLOSED, CoterieError, Empty
 from ..runtime import uwsgi
 from ..runtime.interrupts import guarded
 from ..runtime.sync_api import blocking
@@ -38,6 +38,7 @@ class AsyncMessages:
         self._inbox = inbox
         self._subscription = subscription
         channel = inbox.channel
+        self._driver = channel.driver
         self._ends_after = channel.driver.reopenings + (1 if channel.closed else 0)
         """A handler may be busy from its client's close until after the client has reopened."""
 
@@ -45,21 +46,23 @@ class AsyncMessages:
         return self
 
     async def __anext__(self) -> AsyncMessage:
-        sub = self._subscription
-        if self._inbox.channel.driver.reopenings > self._ends_after:
+        sub, driver = self._subscription, self._driver
+        if driver.reopenings > self._ends_after:
             raise StopAsyncIteration
-        while True:
-            receiver = Receiver(key=sub.name, defaults=sub.defaults, subscription=sub, waits=True)
-            try:
-                message: AsyncMessage = (await self._inbox.receive(receiver))[0]
-            except CoterieError as error:
-                if type(error) is Empty or str(error) == CLOSED:
-                    raise StopAsyncIteration from None
-                core = self._inbox.channel.driver.core
-                if type(error) is Unavailable and core and receiver.queue.client != core.client:
-                    continue  # the cluster was replaced, which the driver has logged
-                raise
-            return message
+        messages: list[AsyncMessage]
+        try:
+            if driver.is_sync:
+                receiver = Receiver(
+                    key=sub.name, defaults=sub.defaults, subscription=sub, waits=True
+                )
+                messages = await self._inbox.receive(receiver, endless=True)
+            else:
+                messages = await self._inbox.receive_shared(sub, driver=driver)
+        except CoterieError as error:
+            if type(error) is Empty or str(error) == CLOSED:
+                raise StopAsyncIteration from None
+            raise
+        return messages[0]
 
     async def get_many(self, n: int, timeout: Duration | None = None) -> list[AsyncMessage]:
         """Wait for a message, then return up to `n` (at most 1,000) that are ready.

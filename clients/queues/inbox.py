@@ -10,12 +10,14 @@ from ...protocols.errors import Code
 from ...protocols.plugin import Failure
 from ...protocols.queue.messages import Delivery
 from ..codecs import Loads
-from ..core.queues.records import Lease, Receipt, Receiver
-from ..errors import Empty, unexpected
+from ..core.queues.records import Lease, Receipt, Receiver, Subscription
+from ..errors import Empty, Unavailable, unexpected
 from ..runtime.channel import Channel
 from ..runtime.clock import now
+from ..runtime.driver import Driver
 from ..runtime.threads import current_caller
 from .message import AsyncMessage, BaseMessage
+from .sharing import join_receiver, leave_receiver, release
 from .starts import DirectStarts
 
 UNACKED_MAX = 10_000
@@ -37,8 +39,9 @@ class Inbox:
         self.handling: dict[object, BaseMessage] = {}
         """The message of each thread or task that is running a consumer's handler."""
 
-    async def receive(self, receiver: Receiver) -> list[Any]:
-        """Wait for messages. Raises `Empty`. If interrupted, it leaves nothing leased."""
+    async def receive(self, receiver: Receiver, *, endless: bool = False) -> list[Any]:
+        """Wait for messages. Raises `Empty`. If interrupted, it leaves nothing leased.
+        An `endless` wait goes on if the cluster is replaced."""
         sub = receiver.subscription
         if sub is not None and sub.starts_directly:
             lease = self.channel.driver.state(DirectStarts).take(self.channel, sub)
@@ -48,10 +51,11 @@ class Inbox:
             deadline = receiver.deadline
             result = await self.channel.request(receiver, True)
             try:
-                if type(result) is Failure and result.code is Code.WOULD_BLOCK:
-                    raise Empty(f"no message was available in the queue {receiver.key!r} in time")
                 if type(result) is not list:
-                    raise unexpected(result)
+                    if endless and self._is_replaced(receiver, result):
+                        receiver = receiver.repeated(deadline)
+                        continue
+                    raise _error(receiver, result)
                 # The process may have been frozen since the core chose them, before their report.
                 if now() < result[0].certain_until:
                     return self.add(result)
@@ -60,6 +64,28 @@ class Inbox:
                 raise
             self.channel.cancel(receiver)
             receiver = receiver.repeated(deadline)
+
+    async def receive_shared(self, sub: Subscription, *, driver: Driver) -> list[Any]:
+        """An endless `receive` of one message, for a task."""
+        while True:
+            future = driver.future()
+            receiver = join_receiver(driver, future, sub)
+            try:
+                result = await future
+            except BaseException:
+                leave_receiver(driver, future, receiver)
+                raise
+            if type(result) is Lease:
+                if now() < result.certain_until:
+                    return self.add([result])
+                release(driver, result)
+            elif result is not None and not self._is_replaced(receiver, result):
+                raise _error(receiver, result)
+
+    def _is_replaced(self, receiver: Receiver, result: object) -> bool:
+        """Whether a wait failed because the cluster was replaced, which the driver has logged."""
+        core = self.channel.driver.core
+        return bool(type(result) is Unavailable and core and receiver.queue.client != core.client)
 
     def add(self, leases: list[Lease]) -> list[BaseMessage]:
         messages: list[BaseMessage] = []
@@ -104,3 +130,9 @@ class Inbox:
             return next((one for one, by in self._unacked.items() if by is caller), None)
         except RuntimeError:  # another thread changed the table
             return next((one for one, by in list(self._unacked.items()) if by is caller), None)
+
+
+def _error(receiver: Receiver, result: object) -> BaseException:
+    if type(result) is Failure and result.code is Code.WOULD_BLOCK:
+        return Empty(f"no message was available in the queue {receiver.key!r} in time")
+    return unexpected(result)

@@ -11,7 +11,8 @@ from typing import Any
 from ...protocols.queue.messages import ACK, EXTEND, NACK, REJECTED, RELEASE, UNATTENDED, Settlement
 from ..arguments import Duration, check_lease, check_seconds
 from ..codecs import Loads
-from ..core.queues.records import Lease, Receipt, SettleRequest
+from ..core.queues.automatic import BATCH_ROWS
+from ..core.queues.records import Lease, QueueState, Receipt, SettleBatch, SettleRequest
 from ..core.records import Call
 from ..errors import CoterieError, Indeterminate, StaleLease, result_of
 from ..runtime.channel import Channel
@@ -20,6 +21,7 @@ from ..runtime.interrupts import guarded, interrupt_details
 from ..runtime.pickling import refuse_pickling
 from ..runtime.sync_api import blocking
 from .acks import UNCONFIRMED_MAX, PendingAck, UnconfirmedAcks
+from .sharing import join_settlement
 from .signals import is_exit_by_signal
 
 NACK_S, NACK_MAX_S = 1.0, 60.0
@@ -97,46 +99,63 @@ class BaseMessage:
     def __repr__(self) -> str:
         return f"<message {self.id} of {self._lease.queue.name!r}, delivery {self.deliveries}>"
 
-    def _request(self, verb: int, argument_us: int = 0, reason: str = "") -> SettleRequest:
-        lease = self._lease
-        if lease.receipt.settled:
+    def _row(self, verb: int, argument_us: int = 0, reason: str = "") -> Settlement:
+        receipt = self._lease.receipt
+        if receipt.settled:
             raise StaleLease("this message is settled already; a message is settled once")
-        row = Settlement(lease.delivery.id, lease.delivery.token, verb, argument_us, reason)
-        return SettleRequest(key=lease.queue.name, row=row, lease=lease)
+        return Settlement(receipt.id, receipt.token, verb, argument_us, reason)
+
+    def _request(self, verb: int, argument_us: int = 0, reason: str = "") -> SettleRequest:
+        row = self._row(verb, argument_us, reason)
+        return SettleRequest(key=self._lease.queue.name, row=row, lease=self._lease)
 
     async def _settle(
         self, verb: int, argument_us: int = 0, reason: str = "", persistent: bool = False
     ) -> None:
-        channel, request = self._channel, self._request(verb, argument_us, reason)
+        if verb == EXTEND or type(self) is Message:
+            await self._settle_alone(self._request(verb, argument_us, reason), persistent)
+            return
+        driver, row = self._channel.driver, self._row(verb, argument_us, reason)
+        future, receipt = driver.future(), self._lease.receipt
+        receipt.persistent |= persistent
+        join_settlement(driver, future, self._lease, row)
+        try:
+            result = await future
+        except BaseException:
+            receipt.persistent = True  # nobody is left to repeat it
+            raise
+        self._on_result(verb, persistent, result)
+
+    async def _settle_alone(self, request: SettleRequest, persistent: bool) -> None:
+        channel, row = self._channel, request.row
         request.future, request.persistent = channel.future(), persistent
         try:
             channel.commit(channel.submit, request)
-            self._on_result(request, await request.future)
+            self._on_result(row.verb, persistent, await request.future)
         except CoterieError:
             raise
         except BaseException:
             request.persistent = True  # nobody is left to repeat it
             if not isinstance(request.future, asyncio.Future):  # a thread was interrupted
                 channel.submit(request)  # a no-op if the commit was reached
-                if verb != EXTEND:
+                if row.verb != EXTEND:
                     self._mark_settled()
             raise
 
-    def _on_result(self, request: SettleRequest, result: object) -> None:
-        extends = request.row.verb == EXTEND
+    def _on_result(self, verb: int, persistent: bool, result: object) -> None:
         try:
             if result is not None:
                 result_of(result)
         except StaleLease:
-            if not extends:
+            if verb != EXTEND:
                 self._mark_settled()  # redelivered, so `task_done` must skip it
-            if not (request.row.verb == ACK and self._lease.receipt.acked):
+            if not (verb == ACK and self._lease.receipt.acked):
                 raise
         except Indeterminate:
-            if request.persistent:
+            if persistent:
                 self._unacked.pop(self._lease.receipt, None)
             raise
-        if not extends:
+        if verb != EXTEND:
             self._mark_settled()
 
     def _mark_settled(self) -> None:
@@ -308,35 +327,52 @@ def is_cancelled(error: BaseException, task: object) -> bool:
 
 async def ack_all(driver: Driver, messages: Sequence[BaseMessage]) -> None:
     """Acknowledge messages together, so that each queue gets as few operations as possible."""
-    requests: list[SettleRequest] = []
     failures: list[CoterieError] = []
-    pending: list[BaseMessage] = []
-    for message in messages:
+    for end in range(ACKS_AT_ONCE, len(messages) + ACKS_AT_ONCE, ACKS_AT_ONCE):
+        batches = _ack_batches(messages[end - ACKS_AT_ONCE : end], failures)
         try:
-            requests.append(message._request(ACK))
-            pending.append(message)
-        except StaleLease as error:
-            failures.append(error)
-    for end in range(ACKS_AT_ONCE, len(requests) + ACKS_AT_ONCE, ACKS_AT_ONCE):
-        try:
-            await _submit_together(driver, requests[end - ACKS_AT_ONCE : end])
+            if batches:
+                await _submit_together(driver, list(batches))
         except asyncio.CancelledError:
-            for request in requests:
-                request.persistent = True
+            for message in messages:
+                message._lease.receipt.persistent = True
             with contextlib.suppress(CoterieError):  # the client has closed
-                driver.submit_together(requests[end:])
+                driver.submit_together(list(_ack_batches(messages[end:], failures)))
             raise
-    for message, request in zip(pending, requests, strict=True):
-        try:
-            message._on_result(request, request.result)
-        except CoterieError as error:
-            failures.append(error)
+        for batch, acked in batches.items():
+            for message, result in zip(acked, batch.result, strict=True):
+                try:
+                    message._on_result(ACK, False, result)
+                except CoterieError as error:
+                    failures.append(error)
     if failures:
         failures[0].add_note(f"{len(failures)} of {len(messages)} messages were not acked")
         raise failures[0]
 
 
-async def _submit_together(driver: Driver, requests: Sequence[SettleRequest]) -> None:
+def _ack_batches(
+    messages: Sequence[BaseMessage], failures: list[CoterieError]
+) -> dict[SettleBatch, list[BaseMessage]]:
+    """Return the requests with their messages. Those that are settled add to `failures`."""
+    batches: dict[SettleBatch, list[BaseMessage]] = {}
+    latest: dict[QueueState, SettleBatch] = {}
+    for message in messages:
+        try:
+            row, queue = message._row(ACK), message._lease.queue
+        except StaleLease as error:
+            failures.append(error)
+            continue
+        batch = latest.get(queue)
+        if batch is None or len(batch.rows) == BATCH_ROWS:
+            batch = latest[queue] = SettleBatch(key=queue.name, rows=[], leases=[])
+            batches[batch] = []
+        batch.rows.append(row)
+        batch.leases.append(message._lease)
+        batches[batch].append(message)
+    return batches
+
+
+async def _submit_together(driver: Driver, requests: Sequence[Call]) -> None:
     future, left = driver.future(), len(requests)
 
     def on_done(call: Call) -> None:

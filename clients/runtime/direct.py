@@ -147,7 +147,7 @@ class DirectPath:
                 return False
             attempt.response = frame
             if plugin is not None:
-                result = plugin.direct_result(result)
+                result = plugin.direct_result(attempt, result)
             if result is not NotImplemented and type(result) not in (Failure, Queued):
                 call.session, call.group = attempt.session, attempt.group
                 call.sequence, call.state = attempt.sequence, DONE

@@ -198,6 +198,10 @@ class Driver:
 
     submit_later = submit
 
+    def on_split(self) -> None:
+        """Note that a request in flight has become two, which complete separately."""
+        self._in_flight += 1
+
     def adopt(self, attempt: Attempt) -> None:
         """As `submit`, for a call that its thread has already sent."""
         core = self.core

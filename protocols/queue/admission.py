@@ -27,6 +27,7 @@ from .messages import (
     Row,
     Settle,
     SettleOwn,
+    Take,
     UpdateCredit,
     WatchCondition,
 )
@@ -77,6 +78,7 @@ _BAD_CREDIT = Failure(
 _BAD_CONDITION = Failure(
     Code.MALFORMED, "wait for room for 1 to 10000 messages, or for a drained queue"
 )
+_TAKE = Failure(Code.MALFORMED, f"take 1 to {STEP} messages; a consumer is from 0 to 2**63 - 1")
 _COUNT = Failure(Code.MALFORMED, "count must not be negative")
 
 
@@ -163,6 +165,12 @@ def _settle(operation: Settle) -> Failure | None:
     return None
 
 
+def _take(operation: Take) -> Failure | None:
+    if not (1 <= operation.count <= STEP and 0 <= operation.consumer <= CONSUMER_MAX):
+        return _TAKE
+    return _queue(operation)
+
+
 def _redrive(operation: Redrive) -> Failure | None:
     if len(operation.ids) > STEP or operation.above < 0:
         return _IDS
@@ -201,6 +209,7 @@ CHECKS: Mapping[type[Any], Callable[[Any], Failure | None]] = {
     Configure: _configure,
     Settle: _settle,
     SettleOwn: _settle,
+    Take: _take,
     Purge: _queue,
     DeleteQueue: _queue,
     Redrive: _redrive,

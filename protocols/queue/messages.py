@@ -235,7 +235,8 @@ class Delivered(Notification, frozen=True, tag=9):
     """Deliveries in token order. `after` is the previous token sent; a consumer that lacks it
     missed a notification and sets `ConsumerCredit.resend`. With `deleted` there are none: the queue
     was deleted, so the consumer must discard what it prefetched. `accepts_started`: the cluster
-    version allows `Started`."""
+    version allows `Started`. `takeable`: how many messages are left for a `Take`, or None if one
+    would probably be declined."""
 
     queue: str
     consumer: int
@@ -243,6 +244,7 @@ class Delivered(Notification, frozen=True, tag=9):
     deliveries: tuple[Delivery, ...]
     deleted: bool = False
     accepts_started: bool = False
+    takeable: int | None = None
 
 
 @declare(permission=reads("queue"), key="queue", label="Await")
@@ -541,10 +543,30 @@ class Started(Query, frozen=True, tag=36):
     token: int
 
 
+@since(6)
+@declare(permission=writes("queue"), key="queue", urgent=True, prevalidated=True)
+class Take(Operation, frozen=True, tag=37):
+    """Lease up to `count` ready messages to a new consumer number, and count their deliveries.
+    Getting none does not show that the queue is empty: others may come first."""
+
+    queue: str
+    consumer: int
+    count: int
+
+
+class Taken(Result, frozen=True, tag=38):
+    """`count` messages were leased. The other fields are as in `Delivered`, and are not replicated.
+    If the deliveries are missing, the consumer requests them with `ConsumerCredit.resend`."""
+
+    count: int
+    deliveries: tuple[Delivery, ...] = ()
+    takeable: int | None = None
+
+
 MESSAGES: tuple[type[Message], ...] = (
     Declare, Configure, Declared, Put, Stored, Settle, Settled, UpdateCredit, CreditUpdated,
     Delivered, WatchCondition, ConditionStatus, ConditionMet, Purge, DeleteQueue, Redrive, Counted,
     Peek, Peeked, GetStats, QueueStatsList, Lease, Leased, Expire, Recall, Processed, SettleOwn,
     ParkConsumers, MessagesReady, Seal, Compact, ReportShortage, MarkUnreadable, ListLostBodies,
-    LostBodies, GiveUpBodies, Started,
+    LostBodies, GiveUpBodies, Started, Take, Taken,
 )  # fmt: skip

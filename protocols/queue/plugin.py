@@ -41,6 +41,7 @@ from .backlog.reader import BodyReader
 from .backlog.spilling import Proposal, SpillSettings
 from .delivery.consumers import CONSUMER_TTL_S
 from .delivery.dispatcher import Dispatcher, LeaseProposal
+from .delivery.takes import TakeProposal, admit_takes
 from .messages import (
     ACK,
     ATTENDED,
@@ -63,6 +64,7 @@ from .messages import (
     Settle,
     SettleOwn,
     Started,
+    Take,
     UpdateCredit,
     WatchCondition,
 )
@@ -84,8 +86,9 @@ RECALLS_MAX = 16
 LINGER_S = 0.005
 """How long settlements that no caller waits for may wait to share an entry with later requests."""
 
-LINGERING_ROWS = 64
-"""That many are worth an entry of their own."""
+LINGERING_ROWS = 32
+"""That many acks or requests are worth an entry of their own. Starts are not, because their acks
+tend to follow."""
 
 SCAN_S = 0.04
 """How often partitions that this node only follows are checked for garbage."""
@@ -178,10 +181,10 @@ class QueuePlugin(ValidatingPlugin):
         self._serve(request)
 
     def _unattended_rows(self, request: Request) -> int:
-        """The number of a request's settlements if nothing waits for any of them, otherwise 0."""
+        """A request's part of `LINGERING_ROWS` if nothing waits for it, otherwise 0."""
         count = 0
         for operation in request.operations:
-            if not isinstance(operation, Settle):
+            if not isinstance(operation, Settle) or not operation.rows:
                 return 0
             queue = self._table(request.group).queues.get(operation.queue)
             # The rest of a message group waits for an ack.
@@ -191,8 +194,8 @@ class QueuePlugin(ValidatingPlugin):
                     continue
                 if not (ungrouped and row.verb == ACK and row.argument_us == UNATTENDED):
                     return 0
-            count += len(operation.rows)
-        return count
+                count += 1
+        return max(len(request.operations), count)
 
     def _end_lingering(self, group: GroupId) -> None:
         for request in self._lingering.pop(group).requests:
@@ -238,6 +241,10 @@ class QueuePlugin(ValidatingPlugin):
         return None
 
     def _submit(self, request: Request, command: Command, token: Any) -> None:
+        dispatcher = self._dispatchers.get(request.group)
+        if dispatcher is not None and Take in map(type, command.operations):
+            admit_takes(dispatcher, command)
+            token = TakeProposal(dispatcher, command, token)
         if self._puts:
             token = _Admitted(token, self._puts)
             self._puts = []
@@ -251,6 +258,10 @@ class QueuePlugin(ValidatingPlugin):
             token.dispatcher.on_leased(token, results)
         elif type(token) is Proposal:
             token.done(True)
+        elif type(token) is TakeProposal:
+            super().on_applied(
+                group, token.token, token.with_deliveries(self._table(group), results)
+            )
         else:
             super().on_applied(group, token, results)
 
@@ -263,6 +274,8 @@ class QueuePlugin(ValidatingPlugin):
             self._retries[group] = self.port.now() + RETRY_S
         elif type(token) is Proposal:
             token.done(False)
+        elif type(token) is TakeProposal:
+            super().on_failed(group, token.token, failure)
         else:
             super().on_failed(group, token, failure)
 

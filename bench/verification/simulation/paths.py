@@ -51,6 +51,8 @@ PATHS = {
     "parked_consumer": "a leader had parked a waiting consumer",
     "consumer_woken": "a parked consumer was told of a message",
     "prefetched_job": "a long job began from a prefetch buffer",
+    "taken": "a get had its messages in the response to its one request",
+    "receiver_split": "some callers of a shared receiver were served before the others",
     "start_proposed": "a leader logged the start of a job in its worker's place",
     "topic_message": "a subscription brought a message that followed its last one",
     "topic_gap": "a subscription reported that it may have missed messages",

@@ -27,7 +27,7 @@ from ....protocols.queue.messages import (
 from ...errors import TRANSIENT_ERRORS
 from ..policy import LONG_AGO, NEVER, SETTLEMENT, RetryTimer
 from ..records import Call
-from .records import QueueState, Receipt
+from .records import Lease, QueueState, Receipt
 from .registry import QueueRegistry
 
 BATCH_ROWS = 1_000
@@ -65,8 +65,17 @@ class AutomaticSettlements:
         row = Settlement(receipt.id, receipt.token, verb, argument_us, reason)
         receipt.queue.automatic[receipt.token, verb] = receipt, row
         self._ready[receipt.queue] = None
-        if verb == BEGIN:
-            receipt.queue.has_unsent_begin = True
+
+    def begin(self, queue: QueueState, leases: Iterable[Lease]) -> None:
+        """Report the start of the messages whose delivery does not count yet."""
+        for lease in leases:
+            if not lease.delivery.begun:
+                receipt = lease.receipt
+                row = Settlement(receipt.id, receipt.token, BEGIN)
+                queue.automatic[receipt.token, BEGIN] = receipt, row
+                queue.has_unsent_begin = True
+        if queue.has_unsent_begin:
+            self._ready[queue] = None
 
     def release(self, receipt: Receipt) -> None:
         """Return a message to its queue without counting an attempt."""
@@ -91,11 +100,14 @@ class AutomaticSettlements:
         if self._ready:
             queues, self._ready = self._ready, {}
             for queue in queues:
-                while self.may_send(queue):
-                    self._send(queue, list(islice(queue.automatic, BATCH_ROWS)), now)
-                queue.has_unsent_begin = False
+                self.send_ready(queue, now)
         if self._failed:
             self._retry_timer.start(SETTLEMENT, None, now)
+
+    def send_ready(self, queue: QueueState, now: float) -> None:
+        while self.may_send(queue):
+            self._send(queue, list(islice(queue.automatic, BATCH_ROWS)), now)
+        queue.has_unsent_begin = False
 
     def may_send(self, queue: QueueState) -> bool:
         room = queue.has_unsent_begin or queue.automatic_in_flight < BATCHES_IN_FLIGHT

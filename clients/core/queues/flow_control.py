@@ -5,12 +5,13 @@ Lost deliveries are requested again, duplicates are dropped, and unwanted ones a
 
 A stream that has waited in vain for a second is *parked*: the leader wakes it when there are
 messages, so it needs a keepalive only every few seconds. It polls again if one of those has no
-response for `QUIET_S`.
+response for `QUIET_S`. `states.py` lists the states.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 from ....protocols.plugin import GroupId
 from ....protocols.queue.messages import (
@@ -18,18 +19,33 @@ from ....protocols.queue.messages import (
     ConsumerCredit,
     CreditUpdated,
     Delivered,
+    Delivery,
     MessagesReady,
     ParkConsumers,
     UpdateCredit,
 )
 from ..needs import Need
-from ..policy import LONG_AGO, NEVER, QUIET_S, next_keepalive
+from ..policy import NEVER, QUIET_S, next_keepalive
 from ..records import remember
 from .automatic import AutomaticSettlements
 from .prefetch import ROUND_TRIP_MAX_S
 from .receivers import Receivers
-from .records import Lease, Receipt, Stream, is_denied
+from .records import Receipt, Stream, is_denied, leases_of
 from .registry import QueueRegistry
+from .states import (
+    ASLEEP,
+    CLOSED,
+    CURRENT,
+    DUE,
+    FORGOTTEN,
+    MISSING,
+    PARKING,
+    POLLING,
+    RENEWING,
+    UNSURE,
+    WAKING,
+    Event,
+)
 from .streams import Streams
 from .timeouts import ReceiverTimeouts
 
@@ -52,6 +68,15 @@ ROWS_MAX = 1_000
 KEEPALIVES_MAX = 256
 
 
+class _Keepalive(NamedTuple):
+    number: int
+    streams: Sequence[Stream]
+    parks: bool
+
+
+_UNKNOWN = _Keepalive(0, (), False)
+
+
 class FlowControl:
     """Keeps each stream's credit and deliveries in step with its leader."""
 
@@ -68,7 +93,8 @@ class FlowControl:
         self._receivers = receivers
         self._timeouts = timeouts
         self._automatic = automatic
-        self._keepalives: dict[tuple[GroupId, float], list[Stream]] = {}
+        self._keepalives: dict[tuple[GroupId, float], _Keepalive] = {}
+        self._last_number = 0
         self._watch = registry.core.watch
         self._watch.poll_handlers.append(self.refresh)
         self.refresh_at = NEVER
@@ -81,7 +107,7 @@ class FlowControl:
         """Serve the receivers of each changed stream, then update its credit."""
         if now >= self.refresh_at:
             self._refresh_due(now)
-        for stream in self._streams.take_changed():
+        for stream in list(self._streams.changed):
             self._receivers.dispatch(stream, now)
             self._update_credit(stream, now)
             stream.park_at = now + PARK_AFTER_S
@@ -93,12 +119,12 @@ class FlowControl:
             self._registry.declare(stream.receivers[0], now)
         wanted, allowance = stream.credit, stream.allowance
         is_short = wanted - allowance > (stream.wanted + stream.prefetch) // SHORTFALL_DIVISOR
-        if is_short or ((stream.resend or stream.parked) and not stream.idle):
+        if is_short or stream.deliveries is MISSING or (stream.state is WAKING and not stream.idle):
             self._registry.keepalive_soon(stream.queue)
         elif not wanted and allowance:
-            stream.lingers = True
+            self._streams.on_event(stream, Event.IN_TRANSIT)
             self._registry.keepalive_soon(stream.queue)
-        elif not stream.open and stream.idle:
+        elif stream.state is CLOSED and stream.idle:
             self._streams.drop(stream)
 
     def groups(self) -> Iterator[GroupId]:
@@ -112,93 +138,101 @@ class FlowControl:
     def keepalive(self, group: GroupId, now: float) -> UpdateCredit | None:
         """Build the credit update for a partition's streams."""
         group_of = self._registry.group_of
-        rows: list[ConsumerCredit] = []
         streams: list[Stream] = []
         for stream in self._streams.active():
-            if group_of(stream.queue) != group or not self._needs_keepalive(stream, now):
-                continue
-            wanted = stream.credit
-            streams.append(stream)
-            rows.append(
-                ConsumerCredit(
-                    stream.queue.name,
-                    stream.number,
-                    stream.known_token,
-                    wanted,
-                    stream.demand,
-                    begun=False,
-                    resend=stream.resend,
-                )
-            )
-            if stream.allowance and not wanted:  # a delivery may be in transit, and get lost
-                stream.lingers = True
-            if wanted:
-                stream.granted_at = now
-            stream.allowance = wanted
-            stream.resend = False
-            if len(rows) == ROWS_MAX:
-                break
-        if not rows:
+            if group_of(stream.queue) == group and self._needs_keepalive(stream, now):
+                streams.append(stream)
+                if len(streams) == ROWS_MAX:
+                    break
+        if not streams:
             return None
-        if len(rows) == ROWS_MAX:  # rotate, so the next keepalive covers the others
+        if len(streams) == ROWS_MAX:  # rotate, so the next keepalive covers the others
             for stream in streams:
                 self._streams.move_to_end(stream)
-        remember(self._keepalives, (group, now), streams, KEEPALIVES_MAX)
-        # A park that fails is followed by ordinary updates, so that messages can still arrive.
-        park = self._may_park(streams, now)
-        for stream in streams:
-            stream.parked = park
-            if park and stream.park_at == LONG_AGO and now >= stream.refresh_at:  # a renewal
-                self._sleep(stream, now + QUIET_S)
-            if park:
-                stream.park_at = now + PARK_AFTER_S
-        return (ParkConsumers if park else UpdateCredit)(tuple(rows))
+        # A response names only the time of its request, so those of one instant share a number.
+        self._last_number += 1
+        number = self._keepalives.get((group, now), _UNKNOWN).number or self._last_number
+        keepalive = _Keepalive(number, streams, self._may_park(streams, now))
+        remember(self._keepalives, (group, now), keepalive, KEEPALIVES_MAX)
+        rows = tuple([self._restate_credit(stream, keepalive, now) for stream in streams])
+        return ParkConsumers(rows) if keepalive.parks else UpdateCredit(rows)
+
+    def _restate_credit(self, stream: Stream, keepalive: _Keepalive, now: float) -> ConsumerCredit:
+        row = ConsumerCredit(
+            stream.queue.name,
+            stream.number,
+            stream.known_token,
+            stream.credit,
+            stream.demand,
+            begun=False,
+            resend=stream.deliveries is MISSING,
+        )
+        if row.credit:
+            stream.credit_request = keepalive.number
+        elif stream.allowance:
+            self._streams.on_event(stream, Event.IN_TRANSIT)
+        stream.allowance = row.credit
+        self._streams.on_event(stream, Event.PARK_SENT if keepalive.parks else Event.POLL_SENT)
+        if keepalive.parks:
+            # A park that fails is followed by ordinary updates, so that messages can still arrive.
+            stream.park_at = now + PARK_AFTER_S
+        if stream.state is RENEWING:
+            stream.refresh_at = now + QUIET_S
+            self.refresh_at = min(self.refresh_at, stream.refresh_at)
+        return row
 
     def _may_park(self, streams: list[Stream], now: float) -> bool:
-        if not all(now >= stream.park_at and _only_waits(stream) for stream in streams):
-            return False
+        for stream in streams:
+            has_waited = stream.state in (DUE, FORGOTTEN) or now >= stream.park_at
+            if not (has_waited and self._only_waits(stream)):
+                return False
         self._watch.renew(now)
         return self._watch.is_active(now)
+
+    def _only_waits(self, stream: Stream) -> bool:
+        """Whether a stream has receivers, and nothing else that the leader must hear of."""
+        queue = stream.queue
+        busy = stream in self._streams.changed or stream.buffer or stream.prefetch or stream.overdue
+        unreported = (
+            stream.missing_token
+            or stream.confirming
+            or queue.automatic
+            or queue.automatic_in_flight
+        )
+        return bool(stream.receivers and not busy and not unreported)
 
     def refresh(self, now: float) -> None:
         """Send a keepalive for all parked streams."""
         self.refresh_at = NEVER
         for stream in list(self._streams.asleep.values()):
-            self._park_again(stream)
+            self._wake(stream, Event.RECONNECT)
 
     def _needs(self, timeout_s: float, now: float) -> Iterator[Need]:
         """The leader must be able to wake a parked stream. One in a crowd has a longer TTL, and
         can wait for its renewal while the others take the messages."""
         core = self._registry.core
         for stream in self._streams.asleep.values():
-            if self._parked_s <= PARKED_TTL_S or stream.heard_at < stream.granted_at:
+            if self._parked_s <= PARKED_TTL_S or stream.state is RENEWING:
                 yield core.last_leader_of(self._registry.group_of(stream.queue)), now + timeout_s
 
     def _refresh_due(self, now: float) -> None:
         for stream in list(self._streams.asleep.values()):
             if now >= stream.refresh_at:
-                self._park_again(stream)
-                if stream.heard_at < stream.granted_at:  # the last renewal had no response
-                    stream.park_at = now + PARK_AFTER_S
+                self._wake(stream, Event.TIMER)
+                stream.park_at = now + PARK_AFTER_S
         self._set_refresh_at()
-
-    def _sleep(self, stream: Stream, until: float) -> None:
-        self._streams.sleep(stream)
-        stream.refresh_at = until
-        self.refresh_at = min(self.refresh_at, until)
 
     def _set_refresh_at(self) -> None:
         times = [stream.refresh_at for stream in self._streams.asleep.values()]
         self.refresh_at = min(times, default=NEVER)
 
-    def _park_again(self, stream: Stream) -> None:
-        self._streams.wake(stream)
-        stream.park_at = LONG_AGO
+    def _wake(self, stream: Stream, event: Event) -> None:
+        self._streams.on_event(stream, event)
         self._registry.keepalive_soon(stream.queue)
 
     def on_ready(self, notification: MessagesReady) -> None:
         stream = self._streams.get(notification.consumer)
-        if stream is not None and stream.parked:
+        if stream is not None and stream.state is not POLLING:
             self._streams.mark_changed(stream)
 
     def _needs_keepalive(self, stream: Stream, now: float) -> bool:
@@ -215,70 +249,66 @@ class FlowControl:
         self, group: GroupId, sent_at: float, result: CreditUpdated, now: float
     ) -> None:
         """Compare the last token that the leader sent on each stream with the last received."""
-        streams = self._keepalives.pop((group, sent_at), [])
-        for stream, last_sent in zip(streams, result.last_sent, strict=False):
+        keepalive = self._keepalives.pop((group, sent_at), _UNKNOWN)
+        for stream, last_sent in zip(keepalive.streams, result.last_sent, strict=False):
             stream.heard_at = max(stream.heard_at, sent_at)
-            is_latest_park = stream.parked and stream.park_at == sent_at + PARK_AFTER_S
-            if is_latest_park and stream.number in self._streams.asleep:
-                self._streams.wake(stream)  # the response decides whether it sleeps on
+            is_promised = stream.number in (result.promised or ())
             if last_sent < 0:
                 self._receivers.discard_prefetched(stream.queue)
-                stream.queue.declared = False
-                stream.allowance = 0
-                stream.lingers = False
-                self._streams.mark_changed(stream)
-            elif last_sent > stream.known_token:
+                self._on_refused(stream)
+            if last_sent > stream.known_token:
                 self._on_missing(stream, last_sent, now)
-                continue
-            elif stream.number in (result.promised or ()):
-                continue
-            self._timeouts.on_caught_up(stream, sent_at, result.exhausted, now)
-            self._on_caught_up(stream, sent_at)
-            if is_latest_park and _only_waits(stream):
-                self._sleep(stream, next_keepalive(sent_at, REFRESH * result.parked_s))
-        if streams and streams[0].parked:
+            elif not is_promised:
+                self._timeouts.on_caught_up(stream, sent_at, result.exhausted, now)
+                self._on_caught_up(stream, keepalive)
+            if stream.state in (PARKING, RENEWING) and stream.credit_request == keepalive.number:
+                sleeps = not is_promised and self._only_waits(stream)
+                self._streams.on_event(stream, Event.PARK_CONFIRMED if sleeps else Event.CHANGE)
+                stream.refresh_at = next_keepalive(sent_at, REFRESH * result.parked_s)
+        if keepalive.parks:
             self._parked_s = result.parked_s
             self._set_refresh_at()
 
     def on_denied(self, group: GroupId, sent_at: float) -> None:
         """The user was removed. Declaring the queues again reports that to the receivers."""
-        for stream in self._keepalives.pop((group, sent_at), []):
-            stream.queue.declared = False
-            stream.allowance, stream.lingers = 0, False
+        for stream in self._keepalives.pop((group, sent_at), _UNKNOWN).streams:
             stream.stop_prefetch()
-            self._streams.mark_changed(stream)
+            self._on_refused(stream)
+
+    def _on_refused(self, stream: Stream) -> None:
+        stream.queue.declared = False
+        stream.allowance = 0
+        self._change(stream, Event.REFUSED)
 
     def _on_missing(self, stream: Stream, last_sent: int, now: float) -> None:
         """Request a resend if a delivery has been missing for `LOST_S`."""
-        if not stream.lingers:
-            stream.lingers = True
-            self._streams.mark_changed(stream)
+        if stream.deliveries is CURRENT:
+            self._change(stream, Event.IN_TRANSIT)
         if stream.missing_token <= stream.known_token:
             stream.missing_token, stream.missing_since = last_sent, now
         elif now - stream.missing_since >= LOST_S:
             stream.missing_token, stream.missing_since = last_sent, now
-            stream.resend = True
-            self._streams.mark_changed(stream)
+            self._change(stream, Event.LOSS)
 
-    def _on_caught_up(self, stream: Stream, sent_at: float) -> None:
+    def _on_caught_up(self, stream: Stream, keepalive: _Keepalive) -> None:
         stream.missing_token = 0
-        if stream.lingers and sent_at > stream.granted_at:  # or else more may have been leased
-            stream.lingers = False
-            self._streams.mark_changed(stream)
+        if stream.deliveries is UNSURE and keepalive.number > stream.credit_request:
+            self._change(stream, Event.DRAINED)
+
+    def _change(self, stream: Stream, event: Event) -> None:
+        self._streams.on_event(stream, event)
+        self._streams.mark_changed(stream)
 
     def on_leader(self, group: GroupId) -> None:
         """Ask a new leader, which has no delivery state, to resend this client's leases."""
         for stream in self._streams:
             if self._registry.group_of(stream.queue) != group:
                 continue
-            if stream.number in self._streams.asleep:  # nothing was leased to it
-                self._park_again(stream)
-            else:
-                stream.resend = True
-                if stream.allowance:  # the old leader may have leased without notifying us
-                    stream.lingers = True
+            if stream.state in ASLEEP:  # nothing was leased to it
+                self._wake(stream, Event.RECONNECT)
+            elif stream.may_get_more:  # the old leader may have leased without notifying us
                 stream.allowance = 0
-                self._streams.mark_changed(stream)
+                self._change(stream, Event.LOSS)
 
     def on_notification(self, notification: Delivered, now: float) -> None:
         """Add delivered messages to their stream's buffer, or release them if it is closed."""
@@ -287,7 +317,7 @@ class FlowControl:
             if stream is not None:
                 self._receivers.discard_prefetched(stream.queue)
             return
-        if stream is None or stream.queue.name != notification.queue or not stream.open:
+        if stream is None or stream.queue.name != notification.queue or stream.state is CLOSED:
             queue = self._registry.queue(notification.queue)
             known_token = self._streams.known_token(notification.consumer)
             for delivery in notification.deliveries:
@@ -295,37 +325,22 @@ class FlowControl:
                     self._automatic.release(Receipt(queue, delivery.id, delivery.token))
             return
         if notification.after > stream.known_token:
-            stream.resend = True  # an earlier delivery was lost
-            self._streams.mark_changed(stream)
+            self._change(stream, Event.LOSS)
             return
-        stream.accepts_started = notification.accepts_started
-        commit_s = min(stream.queue.response_s, ROUND_TRIP_MAX_S)
-        size = 0
-        count = 0
-        for delivery in notification.deliveries:
-            if delivery.token > stream.known_token:
-                stream.known_token = delivery.token
-                left_s = delivery.left_us / 1e6
-                ttl_at = NEVER if delivery.ttl_us is None else now + delivery.ttl_us / 1e6
-                # The frame may have waited in the socket, but it was sent after that response.
-                certain_until = stream.heard_at + min(left_s - commit_s, NO_RECALL_S)
-                stream.buffer.append(
-                    Lease(stream.queue, delivery, now + left_s, ttl_at, certain_until, now)
-                )
-                size += len(delivery.body)
-                count += 1
-        if count:
-            # If the leader exceeded the credit we know of, 1 forces another credit update.
-            stream.allowance = stream.allowance - count if count <= stream.allowance else 1
-            stream.recent.on_delivery(size / count)
-            self._streams.mark_changed(stream)
+        stream.queue.accepts_started = notification.accepts_started
+        stream.queue.takeable = notification.takeable
+        if new := [one for one in notification.deliveries if one.token > stream.known_token]:
+            self._add_to_buffer(stream, new, now)
 
-
-def _only_waits(stream: Stream) -> bool:
-    """Whether a stream has receivers, and nothing else that the leader must hear of."""
-    queue = stream.queue
-    busy = stream.changed or stream.buffer or stream.prefetch or stream.has_overdue
-    unreported = (
-        stream.missing_token or stream.confirming or queue.automatic or queue.automatic_in_flight
-    )
-    return bool(stream.receivers and not busy and not unreported)
+    def _add_to_buffer(self, stream: Stream, deliveries: list[Delivery], now: float) -> None:
+        queue, count = stream.queue, len(deliveries)
+        commit_s = min(queue.response_s, ROUND_TRIP_MAX_S)
+        shortest_s = min([one.left_us for one in deliveries]) / 1e6
+        # The frame may have waited in the socket, but it was sent after that response.
+        certain_until = stream.heard_at + min(shortest_s - commit_s, NO_RECALL_S)
+        stream.buffer.extend(leases_of(queue, deliveries, certain_until, now))
+        stream.known_token = deliveries[-1].token
+        # If the leader exceeded the credit we know of, 1 forces another credit update.
+        stream.allowance = stream.allowance - count if count <= stream.allowance else 1
+        stream.recent.on_delivery(sum([len(one.body) for one in deliveries]) / count)
+        self._streams.mark_changed(stream)

@@ -26,10 +26,12 @@ from ....protocols.queue.messages import (
     Settled,
     Settlement,
     Stored,
+    Take,
     UpdateCredit,
 )
 from ...errors import CLOSED, Busy, CoterieError
 from ..core import Core
+from ..direct import Attempt
 from ..plugin import ClientPlugin, Environment
 from ..policy import NEVER
 from ..records import Call
@@ -39,6 +41,7 @@ from .leases import LeaseExtender
 from .puts import Puts
 from .receivers import Receivers
 from .records import (
+    DEFAULT_SETTINGS,
     NO_STREAM,
     PLUGIN,
     JoinRequest,
@@ -46,6 +49,7 @@ from .records import (
     QueueRequest,
     QueueState,
     Receiver,
+    SettleBatch,
     SettleRequest,
     StartRequest,
     Stream,
@@ -58,6 +62,7 @@ from .settings_check import SettingsCheck, is_unchecked
 from .settlements import Settlements, operation_alone
 from .starts import PREFETCH_MIN, Start, prepare_start
 from .streams import Streams
+from .takes import Takes, taken_leases
 from .timeouts import ReceiverTimeouts
 from .waits import QueueWaits
 
@@ -77,11 +82,16 @@ class QueueClientPlugin(ClientPlugin):
         self._leases = LeaseExtender(registry, automatic)
         self._streams = Streams()
         self._receivers = Receivers(registry, self._streams, automatic, self._leases)
+        self._takes = Takes(registry, self._streams, self._receivers, automatic)
         self._timeouts = ReceiverTimeouts(registry, self._streams, self._receivers)
         self._flow = FlowControl(
             registry, self._streams, self._receivers, self._timeouts, automatic
         )
         self._closing = False
+        # For callers that share a request.
+        self.join_settlement = self._settlements.join
+        self.join_receiver = self._receivers.join
+        self.leave_receiver = self._receivers.leave
 
     @classmethod
     def create(cls, port: Core, environment: Environment) -> Self:
@@ -101,17 +111,30 @@ class QueueClientPlugin(ClientPlugin):
             if request.lease.queue.client == self._registry.core.client:
                 self._receivers.on_started(request.stream, request.lease, now)
             return
-        request.queue = self._registry.queue(request.key)
-        self._settings_check.on_request(request, now)
+        registry = self._registry
+        queue = request.queue = registry.queues.get(request.key) or registry.queue(request.key)
+        if request.defaults is not queue.last_defaults and request.defaults is not DEFAULT_SETTINGS:
+            self._settings_check.on_request(request, now)
         try:
-            self._dispatch(request, request.queue, now)
+            if type(request) is PutRequest:
+                self._puts.submit(request)
+            elif type(request) is SettleRequest:
+                self._settlements.submit(request)
+                if request.row.verb == EXTEND:
+                    self._on_extend(request, now)
+            elif type(request) is Receiver:
+                self._receive(request, now)
+            elif type(request) is SettleBatch:
+                self._settlements.submit_batch(request)
+            else:
+                self._join(request)
         except Busy:
             # The sync API still cancels a rejected request, which must not change any counter. A
             # settlement may be submitted again.
             request.completed = type(request) is not SettleRequest
             raise
 
-    def direct_operation(self, request: Call) -> Put | Settle | None:
+    def direct_operation(self, request: Call) -> Put | Settle | Take | None:
         """Return a request's operation if it need not wait behind another. For any thread."""
         queue = self._registry.queues.get(request.key or "")
         if queue is None or not queue.declared:
@@ -122,13 +145,20 @@ class QueueClientPlugin(ClientPlugin):
             if is_unchecked(queue, request.defaults):
                 return None
             return Put(queue.name, request.rows, request.atomic)
+        if type(request) is Receiver and not is_unchecked(queue, request.defaults):
+            return self._takes.prepare(request, queue)
         if type(request) is SettleRequest and request.lease and request.lease.queue is queue:
             # The extension schedule must learn of an extend.
             return None if request.row.verb == EXTEND else operation_alone(request)
         return None
 
-    def direct_result(self, response: object) -> object:
+    def direct_result(self, attempt: Attempt, response: object) -> object:
+        request = attempt.call
+        if type(request) is Receiver:
+            return taken_leases(request.queue, response, attempt.sent_at) or NotImplemented
         if type(response) is Stored and response.ids:
+            if queue := self._registry.queues.get(request.key or ""):
+                queue.on_stored(len(response.ids))
             return response.ids
         if type(response) is Settled and response.outcomes[-1] == DONE:
             return None
@@ -142,41 +172,46 @@ class QueueClientPlugin(ClientPlugin):
 
     def submit_alone(self, request: Call, now: float) -> None:
         """Submit a request's `direct_operation` at once, for `Core.adopt`."""
-        assert isinstance(request, PutRequest | SettleRequest) and request.key is not None
+        assert (
+            isinstance(request, PutRequest | SettleRequest | Receiver) and request.key is not None
+        )
         request.queue = self._registry.queue(request.key)
         if isinstance(request, PutRequest):
             self._puts.submit_alone(request, now)
+        elif isinstance(request, Receiver):
+            request.stream = self._stream_of(request, request.queue)
+            self._takes.send(request, now)
         else:
             self._settlements.submit_alone(request, now)
 
-    def _dispatch(self, request: QueueRequest, queue: QueueState, now: float) -> None:
-        if type(request) is PutRequest:
-            self._puts.submit(request)
-        elif type(request) is SettleRequest:
-            self._settlements.submit(request)
-            if request.row.verb == EXTEND and request.lease is not None and not request.completed:
-                self._leases.on_extend(request.lease.receipt, request.row.argument_us / 1e6, now)
-        elif type(request) is Receiver:
-            request.stream = self._stream_of(request, queue)
-            self._receivers.submit(request, now)
-            if request.nonblocking and not request.stream.buffer and not request.completed:
-                self._timeouts.on_deadline(request, now)  # saves a turn
-        elif type(request) is JoinRequest:
-            queue.joins.append(request)
-            self._waits.wait(queue, DRAINED, 1, 0, lambda result: self._drained(queue, result))
+    def _on_extend(self, request: SettleRequest, now: float) -> None:
+        if request.lease is not None and not request.completed:
+            self._leases.on_extend(request.lease.receipt, request.row.argument_us / 1e6, now)
+
+    def _receive(self, receiver: Receiver, now: float) -> None:
+        receiver.stream = self._stream_of(receiver, receiver.queue)
+        if receiver.subscription is None and self._takes.prepare(receiver, receiver.queue):
+            self._takes.send(receiver, now)
+            return
+        self._receivers.submit(receiver, now)
+        if receiver.nonblocking and not receiver.stream.buffer and not receiver.completed:
+            self._timeouts.on_deadline(receiver, now)  # saves a turn
+
+    def _join(self, request: QueueRequest) -> None:
+        queue = request.queue
+        queue.joins.append(request)
+        self._waits.wait(queue, DRAINED, 1, 0, lambda result: self._drained(queue, result))
 
     def _stream_of(self, receiver: Receiver, queue: QueueState) -> Stream:
         subscription = receiver.subscription
         if subscription is None:
             if queue.get_stream is None:
-                queue.get_stream = self._streams.open(queue, prefetches=False)
+                queue.get_stream = self._streams.open(queue)
             return queue.get_stream
         if subscription.client != self._registry.core.client:  # after a fork, or a new cluster
             subscription.client, subscription.stream = self._registry.core.client, None
         if subscription.stream is None and not subscription.ended:
-            subscription.stream = self._streams.open(
-                queue, prefetches=True, auto_extend=subscription.auto_extend
-            )
+            subscription.stream = self._streams.open(queue, subscription)
         return subscription.stream or NO_STREAM
 
     def _unsubscribe(self, request: Unsubscribe) -> None:
@@ -218,6 +253,7 @@ class QueueClientPlugin(ClientPlugin):
     # Called by the core
 
     def flush(self, now: float) -> None:
+        self._takes.flush(now)
         self._receivers.flush(now)
         self._flow.flush(now)
         self._leases.flush(now)
@@ -283,6 +319,7 @@ class QueueClientPlugin(ClientPlugin):
         self._puts.close(error)
         self._waits.close()
         self._receivers.close(error)
+        self._takes.flush(now)
         for queue in self._registry.queues.values():
             for request in queue.joins:
                 self._registry.finish(request, error)
@@ -290,7 +327,7 @@ class QueueClientPlugin(ClientPlugin):
         self._automatic.close(now)
         self._settlements.flush(now)
         for stream in self._streams:
-            if stream.may_get_more or stream.missing_token or stream.resend:
+            if stream.may_get_more or stream.missing_token:
                 self._withdraw_credit(stream, now)
 
     def _withdraw_credit(self, stream: Stream, now: float) -> None:

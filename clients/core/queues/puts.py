@@ -266,17 +266,26 @@ class Puts:
             self._on_failure(batch, result)
             return
         ids = result.ids
+        batch[0].queue.on_stored(len(ids))
         if batch[0].atomic:
             self._finish(batch[0], ids)
             return
-        for put, number in zip(batch, ids, strict=False):
-            self._finish(put, (number,))
+        self._on_stored(batch[: len(ids)], ids)
         rest, failure = batch[len(ids) :], result.failure or FULL
         if len(rest) > 1 and failure.code is Code.TOO_LARGE:  # applies only to the first
             self._requeue(batch[0].queue, rest[1:])
             del rest[1:]
         if rest:
             self._on_failure(rest, failure)
+
+    def _on_stored(self, puts: list[PutRequest], ids: tuple[int, ...]) -> None:
+        """Finish single puts together. Nothing else finishes a put while it is in flight."""
+        self._count -= len(puts)
+        for put in puts:
+            self._bytes -= put.size
+            if put.unblocked:
+                self._retry_resolved(put)
+        self._registry.core.complete_all(puts, zip(ids))
 
     def _on_failure(self, batch: list[PutRequest], result: object) -> None:
         """Handle puts that were rejected or whose outcome is unknown."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from itertools import repeat
 from typing import Any
 
 import msgspec
@@ -17,10 +19,12 @@ from ....protocols.queue.messages import (
     QueueSettings,
     Row,
     Settlement,
+    Take,
 )
 from ..policy import LONG_AGO, NEVER
 from ..records import Call
 from .prefetch import RecentDemand, hold_s
+from .states import CLOSED, CURRENT, POLLING, DeliveryState, StreamState
 
 PLUGIN = "queue"
 ON_FULL = {BLOCK: "block", DROP_OLDEST: "drop_oldest"}
@@ -32,6 +36,7 @@ class QueueState(msgspec.Struct, eq=False):
     - `group`: its partition; 0 while unknown.
     - `settings`: as last reported. `settings_stale`: they may have changed since `refreshed_at`.
     - `checked_settings`: those that programs gave. `unchecked_settings`: some await `Declared`.
+      `last_defaults` need no further check.
     - `declared`: a `Declare` succeeded or is in flight (`declaring`), ahead of other requests.
     - `unsent_puts`, `settlements`: callers' requests to send at the end of the turn.
     - `automatic`: unsent settlements that no caller waits for, by (token, verb).
@@ -42,6 +47,9 @@ class QueueState(msgspec.Struct, eq=False):
     - `get_stream`: the stream that all callers of `get` share.
     - `in_flight`, `put_bytes`: calls, and bytes of puts, awaiting a response.
     - `response_s`: how long the last declaration or settlement took, with its commit.
+    - `accepts_started`: the cluster version allows `Started`.
+    - `takeable`: the leader's estimate of what a `Take` can get, plus this client's puts since.
+      None: it gets nothing. `takes`: how many are in flight.
     - `client`: the id of the core that this belongs to.
     """
 
@@ -50,13 +58,14 @@ class QueueState(msgspec.Struct, eq=False):
     settings: QueueSettings | None = None
     checked_settings: list[FullSettings] = []
     unchecked_settings: list[FullSettings] = []
+    last_defaults: QueueSettings | None = None
     declared: bool = False
     declaring: bool = False
     declare_error: Any = None
     settings_stale: bool = False
     refreshed_at: float = float("-inf")
     unsent_puts: list[PutRequest] = []
-    settlements: list[SettleRequest] = []
+    settlements: list[SettleRequest | SettleBatch] = []
     automatic: dict[tuple[int, int], tuple[Receipt, Settlement]] = {}
     automatic_in_flight: int = 0
     has_unsent_begin: bool = False
@@ -70,11 +79,19 @@ class QueueState(msgspec.Struct, eq=False):
     lingering_since: float | None = None
     put_bytes: int = 0
     response_s: float = 0.0
+    accepts_started: bool = False
+    takeable: int | None = None
+    takes: int = 0
     client: int = 0
 
     def __repr__(self) -> str:
         # A failed `deque.remove` formats its argument, which would reach every waiting request.
         return f"<QueueState {self.name!r}>"
+
+    def on_stored(self, count: int) -> None:
+        """For any thread."""
+        if (takeable := self.takeable) is not None:
+            self.takeable = takeable + count
 
     @property
     def idle(self) -> bool:
@@ -125,7 +142,7 @@ class QueueRequest(Call, eq=False, kw_only=True):
     plugin: str = PLUGIN
     operation: Message = DEFAULT_SETTINGS
     defaults: QueueSettings = DEFAULT_SETTINGS
-    queue: QueueState = msgspec.field(default_factory=lambda: UNKNOWN)
+    queue: QueueState = msgspec.field(default_factory=repeat(UNKNOWN).__next__)  # no Python call
 
 
 class PutRequest(QueueRequest, eq=False, kw_only=True):
@@ -162,6 +179,17 @@ class SettleRequest(QueueRequest, eq=False, kw_only=True):
     persistent: bool = False
 
 
+class SettleBatch(QueueRequest, eq=False, kw_only=True):
+    """Up to `BATCH_ROWS` settlements of messages that this client received, but no extensions. Its
+    result is a list of what a `SettleRequest` would give for each. `is_shared`: further callers
+    may join it until it is sent. `refused`: the results of last rows that found no room."""
+
+    rows: list[Settlement]
+    leases: list[Lease]
+    is_shared: bool = False
+    refused: Sequence[object] = ()
+
+
 class JoinRequest(QueueRequest, eq=False, kw_only=True):
     """A wait until the queue is drained."""
 
@@ -172,6 +200,7 @@ class Receipt(msgspec.Struct, eq=False):
     """A lease without its message. Schedules and retries keep this, so that they pin no body.
 
     - `acked`: an ack that went on in the background succeeded, so a repeated one does too.
+    - `persistent`: as for a `SettleRequest`, but for its settlement in a `SettleBatch`.
     - `auto_extend`: extend the lease until the message is settled, next at `extend_at`.
     - `renewing`: an extension waits for the queue's current visibility timeout.
     - `requested_until`: the end of the lease that the program asked for with `extend`.
@@ -182,6 +211,7 @@ class Receipt(msgspec.Struct, eq=False):
     token: int
     settled: bool = False
     acked: bool = False
+    persistent: bool = False
     auto_extend: bool = False
     extend_at: float = NEVER
     renewing: bool = False
@@ -220,6 +250,23 @@ class Lease(msgspec.Struct, eq=False):
         return settings is not None and settings.max_deliveries > 1  # older nodes omit `last`
 
 
+def leases_of(
+    queue: QueueState, deliveries: Iterable[Delivery], certain_until: float, now: float
+) -> list[Lease]:
+    return [
+        Lease(
+            queue,
+            one,
+            now + one.left_us / 1e6,
+            NEVER if one.ttl_us is None else now + one.ttl_us / 1e6,
+            certain_until,
+            now,
+            Receipt(queue, one.id, one.token),
+        )
+        for one in deliveries
+    ]
+
+
 class Subscription(msgspec.Struct, eq=False):
     """The message source of one iterator or consumer. Its stream opens on first use."""
 
@@ -253,6 +300,9 @@ class Receiver(QueueRequest, eq=False, kw_only=True):
     Without a `subscription` it uses the queue's `get_stream`.
 
     - `confirms`: it waits until its start is committed, because it passes the message on.
+    - `split`: set if it is *shared*, by `max_messages` callers that want one message each and have
+      no deadline. It returns the `future` of the first few, which are served before the others.
+    - `take`: its own request for messages (`takes.py`).
     - `is_queued`: it is among its stream's `receivers`, with `credit` as its part of `wanted`.
     - `overdue_at`: when its time ran out. `timeouts.py` then reads the queue (`is_reading`).
     - `closing`, `last_release`: the closed streams, and then the release, that this read follows.
@@ -266,6 +316,8 @@ class Receiver(QueueRequest, eq=False, kw_only=True):
     max_messages: int = 1
     nonblocking: bool = False
     confirms: bool = False
+    split: Callable[[int], Any] | None = None
+    take: Take | None = None
     is_queued: bool = False
     credit: int = 0
     overdue_at: float = NEVER
@@ -276,6 +328,14 @@ class Receiver(QueueRequest, eq=False, kw_only=True):
     none_ready_at: float = NEVER
     unserved_at: float = NEVER
 
+    @property
+    def is_direct_write(self) -> bool:  # type: ignore[override]
+        return self.subscription is None
+
+    @property
+    def callers(self) -> int:
+        return self.max_messages if self.split else 1
+
     def repeated(self, deadline: float | None) -> Receiver:
         """Return a new request for the same caller."""
         return Receiver(
@@ -284,6 +344,7 @@ class Receiver(QueueRequest, eq=False, kw_only=True):
             subscription=self.subscription,
             max_messages=self.max_messages,
             nonblocking=self.nonblocking,
+            confirms=self.confirms,
             deadline=deadline,
             waits=True,
         )
@@ -294,35 +355,33 @@ class Stream(msgspec.Struct, eq=False):
 
     Receivers:
 
-    - `prefetches`: it belongs to a subscription. The stream of `get` keeps no messages.
-    - `wanted`: how many messages the `receivers` ask for. `has_overdue`: some may have a `read_at`.
+    - `subscription`: its owner. The stream of `get` has none, and keeps no messages.
+    - `wanted`: how many messages the `receivers` ask for. `overdue`: those with a `read_at`.
     - `confirming`: receivers that wait until the start of these messages is committed.
       `has_begun`: one such start has been.
     - `buffer`: the prefetch buffer, with `prefetch` as its target size. A worker thread may remove
-      a message at any time, if the cluster `accepts_started`.
+      a message at any time, if the queue `accepts_started`.
 
     Flow control:
 
+    - `state`, `deliveries`: see `states.py`.
     - `known_token`: every delivery up to this token has arrived.
-    - `allowance`: the credit that the leader still has. `granted_at`: when credit was last sent.
-    - `lingers`: credit has ended, but the leader has yet to say that nothing more is on its way.
+    - `allowance`: the credit that the leader still has.
+    - `credit_request`: the number of the last keepalive with credit, which may have parked it.
     - `heard_at`: when the last keepalive that the leader answered was sent.
     - `missing_token`: sent by the leader but not received by `missing_since`.
-    - `resend`: ask the leader to repeat the deliveries after `known_token`.
-    - `parked`: the last update asked the leader to wake it, in place of delivering.
-    - `park_at`: from when it may ask for that, if nothing changes.
+    - `park_at`: from when it may ask to be parked, if nothing changes.
     - `refresh_at`: while it is asleep, when it needs its next keepalive.
     """
 
     queue: QueueState
     number: int
-    prefetches: bool
-    auto_extend: bool = False
-    open: bool = True
-    changed: bool = False
+    subscription: Subscription | None = None
+    state: StreamState = POLLING
+    deliveries: DeliveryState = CURRENT
     receivers: deque[Receiver] = msgspec.field(default_factory=deque)
     wanted: int = 0
-    has_overdue: bool = False
+    overdue: dict[Receiver, None] = {}
     confirming: dict[Receiver, list[Lease]] = {}
     has_begun: bool = False
     buffer: deque[Lease] = msgspec.field(default_factory=deque)
@@ -330,16 +389,12 @@ class Stream(msgspec.Struct, eq=False):
     taken_directly: int = 0
     """By worker threads, since the prefetch was last resized."""
     recent: RecentDemand = msgspec.field(default_factory=RecentDemand)
-    accepts_started: bool = False
     known_token: int = 0
     allowance: int = 0
-    granted_at: float = LONG_AGO
-    lingers: bool = False
+    credit_request: int = 0
     heard_at: float = LONG_AGO
     missing_token: int = 0
     missing_since: float = 0.0
-    resend: bool = False
-    parked: bool = False
     park_at: float = NEVER
     refresh_at: float = NEVER
 
@@ -358,7 +413,11 @@ class Stream(msgspec.Struct, eq=False):
 
     @property
     def may_get_more(self) -> bool:
-        return self.allowance > 0 or self.lingers
+        return self.allowance > 0 or self.deliveries is not CURRENT
+
+    @property
+    def prefetches(self) -> bool:
+        return self.subscription is not None and self.state is not CLOSED
 
     @property
     def idle(self) -> bool:
@@ -368,10 +427,10 @@ class Stream(msgspec.Struct, eq=False):
     @property
     def evictable(self) -> bool:
         """An open subscription is not, even if idle: it may be busy with a message."""
-        return self.idle and not (self.prefetches and self.open)
+        return self.idle and not self.prefetches
 
     def resize_prefetch(self, taken: int, wanted: int, now: float) -> None:
-        if self.prefetches and self.open:
+        if self.prefetches:
             self.prefetch = self.recent.update(taken, wanted, self.queue.response_s, now)
 
     def stop_prefetch(self) -> None:
@@ -391,13 +450,16 @@ class Stream(msgspec.Struct, eq=False):
             return oldest
         return oldest if now - oldest.arrived_at > hold_s(self.queue.response_s) else None
 
-    def must_confirm(self, lease: Lease, now: float) -> bool:
-        """Whether a message's start must be committed before its handler runs."""
-        may_lose_report = self.has_begun and lease.can_spare_a_delivery
-        return not (lease.delivery.begun or may_lose_report) or now >= lease.certain_until
+    def must_confirm(self, leases: Iterable[Lease], now: float) -> bool:
+        """Whether the start of these messages must be committed before their handlers run."""
+        for lease in leases:
+            may_lose_report = self.has_begun and lease.can_spare_a_delivery
+            if not (may_lose_report or lease.delivery.begun) or now >= lease.certain_until:
+                return True
+        return False
 
 
-NO_STREAM: Stream = Stream(UNKNOWN, 0, prefetches=False, open=False)
+NO_STREAM: Stream = Stream(UNKNOWN, 0, state=CLOSED)
 
 
 def is_denied(result: object) -> bool:

@@ -35,6 +35,7 @@ class SettingsCheck:
     def on_request(self, request: QueueRequest, now: float) -> None:
         wanted = request.defaults
         queue = request.queue
+        queue.last_defaults = wanted
         if not is_unchecked(queue, wanted):
             return
         assert isinstance(wanted, FullSettings)

@@ -6,8 +6,10 @@ cluster continues as an automatic one.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
-from typing import Any
+from itertools import islice
+from typing import Any, TypeAlias
 
 from ....protocols.errors import Code
 from ....protocols.plugin import Failure
@@ -16,11 +18,13 @@ from ...errors import Busy, Indeterminate, Unavailable, unexpected
 from ..policy import LONG_AGO
 from ..records import Call
 from .automatic import BATCH_ROWS, AutomaticSettlements, Batch, is_transient
-from .records import QueueState, SettleRequest, is_missing
+from .records import Lease, QueueState, SettleBatch, SettleRequest, is_missing
 from .registry import QueueRegistry
 
 SETTLING_MAX = 65_536
 """Pending settlements beyond this number raise `Busy`."""
+
+Requests: TypeAlias = list[SettleRequest | SettleBatch]
 
 STALE = Failure(
     Code.STALE_LEASE,
@@ -58,6 +62,32 @@ def _start_of(request: SettleRequest) -> Batch:
     return [(lease.receipt, Settlement(request.row.id, request.row.token, BEGIN))]
 
 
+def _busy() -> Busy:
+    return Busy(f"{SETTLING_MAX} messages are being settled by this client; wait for some of them")
+
+
+def _rows_of(requests: Requests) -> list[Settlement]:
+    rows: list[Settlement] = []
+    for request in requests:
+        if isinstance(request, SettleRequest):
+            rows.append(request.row)
+        else:
+            rows += request.rows
+    return rows
+
+
+def _operations_of(requests: Requests) -> Iterator[Requests]:
+    """Divide requests into lists of at most `BATCH_ROWS` rows."""
+    start = total = 0
+    for position, request in enumerate(requests):
+        count = 1 if isinstance(request, SettleRequest) else len(request.rows)
+        if total + count > BATCH_ROWS:
+            yield requests[start:position]
+            start, total = position, 0
+        total += count
+    yield requests[start:]
+
+
 class Settlements:
     """The client's pending settlements."""
 
@@ -73,10 +103,8 @@ class Settlements:
             self._registry.finish(request, INHERITED)
             return
         if self._count >= SETTLING_MAX:
-            busy = Busy(
-                f"{SETTLING_MAX} messages are being settled by this client; wait for some of them"
-            )
-            result = self._on_failure(request, busy)
+            busy = _busy()
+            result = self._on_failure(request.row, request.lease, request.persistent, busy)
             if result is busy:
                 raise busy
             self._finish(request, result)
@@ -85,6 +113,35 @@ class Settlements:
         queue = request.queue
         queue.settlements.append(request)
         self._pending[queue.name] = queue
+
+    def submit_batch(self, batch: SettleBatch) -> None:
+        queue = batch.queue
+        if batch.leases[0].queue.client != queue.client:
+            self._finish(batch, [INHERITED] * len(batch.rows))
+            return
+        room = max(0, SETTLING_MAX - self._count)
+        if len(batch.rows) > room:
+            batch.refused = self._failures(batch, _busy(), room)
+            del batch.rows[room:], batch.leases[room:]
+        if not room:
+            self._finish(batch, batch.refused)
+            return
+        self._count += len(batch.rows)
+        queue.settlements.append(batch)
+        self._pending[queue.name] = queue
+
+    def join(self, lease: Lease, row: Settlement) -> SettleBatch | None:
+        """Add a settlement to the queue's last unsent request, if that is a batch with room."""
+        queue = lease.queue
+        if self._pending.get(queue.name) is not queue or self._count >= SETTLING_MAX:
+            return None
+        batch = queue.settlements[-1]
+        if type(batch) is not SettleBatch or not batch.is_shared or len(batch.rows) >= BATCH_ROWS:
+            return None
+        self._count += 1
+        batch.rows.append(row)
+        batch.leases.append(lease)
+        return batch
 
     def submit_alone(self, request: SettleRequest, now: float) -> None:
         self._count += 1
@@ -95,54 +152,78 @@ class Settlements:
             queues, self._pending = self._pending, {}
             for queue in queues.values():
                 requests, queue.settlements = queue.settlements, []
-                fits = len(queue.automatic) + len(requests) <= BATCH_ROWS
+                rows = _rows_of(requests)
+                fits = len(queue.automatic) + len(rows) <= BATCH_ROWS
                 if fits and self._automatic.may_send(queue):
                     # An ack and the start of the next message share an operation.
                     self._send(queue, self._automatic.take_all(queue), requests, now)
                     continue
-                self._automatic.send_ahead(queue, (one.row.token for one in requests), now)
-                for start in range(0, len(requests), BATCH_ROWS):
-                    self._send(queue, [], requests[start : start + BATCH_ROWS], now)
+                self._automatic.send_ready(queue, now)
+                self._automatic.send_ahead(queue, (row.token for row in rows), now)
+                for some in _operations_of(requests):
+                    self._send(queue, [], some, now)
 
-    def _send(
-        self, queue: QueueState, automatic: Batch, batch: list[SettleRequest], now: float
-    ) -> None:
+    def _send(self, queue: QueueState, automatic: Batch, requests: Requests, now: float) -> None:
         queue.automatic_in_flight += bool(automatic)
-        rows = [row for _, row in automatic] + [request.row for request in batch]
-        done = partial(self._on_response, automatic, batch)
-        self._registry.send(queue, Settle(queue.name, tuple(rows)), done, now)
+        rows = _rows_of(requests)
+        done = partial(self._on_response, automatic, requests, len(rows))
+        operation = Settle(queue.name, (*[row for _, row in automatic], *rows))
+        self._registry.send(queue, operation, done, now)
 
-    def _on_response(self, automatic: Batch, batch: list[SettleRequest], call: Call) -> None:
-        self._count -= len(batch)
+    def _on_response(self, automatic: Batch, requests: Requests, count: int, call: Call) -> None:
+        self._count -= count
         result: Any = call.result
         if automatic:
-            self._automatic.on_result(batch[0].queue, automatic, result)
-        if type(result) is Settled:
-            for request, outcome in zip(batch, result.outcomes[len(automatic) :], strict=False):
-                if request.lease is not None and (outcome != DONE or request.row.verb != EXTEND):
+            self._automatic.on_result(requests[0].queue, automatic, result)
+        if type(result) is not Settled:
+            for request in requests:
+                self._fail(request, STALE if is_missing(result) else result)
+            return
+        results = iter(
+            [None if one == DONE else STALE for one in result.outcomes[len(automatic) :]]
+        )
+        for request in requests:
+            if isinstance(request, SettleRequest):
+                failure = next(results)
+                if request.lease is not None and (failure or request.row.verb != EXTEND):
                     request.lease.receipt.auto_extend = False
-                self._finish(request, None if outcome == DONE else STALE)
-        else:
-            for request in batch:
-                failure = STALE if is_missing(result) else result
-                self._finish(request, self._on_failure(request, failure))
+                self._finish(request, failure)
+            else:
+                for lease in request.leases:
+                    lease.receipt.auto_extend = False
+                self._finish(request, [*islice(results, len(request.rows)), *request.refused])
 
-    def _on_failure(self, request: SettleRequest, result: object) -> object:
+    def _fail(self, request: SettleRequest | SettleBatch, cause: object) -> None:
+        if isinstance(request, SettleRequest):
+            result = self._on_failure(request.row, request.lease, request.persistent, cause)
+        else:
+            result = [*self._failures(request, cause), *request.refused]
+        self._finish(request, result)
+
+    def _failures(self, batch: SettleBatch, cause: object, start: int = 0) -> list[object]:
+        return [
+            self._on_failure(row, lease, lease.receipt.persistent, cause)
+            for row, lease in zip(batch.rows[start:], batch.leases[start:], strict=True)
+        ]
+
+    def _on_failure(
+        self, row: Settlement, lease: Lease | None, persistent: bool, result: object
+    ) -> object:
         """Handle a settlement that was not confirmed, and return the result for its caller."""
-        if request.lease is None:
+        if lease is None:
             return result
-        receipt, row = request.lease.receipt, request.row
+        receipt = lease.receipt
         if row.verb == EXTEND:
             receipt.requested_until = LONG_AGO
             return result
         receipt.auto_extend = False  # the program has finished with the message
-        if not (request.persistent and is_transient(result)):
+        if not (persistent and is_transient(result)):
             return result
         self._automatic.add(receipt, row.verb, row.argument_us, row.reason)
         cause = unexpected(result)
         kind = _RETRYING.get(type(cause), Indeterminate)
         return kind(f"settling the message is still being retried: {cause}")
 
-    def _finish(self, request: SettleRequest, result: object) -> None:
+    def _finish(self, request: Call, result: object) -> None:
         if request.future is not None:
             self._registry.finish(request, result)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from itertools import count
 
 from ...errors import Busy
 from ..records import remember
-from .records import QueueState, Stream
+from .records import QueueState, Stream, Subscription
+from .states import ASLEEP, NEXT, POLLING, Event
 
 STREAMS_MAX = 10_000
 
@@ -19,8 +21,10 @@ class Streams:
 
     def __init__(self) -> None:
         self._streams: dict[int, Stream] = {}
-        self._next = 1
-        self._changed: list[Stream] = []
+        self.new_number = count(1).__next__
+        """For any thread."""
+        self.changed: dict[Stream, None] = {}
+        """Each stays here until `mark_handled`."""
         self._active: dict[int, Stream] = {}
         self.asleep: dict[int, Stream] = {}
         """The streams that the leader has parked. They are not `active`."""
@@ -44,20 +48,24 @@ class Streams:
     def move_to_end(self, stream: Stream) -> None:
         self._active[stream.number] = self._active.pop(stream.number)
 
-    def sleep(self, stream: Stream) -> None:
-        self._active.pop(stream.number, None)
-        self.asleep[stream.number] = stream
+    def on_event(self, stream: Stream, event: Event) -> None:
+        """Make the transitions of `states.py`."""
+        stream.deliveries = NEXT.get((stream.deliveries, event), stream.deliveries)
+        stream.state = NEXT.get((stream.state, event), stream.state)
+        if stream.state in ASLEEP:
+            self._active.pop(stream.number, None)
+            self.asleep[stream.number] = stream
+        elif self.asleep.pop(stream.number, None):
+            self._active[stream.number] = stream
 
-    def wake(self, stream: Stream) -> None:
-        self._active[stream.number] = self.asleep.pop(stream.number, stream)
-
-    def open(self, queue: QueueState, prefetches: bool, auto_extend: bool = False) -> Stream:
+    def open(self, queue: QueueState, subscription: Subscription | None = None) -> Stream:
         """Open a stream on a queue. Raises `Busy`."""
         if len(self._streams) >= STREAMS_MAX:
             self._drop_idle()
-        stream = Stream(queue, self._next, prefetches, auto_extend)
-        self._next += 1
-        self._streams[stream.number] = queue.streams[stream.number] = stream
+        return self.add(Stream(queue, self.new_number(), subscription))
+
+    def add(self, stream: Stream) -> Stream:
+        self._streams[stream.number] = stream.queue.streams[stream.number] = stream
         return stream
 
     def _drop_idle(self) -> None:
@@ -76,17 +84,13 @@ class Streams:
             stream.queue.get_stream = None
 
     def mark_changed(self, stream: Stream) -> None:
-        if not stream.changed:
-            stream.changed = True
-            self._changed.append(stream)
-            self.wake(stream)
+        if stream not in self.changed:
+            self.changed[stream] = None
+            self._active[stream.number] = stream
+            if stream.state is not POLLING:
+                self.on_event(stream, Event.CHANGE)
 
     def mark_handled(self, stream: Stream) -> None:
-        stream.changed = False
+        del self.changed[stream]
         if stream.idle or stream.number not in self._streams:
             self._active.pop(stream.number, None)
-
-    def take_changed(self) -> list[Stream]:
-        """Return the changed streams. The caller passes each to `mark_handled`."""
-        changed, self._changed = self._changed, []
-        return changed

@@ -16,12 +16,12 @@ from typing import Any
 
 from ....protocols.queue.messages import GetStats, QueueStatsList
 from ...errors import Empty, Unavailable
-from ..policy import NEVER
 from ..records import Call
 from .automatic import is_transient
 from .receivers import EMPTY, Receivers
 from .records import Receiver, Stream
 from .registry import QueueRegistry
+from .states import CLOSED
 from .streams import Streams
 
 POLL_S = 0.03
@@ -71,19 +71,17 @@ class ReceiverTimeouts:
         else:
             self._receivers.resolve(receiver, EMPTY)
             return
-        stream.has_overdue = True
-        self._streams.wake(stream)
+        stream.overdue[receiver] = None
+        self._streams.mark_changed(stream)
         self._registry.keepalive_soon(stream.queue)
 
     def on_caught_up(
         self, stream: Stream, sent_at: float, exhausted: tuple[int, ...] | None, now: float
     ) -> None:
         """A keepalive's response shows that nothing is on its way to the stream."""
-        if not stream.has_overdue or stream.buffer:
+        if stream.buffer:
             return
-        overdue = [receiver for receiver in stream.receivers if receiver.read_at != NEVER]
-        stream.has_overdue = bool(overdue)
-        for receiver in overdue:
+        for receiver in list(stream.overdue):
             if sent_at < receiver.read_at:
                 continue
             receiver.unserved_at = min(receiver.unserved_at, now)
@@ -113,8 +111,10 @@ class ReceiverTimeouts:
 def _awaits_releases(receiver: Receiver) -> bool:
     """Whether this client is still giving back what it held when the receiver's time ran out."""
     queue = receiver.stream.queue
+    if queue.takes:  # its caller may have left
+        return True
     if receiver.closing is None:
-        receiver.closing = [stream for stream in queue.streams.values() if not stream.open]
+        receiver.closing = [stream for stream in queue.streams.values() if stream.state is CLOSED]
     if any(stream.may_get_more for stream in receiver.closing):  # they release late deliveries
         return True
     if receiver.last_release is None:

@@ -57,7 +57,7 @@ class _Waiting(msgspec.Struct, gc=False):
 
 class DeliverySender:
     """Serves one partition for one term. `on_resumed` gets the name of a queue that was stalled,
-    and `on_read_failed` the records of a frame that cannot be read."""
+    and `on_read_failed` the records of a frame that cannot be read. `takeable` fills that field."""
 
     def __init__(
         self,
@@ -66,7 +66,9 @@ class DeliverySender:
         reader: BodyReader | None,
         on_resumed: Callable[[str], None],
         on_read_failed: Callable[[Sequence[Record]], None],
+        takeable: Callable[[Queue], int | None],
     ) -> None:
+        self._takeable = takeable
         self._port = port
         self._group = group
         self._reader = reader
@@ -200,9 +202,23 @@ class DeliverySender:
         records: Sequence[Record],
         rows: Sequence[Row | None],
     ) -> None:
+        if deliveries := self.describe(queue, records, rows):
+            frame = Delivered(
+                consumer.queue,
+                consumer.number,
+                consumer.sent,
+                deliveries,
+                accepts_started=self._port.moment(self._group).supports(features.UNLOGGED_STARTS),
+                takeable=self._takeable(queue),
+            )
+            consumer.mark_sent([delivery.token for delivery in deliveries])
+            self._port.notify(consumer.client, frame)
+
+    def describe(
+        self, queue: Queue, records: Sequence[Record], rows: Sequence[Row | None]
+    ) -> tuple[Delivery, ...]:
         now_us = self._port.log_time_us(self._group)
-        moment = self._port.moment(self._group)
-        real_us = now_us + moment.outage_us
+        real_us = now_us + self._port.moment(self._group).outage_us
         deliveries = [
             Delivery(
                 record.id,
@@ -219,16 +235,7 @@ class DeliverySender:
             for record, row in zip(records, rows, strict=True)
             if row is not None
         ]
-        if deliveries:
-            frame = Delivered(
-                consumer.queue,
-                consumer.number,
-                consumer.sent,
-                tuple(deliveries),
-                accepts_started=moment.supports(features.UNLOGGED_STARTS),
-            )
-            consumer.mark_sent([delivery.token for delivery in deliveries])
-            self._port.notify(consumer.client, frame)
+        return tuple(deliveries)
 
     def _table(self) -> QueueTable:
         table = self._port.machine(self._group)

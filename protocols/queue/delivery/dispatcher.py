@@ -63,7 +63,9 @@ class Dispatcher:
         self._port = port
         self._is_out_of_memory = is_out_of_memory
         self.group = group
-        self.sender = DeliverySender(port, group, reader, self._mark_dirty, on_read_failed)
+        self.sender = DeliverySender(
+            port, group, reader, self._mark_dirty, on_read_failed, self.takeable
+        )
         self.registry = ConsumerRegistry(port.is_connected)
         self.parked = ParkedConsumers(port.is_connected)
         self.starts = UnloggedStarts()
@@ -89,6 +91,22 @@ class Dispatcher:
 
     def consumers(self, name: str) -> int:
         return len(self.registry.queues.get(name, ())) + self.parked.count(name)
+
+    def may_take(self, name: str) -> bool:
+        """Whether a `Take` would overtake no waiting consumer, and need no body from disk."""
+        queue = self._table().queues.get(name)
+        if queue is None or queue.store.usage.sealed or not self.ready:
+            return False
+        waiting = self.parked.count(name) or self.registry.count_waiting(name, 1, self._port.now())
+        return not waiting
+
+    def takeable(self, queue: Queue) -> int | None:
+        """See `Delivered`. If nothing is left, the other consumers are probably waiting."""
+        available = queue.store.available
+        if queue.store.usage.sealed or (not available and self.consumers(queue.name) > 1):
+            return None
+        is_supported = self._port.moment(self.group).supports(features.TAKES)
+        return available if is_supported and queue.allows_take else None
 
     def update_credit(
         self, client: int, sequence: int, request: ConsumerCredit, *, parked_s: int = 0

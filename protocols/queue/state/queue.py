@@ -78,6 +78,9 @@ from .store import MessageStore, Shared
 LEASE_COUNT_MAX = STEP
 """Messages leased by one `Lease`."""
 
+TAKE_VISIBILITY_MIN_US = 1_000_000
+"""A shorter lease could often end before the response to its `Take` arrives."""
+
 REASON_MAX = 1_000
 """Characters of a reason that are kept."""
 
@@ -301,6 +304,14 @@ class Queue:
     def leases_left(self) -> int:
         """How many more messages may be leased."""
         return LEASED_MAX - len(self.store.leased)
+
+    @property
+    def allows_take(self) -> bool:
+        """A `Take` counts a delivery even if its response is lost. That may cost a message its
+        first delivery, but never its last."""
+        settings = self.settings
+        can_spare_one = not self.store.retrying and settings.max_deliveries > 1
+        return can_spare_one and settings.visibility_us >= TAKE_VISIBILITY_MIN_US
 
     def lease(self, moment: Moment, lease: Lease) -> int:
         """Lease messages under consecutive tokens and return how many."""

@@ -28,7 +28,7 @@ _SUSPECT = "Under a suspect's expired lease"
 TRANSITIONS = (
     Transition([ABSENT], "put", [READY, DELAYED]),
     Transition([DELAYED], "deadline", [READY], "The delay ended"),
-    Transition([READY], "lease", [LEASED, PREFETCHED], "LEASED only for an older client's `get`"),
+    Transition([READY], "lease", [LEASED, PREFETCHED], "LEASED for a `Take`, or an older client"),
     Transition([PREFETCHED, READY], "begin", [LEASED], _LATE),
     Transition([PREFETCHED], "recall", [READY], "The leader takes it back from the buffer"),
     Transition([PREFETCHED, LEASED, READY], "ack", [ABSENT], _LATE),

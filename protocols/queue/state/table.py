@@ -53,6 +53,8 @@ from ..messages import (
     Settled,
     SettleOwn,
     Started,
+    Take,
+    Taken,
     UpdateCredit,
     WatchCondition,
 )
@@ -97,6 +99,7 @@ class QueueTable(StateMachine):
             DeleteQueue: self._delete,
             Redrive: self._redrive,
             Lease: self._lease,
+            Take: self._take,
             Expire: self._expire,
             Recall: self._recall,
             Seal: self._seal,
@@ -209,6 +212,14 @@ class QueueTable(StateMachine):
         if queue.expired > expired:
             self.dirty[queue.name] = None
         return Leased(moment.number * IDS_PER_OPERATION, count)
+
+    def _take(self, moment: Moment, take: Take) -> Result:
+        queue = self.queues.get(take.queue)
+        if queue is None or not queue.allows_take:
+            return Taken(0)
+        self.dirty[queue.name] = None
+        lease = Lease(queue.name, moment.client, take.consumer, take.count, begun=True)
+        return Taken(queue.lease(moment, lease))
 
     def _expire(self, moment: Moment, operation: Expire) -> Result:
         count = 0

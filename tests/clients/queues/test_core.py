@@ -690,10 +690,10 @@ def test_task_done_skips_a_message_whose_lease_is_stale(cluster: QueueCluster) -
     jobs = Inbox(nowhere, Message)
     first, second = jobs.add(got(user, "jobs", 2))
     with pytest.raises(StaleLease):
-        first._on_result(first._request(EXTEND, 1_000_000), STALE)
+        first._on_result(EXTEND, False, STALE)
     assert jobs.oldest().id == first.id, "its ack may still count"
     with pytest.raises(StaleLease):
-        first._on_result(first._request(ACK), STALE)
+        first._on_result(ACK, False, STALE)
     assert jobs.oldest().id == second.id
 
 

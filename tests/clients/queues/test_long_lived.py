@@ -150,13 +150,16 @@ def channel_of(user):
         if request.future is not None:
             request.future.set_result(request.result)
 
-    return SimpleNamespace(
+    channel = SimpleNamespace(
+        plugins={},
         future=lambda: asyncio.get_running_loop().create_future(),
         commit=lambda step, *args: step(*args),
         caller=lambda: None,
         submit=submit,
         submit_soon=submit,
     )
+    channel.driver = channel
+    return channel
 
 
 @pytest.mark.parametrize(
@@ -449,7 +452,7 @@ def fast_worker(user):
     subscription = prefetching(user, auto_extend=True)
     subscription.stream.recent = FixedDemand(starts.PREFETCH_MIN)
     user.settle(user.take(subscription).result[0], ACK)
-    subscription.stream.accepts_started = True
+    subscription.stream.queue.accepts_started = True
     return subscription
 
 
@@ -602,7 +605,7 @@ def test_what_prevents_a_direct_start(cluster, user, obstacle):
     stream = subscription.stream
     assert user.queues.prepare_start(subscription, user.now) is not None
     owner, field, value = {
-        "version": (stream, "accepts_started", False),
+        "version": (stream.queue, "accepts_started", False),
         "slow": (stream, "prefetch", 1),
         "stopped": (subscription, "ended", True),
         "fork": (subscription, "client", 1),

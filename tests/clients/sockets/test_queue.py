@@ -141,7 +141,7 @@ def test_a_with_block_settles_its_message_according_to_how_it_ends(q: coterie.Qu
 
 def test_ack_many_sends_one_operation(q: coterie.Queue, monkeypatch: pytest.MonkeyPatch) -> None:
     def record(self: Settlements, queue: Any, automatic: Any, batch: Any, now: float) -> None:
-        batches.append(len(batch))
+        batches.append(sum(len(request.rows) for request in batch))
         send(self, queue, automatic, batch, now)
 
     send, batches = Settlements._send, []

@@ -11,12 +11,14 @@ import random
 from functools import partial
 from typing import Any
 
+from .....clients.core.policy import NEVER
 from .....clients.core.queues.plugin import QueueClientPlugin
 from .....clients.core.queues.records import (
     Lease,
     PutRequest,
     QueueRequest,
     Receiver,
+    SettleBatch,
     SettleRequest,
     StartRequest,
     Subscription,
@@ -53,9 +55,20 @@ JOB_MAX_S, BREAK_MAX_S = 12.0, 4.0
 
 BLOCKED_MAX_S = 0.3
 
+CANCEL_MAX_S = 0.01
+"""A get is cancelled this soon, so that its request is often in flight."""
+
 LULL_S, CYCLE_S = 2.2, 3.5
 """In half of the runs, producers pause for this part of each cycle, and consumers wait that much
 longer. They are then parked, and woken."""
+
+
+class _Callers(list[Any]):
+    """The future of a `SettleBatch`: a callback for each row."""
+
+    def __call__(self, batch: SettleBatch) -> None:
+        for done, result in zip(self, batch.result, strict=True):
+            done(result)
 
 
 class QueueWorkload(Workload):
@@ -74,6 +87,9 @@ class QueueWorkload(Workload):
         self._tap: Subscription | None = None
         self._fast = source.random() < 0.35
         self._starts_directly = client.scenario.stream(f"starts {client.name}").random() < 0.7
+        self._callers = client.scenario.stream(f"queue callers {client.name}")
+        self._shares = self._callers.random() < 0.5
+        """Whether its callers share requests, as tasks do."""
         self._had_backlog = False
         self._lull_s = client.scenario.stream("lulls").choice((0.0, LULL_S))
 
@@ -175,6 +191,12 @@ class QueueWorkload(Workload):
             nonblocking=self.random.random() < 0.2, confirms=self.random.random() < 0.2,
         )  # fmt: skip
         self._submit(receiver, lambda call: self._has_got(name, call.result, None))
+        if not client.finishing and self._callers.random() < 0.15:
+            client.after(self._callers.random() * CANCEL_MAX_S, self._cancel, receiver)
+
+    def _cancel(self, receiver: Receiver) -> None:
+        if not receiver.completed:
+            self.queues.cancel(receiver, self.client.now())
 
     def _iterate(self) -> None:
         """Consume with prefetching, and sometimes leave the loop."""
@@ -198,12 +220,32 @@ class QueueWorkload(Workload):
             return
         if self._starts_directly and self._start_directly(tap):
             return
+        if self._shares and self._callers.random() < 0.5:
+            self._receive_shared(tap)
+            return
         receiver = Receiver(
             key=tap.name, defaults=tap.defaults, subscription=tap,
             max_messages=FAST_BATCH if self._fast else 1,
             deadline=self._deadline(), waits=True,
         )  # fmt: skip
         self._submit(receiver, lambda call: self._has_got(tap.name, call.result, tap))
+
+    def _receive_shared(self, tap: Subscription) -> None:
+        """Wait with several callers. Those that are left after a while are cancelled."""
+
+        def split(count: int) -> Any:
+            self.checkers.reached.add("receiver_split")
+            return lambda call: self._start_jobs(tap.name, call.result, tap)
+
+        def leave() -> None:
+            while self.queues.leave_receiver(receiver):
+                pass
+
+        receiver = Receiver(key=tap.name, defaults=tap.defaults, subscription=tap, split=split)
+        self._submit(receiver, lambda call: self._has_got(tap.name, call.result, tap))
+        for _ in range(FAST_BATCH - 1):
+            self.queues.join_receiver(tap)
+        self.client.after(self._deadline() - self.client.now(), leave)
 
     def _start_directly(self, tap: Subscription) -> bool:
         """Take a message as a worker thread does. Its handler may keep the core from knowing."""
@@ -238,10 +280,12 @@ class QueueWorkload(Workload):
             self.checkers.reached.add("consumer_woken")
         QueueClientPlugin.on_notification(self.queues, notification, now)
 
-    def _has_got(self, name: str, result: Any, tap: Subscription | None) -> None:
+    def _start_jobs(self, name: str, result: Any, tap: Subscription | None) -> None:
         if isinstance(result, list):
             for held in result:
                 delivery = held.delivery
+                if delivery.begun and held.certain_until != NEVER:
+                    self.checkers.reached.add("taken")
                 if delivery.deliveries > 1:
                     self.checkers.strict.forbid(f"{name}: {delivery.body!r} is redelivered")
                 note = self.checker.note(name, self.client.name, "get")
@@ -251,6 +295,9 @@ class QueueWorkload(Workload):
                 }  # fmt: skip
                 note.end(self.checker.now_us, "done", found)
                 self._work(name, held, tap is not None and tap.auto_extend)
+
+    def _has_got(self, name: str, result: Any, tap: Subscription | None) -> None:
+        self._start_jobs(name, result, tap)
         if tap is None:
             self.client.later(self._get)
         elif self._fast and isinstance(result, list):
@@ -295,10 +342,8 @@ class QueueWorkload(Workload):
         )
         unattended = verb == ACK and self.random.random() < 0.5
         row = Settlement(delivery.id, delivery.token, verb, UNATTENDED if unattended else delay_us)
-        settling = SettleRequest(key=name, row=row, lease=held)
 
-        def done(call: Any) -> None:
-            result = call.result
+        def done(result: Any) -> None:
             if result is None:
                 note.end(self.checker.now_us, "done", True)
                 return
@@ -308,5 +353,14 @@ class QueueWorkload(Workload):
                 # The client may still hold and extend the lease, so retry.
                 self.client.later(self._settle, name, held, verb)
 
-        if not self.client.core.closing:
-            self._submit(settling, done)
+        if self.client.core.closing:
+            return
+        if not self._shares:
+            self._submit(
+                SettleRequest(key=name, row=row, lease=held), lambda call: done(call.result)
+            )
+        elif batch := self.queues.join_settlement(held, row):
+            batch.future.append(done)
+        else:
+            batch = SettleBatch(key=name, rows=[row], leases=[held], is_shared=True)
+            self._submit(batch, _Callers([done]))
