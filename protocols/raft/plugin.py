@@ -273,7 +273,7 @@ class Raft:
                     self.aligned = self.turn.align_heartbeats()
         elif type(message) is NodeHeartbeatResponse:
             self.as_leader.on_response(sender, message)
-        elif isinstance(message, Introduce | Introduced):
+        elif type(message) is Introduce or type(message) is Introduced:
             # The sockets have checked the sender's key.
             if message.member.node == sender and self.keys.believes(message, self.cluster):
                 self._on_introduction(message)
@@ -377,8 +377,11 @@ class Raft:
         responses = self.turn.release(write_number)
         writing, self.turn.writing = self.turn.writing, []
         for group in writing:
-            group.touch()
-            group.on_durable(write_number)
+            group.disk.on_durable(write_number)
+            # One write has the entries of many groups. Group 0's may list the members' keys.
+            if group.group == CONTROL or replication.awaits_own_disk(group):
+                group.touch()
+                group.set_acknowledged(True)
             if group.disk.writes:
                 self.turn.writing.append(group)
         if self.joining_write is not None and write_number >= self.joining_write:
@@ -393,11 +396,8 @@ class Raft:
         if turn.held or not turn.writing:
             return True
         for group in turn.writing:
-            if group.role is not Role.LEADER or group.voters == 1:
+            if group.role is not Role.LEADER or replication.awaits_own_disk(group):
                 return True
-            for peer in group.voting_peers:
-                if peer.match > group.commit:
-                    return True
         return False
 
     def _send_responses(self, responses: Sequence[tuple[NodeId, Message]]) -> None:
@@ -548,7 +548,7 @@ class Raft:
         for group in self.timers.take_due(now):
             group.touch()
             if group.role is Role.LEADER:
-                standby.release(group)
+                standby.hedge(group)
             else:
                 election.on_election_timeout(group)
         if turn.leading and now >= turn.next_beat:

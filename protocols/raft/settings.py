@@ -36,7 +36,7 @@ class Settings(msgspec.Struct, frozen=True):
       (`vote_guard.py`). 0 turns the guard off.
     - `append_bytes`, `append_entries`: limits of one append.
     - `hedge_s`: how long an entry waits for its quorum before standbys get it too (`standby.py`).
-      0 sends every entry to all followers at once.
+      Groups that commit together wait longer. 0 sends every entry to all followers at once.
     - `standby_entries`, `standby_bytes`: limits of what is held back from a standby.
     - `follower_apply_bytes`: a follower applies entries after it has received and acknowledged
       this much, and at each heartbeat. 0 applies them at once.

@@ -540,7 +540,8 @@ class RaftCluster:
             raft.check()
             if self.autosync and self.work(name, flush=False):
                 continue
-            if not (raft.more or raft.turn.records or self._unsettled(raft)):
+            is_writing = raft.turn.records or raft.snapshots.rewriter.waiting
+            if not (raft.more or is_writing or self._unsettled(raft)):
                 break
         assert port.stopped is not None or not raft.more
 

@@ -144,9 +144,19 @@ def respond_to_heartbeat(group: Group, sender: NodeId, round_number: int) -> Non
 def after_acknowledging(group: Group) -> None:
     """Have a follower's next turn apply a full batch, or one that no append may follow."""
     group.set_acknowledged(False)
-    full = group.following.deferred_bytes >= group.settings.follower_apply_bytes
-    if full or group.following.deferred_commit == group.log.last_index:
+    if awaits_own_disk(group):
         group.adopt_commit()
+
+
+def awaits_own_disk(group: Group) -> bool:
+    """Whether a durable write lets a follower apply a batch, or may let a leader commit."""
+    if group.role is not Role.LEADER:
+        full = group.following.deferred_bytes >= group.settings.follower_apply_bytes
+        return full or group.following.deferred_commit == group.log.last_index
+    for peer in group.voting_peers:
+        if peer.match > group.commit:
+            return True
+    return group.voters == 1
 
 
 # --- leader -------------------------------------------------------------------------------------
@@ -169,11 +179,11 @@ def _responding_peer(
     if message.round <= peer.since_round:
         return None
     peer.responded_beat = peer.link.responded_beat = group.turn.beat
-    if (
-        peer.state is not REPLICATE
-        or peer.match < group.log.last_index
-        or type(message) is not HeartbeatResponse
-    ):
+    if type(message) is AppendAccepted:
+        needs_nothing = peer.next > group.log.last_index
+    else:
+        needs_nothing = type(message) is HeartbeatResponse and peer.match >= group.log.last_index
+    if peer.state is not REPLICATE or not needs_nothing:
         group.leading.request_send()
     if message.round > peer.round:
         peer.round = message.round
@@ -268,8 +278,7 @@ def send(group: Group) -> None:
     """
     reads, beat = group.reads, group.leading.heartbeat_due
     has_reads = bool(reads.arrived)
-    if group.leading.standbys:
-        standby.review(group, urgent=beat or has_reads)
+    standby.review(group, urgent=beat or has_reads)
     group.leading.on_sending()
     if beat or has_reads:
         reads.start_round(max(group.commit, group.leading.first_of_term))

@@ -3,6 +3,7 @@
 import pytest
 
 from coterie.protocols.raft.consensus.messages import AppendEntries
+from coterie.protocols.raft.consensus.standby import BUSY_HEDGES, STANDBY_BEATS
 from coterie.protocols.raft.settings import Settings
 
 from support.raft_harness import RaftCluster
@@ -19,9 +20,9 @@ def busy(nodes=3):
     return cluster
 
 
-def write(cluster, text):
+def write(cluster, text, group=0):
     """Propose, deliver everything, and return who was sent the entry at once."""
-    cluster.propose("n1", text)
+    cluster.propose("n1", text, group=group)
     receivers = [packet.to for packet in cluster.on_wire(kind=AppendEntries)]
     cluster.settle()
     return receivers
@@ -77,6 +78,59 @@ def test_a_slow_quorum_has_no_standby():
         cluster.advance(HEDGE_S, deliver=False)
         cluster.settle()
     assert write(cluster, "c") == ["n2", "n3"]
+
+
+def three_groups():
+    """n1 leads all of them, and has no standby."""
+    cluster = RaftCluster(3, groups=3, batched=True)
+    for number in range(3):
+        cluster.set_deadline("n1", cluster.time, number)
+    cluster.advance(0.01)
+    return cluster
+
+
+def test_one_race_decides_for_all_groups_and_for_a_while():
+    cluster = three_groups()
+    assert [write(cluster, str(n), n) for n in range(3)] == [["n2", "n3"], ["n2"], ["n2"]]
+    cluster.advance(SETTINGS.heartbeat_s)
+    assert write(cluster, "a", 1) == ["n2"]
+    cluster.advance(STANDBY_BEATS * SETTINGS.heartbeat_s)
+    assert write(cluster, "b", 1) == ["n2", "n3"]
+
+
+def test_a_dead_follower_delays_only_one_group():
+    cluster = three_groups()
+    for number in range(3):
+        write(cluster, str(number), number)
+    cluster.crash("n2")
+    write(cluster, "a", 1)
+    cluster.advance(HEDGE_S)
+    write(cluster, "b", 2)
+    assert (cluster.texts("n1", 1)[-1], cluster.texts("n1", 2)[-1]) == ("a", "b")
+
+
+def test_a_group_that_needs_the_standby_does_not_hold_it_back():
+    cluster = three_groups()
+    cluster.propose("n1", "missed", group=1)
+    cluster.drop(to="n2")
+    cluster.advance(HEDGE_S, deliver=False)
+    cluster.settle()
+    assert [write(cluster, text, 2) for text in "ab"] == [["n2", "n3"], ["n2"]]
+    assert "n3" in write(cluster, "c", 1)
+
+
+def test_groups_that_commit_together_wait_longer_for_the_hedge():
+    cluster = three_groups()
+    for number in (1, 2):
+        cluster.propose("n1", str(number), group=number)
+    cluster.advance(HEDGE_S, deliver=False)
+    cluster.settle()
+    cluster.crash("n2")
+    write(cluster, "a", 1)
+    for _ in range(BUSY_HEDGES):
+        assert cluster.texts("n1", 1) == ["1"]
+        cluster.advance(HEDGE_S)
+    assert cluster.texts("n1", 1) == ["1", "a"]
 
 
 def test_a_read_does_not_wait_for_the_hedge():

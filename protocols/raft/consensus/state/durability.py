@@ -50,11 +50,8 @@ class Durability:
             self.has_new_entries = False
             self.writes.append([write_number, last_index])
 
-    def on_durable(self, write_number: WriteNumber) -> bool:
-        """All writes up to `write_number` are on disk. Return whether any had entries."""
+    def on_durable(self, write_number: WriteNumber) -> None:
+        """All writes up to `write_number` are on disk."""
         writes = self.writes
-        had_entries = False
         while writes and writes[0][0] <= write_number:
             self.index = max(self.index, writes.popleft()[1])
-            had_entries = True
-        return had_entries

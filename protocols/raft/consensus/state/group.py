@@ -628,10 +628,6 @@ class Group:
         """Whether our copy of a recent entry may have counted towards its commit."""
         return self.voting and index not in self.following.missed
 
-    def on_durable(self, write_number: int) -> None:
-        if self.disk.on_durable(write_number):
-            self.acknowledged = True
-
     def is_state_durable(self) -> bool:
         """Whether our term and vote are on disk."""
         return not self.disk.has_new_state and self.disk.state_write <= self.turn.durable

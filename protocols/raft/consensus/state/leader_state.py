@@ -19,8 +19,8 @@ class LeaderState:
         self.heartbeat_sent = False
         """To all peers, since the group last hibernated."""
         self.standbys: list[Progress] = []
-        self.standby_since = (0, 0)
-        """The log's last index and size when they were chosen."""
+        self.standby_index = self.standby_bytes = 0
+        """The last entry that they were sent, and the size of the later ones."""
         self.observers: dict[NodeId, None] = {}
         """They get entries only with heartbeats."""
 
@@ -36,6 +36,7 @@ class LeaderState:
 
     def on_appended(self, size: int, now: float) -> None:
         self.uncommitted_bytes += size
+        self.standby_bytes += size
         self.appended_at = now
         self.send_pending = True
 
@@ -66,9 +67,10 @@ class LeaderState:
 
     # --- followers that are held back ---
 
-    def set_standbys(self, peers: list[Progress], last_index: int, log_bytes: int) -> None:
+    def set_standbys(self, peers: list[Progress], sent_index: int, unsent_bytes: int) -> None:
         self.standbys = peers
-        self.standby_since = (last_index, log_bytes)
+        self.standby_index = sent_index
+        self.standby_bytes = unsent_bytes
 
     def release_standbys(self) -> None:
         self.standbys = []

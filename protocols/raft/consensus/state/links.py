@@ -46,15 +46,19 @@ class FollowerLink:
     - `allows_rest`: as in its last response.
     - `offsets_us`: the least and the most by which the groups' clock marks expect its wall clock to
       be ahead of our monotonic clock. It may still include groups that have woken.
+    - `standby_until_beat`, `hedge_s`: until when the node is a standby, and how long an entry may
+      wait for a quorum without it (`consensus/standby.py`).
     """
 
     __slots__ = (
         "allows_rest",
         "confirmed_beat",
         "groups",
+        "hedge_s",
         "offsets_us",
         "responded_beat",
         "silent",
+        "standby_until_beat",
     )
 
     def __init__(self, beat: int) -> None:
@@ -62,6 +66,15 @@ class FollowerLink:
         self.confirmed_beat = self.responded_beat = beat
         self.silent = self.allows_rest = False
         self.offsets_us: tuple[int, int] | None = None
+        self.standby_until_beat = 0
+        self.hedge_s = 0.0
+
+    def begin_standby(self, until_beat: int, hedge_s: float) -> None:
+        self.standby_until_beat = until_beat
+        self.hedge_s = hedge_s
+
+    def end_standby(self) -> None:
+        self.standby_until_beat = 0
 
     def expect_offset(self, offset_us: int) -> None:
         least_us, most_us = self.offsets_us or (offset_us, offset_us)

@@ -15,7 +15,7 @@ from ....records import Entry
 ENTRY_BYTES = 32
 """Approximate overhead of an entry in a frame and on disk."""
 
-_term, _payload = attrgetter("term"), attrgetter("payload")
+_term = attrgetter("term")
 
 
 def size(entry: Entry) -> int:
@@ -24,7 +24,10 @@ def size(entry: Entry) -> int:
 
 
 def total_size(entries: Sequence[Entry]) -> int:
-    return ENTRY_BYTES * len(entries) + sum(map(len, map(_payload, entries)))
+    total = 0
+    for entry in entries:  # usually one, for which `sum` and `map` take longer
+        total += ENTRY_BYTES + len(entry.payload)
+    return total
 
 
 class Log:
