@@ -128,8 +128,10 @@ class MesiPlugin:
         self._needs_flush = False
         self._changed = True
         """Since the last flush, something happened other than hits and requests to homes."""
+        self._cacher_called = False
+        """A home has given the cacher something since the last exchange."""
         self._partly_flushed = False
-        """The last flush skipped homes, and `_deadline` still holds. Read rounds end such a run."""
+        """The last flush skipped homes, and `_deadline` still holds."""
         self._flushed_reads = 0
         self._deadline: float | None = None
         self.memory = Memory(memory_bytes, self._durable_memory)
@@ -358,7 +360,6 @@ class MesiPlugin:
         if not self._changed:  # The other homes need no visit.
             self._applied_writes += 1
             self._wake_by(home.deadline())
-            self._wake_by(self.cacher.deadline())
 
     def on_read(self, group: GroupId, token: Any) -> None:
         self._changed = True
@@ -420,6 +421,7 @@ class MesiPlugin:
 
     def _grant(self, group: GroupId, route: Route, cacher: str, grants: LineGrants) -> None:
         if cacher == self.cacher.name:
+            self._cacher_called = True
             self.cacher.granted(group, grants)
         elif isinstance(route, int):
             self.port.notify(route, NearNotification(group, grants))
@@ -428,18 +430,28 @@ class MesiPlugin:
 
     def _publish(self, message: Invalidate) -> None:
         self.port.publish(topic(message.cache), message)
+        self._cacher_called = True
         self.cacher.invalidated(message)
 
     def _settle(self, home: Home) -> None:
         """Send the results of an event that came after the turn's flush."""
         if not home.closed:
             home.settle()
-        self._exchange()
+        self._respond()
+
+    def _respond(self) -> None:
+        """Send the homes' responses. Most writes do not concern this node's cacher."""
+        if self._changed or self._cacher_called or self._renewals.waiting:
+            self._exchange()
+            self._wake_by(self.cacher.deadline())
+        else:
+            self._replies.flush(self.port)
 
     def _exchange(self) -> None:
         """Pass messages between the cacher and homes until none remain, then send responses."""
         cacher, now = self.cacher, self.port.now()
         for _ in range(ROUNDS_MAX):
+            self._cacher_called = False
             self._reads.respond(now)
             wanted = cacher.flush(now)
             for node, renewal in cacher.take_renewals(now):
@@ -521,10 +533,9 @@ class MesiPlugin:
             for home in addressed.values():
                 home.flush()
             if addressed or self._renewals.waiting:
-                self._exchange()
+                self._respond()
                 for home in addressed.values():
                     self._wake_by(home.deadline())
-                self._wake_by(self.cacher.deadline())
             if self.memory.evictions == self._flushed_evictions:  # They may concern any home.
                 return
         self._partly_flushed, self._flushed_evictions = False, self.memory.evictions

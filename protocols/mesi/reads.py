@@ -272,10 +272,14 @@ class HomeReads:
             self._renew()
 
     def _renew(self) -> None:
-        """Start all homes' rounds together, so that they share frames."""
-        self._renew_at = self._clock + RENEW_S
-        for home in self._homes.values():
-            if home.serving:
+        """Start all homes' rounds together, so that they share frames. While commits keep
+        all homes confirmed, none needs a round."""
+        homes = [home for home in self._homes.values() if home.serving]
+        confirmed_at = min([home.until for home in homes], default=0.0) - ROUND_S
+        self._renew_at = confirmed_at + RENEW_S
+        if self._clock >= self._renew_at:
+            self._renew_at = self._clock + RENEW_S
+            for home in homes:
                 home.read_barrier(lambda confirmed: None)
 
 

@@ -10,6 +10,7 @@ from coterie.protocols.mesi.home.router import Router
 from coterie.protocols.mesi.home.writes import WriteScheduler
 from coterie.protocols.mesi.settings import SettingsTable
 from coterie.protocols.mesi.settings_coordinator import SettingsCoordinator
+from coterie.protocols.mesi.timing import ROUND_S
 
 from support.safeguard_registry import Patch, safeguard
 
@@ -94,3 +95,16 @@ def reads_recall_dirty_lines(patch: Patch) -> None:
 def dirty_lines_are_flushed_before_the_acknowledgement(patch: Patch) -> None:
     """A client acknowledges an invalidation before its dirty line is stored."""
     patch.setattr(DirtyLines, "withhold", lambda *_: None)
+
+
+@safeguard(
+    "pause",
+    test="protocols/mesi/test_homes.py::test_a_late_commit_does_not_confirm_a_deposed_home",
+)
+def a_commit_confirms_from_the_arrival_of_its_write(patch: Patch) -> None:
+    """A home counts as confirmed from when it learns of a commit."""
+
+    def committed(self, arrived_at):
+        self.until = self.port.clock() + ROUND_S
+
+    patch.setattr(Home, "committed", committed)

@@ -43,7 +43,17 @@ class Fetch(msgspec.Struct, frozen=True, gc=False):
 class Write:
     """A client's write in progress. A retry replaces `request`, so the latest copy is answered."""
 
-    __slots__ = ("began_at", "name", "operation", "position", "request", "result", "write_back")
+    __slots__ = (
+        "began_at",
+        "dirty",
+        "identity",
+        "name",
+        "operation",
+        "position",
+        "request",
+        "result",
+        "write_back",
+    )
 
     def __init__(self, request: Request, position: int, began_at: float) -> None:
         self.request = request
@@ -58,15 +68,9 @@ class Write:
         self.name: Name = (operation.cache, getattr(operation, "key", ""))
         self.began_at = began_at
         self.result: Result | None = None
-
-    @property
-    def dirty(self) -> bool:
+        self.identity = (request.client, request.sequences[position])
+        self.dirty = self.write_back is not None and self.write_back.term > 0
         """It carries a value that its client has already written locally."""
-        return self.write_back is not None and self.write_back.term > 0
-
-    @property
-    def identity(self) -> tuple[int, int]:
-        return self.request.client, self.request.sequences[self.position]
 
 
 class Host(Protocol):
@@ -92,6 +96,7 @@ class Host(Protocol):
     def write(self, request: Request, position: int) -> None: ...
     def query(self, request: Request, position: int) -> None: ...
     def written(self, writes: Sequence[Write], results: Sequence[Result]) -> None: ...
+    def committed(self, arrived_at: float) -> None: ...
     def reply(self, request: Request, position: int, result: Result) -> None: ...
     def read_barrier(self, done: Callable[[bool], None]) -> None: ...
     def refuse_waiting(self, fault: Failure) -> None: ...

@@ -70,6 +70,8 @@ class EmbeddedBackend(Backend):
     def _on_applied(self, writes: list[Write], results: Sequence[Result] | Failure) -> None:
         if isinstance(results, Failure):
             results = [results] * len(writes)
+        else:
+            self._home.committed(writes[0].began_at)
         self._home.written(writes, results)
 
     # Expiry

@@ -7,6 +7,10 @@ It serves nothing until the leases of earlier homes have expired, or its predece
 reported their end (`handover/`). So for `ROUND_S` after the start of a confirmed read round, and
 while it is open, no other home can have served, and it answers reads without a new round. It always
 records a holder before granting it a line.
+
+A write that commits is as good as a read round that began when it arrived. A majority accepted
+its entry in this term after that time, so no later leader had been elected by then, and all earlier
+entries are applied. The time of the commit proves nothing, because acknowledgements can be delayed.
 """
 
 from __future__ import annotations
@@ -232,6 +236,12 @@ class Home:
             read.done(True)
         else:
             self._serve_round(read)
+
+    def committed(self, arrived_at: float) -> None:
+        """Extend a confirmation. One that has lapsed needs a round, which also waits until an
+        outage is recorded."""
+        if arrived_at < self.until < arrived_at + ROUND_S:
+            self.until = arrived_at + ROUND_S
 
     def refused(self, read: ReadRound, failure: Failure) -> None:
         """Fail everything that waited for the round."""

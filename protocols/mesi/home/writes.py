@@ -179,9 +179,10 @@ class WriteScheduler:
             for batch in changed:
                 if batch.finished and self.batches.get(batch.name) is batch:
                     self._finish(batch)
-            for name, (read, _) in list(self.behind_reads.items()):
-                if self._backend.read_in_progress(name) is not read:
-                    self._start_behind_reads(name)
+            if self.behind_reads:
+                for name, (read, _) in list(self.behind_reads.items()):
+                    if self._backend.read_in_progress(name) is not read:
+                        self._start_behind_reads(name)
             self._backend.propose_writes()
             if not self._changed:
                 break

@@ -95,6 +95,27 @@ def test_the_time_counts_from_the_start_of_the_round() -> None:
     assert harness.home.until <= harness.now
 
 
+def test_a_late_commit_does_not_confirm_a_deposed_home() -> None:
+    harness = sharing(1)
+    old, term = harness.home, harness.term
+    harness.set(b"x", 2, key="other")
+    harness.deliver()
+    command, token = old.port.proposals.pop()
+    results = harness.log.apply(command, int(harness.now * 1e6))
+    harness.elect()
+    harness.tick(2 * HOME_LEASE_S, wake=False)
+    token.done(results)  # The acknowledgement was delayed.
+    assert harness.read_at_home(term) is None
+
+
+def test_a_commit_does_not_renew_a_lapsed_confirmation() -> None:
+    harness = sharing(1)
+    harness.tick(ROUND_S, wake=False)
+    harness.set(b"x", 2, key="other")
+    harness.run()
+    assert (99, 2) in harness.results and harness.read_at_home(harness.term) is None
+
+
 def test_a_new_home_waits_for_earlier_leases() -> None:
     """Which was confirmed just before the election, and gave it to one who did not know better."""
     harness = CacheHarness(["a"])

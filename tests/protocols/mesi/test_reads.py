@@ -204,6 +204,15 @@ def test_steady_reads_never_wait_for_a_round(query):
     assert rounds < 15
 
 
+def test_steady_commits_replace_the_rounds():
+    node = HomeNode()
+    for sequence in range(2, 12):
+        assert isinstance(node.request(GET), Entry) and not node.harness.home.port.reads
+        node.harness.set(b"x", sequence, key="other")
+        node.harness.run()
+        node.harness.now += ROUND_S / 2
+
+
 @pytest.mark.parametrize("query", [GET, GET_MANY])
 def test_responses_of_a_home_are_bounded_per_frame(query):
     node = HomeNode(bytes(MIB))
