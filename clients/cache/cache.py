@@ -121,6 +121,7 @@ class AsyncCache(Named):
         self._dirty: DirtyLines | None = None
         self._channel = channel
         self._wanted = wanted(name, durable, max_bytes)
+        self._durable = durable is not False
         self._near = near
         self._bounded = consistency == "bounded"
         self._encoder = encoder_of(codec)
@@ -478,7 +479,13 @@ class AsyncCache(Named):
             self._raise_lost()
         if self._near:
             own = self._write_back and type(operation) is mesi.Set
-            return WriteRequest(operation=operation, name=name, key=partition_key(name), own=own)
+            return WriteRequest(
+                operation=operation,
+                name=name,
+                key=partition_key(name),
+                own=own,
+                durable=self._durable,
+            )
         return Call(PLUGIN, operation, key=partition_key(name))
 
     async def _write(self, operation: Any, kind: type[T], expires_at: float | None = None) -> T:

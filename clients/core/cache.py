@@ -155,6 +155,8 @@ class CacheClientPlugin(ClientPlugin):
         if self._core.closing:
             raise CoterieError(CLOSED)
         if isinstance(call, ReadRequest):
+            if self._writes is not None:
+                self._writes.pacer.on_read()
             if call.name is None:
                 self._reads.submit(call, now)
             else:
@@ -180,15 +182,14 @@ class CacheClientPlugin(ClientPlugin):
         if name in cacher.dirty.pending:
             self._writes.wait(name, call)
             return
-        if self._busy and call.may_bypass and not lru.admits(name):
+        if self._busy and call.may_bypass and not lru.admits(name, len(cacher.flights)):
             home, query = self._reads.homes.route(name[0], name[1], call.bounded)
             if home:
                 cacher.counts[COLD] += 1
                 call.name, call.home, call.operation = None, home, query
-                self._reads.submit(call, now)
+                self._reads.submit(call, now, may_wait=True)
                 return
             self._reads.homes.search(now)
-            lru.missed(name)  # `admits` noted the name, but the miss is still a cold one.
         cacher.read(name, call, now, bounded=call.bounded)
         if cacher.completed:
             self._complete_reads()
@@ -259,9 +260,10 @@ class CacheClientPlugin(ClientPlugin):
         if cacher is None:
             return
         assert self._writes is not None
-        self._writes.send(now)
-        pending = self._reads.in_flight() + len(cacher.flights) + len(self._writes.pacer.in_flight)
-        self._busy = pending >= BUSY_CALLS
+        reading = self._reads.pending() + len(cacher.flights)
+        self._writes.send(now, reading=reading)
+        pacer = self._writes.pacer
+        self._busy = reading + len(pacer.held) + len(pacer.in_flight) >= BUSY_CALLS
         for group, line_requests in cacher.flush(now):
             if not line_requests.fetches and not line_requests.renew:
                 self._core.send_oneway(group, PLUGIN, NearRequest(line_requests))

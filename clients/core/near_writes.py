@@ -47,6 +47,7 @@ class WriteRequest(Call, eq=False, kw_only=True):
     plugin: str = PLUGIN
     name: Name
     own: bool = False
+    durable: bool = True
     waited: bool = False
     sent: Call | None = None
     """The core's call, until it completes."""
@@ -110,7 +111,7 @@ class NearWrites:
             call.waited = True
             self.wait(name, call)
             return
-        cached = not busy or lru.admits(name)
+        cached = not busy or lru.admits(name, len(cacher.flights))
         if cached and call.own:
             number, capacity = cacher.begin_write(name, now), cacher.lines.capacity()
             operation = WriteBack(*name, operation.value, operation.ttl_us, number, capacity)
@@ -119,7 +120,7 @@ class NearWrites:
         sent = Call(PLUGIN, operation, key=call.key, done=partial(self._on_written, call))
         sent.batched, sent.expires_at = call.batched, call.expires_at
         call.sent = sent
-        self.pacer.held.append(sent)
+        self.pacer.add(sent, call.durable)
 
     def cancel_write(self, call: WriteRequest, now: float) -> None:
         """Keep an abandoned write from overwriting a later one (`partitions/write_order.py`)."""
@@ -146,9 +147,9 @@ class NearWrites:
             if one in cacher.writes:
                 cacher.writes[one].number = 0  # ignores the grant in its response
 
-    def send(self, now: float, force: bool = False) -> None:
+    def send(self, now: float, force: bool = False, reading: int = 0) -> None:
         """Pass the writes and write-backs to the core."""
-        while calls := self.pacer.take(now, force):  # A refusal may resume others.
+        while calls := self.pacer.take(now, force, reading):  # A refusal may resume others.
             for call in calls:
                 if call.completed:  # it was cancelled
                     self.pacer.in_flight.discard(call)

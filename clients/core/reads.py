@@ -5,6 +5,9 @@ A read has no side effects, so a slow one is also sent to another node, and a no
 refuses reads is replaced. Each read completes once, within `timeout_s` of being sent.
 
 Reads wait for room in their node's window. Their cost is estimated from recent values.
+
+The tasks that one node's response wakes have their next misses at all nodes, so a busy near cache's
+frames would get ever smaller. Its misses therefore wait until most reads in flight have returned.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from ..errors import CLOSED, Busy, CoterieError, Unavailable
 from .core import Core
 from .homes import HomeMap
 from .needs import Need, due_at
+from .pacing import BUSY_CALLS, MISS_HOLD_S, MISSES_PER_READ
 from .policy import LONG_AGO, NEVER, NODE_READ, RetryTimer
 from .records import DONE, SENT, Call
 from .window import SLOW_S, Window, WindowSizes, held_too_long, worth_resending
@@ -93,6 +97,8 @@ class NodeReads:
         self._lanes: defaultdict[str, _Lane] = defaultdict(lambda: _Lane(core.window_sizes))
         self._unsent = 0
         """The number of reads that wait in all lanes."""
+        self._hold_until: float | None = None
+        """Set while all unsent reads may wait."""
         self._value_bytes = 4 * BYTES_PER_COST
         """A moving average. It starts high, because the first values may be large."""
         self._progress_at = LONG_AGO
@@ -103,17 +109,21 @@ class NodeReads:
         core.handle_node_responses(plugin, self._on_response)
         core.needs.sources.append(self._needs)
 
-    def submit(self, call: ReadRequest, now: float) -> None:
-        """Queue a read for the next `flush`. Raises `Busy`."""
+    def submit(self, call: ReadRequest, now: float, may_wait: bool = False) -> None:
+        """Queue a read for the next `flush`, or if it `may_wait`, a later one. Raises `Busy`."""
         if len(self._open) + self._unsent >= READS_MAX:
             raise Busy(f"{READS_MAX} reads are in flight; wait for some to complete")
+        if not may_wait:
+            self._hold_until = None
+        elif not self._unsent:
+            self._hold_until = now + MISS_HOLD_S
         call.submitted_at = now
         call.lane_key = call.home or call.node
         self._lanes[call.lane_key].unsent.append(call)
         self._unsent += 1
 
-    def in_flight(self) -> int:
-        return len(self._open)
+    def pending(self) -> int:
+        return len(self._open) + self._unsent
 
     def endpoint_for(self, call: ReadRequest) -> str | None:
         if call.home:
@@ -121,6 +131,11 @@ class NodeReads:
         return self._node if self.homes.settled and not call.node else None
 
     def flush(self, now: float) -> None:
+        if self._hold_until is not None:
+            is_small = self._unsent < MISSES_PER_READ * len(self._open)
+            if is_small and len(self._open) >= BUSY_CALLS and now < self._hold_until:
+                return
+            self._hold_until = None
         if not self._unsent:
             return
         if self._node is None:
@@ -235,7 +250,7 @@ class NodeReads:
         yield None, due_at((call for call in late if not call.node), timeout_s, now)
 
     def deadline(self) -> float | None:
-        at = min(self._retry_timer.at, self._check_at)
+        at = min(self._retry_timer.at, self._check_at, self._hold_until or NEVER)
         return at if at < NEVER else None
 
     def on_deadline(self, now: float) -> None:
@@ -320,6 +335,7 @@ class NodeReads:
         self._open.clear()
         self._lanes.clear()
         self._unsent = 0
+        self._hold_until = None
         self._retry_timer.reset()
         self._check_at = NEVER
         for call in calls:

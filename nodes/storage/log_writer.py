@@ -143,6 +143,8 @@ class LogWriter:
             write = self._queue.get(timeout=self._idle_s)
             while write is not None:
                 taken.append(write)
+                if self._queue.empty():
+                    return taken, True
                 write = self._queue.get_nowait()
         except Empty:
             return taken, True

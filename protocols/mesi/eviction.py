@@ -23,6 +23,9 @@ SAMPLE_EVERY = 100
 
 SAMPLES_MAX = 16
 
+BYPASSES = 3
+"""How often `admits` turns a name down. A fetch costs several times as much as a plain read."""
+
 COUNT_STEP = 10_000
 
 Eviction: TypeAlias = Literal["lru", "sieve"]
@@ -140,28 +143,21 @@ class LruCache:
         self._clock = clock
         self._miss_causes: OrderedDict[Name, str] = OrderedDict()
         """Why lines were dropped, for up to `capacity` names."""
+        self._bypasses: OrderedDict[Name, int] = OrderedDict()
+        """How often `admits` has turned a name down, for the last `capacity` names."""
 
-    def hit(self, name: Name) -> Line | None:
-        """Return the line if it may answer a linearizable read."""
+    def hit(self, name: Name, bounded: bool = False) -> Line | None:
+        """Return the line if it may answer a read, by default a linearizable one."""
         line = self.lines.get(name)
         if line is None:
             return None
         now = self._clock()
-        if now >= line.lease.until or now >= line.until or line.generation.ended:
+        is_usable = (now < line.lease.until and now < line.until) or (
+            bounded and now < line.fresh_until
+        )
+        if not is_usable or line.generation.ended:
             return None
-        return self._used(name, line)
-
-    def hit_bounded(self, name: Name) -> Line | None:
-        """Return the line if it may answer a read with up to 250 ms of staleness."""
-        line = self.lines.get(name)
-        if line is None:
-            return None
-        now = self._clock()
-        if now >= line.fresh_until and (now >= line.lease.until or now >= line.until):
-            return None
-        return None if line.generation.ended else self._used(name, line)
-
-    def _used(self, name: Name, line: Line) -> Line:
+        line.used = True
         try:  # noqa: SIM105  (`suppress` takes longer than all of the rest)
             self.lines.move_to_end(name)
         except KeyError:
@@ -170,6 +166,10 @@ class LruCache:
         if hits % SAMPLE_EVERY == 0 and len(self.samples) < SAMPLES_MAX:
             self.samples.append((name, line))
         return line
+
+    def hit_bounded(self, name: Name) -> Line | None:
+        """Return the line if it may answer a read with up to 250 ms of staleness."""
+        return self.hit(name, True)
 
     @property
     def hits(self) -> int:
@@ -284,11 +284,17 @@ class LruCache:
         self._release(name, line)
         self._remember(name, cause)
 
-    def admits(self, name: Name) -> bool:
-        """Whether a line is worth an eviction: there is room, or its name came up recently."""
-        if len(self.lines) < self.capacity or name in self._miss_causes or name in self.lines:
+    def admits(self, name: Name, fetching: int) -> bool:
+        """Whether a line is worth an eviction: there is room, its name keeps coming up, or it was
+        dropped while it still had its place. Lines that are on their way count as cached."""
+        if len(self.lines) + len(self.writing) + fetching < self.capacity or name in self.lines:
             return True
-        self._remember(name, CAPACITY)
+        count = self._bypasses.pop(name, 0)
+        if count >= BYPASSES or self._miss_causes.get(name, CAPACITY) != CAPACITY:
+            return True
+        self._bypasses[name] = count + 1
+        if len(self._bypasses) > self.capacity:
+            self._bypasses.popitem(last=False)
         return False
 
     def _remember(self, name: Name, cause: str) -> None:
@@ -336,10 +342,6 @@ class Sieve(LruCache):
         """Lines ahead of the hand, oldest first."""
         self._behind: OrderedDict[Name, None] = OrderedDict()
         """Lines that the hand has passed; all are older than those ahead."""
-
-    def _used(self, name: Name, line: Line) -> Line:
-        line.used = True
-        return super()._used(name, line)
 
     def _evict(self) -> tuple[Name, Line]:
         left = len(self.lines)  # At most one pass: other threads keep marking lines.

@@ -65,7 +65,7 @@ def no_wait(patch: pytest.MonkeyPatch) -> None:
 
 def no_lease(patch: pytest.MonkeyPatch) -> None:
     """A line is used for ever."""
-    patch.setattr(LruCache, "hit", lambda self, name: self.lines.get(name))
+    patch.setattr(LruCache, "hit", lambda self, name, *_: self.lines.get(name))
 
 
 def no_silence(patch: pytest.MonkeyPatch) -> None:

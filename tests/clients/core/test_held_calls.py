@@ -8,6 +8,7 @@ import pytest
 from coterie.bench.verification.simulation.counter import AddHere, ValueHere
 from coterie.clients.cache.requests import first_failure
 from coterie.clients.core.core import Call, Core
+from coterie.clients.core.pacing import MISS_HOLD_S
 from coterie.clients.core.reads import NodeReads, ReadRequest
 from coterie.clients.core.window import WindowSizes
 from coterie.clients.errors import Indeterminate, Unavailable
@@ -36,9 +37,9 @@ class Reader:
         core.query_node = lambda *request: self.sent.append(request)
         self.reads = NodeReads(core, "mesi", ENDPOINTS, random.Random(1), 5.0)
 
-    def read(self, key, home=""):
+    def read(self, key, home="", may_wait=False):
         call = ReadRequest(operation=Read("c", key, False), home=home)
-        self.reads.submit(call, self.now)
+        self.reads.submit(call, self.now, may_wait)
         return call
 
     def step(self):
@@ -80,6 +81,26 @@ def test_reads_at_a_slow_node_do_not_hold_back_others():
     for _ in range(5):
         reader.step()
     assert all(call.result == Entry(1) for call in slow + others)
+
+
+@pytest.mark.parametrize("cause", ["responses", "deadline", "batch", "plain read"])
+def test_a_miss_waits_for_the_reads_in_flight(cause):
+    reader = Reader(None)
+    calls = []
+    for _ in range(5):
+        calls.append(reader.read("good", may_wait=True))
+        reader.reads.flush(reader.now)
+    assert [bool(call.sequence) for call in calls] == [True] * 4 + [False]
+    assert reader.reads.deadline() == reader.now + MISS_HOLD_S
+    if cause == "responses":
+        reader.reads._on_response(ENDPOINTS[0], [calls[0].sequence], [Entry(1)], reader.now)
+    elif cause == "deadline":
+        reader.now += MISS_HOLD_S
+    else:
+        for _ in range(7 if cause == "batch" else 1):
+            reader.read("good", may_wait=cause == "batch")
+    reader.reads.flush(reader.now)
+    assert calls[-1].sequence and reader.reads.deadline() > reader.now + MISS_HOLD_S
 
 
 def test_writes_to_a_failed_store_do_not_hold_back_others():
