@@ -118,6 +118,8 @@ class Call(msgspec.Struct, eq=False):
     `name` is that of a local copy. Once cancelled, it never completes."""
     is_direct_write: ClassVar[bool] = False
     """A thread may send it itself. Its plugin is a `DirectWriter`."""
+    batch_min: ClassVar[int] = 0
+    """Fewer calls of this kind are not worth a flush before the end of the turn."""
 
 
 class Lane(msgspec.Struct, eq=False):

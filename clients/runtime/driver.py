@@ -190,7 +190,7 @@ class Driver:
         self._batched += 1
         if call.future is not None and call.done is None:
             self._in_flight += 1
-        if self._batched >= self._batch_limit:
+        if self._batched >= self._batch_limit and self._batched >= call.batch_min:
             self._send()
         elif not self._flush_scheduled:
             self._flush_scheduled = True

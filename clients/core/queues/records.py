@@ -156,6 +156,7 @@ class PutRequest(QueueRequest, eq=False, kw_only=True):
     """
 
     is_direct_write = True
+    batch_min = 256  # a row costs the nodes far less than an entry
 
     rows: tuple[Row, ...]
     size: int = 0

@@ -99,6 +99,17 @@ def test_each_settlement_has_its_own_outcome(run):
     run(test)
 
 
+def test_the_puts_of_a_turn_share_an_operation_and_end_alone(run):
+    async def test(queue):
+        await queue.configure(max_length=198)
+        tasks = [asyncio.create_task(queue.put(b"")) for _ in range(200)]
+        results = await asyncio.gather(*tasks, return_exceptions=True)
+        assert int(results[197]) - int(results[0]) == 197
+        assert [type(one) for one in results[198:]] == [coterie.Full] * 2
+
+    run(test)
+
+
 def test_more_tasks_than_an_operation_holds(run):
     async def test(queue):
         tasks = await waiting(queue.messages(), 1_100)
