@@ -77,7 +77,9 @@ def test_a_task_gets_no_message_that_was_chosen_before_a_freeze(run, monkeypatch
         times = iter([float("inf")])
         monkeypatch.setattr("coterie.clients.queues.inbox.now", lambda: next(times, 0.0))
         await queue.put(b"a")
-        assert (await anext(queue.messages())).deliveries == 1
+        message = await anext(queue.messages())
+        assert message.deliveries == 1
+        await message.ack()  # its start is committed by then
         assert (await queue.stats())["delivered"] == 2
 
     run(test)
