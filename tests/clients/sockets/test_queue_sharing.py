@@ -36,6 +36,8 @@ def test_tasks_are_served_in_order_and_cancelled_alone(run):
         stream = messages._subscription.stream
         assert len(stream.receivers) == 1
         tasks.pop(1).cancel()
+        await asyncio.sleep(0)
+        assert stream.wanted == 4
         await queue.put_many([b"a", b"b"])
         assert [(await task).body for task in tasks[:2]] == [b"a", b"b"]
         assert stream.wanted == 2
