@@ -22,6 +22,9 @@ LINGER_S = 2.0
 UNSENT_BYTES_MAX = 128 * 1024 * 1024
 """Beyond this much of unsent responses, the connections that have waited longest are reset."""
 
+PART_BYTES = 256 << 10
+"""A TLS transport takes one write of any size without reporting a backlog, so we write in parts."""
+
 LINE_BYTES_MAX = 4_096
 FIELD_BYTES_MAX = 8_190
 FIELDS_MAX = 64
@@ -41,13 +44,31 @@ Failed = Callable[[int, str], web.StreamResponse]
 class Connection(web.RequestHandler):
     """A connection that reports HTTP parse errors in the gateway's JSON error format."""
 
-    __slots__ = ("_failed", "_listener", "_refusal_cause")
+    __slots__ = ("_failed", "_listener", "_refusal_cause", "_sending_bytes", "_writable")
 
     def __init__(self, listener: Listener, failed: Failed, **settings: Any) -> None:
         super().__init__(listener, **settings)
         self._failed = failed
         self._listener = listener
         self._refusal_cause = ""
+        self._sending_bytes = 0
+        self._writable = asyncio.Event()
+        self._writable.set()
+
+    @property
+    def unsent_bytes(self) -> int:
+        buffered = self.transport.get_write_buffer_size() if self.transport else 0
+        return self._sending_bytes + buffered
+
+    async def send(self, data: bytes) -> None:
+        """Write as fast as the client reads. A disconnect cancels a caller that waits."""
+        self._sending_bytes = len(data)
+        for start in range(0, len(data), PART_BYTES):
+            if self.transport is None or self.transport.is_closing():
+                raise ConnectionResetError("the client has disconnected")
+            self.transport.write(data[start : start + PART_BYTES])
+            await self._writable.wait()
+        self._sending_bytes = 0
 
     def refuse(self, cause: str) -> None:
         self._refusal_cause = cause
@@ -63,10 +84,12 @@ class Connection(web.RequestHandler):
 
     def pause_writing(self) -> None:
         super().pause_writing()
+        self._writable.clear()
         self._listener.on_write_paused(self)
 
     def resume_writing(self) -> None:
         self._listener.on_write_resumed(self)
+        self._writable.set()
         super().resume_writing()
 
     def handle_error(
@@ -94,7 +117,7 @@ class Listener(web.Server):
         self._limit = limit
         self._all: set[web.RequestHandler] = set()
         self._idle: OrderedDict[web.RequestHandler, None] = OrderedDict()
-        self._unsent: dict[web.RequestHandler, asyncio.Transport] = {}
+        self._unsent: dict[web.RequestHandler, tuple[Connection, asyncio.Transport]] = {}
         self.evicted = self.refused = 0
 
     def __call__(self) -> web.RequestHandler:
@@ -154,13 +177,13 @@ class Listener(web.Server):
         longest.force_close()
         return True
 
-    def on_write_paused(self, handler: web.RequestHandler) -> None:
+    def on_write_paused(self, handler: Connection) -> None:
         if handler.transport is not None:
-            self._unsent[handler] = handler.transport
-        total = sum(transport.get_write_buffer_size() for transport in self._unsent.values())
+            self._unsent[handler] = handler, handler.transport
+        total = sum(connection.unsent_bytes for connection, _ in self._unsent.values())
         while total > UNSENT_BYTES_MAX and len(self._unsent) > 1:
-            longest, transport = next(iter(self._unsent.items()))
-            total -= transport.get_write_buffer_size()
+            longest, transport = next(iter(self._unsent.values()))
+            total -= longest.unsent_bytes
             self._forget(longest)
             self.evicted += 1
             transport.abort()

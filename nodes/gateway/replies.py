@@ -16,8 +16,13 @@ from http import HTTPStatus
 
 from aiohttp import HttpVersion, HttpVersion11, web
 
+from .connections import Connection
+
 DELIVERY_S = 10.0
 """Timeout for writing a response that has a `confirm` callback."""
+
+SMALL_BYTES = 32 << 10
+"""An empty write buffer takes such a response without a wait."""
 
 HEADERS = {
     "Content-Type": "application/json",
@@ -61,11 +66,15 @@ class Reply(web.StreamResponse):
         try:
             if transport is None or transport.is_closing():
                 raise ConnectionResetError("the client has disconnected")
-            transport.write(self._encode(request))
-            if transport.get_write_buffer_size():
+            data = self._encode(request)
+            if len(data) <= SMALL_BYTES and not transport.get_write_buffer_size():
+                transport.write(data)
+            else:
+                connection = transport.get_protocol()
+                assert isinstance(connection, Connection)
                 try:
                     async with asyncio.timeout(DELIVERY_S if confirm else None):
-                        await request.writer.drain()
+                        await connection.send(data)
                 except TimeoutError:
                     transport.abort()
                     raise ConnectionResetError("the client does not read") from None

@@ -3,9 +3,7 @@
 import asyncio
 import json
 import re
-import shutil
 import ssl
-import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from http.client import HTTPException, HTTPSConnection
@@ -23,7 +21,7 @@ from coterie.nodes.gateway.certificate import Certificate
 from coterie.nodes.gateway.server import Gateway, GatewayOptions
 
 from support.clusters import new_cluster
-from support.fixtures import secure_cluster  # noqa: F401
+from support.fixtures import certificate_files, secure_cluster  # noqa: F401
 from support.http_client import http_request
 from support.ports import free_base
 from support.processes import until
@@ -347,18 +345,6 @@ def test_user_commands_are_audited_without_secrets(cluster, tmp_path):
     assert run(cluster, "snapshot", "save", out).exit_code == 0
     stored = logs.encode() + out.read_bytes()
     assert not any(s.encode() in stored for s in (user.token, session, keys.load(user.key).secret))
-
-
-@pytest.fixture
-def tls(tmp_path):
-    if shutil.which("openssl") is None:
-        pytest.skip("needs openssl")
-    command = (
-        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test "
-        "-addext subjectAltName=IP:127.0.0.1 -out cert -keyout key"
-    )
-    subprocess.run(command.split(), cwd=tmp_path, check=True, capture_output=True)
-    return {f"COTERIE_HTTP_TLS_{name.upper()}": str(tmp_path / name) for name in ("cert", "key")}
 
 
 def test_a_restored_cluster_knows_the_token_and_serves_https(cluster, tmp_path, tls):
