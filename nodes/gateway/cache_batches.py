@@ -22,9 +22,13 @@ from .cluster import Cluster
 from .dashboard.queries import NAME, Affected, name_in_query
 from .errors import HttpError
 from .idempotency import IdempotencyCache
+from .pacing import BULK_IN_FLIGHT_BYTES, BulkWindow
 from .routing import Request, Response, route
 
 READ_BYTES_MAX = 4 << 20
+READS_AT_ONCE = 16
+WRITE_BYTES = 2 << 10
+"""What the write of one key counts for in its window. Each is a call, however short its row."""
 
 Key = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
 Ttl = Annotated[float, msgspec.Meta(gt=0, le=TTL_MAX_S)]
@@ -77,8 +81,20 @@ class KeyIncremented(msgspec.Struct):
     value: int
 
 
+class BatchWindows:
+    """Bounds a node's batches in progress. A small body can ask for much work, which would stall
+    the node's loop and the requests for single keys."""
+
+    def __init__(self) -> None:
+        self.reads = BulkWindow(READS_AT_ONCE * READ_BYTES_MAX)
+        self.writes = BulkWindow(BULK_IN_FLIGHT_BYTES)
+
+
 class CacheBatchRoutes:
-    def __init__(self, cluster: Cluster, idempotency: IdempotencyCache) -> None:
+    def __init__(
+        self, cluster: Cluster, idempotency: IdempotencyCache, windows: BatchWindows
+    ) -> None:
+        self._windows = windows
         self._cluster = cluster
         self._idempotency = idempotency
 
@@ -86,7 +102,8 @@ class CacheBatchRoutes:
     async def get(self, request: Request) -> Response:
         """Read many keys, with up to 4 MiB of values."""
         name, keys = name_in_query(request), _keys(request)
-        found = await self._read(name, keys)
+        async with self._windows.reads.room(READ_BYTES_MAX):
+            found = await self._read(name, keys)
         return Response(StoredEntries([_stored(k, found[k]) for k in keys if found[k].version]))
 
     async def _read(self, name: str, keys: list[str]) -> dict[str, Entry]:
@@ -113,7 +130,11 @@ class CacheBatchRoutes:
         entries = request.json(SetBody).entries
         convert_rows("entries[{}].key", [new.key for new in entries], check_name)
         rows = convert_rows("entries[{}]", entries, partial(_set, cache.name))
-        write = partial(_write, cache, rows)
+
+        async def write() -> Response:
+            async with self._windows.writes.room(len(rows) * WRITE_BYTES):
+                return await _write(cache, rows)
+
         return await self._idempotency.once_shielded(request, f"set {cache.name}", write)
 
     @route("POST /api/cache/delete", Affected, NAME, body=KeysBody, is_batch=True)
@@ -122,7 +143,8 @@ class CacheBatchRoutes:
         cache, keys = self._cluster.cache(name_in_query(request)), _keys(request)
 
         async def delete() -> Response:
-            return Response(Affected(await cache.delete_many(keys)))
+            async with self._windows.writes.room(len(keys) * WRITE_BYTES):
+                return Response(Affected(await cache.delete_many(keys)))
 
         return await self._idempotency.once_shielded(request, f"delete {cache.name}", delete)
 

@@ -31,7 +31,7 @@ from ..descriptors import with_descriptors
 from ..engine.engine import Engine
 from .about import VERSION, About
 from .acceptor import Acceptor
-from .cache_batches import CacheBatchRoutes
+from .cache_batches import BatchWindows, CacheBatchRoutes
 from .caches import CacheRoutes
 from .certificate import Certificate
 from .cluster import Cluster
@@ -137,6 +137,7 @@ class Gateway:
         self._caches = Shared(lambda: read_caches(self._cluster))
         self._idempotency = IdempotencyCache()  # outlives the users' clients
         self._pacer = Pacer()
+        self._batch_windows = BatchWindows()
         self._streams = asyncio.Semaphore(STREAMS_MAX)
         proxied = self._routes_through(self._cluster, options.token)
         self._proxied = {route.path for route in proxied}
@@ -176,7 +177,7 @@ class Gateway:
             QueueBatchRoutes(cluster, self._idempotency),
             TopicRoutes(cluster, self._idempotency, self._streams, self._pacer),
             CacheRoutes(cluster),
-            CacheBatchRoutes(cluster, self._idempotency),
+            CacheBatchRoutes(cluster, self._idempotency, self._batch_windows),
             PluginRoutes(cluster, self._idempotency, self._plugins),
             LockViews(cluster, self._replica),
             QueueViews(cluster, self._queues, self._idempotency),
