@@ -84,7 +84,6 @@ def _hold_back(group: Group) -> None:
     commit, log = group.commit, group.log
     # A follower that is catching up is not held back.
     peers = [peer for peer in _chosen(group) if peer.next > commit and peer.state is REPLICATE]
-    del peers[(group.voters - 1) // 2 :]
     if not peers or not _is_established(group):
         return
     current = [peer for peer in group.voting_peers if peer.match >= commit and peer not in peers]

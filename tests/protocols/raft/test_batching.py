@@ -219,3 +219,14 @@ def test_a_single_voter_awaits_its_disk():
     cluster.autosync = False
     write(cluster, "a")
     assert cluster.nodes["n1"].awaits_disk()
+
+
+def test_no_group_relies_on_a_node_that_lost_its_race():
+    """Groups with other replicas may have made standbys of all followers of this one."""
+    cluster = busy()
+    assert write(cluster, "a") == ["n2"]
+    cluster.beat("n1")
+    cluster.settle()
+    group = cluster.group("n1")
+    group.peers["n2"].link.begin_standby(group.turn.beat + STANDBY_BEATS, SETTINGS.hedge_s)
+    assert write(cluster, "b") == ["n2", "n3"]
