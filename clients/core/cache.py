@@ -38,7 +38,7 @@ from .near_writes import PLUGIN as PLUGIN
 from .near_writes import FlushRequest, NearWrites
 from .near_writes import WriteRequest as WriteRequest
 from .near_writes import partition_key as partition_key
-from .pacing import BUSY_CALLS
+from .pacing import BUSY_CALLS, GATHER_CALLS, GATHER_S
 from .plugin import ClientPlugin, Environment
 from .policy import RETRIED_BY_CACHER
 from .reads import NodeReads, ReadRequest
@@ -82,6 +82,9 @@ class CacheClientPlugin(ClientPlugin):
         """By the settings that the program gave, what this cluster made of them."""
         self._busy = False
         """Many calls were pending at the last flush."""
+        self.gather_calls = GATHER_CALLS
+        self._gathers = False
+        """So many that it pays to trade latency and hits for larger batches."""
         self._lrus: dict[str, LruCache] = {}
         self._renewals: dict[int, RenewLeases] = {}
         """By sequence number."""
@@ -163,7 +166,7 @@ class CacheClientPlugin(ClientPlugin):
                 self._read_near(call, call.name, now)
         elif isinstance(call, WriteRequest):
             assert self._writes is not None
-            self._writes.submit(call, now, self._busy)
+            self._writes.submit(call, now, self._busy, self._gathers)
         elif self._writes is None:
             self._core.complete(call, None)
         else:
@@ -182,12 +185,13 @@ class CacheClientPlugin(ClientPlugin):
         if name in cacher.dirty.pending:
             self._writes.wait(name, call)
             return
-        if self._busy and call.may_bypass and not lru.admits(name, len(cacher.flights)):
+        may_bypass = self._busy and call.may_bypass
+        if may_bypass and not lru.admits(name, len(cacher.flights), self._gathers):
             home, query = self._reads.homes.route(name[0], name[1], call.bounded)
             if home:
                 cacher.counts[COLD] += 1
                 call.name, call.home, call.operation = None, home, query
-                self._reads.submit(call, now, may_wait=True)
+                self._reads.submit(call, now, may_wait=self._gathers)
                 return
             self._reads.homes.search(now)
         cacher.read(name, call, now, bounded=call.bounded)
@@ -261,9 +265,11 @@ class CacheClientPlugin(ClientPlugin):
             return
         assert self._writes is not None
         reading = self._reads.pending() + len(cacher.flights)
-        self._writes.send(now, reading=reading)
         pacer = self._writes.pacer
-        self._busy = reading + len(pacer.held) + len(pacer.in_flight) >= BUSY_CALLS
+        calls = reading + len(pacer.held) + len(pacer.in_flight)
+        self._busy = calls >= BUSY_CALLS
+        self._gathers = calls >= self.gather_calls and not self._has_stalled_read(cacher, now)
+        self._writes.send(now, reading=reading if self._gathers else 0)
         for group, line_requests in cacher.flush(now):
             if not line_requests.fetches and not line_requests.renew:
                 self._core.send_oneway(group, PLUGIN, NearRequest(line_requests))
@@ -281,6 +287,13 @@ class CacheClientPlugin(ClientPlugin):
             self._core.query_node(endpoint, PLUGIN, [sequence], [renewal])
         if cacher.flights and not self._core.partitions:
             self._core.keepalive_soon(1)  # makes the core discover the partition count
+
+    def _has_stalled_read(self, cacher: Cacher, now: float) -> bool:
+        """A read may wait a second for a dead holder, which must not delay every batch."""
+        flight = next(iter(cacher.flights.values()), None)
+        if flight and (not flight.waiters or flight.waiters[0].arrived_at + GATHER_S <= now):
+            return True
+        return self._reads.oldest_at() + GATHER_S <= now
 
     def deadline(self) -> float | None:
         if self.cacher is None or self._writes is None:

@@ -93,7 +93,7 @@ class NearWrites:
         self._leaving: list[GroupId] = []
         core.given_up_handlers.append(self._disown)
 
-    def submit(self, call: WriteRequest, now: float, busy: bool) -> None:
+    def submit(self, call: WriteRequest, now: float, busy: bool, gathers: bool) -> None:
         """Accept a write. If the client is `busy`, the value of a cold key is not cached."""
         cacher, name = self._cacher, call.name
         operation: Any = call.operation
@@ -111,7 +111,8 @@ class NearWrites:
             call.waited = True
             self.wait(name, call)
             return
-        cached = not busy or lru.admits(name, len(cacher.flights))
+        # An owned line saves whole commits, so it is worth an eviction sooner.
+        cached = not busy or lru.admits(name, len(cacher.flights), gathers and not call.own)
         if cached and call.own:
             number, capacity = cacher.begin_write(name, now), cacher.lines.capacity()
             operation = WriteBack(*name, operation.value, operation.ttl_us, number, capacity)

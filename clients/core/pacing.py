@@ -15,6 +15,9 @@ from .records import Call
 BUSY_CALLS = 4
 """A client with fewer calls in flight holds nothing back."""
 
+GATHER_CALLS = 24
+"""A client with fewer calls cannot fill a large batch, so none of them waits for a read."""
+
 HOLD_S = 0.02
 """How long a batch waits for the writes in flight."""
 
@@ -53,7 +56,7 @@ class Pacer:
         return self._sent_at + (HOLD_S if self.in_flight else GATHER_S)
 
     def take(self, now: float, force: bool = False, reading: int = 0) -> list[Call]:
-        """Return the calls to send now. `reading` is the number of reads in flight."""
+        """Return the calls to send now. `reading` is the number of reads to wait for."""
         if not self.held:
             return []
         if now >= self._sent_at + HOLD_S:

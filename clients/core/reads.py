@@ -125,6 +125,10 @@ class NodeReads:
     def pending(self) -> int:
         return len(self._open) + self._unsent
 
+    def oldest_at(self) -> float:
+        """When the oldest read in flight was submitted."""
+        return next(iter(self._open.values())).submitted_at if self._open else NEVER
+
     def endpoint_for(self, call: ReadRequest) -> str | None:
         if call.home:
             return call.home

@@ -24,7 +24,7 @@ SAMPLE_EVERY = 100
 SAMPLES_MAX = 16
 
 BYPASSES = 3
-"""How often `admits` turns a name down. A fetch costs several times as much as a plain read."""
+"""How often a strict `admits` refuses a name. A fetch costs as much as several batched reads."""
 
 COUNT_STEP = 10_000
 
@@ -284,12 +284,17 @@ class LruCache:
         self._release(name, line)
         self._remember(name, cause)
 
-    def admits(self, name: Name, fetching: int) -> bool:
-        """Whether a line is worth an eviction: there is room, its name keeps coming up, or it was
-        dropped while it still had its place. Lines that are on their way count as cached."""
+    def admits(self, name: Name, fetching: int, strict: bool = True) -> bool:
+        """Whether a line is worth an eviction: there is room, or its name came up recently.
+
+        If `strict`, the name must keep coming up, unless its line was dropped while it still had
+        its place. Lines that are on their way count as cached.
+        """
         if len(self.lines) + len(self.writing) + fetching < self.capacity or name in self.lines:
             return True
         count = self._bypasses.pop(name, 0)
+        if not strict and (count or name in self._miss_causes):
+            return True
         if count >= BYPASSES or self._miss_causes.get(name, CAPACITY) != CAPACITY:
             return True
         self._bypasses[name] = count + 1

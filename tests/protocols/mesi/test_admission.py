@@ -25,3 +25,8 @@ def test_an_invalidated_line_returns_at_once():
     lru = put(LruCache(2, float), "ab")
     lru.drop(("c", "a"), COHERENCE)
     assert put(lru, "c").admits(("c", "a"), 0)
+
+
+def test_a_lenient_cache_admits_a_name_at_its_second_use():
+    lru = put(LruCache(2, float), "abc")
+    assert [lru.admits(("c", key), 0, strict=False) for key in "xxa"] == [False, True, True]

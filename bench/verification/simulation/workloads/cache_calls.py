@@ -38,6 +38,8 @@ def add_cache_plugin(client: SimulatedClient, source: random.Random) -> CacheCli
     own_source = random.Random(source.getrandbits(62))
     endpoints = list(client.endpoints)
     plugin = CacheClientPlugin(client.core, client.now, endpoints, own_source, client.timeout_s)
+    if client.core.client % 2:
+        plugin.gather_calls = 4  # Simulated clients have few calls in flight.
     client.core.add_plugin(plugin)
     return plugin
 
