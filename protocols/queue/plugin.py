@@ -41,7 +41,7 @@ from .backlog.reader import BodyReader
 from .backlog.spilling import Proposal, SpillSettings
 from .delivery.consumers import CONSUMER_TTL_S
 from .delivery.dispatcher import Dispatcher, LeaseProposal
-from .delivery.takes import TakeProposal, admit_takes
+from .delivery.takes import TakeProposal
 from .messages import (
     ACK,
     ATTENDED,
@@ -243,8 +243,8 @@ class QueuePlugin(ValidatingPlugin):
     def _submit(self, request: Request, command: Command, token: Any) -> None:
         dispatcher = self._dispatchers.get(request.group)
         if dispatcher is not None and Take in map(type, command.operations):
-            admit_takes(dispatcher, command)
             token = TakeProposal(dispatcher, command, token)
+            token.admit()
         if self._puts:
             token = _Admitted(token, self._puts)
             self._puts = []
@@ -259,6 +259,7 @@ class QueuePlugin(ValidatingPlugin):
         elif type(token) is Proposal:
             token.done(True)
         elif type(token) is TakeProposal:
+            token.unreserve()
             super().on_applied(
                 group, token.token, token.with_deliveries(self._table(group), results)
             )
@@ -275,6 +276,7 @@ class QueuePlugin(ValidatingPlugin):
         elif type(token) is Proposal:
             token.done(False)
         elif type(token) is TakeProposal:
+            token.unreserve()
             super().on_failed(group, token.token, failure)
         else:
             super().on_failed(group, token, failure)

@@ -75,6 +75,8 @@ class Dispatcher:
         """Queues to check at the end of the turn."""
         self.incoming: dict[str, int] = {}
         """By queue: messages proposed in this turn."""
+        self.taking = 0
+        """About how many messages the takes in flight will lease."""
         self._expected: dict[str, int] = {}
         """By queue: how the proposals in flight will change the number of available messages."""
         self._proposed: dict[Key, int] = {}
@@ -92,13 +94,18 @@ class Dispatcher:
     def consumers(self, name: str) -> int:
         return len(self.registry.queues.get(name, ())) + self.parked.count(name)
 
-    def may_take(self, name: str) -> bool:
-        """Whether a `Take` would overtake no waiting consumer, and need no body from disk."""
+    def reserve_take(self, name: str, count: int) -> int:
+        """Add a `Take` to `taking` and return its part. Return 0 if it would overtake a waiting
+        consumer, need a body from disk, or make its entry slow to apply."""
         queue = self._table().queues.get(name)
         if queue is None or queue.store.usage.sealed or not self.ready:
-            return False
+            return 0
         waiting = self.parked.count(name) or self.registry.count_waiting(name, 1, self._port.now())
-        return not waiting
+        if waiting or self.taking >= DISPATCH_MAX:
+            return 0
+        count = min(count, max(1, self._supply(queue)))
+        self.taking += count
+        return count
 
     def takeable(self, queue: Queue) -> int | None:
         """See `Delivered`. If nothing is left, the other consumers are probably waiting."""

@@ -3,6 +3,8 @@
 import pytest
 
 from coterie.protocols.errors import Code
+from coterie.protocols.plugin import Failure
+from coterie.protocols.queue.delivery.dispatcher import DISPATCH_MAX
 from coterie.protocols.queue.messages import (
     BEGIN,
     NACK,
@@ -120,3 +122,31 @@ def test_many_starts_still_wait_for_the_next_request(env):
     env.send(TAKE)
     env.turn()
     assert env.kinds() == ["Settle", "Take"]
+
+
+def test_one_entry_leases_no_more_to_takes_than_to_streams(env):
+    env.request(put(*[b"a"] * 8000))
+    for client in range(10, 18):
+        env.send(Take("q", 1, 1000), client=client)
+    env.turn()
+    assert DISPATCH_MAX <= len(env.table.queues["q"].store.leased) < DISPATCH_MAX + 1000
+    env.port.responses.clear()
+    assert env.request(TAKE)[0].deliveries
+
+
+def test_takes_that_fail_leave_room_for_others(env, monkeypatch):
+    def refuse(group, command, token):
+        env.plugin.on_failed(group, token, Failure(Code.BUSY))
+
+    env.request(put(*[b"a"] * 1000))
+    with monkeypatch.context() as patch:
+        patch.setattr(env.port, "propose", refuse)
+        env.request(*[Take("q", number, 1000) for number in range(5)])
+    assert env.request(TAKE)[0].deliveries
+
+
+def test_the_bodies_in_one_response_are_bounded(env):
+    for _ in range(6):
+        env.request(put(bytes(1 << 20)))
+    results = env.request(*[Take("q", number, 1) for number in range(6)])
+    assert [(one.count, len(one.deliveries)) for one in results] == [(1, 1)] * 4 + [(1, 0)] * 2
