@@ -257,7 +257,8 @@ class Receivers:
         stream = receiver.stream
         del stream.confirming[receiver]
         self._streams.mark_changed(stream)
-        self._begin(stream, leases, now)
+        if not receiver.confirms:  # an extension could cut short one by the message's worker
+            self._begin(stream, leases, now)
         self.resolve(receiver, leases)
 
     def requeue(self, receiver: Receiver) -> None:

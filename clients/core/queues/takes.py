@@ -15,6 +15,7 @@ from ....protocols.queue.messages import Take, Taken
 from ....protocols.versions import CLUSTER
 from ..records import Call
 from .automatic import AutomaticSettlements
+from .leases import FRESH_FRACTION
 from .receivers import Receivers
 from .records import Lease, QueueState, Receiver, Stream, leases_of
 from .registry import QueueRegistry
@@ -78,7 +79,7 @@ class Takes:
         queue.takes -= 1
         result: Any = call.result
         leases = taken_leases(queue, result, call.submitted_at)
-        if leases and not receiver.completed and now < leases[0].certain_until:
+        if leases and not receiver.completed and now < _usable_until(receiver, leases[0]):
             self._receivers.on_committed(receiver, leases, now)
             return
         for lease in leases:
@@ -94,6 +95,12 @@ class Takes:
                 self._registry.deadlines.set(receiver, now)
             else:
                 self._receivers.ask(receiver)
+
+
+def _usable_until(receiver: Receiver, lease: Lease) -> float:
+    """This client does not extend a lease that it passes on, so that must be nearly whole."""
+    needed_s = FRESH_FRACTION * lease.delivery.left_us / 1e6 if receiver.confirms else 0.0
+    return min(lease.certain_until, lease.expires_at - needed_s)
 
 
 def taken_leases(queue: QueueState, result: object, sent_at: float) -> list[Lease]:

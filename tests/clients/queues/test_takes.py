@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from coterie.clients.core.queues.receivers import EMPTY
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Failure
-from coterie.protocols.queue.messages import ACK, Take, Taken
+from coterie.protocols.queue.messages import ACK, Delivery, Take, Taken
 from coterie.protocols.versions import CLUSTER
 
 from support.queue_harness import QueueClient, QueueCluster, bodies
@@ -112,3 +112,22 @@ def test_a_response_that_may_be_older_than_its_lease_is_not_used(user):
 def test_a_leader_of_unknown_version_gets_credit(user):
     user.core.nodes.supported = {}
     assert bodies(user.get("jobs")) == [b"a"] and Take not in user.cluster.seen
+
+
+def test_a_message_that_is_passed_on_late_has_a_new_lease(user):
+    receiver = unanswered(user, confirms=True)
+    (taken,) = user.cluster.table("jobs").queues["jobs"].store.leased.values()
+    user.now += 4
+    user.pass_time(3)
+    delivery = receiver.result[0].delivery
+    assert delivery.token > taken.token and delivery.deliveries == 1
+
+
+def test_a_lease_that_is_passed_on_is_not_extended(user):
+    """That could cut short the extension that its worker requests."""
+    receiver = unanswered(user, confirms=True)
+    (one,) = user.cluster.table("jobs").queues["jobs"].store.leased.values()
+    delivery = Delivery(one.id, one.token, 1, b"a", (), 0, 26_000_000, True)
+    user.cluster.response = Taken(1, (delivery,))
+    user.pass_time(2)
+    assert bodies(receiver) == [b"a"] and set(user.cluster.seen) == {Take}
