@@ -8,6 +8,7 @@ also still receives all notifications and invalidations.
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import selectors
 from collections.abc import Sequence, Sized
@@ -33,6 +34,9 @@ from .threads import refuse_eventlet, uses_gevent
 PATIENCE_MS = 90
 """How long the caller waits before the loop takes over. Less than `RESPONSE_GRACE_S`, so that no
 deadline is missed, and not much less, because a busy node gets each late request twice."""
+
+LEAVE_S = 2 * PATIENCE_MS / 1000
+"""How long `close` waits for the caller. It never leaves if its own signal handler is closing."""
 
 WARM_UP = 16
 """Calls made through the loop first, so that a short-lived client opens no extra connections."""
@@ -185,6 +189,12 @@ class DirectPath:
             del self._user[0]
             if self._closed:
                 self.close()
+
+    async def until_unused(self) -> None:
+        """Wait for a call in progress to succeed or become `unfinished`. Runs on the loop."""
+        end = now() + LEAVE_S
+        while self._user and now() < end:  # noqa: ASYNC110 (another thread clears it)
+            await asyncio.sleep(0.002)
 
     def close(self) -> None:
         """Close the sockets, or leave that to the thread that is using them."""

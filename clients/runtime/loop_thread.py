@@ -348,6 +348,8 @@ class LoopThread:
 
     async def _close_driver(self) -> None:
         self._drain()  # what `submit_later` has left
+        await self._direct.until_unused()
+        self._adopt()  # so that the core releases what an unanswered write has acquired
         await self.driver.close(self._grace_s)
 
     def _post(self, step: Callable[..., None], *args: Any) -> None:

@@ -82,6 +82,41 @@ def test_a_write_in_flight_is_not_repeated_by_a_reopened_client(client, name, in
     assert cache[keys[-1]] == b"1"
 
 
+@pytest.mark.parametrize("kind", ["get", "put", "ack", "incr", "lock"])
+def test_closing_during_a_write_leaves_nothing_held(client, name, intercept, kind, monkeypatch):
+    monkeypatch.setattr(direct, "LEAVE_S", DEADLINE_S)
+    queue, thread, numbers = client.queue(name), client._thread, count()
+    queue.put_many([b""] * 20)
+    held = queue.get_many(20)
+    uses = {
+        "get": lambda: held.append(queue.get()),
+        "put": lambda: queue.put(b""),
+        "ack": lambda: held.pop().ack(),
+        "incr": lambda: client.cache(name).incr("n"),
+        "lock": lambda: client.lock(f"{name}/{next(numbers)}").acquire(),
+    }
+
+    def use():
+        thread._direct._skip = 1
+        queue.put(b"")
+        settle(client)
+        uses[kind]()
+
+    def close(frame):
+        sleep = thread._direct.selector.sleep
+        thread.stop()
+        until(lambda: thread._direct.selector.sleep is not sleep, "the loop begins to close")
+        return b""
+
+    core = client._driver.core
+    with pytest.raises(coterie.CoterieError, match="the client is closed"):
+        intercept(use, close)
+    client.close()
+    client.__enter__()
+    assert queue.stats()["leased"] == len(held) and not client.locks(name)
+    assert core.closed and not core._aborted
+
+
 def test_a_lone_caller_does_not_wake_the_loop(client, name, monkeypatch):
     cache, queue, posted, post = client.cache(name), client.queue(name), [], client._thread._post
     monkeypatch.setattr(client._thread, "_post", lambda *step: (posted.append(step), post(*step)))
