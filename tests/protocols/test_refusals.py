@@ -208,6 +208,8 @@ def is_refusal(operation, result):
         return not result.ids
     if type(result) is queue.Settled:
         return queue.DONE not in result.outcomes
+    if type(result) is queue.Taken:
+        return not result.count
     if type(result) is queue.Counted:
         return not result.found
     if type(operation) is queue.Configure:

@@ -6,6 +6,7 @@ from datetime import timedelta
 import pytest
 
 import coterie
+from coterie.protocols.lock.messages import Inspect
 
 NAMES = {"timeout", "ttl", "session_ttl", "delay", "lock_delay", "visibility", "seconds"}
 MINUTE, INSTANT = timedelta(minutes=1), timedelta(milliseconds=1)
@@ -45,6 +46,7 @@ def test_every_duration_may_be_a_timedelta(cluster):
     with cluster.client(session_ttl=MINUTE, timeout=MINUTE) as c:
         with call(c, "lock", name):
             assert not call(c.lock(name), "acquire", duration=INSTANT)
+            assert call(c, "call", "lock", Inspect(name), duration=timedelta(0)).locks[0].holders
         with pytest.raises(ValueError, match="non-negative"):
             c.lock(name).acquire(timeout=timedelta(seconds=-1))
         shared = c.lock(name, shared=True)
