@@ -15,7 +15,7 @@ _directory = tempfile.TemporaryDirectory()
 
 def on_startup(**_: object) -> None:
     package = Path(_directory.name, "coterie")
-    for name in ("bus", "clients", "nodes", "protocols"):
+    for name in ("bench", "bus", "clients", "nodes", "protocols"):
         shutil.copytree(ROOT / name, package / name)
     shutil.copy(ROOT / "__init__.py", package)
     sys.path.insert(0, _directory.name)
