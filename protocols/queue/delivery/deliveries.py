@@ -82,6 +82,7 @@ class DeliverySender:
     def close(self) -> None:
         """The term has ended: ignore the reads in flight."""
         self._on_resumed = None
+        self._takeable = lambda queue: None  # or the dispatcher would stay in a reference cycle
 
     def resend(self, queue: Queue, consumer: Consumer) -> None:
         """Resend every lease that the consumer has not confirmed."""
