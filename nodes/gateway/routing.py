@@ -178,7 +178,7 @@ class Router:
         self._routes = sorted(routes, key=lambda route: -route.path.count("/"))
         self._candidates: dict[tuple[str, str], list[Route]] = {}
         for one in self._routes:
-            # For HEAD, aiohttp leaves the body out.
+            # For HEAD, `Reply` leaves the body out.
             for method in ("GET", "HEAD") if one.method == "GET" else (one.method,):
                 self._candidates.setdefault((method, one.resource), []).append(one)
 
