@@ -40,6 +40,7 @@ nav:
       - plugins.md
       - cache-internals.md
       - queue-internals.md
+      - raft-internals.md
       - protocol.md
   - Reference:
       - api.md

@@ -178,7 +178,7 @@ PAGES = {
     "configuration.md": settings_table,
     "cache-internals.md": line_states,
     "queue-internals.md": message_life,
-    "../ARCHITECTURE.md": follower_states,
+    "raft-internals.md": follower_states,
 }
 
 

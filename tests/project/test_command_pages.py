@@ -27,7 +27,7 @@ def generator():
         "configuration.md",
         "cache-internals.md",
         "queue-internals.md",
-        "../ARCHITECTURE.md",
+        "raft-internals.md",
     ],
 )
 def test_a_generated_page_is_current(generator, page):
