@@ -518,6 +518,7 @@ class Queue:
     put_nowait = blocking(AsyncQueue.put_nowait)
     put_many = blocking(AsyncQueue.put_many)
     _put_row = blocking(AsyncQueue._put_row)
+    _get_stats = blocking(AsyncQueue._get_stats)
     join = blocking(AsyncQueue.join)
     _get = blocking(AsyncQueue.get)
     _get_many = blocking(AsyncQueue.get_many)
