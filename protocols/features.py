@@ -78,3 +78,5 @@ CHECKED_RESULTS = 6
 """A window stores a third-party result as a client would decode it, or else a failure."""
 TAKES = 6
 """A delivery tells its consumer whether a `Take` would get messages."""
+FAILURE_CAUSES = 6
+"""A message keeps the cause of its last failed delivery."""

@@ -11,11 +11,12 @@ import asyncio
 import inspect
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import closing
 from types import TracebackType
-from typing import Any
+from typing import Any, TypeAlias
 
-from ..arguments import Duration, check_integer, refuse_awaitable, wait_of
+from ..arguments import Duration, check_integer, check_seconds, refuse_awaitable, wait_of
 from ..callbacks import check_callback
 from ..core.queues.records import Receiver, Subscription, Unsubscribe
 from ..errors import CLOSED, CoterieError, Empty
@@ -27,8 +28,11 @@ from .acks import UnconfirmedAcks
 from .inbox import Inbox
 from .message import AsyncMessage, Message
 from .requests import make_receiver
+from .time_limit import CLEANUP_S, HandlerThread, TimeLimit
 
 CONCURRENCY_MAX = 10_000
+
+RetryDelay: TypeAlias = Duration | Sequence[Duration] | None
 
 
 class AsyncMessages:
@@ -148,8 +152,12 @@ class AsyncConsumer:
         messages: AsyncMessages,
         handler: Callable[[AsyncMessage], Any],
         concurrency: int,
+        time_limit: Duration | None = None,
+        retry_delay: RetryDelay = None,
     ) -> None:
         _check(concurrency)
+        self._limit = None if time_limit is None else TimeLimit(time_limit, concurrency)
+        self._retry_delays = _delays_of(retry_delay)
         check_callback("a handler", handler, "message", can_await=True)
         if (loop := running_loop()) is None:
             raise RuntimeError(
@@ -161,6 +169,8 @@ class AsyncConsumer:
         self._loop = loop
         self._error: BaseException | None = None
         self._is_stopped = False
+        self._unfinished: set[AsyncMessage] = set()
+        """With a time limit: the messages whose handlers have not returned."""
         self._tasks = [loop.create_task(self._work()) for _ in range(concurrency)]
         for task in self._tasks:
             task.add_done_callback(self._on_worker_done)
@@ -219,12 +229,13 @@ class AsyncConsumer:
     async def _take(self) -> None:
         """Run each job in a task of its own, so that cancelling that task, even after the job,
         reaches neither the worker nor another job."""
-        worker = asyncio.current_task()
+        worker, limit = asyncio.current_task(), self._limit
         assert worker is not None
         async for message in self._messages:
-            message._worker = worker
+            message._worker, message._retry_delays = worker, self._retry_delays
             try:
-                failure = await self._loop.create_task(self._handle(message))
+                job = self._loop.create_task(self._handle(message))
+                failure = await (job if limit is None else self._supervise(job, message, limit))
             except BaseException as error:  # The job may not have begun.
                 await message.__aexit__(type(error), error, error.__traceback__)
                 if not isinstance(error, Exception | asyncio.CancelledError):
@@ -236,6 +247,30 @@ class AsyncConsumer:
                 self._report(f"a handler of {message!r} failed", failure)
             if worker.cancelling():  # The handler has swallowed the cancellation.
                 raise asyncio.CancelledError
+            if limit is not None:
+                limit.check_abandoned()
+
+    async def _supervise(
+        self, job: asyncio.Task[BaseException | None], message: AsyncMessage, limit: TimeLimit
+    ) -> BaseException | None:
+        """Await a job until its time limit. The time that it takes to settle does not count."""
+        self._unfinished.add(message)
+        try:
+            await asyncio.wait([job], timeout=limit.seconds)
+            if job.done() or message not in self._unfinished:
+                return await job
+            error = limit.error()
+            job.cancel()
+            await message._fail_overdue(error)
+            return error
+        finally:
+            self._unfinished.discard(message)
+            if not job.done():
+                if not job.cancelling():  # The worker itself was cancelled.
+                    job.cancel()
+                limit.abandoned.add(job)
+                job.add_done_callback(limit.abandoned.discard)
+                await asyncio.wait([job], timeout=CLEANUP_S)
 
     async def _handle(self, message: AsyncMessage) -> BaseException | None:
         """Return the handler's error. A task that raised SystemExit would stop the loop.
@@ -254,6 +289,9 @@ class AsyncConsumer:
                 except Exception as error:
                     failure = error
                     raise
+                finally:
+                    if self._unfinished:
+                        self._unfinished.discard(message)
                 if isinstance(caller, asyncio.Task) and caller.cancelling():
                     await asyncio.sleep(0)  # raises a cancellation that is still pending
                 if not message._lease.receipt.settled:
@@ -292,8 +330,12 @@ class Consumer:
         messages: AsyncMessages,
         handler: Callable[[Message], Any],
         concurrency: int,
+        time_limit: Duration | None = None,
+        retry_delay: RetryDelay = None,
     ) -> None:
         _check(concurrency)
+        self._limit = None if time_limit is None else TimeLimit(time_limit, concurrency)
+        self._retry_delays = _delays_of(retry_delay)
         check_callback("a handler", handler, "message", can_await=False)
         messages._check_open()
         self.handler = handler
@@ -322,13 +364,17 @@ class Consumer:
     def join(self) -> None:
         """Wait until the consumer has stopped, its handlers have finished and their acks are
         confirmed. Raises the error that ended it, or RuntimeError if called from a handler."""
-        if threading.current_thread() in self._threads:
+        if self._is_own_thread():
             raise RuntimeError("a handler cannot wait for itself; let another thread join")
         if os.getpid() != self._pid:
             return  # the workers stayed in the parent
         self._wait()
         if self._error is not None:
             raise self._error
+
+    def _is_own_thread(self) -> bool:
+        message = self._messages._inbox.handled_message()
+        return (message._worker if message else threading.current_thread()) in self._threads
 
     def _wait(self) -> None:
         before_close = self._messages._inbox.channel.driver.before_close
@@ -344,7 +390,7 @@ class Consumer:
 
     def _finish(self) -> None:
         self.stop()
-        if threading.current_thread() not in self._threads:
+        if not self._is_own_thread():
             self._wait()
 
     def __enter__(self) -> Consumer:
@@ -366,7 +412,10 @@ class Consumer:
     def _run(self, ended: threading.Event) -> None:
         messages = Messages(self._messages)
         try:
-            self._work(messages)
+            if self._limit is None:
+                self._work(messages, None)
+            else:
+                self._work_within(messages, self._limit)
         except BaseException as error:
             self.stop()
             if self._error is None:
@@ -378,20 +427,33 @@ class Consumer:
             finally:
                 ended.set()
 
-    def _work(self, messages: Messages) -> None:
+    def _work_within(self, messages: Messages, limit: TimeLimit) -> None:
+        while True:
+            with closing(HandlerThread(limit)) as thread:
+                self._work(messages, thread)
+            if not thread.is_abandoned:
+                return
+            limit.check_abandoned()
+
+    def _work(self, messages: Messages, thread: HandlerThread | None) -> None:
         worker = threading.current_thread()
         for message in messages:
-            message._worker = worker
+            message._worker, message._retry_delays = worker, self._retry_delays
             try:
-                self._process(message)
+                self._process(message, thread)
             except Exception as error:
                 report_in_thread(error)
+                if thread is not None and thread.is_abandoned:
+                    return
 
-    def _process(self, message: Message) -> None:
+    def _process(self, message: Message, thread: HandlerThread | None) -> None:
         """Run the handler as if inside `with message`."""
         _unguarded["__enter__"](message)
         try:
-            self._handle(message)
+            if thread is None:
+                self._handle(message)
+            else:
+                thread.run(self._handle, message)
             if not message._lease.receipt.settled:
                 _unguarded_ack(message, wait=False)
         except BaseException as error:
@@ -425,6 +487,16 @@ def _raise_or_note(failure: CoterieError, body_error: BaseException | None) -> N
         raise failure
     if body_error is not failure:
         body_error.add_note(f"{type(failure).__name__}: {failure}")
+
+
+def _delays_of(given: RetryDelay) -> list[float]:
+    if given is None:
+        return []
+    if isinstance(given, str | bytes) or not isinstance(given, Sequence):
+        return [check_seconds("retry_delay", given)]
+    if not given:
+        raise ValueError("retry_delay needs at least one delay; max_deliveries limits the retries")
+    return [check_seconds("retry_delay", delay) for delay in given]
 
 
 def _check(concurrency: int) -> None:

@@ -8,7 +8,18 @@ from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Any
 
-from ...protocols.queue.messages import ACK, EXTEND, NACK, REJECTED, RELEASE, UNATTENDED, Settlement
+from ...bus.signals import reraise_if_from_signal
+from ...protocols.queue.messages import (
+    ACK,
+    CAUSE_BYTES_MAX,
+    EXTEND,
+    NACK,
+    REJECTED,
+    RELEASE,
+    UNATTENDED,
+    Settlement,
+    clip,
+)
 from ..arguments import Duration, check_lease, check_seconds
 from ..codecs import Loads
 from ..core.queues.automatic import BATCH_ROWS
@@ -41,6 +52,7 @@ class BaseMessage:
         "_channel",
         "_lease",
         "_loads",
+        "_retry_delays",
         "_unacked",
         "_worker",
         "deliveries",
@@ -65,6 +77,7 @@ class BaseMessage:
         self._loads = loads
         self._worker: object = None
         """The consumer's thread or task, if the message was given to a handler."""
+        self._retry_delays: Sequence[float] = ()
         self.id: str = str(delivery.id)
         self.deliveries: int = delivery.deliveries
         self.token: int = delivery.token
@@ -197,6 +210,19 @@ class BaseMessage:
             return False
         return is_cancelled(error, self._worker) or is_exit_by_signal(error)
 
+    def _retry_delay_us(self) -> int:
+        retries = self.deliveries - 1
+        if delays := self._retry_delays:
+            return round(delays[min(retries, len(delays) - 1)] * 1e6)
+        return round(min(NACK_MAX_S, NACK_S * 2.0 ** min(16, retries)) * 1e6)
+
+    async def _fail_overdue(self, error: Exception) -> None:
+        """Nack a message whose task still runs. From now on, that task cannot settle it."""
+        with contextlib.suppress(CoterieError):  # it was settled, or the nack is being retried
+            request = self._request(NACK, self._retry_delay_us(), describe(error))
+            self._mark_settled()
+            await self._settle_alone(request, True)
+
     def _release_nowait(self) -> None:
         request = self._request(RELEASE)
         request.persistent = True
@@ -235,10 +261,15 @@ class AsyncMessage(BaseMessage):
         """
         await (self._settle(ACK) if wait else self._ack_in_background())
 
-    async def nack(self, delay: Duration = 0.0) -> None:
-        """Report a failed attempt. The message is redelivered after at least `delay` seconds."""
+    async def nack(self, delay: Duration = 0.0, *, reason: str = "") -> None:
+        """Report a failed attempt. The message is redelivered after at least `delay` seconds.
+
+        It keeps 500 bytes of `reason`, which is read as "type: text".
+        """
         delay = check_seconds("delay", delay)
-        await self._settle(NACK, round(delay * 1e6))
+        if not isinstance(reason, str):
+            raise TypeError(f"reason must be a string, not {reason!r}")
+        await self._settle(NACK, round(delay * 1e6), clip(reason, CAUSE_BYTES_MAX))
 
     async def release(self) -> None:
         """Return the message to the queue at once, without counting this delivery."""
@@ -273,9 +304,8 @@ class AsyncMessage(BaseMessage):
         elif self._is_interrupt(error):
             self._channel.commit(self._release_nowait)
         else:
-            delay = min(NACK_MAX_S, NACK_S * 2.0 ** min(16, self.deliveries - 1))
             try:
-                await self._settle(NACK, round(delay * 1e6), "", True)
+                await self._settle(NACK, self._retry_delay_us(), describe(error), True)
             except CoterieError as failure:
                 error.add_note(f"{type(failure).__name__}: {failure}")
 
@@ -314,6 +344,18 @@ class Message(BaseMessage):
     @guarded(recover=lambda message: message.__exit__(*interrupt_details()))
     def __enter__(self) -> Message:
         return self
+
+
+def describe(error: BaseException) -> str:
+    """The reason of the nack for an exception."""
+    while isinstance(error, BaseExceptionGroup):  # A task group's own text names no cause.
+        error = error.exceptions[0]
+    try:
+        text = str(error)[:CAUSE_BYTES_MAX]
+    except Exception as failure:
+        reraise_if_from_signal(failure)
+        text = "<str() failed>"
+    return clip(f"{type(error).__name__}: {text}", CAUSE_BYTES_MAX)
 
 
 def is_cancelled(error: BaseException, task: object) -> bool:

@@ -17,10 +17,13 @@ from ...protocols.plugin import Failure
 from ...protocols.plugin import Message as Request
 from ...protocols.queue.messages import (
     ACK,
+    CauseCounts,
     Configure,
+    CountCauses,
     Counted,
     Declared,
     DeleteQueue,
+    Discard,
     GetStats,
     Peek,
     Peeked,
@@ -53,7 +56,7 @@ from ..runtime.channel import Channel, on_loop
 from ..runtime.clock import now
 from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
-from .consumer import AsyncConsumer, AsyncMessages, Consumer, Messages
+from .consumer import AsyncConsumer, AsyncMessages, Consumer, Messages, RetryDelay
 from .inbox import Inbox
 from .message import AsyncMessage, BaseMessage, Message, ack_all
 from .requests import PutOptions, check_deliverable, make_receiver, make_row, make_rows, settings_of
@@ -250,21 +253,37 @@ class AsyncQueue(Named):
         *,
         concurrency: int = 1,
         auto_extend: bool = True,
+        time_limit: Duration | None = None,
+        retry_delay: RetryDelay = None,
     ) -> AsyncConsumer:
         """Start `concurrency` tasks that call `handler(message)` inside `async with message`.
 
         A finished message is acknowledged as by `ack(wait=False)`. The handler may be a coroutine
         function. With `auto_extend`, leases are renewed while it runs.
+
+        After `time_limit` seconds the attempt fails, and its task is cancelled. `retry_delay` is
+        the wait after a failure, or a list of successive waits whose last one repeats.
         """
-        return AsyncConsumer(self._subscribe(auto_extend), handler, concurrency)
+        return AsyncConsumer(
+            self._subscribe(auto_extend), handler, concurrency, time_limit, retry_delay
+        )
 
     @keywords_only("write @queue.worker(), with parentheses")
     def worker(
-        self, *, concurrency: int = 1, auto_extend: bool = True
+        self,
+        *,
+        concurrency: int = 1,
+        auto_extend: bool = True,
+        time_limit: Duration | None = None,
+        retry_delay: RetryDelay = None,
     ) -> Callable[[Callable[[AsyncMessage], Any]], AsyncConsumer]:
         """Decorator form of `consume`. It replaces the function with the running consumer."""
         return lambda handler: self.consume(
-            handler, concurrency=concurrency, auto_extend=auto_extend
+            handler,
+            concurrency=concurrency,
+            auto_extend=auto_extend,
+            time_limit=time_limit,
+            retry_delay=retry_delay,
         )
 
     async def qsize(self) -> int:
@@ -338,6 +357,26 @@ class AsyncQueue(Named):
         1,000 and 1 MiB)."""
         return await self._peek(n, True)
 
+    async def retrying(self, n: int = 100) -> list[PeekedMessage]:
+        """Return `n` ready, delayed or leased messages that have failed before, the latest
+        `failure` first (at most 1,000 and 1 MiB). Needs cluster version 6."""
+        return await self._peek(n, False, retrying=True)
+
+    async def dead_causes(self) -> dict[str, int]:
+        """Count the dead letters by their 20 commonest causes, and the rest as "other". Needs
+        cluster version 6."""
+        found = await self._request(CountCauses(self.name), CauseCounts, CauseCounts((), 0))
+        counts = dict(found.counts)
+        if found.other:
+            counts["other"] = counts.pop("other", 0) + found.other
+        return counts
+
+    async def discard(self, ids: list[str]) -> int:
+        """Delete the dead letters with these ids and return their count. Needs cluster version
+        6."""
+        check_many("discard", "ids", ids)
+        return await self._apply_to_ids(Discard, [_parse_id(text) for text in ids])
+
     async def purge(self, *, dead: bool = False) -> int:
         """Delete all ready and delayed messages and return their count. Leased messages stay.
 
@@ -357,7 +396,7 @@ class AsyncQueue(Named):
         """
         if ids is not None:
             check_many("redrive", "ids", ids)
-            return await self._redrive_ids([_parse_id(text) for text in ids])
+            return await self._apply_to_ids(Redrive, [_parse_id(text) for text in ids])
         status = await self._get_stats()
         left = 0 if status is None else status.dead  # ignore those that fail again
         count, more, last = 0, True, 0
@@ -366,11 +405,11 @@ class AsyncQueue(Named):
             count, more, last = count + counted.count, counted.more, counted.last
         return count
 
-    async def _redrive_ids(self, ids: list[int]) -> int:
+    async def _apply_to_ids(self, operation: type[Redrive | Discard], ids: list[int]) -> int:
         count = 0
         for start in range(0, len(ids), REDRIVE_MAX):
             some = tuple(ids[start : start + REDRIVE_MAX])
-            counted = await self._request(Redrive(self.name, some), Counted, NOTHING)
+            counted = await self._request(operation(self.name, some), Counted, NOTHING)
             count += counted.count
         return count
 
@@ -408,11 +447,11 @@ class AsyncQueue(Named):
         response = await self._request(GetStats(self.name, exact=True), QueueStatsList)
         return response.queues[0] if response.queues else None
 
-    async def _peek(self, count: int, dead: bool) -> list[PeekedMessage]:
+    async def _peek(self, count: int, dead: bool, retrying: bool = False) -> list[PeekedMessage]:
         asks_for_all = isinstance(count, float) and count > PEEK_MAX  # such as `math.inf`
         if not asks_for_all and (count := check_integer("n", count)) < 1:
             raise ValueError("n must be 1 or more")
-        peek = Peek(self.name, min(count, PEEK_MAX), dead)
+        peek = Peek(self.name, min(count, PEEK_MAX), dead, retrying)
         found = await self._request(peek, Peeked, Peeked(()))
         return [peeked(seen, self._loads) for seen in found.messages]
 
@@ -560,21 +599,37 @@ class Queue:
         *,
         concurrency: int = 1,
         auto_extend: bool = True,
+        time_limit: Duration | None = None,
+        retry_delay: RetryDelay = None,
     ) -> Consumer:
         """Start `concurrency` threads that call `handler(message)` inside `with message`.
 
         A finished message is acknowledged as by `ack(wait=False)`. With `auto_extend`, leases are
         renewed while the handler runs.
+
+        After `time_limit` seconds the attempt fails; its thread runs on, and is replaced.
+        `retry_delay` is the wait after a failure, or a list of waits whose last one repeats.
         """
-        return Consumer(self._impl._subscribe(auto_extend), handler, concurrency)
+        return Consumer(
+            self._impl._subscribe(auto_extend), handler, concurrency, time_limit, retry_delay
+        )
 
     @keywords_only("write @queue.worker(), with parentheses")
     def worker(
-        self, *, concurrency: int = 1, auto_extend: bool = True
+        self,
+        *,
+        concurrency: int = 1,
+        auto_extend: bool = True,
+        time_limit: Duration | None = None,
+        retry_delay: RetryDelay = None,
     ) -> Callable[[Callable[[Message], Any]], Consumer]:
         """Decorator form of `consume`. It replaces the function with the running consumer."""
         return lambda handler: self.consume(
-            handler, concurrency=concurrency, auto_extend=auto_extend
+            handler,
+            concurrency=concurrency,
+            auto_extend=auto_extend,
+            time_limit=time_limit,
+            retry_delay=retry_delay,
         )
 
     qsize = blocking(AsyncQueue.qsize)
@@ -585,6 +640,9 @@ class Queue:
     resume = blocking(AsyncQueue.resume)
     peek = blocking(AsyncQueue.peek)
     dead_letters = blocking(AsyncQueue.dead_letters)
+    retrying = blocking(AsyncQueue.retrying)
+    dead_causes = blocking(AsyncQueue.dead_causes)
+    discard = blocking(AsyncQueue.discard)
     purge = blocking(AsyncQueue.purge)
     redrive = blocking(AsyncQueue.redrive)
     ack_many = blocking(AsyncQueue.ack_many)

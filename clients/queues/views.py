@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import Any, NamedTuple
 
 from ...bus.signals import reraise_if_from_signal
@@ -23,9 +24,18 @@ LISTED_MAX = 1_000
 """Queues per response."""
 
 
-class PeekedMessage(NamedTuple):
-    """A message that was read without a lease. `reason` says why it is a dead letter."""
+class LastFailure(NamedTuple):
+    """`type` is an exception's, or "lease expired", "rejected" or "refused". `at` is a Unix time.
+    `state` is where the message is now: "ready", "delayed", "leased" or "dead"."""
 
+    type: str
+    text: str
+    worker: str
+    at: float
+    state: str
+
+
+class _PeekedFields(NamedTuple):
     id: str
     body: Any
     headers: dict[str, str]
@@ -36,6 +46,13 @@ class PeekedMessage(NamedTuple):
     reason: str
 
 
+class PeekedMessage(_PeekedFields):
+    """A message that was read without a lease. `reason` says why it is a dead letter."""
+
+    failure: LastFailure | None = None
+    """Not part of the tuple, which programs may unpack."""
+
+
 def peeked(seen: PeekedRow, loads: Loads | None) -> PeekedMessage:
     body = seen.body
     if loads is not None:
@@ -43,7 +60,7 @@ def peeked(seen: PeekedRow, loads: Loads | None) -> PeekedMessage:
             body = loads(body)
         except Exception as error:  # malformed dead letters must stay listable
             reraise_if_from_signal(error)
-    return PeekedMessage(
+    message = PeekedMessage(
         str(seen.id),
         body,
         dict(seen.headers),
@@ -53,6 +70,10 @@ def peeked(seen: PeekedRow, loads: Loads | None) -> PeekedMessage:
         seen.group or None,
         seen.reason,
     )
+    if (last := seen.failure) is not None:
+        at = time.time() - last.age_us / 1e6
+        message.failure = LastFailure(last.type, last.text, last.worker, at, last.state)
+    return message
 
 
 def stats_dict(status: QueueStats) -> dict[str, Any]:

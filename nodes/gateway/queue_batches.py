@@ -133,7 +133,7 @@ def _row(new: NewMessage) -> Row:
 def _settlements(body: SettleBody) -> tuple[Settlement, ...]:
     rows = (
         *[Settlement(int(m.id), m.token, ACK) for m in body.ack],
-        *[Settlement(int(m.id), m.token, NACK, round(m.delay * 1e6)) for m in body.nack],
+        *[Settlement(int(m.id), m.token, NACK, round(m.delay * 1e6), m.reason) for m in body.nack],
         *[Settlement(int(m.id), m.token, EXTEND, round(m.seconds * 1e6)) for m in body.extend],
         *[Settlement(int(m.id), m.token, REJECTED, 0, m.reason) for m in body.reject],
     )

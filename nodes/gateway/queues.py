@@ -21,7 +21,7 @@ from ...clients.config import parsing
 from ...clients.errors import Empty, StaleLease, Unavailable
 from ...clients.queues.message import AsyncMessage
 from ...clients.queues.requests import GET_MAX, make_row
-from ...protocols.queue.messages import ACK, EXTEND, NACK, REJECTED, Row
+from ...protocols.queue.messages import ACK, CAUSE_BYTES_MAX, EXTEND, NACK, REJECTED, Row, clip
 from .cluster import Cluster
 from .errors import HttpError
 from .idempotency import IdempotencyCache, fingerprint
@@ -92,9 +92,14 @@ class TokenBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class NackBody(TokenBody, forbid_unknown_fields=True):
-    """`delay` is the seconds until the message can be received again."""
+    """`delay` is the seconds until the message can be received again. The message keeps 500 bytes
+    of `reason`, which is read as "type: text"."""
 
     delay: Seconds = 0.0
+    reason: str = ""
+
+    def __post_init__(self) -> None:
+        self.reason = clip(self.reason, CAUSE_BYTES_MAX)
 
 
 class ExtendBody(TokenBody, forbid_unknown_fields=True):
@@ -228,7 +233,7 @@ class QueueRoutes:
     async def nack(self, request: Request) -> Response:
         """Return a message for redelivery."""
         body = request.json(NackBody)
-        return await self._settle(request, body, NACK, body.delay)
+        return await self._settle(request, body, NACK, body.delay, body.reason)
 
     @route(f"{ON_MESSAGE}/extend", MessageSettled, *MESSAGE, body=ExtendBody, errors=[409])
     async def extend(self, request: Request) -> Response:

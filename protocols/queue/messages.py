@@ -38,6 +38,14 @@ PARKED_TTL_S = 9
 ROOM, DRAINED = 1, 2
 """What a `WatchCondition` waits for: room for more; nothing ready, delayed or leased."""
 
+CAUSE_BYTES_MAX = 500
+"""How much of a failure's description a message keeps."""
+
+
+def clip(text: str, bytes_max: int) -> str:
+    """Cut text to a size in UTF-8. Lone surrogates become escapes."""
+    return text[:bytes_max].encode(errors="backslashreplace")[:bytes_max].decode(errors="ignore")
+
 
 def _queues_of(request: UpdateCredit) -> list[str]:
     return [row.queue for row in request.rows]
@@ -134,7 +142,7 @@ ATTENDED = 1
 
 class Settlement(Message, frozen=True):
     """A consumer's action on one message. `argument_us` is the delay of a NACK or the new lease
-    duration of an EXTEND. `reason` is for REJECTED."""
+    duration of an EXTEND. `reason` is for REJECTED, and from cluster version 6 for NACK."""
 
     id: int
     token: int
@@ -307,13 +315,26 @@ class Counted(Result, frozen=True, tag=16):
     last: int = 0
 
 
+@since(6, "retrying")
 @declare(permission=reads("queue"), key="queue")
 class Peek(Query, frozen=True, tag=17):
-    """The next messages that would be delivered, at most 1,000 and 1 MiB, or the dead letters."""
+    """The next messages that would be delivered, at most 1,000 and 1 MiB, or the dead letters.
+    With `retrying`, the live messages that have failed, the latest failure first."""
 
     queue: str
     count: int = 1
     dead: bool = False
+    retrying: bool = False
+
+
+class FailureRow(Message, frozen=True):
+    """A message's last failure, and its present `state`."""
+
+    type: str
+    text: str
+    worker: str
+    age_us: int
+    state: str
 
 
 class PeekedRow(Message, frozen=True):
@@ -327,6 +348,7 @@ class PeekedRow(Message, frozen=True):
     priority: int = 0
     group: str = ""
     reason: str = ""
+    failure: FailureRow | None = None
 
 
 @declare(background=True)
@@ -394,12 +416,14 @@ class Leased(Result, frozen=True, tag=22):
     count: int
 
 
+@since(6, "workers")
 class Expire(Internal, frozen=True, tag=23):
     """Up to 256 passed delay, lease or ttl deadlines, as (queue, message id, deadline). Message id
     0 expires up to 1,000 of the queue's `dedup_id`s, and the id of its first dead letter as many
-    dead letters."""
+    dead letters. `workers` names the holders of the leases, by message id."""
 
     rows: tuple[tuple[str, int, int], ...]
+    workers: tuple[tuple[int, str], ...] = ()
 
 
 class Recall(Internal, frozen=True, tag=24):
@@ -563,10 +587,44 @@ class Taken(Result, frozen=True, tag=38):
     takeable: int | None = None
 
 
+@since(6)
+@declare(permission=ADMIN, key="queue")
+class SettleNamed(Settle, frozen=True, tag=39):
+    """The leader substitutes this for a `Settle` that reports a failure, or with `own` for a
+    `SettleOwn`, because only the leader knows a worker's name."""
+
+    worker: str
+    own: bool
+
+
+@since(6)
+@declare(permission=writes("queue"), key="queue")
+class Discard(Operation, frozen=True, tag=40):
+    """Delete these dead letters. Returns `Counted`."""
+
+    queue: str
+    ids: Annotated[tuple[int, ...], Meta(max_length=1_000)]
+
+
+@since(6)
+@declare(permission=reads("queue"), key="queue")
+class CountCauses(Query, frozen=True, tag=41):
+    queue: str
+
+
+@declare(background=True)
+class CauseCounts(Result, frozen=True, tag=42):
+    """The commonest causes of dead letters, and the number of `other` dead letters."""
+
+    counts: tuple[tuple[str, int], ...]
+    other: int
+
+
 MESSAGES: tuple[type[Message], ...] = (
     Declare, Configure, Declared, Put, Stored, Settle, Settled, UpdateCredit, CreditUpdated,
     Delivered, WatchCondition, ConditionStatus, ConditionMet, Purge, DeleteQueue, Redrive, Counted,
     Peek, Peeked, GetStats, QueueStatsList, Lease, Leased, Expire, Recall, Processed, SettleOwn,
     ParkConsumers, MessagesReady, Seal, Compact, ReportShortage, MarkUnreadable, ListLostBodies,
     LostBodies, GiveUpBodies, Started, Take, Taken,
+    SettleNamed, Discard, CountCauses, CauseCounts,
 )  # fmt: skip

@@ -36,7 +36,7 @@ LABELS = {
         Declare Configure Declared Put Stored Settle Settled Attend Attended - Await Awaited -
         Purge DeleteQueue Redrive Counted Peek Peeked Look Looked Lease Leased Expire Recall
         Stepped SettleOwn ParkConsumers - Seal Compact - MarkUnreadable ListLostBodies LostBodies
-        GiveUpBodies Started Take Taken
+        GiveUpBodies Started Take Taken SettleNamed Discard CountCauses CauseCounts
     """,
     "mesi": """
         Read Entry ReadMany Entries Set Add Cas Delete Take Increment Touch Clear Written Taken

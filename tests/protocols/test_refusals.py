@@ -116,6 +116,7 @@ FIELDS = {
     (queue.Configure, "dead_retention_us"): one_of(None, 0, SECOND),
     (queue.Put, "rows"): several(any_row, 4),
     (queue.Settle, "rows"): several(any_settlement, 1),
+    (queue.SettleNamed, "rows"): several(any_settlement, 1), "worker": any_name,
     (queue.SettleOwn, "rows"): several(any_settlement, 1),
 }  # fmt: skip
 

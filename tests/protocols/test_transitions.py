@@ -25,6 +25,7 @@ from coterie.protocols.queue.messages import (
     DROP_OLDEST,
     Configure,
     DeleteQueue,
+    Discard,
     Expire,
     Purge,
     Recall,
@@ -190,6 +191,7 @@ def walk_message(rng):
     }
     last_events = {
         "overflow": overflow,
+        "discard": lambda: partition.apply(Discard("q", (message,))),
         "purge": lambda: partition.apply(Purge("q", dead=rng.random() < 0.5)),
         "delete": lambda: partition.apply(DeleteQueue("q")),
     }

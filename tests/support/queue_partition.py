@@ -33,7 +33,7 @@ from coterie.protocols.queue.messages import (
 from coterie.protocols.queue.state.files import compact_block, decode_block
 from coterie.protocols.queue.state.queue import Queue
 from coterie.protocols.queue.state.records import Record, SealedRow
-from coterie.protocols.queue.state.table import QueueTable, peek, peeked
+from coterie.protocols.queue.state.table import QueueTable, failures_of, peek, peeked
 from coterie.protocols.replica import NO_DEDUP
 
 SECOND = 1_000_000
@@ -112,7 +112,8 @@ class Partition:
 
     def peek(self, query: Peek) -> Peeked:
         records = peek(self.queue(query.queue), query, self.moment)
-        return peeked(query, records, map(self.row, records))
+        failures = failures_of(self.queue(query.queue).store, records, self.moment)
+        return peeked(query, records, failures, map(self.row, records))
 
     def _block(self, number: int, block: int) -> bytes:
         file = self.table.shared.files.uses[number].file

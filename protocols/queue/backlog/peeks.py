@@ -9,8 +9,7 @@ from ...errors import Code
 from ...plugin import Failure, GroupId, Moment, Result
 from ..messages import Peek
 from ..state.queue import Queue
-from ..state.records import Record
-from ..state.table import peek, peeked
+from ..state.table import failures_of, peek, peeked
 from .reader import BodyReader, Rows
 
 FRAME_PEEKS_MAX, PEEKS_MAX = 3, 16
@@ -53,21 +52,21 @@ class Peeks:
         if self._count >= PEEKS_MAX or len(response.waiting) >= FRAME_PEEKS_MAX:
             return _BUSY
         records, placeholder = peek(queue, query, moment), Failure(Code.BUSY)
-        done = partial(self._on_rows, query, records, response, placeholder)
+        result = partial(peeked, query, records, failures_of(queue.store, records, moment))
+        done = partial(self._on_rows, result, response, placeholder)
         rows = self._reader.rows(group, queue.store.shared.files, records, done)
         if rows is not None:
-            return peeked(query, records, rows)
+            return result(rows)
         self._count += 1
         response.waiting.append(placeholder)
         return placeholder
 
     def _on_rows(
         self,
-        query: Peek,
-        records: list[Record],
+        result: Callable[[Rows], Result],
         response: PendingResponse,
         placeholder: Failure,
         rows: Rows | None,
     ) -> None:
         self._count -= 1
-        response.resolve(placeholder, _UNREADABLE if rows is None else peeked(query, records, rows))
+        response.resolve(placeholder, _UNREADABLE if rows is None else result(rows))

@@ -26,6 +26,7 @@ def free_ready(store: MessageStore) -> Iterator[None]:
         _keys(store.order),
         _keys(store.suspects),
         _groups(store.groups, store.usage),
+        store.causes.free_live(keep=store.leased),
     )
     store.clear()
     store.bytes = 0
@@ -34,7 +35,7 @@ def free_ready(store: MessageStore) -> Iterator[None]:
 
 def free_dead(store: MessageStore) -> Iterator[None]:
     """Detach the dead letters now, and return the steps that free them."""
-    steps = (_records(store, store.dead, None), _keys(store.dead_order))
+    steps = (_records(store, store.dead, None), _keys(store.dead_order), store.causes.free_dead())
     store.clear_dead()
     return _chain(steps)
 
@@ -42,6 +43,7 @@ def free_dead(store: MessageStore) -> Iterator[None]:
 def free_all(store: MessageStore) -> Iterator[None]:
     """Return the steps that free a store that is no longer used."""
     return _chain((
+        store.causes.free_live(),
         free_ready(store),
         _records(store, store.leased, store.shared.due),
         free_dead(store),

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Collection
 from itertools import chain
 
+from .causes import label_memory
 from .files import Files
 from .queue import Queue
 from .records import GROUP_BYTES, SealedRow, size, text_memory
@@ -53,6 +54,10 @@ def check_store(store: MessageStore) -> None:
     leases = {token: i for holder in store.holders.values() for token, i in holder.items()}
     assert leases == {record.token: record.id for record in store.leased.values()}
     assert all(store.holders.values())
+    causes = store.causes
+    assert causes.live.keys() <= {*store.waiting, *store.delayed, *store.leased}
+    assert causes.dead.keys() <= store.dead.keys()
+    assert causes.counts == Counter(cause.label for cause in causes.dead.values())
 
 
 def check_deadlines(queues: Collection[Queue], shared: Shared, garbage: bool) -> None:
@@ -109,4 +114,7 @@ def _recount(store: MessageStore, totals: Totals) -> Usage:
         else:
             usage.add_rows((row,), size(row))
     usage.add_fixed(sum(text_memory(record.reason) for record in store.dead.values()))
+    causes = store.causes
+    usage.add_fixed(sum(cause.memory for cause in (causes.live | causes.dead).values()))
+    usage.add_fixed(sum(map(label_memory, causes.counts)))
     return usage

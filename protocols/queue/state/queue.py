@@ -57,6 +57,7 @@ from ..messages import (
     Settlement,
     Stored,
 )
+from .causes import EXPIRED, Cause
 from .dedup import DedupWindow
 from .files import BLOCK_ROWS
 from .fresh import UNLIMITED
@@ -378,17 +379,20 @@ class Queue:
 
     # --- settlements ----------------------------------------------------------------------------
 
-    def settle(self, moment: Moment, rows: Sequence[Settlement]) -> tuple[int, ...]:
+    def settle(
+        self, moment: Moment, rows: Sequence[Settlement], worker: str = ""
+    ) -> tuple[int, ...]:
         store, outcomes, acked = self.store, [], []
         for row in rows:
             record = store.leased.get(row.id)
             if record is None or record.token != row.token:
-                outcomes.append(self._settle_late(moment, row))
+                outcomes.append(self._settle_late(moment, row, worker))
                 continue
             if row.verb == ACK:
                 store.take_leased(record)
                 acked.append(record)
             elif row.verb != BEGIN:
+                self._keep_cause(moment, row, worker)
                 self._settle(moment, record, row)
             elif not record.begun:
                 store.renew_leased(record, self._begin(record, moment.time_us))
@@ -396,7 +400,9 @@ class Queue:
         self._ack(acked)
         return tuple(outcomes)
 
-    def settle_own(self, moment: Moment, rows: Sequence[Settlement]) -> tuple[int, ...]:
+    def settle_own(
+        self, moment: Moment, rows: Sequence[Settlement], worker: str = ""
+    ) -> tuple[int, ...]:
         """Like `settle`, but a message last leased to another user counts as unknown."""
         store, user, own = self.store, user_of(moment.client), []
         for row in rows:
@@ -407,7 +413,11 @@ class Queue:
                 or store.dead.get(row.id)
             )
             own.append(row if record and user_of(record.client) == user else Settlement(0, 0, ACK))
-        return self.settle(moment, own)
+        return self.settle(moment, own, worker)
+
+    def _keep_cause(self, moment: Moment, row: Settlement, worker: str) -> None:
+        if row.verb in (NACK, REJECTED) and moment.supports(features.FAILURE_CAUSES):
+            self.store.causes.set(row.id, Cause.of(row, worker, moment.real_time_us))
 
     def _settle(self, moment: Moment, record: Record, row: Settlement) -> None:
         """Apply any verb but ACK and BEGIN to a current lease."""
@@ -422,7 +432,7 @@ class Queue:
         else:
             self.store.put_leased(replace(record, due_us=moment.time_us + row.argument_us))
 
-    def _settle_late(self, moment: Moment, row: Settlement) -> int:
+    def _settle_late(self, moment: Moment, row: Settlement, worker: str) -> int:
         """Settle under an expired lease, which is valid until the message is leased again."""
         store = self.store
         message, verb, time_us = row.id, row.verb, moment.time_us
@@ -437,6 +447,7 @@ class Queue:
             return STALE
         take = store.take_waiting if place is store.waiting else store.take_delayed
         (take if lives else store.take_dead)(record)
+        self._keep_cause(moment, row, worker)
         if verb == ACK:
             self._ack([record])
         elif verb == NACK:
@@ -467,7 +478,7 @@ class Queue:
 
     # --- expiry ---------------------------------------------------------------------------------
 
-    def expire(self, moment: Moment, message: int, deadline_us: int) -> bool:
+    def expire(self, moment: Moment, message: int, deadline_us: int, worker: str = "") -> bool:
         """Apply a deadline that the leader saw pass. Return False if it no longer holds."""
         store = self.store
         if deadline_us > moment.real_time_us:
@@ -475,6 +486,8 @@ class Queue:
         record = store.leased.get(message)
         if record is not None and record.due_us == deadline_us <= moment.time_us:
             store.take_leased(record)
+            if record.begun and moment.supports(features.FAILURE_CAUSES):
+                store.causes.set(message, Cause(EXPIRED, "", worker, moment.real_time_us))
             why = "its last lease ran out"
             self._fail_delivery(record, moment, delay_us=0, why=why, expired=True)
             return True
@@ -519,10 +532,13 @@ class Queue:
     def _ack(self, records: Sequence[Record]) -> None:
         self.acked += len(records)
         self.store.usage.drop_records(records)
+        if self.store.causes.live:
+            for record in records:
+                self.store.causes.drop(record.id)
 
     def _expire_ttl(self, record: Record) -> None:
         self.expired += 1
-        self.store.usage.drop_record(record)
+        self.store.forget(record)
 
     def _fail_delivery(
         self, record: Record, moment: Moment, delay_us: int, why: str, *, expired: bool = False
@@ -585,7 +601,7 @@ class Queue:
         if len(store.dead) > DEAD_MAX:
             oldest = store.dead[store.dead_order.first]
             store.take_dead(oldest)
-            store.usage.drop_record(oldest)
+            store.forget(oldest)
             self.dropped += 1
 
     # --- the whole queue --------------------------------------------------------------------------
@@ -597,6 +613,15 @@ class Queue:
     def purge_dead(self) -> tuple[int, Iterator[None]]:
         """As `purge`, for the dead letters."""
         return len(self.store.dead), free_dead(self.store)
+
+    def discard(self, ids: Sequence[int]) -> int:
+        """Delete these dead letters, and return how many there were."""
+        store = self.store
+        found = [store.dead[message] for message in dict.fromkeys(ids) if message in store.dead]
+        for record in found:
+            store.take_dead(record)
+            store.forget(record)
+        return len(found)
 
     def delete(self) -> Iterator[None]:
         """Drop everything and return the steps that free it."""

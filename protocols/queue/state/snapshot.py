@@ -16,6 +16,7 @@ from msgspec.structs import astuple
 
 from ...body_files import BodyFile
 from ..messages import QueueSettings, Row
+from .causes import Cause
 from .queue import Queue
 from .records import FIRST_PRIORITY, Batch, DedupEntry, Record, SealedRow, size
 from .sealed import SealedBatch
@@ -95,6 +96,13 @@ class AsidePart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=9):
     ids: list[int]
 
 
+class CausePart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=10):
+    """Follows the queue's records (cluster version 6)."""
+
+    id: int
+    cause: Cause
+
+
 Part: TypeAlias = (
     QueuePart
     | FreshPart
@@ -106,6 +114,7 @@ Part: TypeAlias = (
     | RetentionPart
     | UnreadablePart
     | AsidePart
+    | CausePart
 )
 
 _decode = msgspec.msgpack.Decoder(list[Part]).decode
@@ -119,6 +128,7 @@ class Copy(msgspec.Struct, gc=False):
     records: tuple[list[Record], ...]
     dedup: list[DedupEntry]
     aside: list[AsidePart]
+    causes: tuple[dict[int, Cause], ...]
     dead_retention_us: int
 
 
@@ -141,6 +151,7 @@ def _copy(queue: Queue) -> Copy:
         head=head,
         fresh=queue.store.fresh.copy(),
         records=records,
+        causes=(queue.store.causes.live.copy(), queue.store.causes.dead.copy()),
         aside=[AsidePart(list(one.batches), list(one.ids)) for one in queue.store.aside.blocks()],
         dedup=list(queue.dedup.entries),
         dead_retention_us=queue.store.dead_retention_us,
@@ -204,6 +215,9 @@ def _encode(marks: list[UnreadablePart], copies: list[Copy], chunks: _Chunks) ->
             yield from _fresh(chunks, FIRST_PRIORITY - level, taken, batches)
         for place, records in enumerate(copy.records):
             yield from _records(chunks, place, records)
+        for causes in copy.causes:
+            for message, cause in causes.items():
+                yield from chunks.add_whole(CausePart(message, cause), cause.memory)
         yield from _aside(chunks, copy.aside)
         yield from _dedup(chunks, copy.dedup)
     yield from chunks.take()
@@ -321,6 +335,10 @@ def _restore_messages(queue: Queue, part: Part) -> None:
             store.put_sealed(priority, sealed, aside=True)
         for message in part.ids:
             store.set_aside(store.waiting[message])
+    elif type(part) is CausePart:
+        store.causes.set(part.id, part.cause)
+        if part.id in store.dead:
+            store.causes.mark_dead(part.id)
     elif type(part) is RetentionPart:
         store.set_dead_retention(part.dead_retention_us)
     else:

@@ -59,6 +59,7 @@ TRANSITIONS = (
     ),
     Transition([DELAYED, READY], "purge", [ABSENT]),
     Transition([DEAD], "purge", [ABSENT], "With `dead=True`"),
+    Transition([DEAD], "discard", [ABSENT]),
     Transition([DEAD], "deadline", [ABSENT], "After `dead_retention`"),
     Transition([DELAYED, READY, PREFETCHED, LEASED, DEAD], "delete", [ABSENT], "Of the queue"),
 )

@@ -6,8 +6,8 @@ that may be leased now. A message group offers only its first message, and only 
 group is leased, so groups are delivered in order, one at a time. A suspect (see `queue.py`) is
 ranked in `suspects` instead. Ready messages whose bodies cannot be read wait in `aside`.
 
-`fresh`, `waiting`, `aside`, `delayed`, `leased` and `dead` are replicated state, including their
-order. Everything else is derived.
+`fresh`, `waiting`, `aside`, `delayed`, `leased`, `dead` and `causes` are replicated state,
+including their order. Everything else is derived.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from ...sorted_keys import SortedKeys
 from ..messages import Lease, Row
 from .aside import Aside
+from .causes import Causes
 from .deadlines import Deadlines
 from .files import FileBuilder
 from .fresh import UNLIMITED, Fresh, Taken
@@ -96,6 +97,7 @@ class MessageStore:
         self.name = name
         self.shared = shared
         self.usage = Usage(shared)
+        self.causes = Causes(self.usage)
         self.bytes = 0
         self.leased: dict[int, Record] = {}
         self.dead: OrderedDict[int, Record] = OrderedDict()
@@ -342,12 +344,14 @@ class MessageStore:
     def put_dead(self, record: Record) -> None:
         self.dead[record.id] = record
         self.dead_order.add(record.id)
+        self.causes.mark_dead(record.id)
         self.usage.add_fixed(text_memory(record.reason))
         self._reset_dead_timer()
 
     def take_dead(self, record: Record) -> None:
         del self.dead[record.id]
         self.dead_order.remove(record.id)
+        self.causes.drop(record.id)
         self.usage.add_fixed(-text_memory(record.reason))
         self._reset_dead_timer()
 
@@ -402,6 +406,12 @@ class MessageStore:
 
     # --- dropping -------------------------------------------------------------------------------
 
+    def forget(self, record: Record) -> None:
+        """Remove a record for good, after its `take_*`."""
+        self.usage.drop_record(record)
+        if self.causes.live:
+            self.causes.drop(record.id)
+
     def drop_oldest_ready(self, count: int, bytes_max: int) -> int:
         """Drop some of the oldest messages that could be leased: at most `count`, stopping once
         `bytes_max` is reached. Return how many, which is 0 only if there is none."""
@@ -428,7 +438,7 @@ class MessageStore:
         if offered is None:
             return 0
         self.take_waiting(offered)
-        self.usage.drop_record(offered)
+        self.forget(offered)
         return 1
 
     def drop_delayed(self) -> bool:
@@ -438,7 +448,7 @@ class MessageStore:
         if record is None:
             return False
         self.take_delayed(record)
-        self.usage.drop_record(record)
+        self.forget(record)
         return True
 
     # --- groups ---------------------------------------------------------------------------------

@@ -9,7 +9,7 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_left, bisect_right, insort
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain, islice
 from operator import itemgetter
 from typing import Any
@@ -22,15 +22,19 @@ from ..messages import (
     IDS_PER_OPERATION,
     ROOM,
     STALE,
+    CauseCounts,
     Compact,
     ConditionStatus,
     Configure,
+    CountCauses,
     Counted,
     Declare,
     Declared,
     DeleteQueue,
     Delivered,
+    Discard,
     Expire,
+    FailureRow,
     GetStats,
     GiveUpBodies,
     Lease,
@@ -51,21 +55,24 @@ from ..messages import (
     Seal,
     Settle,
     Settled,
+    SettleNamed,
     SettleOwn,
     Started,
     Take,
     Taken,
     UpdateCredit,
     WatchCondition,
+    clip,
 )
 from . import invariants, snapshot
+from .causes import EXPIRED, NAME_BYTES_MAX, REFUSED, REJECTION
 from .files import FileBuilder, compact_block
 from .queue import Queue
 from .records import CONSUMERS_MAX, QUEUES_MAX, STEP, Record, SealedRow, size
 from .store import ID_MASK, MessageStore, Shared
 
 PEEK_BYTES = 1 << 20
-"""Limit on bodies and headers per peek. The first message is always returned."""
+"""Limit on bodies, headers and causes per peek. The first message is always returned."""
 
 PEEK_SCAN_MAX = 20 * STEP
 """Messages that a peek looks at, including the unreadable ones that it leaves out."""
@@ -95,6 +102,8 @@ class QueueTable(StateMachine):
             Put: self._put,
             Settle: self._settle,
             SettleOwn: self._settle,
+            SettleNamed: self._settle,
+            Discard: self._discard,
             Purge: self._purge,
             DeleteQueue: self._delete,
             Redrive: self._redrive,
@@ -124,11 +133,15 @@ class QueueTable(StateMachine):
             return NO_QUEUE
         if type(query) is WatchCondition:
             return ConditionStatus(is_satisfied(queue, query.condition, query.size, query.bytes))
+        if type(query) is CountCauses:
+            counts = queue.store.causes.commonest()
+            return CauseCounts(counts, len(queue.store.dead) - sum(count for _, count in counts))
         assert type(query) is Peek, query
         records = peek(queue, query, moment)
         if any(type(record.row) is SealedRow for record in records):
             return _NOT_READ
-        return peeked(query, records, [record.row for record in records])
+        failures = failures_of(queue.store, records, moment)
+        return peeked(query, records, failures, [record.row for record in records])
 
     # --- queues ---------------------------------------------------------------------------------
 
@@ -193,9 +206,19 @@ class QueueTable(StateMachine):
         if queue is None:
             return Settled((STALE,) * len(operation.rows))
         self.dirty[queue.name] = None
+        if type(operation) is SettleNamed:
+            settle = queue.settle_own if operation.own else queue.settle
+            return Settled(settle(moment, operation.rows, clip(operation.worker, NAME_BYTES_MAX)))
         if type(operation) is SettleOwn:
             return Settled(queue.settle_own(moment, operation.rows))
         return Settled(queue.settle(moment, operation.rows))
+
+    def _discard(self, moment: Moment, operation: Discard) -> Result:
+        queue = self.queues.get(operation.queue)
+        if queue is None:
+            return NO_QUEUE
+        self.dirty[queue.name] = None
+        return Counted(queue.discard(operation.ids))
 
     def _redrive(self, moment: Moment, operation: Redrive) -> Result:
         queue = self.queues.get(operation.queue)
@@ -223,13 +246,14 @@ class QueueTable(StateMachine):
 
     def _expire(self, moment: Moment, operation: Expire) -> Result:
         count = 0
+        workers = {message: clip(name, NAME_BYTES_MAX) for message, name in operation.workers}
         for name, message, deadline_us in operation.rows:
             queue = self.queues.get(name)
             if queue is None:
                 continue
             if not message:
                 queue.dedup.on_timer(moment.time_us, queue.settings.dedup_us)
-            elif not queue.expire(moment, message, deadline_us):
+            elif not queue.expire(moment, message, deadline_us, workers.get(message, "")):
                 continue
             self.dirty[name] = None
             count += 1
@@ -417,32 +441,69 @@ def is_satisfied(queue: Queue, condition: int, count: int, total: int) -> bool:
 
 
 def peek(queue: Queue, query: Peek, moment: Moment) -> list[Record]:
-    records, total = [], 0
-    live = (record for record in _next(queue) if not record.is_overdue(moment))
+    records: list[Record] = []
+    total = 0
+    live: Iterator[Record] = (record for record in _next(queue) if not record.is_overdue(moment))
+    if query.retrying:
+        live = _retrying(queue.store)
     shared = queue.store.shared
     scanned = islice(_dead(queue) if query.dead else live, PEEK_SCAN_MAX)
     readable = (record for record in scanned if not shared.is_unreadable(record.row))
     for record in islice(readable, min(query.count, STEP)):
         total += size(record.row)
-        if total > PEEK_BYTES and total > size(record.row):
+        if cause := queue.store.causes.get(record.id):
+            total += len(f"{cause.type}{cause.text}{cause.worker}".encode())
+        if total > PEEK_BYTES and records:
             break
         records.append(record)
     return records
 
 
-def peeked(query: Peek, records: Iterable[Record], rows: Iterable[Row | None]) -> Peeked:
+def failures_of(
+    store: MessageStore, records: Iterable[Record], moment: Moment
+) -> dict[int, FailureRow]:
+    states = {"ready": store.waiting, "delayed": store.delayed, "leased": store.leased}
+    failures = {}
+    for record in records:
+        if cause := store.causes.get(record.id):
+            state = next((name for name, ids in states.items() if record.id in ids), "dead")
+            age_us = max(0, moment.real_time_us - cause.at_us)
+            failures[record.id] = FailureRow(cause.type, cause.text, cause.worker, age_us, state)
+    return failures
+
+
+def peeked(
+    query: Peek,
+    records: Iterable[Record],
+    failures: Mapping[int, FailureRow],
+    rows: Iterable[Row | None],
+) -> Peeked:
     """`rows` are the records' whole rows. Without one, only a dead letter is shown, and empty."""
     messages = []
     for record, found in zip(records, rows, strict=True):
         if found is not None or query.dead:
-            row, reason = found or record.row, record.reason if query.dead else ""
+            row, failure = found or record.row, failures.get(record.id)
+            reason = _full_reason(record, failure) if query.dead else ""
             messages.append(
                 PeekedRow(
                     record.id, record.deliveries, row.body, row.headers, row.wall_us, row.priority,
-                    row.group, reason,
+                    row.group, reason, failure,
                 )
             )  # fmt: skip
     return Peeked(tuple(messages))
+
+
+def _full_reason(dead: Record, failure: FailureRow | None) -> str:
+    """Add what the last nack said. Older clients show only this."""
+    if failure is None or failure.type in (EXPIRED, REJECTION):
+        return dead.reason
+    kind = "" if failure.type == REFUSED else failure.type
+    return ": ".join(filter(None, (dead.reason, kind, failure.text)))
+
+
+def _retrying(store: MessageStore) -> Iterator[Record]:
+    for message in reversed(store.causes.live):
+        yield store.delayed.get(message) or store.leased.get(message) or store.waiting[message]
 
 
 def _dead(queue: Queue) -> Iterator[Record]:

@@ -1,4 +1,4 @@
-"""An operator who discards dead letters, and mislays a body file on every node at once.
+"""An operator who reads failures, discards dead letters, and mislays a body file on all nodes.
 
 The file is always put back after a while. Sometimes it has been given up by then.
 """
@@ -14,15 +14,20 @@ from .....protocols.body_files import FileName
 from .....protocols.placement.ring import partition_of
 from .....protocols.queue.messages import (
     Configure,
+    CountCauses,
+    Discard,
     GiveUpBodies,
     ListLostBodies,
     LostBodies,
+    Peek,
+    Peeked,
     Purge,
     QueueSettings,
 )
 from ..checkers.queues import QueueChecker
 from ..client import SimulatedClient
 from ..disk import SimulatedDisk
+from ..violation import Violation
 
 PAUSE_MAX_S = 4.0
 AWAY_MAX_S = 5.0
@@ -42,15 +47,32 @@ class QueueOperator:
     def _act(self) -> None:
         if not self._client.finishing:
             action = self._random.choice((self._discard_dead_letters, self._mislay_file))
-            action(self._random.choice(self._checker.names))
+            name = self._random.choice(self._checker.names)
+            self._read_failures(name)
+            action(name)
             self.schedule()
+
+    def _read_failures(self, name: str) -> None:
+        def check(call: Call) -> None:
+            for row in call.result.messages if type(call.result) is Peeked else ():
+                last = row.failure
+                if last and last.type.startswith("Error") and last.text != str(row.id):
+                    raise Violation(f"{name}: message {row.id} has another's failure, {last}")
+
+        queries = (Peek(name, 10, retrying=True), Peek(name, 10, dead=True), CountCauses(name))
+        self._client.submit("queue", self._random.choice(queries), check, key=name)
 
     def _discard_dead_letters(self, name: str) -> None:
         # With few deliveries, a message can die unseen, and the checker would miss it.
         if self._client.scenario.queues[name].max_deliveries < QueueSettings().max_deliveries:
             return
         retention_us = self._random.choice((0, 1, 1_000_000))
-        operations = (Purge(name, dead=True), Configure(name, dead_retention_us=retention_us))
+        dead = [one for queue in self._checker.current(name)[:1] for one in queue.store.dead]
+        operations = (
+            Discard(name, tuple(dead[::2])),
+            Purge(name, dead=True),
+            Configure(name, dead_retention_us=retention_us),
+        )
         self._checker.discarding.add(name)
         self._client.submit("queue", self._random.choice(operations), lambda call: None, key=name)
 

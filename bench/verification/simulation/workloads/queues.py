@@ -341,7 +341,9 @@ class QueueWorkload(Workload):
             name, self.client.name, VERBS[verb], body=delivery.body.decode(), token=delivery.token
         )
         unattended = verb == ACK and self.random.random() < 0.5
-        row = Settlement(delivery.id, delivery.token, verb, UNATTENDED if unattended else delay_us)
+        reason = f"Error{delivery.token % 3}: {delivery.id}" if verb in (NACK, REJECTED) else ""
+        argument_us = UNATTENDED if unattended else delay_us
+        row = Settlement(delivery.id, delivery.token, verb, argument_us, reason)
 
         def done(result: Any) -> None:
             if result is None:

@@ -1,0 +1,85 @@
+"""The time limit of a consumer's handlers.
+
+Python can stop neither a thread nor a task that ignores its cancellation. Such a handler is
+*abandoned*: it runs on, its result is ignored, and its worker takes the next message.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import queue
+import threading
+from collections.abc import Callable
+from functools import partial
+
+from ..arguments import Duration, check_seconds
+from ..errors import CoterieError
+
+ABANDONED_MAX = 100
+"""Beyond this many, or its concurrency if that is higher, a consumer ends."""
+
+CLEANUP_S = 1.0
+"""How long a worker waits for a cancelled task before it abandons it."""
+
+
+class TimeLimitExceeded(TimeoutError):
+    """A handler was still running at its consumer's `time_limit`."""
+
+
+class TimeLimit:
+    """One consumer's limit, and its abandoned threads or tasks that still run."""
+
+    def __init__(self, limit: Duration, concurrency: int) -> None:
+        self.seconds = check_seconds("time_limit", limit)
+        if not self.seconds:
+            raise ValueError("time_limit must be above 0; pass None for no limit")
+        self.abandoned: set[object] = set()
+        self._abandoned_max = max(ABANDONED_MAX, concurrency)
+
+    def error(self) -> TimeLimitExceeded:
+        return TimeLimitExceeded(f"the handler was still running after {self.seconds:g} s")
+
+    def check_abandoned(self) -> None:
+        if len(self.abandoned) > self._abandoned_max:
+            raise CoterieError(
+                f"over {self._abandoned_max} handlers are still running after their time limit; "
+                "restart the process, and add timeouts to the calls in which they hang"
+            )
+
+
+class HandlerThread:
+    """Runs one worker's handlers, so that the worker can stop waiting for one. The thread is
+    reused, because handlers keep connections in thread-local variables."""
+
+    def __init__(self, limit: TimeLimit) -> None:
+        self.is_abandoned = False
+        self._limit = limit
+        self._jobs: queue.Queue[Callable[[], object] | None] = queue.Queue()
+        self._errors: queue.Queue[BaseException | None] = queue.Queue()
+        name = f"{threading.current_thread().name}-handler"
+        threading.Thread(None, self._serve, name, daemon=True).start()
+
+    def run(self, handle: Callable[..., object], message: object) -> None:
+        self._jobs.put(partial(contextvars.copy_context().run, handle, message))
+        try:
+            error = self._errors.get(timeout=self._limit.seconds)
+        except queue.Empty:
+            self.is_abandoned = True
+            self._limit.abandoned.add(self)
+            error = self._limit.error()
+        if error is not None:
+            raise error
+
+    def close(self) -> None:
+        """End the thread once its handler has returned."""
+        self._jobs.put(None)
+
+    def _serve(self) -> None:
+        for job in iter(self._jobs.get, None):
+            try:
+                job()
+            except BaseException as error:
+                self._errors.put(error)
+            else:
+                self._errors.put(None)
+        self._limit.abandoned.discard(self)

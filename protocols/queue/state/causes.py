@@ -1,0 +1,136 @@
+"""Why the last delivery of a message failed (cluster version 6).
+
+Causes are kept beside the records, so a message that never failed pays nothing. `live` and `dead`
+are replicated state, including their order and the wording of a type.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import islice
+
+import msgspec
+
+from ...sorted_keys import SortedKeys
+from ..messages import CAUSE_BYTES_MAX, REJECTED, Settlement, clip
+from .records import STEP, text_memory
+from .usage import Usage
+
+EXPIRED, REFUSED, REJECTION = "lease expired", "refused", "rejected"
+"""The types that are not an exception's."""
+
+NAME_BYTES_MAX = 120
+"""Of a type, a worker or a label."""
+
+CAUSE_BYTES, LABEL_BYTES = 350, 200
+"""Memory overhead of a cause, and of a distinct label."""
+
+LABELS_LISTED = 20
+
+
+class Cause(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """`at_us` is real time."""
+
+    type: str
+    text: str
+    worker: str
+    at_us: int
+
+    @classmethod
+    def of(cls, row: Settlement, worker: str, at_us: int) -> Cause:
+        """A nack's reason has the form "type: text"."""
+        kind, text = REJECTION, clip(row.reason, CAUSE_BYTES_MAX)
+        if row.verb != REJECTED:
+            kind, _, rest = text.partition(": ")
+            is_type = 0 < len(kind.encode()) <= NAME_BYTES_MAX
+            kind, text = (kind, rest) if is_type else (REFUSED, text)
+        return cls(kind, text, worker, at_us)
+
+    @property
+    def label(self) -> str:
+        """What dead letters are counted by. Text after a colon tends to differ for each."""
+        if self.type != REJECTION or not self.text:
+            return self.type
+        return clip(f"{REJECTION}: {self.text.partition(': ')[0]}", NAME_BYTES_MAX)
+
+    @property
+    def memory(self) -> int:
+        return CAUSE_BYTES + sum(map(text_memory, (self.type, self.text, self.worker)))
+
+
+class Causes:
+    """One queue's causes by message id, the latest last."""
+
+    __slots__ = ("_ranking", "_usage", "counts", "dead", "live")
+
+    def __init__(self, usage: Usage) -> None:
+        self._usage = usage
+        self.live: dict[int, Cause] = {}
+        self.dead: dict[int, Cause] = {}
+        self.counts: dict[str, int] = {}
+        """Dead letters by label."""
+        self._ranking: SortedKeys[str] = SortedKeys()
+        """Every dead letter can have its own label, which would be too many to sort in a query."""
+
+    def get(self, message: int) -> Cause | None:
+        return self.live.get(message) or self.dead.get(message)
+
+    def set(self, message: int, cause: Cause) -> None:
+        self.drop(message)
+        self.live[message] = cause
+        self._usage.add_fixed(cause.memory)
+
+    def mark_dead(self, message: int) -> None:
+        if (cause := self.live.pop(message, None)) is not None:
+            self.dead[message] = cause
+            self._count(cause.label, 1)
+
+    def drop(self, message: int) -> None:
+        if (cause := self.dead.pop(message, None)) is not None:
+            self._count(cause.label, -1)
+        elif (cause := self.live.pop(message, None)) is None:
+            return
+        self._usage.add_fixed(-cause.memory)
+        if not self.live:
+            self.live.clear()  # an emptied dict keeps its table
+
+    def commonest(self) -> tuple[tuple[str, int], ...]:
+        labels = (key.partition(" ")[2] for key in islice(self._ranking, LABELS_LISTED))
+        return tuple((label, self.counts[label]) for label in labels)
+
+    def _count(self, label: str, change: int) -> None:
+        if count := self.counts.pop(label, 0):
+            self._ranking.remove(_rank(label, count))
+            self._usage.add_fixed(-label_memory(label))
+        if count := count + change:
+            self.counts[label] = count
+            self._ranking.add(_rank(label, count))
+            self._usage.add_fixed(label_memory(label))
+
+    def free_live(self, keep: Iterable[int] = ()) -> Iterator[None]:
+        """Detach the live causes now, except `keep`, and return the steps that free them."""
+        old = self.live
+        self.live = {message: old.pop(message) for message in keep if message in old} if old else {}
+        return self._free(old, {})
+
+    def free_dead(self) -> Iterator[None]:
+        steps = self._free(self.dead, self.counts)
+        self.dead, self.counts, self._ranking = {}, {}, SortedKeys()
+        return steps
+
+    def _free(self, causes: dict[int, Cause], counts: dict[str, int]) -> Iterator[None]:
+        while causes:
+            for _ in range(min(STEP, len(causes))):
+                self._usage.add_fixed(-causes.popitem()[1].memory)
+                if counts:
+                    self._usage.add_fixed(-label_memory(counts.popitem()[0]))
+            yield
+
+
+def label_memory(label: str) -> int:
+    return LABEL_BYTES + 2 * text_memory(label)
+
+
+def _rank(label: str, count: int) -> str:
+    """Sorts by falling count, then by label."""
+    return f"{10**9 - count:09} {label}"

@@ -1,0 +1,161 @@
+"""The last failure of a message, and dead letters by cause."""
+
+from __future__ import annotations
+
+import random
+import tracemalloc
+
+import pytest
+
+from coterie.protocols.queue.messages import (
+    DROP_OLDEST,
+    NACK,
+    REJECTED,
+    STALE,
+    CauseCounts,
+    CountCauses,
+    DeleteQueue,
+    Discard,
+    FailureRow,
+    Peek,
+    Purge,
+    Redrive,
+    Settlement,
+    SettleNamed,
+)
+from coterie.protocols.scopes import scoped
+from coterie.protocols.versions import CLUSTER, unsupported
+
+from support.queue_partition import SECOND, VERBS, Partition
+
+
+@pytest.fixture
+def partition():
+    partition = Partition()
+    partition.declare(max_deliveries=2)
+    partition.put(b"job")
+    yield partition
+    partition.table.check()
+
+
+def fail(partition, held, reason, verb=NACK, delay_us=0, worker="w", own=False):
+    row = Settlement(held.id, held.token, verb, delay_us, reason)
+    return partition.apply(SettleNamed("q", (row,), worker, own)).outcomes[0]
+
+
+def failures(partition, **which):
+    query = Peek("q", 100, **(which or {"retrying": True}))
+    found = partition.peek(query)
+    assert partition.twin().peek(query) == found
+    return [row.failure for row in found.messages]
+
+
+def test_a_failure_is_visible_in_every_state(partition):
+    fail(partition, *partition.lease(), "KeyError: a: b", delay_us=SECOND)
+    partition.apply(partition.sealing())
+    assert failures(partition) == [FailureRow("KeyError", "a: b", "w", 0, "delayed")]
+    partition.pass_time(2)
+    ready = [FailureRow("KeyError", "a: b", "w", 2 * SECOND, "ready")]
+    assert failures(partition) == failures(partition, dead=False) == ready
+    (held,) = partition.lease()
+    partition.apply(Purge("q"))
+    assert failures(partition)[0].state == "leased"
+    fail(partition, held, "OSError: full", worker="v")
+    assert failures(partition) == []
+    assert failures(partition, dead=True) == [FailureRow("OSError", "full", "v", 0, "dead")]
+    (letter,) = partition.peek(Peek("q", dead=True)).messages
+    assert letter.reason == "delivered 2 times; refused: OSError: full"
+    partition.apply(Redrive("q"))
+    assert failures(partition, dead=False) == [None]
+
+
+def test_expiries_and_late_nacks(partition):
+    partition.lease(begun=False)
+    partition.pass_time(31)
+    assert failures(partition) == []
+    (held,) = partition.lease()
+    partition.pass_time(31)
+    assert failures(partition)[0].type == "lease expired"
+    fail(partition, held, "Late: x")
+    assert fail(partition, held, "Stale: x") == STALE
+    assert failures(partition)[0].type == "Late"
+
+
+def test_another_user_cannot_set_a_cause(partition):
+    assert fail(partition, *partition.lease(client=scoped(5, 7)), "E: x", own=True) == STALE
+    assert failures(partition) == []
+
+
+@pytest.mark.parametrize("reason", ["😀" * 9_999, "E: " + "é" * 9_999], ids=["untyped", "typed"])
+def test_a_cause_is_bounded(partition, reason):
+    fail(partition, *partition.lease(), reason, worker="w" * 999)
+    (last,) = failures(partition)
+    assert 490 < len(last.text.encode()) <= 500
+    assert len(last.type) <= len(last.worker) == 120
+
+
+def test_an_older_cluster_keeps_no_causes(partition):
+    partition.moment.cluster_version = 5
+    partition.settle("nack", *partition.lease(), reason="KeyError: x")
+    assert b"KeyError" not in b"".join(partition.table.snapshot())
+    partition.lease()
+    partition.pass_time(31)
+    assert partition.query(CountCauses("q")) == CauseCounts((), 1)
+    for request in (Discard("q", (1,)), CountCauses("q"), Peek("q", retrying=True)):
+        assert unsupported("queue", request, {CLUSTER: 5})
+
+
+def test_counting_and_discarding(partition):
+    partition.put(*[b""] * 40)
+    live, *held = partition.lease(41)
+    for n, one in enumerate(held):
+        fail(partition, one, f"odd {n}" if n < 30 else f"too big: {n}", REJECTED)
+    found = partition.query(CountCauses("q"))
+    assert (found.counts[0], len(found.counts), found.other) == (("rejected: too big", 10), 20, 11)
+    assert partition.apply(Discard("q", ())).count == 0
+    assert partition.apply(Discard("q", (held[-1].id, held[-1].id, live.id, 0))).count == 1
+    assert partition.query(CountCauses("q")).counts[0] == ("rejected: too big", 9)
+    assert partition.queue().store.count == 40
+
+
+def test_the_estimate_covers_the_memory_of_causes(partition):
+    partition.put(*[b""] * 999)
+    partition.moment.cluster_version = 5
+    held, twin, sizes = partition.lease(1_000), partition.twin(), []
+    twin.moment.cluster_version = 6
+    for each in (partition, twin):
+        tracemalloc.start()
+        for one in held:
+            fail(each, one, f"bad order {one.id}", REJECTED, worker="host-1234")
+        sizes.append(tracemalloc.get_traced_memory()[0])
+        tracemalloc.stop()
+    assert sizes[1] - sizes[0] <= twin.table.footprint() - partition.table.footprint()
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_no_cause_outlives_its_message(seed):
+    pick, partition = random.Random(seed).choice, Partition()
+    partition.declare(max_deliveries=3, max_length=2, on_full=DROP_OLDEST)
+    partition.put(b"")
+    held = partition.lease()
+
+    def settle():
+        verb, reason = pick([*VERBS, *["nack"] * 5]), pick(["", "A: x", "B"])
+        partition.settle(verb, pick(held[-3:]), argument_us=pick([0, SECOND]), reason=reason)
+
+    steps = [
+        *[settle, settle, lambda: held.extend(partition.lease(2))] * 3,
+        *[lambda: partition.put(b"x", ttl_us=pick([0, 9 * SECOND]))] * 3,
+        lambda: partition.pass_time(pick([2, 31])),
+        lambda: partition.apply(pick([Purge("q"), Purge("q", True), Redrive("q")])),
+        lambda: partition.apply(pick([Discard("q", (pick(held).id,)), partition.sealing()])),
+    ]
+    for _ in range(400):
+        pick(steps)()
+        before = list(partition.table.snapshot())
+        partition.table.free_all()
+        partition.table.check()
+        assert list(partition.twin().table.snapshot()) == before
+    partition.apply(DeleteQueue("q"))
+    partition.table.free_all()
+    assert partition.table.footprint() == 0
