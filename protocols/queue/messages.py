@@ -368,7 +368,16 @@ class GetStats(Query, frozen=True, tag=19):
 
 class QueueStats(Message, frozen=True):
     """A queue's current sizes and lifetime counters. `oldest_us` is the age of the oldest ready
-    message in real time. `held` counts ready messages blocked behind their group."""
+    message in real time.
+
+    - `held`: ready messages that wait behind their group, or are `unreadable`.
+    - `idle`: the `consumers` that wait for a message. It is None below cluster version 6, where the
+      fields after it may be unknown.
+    - `running`: leased messages that have begun, the first of them `longest_us` ago.
+    - `retrying`: ready and delayed messages that have been delivered before.
+    - `failed`: nacks, rejections and expired deliveries. For `failing`, see `state/outcomes.py`.
+    - `full`: the name of the setting that leaves no room for a put, or "".
+    """
 
     queue: str
     settings: QueueSettings
@@ -389,6 +398,14 @@ class QueueStats(Message, frozen=True):
     consumers: int = 0
     held: int = 0
     dead_retention_us: int = 0
+    idle: int | None = None
+    unreadable: int = 0
+    running: int = 0
+    longest_us: int = 0
+    retrying: int = 0
+    failed: int = 0
+    failing: bool = False
+    full: str = ""
 
 
 @declare(background=True, label="Looked")
@@ -620,6 +637,60 @@ class CauseCounts(Result, frozen=True, tag=42):
     other: int
 
 
+@since(6)
+@declare(permission=reads("queue"), key="queue")
+class GetActivity(Query, frozen=True, tag=43):
+    """Read a queue's workers, longest-running jobs and blocked groups."""
+
+    queue: str
+
+
+class WorkerRow(Message, frozen=True):
+    """A client of a queue. With no `consumers` it is gone, but its leases still run. `name` and
+    `address` are "" if the leader does not know them, or the caller may not."""
+
+    name: str
+    address: str
+    consumers: int
+    idle: int
+    leased: int
+
+
+class JobRow(Message, frozen=True):
+    """A running message. `worker` and `address` are as in `WorkerRow`."""
+
+    id: int
+    running_us: int
+    deliveries: int
+    group: str
+    worker: str
+    address: str
+
+
+class GroupRow(Message, frozen=True):
+    """A group with `waiting` ready messages behind `head`, which the other fields describe.
+    `state` is "running", "prefetched", "retrying" or "delayed"."""
+
+    group: str
+    waiting: int
+    head: int
+    state: str
+    age_us: int
+    deliveries: int
+    worker: str
+
+
+@declare(background=True)
+class Activity(Result, frozen=True, tag=44):
+    """The busiest workers, the longest jobs, and the groups with the oldest heads."""
+
+    stats: QueueStats
+    workers: tuple[WorkerRow, ...]
+    jobs: tuple[JobRow, ...]
+    groups: tuple[GroupRow, ...]
+    more_workers: int = 0
+
+
 MESSAGES: tuple[type[Message], ...] = (
     Declare, Configure, Declared, Put, Stored, Settle, Settled, UpdateCredit, CreditUpdated,
     Delivered, WatchCondition, ConditionStatus, ConditionMet, Purge, DeleteQueue, Redrive, Counted,
@@ -627,4 +698,5 @@ MESSAGES: tuple[type[Message], ...] = (
     ParkConsumers, MessagesReady, Seal, Compact, ReportShortage, MarkUnreadable, ListLostBodies,
     LostBodies, GiveUpBodies, Started, Take, Taken,
     SettleNamed, Discard, CountCauses, CauseCounts,
+    GetActivity, Activity,
 )  # fmt: skip

@@ -130,6 +130,9 @@ class QueuePlugin(ValidatingPlugin):
             restrict={Settle: lambda settle: SettleOwn(settle.queue, settle.rows)},
             on_revoked=self._stop_deliveries,
         )
+        self.identify: Callable[[int], tuple[str, str] | None] = lambda client: ("", "")
+        """A client's name and address, even if it has gone. None if this node has not heard from
+        it. The server replaces this."""
         self.quotas = Quotas(memory_bytes)
         self.spill_settings = SpillSettings()
         self.cache_bytes = memory_bytes // CACHE_DIVISOR
