@@ -80,3 +80,5 @@ TAKES = 6
 """A delivery tells its consumer whether a `Take` would get messages."""
 FAILURE_CAUSES = 6
 """A message keeps the cause of its last failed delivery."""
+QUEUE_ACTIVITY = 6
+"""A queue records when its running jobs began, and counts its failed deliveries."""

@@ -19,7 +19,7 @@ K = TypeVar("K", int, str)
 
 
 class SortedKeys(Generic[K]):
-    """Distinct keys, smallest first."""
+    """Keys, smallest first. One that is added twice is held twice."""
 
     __slots__ = ("_chunks", "_lasts")
 
@@ -58,7 +58,6 @@ class SortedKeys(Generic[K]):
             yield from chunk[bisect_right(chunk, key) :]
 
     def add(self, key: K) -> None:
-        """Add a key, which must be new."""
         chunks, lasts = self._chunks, self._lasts
         if not lasts:
             chunks.append([key])

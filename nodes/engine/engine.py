@@ -309,6 +309,10 @@ class Engine:
         requester: Any = self.called(plugin)
         requester.on_stored(group, token, outcome)
 
+    def route_of(self, client: ClientId) -> Any:
+        """A client's last route, even if it has closed, or None."""
+        return self._routes.get(client)
+
     def called(self, name: str) -> Plugin:
         """Return the named plugin and schedule it for the end of the turn."""
         self._scheduler.wake(name)

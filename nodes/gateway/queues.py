@@ -140,10 +140,19 @@ class QueueStats(msgspec.Struct):
     oldest: float
     paused: bool
     consumers: int
+    idle: int | None
+    held: int
+    unreadable: int
+    retrying: int
+    running: int
+    longest: float
+    failing: bool
+    full: str
     put: int
     delivered: int
     redelivered: int
     acked: int
+    failed: int
     dropped: int
     expired: int
     duplicates: int

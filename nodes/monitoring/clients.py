@@ -60,6 +60,10 @@ class ClientTracker:
         connection = self._connections.get(route)
         return connection.address if connection else self._closed.get(route, "")
 
+    def describe(self, route: bytes | None) -> tuple[str, str] | None:
+        """The client's name and IP address."""
+        return None if route is None else (self._sockets.client_name(route), self.address_of(route))
+
     def rows(self) -> list[ConnectedClient]:
         """One row per connection. A client can have several."""
         now, rows = self._clock(), []

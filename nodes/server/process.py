@@ -28,6 +28,7 @@ from ...bus.zeromq import descriptors
 from ...protocols.faults import PluginError, UnsupportedVersion
 from ...protocols.load import with_values
 from ...protocols.plugin import Failure, Plugin
+from ...protocols.queue.plugin import QueuePlugin
 from ...protocols.raft.joining.bootstrap import SECOND_CLUSTER
 from ...protocols.raft.plugin import Raft
 from ...protocols.session.plugin import SessionPlugin
@@ -138,6 +139,9 @@ class NodeProcess:
         on_connection = self._access.on_connection if self._access else lambda _: None
         clients: ClientTracker = ClientTracker(self._sockets, monotonic_s, identify, on_connection)
         cast(SessionPlugin, self.engine.called(SessionPlugin.name)).connected = clients.rows
+        for plugin in plugins:
+            if isinstance(plugin, QueuePlugin):
+                plugin.identify = lambda client: clients.describe(self.engine.route_of(client))
         self.engine.is_open = self._sockets.is_open
         self._receiver = Receiver(
             self._codec,

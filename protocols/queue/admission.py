@@ -19,6 +19,7 @@ from .messages import (
     Declare,
     DeleteQueue,
     Discard,
+    GetActivity,
     GetStats,
     ParkConsumers,
     Peek,
@@ -223,6 +224,7 @@ CHECKS: Mapping[type[Any], Callable[[Any], Failure | None]] = {
     ParkConsumers: _check_credit,
     WatchCondition: _check_watch,
     Peek: _peek,
+    GetActivity: _queue,
     GetStats: _check_get_stats,
 }
 """Validators by request type. `Put` is validated by `estimate_bytes`."""

@@ -35,6 +35,7 @@ from ..plugin import (
 )
 from ..traits import WRITE
 from . import admission
+from .activity import Identify, Inspector
 from .backlog.disk import BodyDisk
 from .backlog.peeks import PendingResponse
 from .backlog.reader import BodyReader
@@ -53,6 +54,7 @@ from .messages import (
     ConditionStatus,
     CreditUpdated,
     Expire,
+    GetActivity,
     GetStats,
     GiveUpBodies,
     ListLostBodies,
@@ -130,7 +132,7 @@ class QueuePlugin(ValidatingPlugin):
             restrict={Settle: lambda settle: SettleOwn(settle.queue, settle.rows)},
             on_revoked=self._stop_deliveries,
         )
-        self.identify: Callable[[int], tuple[str, str] | None] = lambda client: ("", "")
+        self.identify: Identify = lambda client: ("", "")
         """A client's name and address, even if it has gone. None if this node has not heard from
         it. The server replaces this."""
         self.quotas = Quotas(memory_bytes)
@@ -325,9 +327,11 @@ class QueuePlugin(ValidatingPlugin):
             last_sent = tuple(row for row in rows if isinstance(row, int))
             return refused or CreditUpdated(last_sent, promised, exhausted, ttl_s)
         if type(query) is GetStats:
-            time_us = self.port.real_time_us(group)
-            found = table.stats(query, time_us, dispatcher.consumers, request.readable)
-            return QueueStatsList(tuple(found))
+            found = table.select(query, request.readable)
+            return QueueStatsList(tuple(map(self._inspector(dispatcher).stats, found)))
+        if type(query) is GetActivity:
+            queue = table.queues.get(query.queue)
+            return self._inspector(dispatcher).activity(queue, request) if queue else NO_QUEUE
         if type(query) is WatchCondition:
             return self._await(dispatcher, table, client, query)
         if type(query) is ListLostBodies:
@@ -350,6 +354,8 @@ class QueuePlugin(ValidatingPlugin):
         if self._is_satisfied(dispatcher.group, queue, query.condition, query.size, query.bytes):
             dispatcher.registry.end_wait(client, query.queue, query.condition)
             return ConditionStatus(True)
+        if query.condition == ROOM:
+            queue.refused = (self.port.real_time_us(dispatcher.group), query.size, query.bytes)
         until_s = self.port.now() + CONSUMER_TTL_S
         dispatcher.registry.wait(client, query, until_s)
         return ConditionStatus(False)
@@ -539,8 +545,6 @@ class QueuePlugin(ValidatingPlugin):
 
     def status(self) -> dict[str, Any]:
         """Report the space that all replicas here use, and the queues that this node leads."""
-        led = [(self._table(group), dispatcher) for group, dispatcher in self._dispatchers.items()]
-        times = [self.port.real_time_us(group) for group in self._dispatchers]
         quotas = self.quotas
         held = [table.shared for _, table in quotas.tables()]
         buffers = self._disk.buffered_bytes if self._disk else 0
@@ -549,12 +553,12 @@ class QueuePlugin(ValidatingPlugin):
             "memory_bytes_max": quotas.memory_bytes,
             "disk_bytes": sum(shared.files.ledger.bytes for shared in held),
             "disk_bytes_max": quotas.disk_bytes,
-            **summarize(
-                [table for table, _ in led],
-                times,
-                [dispatcher.consumers for _, dispatcher in led],
-            ),
+            **summarize([self._inspector(one) for one in self._dispatchers.values()]),
         }
+
+    def _inspector(self, dispatcher: Dispatcher) -> Inspector:
+        table = self._table(dispatcher.group)
+        return Inspector(self.port, table, dispatcher, self.quotas, self.identify)
 
     def _table(self, group: GroupId) -> QueueTable:
         table = self.port.machine(group)

@@ -205,6 +205,8 @@ class Quotas:
             count = len(put.rows)
             total = sum(map(size, put.rows))
             if obstacle := self._obstacle(group, table, put.queue, count, total):
+                if (queue := table.queues.get(put.queue)) is not None:
+                    queue.refused = (self.port.real_time_us(group), count, total)
                 return self._full(*obstacle, readable)
             for (setting, _), survey in self._surveys.items():
                 survey.short_bytes += _estimate(setting, count, total)
@@ -216,6 +218,13 @@ class Quotas:
     ) -> bool:
         """Whether `count` rows of `total` bytes would be admitted, whatever their options."""
         return self._obstacle(group, table, name, count, total) is None
+
+    def limit_reached(
+        self, group: GroupId, table: QueueTable, name: str, count: int, total: int
+    ) -> str:
+        """The setting that leaves no room for these rows, or ""."""
+        obstacle = self._obstacle(group, table, name, count, total)
+        return obstacle[1].setting if obstacle else ""
 
     def _obstacle(
         self, group: GroupId, table: QueueTable, name: str, count: int, total: int

@@ -9,23 +9,26 @@ from operator import attrgetter
 from typing import Any
 
 from ..metrics import Metric, counter, gauge, numbers
+from .activity import Inspector
 from .messages import QueueStats
-from .state.table import QueueTable
 
 LISTED_MAX = 200
 """Queues listed by name."""
 
 SUMS = (
     "ready", "delayed", "leased", "dead", "put", "delivered", "redelivered", "acked", "dropped",
-    "expired", "duplicates", "consumers",
+    "expired", "duplicates", "consumers", "held", "running", "retrying", "failed",
 )  # fmt: skip
 """Fields summed over all queues."""
 
-COUNTERS = ("put", "delivered", "redelivered", "acked", "dropped", "expired", "duplicates")
+COUNTERS = (
+    "put", "delivered", "redelivered", "acked", "dropped", "expired", "duplicates", "failed",
+)  # fmt: skip
 
 RANKINGS: tuple[Callable[[QueueStats], int], ...] = (
     lambda stats: 0 if stats.paused else stats.oldest_us,
     lambda stats: stats.ready + stats.delayed + stats.leased,
+    attrgetter("failing"),
     attrgetter("dead"),
     attrgetter("bytes"),
     attrgetter("put"),
@@ -33,17 +36,10 @@ RANKINGS: tuple[Callable[[QueueStats], int], ...] = (
 """What makes a queue worth listing; higher comes first."""
 
 
-def summarize(
-    tables: Sequence[QueueTable],
-    times_us: Sequence[int],
-    consumers: Sequence[Callable[[str], int]],
-) -> dict[str, Any]:
+def summarize(partitions: Sequence[Inspector]) -> dict[str, Any]:
     """Return totals for all queues and details for at most `LISTED_MAX`."""
-    queues = [
-        queue.stats(time_us, count(name))
-        for table, time_us, count in zip(tables, times_us, consumers, strict=True)
-        for name, queue in table.queues.items()
-    ]
+    queues = [one.stats(queue) for one in partitions for queue in one.table.queues.values()]
+    tables = [one.table for one in partitions]
     usages = {name: queue.store.usage for table in tables for name, queue in table.queues.items()}
     return {
         "count": len(queues),
@@ -57,6 +53,9 @@ def summarize(
                 "disk_bytes": usages[stats.queue].sealed,
                 "oldest_s": stats.oldest_us / 1e6,
                 "paused": stats.paused,
+                "longest_seconds": stats.longest_us / 1e6,
+                "failing": stats.failing,
+                "full": bool(stats.full),
             }
             for stats in _listed(queues)
         },

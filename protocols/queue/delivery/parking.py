@@ -53,6 +53,10 @@ class ParkedConsumers:
         wakeup = self.wakeups.get(queue)
         return len(self.queues.get(queue, ())) + (len(wakeup.pending) if wakeup else 0)
 
+    def keys(self, queue: str) -> list[Key]:
+        wakeup = self.wakeups.get(queue)
+        return [*self.queues.get(queue, ()), *(wakeup.pending if wakeup else ())]
+
     def ttl_s(self, queue: str) -> int:
         return min(max(PARKED_TTL_S * self.count(queue) // CROWD, PARKED_TTL_S), TTL_MAX_S)
 

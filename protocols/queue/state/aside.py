@@ -11,6 +11,7 @@ from collections.abc import Iterator
 
 import msgspec
 
+from ...sorted_keys import SortedKeys
 from .records import Record, SealedRow
 from .sealed import SealedBatch
 
@@ -23,21 +24,26 @@ class AsideBlock(msgspec.Struct, gc=False):
 
 
 class Aside:
-    """`files` is indexed by file and block. `fresh_count` is the number of messages in batches."""
+    """`files` is indexed by file and block. Of the `count` messages, `fresh_count` are in
+    batches. `put_times` has the `at_us` of each batch."""
 
-    __slots__ = ("files", "fresh_count")
+    __slots__ = ("count", "files", "fresh_count", "put_times")
 
     def __init__(self) -> None:
         self.files: dict[int, dict[int, AsideBlock]] = {}
-        self.fresh_count = 0
+        self.count = self.fresh_count = 0
+        self.put_times: SortedKeys[int] = SortedKeys()
 
     def add_batch(self, priority: int, batch: SealedBatch) -> None:
         self._block(batch).batches.append((priority, batch))
         self.fresh_count += batch.count
+        self.count += batch.count
+        self.put_times.add(batch.at_us)
 
     def add_record(self, record: Record) -> None:
         assert type(record.row) is SealedRow
         self._block(record.row).ids[record.id] = None
+        self.count += 1
 
     def discard_record(self, record: Record) -> bool:
         """Return whether it was here."""
@@ -48,6 +54,7 @@ class Aside:
         if block is None or record.id not in block.ids:
             return False
         del block.ids[record.id]
+        self.count -= 1
         if not block.ids and not block.batches:
             self.take(row.file, row.block)
         return True
@@ -56,7 +63,11 @@ class Aside:
         taken = self.files[file].pop(block)
         if not self.files[file]:
             del self.files[file]
-        self.fresh_count -= sum(batch.count for _, batch in taken.batches)
+        self.count -= len(taken.ids)
+        for _, batch in taken.batches:
+            self.fresh_count -= batch.count
+            self.count -= batch.count
+            self.put_times.remove(batch.at_us)
         return taken
 
     def blocks(self) -> Iterator[AsideBlock]:

@@ -23,6 +23,7 @@ def free_ready(store: MessageStore) -> Iterator[None]:
         _aside(store.aside, store.usage),
         _records(store, store.waiting, store.shared.ttl),
         _records(store, store.delayed, store.shared.delays),
+        _keys(store.put_times),
         _keys(store.order),
         _keys(store.suspects),
         _groups(store.groups, store.usage),

@@ -54,6 +54,12 @@ def check_store(store: MessageStore) -> None:
     leases = {token: i for holder in store.holders.values() for token, i in holder.items()}
     assert leases == {record.token: record.id for record in store.leased.values()}
     assert all(store.holders.values())
+    assert store.clients == Counter(record.client for record in store.leased.values())
+    assert store.streams.keys() <= store.holders.keys()
+    assert all(store.leased[message].begun for message in store.running)
+    assert list(store.put_times) == sorted(record.at_us for record in store.waiting.values())
+    assert list(store.aside.put_times) == sorted(one.at_us for _, one in store.aside.batches())
+    assert store.aside.count == store.aside.fresh_count + len(aside)
     causes = store.causes
     assert causes.live.keys() <= {*store.waiting, *store.delayed, *store.leased}
     assert causes.dead.keys() <= store.dead.keys()

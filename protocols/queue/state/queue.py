@@ -25,6 +25,7 @@ different versions diverge.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from itertools import chain
 
@@ -62,6 +63,7 @@ from .dedup import DedupWindow
 from .files import BLOCK_ROWS
 from .fresh import UNLIMITED
 from .garbage import free_all, free_dead, free_ready
+from .outcomes import Outcomes
 from .records import (
     DEAD_MAX,
     LEASE_BYTES,
@@ -88,6 +90,9 @@ REASON_MAX = 1_000
 BACKOFF_MAX_US = 60_000_000
 """A suspect waits for a random part of the visibility timeout, or of this if it is less. Suspects
 of different queues then do not keep meeting in one worker."""
+
+BETWEEN_JOBS_US = 2_000_000
+"""How long a client still counts as a worker after it has settled its last lease."""
 
 _GOLDEN = 0x9E3779B97F4A7C15
 
@@ -130,7 +135,15 @@ class Queue:
         # Lifetime counters, part of the replicated state.
         self.put_count = self.dropped = self.duplicates = 0
         self.delivered = self.redelivered = self.acked = self.expired = 0
+        self.outcomes = Outcomes()
         self._drops_left = 0
+        # For `activity.py`, and not replicated.
+        self.finished: OrderedDict[int, int] = OrderedDict()
+        """By client: the real time at which it settled its last lease, if that was recent."""
+        self.refused = (0, 0, 0)
+        """The real time, count and bytes of the last put that found no room."""
+        self.crowd = (0.0, 0, 0)
+        """Until when a count of many consumers is used, that count, and the idle ones."""
 
     # --- puts -------------------------------------------------------------------------------------
 
@@ -151,6 +164,12 @@ class Queue:
 
     def has_room(self, count: int, total: int) -> bool:
         return self._refusal(count, total) is None
+
+    def limit_reached(self, count: int, total: int) -> str:
+        """The setting that leaves no room for these messages, or ""."""
+        if 0 < self.settings.max_length < self.store.length + count:
+            return "max_length"
+        return "" if self.has_room(count, total) else "max_bytes"
 
     def _refusal(self, count: int, total: int) -> Failure | None:
         """Explain why `count` more messages of `total` bytes do not fit, or return None."""
@@ -182,6 +201,7 @@ class Queue:
             if refused is None or refused is _TOO_LARGE:
                 return refused
             if self.settings.on_full != DROP_OLDEST:
+                self.refused = (moment.real_time_us, count, total)
                 return refused
             if moment.supports(features.CHECKED_DROP_OLDEST) and not self._fits_after_dropping(
                 count, total
@@ -352,9 +372,20 @@ class Queue:
             self.store.lease_fresh(lease, token + given, due_us, taken)
             given += taken.number
             left -= taken.total
-        if lease.begun:
-            self.delivered += given
+        if given:
+            self._on_leased(moment, lease, range(token, token + given))
         return given
+
+    def _on_leased(self, moment: Moment, lease: Lease, tokens: range) -> None:
+        store, key = self.store, (lease.client, lease.consumer)
+        if not moment.client:  # the leader's own proposal, and so not a `Take`
+            store.streams[key] = None
+        if lease.begun:
+            self.delivered += len(tokens)
+            if moment.supports(features.QUEUE_ACTIVITY):
+                holder, time_us = store.holders[key], moment.real_time_us
+                for token in tokens:
+                    store.running[holder[token]] = time_us
 
     def _lease_one(self, record: Record, lease: Lease, token: int, due_us: int) -> int:
         """Lease a record and return its size."""
@@ -383,6 +414,9 @@ class Queue:
         self, moment: Moment, rows: Sequence[Settlement], worker: str = ""
     ) -> tuple[int, ...]:
         store, outcomes, acked = self.store, [], []
+        was_busy = moment.client in store.clients
+        time_us = moment.real_time_us
+        starts = store.running if moment.supports(features.QUEUE_ACTIVITY) else {}
         for row in rows:
             record = store.leased.get(row.id)
             if record is None or record.token != row.token:
@@ -391,14 +425,25 @@ class Queue:
             if row.verb == ACK:
                 store.take_leased(record)
                 acked.append(record)
+                self.outcomes.streak = 0
             elif row.verb != BEGIN:
                 self._keep_cause(moment, row, worker)
                 self._settle(moment, record, row)
             elif not record.begun:
                 store.renew_leased(record, self._begin(record, moment.time_us))
+                starts[row.id] = time_us
             outcomes.append(DONE)
         self._ack(acked)
+        if was_busy and moment.client not in store.clients:
+            self._on_finished(moment.client, time_us)
         return tuple(outcomes)
+
+    def _on_finished(self, client: int, time_us: int) -> None:
+        finished = self.finished
+        finished[client] = time_us
+        finished.move_to_end(client)
+        while next(iter(finished.values())) <= time_us - BETWEEN_JOBS_US:
+            finished.popitem(last=False)
 
     def settle_own(
         self, moment: Moment, rows: Sequence[Settlement], worker: str = ""
@@ -422,15 +467,25 @@ class Queue:
     def _settle(self, moment: Moment, record: Record, row: Settlement) -> None:
         """Apply any verb but ACK and BEGIN to a current lease."""
         verb = row.verb
+        if verb not in (NACK, RELEASE, REJECTED):
+            self.store.extend_leased(record, moment.time_us + row.argument_us)
+            self._ensure_start(moment, record.id)
+            return
         self.store.take_leased(record)
+        if verb != RELEASE:
+            self.outcomes.on_failure(moment)
         if verb == NACK:
             self._fail_delivery(record, moment, row.argument_us, "refused")
         elif verb == RELEASE:
             self._requeue(_uncounted(record), moment)
-        elif verb == REJECTED:
-            self._dead_letter(record, moment, row.reason)
         else:
-            self.store.put_leased(replace(record, due_us=moment.time_us + row.argument_us))
+            self._dead_letter(record, moment, row.reason)
+
+    def _ensure_start(self, moment: Moment, message: int) -> None:
+        """Time a job from now if its lease had expired, or is older than the cluster version."""
+        record = self.store.leased.get(message)
+        if record is not None and record.begun and moment.supports(features.QUEUE_ACTIVITY):
+            self.store.running.setdefault(message, moment.real_time_us)
 
     def _settle_late(self, moment: Moment, row: Settlement, worker: str) -> int:
         """Settle under an expired lease, which is valid until the message is leased again."""
@@ -450,6 +505,7 @@ class Queue:
         self._keep_cause(moment, row, worker)
         if verb == ACK:
             self._ack([record])
+            self.outcomes.streak = 0
         elif verb == NACK:
             self._requeue(_refused(record), moment, row.argument_us)
         elif verb == RELEASE:
@@ -460,6 +516,7 @@ class Queue:
             store.put_leased(replace(record, due_us=time_us + row.argument_us))
         else:
             store.put_leased(self._begin(record, time_us))
+        self._ensure_start(moment, message)
         return DONE
 
     def _may_lease_again(self, record: Record) -> bool:
@@ -488,6 +545,8 @@ class Queue:
             store.take_leased(record)
             if record.begun and moment.supports(features.FAILURE_CAUSES):
                 store.causes.set(message, Cause(EXPIRED, "", worker, moment.real_time_us))
+            if record.begun:
+                self.outcomes.on_failure(moment)
             why = "its last lease ran out"
             self._fail_delivery(record, moment, delay_us=0, why=why, expired=True)
             return True
@@ -649,9 +708,11 @@ class Queue:
         """Nothing is ready, delayed or leased."""
         return not self.store.length and not self.store.leased
 
-    def stats(self, time_us: int, consumers: int = 0) -> QueueStats:
+    def stats(self, time_us: int) -> QueueStats:
+        """What every replica knows. `activity.py` adds the rest."""
         store = self.store
-        oldest = store.oldest()
+        oldest = store.oldest_put_us()
+        has_work = bool(store.ready or store.leased or store.retrying)
         return QueueStats(
             self.name,
             self.settings,
@@ -661,7 +722,7 @@ class Queue:
             leased=len(store.leased),
             dead=len(store.dead),
             bytes=store.bytes,
-            oldest_us=max(0, time_us - oldest[1]) if oldest is not None else 0,
+            oldest_us=max(0, time_us - oldest) if oldest is not None else 0,
             put=self.put_count,
             delivered=self.delivered,
             redelivered=self.redelivered,
@@ -669,9 +730,14 @@ class Queue:
             dropped=self.dropped,
             expired=self.expired,
             duplicates=self.duplicates,
-            consumers=consumers,
             held=store.blocked,
             dead_retention_us=store.dead_retention_us,
+            unreadable=store.aside.count,
+            running=len(store.running),
+            longest_us=max(0, time_us - next(iter(store.running.values()), time_us)),
+            retrying=store.retrying,
+            failed=self.outcomes.failed,
+            failing=self.outcomes.is_failing(time_us, has_work),
         )
 
     def check(self) -> None:

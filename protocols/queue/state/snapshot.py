@@ -12,11 +12,12 @@ from itertools import groupby
 from typing import Any, TypeAlias
 
 import msgspec
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from ...body_files import BodyFile
 from ..messages import QueueSettings, Row
 from .causes import Cause
+from .outcomes import Outcomes
 from .queue import Queue
 from .records import FIRST_PRIORITY, Batch, DedupEntry, Record, SealedRow, size
 from .sealed import SealedBatch
@@ -103,6 +104,19 @@ class CausePart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=10):
     cause: Cause
 
 
+class OutcomesPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=11):
+    """Only for a queue that has counted a failure (cluster version 6)."""
+
+    outcomes: Outcomes
+
+
+class StartPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
+    """An item of `MessageStore.running` (cluster version 6)."""
+
+    id: int
+    at_us: int
+
+
 Part: TypeAlias = (
     QueuePart
     | FreshPart
@@ -115,6 +129,8 @@ Part: TypeAlias = (
     | UnreadablePart
     | AsidePart
     | CausePart
+    | OutcomesPart
+    | StartPart
 )
 
 _decode = msgspec.msgpack.Decoder(list[Part]).decode
@@ -128,6 +144,8 @@ class Copy(msgspec.Struct, gc=False):
     records: tuple[list[Record], ...]
     dedup: list[DedupEntry]
     aside: list[AsidePart]
+    outcomes: Outcomes
+    running: dict[int, int]
     causes: tuple[dict[int, Cause], ...]
     dead_retention_us: int
 
@@ -151,6 +169,8 @@ def _copy(queue: Queue) -> Copy:
         head=head,
         fresh=queue.store.fresh.copy(),
         records=records,
+        outcomes=replace(queue.outcomes),
+        running=queue.store.running.copy(),
         causes=(queue.store.causes.live.copy(), queue.store.causes.dead.copy()),
         aside=[AsidePart(list(one.batches), list(one.ids)) for one in queue.store.aside.blocks()],
         dedup=list(queue.dedup.entries),
@@ -218,6 +238,10 @@ def _encode(marks: list[UnreadablePart], copies: list[Copy], chunks: _Chunks) ->
         for causes in copy.causes:
             for message, cause in causes.items():
                 yield from chunks.add_whole(CausePart(message, cause), cause.memory)
+        if copy.outcomes.failed:
+            chunks.add(OutcomesPart(copy.outcomes))
+        for start in copy.running.items():
+            yield from chunks.add_whole(StartPart(*start), 0)
         yield from _aside(chunks, copy.aside)
         yield from _dedup(chunks, copy.dedup)
     yield from chunks.take()
@@ -339,6 +363,10 @@ def _restore_messages(queue: Queue, part: Part) -> None:
         store.causes.set(part.id, part.cause)
         if part.id in store.dead:
             store.causes.mark_dead(part.id)
+    elif type(part) is OutcomesPart:
+        queue.outcomes = part.outcomes
+    elif type(part) is StartPart:
+        store.running[part.id] = part.at_us
     elif type(part) is RetentionPart:
         store.set_dead_retention(part.dead_retention_us)
     else:

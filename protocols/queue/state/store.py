@@ -107,6 +107,12 @@ class MessageStore:
         """The (deadline, id) in `Shared.retention`."""
         self.holders: dict[tuple[int, int], dict[int, int]] = {}
         """By (client, consumer): lease token to message id."""
+        self.clients: dict[int, int] = {}
+        """By client: the number of its leases."""
+        self.streams: dict[tuple[int, int], None] = {}
+        """The `holders` that are known not to be a `Take`. A snapshot omits this."""
+        self.running: dict[int, int] = {}
+        """Replicated state: the real time at which each leased message began, earliest first."""
         self.in_flight: dict[str, int] = {}
         """The leased message of each group."""
         self.suspects_held: dict[int, int] = {}
@@ -118,6 +124,8 @@ class MessageStore:
         self.fresh = Fresh()
         self.aside = Aside()
         self.waiting: dict[int, Record] = {}
+        self.put_times: SortedKeys[int] = SortedKeys()
+        """The `at_us` of each waiting record. Groups and redrives hide the oldest from `order`."""
         self.order: SortedKeys[int] = SortedKeys()
         self.suspects: SortedKeys[int] = SortedKeys()
         self.delayed: OrderedDict[int, Record] = OrderedDict()
@@ -175,6 +183,7 @@ class MessageStore:
 
     def put_waiting(self, record: Record) -> None:
         self.waiting[record.id] = record
+        self.put_times.add(record.at_us)
         self.retrying += record.deliveries > 0
         row = record.row
         self.bytes += size(row)
@@ -188,6 +197,7 @@ class MessageStore:
 
     def take_waiting(self, record: Record) -> None:
         del self.waiting[record.id]
+        self.put_times.remove(record.at_us)
         self.retrying -= record.deliveries > 0
         row = record.row
         self.bytes -= size(row)
@@ -277,6 +287,7 @@ class MessageStore:
         """Lease messages that were taken from `fresh`, in bulk."""
         client, consumer, begun = lease.client, lease.consumer, lease.begun
         deliveries, holder, usage = int(begun), self._holder(client, consumer), self.usage
+        self.clients[client] = self.clients.get(client, 0) + taken.number
         for batch in taken.batches:
             first, at_us, count = batch.first, batch.at_us, len(batch.rows)
             records = [
@@ -302,6 +313,7 @@ class MessageStore:
         self.leased[record.id] = record
         self.shared.due.add(record.due_us, record.id, self)
         self._holder(record.client, record.consumer)[record.token] = record.id
+        self.clients[record.client] = self.clients.get(record.client, 0) + 1
         if record.reason:
             self.suspects_held[record.client] = self.suspects_held.get(record.client, 0) + 1
         if record.row.group:
@@ -317,6 +329,11 @@ class MessageStore:
         due.drop(record.due_us, message)
         due.add(renewed.due_us, message, self)
 
+    def extend_leased(self, record: Record, due_us: int) -> None:
+        self.renew_leased(record, replace(record, due_us=due_us))
+        holder = self.holders[record.client, record.consumer]
+        holder[record.token] = holder.pop(record.token)  # all releases recall in this order
+
     def take_leased(self, record: Record) -> None:
         del self.leased[record.id]
         self.shared.due.drop(record.due_us, record.id)
@@ -324,6 +341,12 @@ class MessageStore:
         del holder[record.token]
         if not holder:
             del self.holders[record.client, record.consumer]
+            self.streams.pop((record.client, record.consumer), None)
+        self.running.pop(record.id, None)
+        if left := self.clients[record.client] - 1:
+            self.clients[record.client] = left
+        else:
+            del self.clients[record.client]
         if record.reason and (held := self.suspects_held.pop(record.client) - 1):
             self.suspects_held[record.client] = held
         group = record.row.group
@@ -507,12 +530,11 @@ class MessageStore:
 
     # --- inspection -----------------------------------------------------------------------------
 
-    def oldest(self) -> tuple[int, int] | None:
-        """(id, real time of its put) of the message with the lowest id that may be leased."""
-        found = [self.fresh.oldest()] if self.fresh.count else []
-        record = self.oldest_offered()
-        if record is not None:
-            found.append((record.id, record.at_us))
+    def oldest_put_us(self) -> int | None:
+        """The real time at which the oldest ready message was put or redriven."""
+        found = [times.first for times in (self.put_times, self.aside.put_times) if times]
+        if self.fresh.count:
+            found.append(self.fresh.oldest()[1])
         return min(found) if found else None
 
     def oldest_offered(self) -> Record | None:

@@ -35,6 +35,7 @@ from ..messages import (
     Discard,
     Expire,
     FailureRow,
+    GetActivity,
     GetStats,
     GiveUpBodies,
     Lease,
@@ -126,7 +127,7 @@ class QueueTable(StateMachine):
     def query(self, moment: Moment, query: Any) -> Result:
         if type(query) is GetStats:
             return QueueStatsList(tuple(self.stats(query, moment.real_time_us)))
-        if isinstance(query, UpdateCredit | ListLostBodies | Started):
+        if isinstance(query, UpdateCredit | ListLostBodies | Started | GetActivity):
             return _NOT_READ
         queue = self.queues.get(query.queue)
         if queue is None:
@@ -408,14 +409,11 @@ class QueueTable(StateMachine):
 
     # --- inspection -----------------------------------------------------------------------------
 
-    def stats(
-        self,
-        query: GetStats,
-        time_us: int,
-        consumers: Callable[[str], int] = lambda name: 0,
-        readable: Callable[[str], bool] | None = None,
-    ) -> list[QueueStats]:
-        """Return queue statistics in name order."""
+    def stats(self, query: GetStats, time_us: int) -> list[QueueStats]:
+        return [queue.stats(time_us) for queue in self.select(query)]
+
+    def select(self, query: GetStats, readable: Callable[[str], bool] | None = None) -> list[Queue]:
+        """Return the queues in name order."""
         if query.exact:
             names = [query.prefix] if query.prefix in self.queues else []
         else:
@@ -427,7 +425,7 @@ class QueueTable(StateMachine):
                 if not name.startswith(query.prefix):
                     break
                 names.append(name)
-        return [self.queues[name].stats(time_us, consumers(name)) for name in names]
+        return [self.queues[name] for name in names]
 
 
 def is_satisfied(queue: Queue, condition: int, count: int, total: int) -> bool:

@@ -1,0 +1,152 @@
+"""Adds what only a leader knows to a queue's statistics, and lists its workers, jobs and groups.
+
+A busy consumer has no credit, so the dispatcher forgets it. A client therefore counts as a worker
+while it has credit, holds a lease or has just settled one, unless its connection has closed.
+
+Everything is computed on request. The work grows with the workers, but not with the messages.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from heapq import nlargest, nsmallest
+from itertools import chain, islice
+from typing import NamedTuple, TypeAlias
+
+from msgspec.structs import replace
+
+from .. import features
+from ..plugin import ClientId, Port, Request
+from ..scopes import user_of
+from .delivery.dispatcher import Dispatcher
+from .messages import Activity, GroupRow, JobRow, QueueStats, WorkerRow
+from .quotas import Quotas
+from .state.queue import BETWEEN_JOBS_US, Queue
+from .state.records import STEP, Record
+from .state.store import MessageStore
+from .state.table import QueueTable
+
+WORKERS_LISTED, JOBS_LISTED, GROUPS_LISTED = 100, 20, 20
+
+CROWD, RECOUNT_S = 32, 1.0
+"""Workers read the statistics too, so counting a crowd for each would take quadratic time."""
+
+REFUSAL_US = 60_000_000
+"""For this long, a queue is full while its last refused put would not fit. Otherwise the test is a
+message of its average size."""
+
+Identify: TypeAlias = Callable[[ClientId], tuple[str, str] | None]
+
+
+class _Workers(NamedTuple):
+    """By client: its consumers, and those of them that wait for a message."""
+
+    consumers: dict[ClientId, int]
+    idle: Counter[ClientId]
+
+
+class Inspector:
+    """Describes the queues of one partition at one instant."""
+
+    def __init__(
+        self,
+        port: Port,
+        table: QueueTable,
+        dispatcher: Dispatcher,
+        quotas: Quotas,
+        identify: Identify,
+    ) -> None:
+        self.table = table
+        self._port = port
+        self._dispatcher = dispatcher
+        self._quotas = quotas
+        self._identify = identify
+        self._time_us = port.real_time_us(dispatcher.group)
+        self._is_supported = port.moment(dispatcher.group).supports(features.QUEUE_ACTIVITY)
+
+    def stats(self, queue: Queue) -> QueueStats:
+        until_s, consumers, idle = queue.crowd
+        if (now := self._port.now()) >= until_s:
+            workers = self._workers(queue)
+            consumers, idle = sum(workers.consumers.values()), workers.idle.total()
+            if max(consumers, len(workers.consumers)) > CROWD:
+                queue.crowd = now + RECOUNT_S, consumers, idle
+        return replace(
+            queue.stats(self._time_us),
+            consumers=consumers,
+            idle=idle if self._is_supported else None,
+            full=self._limit_reached(queue),
+        )
+
+    def activity(self, queue: Queue, request: Request) -> Activity:
+        def identify(client: ClientId) -> tuple[str, str]:
+            """Only an admin, who may read everything, sees other users' clients."""
+            is_visible = request.readable is None or user_of(client) == user_of(request.client)
+            return (self._identify(client) if is_visible else None) or ("", "")
+
+        store = queue.store
+        consumers, idle = self._workers(queue)
+        leased = {c: store.clients.get(c, 0) for c in consumers}
+        clients = [c for c in consumers if consumers[c] or leased[c]]
+        workers = [
+            WorkerRow(*identify(c), consumers[c], idle[c], leased[c])
+            for c in nlargest(WORKERS_LISTED, clients, leased.__getitem__)
+        ]
+        jobs = []
+        for message, started_us in islice(store.running.items(), JOBS_LISTED):
+            job, age_us = store.leased[message], max(0, self._time_us - started_us)
+            worker = identify(job.client)
+            jobs.append(JobRow(message, age_us, job.deliveries, job.row.group, *worker))
+        heads = nsmallest(GROUPS_LISTED, _blocking_heads(store), lambda head: head.at_us)
+        groups = [self._group(store, head, identify(head.client)[0]) for head in heads]
+        more = len(clients) - len(workers)
+        return Activity(self.stats(queue), tuple(workers), tuple(jobs), tuple(groups), more)
+
+    def _group(self, store: MessageStore, head: Record, worker: str) -> GroupRow:
+        if head.id in store.leased:
+            state = "running" if head.begun else "prefetched"
+        else:
+            state, worker = "retrying" if head.deliveries else "delayed", ""
+        name, age_us = head.row.group, max(0, self._time_us - head.at_us)
+        waiting = store.groups[name].ready
+        return GroupRow(name, waiting, head.id, state, age_us, head.deliveries, worker)
+
+    def _workers(self, queue: Queue) -> _Workers:
+        store, dispatcher = queue.store, self._dispatcher
+        waits = dict.fromkeys(store.streams, False)
+        for one in dispatcher.registry.queues.get(queue.name, {}).values():
+            waits[one.client, one.number] = one.immediate_capacity > 0
+        for _, client, number in dispatcher.parked.keys(queue.name):
+            waits[client, number] = True
+        since_us = self._time_us - BETWEEN_JOBS_US
+        recent = [client for client, at_us in queue.finished.items() if at_us > since_us]
+        # Each `Take` has its own consumer number, so a client without a stream counts once.
+        consumers = dict.fromkeys(chain(store.clients, recent), 1)
+        consumers.update(Counter([client for client, _ in waits]))
+        idle = Counter([client for (client, _), is_waiting in waits.items() if is_waiting])
+        for client in consumers:
+            # A new leader may not hear from a busy worker before its job ends.
+            if not self._port.is_connected(client) and self._identify(client) is not None:
+                consumers[client] = idle[client] = 0
+        return _Workers(consumers, idle)
+
+    def _limit_reached(self, queue: Queue) -> str:
+        at_us, count, total = queue.refused
+        if not count or self._time_us >= at_us + REFUSAL_US:
+            count, total = 1, max(1, queue.store.bytes // max(1, queue.store.length))
+        return queue.limit_reached(count, total) or self._quotas.limit_reached(
+            self._dispatcher.group, self.table, queue.name, count, total
+        )
+
+
+def _blocking_heads(store: MessageStore) -> Iterator[Record]:
+    """Search the groups that have been leased, delayed or in existence for the longest."""
+    running = (store.leased[message] for message in islice(store.running, STEP))
+    records = chain(running, islice(store.delayed.values(), STEP))
+    names = chain((record.row.group for record in records), islice(store.groups, STEP))
+    for name in dict.fromkeys(names):
+        group = store.groups.get(name)
+        if group is not None and group.ready and not group.offered:
+            leased = store.in_flight.get(name)
+            yield store.delayed[group.ids.first] if leased is None else store.leased[leased]
