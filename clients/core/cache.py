@@ -38,9 +38,9 @@ from .near_writes import PLUGIN as PLUGIN
 from .near_writes import FlushRequest, NearWrites
 from .near_writes import WriteRequest as WriteRequest
 from .near_writes import partition_key as partition_key
-from .pacing import BUSY_CALLS, GATHER_CALLS, GATHER_S, STALLED_S
+from .pacing import BUSY_CALLS, GATHER_CALLS, GATHER_S
 from .plugin import ClientPlugin, Environment
-from .policy import LONG_AGO, RETRIED_BY_CACHER
+from .policy import RETRIED_BY_CACHER
 from .reads import NodeReads, ReadRequest
 from .records import Call, remember
 
@@ -85,8 +85,6 @@ class CacheClientPlugin(ClientPlugin):
         self.gather_calls = GATHER_CALLS
         self._gathers = False
         """So many that it pays to trade latency and hits for larger batches."""
-        self._gather_until = LONG_AGO
-        """After a batch's response few calls are pending, until their tasks have run again."""
         self._lrus: dict[str, LruCache] = {}
         self._renewals: dict[int, RenewLeases] = {}
         """By sequence number."""
@@ -269,10 +267,8 @@ class CacheClientPlugin(ClientPlugin):
         reading = self._reads.pending() + len(cacher.flights)
         pacer = self._writes.pacer
         calls = reading + len(pacer.held) + len(pacer.in_flight)
-        if calls >= self.gather_calls:
-            self._gather_until = now + GATHER_S
-        self._gathers = now < self._gather_until and not self._has_stalled_read(cacher, now)
-        self._busy = self._gathers or calls >= BUSY_CALLS
+        self._busy = calls >= BUSY_CALLS
+        self._gathers = calls >= self.gather_calls and not self._has_stalled_read(cacher, now)
         self._writes.send(now, reading=reading if self._gathers else 0)
         for group, line_requests in cacher.flush(now):
             if not line_requests.fetches and not line_requests.renew:
@@ -295,9 +291,9 @@ class CacheClientPlugin(ClientPlugin):
     def _has_stalled_read(self, cacher: Cacher, now: float) -> bool:
         """A read may wait a second for a dead holder, which must not delay every batch."""
         flight = next(iter(cacher.flights.values()), None)
-        if flight and (not flight.waiters or flight.waiters[0].arrived_at + STALLED_S <= now):
+        if flight and (not flight.waiters or flight.waiters[0].arrived_at + GATHER_S <= now):
             return True
-        return self._reads.oldest_at() + STALLED_S <= now
+        return self._reads.oldest_at() + GATHER_S <= now
 
     def deadline(self) -> float | None:
         if self.cacher is None or self._writes is None:

@@ -24,9 +24,6 @@ HOLD_S = 0.02
 GATHER_S = 2 * HOLD_S
 """How long it waits for readers."""
 
-STALLED_S = 3 * GATHER_S
-"""A read of this age is not worth waiting for. A younger one may be behind a gathered write."""
-
 MISS_HOLD_S = HOLD_S / 2
 """How long a near cache's misses wait for the reads in flight."""
 

@@ -6,7 +6,7 @@ import pytest
 
 from coterie.clients.core.cache import CacheClientPlugin, WriteRequest, near_read, node_read
 from coterie.clients.core.core import Core
-from coterie.clients.core.pacing import GATHER_CALLS, GATHER_S, STALLED_S
+from coterie.clients.core.pacing import GATHER_CALLS, GATHER_S
 from coterie.clients.runtime.wire_codec import codec_for
 from coterie.protocols.mesi.messages import Get, Set
 
@@ -56,19 +56,8 @@ def test_a_few_callers_do_not_wait_for_reads():
 @pytest.mark.parametrize("fetches", [False, True])
 def test_nobody_waits_for_stalled_reads(fetches):
     client = Client(GATHER_CALLS, fetches)
-    client.now += STALLED_S
+    client.now += GATHER_S
     assert client.holds() == (False, False)
-
-
-@pytest.mark.parametrize(("later_s", "holds"), [(GATHER_S / 2, True), (GATHER_S, False)])
-def test_gathering_outlasts_a_brief_drop_in_calls(later_s, holds):
-    client = Client(8)
-    burst = [node_read("c", f"burst{n}", False) for n in range(GATHER_CALLS)]
-    client.start(*burst)
-    for call in burst:
-        client.plugin.cancel(call, client.now)
-    client.now += later_s
-    assert client.holds() == (holds, holds)
 
 
 def test_a_few_callers_cache_a_key_at_its_second_read():
