@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Literal
 
 import msgspec
 
+from .. import features
 from ..access import AccessPolicy, Allows, listing
 from ..body_files import BodySource, RepairSource
 from ..checking import RETRY_S, Checks, ValidatingPlugin
@@ -48,6 +49,8 @@ from .messages import (
     ATTENDED,
     BEGIN,
     MESSAGES,
+    NACK,
+    REJECTED,
     ROOM,
     UNATTENDED,
     ConditionMet,
@@ -64,6 +67,7 @@ from .messages import (
     QueueStatsList,
     ReportShortage,
     Settle,
+    SettleNamed,
     SettleOwn,
     Started,
     Take,
@@ -115,6 +119,14 @@ def _concerns_losses(request: Request) -> bool:
     return len(operations) == 1 and type(operations[0]) in (ListLostBodies, GiveUpBodies)
 
 
+def _reports_failure(operation: object) -> bool:
+    if isinstance(operation, Settle):
+        for row in operation.rows:
+            if row.verb == NACK or row.verb == REJECTED:
+                return type(operation) is not SettleNamed
+    return False
+
+
 class QueuePlugin(ValidatingPlugin):
     """Serves the requests in `messages.py`. Until `attach_body_files`, bodies stay in memory."""
 
@@ -132,7 +144,7 @@ class QueuePlugin(ValidatingPlugin):
             restrict={Settle: lambda settle: SettleOwn(settle.queue, settle.rows)},
             on_revoked=self._stop_deliveries,
         )
-        self.identify: Identify = lambda client: ("", "")
+        self.identify: Identify = lambda client: (f"client {client}", "")
         """A client's name and address, even if it has gone. None if this node has not heard from
         it. The server replaces this."""
         self.quotas = Quotas(memory_bytes)
@@ -247,6 +259,8 @@ class QueuePlugin(ValidatingPlugin):
 
     def _submit(self, request: Request, command: Command, token: Any) -> None:
         dispatcher = self._dispatchers.get(request.group)
+        if dispatcher is not None and any(map(_reports_failure, command.operations)):
+            self._name_failures(request.group, command)
         if dispatcher is not None and Take in map(type, command.operations):
             token = TakeProposal(dispatcher, command, token)
             token.admit()
@@ -254,6 +268,29 @@ class QueuePlugin(ValidatingPlugin):
             token = _Admitted(token, self._puts)
             self._puts = []
         super()._submit(request, command, token)
+
+    def _name_failures(self, group: GroupId, command: Command) -> None:
+        if worker := self._worker_name(group, command.client):
+            operations: Sequence[Any] = command.operations
+            command.operations = [
+                SettleNamed(one.queue, one.rows, worker, own=type(one) is SettleOwn)
+                if _reports_failure(one)
+                else one
+                for one in operations
+            ]
+
+    def _named_expiry(self, group: GroupId, rows: tuple[tuple[str, int, int], ...]) -> Expire:
+        queues, workers = self._table(group).queues, []
+        for name, message, _ in rows:
+            record = queues[name].store.leased.get(message)
+            if record is not None and (worker := self._worker_name(group, record.client)):
+                workers.append((message, worker))
+        return Expire(rows, tuple(workers))
+
+    def _worker_name(self, group: GroupId, client: int) -> str:
+        """The name to log with a failure, or "". Its address is not for every reader."""
+        found = self.port.moment(group).supports(features.FAILURE_CAUSES) and self.identify(client)
+        return found[0] if found else ""
 
     def on_applied(self, group: GroupId, token: Any, results: Sequence[Result]) -> None:
         if type(token) is _Admitted:
@@ -531,7 +568,7 @@ class QueuePlugin(ValidatingPlugin):
             rows = table.passed(time_us, EXPIRIES_MAX, outage_us)
             if rows:
                 dispatcher.sender.release_unsent(rows)
-                due.append(Expire(rows))
+                due.append(self._named_expiry(group, rows))
         for key, at in list(islice(dispatcher.registry.recalls.items(), RECALLS_MAX)):
             if at > now:
                 break

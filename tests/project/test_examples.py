@@ -3,9 +3,13 @@
 import re
 import subprocess
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+
+import coterie
 
 from support.clusters import new_cluster
 from support.processes import clean_environment, ended, until, user_program
@@ -63,6 +67,22 @@ def test_the_lock_guide_fences_a_late_write(cluster, tmp_path):
 
     assert result.stdout.split() == ["True", "True", "False"]
     assert result.stderr == ""
+
+
+@pytest.mark.slow
+def test_the_queue_guides_schedulers_put_one_job_per_period(cluster):
+    names, stop = {"coterie": coterie}, threading.Event()
+    (recipe,) = [block for block in examples("docs/queues.md") if "def every" in block]
+    exec(recipe, names)  # noqa: S102
+    with cluster.client() as client, ThreadPoolExecutor() as pool:
+        ticks = client.queue("ticks")
+        loops = [pool.submit(names["every"], 0.1, ticks, stop) for _ in range(3)]
+        try:
+            assert len({ticks.get(timeout=30).body for _ in range(5)}) == 5
+        finally:
+            stop.set()
+        assert [loop.result() for loop in loops] == [None] * 3
+        assert ticks.stats()["duplicates"]
 
 
 @pytest.mark.slow

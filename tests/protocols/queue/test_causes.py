@@ -14,18 +14,23 @@ from coterie.protocols.queue.messages import (
     STALE,
     CauseCounts,
     CountCauses,
+    Declare,
     DeleteQueue,
     Discard,
     FailureRow,
     Peek,
     Purge,
+    QueueSettings,
     Redrive,
+    Settle,
     Settlement,
     SettleNamed,
+    SettleOwn,
 )
 from coterie.protocols.scopes import scoped
 from coterie.protocols.versions import CLUSTER, unsupported
 
+from support.queue_leader import Harness, come, put
 from support.queue_partition import SECOND, VERBS, Partition
 
 
@@ -103,6 +108,25 @@ def test_an_older_cluster_keeps_no_causes(partition):
     assert partition.query(CountCauses("q")) == CauseCounts((), 1)
     for request in (Discard("q", (1,)), CountCauses("q"), Peek("q", retrying=True)):
         assert unsupported("queue", request, {CLUSTER: 5})
+
+
+@pytest.mark.parametrize("version", [5, 6])
+def test_the_leader_logs_names_only_from_version_6(version):
+    leader = Harness()
+    leader.plugin.identify = lambda client: (f"mailer-{client}", "address")
+    leader.request(Declare("q", QueueSettings()), put(b"a", b"b"))
+    come(leader, credit=2, waiting=2)
+    leader.group.replica.moment.cluster_version = version
+    store = leader.table.queues["q"].store
+    first, _ = store.leased.values()
+    rows = (Settlement(first.id, first.token, NACK),)
+    assert leader.request(SettleOwn("q", rows), client=scoped(5, 7))[0].outcomes == (STALE,)
+    leader.request(Settle("q", rows))
+    leader.pass_time(31)
+    leader.rest()
+    names = [cause.worker for cause in store.causes.live.values()]
+    assert names == (["mailer-7"] * 2 if version == 6 else [])
+    assert any(b"mailer" in entry.payload for entry in leader.group.log) == (version == 6)
 
 
 def test_counting_and_discarding(partition):
