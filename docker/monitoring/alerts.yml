@@ -67,7 +67,15 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Messages are waiting in {{ $labels.queue }}. Check its consumers."
+          summary: "Messages are waiting in {{ $labels.queue }}. Run `coterie queue why` on it."
+
+      - alert: CoterieQueueFailing
+        # The range bridges a scrape that finds no leader.
+        expr: max by (job, queue) (min_over_time(coterie_queues_failing[1m]) unless coterie_queues_paused == 1) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The jobs of {{ $labels.queue }} keep failing. Run `coterie queue why` on it."
 
       - alert: CoterieDeadLetters
         expr: max by (job, queue) (coterie_queues_dead) > 0

@@ -8,7 +8,6 @@ Everything is computed on request. The work grows with the workers, but not with
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterator
 from heapq import nlargest, nsmallest
 from itertools import chain, islice
@@ -43,7 +42,10 @@ class _Workers(NamedTuple):
     """By client: its consumers, and those of them that wait for a message."""
 
     consumers: dict[ClientId, int]
-    idle: Counter[ClientId]
+    idle: dict[ClientId, int]
+
+
+_NOBODY = _Workers({}, {})
 
 
 class Inspector:
@@ -69,7 +71,7 @@ class Inspector:
         until_s, consumers, idle = queue.crowd
         if (now := self._port.now()) >= until_s:
             workers = self._workers(queue)
-            consumers, idle = sum(workers.consumers.values()), workers.idle.total()
+            consumers, idle = sum(workers.consumers.values()), sum(workers.idle.values())
             if max(consumers, len(workers.consumers)) > CROWD:
                 queue.crowd = now + RECOUNT_S, consumers, idle
         return replace(
@@ -114,6 +116,8 @@ class Inspector:
 
     def _workers(self, queue: Queue) -> _Workers:
         store, dispatcher = queue.store, self._dispatcher
+        if not (store.clients or queue.finished or dispatcher.consumers(queue.name)):
+            return _NOBODY
         waits = dict.fromkeys(store.streams, False)
         for one in dispatcher.registry.queues.get(queue.name, {}).values():
             waits[one.client, one.number] = one.immediate_capacity > 0
@@ -121,11 +125,14 @@ class Inspector:
             waits[client, number] = True
         since_us = self._time_us - BETWEEN_JOBS_US
         recent = [client for client, at_us in queue.finished.items() if at_us > since_us]
-        # Each `Take` has its own consumer number, so a client without a stream counts once.
-        consumers = dict.fromkeys(chain(store.clients, recent), 1)
-        consumers.update(Counter([client for client, _ in waits]))
-        idle = Counter([client for (client, _), is_waiting in waits.items() if is_waiting])
-        for client in consumers:
+        consumers = dict.fromkeys(chain(store.clients, recent, [client for client, _ in waits]), 0)
+        idle = consumers.copy()
+        for (client, _), is_waiting in waits.items():
+            consumers[client] += 1
+            idle[client] += is_waiting
+        for client, streams in consumers.items():
+            # Each `Take` has its own consumer number, so a client without a stream counts once.
+            consumers[client] = streams or 1
             # A new leader may not hear from a busy worker before its job ends.
             if not self._port.is_connected(client) and self._identify(client) is not None:
                 consumers[client] = idle[client] = 0
@@ -134,6 +141,8 @@ class Inspector:
     def _limit_reached(self, queue: Queue) -> str:
         at_us, count, total = queue.refused
         if not count or self._time_us >= at_us + REFUSAL_US:
+            if not queue.store.count:
+                return ""
             count, total = 1, max(1, queue.store.bytes // max(1, queue.store.length))
         return queue.limit_reached(count, total) or self._quotas.limit_reached(
             self._dispatcher.group, self.table, queue.name, count, total

@@ -129,3 +129,34 @@ def test_queues_in_trouble_are_among_the_200_listed():
     for metric in ("coterie_queues_ready", "coterie_queues_oldest_seconds"):
         assert len(served[metric]) == 200
         assert names <= {labels["queue"] for labels in served[metric]}
+
+
+@pytest.mark.slow
+def test_a_nodes_figures_raise_the_alerts_for_a_blocked_group_and_for_failing_jobs(tmp_path):
+    with new_cluster(1) as cluster, cluster.client() as c:
+        c.queue("blocked").put_many([b""] * 3, group="g")
+        c.queue("blocked").get()
+        for queue in (c.queue("failing"), c.queue("recovered")):
+            for _ in range(3):
+                queue.put(b"")
+                queue.get().nack(delay=60)
+        queue.put(b"")
+        queue.get().ack()
+        text = http_request(cluster.http[0], "GET", "/metrics?format=prometheus").body.decode()
+    # Nothing happens for 20 minutes, so only the ages grow.
+    series = [
+        {"series": name, "values": f"{value}+{60 * ('_seconds' in name and float(value) > 0)}x20"}
+        for name, value in re.findall(r"^(coterie_queues_\S+) (\S+)$", text, re.MULTILINE)
+    ]
+    check = {
+        "expr": 'sum by (alertname, queue) (ALERTS{alertstate="firing",queue!=""})',
+        "eval_time": "20m",
+        "exp_samples": [
+            {"labels": '{alertname="CoterieQueueStalled",queue="blocked"}', "value": 1},
+            {"labels": '{alertname="CoterieQueueFailing",queue="failing"}', "value": 1},
+        ],
+    }
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": [check]}
+    file = tmp_path / "test.yml"
+    file.write_text(json.dumps({"rule_files": [str(FILES / "alerts.yml")], "tests": [test]}))
+    promtool("test", "rules", file)

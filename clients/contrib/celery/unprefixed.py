@@ -79,7 +79,9 @@ class Adoption:
             self._last_id = self._read_last_id()
         stats = self._source.stats()
         self._waiting = any(stats[state] for state in WAITING)
-        if not stats["ready"] or stats["consumers"] or stats["leased"]:
+        # `consumers` can include this client, for its previous batch.
+        waiting = stats["consumers"] if stats["idle"] is None else stats["idle"]
+        if not stats["ready"] or waiting or stats["leased"]:
             return False
         if not any(map(self._may_move, self._source.peek(BATCH))):
             return False

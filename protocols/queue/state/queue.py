@@ -414,9 +414,8 @@ class Queue:
         self, moment: Moment, rows: Sequence[Settlement], worker: str = ""
     ) -> tuple[int, ...]:
         store, outcomes, acked = self.store, [], []
-        was_busy = moment.client in store.clients
-        time_us = moment.real_time_us
-        starts = store.running if moment.supports(features.QUEUE_ACTIVITY) else {}
+        is_tracked, time_us = moment.supports(features.QUEUE_ACTIVITY), moment.real_time_us
+        was_busy = is_tracked and moment.client in store.clients
         for row in rows:
             record = store.leased.get(row.id)
             if record is None or record.token != row.token:
@@ -431,7 +430,8 @@ class Queue:
                 self._settle(moment, record, row)
             elif not record.begun:
                 store.renew_leased(record, self._begin(record, moment.time_us))
-                starts[row.id] = time_us
+                if is_tracked:
+                    store.running[row.id] = time_us
             outcomes.append(DONE)
         self._ack(acked)
         if was_busy and moment.client not in store.clients:
@@ -442,7 +442,7 @@ class Queue:
         finished = self.finished
         finished[client] = time_us
         finished.move_to_end(client)
-        while next(iter(finished.values())) <= time_us - BETWEEN_JOBS_US:
+        while len(finished) > 1 and next(iter(finished.values())) <= time_us - BETWEEN_JOBS_US:
             finished.popitem(last=False)
 
     def settle_own(

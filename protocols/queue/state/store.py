@@ -186,12 +186,12 @@ class MessageStore:
         self.put_times.add(record.at_us)
         self.retrying += record.deliveries > 0
         row = record.row
-        self.bytes += size(row)
+        self.bytes += (total := size(row))
         if row.ttl_us:
             self.shared.ttl.add(record.expires_us, record.id, self)
         if row.group:
             self._join_group(record)
-            self._count_ready(row, 1)
+            self._count_ready(row, 1, total)
         else:
             self._rank(record)
 
@@ -200,11 +200,11 @@ class MessageStore:
         self.put_times.remove(record.at_us)
         self.retrying -= record.deliveries > 0
         row = record.row
-        self.bytes -= size(row)
+        self.bytes -= (total := size(row))
         if row.ttl_us:
             self.shared.ttl.drop(record.expires_us, record.id)
         if row.group:
-            self._count_ready(row, -1)
+            self._count_ready(row, -1, -total)
             self._leave_group(record)
         else:
             self._unrank(record)
@@ -319,7 +319,6 @@ class MessageStore:
         if record.row.group:
             self.in_flight[record.row.group] = record.id
             self._pin(record.row.group, 1)
-            self._offer(record.row.group)
 
     def renew_leased(self, record: Record, renewed: Record) -> None:
         """Replace a lease by one with the same holder and token."""
@@ -337,11 +336,11 @@ class MessageStore:
     def take_leased(self, record: Record) -> None:
         del self.leased[record.id]
         self.shared.due.drop(record.due_us, record.id)
-        holder = self.holders[record.client, record.consumer]
+        holder = self.holders[key := (record.client, record.consumer)]
         del holder[record.token]
         if not holder:
-            del self.holders[record.client, record.consumer]
-            self.streams.pop((record.client, record.consumer), None)
+            del self.holders[key]
+            self.streams.pop(key, None)
         self.running.pop(record.id, None)
         if left := self.clients[record.client] - 1:
             self.clients[record.client] = left
@@ -353,7 +352,6 @@ class MessageStore:
         if group and self.in_flight.get(group) == record.id:
             del self.in_flight[group]
             self._pin(group, -1)
-            self._offer(group)
 
     def _holder(self, client: int, consumer: int) -> dict[int, int]:
         key = (client, consumer)
@@ -500,18 +498,19 @@ class MessageStore:
             if not self.groups:
                 self.groups.clear()
 
-    def _count_ready(self, row: Row, sign: int) -> None:
-        group, total = self.groups[row.group], sign * size(row)
-        group.ready += sign
+    def _count_ready(self, row: Row, count: int, total: int) -> None:
+        group = self.groups[row.group]
+        group.ready += count
         group.ready_bytes += total
         if row.group in self.in_flight:
-            self.pinned += sign
+            self.pinned += count
             self.pinned_bytes += total
 
     def _pin(self, name: str, sign: int) -> None:
         if (group := self.groups.get(name)) is not None:
             self.pinned += sign * group.ready
             self.pinned_bytes += sign * group.ready_bytes
+            self._offer(name)
 
     def _offer(self, name: str) -> None:
         """Offer the first of the group, if it may be leased, and no other."""

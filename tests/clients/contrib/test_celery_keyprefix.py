@@ -137,6 +137,14 @@ def test_nothing_is_taken_from_a_queue_that_has_a_worker(sites):
         assert sites.unprefixed.qsize() and take(sites.open("staging:")) is None
 
 
+def test_the_mover_does_not_mistake_itself_for_a_worker(sites, monkeypatch):
+    monkeypatch.setattr("coterie.clients.contrib.celery.unprefixed.BATCH", 1)
+    for name in "ab":
+        send_as_released(sites, name)
+    staging = sites.open("staging:")
+    assert [take(staging), take(staging)] == ["a", "b"]
+
+
 def test_another_sites_task_does_not_block_the_move(sites):
     sites.open("").send_task("theirs")
     send_as_released(sites, "ours")

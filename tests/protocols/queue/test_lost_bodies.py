@@ -247,7 +247,7 @@ def test_groups_and_places_are_kept_also_through_a_snapshot() -> None:
     for replica in (partition, twin):
         replica.table.check()
         stats = replica.queue().stats(0)
-        assert (stats.ready, stats.held) == (6, 6)
+        assert (stats.ready, stats.held, stats.unreadable) == (6, 6, 5)
         replica.apply(MarkUnreadable(second, ()))
         replica.apply(MarkUnreadable(first, ()))
         bodies = [replica.row(one).body for one in replica.lease(9)]

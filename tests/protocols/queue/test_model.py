@@ -68,6 +68,7 @@ class Message:
     begun: bool = False
     since: int = 0
     suspect: bool = False
+    started_us: int = 0
 
     @property
     def rank(self) -> tuple[int, int]:
@@ -91,6 +92,7 @@ class NaiveQueue:
             ("put", "delivered", "redelivered", "acked", "dropped", "expired", "duplicates"), 0
         )
         self.moves = 0
+        self.results: list[str] = []
 
     def at(self, *places: str) -> list[Message]:
         return [m for m in self.messages if m.place in places]
@@ -200,6 +202,7 @@ class NaiveQueue:
             message.token = number * IDS_PER_OPERATION + len(given)
             message.holder, message.begun = (lease.client, lease.consumer), lease.begun
             self.move(message, "leased", time_us + self.settings.visibility_us)
+            message.started_us = time_us
             if lease.begun:
                 self.count(message)
             given.append((message.id, message.token))
@@ -223,6 +226,8 @@ class NaiveQueue:
             full = len(self.at("leased")) >= LEASED_MAX
             if message.place == "dead" or (not leased and (barred or full)):
                 return STALE
+            if not leased or not message.begun:
+                message.started_us = time_us
             if verb == "extend":
                 self.move(message, "leased", time_us + argument_us)
             elif not leased or not message.begun:
@@ -235,7 +240,10 @@ class NaiveQueue:
         if verb == "ack":
             self.messages.remove(message)
             self.counts["acked"] += 1
+            self.results.append("acked")
             return DONE
+        if leased and verb != "release":
+            self.results.append("failed")
         begun, message.token, message.begun = message.begun, 0, False
         if verb == "release":
             message.deliveries -= begun
@@ -278,6 +286,7 @@ class NaiveQueue:
         found = self.find(message)
         assert found is not None
         if found.place == "leased":
+            self.results += ["failed"] * found.begun
             if found.begun and found.deliveries >= self.settings.max_deliveries:
                 self.bury(found)
             elif found.begun and found.deliveries >= min(2, self.settings.max_deliveries - 1):
@@ -484,8 +493,16 @@ class Twins(RuleBasedStateMachine):
         assert found.ready - found.held == len(naive.open())
         seen = self.one.peek(Peek("q", 1_000)).messages
         assert [(one.id, one.body) for one in seen] == [(m.id, m.row.body) for m in naive.open()]
-        oldest_us = naive.by_age()[0].at_us if naive.open() else self.time_us
+        oldest_us = min((m.at_us for m in naive.at("ready")), default=self.time_us)
         assert found.oldest_us == self.time_us - oldest_us
+        waiting = naive.at("ready", "delayed")
+        assert found.bytes == sum(size(m.row) for m in waiting)
+        assert found.retrying == sum(m.deliveries > 0 for m in waiting)
+        running = [self.time_us - m.started_us for m in naive.at("leased") if m.begun]
+        assert (found.running, found.longest_us) == (len(running), max(running, default=0))
+        assert found.failed == naive.results.count("failed")
+        assert found.failing == (naive.results[-3:] == ["failed"] * 3)
+        assert (found.paused, found.settings) == (naive.paused, naive.settings)
 
 
 def dataclasses_replace(settlement: Settlement) -> Settlement:

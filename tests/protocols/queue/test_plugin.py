@@ -744,7 +744,7 @@ def test_get_stats_counts_consumers_and_knows_the_time(env: Harness) -> None:
     come(env, 1, known=1 << 60, credit=0)
     ((response),) = env.request(GetStats("q", exact=True))
     (row,) = response.queues
-    assert (row.queue, row.ready, row.leased, row.consumers) == ("q", 2, 2, 0)
+    assert (row.queue, row.ready, row.leased, row.consumers) == ("q", 2, 2, 2)
     assert row.oldest_us == 3 * SECOND
 
 

@@ -1,0 +1,86 @@
+"""Real workers in a queue's statistics: busy, between jobs, killed, and after a failover."""
+
+import asyncio
+import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from coterie.protocols.queue.messages import Activity, GetActivity
+
+from support.clusters import new_cluster
+from support.http_client import http_request
+from support.processes import line, until, user_program
+
+pytestmark = pytest.mark.slow
+
+
+def workers(cluster, name):
+    async def read():
+        async with cluster.async_client() as client:
+            return await client.queue(name)._request(GetActivity(name), Activity)
+
+    return {(row.name, row.address, row.consumers) for row in asyncio.run(read()).workers}
+
+
+def test_a_killed_worker_keeps_its_name_but_no_longer_counts(cluster, watcher):
+    queue = watcher.queue("activity-killed", visibility=600)
+    queue.put_many([b"a"] * 50)
+    source = (
+        f"held = [c.queue({queue.name!r}).get() for _ in range(40)]\nprint(flush=True)\ninput()"
+    )
+    with user_program(cluster.endpoints, source) as process:
+        try:
+            line(process)
+            assert queue.stats()["consumers"] == 1
+        finally:
+            process.kill()
+    until(lambda: not queue.stats()["consumers"], "the leader sees the connection close")
+    name = f"{socket.gethostname()}-{process.pid}"
+    assert workers(cluster, queue.name) == {(name, "127.0.0.1", 0)}
+
+
+def test_a_worker_counts_between_its_jobs(cluster, watcher):
+    queue, done = watcher.queue("activity-loop"), threading.Event()
+    queue.put_many([b"a"] * 10_000)
+
+    def work():
+        with cluster.client() as client:
+            while not done.is_set():
+                client.queue(queue.name).get(timeout=10).ack()
+
+    with ThreadPoolExecutor() as pool:
+        pool.submit(work)
+        try:
+            until(lambda: queue.stats()["acked"], "it has started")
+            assert {queue.stats()["consumers"] for _ in range(200)} == {1}
+        finally:
+            done.set()
+
+
+def test_an_http_worker_counts_while_it_holds_a_message(cluster, watcher):
+    watcher.queue("activity-http").put(b"a")
+    http_request(cluster.http[0], "POST", "/queue/activity-http/receive", {"timeout": 10})
+    stats = watcher.queue("activity-http").stats()
+    assert (stats["consumers"], stats["idle"], stats["running"]) == (1, 0, 1)
+
+
+def test_busy_workers_and_their_jobs_outlast_a_failover():
+    done = threading.Event()
+    with new_cluster() as cluster, cluster.client(name="w") as worker, cluster.client() as client:
+        queue = client.queue("q", visibility=3)
+        queue.put_many([b"a"] * 9)
+        with (
+            worker.queue("q").consume(lambda _: done.wait()),
+            worker.queue("q").consume(lambda _: done.wait()),
+        ):
+            try:
+                until(lambda: queue.stats()["longest"] > 2, "the leases have been extended")
+                cluster.kill(cluster.leader(queue.stats()["partition"]))
+                stats = queue.stats()
+                assert (stats["consumers"], stats["idle"], stats["running"]) == (2, 0, 2)
+                assert stats["longest"] > 2
+                until(lambda: workers(cluster, "q") == {("w", "127.0.0.1", 2)}, "it is named")
+            finally:
+                done.set()

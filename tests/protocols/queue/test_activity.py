@@ -1,0 +1,274 @@
+"""What a leader reports of a queue's workers, jobs, groups and limits."""
+
+import random
+
+import pytest
+
+from coterie.protocols.errors import Code
+from coterie.protocols.queue import activity
+from coterie.protocols.queue.messages import (
+    ACK,
+    BEGIN,
+    EXTEND,
+    NACK,
+    REJECTED,
+    ROOM,
+    Configure,
+    Declare,
+    GetActivity,
+    GetStats,
+    GroupRow,
+    JobRow,
+    MarkUnreadable,
+    ParkConsumers,
+    Purge,
+    Put,
+    QueueSettings,
+    Redrive,
+    Row,
+    Settle,
+    Settlement,
+    Take,
+    WatchCondition,
+    WorkerRow,
+)
+from coterie.protocols.scopes import scoped
+
+from support.queue_leader import Harness, come, put, update_credit
+from support.queue_partition import SECOND, Partition
+
+HOUR = 3600 * SECOND
+
+
+class Leader(Harness):
+    def __init__(self, memory_bytes=1 << 28, **settings):
+        super().__init__(memory_bytes=memory_bytes)
+        self.plugin.identify = lambda client: (f"w{client & 255}", "192.0.2.1")
+        self.request(Declare("q", QueueSettings(HOUR, **settings)))
+        self.stats()
+
+    def stats(self):
+        return self.request(GetStats("q", exact=True), client=99)[0].queues[0]
+
+    def activity(self):
+        return self.request(GetActivity("q"), client=99)[0]
+
+    def take(self, client=7):
+        return self.request(Take("q", 1000 + self.sequence, 1), client=client)[0].deliveries[0]
+
+    def receive(self, client=7, consumer=1, begun=True):
+        """Lease one message to a stream, which then has no credit left."""
+        come(self, consumer, client=client, begun=begun)
+        (message,) = self.notifications()[-1][1].deliveries
+        come(self, consumer, client=client, known=message.token, credit=0)
+        return message
+
+    def settle(self, message, verb, argument_us=0, client=7):
+        row = Settlement(message.id, message.token, verb, argument_us)
+        self.request(Settle("q", (row,)), client=client)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_the_workers_match_a_model(seed):
+    env, rng = Leader(max_deliveries=1000), random.Random(seed)
+    alive, waiting, jobs, finished = [1, 2, 3], {}, [], {}
+    for step in range(4, 200):
+        client, now = rng.choice(alive), env.port.clock
+        event = rng.choice(["wait", "park", "job", "job", "ack", "ack", "time", "kill", "elect"])
+        if event in ("wait", "park"):
+            credit = update_credit(step)
+            env.request(ParkConsumers(credit.rows) if event == "park" else credit, client=client)
+            waiting[client, step] = now + (9 if event == "park" else 1)
+        elif event == "job":
+            while waiting:
+                (other, number), _ = waiting.popitem()
+                come(env, number, client=other, credit=0)
+            env.request(put(b"a"))
+            is_stream = rng.random() < 0.5
+            message = env.receive(client, step) if is_stream else env.take(client)
+            jobs.append((client, is_stream, message, now))
+        elif event == "ack" and (own := [job for job in jobs if job[0] == client]):
+            jobs.remove(job := rng.choice(own))
+            env.settle(job[2], ACK, client=client)
+            finished[client] = now
+        elif event == "time":
+            env.pass_time(rng.choice([1.25, 10]))
+        elif event == "kill":
+            env.port.disconnected.add(client)
+            alive[alive.index(client)] = step
+        elif event == "elect":
+            env.elect()
+            waiting.clear()
+        env.rest()
+        now, expected = env.port.clock, []
+        for one in {*alive, *(job[0] for job in jobs)}:
+            idle = sum(c == one and now < until for (c, _), until in waiting.items())
+            streams = [job[1] for job in jobs if job[0] == one]
+            consumers = idle + sum(streams) or int(bool(streams) or now < finished.get(one, 0) + 2)
+            counts = (consumers, idle) if one in alive else (0, 0)
+            if consumers:
+                expected.append(WorkerRow(f"w{one}", "192.0.2.1", *counts, len(streams)))
+        found = env.activity()
+        assert set(found.workers) == set(expected)
+        assert [(job.id, job.running_us, job.worker) for job in found.jobs] == [
+            (message.id, (now - at) * SECOND, f"w{c}") for c, _, message, at in jobs[:20]
+        ]
+        total = sum(row.consumers for row in expected)
+        assert found.stats.consumers == env.plugin.status()["consumers"] == total
+        assert found.stats.idle == sum(row.idle for row in expected)
+
+
+def test_a_new_leader_counts_a_busy_worker_that_it_has_not_heard_from():
+    env = Leader()
+    env.request(put(b"a"))
+    env.take()
+    env.port.disconnected.add(7)
+    env.plugin.identify = lambda client: None
+    assert env.activity().workers == (WorkerRow("", "", 1, 0, 1),)
+
+
+def test_a_job_is_timed_from_its_begin_whatever_happens_to_its_lease():
+    env = Leader()
+    env.request(put(b"a"))
+    message = env.receive(begun=False)
+    env.pass_time(1)
+    assert env.activity().jobs == ()
+    env.settle(message, BEGIN, 1)
+    env.pass_time(5)
+    env.request(Configure("q", QueueSettings()))
+    env.settle(message, EXTEND, HOUR)
+    env.elect()
+    assert env.activity().jobs == (JobRow(message.id, 5 * SECOND, 1, "", "w7", "192.0.2.1"),)
+
+
+def test_blocked_groups_are_listed_with_their_heads():
+    env, heads = Leader(), []
+    for group in "abc":
+        env.request(put(b"1", b"2", b"3", group=group))
+        heads.append(env.receive(consumer=len(heads), begun=group != "c"))
+        env.pass_time(1)
+    env.settle(heads[1], NACK, HOUR)
+    later, _ = env.request(put(b"1", group="d", delay_us=HOUR), put(b"2", group="d"))
+    env.request(put(b"1", b"2", group="free"), put(b"1", group="lone", delay_us=HOUR))
+    assert env.activity().groups == (
+        GroupRow("a", 2, heads[0].id, "running", 3 * SECOND, 1, "w7"),
+        GroupRow("b", 2, heads[1].id, "retrying", 2 * SECOND, 1, ""),
+        GroupRow("c", 2, heads[2].id, "prefetched", SECOND, 0, "w7"),
+        GroupRow("d", 1, later.ids[0], "delayed", 0, 0, ""),
+    )
+    assert env.stats().oldest_us == 3 * SECOND
+
+
+def test_a_redrive_does_not_hide_the_age_of_the_backlog():
+    env = Leader()
+    env.request(put(b"a", b"b"))
+    env.settle(env.take(), REJECTED)
+    env.pass_time(5)
+    env.request(Redrive("q"))
+    assert env.stats().oldest_us == 5 * SECOND
+
+
+@pytest.mark.parametrize("verb", [NACK, REJECTED, None])
+def test_a_queue_is_failing_until_a_job_succeeds(verb):
+    env = Leader(max_deliveries=1)
+    env.request(put(b"a", b"b", b"c"))
+    for number in range(3):
+        assert not env.stats().failing
+        message = env.receive(consumer=number)
+        if verb is None:
+            env.pass_time(3601)
+            env.rest()
+        else:
+            env.settle(message, verb)
+    assert (env.stats().failing, env.stats().failed) == (True, 3)
+    env.pass_time(300)
+    assert not env.stats().failing, "nothing is left to fail"
+    env.request(put(b"d", b"e"))
+    assert env.stats().failing
+    env.settle(env.receive(), ACK)
+    assert not env.stats().failing
+
+
+@pytest.mark.parametrize(
+    ("limit", "settings"),
+    [
+        ("max_length", {"max_length": 5}),
+        ("max_bytes", {"max_bytes": 100_005}),
+        ("queue_memory_bytes", {"memory_bytes": 200_000}),
+        ("queue_disk_bytes", {}),
+    ],
+)
+def test_a_full_queue_names_its_limit(limit, settings):
+    env = Leader(**settings)
+    if not settings:
+        env.plugin.quotas.disk_bytes = 200_000
+    batch = Put("q", (Row(bytes(20_000)),) * 3, atomic=True)
+    while getattr(env.request(batch)[0], "code", None) != Code.FULL:
+        assert env.stats().full == ""
+    assert env.stats().full == limit
+    env.pass_time(60)
+    assert env.stats().full == "", "a single message fits"
+    env.request(WatchCondition("q", ROOM, 3, 60_000))
+    assert env.stats().full == limit
+    for _ in range(3):
+        env.request(put(bytes(20_000)))
+    env.pass_time(60)
+    assert env.stats().full == limit
+    env.request(Purge("q"))
+    env.rest()
+    assert env.stats().full == ""
+
+
+def test_a_user_sees_only_the_names_of_its_own_workers():
+    env = Leader()
+    for user in (3, 4):
+        env.request(put(b"a", b"b", group=str(user)))
+        env.take(scoped(user, user))
+    env.port.request([GetActivity("q")], client=scoped(3, 9)).readable = lambda name: True
+    env.turn()
+    (found,) = env.port.responded()
+    assert [(row.name, row.address) for row in found.workers] == [("w3", "192.0.2.1"), ("", "")]
+    assert "w4" not in repr(found) and "w4" in repr(env.activity())
+
+
+def test_a_crowd_is_listed_in_part_and_counted_once_a_second():
+    env, count = Leader(), activity.WORKERS_LISTED + 5
+    for client in range(1, count + 1):
+        env.request(ParkConsumers(update_credit().rows), client=client)
+    assert env.activity().more_workers == 5
+    env.port.disconnected.add(1)
+    assert env.stats().consumers == count
+    env.pass_time(1)
+    assert env.stats().consumers == count - 1
+
+
+def test_a_missing_queue_has_no_activity():
+    assert Leader().request(GetActivity("other"))[0].code == Code.NO_QUEUE
+
+
+def test_an_older_cluster_version_records_nothing_new():
+    partition = Partition()
+    partition.moment.cluster_version = 5
+    partition.declare()
+    partition.put(b"a", b"b", b"c")
+    refused, extended = partition.lease(2)
+    partition.settle("begin", *partition.lease(1, begun=False))
+    partition.settle("nack", refused)
+    partition.settle("extend", extended, argument_us=HOUR)
+    stats = partition.queue().stats(0)
+    assert (stats.running, stats.failed) == (0, 0)
+    partition.moment.cluster_version = 6
+    partition.settle("extend", extended, argument_us=HOUR)
+    assert partition.queue().stats(0).running == 1
+
+
+def test_messages_that_are_set_aside_keep_their_age():
+    partition = Partition()
+    partition.declare()
+    partition.put(b"a", b"b")
+    partition.apply(partition.sealing())
+    partition.apply(MarkUnreadable(partition.moment.number, (0,)))
+    assert not partition.lease(1)
+    partition.pass_time(5)
+    (stats,) = partition.query(GetStats()).queues
+    assert (stats.unreadable, stats.oldest_us) == (2, 5 * SECOND)
