@@ -489,7 +489,7 @@ def _raise_or_note(failure: CoterieError, body_error: BaseException | None) -> N
         body_error.add_note(f"{type(failure).__name__}: {failure}")
 
 
-def _delays_of(given: RetryDelay) -> list[float]:
+def _delays_of(given: Any) -> list[float]:
     if given is None:
         return []
     if isinstance(given, str | bytes) or not isinstance(given, Sequence):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import subprocess
+import sys
 import threading
 import time
 from urllib.parse import quote
@@ -15,7 +17,9 @@ from coterie.clients.queues import consumer as consumer_module
 from coterie.clients.queues import time_limit
 from coterie.clients.queues.message import AsyncMessage
 
+from support.clusters import new_cluster
 from support.http_client import http_request
+from support.ports import free_base
 from support.processes import DEADLINE_S, eventually, until
 
 
@@ -250,3 +254,22 @@ def test_a_failure_survives_a_failover(whole, name):
         after = queue.retrying()[0].failure
     assert after[:3] == before[:3]
     assert after.at == pytest.approx(before.at, abs=2)
+
+
+@pytest.mark.slow
+def test_a_failure_survives_a_backup(tmp_path):
+    def snapshot(*arguments):
+        command = [sys.executable, "-P", "-m", "coterie", "snapshot", *map(str, arguments)]
+        subprocess.run(command, check=True, timeout=DEADLINE_S)
+
+    backup, data = tmp_path / "backup", tmp_path / "data"
+    with new_cluster(1) as cluster, cluster.client(name="mailer") as client:
+        client.queue("q").put(b"job")
+        client.queue("q").get().reject("no address")
+        failed_at = time.time()
+        snapshot("save", backup, "--endpoints", cluster.endpoints[0])
+    snapshot("restore", backup, "--data", data, "--nodes", 1, "--port", free_base())
+    with new_cluster(1, data_dir=data) as cluster, cluster.client() as client:
+        (letter,) = client.queue("q").dead_letters()
+    at = pytest.approx(failed_at, abs=1)
+    assert letter.failure == ("rejected", "no address", "mailer", at, "dead")
