@@ -14,7 +14,9 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import click
+from click.core import ParameterSource
 
+from ..config import parsing
 from ..errors import Empty, Full, Unavailable
 from .common import (
     Failed,
@@ -33,7 +35,7 @@ from .common import (
 )
 from .lines import input_lines
 from .lost import lost
-from .values import Seconds
+from .values import Limit, Seconds
 
 if TYPE_CHECKING:
     from ..queues.message import Message
@@ -62,6 +64,19 @@ def opened(name: str) -> Iterator[Queue]:
                     client._driver.disk_full or "no leader was found; try 'coterie status'"
                 ) from error
             raise NotInTime(str(error)) from error
+
+
+@contextmanager
+def existing(name: str, hint: str = "") -> Iterator[Queue]:
+    """Yield a queue that exists, so that a mistyped name does not create one."""
+    with opened(name) as found:
+        if found._get_stats() is None:
+            raise _no_queue(name, hint)
+        yield found
+
+
+def _no_queue(name: str, hint: str = "") -> Failed:
+    return Failed(f"there is no queue {name!r}; 'coterie queue ls' lists the queues{hint}")
 
 
 @click.group()
@@ -172,20 +187,77 @@ def peek(name: str, count: int, dead: bool, as_json: bool) -> None:
 @json_option("Print a JSON object.")
 def stats(name: str, as_json: bool) -> None:
     """Show the counters and settings of the queue NAME. Exits 1 if it does not exist."""
-    with connected() as client:
-        shown = client.queue(name).stats()
-        if not shown["put"] and not any(found["name"] == name for found in client.queues()):
-            raise Failed(f"there is no queue {name!r}; 'coterie queue ls' lists the queues")
+    with existing(name) as found:
+        shown = found.stats()
     if as_json:
         echo_json(shown)
         return
     settings = shown.pop("settings")
-    for key, value in {**shown, **settings}.items():
+    _echo_values({**shown, **settings})
+
+
+def _echo_values(values: Mapping[str, Any]) -> None:
+    for key, value in values.items():
         if value is None or isinstance(value, bool):
             value = "yes" if value else "-" if value is None else "no"
         if isinstance(value, float):
             value = f"{value:.3f}".rstrip("0").rstrip(".")
         click.echo(f"{key:15} {value}")
+
+
+@queue.command()
+@endpoints_option
+@click.argument("name")
+def pause(name: str) -> None:
+    """Stop deliveries from the queue NAME. Puts and running jobs continue."""
+    with existing(name) as found:
+        found.pause()
+    click.echo(f"paused the queue {name!r}")
+
+
+@queue.command()
+@endpoints_option
+@click.argument("name")
+def resume(name: str) -> None:
+    """Resume deliveries from the queue NAME."""
+    with existing(name) as found:
+        found.resume()
+    click.echo(f"resumed the queue {name!r}")
+
+
+def _count(text: str) -> int:
+    return parsing.integer(text, sys.maxsize, "is not a number of messages")
+
+
+@queue.command()
+@endpoints_option
+@click.argument("name")
+@click.option("--visibility", type=Seconds(), metavar="S", help="How long a lease lasts.")
+@click.option("--max-deliveries", type=int, metavar="N", help="Attempts before a message is dead.")
+@click.option("--max-length", type=Limit(_count), metavar="N", help="Limit on waiting messages.")
+@click.option("--max-bytes", type=Limit(parsing.size), metavar="SIZE", help="Limit on their size.")
+@click.option(
+    "--on-full",
+    type=click.Choice(["reject", "block", "drop_oldest"]),
+    help="What a put does at a limit.",
+)
+@click.option(
+    "--dead-retention",
+    type=Limit(parsing.duration),
+    metavar="S",
+    help="Limit on how long dead letters are kept.",
+)
+@click.option("--create", is_flag=True, help="Create the queue if it does not exist.")
+@json_option("Print a JSON object.")
+def configure(name: str, create: bool, as_json: bool, **options: Any) -> None:
+    """Change the given settings of the queue NAME and print all. `none` removes a limit."""
+    source, default = click.get_current_context().get_parameter_source, ParameterSource.DEFAULT
+    given = {key: value for key, value in options.items() if source(key) is not default}
+    with opened(name) if create else existing(name, ", and --create creates it") as found:
+        if given or create:
+            found.configure(**given)
+        settings = found.stats()["settings"]
+    (echo_json if as_json else _echo_values)(settings)
 
 
 @queue.command()
@@ -205,7 +277,7 @@ def delete(name: str) -> None:
     """Delete the queue NAME with all its messages and settings. Exits 1 if it does not exist."""
     with opened(name) as found:
         if not found.delete():
-            raise Failed(f"there is no queue {name!r}; 'coterie queue ls' lists the queues")
+            raise _no_queue(name)
     click.echo(f"deleted the queue {name!r}")
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,21 @@ class Seconds(click.FloatRange):
 
     def _describe_range(self) -> str:
         return "" if self.min is None else super()._describe_range()
+
+
+class Limit(click.ParamType):
+    """What `parse` accepts, or `none` for no limit."""
+
+    name = "limit"
+
+    def __init__(self, parse: Callable[[str], float]) -> None:
+        self._parse = parse
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        try:
+            return None if parsing.clean(value).lower() == "none" else self._parse(value)
+        except ValueError as error:
+            self.fail(f"{value!r} {error}; 'none' removes the limit", param, ctx)
 
 
 class ShellPath(click.Path):

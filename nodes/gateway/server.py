@@ -38,11 +38,13 @@ from .cluster import Cluster
 from .connections import CONNECTIONS_MAX, Listener
 from .dashboard.caches import CacheViews, read_caches
 from .dashboard.clients import ClientViews
+from .dashboard.coordination import CoordinationViews
 from .dashboard.files import Files
 from .dashboard.listing import Shared
 from .dashboard.locks import LocalReplica, LockViews
 from .dashboard.overview import Overview
 from .dashboard.queues import QueueReader, QueueViews
+from .dashboard.topics import TopicViews
 from .errors import HttpError, drop_tracebacks, to_http_error
 from .event_source import EVENT_STREAM, error_event, is_event_source, is_transient
 from .guard import authenticate, check_origin, check_token
@@ -142,8 +144,12 @@ class Gateway:
         proxied = self._routes_through(self._cluster, options.token)
         self._proxied = {route.path for route in proxied}
         about = About(status, self._cluster.responding, plugins)
-        clients = ClientViews(options.endpoints, options.keys)
-        self._routes = [*routes_of(about, Files(), self._overview, clients), *proxied]
+        listings = (
+            ClientViews(options.endpoints, options.keys),
+            CoordinationViews(self._replica),
+            TopicViews(self._overview.status),
+        )
+        self._routes = [*routes_of(about, Files(), self._overview, *listings), *proxied]
         self._router = Router(self._routes)
         about.figures = self.figures
         about.document = lambda: document(self._routes, VERSION, bool(options.token or access))

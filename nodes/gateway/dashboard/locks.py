@@ -130,6 +130,11 @@ class LocalReplica:
         assert isinstance(table, SessionTable)
         return table
 
+    def freshness(self, names: int) -> tuple[bool, float]:
+        """Whether this node knows a leader, and the seconds between listings of so many names."""
+        leader, _ = self.engine.log.leader(CONTROL)
+        return bool(leader), max(2.0, names / 10_000)
+
     def now_us(self) -> int:
         """Log time. A follower's moves only with new entries, so it is extrapolated."""
         time_us = self.engine.log.log_time_us(CONTROL)
@@ -155,8 +160,7 @@ class LockViews:
         }
         page, total = await select(names, values.get(query.sort), query, rights, LOCK)
         rows = [self._lock(name, 0, CLAIMS_LISTED) for name in page]
-        leader, _ = self._replica.engine.log.leader(CONTROL)
-        return LockPage(rows, total, bool(leader), max(2.0, len(names) / 10_000))
+        return LockPage(rows, total, *self._replica.freshness(len(names)))
 
     @view("GET /api/lock")
     async def one(self, query: LockQuery, rights: Rights) -> LockRow:

@@ -143,11 +143,16 @@ class Overview:
         if (responding := await self._cluster.responding()) != self._responding:
             self._responding = responding
             self._shared.expire()
-        overview = await self._shared.get()
+        overview, _ = await self._shared.get()
         if rights.user.admin:
             return overview
         overloads = [NodeOverload(overload.node, {}) for overload in overview.overloads]
         return msgspec.structs.replace(overview, overloads=overloads)
+
+    async def status(self) -> Status:
+        """The nodes' reports. The caller must hide the names that its user may not read."""
+        _, status = await self._shared.get()
+        return status
 
     def close(self) -> None:
         if self._idle_timer is not None:
@@ -186,7 +191,7 @@ class Overview:
             self._disconnect()  # the keys may have been rotated
         return status
 
-    async def _read(self) -> tuple[ClusterOverview, int]:
+    async def _read(self) -> tuple[tuple[ClusterOverview, Status], int]:
         loop = asyncio.get_running_loop()
         if self._idle_timer is not None:
             self._idle_timer.cancel()
@@ -208,7 +213,8 @@ class Overview:
             _overloads(reports),
         )
         queues = sum(report.get("queue", {}).get("count", 0) for report in reports.values())
-        return overview, queues if status.available else 0  # the end of an outage shows at once
+        # The end of an outage shows at once.
+        return (overview, status), queues if status.available else 0
 
     def _history(self, reports: dict[str, Report]) -> list[LoadSample]:
         """Align the nodes' samples by age. Those of a node that failed stay until they are old."""

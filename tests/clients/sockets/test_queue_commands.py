@@ -9,8 +9,10 @@ from pathlib import Path
 from typing import Protocol
 
 import pytest
+from click.testing import CliRunner
 
 import coterie
+from coterie.__main__ import cli
 
 from support.clusters import new_cluster
 from support.fixtures import module_client  # noqa: F401
@@ -206,3 +208,37 @@ def test_a_full_queue_exits_75_and_wrong_usage_64(
     assert queue("put", name, "-", "--lines", "--dedup-id", "x").returncode == 64
     assert queue("put", name, "b", "--priority", "999").returncode == 64
     assert queue("put", "..", "b").returncode == 64
+
+
+@pytest.fixture
+def invoke(cluster: coterie.LocalCluster):
+    """`coterie queue …` in this process."""
+    env = {"COTERIE_ENDPOINTS": ",".join(cluster.endpoints)}
+    return lambda *arguments: CliRunner().invoke(cli, ["queue", *arguments], env=env)
+
+
+def test_pause_resume_and_configure_change_only_what_is_given(invoke, client, name) -> None:
+    limits = ("--max-length", "1,000", "--max-bytes", "2MiB", "--dead-retention", "1h")
+    assert invoke("configure", name, "--create", "--visibility", "2m", *limits).exit_code == 0
+    for verb, paused in (("pause", True), ("pause", True), ("resume", False)):
+        assert invoke(verb, name).exit_code == 0
+        assert client.queue(name).stats()["paused"] is paused
+    changes = ("--max-length", "none", "--on-full", "block", "--max-deliveries", "3")
+    shown = json.loads(invoke("configure", name, *changes, "--json").stdout)
+    assert shown == client.queue(name).stats()["settings"] == {
+        "visibility": 120, "max_deliveries": 3, "max_length": None, "max_bytes": 2 << 20,
+        "on_full": "block", "dead_retention": 3600,
+    }  # fmt: skip
+    assert "visibility      120" in invoke("configure", name).stdout
+
+
+def test_a_mistyped_name_or_value_creates_nothing(invoke, client, name) -> None:
+    for verb in ("pause", "resume", "configure"):
+        done = invoke(verb, name)
+        assert done.exit_code == 1 and f"there is no queue {name!r}" in done.stderr
+    for option in ("visibility", "max-deliveries", "max-length", "max-bytes", "dead-retention"):
+        for value in ("soon", "0", "-1", "inf", "", "9" * 19):
+            done = invoke("configure", name, "--create", f"--{option}={value}")
+            assert done.exit_code in (2, 64), (option, value, done.output)
+            assert option in done.stderr.replace("_", "-"), (option, value)
+    assert name not in [one["name"] for one in client.queues()]

@@ -1,5 +1,6 @@
 """The dashboard in Chromium, and its routes, on a real cluster with users."""
 
+import asyncio
 import re
 from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlencode
@@ -7,6 +8,7 @@ from urllib.parse import urlencode
 import pytest
 from click.testing import CliRunner
 
+import coterie
 from coterie.__main__ import cli
 
 from support.browser import Browser
@@ -18,7 +20,7 @@ pytestmark = pytest.mark.slow
 MARKUP = "<img src=x onerror=alert(1)>&amp;\"'/../#?%41+é"
 USERS = {
     "ops": ["--admin"],
-    "viewer": [f"--allow={kind}:open*:read" for kind in ("lock", "queue", "cache")],
+    "viewer": [f"--allow={kind}:open*:read" for kind in ("lock", "queue", "cache", "topic")],
     "writer": ["--allow=queue:m*i*l:write"],
 }
 
@@ -264,6 +266,48 @@ def test_listings_and_victims_hide_unreadable_names(page, visit, client, http):
     assert b"secret" not in http("GET", "/api/cluster").body
     visit("locks", "viewer")
     page.shows("open → <hidden>")
+
+
+def test_topics_semaphores_and_elections_show_what_the_user_may_read(page, visit, cluster, http):
+    with ThreadPoolExecutor() as pool, cluster.client(name=MARKUP, timeout=30) as owner:
+        subscriptions = [owner.topic(name).subscribe() for name in ("open", MARKUP)]
+        owner.topic("open").publish(b"")
+        subscriptions[0].get(timeout=30)
+        semaphores = [owner.semaphore("open", 3), owner.semaphore(MARKUP)]
+        elections = [owner.election("open"), owner.election(MARKUP)]
+        for semaphore, election in zip(semaphores, elections, strict=True):
+            semaphore.acquire()
+            election.campaign(b"host:80")
+        pool.submit(semaphores[1].acquire)
+        expected = {
+            "topics": {"subscribers": 1, "published": 1, "delivered": 1},
+            "semaphores": {"held": 1, "free": 2, "holders": [MARKUP], "waiters": []},
+            "elections": {"leader": MARKUP, "value": "host:80"},
+        }
+        for view, fields in expected.items():
+            visit(view)
+            page.shows(view.title(), "h1")
+            page.shows(MARKUP, "td:first-child")
+            assert not page.find_elements("css selector", "main img")
+            listed = http("GET", f"/api/{view}", user="viewer").json
+            assert listed["total"] == 1 and listed["items"][0].items() >= fields.items()
+            assert http("GET", f"/api/{view}", user="writer").json["items"] == []
+        visit("semaphores")
+        page.shows(MARKUP, "tr:first-child td:last-child")
+
+
+def test_a_node_with_too_many_topics_to_list_is_named(cluster, http):
+    async def subscribe_and_list():
+        async with coterie.AsyncClient(cluster.endpoints, keys=cluster.keys) as client:
+            held = await asyncio.gather(*[client.topic(f"t{n}").subscribe() for n in range(601)])
+            await asyncio.to_thread(until, lambda: listed()["incomplete"], "the warning")
+            assert len(listed()["items"]) == 50 < listed()["total"] < len(held)
+
+    def listed():
+        return http("GET", "/api/topics").json
+
+    assert listed()["incomplete"] == []
+    asyncio.run(subscribe_and_list())
 
 
 def test_bad_requests_change_nothing(http):

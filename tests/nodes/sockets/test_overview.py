@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 def overview(cluster):
     reader = Overview(None, "node1", cluster.endpoints, "")
     try:
-        return asyncio.run(reader._read())[0]
+        return asyncio.run(reader._read())[0][0]
     finally:
         reader.close()
 

@@ -4,14 +4,17 @@
 import { call, token } from "./api.js";
 import { cache, caches } from "./caches.js";
 import { clients } from "./clients.js";
+import { elections, semaphores } from "./coordination.js";
 import { $, h, patch } from "./dom.js";
 import { lock, locks } from "./locks.js";
 import { overview } from "./overview.js";
 import { queue, queues } from "./queues.js";
 import { current } from "./route.js";
+import { topics } from "./topics.js";
 
-const VIEWS = new Map(
-  Object.entries({ "": overview, locks, lock, queues, queue, caches, cache, clients }));
+const VIEWS = new Map(Object.entries({
+  "": overview, locks, lock, queues, queue, caches, cache, clients, topics, semaphores, elections,
+}));
 const REFRESH_S = 2;
 const main = $("main");
 
@@ -107,7 +110,7 @@ $("#theme").onclick = () => {
 addEventListener("keydown", (event) => {
   if (event.key === "Escape" && event.target.matches("main input")) main.focus();
   if (event.target.closest("input, dialog") || event.ctrlKey || event.metaKey || event.altKey) return;
-  if (/^[1-5]$/.test(event.key)) $(`nav a:nth-child(${event.key})`).click();
+  if (/^[1-8]$/.test(event.key)) $(`nav a:nth-child(${event.key})`).click();
   if (event.key === "/" && $("main input")) {
     event.preventDefault();
     $("main input").focus();

@@ -22,3 +22,13 @@ export const duration = orDash((seconds) => {
 
 export const age = (claim) => (claim.older ? "over " : "") + duration(claim.age);
 export const client = (claim) => claim.client || `owner ${claim.owner}`;
+
+/** The first `names` of `count`. */
+export function some(names, count) {
+  const rest = count > names.length ? ` and ${count - names.length} more` : "";
+  return names.join(", ") + rest || "–";
+}
+
+/** Spell out the characters that are invisible, break a line or reorder it, as the commands do. */
+export const escaped = (text) => text.replace(/[\p{Cc}\u2028-\u202e\u2066-\u2069]/gu,
+  (c) => (c === "\n" ? "\\n" : `\\u${c.charCodeAt(0).toString(16).padStart(4, "0")}`));

@@ -2,14 +2,10 @@
 
 import { call } from "./api.js";
 import { waitGraph } from "./drawings.js";
-import { age, client, duration, plural } from "./format.js";
+import { age, client, duration, plural, some } from "./format.js";
 import * as ui from "./widgets.js";
 
-function clients(claims, count) {
-  const rest = count > claims.length ? ` and ${count - claims.length} more` : "";
-  return claims.map(client).join(", ") + rest || "–";
-}
-
+const clients = (claims, count) => some(claims.map(client), count);
 const oldest = ([claim]) => (claim ? age(claim) : "–");
 
 const LOCKS = [

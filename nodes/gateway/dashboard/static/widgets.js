@@ -2,13 +2,14 @@
 
 import { call } from "./api.js";
 import { $, h } from "./dom.js";
-import { number } from "./format.js";
+import { escaped, number } from "./format.js";
 import { changed, reload, url } from "./route.js";
 
 export const card = (title, ...content) => h("section.card", h("h2", title), content);
 export const badge = (text, tone = "") => h(`span.badge.${tone}`, text);
 export const note = (text) => h("p.muted", text);
 export const warning = (text) => h("p.notice", text); // hidden while empty
+export const name = (text) => h("span.name", escaped(text || "–"));
 export const link = (view, name) => h("a.name", { href: url(view, { name }) }, name);
 export const heading = (title, ...rest) =>
   h("div.heading", h("h1.name", title), h("div.actions", rest));

@@ -1,0 +1,57 @@
+"""Lists the topics that have subscribers, merged from the reports of all nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Literal
+
+import msgspec
+
+from ....protocols.topic.messages import PLUGIN
+from ....protocols.users.rules import Rights
+from ...admin.status import Status
+from .listing import Listing, select
+from .queries import view
+
+
+class TopicListing(Listing):
+    sort: Literal["name", "subscribers", "published", "delivered", "dropped"] = "name"
+
+
+class TopicRow(msgspec.Struct):
+    """The counts restart with a new leader, and after a time without subscribers."""
+
+    name: str
+    subscribers: int
+    published: int
+    delivered: int
+    dropped: int
+
+
+class TopicPage(msgspec.Struct):
+    """`incomplete` names the nodes that did not respond, or have over 200 topics."""
+
+    items: list[TopicRow]
+    total: int
+    incomplete: list[str]
+
+
+class TopicViews:
+    def __init__(self, status: Callable[[], Awaitable[Status]]) -> None:
+        self._status = status
+
+    @view("GET /api/topics")
+    async def page(self, query: TopicListing, rights: Rights) -> TopicPage:
+        """Search, sort and page the topics that have subscribers."""
+        topics: dict[str, dict[str, int]] = {}
+        incomplete = []
+        for node, _, report in (await self._status()).nodes:
+            section = (report or {}).get(PLUGIN, {"topics": {}, "subscriptions": 0})
+            topics |= section["topics"]
+            listed = sum(topic["subscribers"] for topic in section["topics"].values())
+            if report is None or listed < section["subscriptions"]:
+                incomplete.append(node)
+        value = None if query.sort == "name" else lambda name: topics[name][query.sort]
+        page, total = await select(list(topics), value, query, rights, "topic")
+        rows = [msgspec.convert({"name": name, **topics[name]}, TopicRow) for name in page]
+        return TopicPage(rows, total, incomplete)
