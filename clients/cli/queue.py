@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from ..sync import Client
 
 BATCH = 256
+FAILURES_SHOWN = 5
 PREVIEW_CHARS = 60
 """Characters of a body in a table."""
 
@@ -163,11 +164,16 @@ def get(name: str, timeout: float | None, count: int, as_json: bool) -> None:
 @click.argument("name")
 @click.option("-n", "--count", type=click.IntRange(min=1), default=10, help="Number of messages.")
 @click.option("--dead", is_flag=True, help="Show dead letters and their reasons.")
+@click.option("--retrying", is_flag=True, help="Show messages that failed and are not dead.")
 @json_option("Print a JSON list.")
-def peek(name: str, count: int, dead: bool, as_json: bool) -> None:
+def peek(name: str, count: int, dead: bool, retrying: bool, as_json: bool) -> None:
     """Show the next messages of the queue NAME without receiving them."""
+    from .queue_report import echo_failures
+
+    if dead and retrying:
+        raise WrongUsage("give either --dead or --retrying")
     with opened(name) as found:
-        seen = found.dead_letters(count) if dead else found.peek(count)
+        seen = (found.dead_letters if dead else found.retrying if retrying else found.peek)(count)
     if as_json:
         echo_json([_to_json(message) for message in seen])
         return
@@ -179,6 +185,48 @@ def peek(name: str, count: int, dead: bool, as_json: bool) -> None:
         table(("ID", "DELIVERIES", "AGE", "REASON", "BODY"), rows)
     else:
         table(("ID", "DELIVERIES", "AGE", "BODY"), [(*row[:3], row[4]) for row in rows])
+    echo_failures("Last failures", [message for message in seen if message.failure])
+
+
+@queue.command()
+@endpoints_option
+@click.argument("name")
+@click.option(
+    "--interval",
+    type=Seconds(0.1, 3600),
+    default=1.0,
+    metavar="S",
+    help="Measure the rates for S seconds.",
+)
+@json_option("Print a JSON object.")
+def why(name: str, interval: float, as_json: bool) -> None:
+    """Say why the queue NAME grows, and show its rates, workers, longest jobs and failures."""
+    from msgspec import to_builtins
+
+    from ..queues.report import failed_messages, read_report
+    from ..runtime.sync_api import blocking
+    from .queue_report import echo_failures, echo_report
+
+    with opened(name) as found:
+        if (first := found._get_stats()) is None:
+            raise _no_queue(name)
+        began = time.monotonic()
+        time.sleep(interval)
+        last, elapsed_s = found.stats(), time.monotonic() - began
+        report = blocking(read_report)(found, first)
+        retried = [] if report.missing else blocking(failed_messages)(found, FAILURES_SHOWN)
+        dead = blocking(failed_messages)(found, FAILURES_SHOWN, dead=True)
+    counts = {"in": last["put"] - first.put, "out": last["acked"] - first.acked}
+    if not report.missing:
+        counts["failed"] = last["failed"] - first.failed
+    rates = {key: max(0, count) / elapsed_s for key, count in counts.items()}
+    if as_json:
+        messages = {"retrying": list(map(_to_json, retried)), "dead": list(map(_to_json, dead))}
+        echo_json({**to_builtins(report), "stats": last, "rates": rates, **messages})
+        return
+    echo_report(report, last, rates)
+    echo_failures("Latest retries", retried)
+    echo_failures("Oldest dead letters", dead)
 
 
 @queue.command()
@@ -251,8 +299,13 @@ def _count(text: str) -> int:
 @json_option("Print a JSON object.")
 def configure(name: str, create: bool, as_json: bool, **options: Any) -> None:
     """Change the given settings of the queue NAME and print all. `none` removes a limit."""
+    from ...protocols.queue.admission import COUNT_MAX
+
     source, default = click.get_current_context().get_parameter_source, ParameterSource.DEFAULT
     given = {key: value for key, value in options.items() if source(key) is not default}
+    for key in ("max_deliveries", "max_length", "max_bytes"):
+        if (given.get(key) or 0) > COUNT_MAX:
+            raise WrongUsage(f"{key} must be at most {COUNT_MAX}")
     with opened(name) if create else existing(name, ", and --create creates it") as found:
         if given or create:
             found.configure(**given)
@@ -289,6 +342,22 @@ def redrive(name: str, ids: tuple[str, ...]) -> None:
     """Requeue the dead letters IDS (default: all) of the queue NAME and print their count."""
     with opened(name) as found:
         click.echo(str(found.redrive(list(ids) or None)))
+
+
+@queue.command()
+@endpoints_option
+@click.argument("name")
+@click.argument("ids", nargs=-1, required=True)
+def discard(name: str, ids: tuple[str, ...]) -> None:
+    """Delete the dead letters IDS of the queue NAME and print their count.
+
+    Exits 1 if one of them does not exist.
+    """
+    with existing(name) as found:
+        count = found.discard(list(ids))
+    click.echo(str(count))
+    if count < len(set(ids)):
+        raise Failed("not every id is a dead letter; 'coterie queue peek --dead' lists them")
 
 
 @queue.command()
@@ -378,6 +447,8 @@ def _to_json(message: Message | PeekedMessage) -> dict[str, Any]:
     for name in ("token", "priority", "group", "reason"):
         if getattr(message, name, None):
             shown[name] = getattr(message, name)
+    if failure := getattr(message, "failure", None):
+        shown["failure"] = failure._asdict()
     return shown
 
 

@@ -48,6 +48,8 @@ OPERATION_IDS = {
     "POST /api/queue/resume": "resumeQueue",
     "POST /api/queue/purge": "purgeQueue",
     "POST /api/queue/redrive": "redriveMessages",
+    "POST /api/queue/discard": "discardMessages",
+    "GET /api/queue/why": "diagnoseQueue",
     "POST /api/queue/put": "putMessages",
     "POST /api/queue/settle": "settleMessages",
     "GET /api/caches": "searchCaches",

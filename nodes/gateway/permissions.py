@@ -52,6 +52,8 @@ PERMISSIONS = {
     "/api/queue/resume": RULES,
     "/api/queue/purge": RULES,
     "/api/queue/redrive": RULES,
+    "/api/queue/discard": RULES,
+    "/api/queue/why": RULES,
     "/api/queue/configure": RULES,
     "/api/queue/put": RULES,
     "/api/queue/settle": RULES,

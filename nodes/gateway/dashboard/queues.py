@@ -14,7 +14,9 @@ from ....clients.arguments import LEASE_MAX_S, LEASE_MIN_S, SECONDS_MAX
 from ....clients.cache.requests import partitions
 from ....clients.core.core import Call
 from ....clients.errors import CoterieError, expect
+from ....clients.queues.diagnosis import Diagnosis, diagnose
 from ....clients.queues.queue import AsyncQueue
+from ....clients.queues.report import QueueReport, read_report
 from ....clients.queues.requests import OnFull
 from ....clients.queues.views import LISTED_MAX, PeekedMessage
 from ....protocols.queue.admission import COUNT_MAX
@@ -50,6 +52,7 @@ class MessageQuery(Named):
     offset: Annotated[int, msgspec.Meta(ge=0, lt=PEEK_MAX)] = 0
     limit: Limit = 20
     full: bool = False
+    retrying: bool = False
 
 
 class PurgeQuery(Named):
@@ -58,6 +61,10 @@ class PurgeQuery(Named):
 
 class RedriveQuery(Named):
     id: str | msgspec.UnsetType = msgspec.UNSET
+
+
+class DiscardQuery(Named):
+    id: str
 
 
 class SettingsBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -91,6 +98,7 @@ class QueueRow(msgspec.Struct):
     put_rate: float | None
     ack_rate: float | None
     bytes: int
+    diagnosis: Diagnosis
 
 
 class QueuePage(msgspec.Struct):
@@ -99,6 +107,16 @@ class QueuePage(msgspec.Struct):
     items: list[QueueRow]
     total: int
     unavailable: list[int]
+
+
+class MessageFailure(msgspec.Struct):
+    """A message's last failure, `at` a Unix time. `state` is where the message is now."""
+
+    type: str
+    text: str
+    worker: str
+    at: float
+    state: str
 
 
 class MessageRow(msgspec.Struct):
@@ -112,6 +130,7 @@ class MessageRow(msgspec.Struct):
     deliveries: int
     enqueued_at: float
     reason: str
+    failure: MessageFailure | None
 
 
 class MessagePage(msgspec.Struct):
@@ -143,7 +162,7 @@ class Reading(NamedTuple):
         q = self.queues[name]
         return QueueRow(
             name, q.ready, q.leased, q.delayed, q.dead, q.oldest_us / 1e6, q.consumers, q.paused,
-            self.rate(name, "put"), self.rate(name, "acked"), q.bytes,
+            self.rate(name, "put"), self.rate(name, "acked"), q.bytes, diagnose(q),
         )  # fmt: skip
 
 
@@ -208,6 +227,12 @@ class QueueViews:
         queue = await self._existing(query)
         return msgspec.convert(await queue.stats(), QueueStatsBody)
 
+    @view("GET /api/queue/why")
+    async def why(self, query: Named, rights: Rights) -> QueueReport:
+        """Why a queue grows, with its workers, longest jobs, blocked groups and dead letters."""
+        queue = self._cluster.queue(query.name)
+        return await read_report(queue, await _stats_of(queue))
+
     @route("POST /api/queue/configure", QueueStatsBody, NAME, body=SettingsBody, errors=[404, 409])
     async def configure(self, request: Request) -> Response:
         """Change a queue's settings, and create it if necessary."""
@@ -229,9 +254,10 @@ class QueueViews:
 
     @view("GET /api/queue/messages")
     async def messages(self, query: MessageQuery, rights: Rights) -> MessagePage:
-        """Peek at messages or dead letters."""
+        """Peek at the next messages, the `dead` letters, or else those that are `retrying`."""
         queue, end = await self._existing(query), query.offset + query.limit
-        found = await (queue.dead_letters if query.dead else queue.peek)(min(end + 1, PEEK_MAX))
+        read = queue.retrying if query.retrying else queue.peek
+        found = await (queue.dead_letters if query.dead else read)(min(end + 1, PEEK_MAX))
         page = [_message(one, query.full) for one in found[query.offset : end]]
         return MessagePage(page, len(found) > end)
 
@@ -262,18 +288,32 @@ class QueueViews:
     @view("POST /api/queue/redrive")
     async def redrive(self, query: RedriveQuery, rights: Rights) -> Affected:
         """Requeue the dead letters that `id` lists, separated by commas, or all."""
-        ids = None
-        if isinstance(query.id, str):
-            ids = [str(operation_number(one, "message id")) for one in query.id.split(",")]
+        ids = _ids(query.id) if isinstance(query.id, str) else None
         count = await (await self._existing(query)).redrive(ids)
+        self._readings.expire()
+        return Affected(count)
+
+    @view("POST /api/queue/discard")
+    async def discard(self, query: DiscardQuery, rights: Rights) -> Affected:
+        """Delete the dead letters that `id` lists, separated by commas."""
+        count = await (await self._existing(query)).discard(_ids(query.id))
         self._readings.expire()
         return Affected(count)
 
     async def _existing(self, query: Named) -> AsyncQueue:
         queue = self._cluster.queue(query.name)
-        if await queue._get_stats() is None:
-            raise HttpError(404, "NotFound", f"there is no queue {query.name!r}; check the name")
+        await _stats_of(queue)
         return queue
+
+
+async def _stats_of(queue: AsyncQueue) -> QueueStats:
+    if (stats := await queue._get_stats()) is None:
+        raise HttpError(404, "NotFound", f"there is no queue {queue.name!r}; check the name")
+    return stats
+
+
+def _ids(text: str) -> list[str]:
+    return [str(operation_number(one, "message id")) for one in text.split(",")]
 
 
 def _message(message: PeekedMessage, full: bool) -> MessageRow:
@@ -281,5 +321,5 @@ def _message(message: PeekedMessage, full: bool) -> MessageRow:
     body, binary = preview(message.body, size if full else PREVIEW_BYTES)
     return MessageRow(
         message.id, body, binary, size, message.headers, message.deliveries, message.enqueued_at,
-        message.reason,
+        message.reason, MessageFailure(*message.failure) if message.failure else None,
     )  # fmt: skip

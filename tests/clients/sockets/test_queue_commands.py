@@ -142,6 +142,7 @@ def test_lost_gives_up_bodies_only_on_confirmation(queue: Command) -> None:
         jobs.get(timeout=DEADLINE_S).ack()
         count = 69 - jobs.qsize()
         listing = [{"file": name, "queues": {"jobs": count}}]
+        assert queue("why", *lost[1:], "jobs").stdout.startswith(b"UNREADABLE: ")
         assert queue(*lost, "--give-up", sent=b"y\n").returncode == 64
         assert queue(*lost, "--give-up", "--yes", "typo").returncode == 1
         assert json.loads(queue(*lost, "--json").stdout) == listing
@@ -233,7 +234,7 @@ def test_pause_resume_and_configure_change_only_what_is_given(invoke, client, na
 
 
 def test_a_mistyped_name_or_value_creates_nothing(invoke, client, name) -> None:
-    for verb in ("pause", "resume", "configure"):
+    for verb in ("pause", "resume", "configure", "why"):
         done = invoke(verb, name)
         assert done.exit_code == 1 and f"there is no queue {name!r}" in done.stderr
     for option in ("visibility", "max-deliveries", "max-length", "max-bytes", "dead-retention"):
@@ -242,3 +243,29 @@ def test_a_mistyped_name_or_value_creates_nothing(invoke, client, name) -> None:
             assert done.exit_code in (2, 64), (option, value, done.output)
             assert option in done.stderr.replace("_", "-"), (option, value)
     assert name not in [one["name"] for one in client.queues()]
+
+
+def test_why_shows_failures_as_text_and_discard_deletes_one(invoke, cluster, name) -> None:
+    hostile, shown = "[red]\x1b]0;x\x07\n\u202e", r"[red]\x1b]0;x\x07\n\u202e"
+    with cluster.client(name="[b]mailer") as client:
+        jobs = client.queue(name)
+        ids = jobs.put_many([b""] * 3) + jobs.put_many([b""] * 2, group="g\u202e")
+        for _ in range(2):
+            jobs.get().reject(hostile)
+        jobs.get().nack(600, reason=f"OSError: {hostile}")
+        with jobs.get():
+            text = invoke("why", name, "--interval", "0.1").stdout
+            report = json.loads(invoke("why", name, "--interval", "0.1", "--json").stdout)
+        assert text.startswith("FAILING: ") and shown in text.splitlines()[0]
+        assert all(line.isprintable() for line in text.split("\n"))
+        for part in ("0.0 in, 0.0 out", "127.0.0.1", r"g\u202e", "Dead letters by cause", ids[3]):
+            assert part in text
+        assert report["diagnosis"]["state"] == "failing"
+        assert report["jobs"][0]["id"] == report["groups"][0]["head"] == ids[3]
+        assert report["retrying"][0]["failure"]["text"] == hostile
+        for flag in ("--dead", "--retrying"):
+            text = invoke("peek", name, flag).stdout
+            assert shown in text and "[b]mailer" in text
+        assert invoke("discard", name, ids[0]).stdout == "1\n"
+        assert invoke("discard", name, ids[2]).exit_code == 1
+        assert [letter.id for letter in jobs.dead_letters()] == ids[1:2]

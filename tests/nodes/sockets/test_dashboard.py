@@ -2,7 +2,9 @@
 
 import asyncio
 import re
+import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from urllib.parse import urlencode
 
 import pytest
@@ -12,12 +14,16 @@ import coterie
 from coterie.__main__ import cli
 
 from support.browser import Browser
+from support.clusters import new_cluster
 from support.fixtures import secure_cluster  # noqa: F401
 from support.http_client import http_request
 from support.processes import until
+from support.releases import Installation
 
 pytestmark = pytest.mark.slow
 MARKUP = "<img src=x onerror=alert(1)>&amp;\"'/../#?%41+é"
+HOSTILE = "<img src=x>\x1b[2J\n\u202e"
+SPELLED_OUT = r"<img src=x>\u001b[2J\n\u202e"
 USERS = {
     "ops": ["--admin"],
     "viewer": [f"--allow={kind}:open*:read" for kind in ("lock", "queue", "cache", "topic")],
@@ -106,13 +112,79 @@ def test_a_click_redrives_pauses_and_purges(page, visit, client):
     assert queue.stats()["dead"] == 0
 
 
+def test_the_list_and_the_page_name_each_cause(page, visit, client):
+    states = ("no workers", "paused", "full", "all busy", "blocked group", "healthy")
+    queues = {state: client.queue(f"why/{number}") for number, state in enumerate(states)}
+    for state, queue in queues.items():
+        queue.put_many([b""] * 30, group=MARKUP if state == "blocked group" else None)
+    queues["paused"].pause()
+    queues["full"].configure(max_length=30)
+    done = threading.Event()
+    with ExitStack() as stack:
+        for state in ("all busy", "blocked group"):
+            stack.enter_context(queues[state].consume(lambda _: done.wait(), concurrency=2))
+        stack.enter_context(queues["healthy"].consume(lambda _: None))
+        stack.callback(done.set)
+        visit("queues", search="why/", sort="name", order="asc")
+        page.shows("\n".join(states), ".badge")
+        assert page.text(".good") == "healthy"
+        for state, queue in queues.items():
+            visit("queue", name=queue.name)
+            page.shows(state.capitalize(), ".verdict h2")
+            if state == "blocked group":
+                page.shows(f"Group “{MARKUP}” is blocked", ".verdict")
+                page.shows("127.0.0.1", "[data-label=Address]")
+                page.shows("billing", "[data-label=Worker]")
+                assert page.text("[data-label=Waiting]") == "29"
+                assert "No message is ready" not in page.text()
+        moving = re.compile(r"In [1-9].*\nOut [1-9].*\nFailed 0")
+        page.wait(lambda: queue.put(b"") and moving.search(page.text(".legend")), "rates")
+
+
+def test_failures_stay_text_and_one_dead_letter_is_deleted(page, visit, client):
+    queue = client.queue("open/failing")
+    ids = queue.put_many([b"1", b"2", b"3"])
+    for _ in range(2):
+        queue.get(timeout=30).reject(HOSTILE)
+    queue.get(timeout=30).nack(600, reason=HOSTILE + "x" * 400)
+    page.resize(390, 800)
+    visit("queue", "viewer", name=queue.name)
+    page.shows(SPELLED_OUT, ".verdict.bad")
+    failures = page.text("[data-label='Last failure']")
+    assert failures.count(SPELLED_OUT) == failures.count("on billing") == 3
+    assert page.text("[data-label=Count]") == "2"
+    assert not re.search("[\x1b\u202e]", page.text())
+    assert page.execute_script("return document.documentElement.scrollWidth") <= 390
+    assert not page.control("Delete").is_enabled()
+    page.resize(1280, 1000)
+    visit("queue", name=queue.name)
+    page.confirm("Delete")
+    page.shows("Deleted 1 dead letter.", "#outcome")
+    assert [letter.id for letter in queue.dead_letters()] == ids[1:2]
+
+
+def test_an_older_cluster_says_what_is_missing(page, tmp_path):
+    installation = Installation(tmp_path)
+    installation.customize("import coterie.protocols.records as r; r.CLUSTER_VERSION = 5")
+    with new_cluster(1, env=installation.env) as old, old.client() as client:
+        client.queue("jobs").put_many([b"", b""])
+        client.queue("jobs").get(timeout=30).reject("no address")
+        page.get(f"{old.http[0]}/#/queue?name=jobs")
+        page.shows("No workers", ".verdict")
+        why = CliRunner().invoke(cli, ["queue", "why", "jobs", "--endpoints", old.endpoints[0]])
+        for text in ("No workers", "below cluster version 6", "no address"):
+            assert text in page.text() and text in why.stdout
+
+
 def test_a_read_only_user_cannot_purge(page, visit, client, http):
     client.queue("open").put(b"kept")
     visit("queue", "viewer", name="open")
     assert not page.control("Purge").is_enabled()
     for path in ("queue/purge", "queue/pause", "queue/resume", "lock/release"):
         assert http("POST", f"/api/{path}", user="viewer", name="open").status == 403
-    assert http("POST", "/api/queue/redrive", user="viewer", name="open", id=1).status == 403
+    for path in ("/api/queue/redrive", "/api/queue/discard"):
+        assert http("POST", path, user="viewer", name="open", id=1).status == 403
+    assert http("GET", "/api/queue/why", user="writer", name="open").status == 403
     assert client.queue("open").stats()["ready"] == 1
 
 
@@ -143,7 +215,7 @@ def test_markup_stays_text(page, visit, client):
             page.shows(MARKUP, ".listing")
             page.find_element("css selector", ".listing td a").click()
             page.shows(MARKUP, "h1")
-    assert page.text().count(MARKUP) == 4
+    assert page.text().count(MARKUP) == 5
     assert not page.find_elements("css selector", "main img")
 
 
@@ -317,6 +389,8 @@ def test_bad_requests_change_nothing(http):
     assert http("POST", "/api/queue/purge", name="typo").status == 404
     assert http("POST", "/api/queue/redrive", name="mail", id="").status == 400
     assert http("POST", "/api/queue/redrive", {"id": "1"}, name="mail").status == 400
+    assert http("POST", "/api/queue/discard", name="mail").status == 400
+    assert http("GET", "/api/queue/why", name="typo").status == 404
     assert http("GET", "/api/lock", name="\n").error == "BadName"
     assert http("GET", "/static/../files.py").status == 404
 

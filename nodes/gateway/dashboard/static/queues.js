@@ -1,18 +1,15 @@
 // All queues, and one queue with its messages and dead letters.
 
 import { call, mayWriteQueue } from "./api.js";
+import { evidence, verdict } from "./diagnosis.js";
 import { h } from "./dom.js";
-import { bytes, duration, number, plural } from "./format.js";
+import { bytes, duration, escaped, number, plural } from "./format.js";
 import * as ui from "./widgets.js";
 
 const PREVIEW_BYTES = 2048;
 
-function state({ paused, ready, leased, consumers, ack_rate }) {
-  if (paused) return ui.badge("paused", "warn");
-  if (leased || ack_rate || (ready && consumers)) return ui.badge("active", "good");
-  return ready ? ui.badge("no consumer", "warn") : ui.badge("idle");
-}
-
+const state = ({ diagnosis: { state, tone, sentence } }) =>
+  h("span", { title: escaped(sentence) }, ui.badge(state, tone));
 const oldest = (row) => duration(row.ready ? row.oldest : null);
 
 const QUEUES = [
@@ -37,11 +34,24 @@ function body({ body, binary, size, headers }) {
   return [h("pre", body), h("small.name", facts.filter(Boolean).join(" · "))];
 }
 
+const time = (at) => (at ? new Date(at * 1000).toLocaleString() : "–");
+
+function lastFailure({ failure, reason }) {
+  if (!failure) return ui.name(reason);
+  const { type, text, worker, at } = failure;
+  return [
+    ui.name(text ? `${type}: ${text}` : type),
+    h("small.name", time(at), worker && ` on ${escaped(worker)}`),
+    reason && !reason.includes(text || type) && h("small.name", escaped(reason)),
+  ];
+}
+
 const MESSAGES = [
   ui.text("Id", (message) => message.id),
   ui.text("Body", body),
-  ui.field("Enqueued", "enqueued_at", (at) => (at ? new Date(at * 1000).toLocaleString() : "–")),
+  ui.field("Enqueued", "enqueued_at", time),
   ui.field("Deliveries", "deliveries"),
+  ui.text("Last failure", lastFailure),
 ];
 
 export async function queues(parameters) {
@@ -56,24 +66,31 @@ export async function queues(parameters) {
   return { content, refresh: page.total > 5000 ? 5 : 2 };
 }
 
-export async function queue({ name = "", offset = 0, dead_offset = 0 }, user) {
+/** The diagnosis must show even if the bodies cannot be read. */
+const peek = (query) =>
+  call("api/queue/messages", query).catch(({ message }) => ({ items: [], error: message }));
+
+export async function queue({ name = "", offset = 0, dead_offset = 0, retry_offset = 0 }, user) {
   const nextQuery = { name, offset, limit: 10 };
   const deadQuery = { ...nextQuery, offset: dead_offset, dead: true };
-  const [stats, next, dead] = await Promise.all([
-    call("api/queue", { name }),
-    call("api/queue/messages", nextQuery),
-    call("api/queue/messages", deadQuery),
-  ]);
+  const retryQuery = { ...nextQuery, offset: retry_offset, retrying: true };
+  const [stats, report] = await Promise.all(
+    ["api/queue", "api/queue/why"].map((path) => call(path, { name })));
+  const details = evidence(stats, report);
+  const [next, dead, retried] = await Promise.all(
+    [peek(nextQuery), peek(deadQuery), report.missing ? { items: [] } : peek(retryQuery)]);
+  const noNext = stats.ready ? "The ready messages cannot be delivered yet." : "No message is ready.";
   const buttons = actions(stats, user);
   const retention = stats.settings.dead_retention;
   const deadColumns = [
     ...MESSAGES,
-    ui.text("Reason", (message) => h("span.name", message.reason || "–")),
-    ui.figure("Action", buttons.redrive),
+    ui.figure("Action", (message) =>
+      [buttons.redrive(message), " ", !report.missing && buttons.discard(message)]),
   ];
   const content = [
-    ui.heading(name, state(stats), buttons.pause, buttons.purge,
+    ui.heading(name, state(report), buttons.pause, buttons.purge,
       stats.dead > 0 && buttons.redriveAll, stats.dead > 0 && buttons.purgeDead),
+    verdict(report),
     ui.tiles(
       ["Ready", number(stats.ready)], ["Oldest", oldest(stats)], ["Leased", number(stats.leased)],
       ["Delayed", number(stats.delayed)], ["Dead letters", number(stats.dead)],
@@ -82,9 +99,13 @@ export async function queue({ name = "", offset = 0, dead_offset = 0 }, user) {
       `${number(stats.redelivered)} redelivered. Visibility timeout ` +
       `${duration(stats.settings.visibility)}. Partition ${stats.partition} on ${stats.primary}.` +
       (retention ? ` Dead letters are kept for ${duration(retention)}.` : "")),
-    ui.card("Dead letters", ui.table(deadColumns, dead.items, "No dead letters."),
+    details,
+    ui.cardIf(retried.items.length || retried.error || retry_offset, "Being retried",
+      ui.table(MESSAGES, retried.items, retried.error ?? "This page is past the end."),
+      ui.pager(retryQuery, retried.more, null, "retry_offset")),
+    ui.card("Dead letters", ui.table(deadColumns, dead.items, dead.error ?? "No dead letters."),
       ui.pager(deadQuery, dead.more, null, "dead_offset")),
-    ui.card("Next messages", ui.table(MESSAGES, next.items, "No message is ready."),
+    ui.card("Next messages", ui.table(MESSAGES, next.items, next.error ?? noNext),
       ui.pager(nextQuery, next.more)),
   ];
   return { content };
@@ -93,10 +114,11 @@ export async function queue({ name = "", offset = 0, dead_offset = 0 }, user) {
 function actions({ name, paused, ready, delayed, dead }, user) {
   const denied = !mayWriteQueue(user, name) && `Needs the rule queue:${name}:write`;
   const button = (label, verb, question, done, query) => ui.action(label, {
-    path: `api/queue/${verb}`, query: { name, ...query }, danger: verb === "purge",
-    question, done, denied,
+    path: `api/queue/${verb}`, query: { name, ...query }, question, done, denied,
+    danger: ["purge", "discard"].includes(verb),
   });
   const requeued = ({ count }) => `Requeued ${plural(count, "message")}.`;
+  const deleted = ({ count }) => `Deleted ${plural(count, "dead letter")}.`;
   return {
     pause: paused
       ? button("Resume", "resume", `Resume deliveries from “${name}”?`, () => "Resumed.")
@@ -107,7 +129,9 @@ function actions({ name, paused, ready, delayed, dead }, user) {
       ({ count }) => `Deleted ${plural(count, "message")}.`),
     purgeDead: button("Delete dead letters", "purge",
       `Delete all dead letters of “${name}” (now ${number(dead)})? This cannot be undone.`,
-      ({ count }) => `Deleted ${plural(count, "dead letter")}.`, { dead: true }),
+      deleted, { dead: true }),
+    discard: ({ id }) => button("Delete", "discard",
+      `Delete dead letter ${id}? This cannot be undone.`, deleted, { id }),
     redriveAll: button("Redrive all", "redrive",
       `Requeue ${plural(dead, "dead letter")} of “${name}”?`, requeued),
     redrive: ({ id }) => button("Redrive", "redrive", `Requeue message ${id}?`, requeued, { id }),

@@ -6,6 +6,9 @@ import { escaped, number } from "./format.js";
 import { changed, reload, url } from "./route.js";
 
 export const card = (title, ...content) => h("section.card", h("h2", title), content);
+/** A hidden card keeps its place, so that a refresh does not move the focus in later ones. */
+export const cardIf = (shown, title, ...content) =>
+  (shown ? card(title, content) : h("section", { hidden: true }));
 export const badge = (text, tone = "") => h(`span.badge.${tone}`, text);
 export const note = (text) => h("p.muted", text);
 export const warning = (text) => h("p.notice", text); // hidden while empty

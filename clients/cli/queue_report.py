@@ -1,0 +1,65 @@
+"""Prints what `coterie queue why` has found."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import click
+
+from ..queues.diagnosis import duration
+from ..queues.report import QueueReport, Worker, describe_failure
+from ..queues.views import PeekedMessage
+from .common import escaped, table
+
+
+def echo_report(report: QueueReport, stats: Mapping[str, Any], rates: Mapping[str, float]) -> None:
+    found = report.diagnosis
+    click.echo(escaped(f"{found.state.upper()}: {found.sentence}"))
+    if found.next_step:
+        click.echo(f"Next: {found.next_step}")
+    if report.missing:
+        click.echo(report.missing)
+    counts = [f"{stats[key]:,} {key}" for key in ("ready", "delayed", "leased", "dead")]
+    click.echo("\nMessages:   " + ", ".join(counts))
+    click.echo("Per second: " + ", ".join(f"{rate:,.1f} {key}" for key, rate in rates.items()))
+    _section(
+        f"Workers ({report.more_workers:,} more not shown)" if report.more_workers else "Workers",
+        ("NAME", "ADDRESS", "STATE", "LEASED"),
+        [(w.name, w.address, _state(w), w.leased) for w in report.workers],
+    )
+    _section(
+        "Longest-running jobs",
+        ("ID", "RUNNING", "DELIVERIES", "WORKER", "ADDRESS", "GROUP"),
+        [
+            (j.id, duration(j.seconds), j.deliveries, j.worker, j.address, j.group)
+            for j in report.jobs
+        ],
+    )
+    _section(
+        "Blocked groups",
+        ("GROUP", "WAITING", "BEHIND", "STATE", "AGE", "WORKER"),
+        [(g.group, g.waiting, g.head, g.state, duration(g.age), g.worker) for g in report.groups],
+    )
+    causes = [(one.count, one.cause) for one in report.dead_causes]
+    _section("Dead letters by cause", ("COUNT", "CAUSE"), causes)
+
+
+def echo_failures(title: str, messages: Sequence[PeekedMessage]) -> None:
+    rows = []
+    for message in messages:
+        last = message.failure
+        where = (f"{duration(time.time() - last.at)} ago", last.worker) if last else ("", "")
+        rows.append((message.id, message.deliveries, *where, describe_failure(message)))
+    _section(title, ("ID", "DELIVERIES", "FAILED", "WORKER", "CAUSE"), rows)
+
+
+def _state(worker: Worker) -> str:
+    return "gone" if not worker.consumers else "has room" if worker.idle else "busy"
+
+
+def _section(title: str, head: tuple[str, ...], rows: Sequence[tuple[object, ...]]) -> None:
+    if rows:
+        click.echo(f"\n{title}")
+        table(head, [tuple(str(cell) or "-" for cell in row) for row in rows])

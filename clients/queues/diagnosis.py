@@ -1,0 +1,149 @@
+"""Says why a queue grows, and what to do. The dashboard and `coterie queue why` both use it.
+
+The state and the tone depend only on the statistics, so a listing agrees with a queue's own page.
+Waiting is normal for a while: it is named at once, but becomes a warning only when it lasts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Literal
+
+import msgspec
+
+from ...protocols.queue.messages import BLOCK, DROP_OLDEST, REJECT, Activity, QueueStats
+
+LONG_WAIT_US = 10_000_000
+BLOCKING_US = 1_000_000
+"""A group whose jobs are shorter than this is moving."""
+
+MANY_RETRIES = 10
+
+Tone = Literal["good", "neutral", "warn", "bad"]
+
+_AT_LIMIT = {REJECT: "puts are refused", BLOCK: "puts wait", DROP_OLDEST: "puts drop old messages"}
+_IF_HUNG = "If a job hangs, restart its worker and give it a time_limit."
+
+
+class Diagnosis(msgspec.Struct, frozen=True):
+    """`state` names the main cause. `sentence` and `next_step` cover all, and are for people."""
+
+    state: str
+    tone: Tone
+    sentence: str
+    next_step: str = ""
+
+
+def diagnose(stats: QueueStats, activity: Activity | None = None, failure: str = "") -> Diagnosis:
+    """`activity` and a recent `failure` only add names to the sentence."""
+    found = list(_faults(stats, failure))
+    if not stats.paused and (wait := _wait(stats, activity)):
+        found.append(wait)
+    if not found:
+        return _without_backlog(stats, activity)
+    sentence = " ".join(one.sentence for one in found)
+    next_step = " ".join(one.next_step for one in found if one.next_step)
+    return Diagnosis(found[0].state, found[0].tone, sentence, next_step)
+
+
+def _faults(stats: QueueStats, failure: str) -> Iterator[Diagnosis]:
+    if stats.paused:
+        text = f"The queue is paused, with {_count(stats.ready, 'message')} waiting."
+        yield Diagnosis("paused", "warn", text, "Resume it with 'coterie queue resume'.")
+    if stats.full in ("max_length", "max_bytes"):
+        limit = f"{stats.full}={getattr(stats.settings, stats.full)}"
+        text = f"The queue is full ({limit}), so {_AT_LIMIT[stats.settings.on_full]}."
+        step = "Drain it, or raise the limit with 'coterie queue configure'."
+        yield Diagnosis("full", "bad", text, step)
+    elif stats.full:
+        text = f"A node's space for queues is full ({stats.full}), so puts do not succeed."
+        yield Diagnosis("full", "bad", text, "Drain the queue that 'coterie status' names.")
+    if stats.failing:
+        text = f"Jobs are failing: {stats.retrying:,} to be retried, {stats.dead:,} dead."
+        text += f" One cause is “{failure}”." if failure else ""
+        yield Diagnosis("failing", "bad", text, "Fix the cause, then redrive any dead letters.")
+    if stats.unreadable:
+        text = f"No replica can read {_count(stats.unreadable, 'message')}."
+        yield Diagnosis("unreadable", "bad", text, "Run 'coterie queue lost'.")
+
+
+def _wait(stats: QueueStats, activity: Activity | None) -> Diagnosis | None:
+    """What the messages wait for, if any do."""
+    # Prefetched messages have no age in the statistics; they wait for the running jobs.
+    is_long = (stats.oldest_us if stats.ready else stats.longest_us) >= LONG_WAIT_US
+    tone: Tone = "warn" if is_long else "neutral"
+    deliverable, behind = stats.ready - stats.held, stats.held - stats.unreadable
+    # An older cluster does not count busy consumers, nor tell running from prefetched.
+    has_workers = stats.consumers or (stats.idle is None and stats.leased)
+    prefetched = 0 if stats.idle is None else stats.leased - stats.running
+    oldest = f", the oldest for {duration(stats.oldest_us / 1e6)}" if stats.ready else ""
+
+    if not has_workers and (stats.ready or stats.leased):
+        waiting = _count(stats.ready + stats.leased, "message")
+        text = f"No workers are connected, with {waiting} waiting{oldest}."
+        step = "Start a worker, or check the queue name that it uses."
+        return Diagnosis("no workers", "bad" if is_long else "warn", text, step)
+    if behind and (stats.idle or not deliverable):
+        text = f"A group runs one job at a time, which keeps {_count(behind, 'message')} waiting"
+        if not (is_long or stats.delayed or stats.longest_us >= BLOCKING_US):
+            return Diagnosis("active", "neutral", f"{text}.")
+        step = f"Check the group's first job; more workers will not help. {_IF_HUNG}"
+        return Diagnosis("blocked group", tone, f"{text}{oldest}.{_first_group(activity)}", step)
+    if not stats.idle and (deliverable or (prefetched and is_long)):
+        waiting = _count(stats.ready + prefetched, "message")
+        text = f"All workers are busy, with {waiting} waiting{oldest}.{_longest_job(activity)}"
+        step = f"{_IF_HUNG} If more comes in than goes out, add workers."
+        return Diagnosis("all busy", tone, text + _first_group(activity), step)
+    if deliverable and stats.oldest_us >= LONG_WAIT_US:
+        text = f"Workers ask for more, with {_count(stats.ready, 'message')} waiting{oldest}."
+        return Diagnosis("backlog", "warn", text, "If it does not shrink, run 'coterie status'.")
+    return None
+
+
+def _without_backlog(stats: QueueStats, activity: Activity | None) -> Diagnosis:
+    if stats.retrying:
+        tone: Tone = "warn" if stats.retrying >= MANY_RETRIES else "neutral"
+        text = f"{_count(stats.retrying, 'job')} will be tried again."
+        return Diagnosis("retrying", tone, text, "Read the last failures.")
+    if stats.longest_us >= LONG_WAIT_US:
+        text = f"No backlog waits for a worker.{_longest_job(activity)}"
+        return Diagnosis("long job", "neutral", text, _IF_HUNG)
+    if not (stats.ready or stats.leased or stats.consumers):
+        text = f"No message is ready, {stats.delayed:,} delayed, and no worker is connected."
+        return Diagnosis("idle", "neutral", text)
+    if stats.idle is None:  # Every job could be failing.
+        return Diagnosis("active", "neutral", "No backlog waits for a worker.")
+    if stats.dead:
+        text = f"The workers keep up, but {_count(stats.dead, 'job')} failed for good."
+        return Diagnosis("dead letters", "neutral", text, "Redrive or delete them.")
+    delayed = f" Producers have delayed {_count(stats.delayed, 'message')}." * bool(stats.delayed)
+    return Diagnosis("healthy", "good", f"The workers keep up.{delayed}")
+
+
+def _longest_job(activity: Activity | None) -> str:
+    if activity is None or not activity.jobs:
+        return ""
+    job = activity.jobs[0]
+    return f" The longest job has run for {duration(job.running_us / 1e6)}{_on(job.worker)}."
+
+
+def _first_group(activity: Activity | None) -> str:
+    if activity is None or not activity.groups:
+        return ""
+    row = activity.groups[0]
+    head = f"message {row.head}, which is {row.state}{_on(row.worker)}"
+    return f" Group “{row.group}” is blocked by {head}."
+
+
+def _on(worker: str) -> str:
+    return f" on “{worker}”" if worker else ""
+
+
+def _count(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def duration(seconds: float) -> str:
+    if seconds < 120:
+        return f"{max(0, int(seconds))} s"
+    return f"{int(seconds / 60)} min" if seconds < 7_200 else f"{seconds / 3_600:.1f} h"

@@ -1,0 +1,101 @@
+"""Reads a queue's diagnosis and its evidence, in the form that HTTP and `--json` return."""
+
+from __future__ import annotations
+
+import msgspec
+
+from ...protocols.queue.messages import Activity, GetActivity, QueueStats
+from ..errors import Busy
+from .diagnosis import Diagnosis, diagnose
+from .queue import AsyncQueue
+from .views import PeekedMessage
+
+OLDER_CLUSTER = (
+    "Workers, running jobs, groups and failures are unknown below cluster version 6. "
+    "Upgrade all nodes, and see 'coterie status'."
+)
+
+
+class Worker(msgspec.Struct):
+    """Without `consumers` it is gone. `name` and `address` are empty if unknown or hidden."""
+
+    name: str
+    address: str
+    consumers: int
+    idle: int
+    leased: int
+
+
+class RunningJob(msgspec.Struct):
+    id: str
+    seconds: float
+    deliveries: int
+    group: str
+    worker: str
+    address: str
+
+
+class BlockedGroup(msgspec.Struct):
+    """`waiting` messages are behind the message `head`, which the other fields describe."""
+
+    group: str
+    waiting: int
+    head: str
+    state: str
+    age: float
+    worker: str
+
+
+class DeadCause(msgspec.Struct):
+    cause: str
+    count: int
+
+
+class QueueReport(msgspec.Struct):
+    """The lists are bounded, with the worst first. If they are unknown, `missing` says why."""
+
+    diagnosis: Diagnosis
+    missing: str = ""
+    workers: list[Worker] = []
+    more_workers: int = 0
+    jobs: list[RunningJob] = []
+    groups: list[BlockedGroup] = []
+    dead_causes: list[DeadCause] = []
+
+
+async def read_report(queue: AsyncQueue, stats: QueueStats) -> QueueReport:
+    if stats.idle is None:
+        return QueueReport(diagnose(stats), OLDER_CLUSTER)
+    activity: Activity = await queue._request(GetActivity(queue.name), Activity)
+    causes = await queue.dead_causes() if activity.stats.dead else {}
+    retried = await failed_messages(queue, 1) if activity.stats.failing else []
+    failure = describe_failure(retried[0]) if retried else next(iter(causes), "")
+    return QueueReport(
+        diagnose(activity.stats, activity, failure),
+        workers=[
+            Worker(w.name, w.address, w.consumers, w.idle, w.leased) for w in activity.workers
+        ],
+        more_workers=activity.more_workers,
+        jobs=[
+            RunningJob(str(j.id), j.running_us / 1e6, j.deliveries, j.group, j.worker, j.address)
+            for j in activity.jobs
+        ],
+        groups=[
+            BlockedGroup(g.group, g.waiting, str(g.head), g.state, g.age_us / 1e6, g.worker)
+            for g in activity.groups
+        ],
+        dead_causes=[DeadCause(*pair) for pair in causes.items()],
+    )
+
+
+async def failed_messages(queue: AsyncQueue, n: int, dead: bool = False) -> list[PeekedMessage]:
+    """Examples of retried or dead messages. A diagnosis must not fail for lack of them."""
+    try:
+        return await (queue.dead_letters if dead else queue.retrying)(n)
+    except Busy:  # Their bodies cannot be read now.
+        return []
+
+
+def describe_failure(message: PeekedMessage) -> str:
+    last = message.failure
+    return message.reason if last is None else ": ".join(filter(None, (last.type, last.text)))

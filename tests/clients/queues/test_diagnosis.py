@@ -1,0 +1,65 @@
+"""The sentence that says why a queue grows."""
+
+import itertools
+
+import pytest
+from msgspec.structs import replace
+
+from coterie.clients.queues.diagnosis import diagnose
+from coterie.protocols.queue.messages import QueueSettings, QueueStats
+
+MINUTE = 60_000_000
+EMPTY = replace(QueueStats("q", QueueSettings(), False, *[0] * 13), idle=0)
+BUSY = {"consumers": 1, "leased": 1, "running": 1}
+WAITING = {"consumers": 1, "idle": 1}
+OLD = {"ready": 9, "oldest_us": MINUTE}
+
+
+@pytest.mark.parametrize(
+    ("state", "tone", "fields"),
+    [
+        ("idle", "neutral", {"delayed": 5}),
+        ("healthy", "good", BUSY | {"leased": 50}),
+        ("healthy", "good", WAITING | {"delayed": 5, "ready": 1}),
+        ("all busy", "neutral", BUSY | {"ready": 500, "longest_us": MINUTE}),
+        ("dead letters", "neutral", WAITING | {"dead": 1}),
+        ("all busy", "warn", BUSY | OLD | {"held": 8}),
+        ("all busy", "warn", BUSY | {"leased": 9, "longest_us": MINUTE}),
+        ("long job", "neutral", BUSY | {"longest_us": MINUTE}),
+        ("no workers", "warn", {"ready": 1}),
+        ("no workers", "bad", OLD | {"held": 8, "leased": 1}),
+        ("active", "neutral", BUSY | {"ready": 9, "held": 9}),
+        ("blocked group", "warn", BUSY | OLD | {"held": 9}),
+        ("blocked group", "warn", WAITING | OLD | {"held": 8, "delayed": 1}),
+        ("backlog", "warn", WAITING | OLD),
+        ("failing", "bad", WAITING | {"failing": True, "dead": 3}),
+        ("retrying", "neutral", WAITING | {"retrying": 1, "delayed": 1}),
+        ("retrying", "warn", WAITING | {"retrying": 90, "delayed": 90}),
+        ("paused", "warn", OLD | {"paused": True}),
+        ("full", "bad", BUSY | {"full": "queue_disk_bytes"}),
+        ("unreadable", "bad", WAITING | OLD | {"held": 9, "unreadable": 9}),
+        ("all busy", "warn", OLD | {"idle": None, "leased": 3}),
+        ("active", "neutral", {"idle": None, "consumers": 1, "delayed": 9}),
+    ],
+)
+def test_each_state_has_its_name_and_tone(state, tone, fields):
+    found = diagnose(replace(EMPTY, **fields))
+    assert (found.state, found.tone) == (state, tone)
+
+
+def test_a_full_queue_also_says_why_it_filled():
+    stats = replace(EMPTY, **OLD, settings=QueueSettings(max_length=9), full="max_length")
+    assert diagnose(stats).sentence == (
+        "The queue is full (max_length=9), so puts are refused. "
+        "No workers are connected, with 9 messages waiting, the oldest for 60 s."
+    )
+
+
+def test_an_old_message_always_brings_a_warning_and_a_next_step():
+    choices = {
+        "held": (0, 4, 9), "consumers": (0, 2), "idle": (None, 0, 1), "leased": (0, 2),
+        "retrying": (0, 1), "longest_us": (0, MINUTE), "paused": (False, True),
+    }  # fmt: skip
+    for values in itertools.product(*choices.values()):
+        found = diagnose(replace(EMPTY, **OLD, **dict(zip(choices, values, strict=True))))
+        assert found.tone in ("warn", "bad") and found.next_step, values
