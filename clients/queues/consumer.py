@@ -16,7 +16,14 @@ from contextlib import closing
 from types import TracebackType
 from typing import Any, TypeAlias
 
-from ..arguments import Duration, check_integer, check_seconds, refuse_awaitable, wait_of
+from ..arguments import (
+    Duration,
+    check_integer,
+    check_many,
+    check_seconds,
+    refuse_awaitable,
+    wait_of,
+)
 from ..callbacks import check_callback
 from ..core.queues.records import Receiver, Subscription, Unsubscribe
 from ..errors import CLOSED, CoterieError, Empty
@@ -489,11 +496,12 @@ def _raise_or_note(failure: CoterieError, body_error: BaseException | None) -> N
         body_error.add_note(f"{type(failure).__name__}: {failure}")
 
 
-def _delays_of(given: Any) -> list[float]:
+def _delays_of(given: RetryDelay) -> list[float]:
     if given is None:
         return []
-    if isinstance(given, str | bytes) or not isinstance(given, Sequence):
+    if isinstance(given, str) or not isinstance(given, Sequence):
         return [check_seconds("retry_delay", given)]
+    check_many("retry_delay", "durations", given)
     if not given:
         raise ValueError("retry_delay needs at least one delay; max_deliveries limits the retries")
     return [check_seconds("retry_delay", delay) for delay in given]
