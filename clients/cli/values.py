@@ -26,7 +26,7 @@ class Seconds(click.FloatRange):
         return "" if self.min is None else super()._describe_range()
 
 
-class Limit(click.ParamType):
+class Limit(click.types.StringParamType):
     """What `parse` accepts, or `none` for no limit."""
 
     name = "limit"

@@ -274,6 +274,7 @@ def test_every_route_checks_the_token_the_origin_and_the_rules(cluster):
             body = {"token": 1, "seconds": 5} if path.endswith("extend") else body
             path += f"?session={session}&token=1" * ((route.method, path) == ("DELETE", "/lock/1"))
             path += "?name=1" * path.startswith("/api/") + "&key=1" * path.endswith("/line")
+            path += "&id=1" * path.startswith("/api/queue/discard")
             reply = user.http(route.method, path, body)
             assert reply.status == 403 and b"needs the rule" in reply.body, (route.path, reply)
 
