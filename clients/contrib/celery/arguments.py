@@ -10,6 +10,7 @@ from ....protocols.queue.admission import LATER_MAX_US
 T = TypeVar("T")
 
 ON_FULL = {"drop-head": "drop_oldest", "reject-publish": "reject"}
+SETTINGS = ("max_length", "on_full", "max_deliveries")
 UNLIMITED_DELIVERIES = 1_000_000_000
 
 MEANINGLESS = frozenset(
@@ -45,23 +46,27 @@ class QueueArguments:
         self._unread = dict(arguments or {})
         ttl_ms = self._number("x-message-ttl", 1, LATER_MAX_US // 1000)
         expires_ms = self._number("x-expires", 0)
-        self.ttl = None if ttl_ms is None else ttl_ms / 1000
-        self.expires = None if expires_ms is None else expires_ms / 1000
-        self.max_priority = self._number("x-max-priority", 0)
-        self.max_deliveries = None
+        deliveries = None
         if (returns := self._number("x-delivery-limit", -1)) is not None:
-            self.max_deliveries = UNLIMITED_DELIVERIES if returns < 0 else returns + 1
-        max_length = self._number("x-max-length", 1)
-        on_full = self._choice("x-overflow", ON_FULL) or (max_length and ON_FULL["drop-head"])
+            deliveries = UNLIMITED_DELIVERIES if returns < 0 else returns + 1
         given = {
-            "max_length": max_length,
-            "on_full": on_full,
-            "max_deliveries": self.max_deliveries,
+            "ttl": None if ttl_ms is None else ttl_ms / 1000,
+            "expires": None if expires_ms is None else expires_ms / 1000,
+            "max_priority": self._number("x-max-priority", 0),
+            "max_deliveries": deliveries,
+            "max_length": self._number("x-max-length", 1),
+            "on_full": self._choice("x-overflow", ON_FULL),
         }
-        self.settings = {name: value for name, value in given.items() if value}
-        """For `Queue.configure`."""
+        self.declared = {name: value for name, value in given.items() if value is not None}
         self._choice("x-queue-type", {"classic": None, "quorum": None})
         self._refuse_unread()
+
+    def settings(self, on_full: str | None) -> dict[str, Any]:
+        """For `Queue.configure`. `on_full` is what any declaration of the queue has chosen."""
+        settings = {name: self.declared[name] for name in SETTINGS if name in self.declared}
+        if "max_length" in settings:
+            settings.setdefault("on_full", on_full or ON_FULL["drop-head"])
+        return settings
 
     def _number(self, name: str, least: int, most: int = 2**53) -> int | None:
         if (value := self._unread.pop(name, None)) is None:

@@ -4,7 +4,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+import time
+from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
 from datetime import timedelta
 from typing import Any
@@ -17,6 +18,7 @@ from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from ....bus.timers import monotonic
 from ...errors import TRANSIENT_ERRORS, TooLarge
+from . import parents
 from .chords import Chord
 from .cluster import cluster_at, stored_name
 from .options import require_encryption
@@ -24,9 +26,15 @@ from .retries import Retries, WorkerStopping
 from .store import CHUNK_BYTES, Store
 
 POLL_S = 0.05
+INTERVAL_MAX_S = 1.0
+"""The Redis backend calls `on_interval` this often, whatever the caller's `interval`."""
+READS_PER_S = 5_000
+"""Of one waiting caller. At a fixed interval, its reads would be quadratic in a group's size."""
 RESULT_BYTES_MAX = 2**20
 
 _failing_chain = ContextVar("failing_chain", default=False)
+_awaited: ContextVar[Any] = ContextVar("awaited", default=None)
+"""What `get()` waits for. Celery's `wait_for`, which subclasses override, takes an id."""
 
 
 class Backend(KeyValueStoreBackend):  # type: ignore[misc]
@@ -71,7 +79,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         return isinstance(exc, TRANSIENT_ERRORS)
 
     def get(self, key: str | bytes) -> Any:
-        return self._reader.get_large(bytes_to_str(key))
+        return parents.read(self._reader, bytes_to_str(key))
 
     def mget(self, keys: Iterable[str | bytes]) -> list[bytes | None]:
         return self._reader.get_many_large([bytes_to_str(key) for key in keys])
@@ -113,7 +121,11 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def wait_for_pending(
         self, result: Any, callback: Any = None, propagate: bool = True, **options: Any
     ) -> Any:
-        result._maybe_set_cache(self.wait_for(result.id, **options))
+        token = _awaited.set(result)
+        try:
+            result._maybe_set_cache(self.wait_for(result.id, **options))
+        finally:
+            _awaited.reset(token)
         return result.maybe_throw(propagate=propagate, callback=callback)
 
     def wait_for(
@@ -129,22 +141,56 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         self._ensure_not_eager()
         deadline = monotonic() + (math.inf if timeout is None else timeout)
         reported = repr({"status": states.PENDING, "result": None})
+        check_at = -math.inf
         with self._cluster.announcements.listening(self._topic(task_id)) as pause:
             while True:
                 meta = self.get_task_meta(task_id)
                 if on_message and repr(meta) != reported:  # exceptions are never equal
                     reported = repr(meta)
                     on_message(meta)
+                is_ready, now = meta["status"] in states.READY_STATES, monotonic()
                 # Also after a failure: `get` raises a failed parent's exception from here, which
                 # must come before the `ChordError` that it caused.
-                if on_interval and meta["status"] != states.SUCCESS:
-                    on_interval()
-                if meta["status"] in states.READY_STATES:
+                is_due = is_ready or now >= min(check_at, deadline)
+                if on_interval and is_due and meta["status"] != states.SUCCESS:
+                    check_at = self._check_parents(on_interval, interval or 0)
+                if is_ready:
                     return meta
                 self._cluster.outbox.raise_failure()  # The task may never have been queued.
-                if (left := deadline - monotonic()) <= 0:
+                if now >= deadline:
                     raise exceptions.TimeoutError("The operation timed out.")
-                pause(min(interval or POLL_S, POLL_S, left))
+                pause(min(interval or POLL_S, POLL_S, deadline - now))
+
+    def _check_parents(self, on_interval: Any, interval: float) -> float:
+        """Call `on_interval`, and return when it is due again."""
+        keys = list(map(self.get_key_for_task, parents.unfinished_parents(_awaited.get())))
+        with parents.reading_together(self._reader, keys):
+            on_interval()
+        return monotonic() + max(min(interval, INTERVAL_MAX_S), len(keys) / READS_PER_S)
+
+    def iter_native(
+        self,
+        result: Any,
+        timeout: float | None = None,
+        interval: float | None = 0.5,
+        no_ack: bool = True,
+        on_message: Any = None,
+        on_interval: Any = None,
+    ) -> Iterator[Any]:
+        """Lengthen Celery's pause between two polls of a group, while many parts are unfinished."""
+        deadline = monotonic() + (timeout or math.inf)  # Celery decides what 0 means
+        unfinished = len(result)
+
+        def pace() -> None:
+            if on_interval:
+                on_interval()
+            if (left := deadline - monotonic()) <= 0:  # Celery counts only its own pauses
+                raise exceptions.TimeoutError(f"Operation timed out ({timeout})")
+            time.sleep(max(0, min(unfinished / READS_PER_S, left) - (interval or 0)))
+
+        for part in super().iter_native(result, timeout, interval, no_ack, on_message, pace):
+            unfinished -= 1
+            yield part
 
     def _topic(self, task_id: str) -> str:
         return stored_name(f"celery.results.{bytes_to_str(task_id)}", self._cluster.prefix)

@@ -3,6 +3,8 @@
 
 A worker retries until it is told to stop. Other programs do not retry. Celery's settings for
 retries override both defaults.
+
+A worker also waits for room in a full queue, but only for as long as the publish retry policy says.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ import os
 import tempfile
 import time
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any, ParamSpec, TypeVar
 
 from celery import Task, bootsteps, current_app, signals, uuid
@@ -23,9 +26,10 @@ from celery.exceptions import BackendStoreError, Reject
 from celery.utils.time import get_exponential_backoff_interval
 from kombu.asynchronous import get_event_loop
 from kombu.exceptions import OperationalError
+from kombu.utils.functional import maybe_list, retry_over_time
 
 from ....bus.timers import monotonic
-from ...errors import TRANSIENT_ERRORS
+from ...errors import TRANSIENT_ERRORS, Full
 
 logger = logging.getLogger("coterie.celery")
 
@@ -34,6 +38,8 @@ T = TypeVar("T")
 POLL_S = 0.1
 TASK_ID_POSITION = 5
 """Among the arguments of `Celery.send_task`."""
+DEFAULT_POLICY = {"max_retries": 3, "interval_start": 0, "interval_step": 0.2, "interval_max": 1}
+"""Celery's, for what a publish retry policy leaves out."""
 
 STOP_FILE = "COTERIE_CELERY_STOP_FILE"
 """The variable that tells spawned pool processes where to map `_stopping` from."""
@@ -42,6 +48,8 @@ _stopping: mmap.mmap | None = None
 """None outside a worker. One byte of shared memory, because pool processes get no signal."""
 _signalled = False
 """Whether this process got a signal to stop. Its event loop may still be running."""
+_policy: ContextVar[dict[str, Any] | None] = ContextVar("policy", default=None)
+"""The retry policy of the task that a worker is sending. kombu does not pass it to a transport."""
 
 
 class WorkerStopping(Reject):  # type: ignore[misc]
@@ -136,15 +144,51 @@ class _StopWaiting(bootsteps.StartStopStep):  # type: ignore[misc]
 def _retry_sends(app: Any) -> None:
     """Celery fails a task if it cannot send the task's callbacks or the next task of its chain."""
     send_task, retries = app.send_task, Retries(app.conf, None, None)
+    enabled, site_policy = app.conf.task_publish_retry, app.conf.task_publish_retry_policy
+    waits_out = enabled and not _is_set(app.conf, "task_publish_retry_policy")
+    default_policy = _merged(DEFAULT_POLICY, site_policy)
 
     def send(*args: Any, **options: Any) -> Any:
-        if options.get("retry") is not None or options.get("retry_policy"):
-            return send_task(*args, **options)
-        if len(args) <= TASK_ID_POSITION:
-            options["task_id"] = options.get("task_id") or uuid()  # the same in each attempt
-        return retries.call(send_task, *args, **options)
+        retry, policy = options.get("retry"), options.get("retry_policy")
+        is_retried = enabled if retry is None else retry
+        token = _policy.set(_merged(default_policy, policy) if is_retried else None)
+        try:
+            if not waits_out or retry is not None or policy:
+                return send_task(*args, **options)
+            if len(args) <= TASK_ID_POSITION:
+                options["task_id"] = options.get("task_id") or uuid()  # the same in each attempt
+            return retries.call(send_task, *args, **options)
+        finally:
+            _policy.reset(token)
 
     app.send_task = send
+
+
+def _merged(default: dict[str, Any], policy: dict[str, Any] | None) -> dict[str, Any]:
+    """As in Celery 5.7, `max_retries` stays finite: only this worker may be able to make room."""
+    return default | {name: value for name, value in (policy or {}).items() if value is not None}
+
+
+def put_in_all(queues: list[str], put: Callable[[str, Any], None], message: Any) -> None:
+    """Raises `Full`. A retry skips the queues that have the message, which Celery's would not."""
+
+    def attempt() -> None:
+        nonlocal queues
+        refusals = {}
+        for queue in queues:
+            try:
+                put(queue, message)
+            except Full as error:  # one stalled consumer must not cut off the others
+                refusals[queue] = error
+        if queues := list(refusals):
+            raise refusals[queues[-1]]
+
+    policy = _policy.get()
+    # Celery itself retries the errors that the policy names.
+    if policy is None or issubclass(Full, tuple(maybe_list(policy.get("retry_errors", ())))):
+        attempt()
+    else:
+        retry_over_time(attempt, Full, **{name: policy[name] for name in DEFAULT_POLICY})
 
 
 def _on_worker_shutdown(**_: object) -> None:
@@ -173,8 +217,7 @@ def _install_in_process(app: Any, flag: mmap.mmap) -> None:
     _stopping = flag
     if not hasattr(Task.retry, "requeues"):
         Task.retry = _requeue_unsent_retries(Task.retry)
-    if app.conf.task_publish_retry and not _is_set(app.conf, "task_publish_retry_policy"):
-        _retry_sends(app)
+    _retry_sends(app)
 
 
 def install(app: Any, spawns: bool) -> None:

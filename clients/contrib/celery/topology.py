@@ -4,9 +4,12 @@ Publishers route from a near cache, so routing costs no request. Each value is a
 
     exchanges          exchange -> type
     bindings/EXCHANGE  queue -> routing keys
-    queues             queue -> {"ttl": of its messages, "expires": of a temporary queue}, and if
-                       they were declared, "max_priority" and "max_deliveries"
+    queues             queue -> {"ttl": of its messages, "expires": of a temporary queue}, its
+                       other declared arguments, and "deleted" while it only waits for the sweep
     owners/QUEUE       connection id -> true; expires unless an owner renews it
+
+A declaration changes only what it names, because Celery declares a queue without arguments, and a
+direct exchange, whenever it sends to a name that it does not know.
 
 The cache also holds `stopwatch` (clock.py) and `adopted/QUEUE` (unprefixed.py).
 """
@@ -24,10 +27,12 @@ from typing import Any
 
 from ...errors import CoterieError
 from ...runtime import forks
-from .arguments import QueueArguments
 from .cluster import Cluster, stored_name, update
 
 logger = logging.getLogger("coterie.celery")
+
+PLAIN = {"ttl": None, "expires": None}
+"""Every entry of `queues` has these fields."""
 
 
 @functools.lru_cache(64)
@@ -43,6 +48,12 @@ def _owners_key(queue: str) -> str:
     return stored_name(f"owners/{queue}")
 
 
+def _arguments(entry: Mapping[str, Any] | None) -> dict[str, Any]:
+    if entry is None or entry.get("deleted"):
+        return {}
+    return {name: value for name, value in entry.items() if value is not None}
+
+
 class Topology:
     """One connection's view. While it owns temporary queues, it also deletes abandoned ones."""
 
@@ -51,6 +62,7 @@ class Topology:
         self._cache = cluster.cache("topology", near=1_000)
         self._owners = cluster.cache("topology")
         self._driver = cluster.client._channel.driver
+        self._own_types: dict[str, str] = {}
         self.after_fork()
         forks.register(self)
 
@@ -76,35 +88,50 @@ class Topology:
     def bindings(self, exchange: str) -> Mapping[str, list[str]]:
         return _parse(self._cache.get(_bindings_key(exchange)))
 
+    def type_of(self, exchange: str) -> str | None:
+        """As on Redis, a connection routes by the type that it has declared itself."""
+        return self._own_types.get(exchange) or self.exchanges().get(exchange)
+
     def declare_exchange(self, exchange: str, kind: str) -> None:
-        self._edit("exchanges", exchange, lambda _: kind)
+        self._edit("exchanges", exchange, lambda old: old if old and kind == "direct" else kind)
+        self._own_types[exchange] = kind
 
     def delete_exchange(self, exchange: str) -> None:
+        self._own_types.pop(exchange, None)
         self._cache.delete(_bindings_key(exchange))
         self._edit("exchanges", exchange, lambda _: None)
 
-    def declare_queue(self, queue: str, arguments: QueueArguments, expires: float | None) -> None:
+    def declare_queue(self, queue: str, given: Mapping[str, Any], auto_delete: bool) -> None:
+        """Whoever declares a temporary queue owns it, so that it is not swept while in use."""
         forks.check()
-        limits = {
-            "max_priority": arguments.max_priority,
-            "max_deliveries": arguments.max_deliveries,
-        }
-        settings = {"ttl": arguments.ttl, "expires": expires}
-        settings |= {name: limit for name, limit in limits.items() if limit is not None}
+
+        def merged(old: Any) -> dict[str, Any]:
+            new = {**PLAIN, **_arguments(old), **given}
+            if auto_delete or new["expires"] is not None:
+                new["expires"] = max(self._cluster.lease, new["expires"] or 0)
+            return new
+
         with self._lock:
-            if expires is None:
-                self._edit("queues", queue, lambda _: settings)
-            elif queue not in self._owned:
-                if self._is_abandoned(queue):  # a new worker must not obey old commands
+            if queue not in self._owned and self._is_abandoned(queue):
+                if merged(None)["expires"]:  # a new worker must not obey old commands
                     self.delete_queue(queue)
-                self._renew(queue, settings)
-                self._owned[queue] = settings, set()
-                if self._thread is None:
-                    self._thread = threading.Thread(
-                        target=self._maintain, name="coterie-topology", daemon=True
-                    )
-                    self._thread.start()
-                    self._driver.before_close[self.close] = None
+                self._mark_deleted(queue)
+            stored = self.queues().get(queue)
+            if (settings := merged(stored))["expires"]:
+                self._own(queue, settings)
+            if settings != stored:
+                self._edit("queues", queue, merged)
+
+    def _own(self, queue: str, settings: dict[str, Any]) -> None:
+        if queue not in self._owned:
+            self._renew(queue, settings)
+        self._owned.setdefault(queue, ({}, set()))[0].update(settings)
+        if self._thread is None:
+            self._thread = threading.Thread(
+                target=self._maintain, name="coterie-topology", daemon=True
+            )
+            self._thread.start()
+            self._driver.before_close[self.close] = None
 
     def delete_queue(self, queue: str) -> None:
         with self._lock:
@@ -112,8 +139,11 @@ class Topology:
         for exchange in self.exchanges():
             self._edit(_bindings_key(exchange), queue, lambda _: None)
         self._cluster.queue(queue).delete()
-        # A temporary queue stays listed until it is swept, as a late reply would recreate it.
-        self._edit("queues", queue, lambda old: old if old and old["expires"] else None)
+        self._mark_deleted(queue)
+
+    def _mark_deleted(self, queue: str) -> None:
+        """A temporary queue stays listed until it is swept, as a late reply would recreate it."""
+        self._edit("queues", queue, lambda old: old and old["expires"] and old | {"deleted": True})
 
     def disown(self, queue: str) -> None:
         """Give up a temporary queue, and delete it unless another connection owns it.
@@ -158,8 +188,9 @@ class Topology:
 
     def _renew(self, queue: str, settings: dict[str, Any]) -> None:
         self._edit(_owners_key(queue), self._id, lambda _: True)
-        self._cache.touch(_owners_key(queue), settings["expires"])
-        self._edit("queues", queue, lambda _: settings)
+        expires = (settings | _arguments(self.queues().get(queue)))["expires"]
+        self._cache.touch(_owners_key(queue), max(expires, settings["expires"]))
+        self._edit("queues", queue, lambda old: settings | _arguments(old))
 
     def _is_abandoned(self, queue: str) -> bool:
         temporary = self.queues().get(queue, {}).get("expires")

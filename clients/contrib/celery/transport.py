@@ -22,7 +22,7 @@ from kombu.utils import json
 from ....bus.signals import is_from_signal
 from ....bus.timers import monotonic
 from ....protocols.queue.messages import ACK, NACK, REJECTED
-from ...errors import TRANSIENT_ERRORS, Empty, Full, PermissionDenied, Unavailable
+from ...errors import TRANSIENT_ERRORS, Empty, PermissionDenied, Unavailable
 from ...queues.message import Message
 from ...queues.queue import Queue
 from ...queues.requests import make_row
@@ -34,7 +34,7 @@ from .delivery import Settlements, Subscription, Wakeup, Window
 from .options import PRIORITY_MAX, TransportOptions, require_encryption
 from .outage import JUST_FAILED
 from .outbox import Outgoing
-from .retries import in_worker
+from .retries import in_worker, put_in_all
 from .retry_guard import RetryGuard
 from .topology import Topology
 from .unprefixed import MARK, Adoption
@@ -120,7 +120,7 @@ class Channel(virtual.Channel):
             self._topology.delete_exchange(exchange)
 
     def typeof(self, exchange: str, default: str = "direct") -> Any:
-        return self.exchange_types[self._topology.exchanges().get(exchange, default)]
+        return self.exchange_types[self._topology.type_of(exchange) or default]
 
     def get_table(self, exchange: str) -> list[Any]:
         row, bindings = self.typeof(exchange).prepare_bind, self._topology.bindings(exchange)
@@ -152,16 +152,15 @@ class Channel(virtual.Channel):
     def _new_queue(self, queue: str, **options: Any) -> None:
         if not options:  # a passive declaration
             return
-        arguments, expires = QueueArguments(queue, options.get("arguments")), None
+        arguments = QueueArguments(queue, options.get("arguments"))
         if options.get("auto_delete") or options.get("exclusive"):
             self._auto_delete.add(queue)
-        if queue in self._auto_delete or arguments.expires is not None:
-            expires = max(self._cluster.lease, arguments.expires or 0)
-        self._topology.declare_queue(queue, arguments, expires)
-        if arguments.settings:  # Read first: kombu declares a temporary queue at each publish.
+        self._topology.declare_queue(queue, arguments.declared, queue in self._auto_delete)
+        if settings := arguments.settings(self._declared(queue, "on_full")):
             stored = self._cluster.queue(queue)
-            if not arguments.settings.items() <= stored.stats()["settings"].items():
-                stored.configure(**arguments.settings)
+            # Read first: kombu declares a temporary queue at each publish.
+            if not settings.items() <= stored.stats()["settings"].items():
+                stored.configure(**settings)
 
     def _declared(self, queue: str, setting: str) -> Any:
         return self._topology.queues().get(queue, {}).get(setting)
@@ -185,6 +184,7 @@ class Channel(virtual.Channel):
             self._flushed(queue)
             with self._guard():
                 self._topology.delete_queue(queue)
+            self._auto_delete.discard(queue)
 
     def _has_queue(self, queue: str, **_: Any) -> bool:
         return queue in self._topology.queues() or self._size(queue) > 0
@@ -223,18 +223,12 @@ class Channel(virtual.Channel):
         message[MARK] = True
         if "task" in headers and (headers.get("eta") or headers.get("expires")):
             message["properties"]["clock_origin"] = self._cluster.stopwatch.origin()
-        refusal: Full | None = None
         if "task" not in headers and exchange in self._transient_exchanges:
             transient = True
         with self._guard(transient=transient):
-            for queue in self._lookup(exchange, routing_key):
-                if queue is not None:  # no exchange and no routing key
-                    try:
-                        put(queue, message)
-                    except Full as error:  # one stalled consumer must not cut off the others
-                        refusal = error
-        if refusal is not None:
-            raise refusal
+            # kombu gives None if there is no exchange and no routing key.
+            queues = [queue for queue in self._lookup(exchange, routing_key) if queue is not None]
+            put_in_all(queues, put, message)
 
     def _put(self, queue: str, message: Any, **_: Any) -> None:
         self._cluster.queue(queue)._put_row(make_row(**self._put_arguments(queue, message)))

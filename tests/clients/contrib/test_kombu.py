@@ -345,6 +345,71 @@ def test_a_declared_delivery_limit_outranks_the_urls(cluster, client, name, retu
             assert client.queue(name).stats()["settings"]["max_deliveries"] == deliveries
 
 
+ARGUMENTS = {
+    "x-message-ttl": 60_000,
+    "x-expires": 90_000,
+    "x-max-priority": 2,
+    "x-delivery-limit": 3,
+    "x-max-length": 5,
+    "x-overflow": "reject-publish",
+}
+
+
+def declared(connection):
+    transport = connection.transport
+    return transport.topology.queues()["q"], transport.cluster.queue("q").stats()["settings"]
+
+
+@pytest.mark.parametrize("repeated", [None, "auto_delete", *ARGUMENTS])
+def test_a_declaration_keeps_the_arguments_that_it_leaves_out(connection, repeated):
+    Queue("q", queue_arguments=ARGUMENTS)(connection).declare()
+    before = declared(connection)
+    arguments = {name: value for name, value in ARGUMENTS.items() if name == repeated}
+    queue = Queue("q", queue_arguments=arguments, auto_delete=repeated == "auto_delete")
+    with connection.clone() as other, other.Consumer([queue]):
+        assert declared(other) == before
+        assert "q" in other.transport.topology._owned  # or it could be swept under this consumer
+
+
+@pytest.mark.parametrize("auto_delete", [False, True])
+def test_an_argument_can_be_changed_and_ends_with_its_queue(connection, auto_delete):
+    for ttl, stored in [(5, 5), (None, 5), (7, 7)]:
+        Queue("q", message_ttl=ttl, auto_delete=auto_delete)(connection).declare()
+        assert declared(connection)[0]["ttl"] == stored
+    Queue("q")(connection).delete()
+    Queue("q")(connection).declare()
+    assert declared(connection)[0] == {"ttl": None, "expires": None}
+
+
+def test_an_abandoned_queue_passes_on_no_arguments(connection):
+    with connection.clone() as other:
+        Queue("q", message_ttl=5, expires=60)(other).declare()
+    connection.transport.cluster.cache("topology").delete("owners/q")
+    Queue("q")(connection).declare()
+    assert declared(connection)[0] == {"ttl": None, "expires": None}
+
+
+def test_an_owners_renewal_keeps_later_arguments(connection):
+    topology = connection.transport.topology
+    Queue("q", auto_delete=True)(connection).declare()
+    with connection.clone() as other:
+        Queue("q", message_ttl=5, expires=600)(other).declare()
+    topology._renew("q", topology._owned["q"][0])
+    assert declared(connection)[0] == {"ttl": 5, "expires": 600}
+    assert topology._owners.ttl("owners/q") > 500
+
+
+@pytest.mark.parametrize("kind", ["topic", "fanout"])
+def test_a_plain_declaration_changes_an_exchanges_type_only_for_its_connection(connection, kind):
+    queue = Queue("q", Exchange("x", kind), "a.*")(connection)
+    queue.declare()
+    with connection.clone() as plain, connection.clone() as other:
+        Exchange("x")(plain).declare()
+        for number, sender in enumerate([connection, plain, other]):
+            sender.Producer().publish(number, exchange="x", routing_key="a.b")
+    assert payloads(queue) == [0, 2]
+
+
 def test_another_connection_lists_the_bindings(connection):
     Queue("q", Exchange("x", "topic"), "a.*")(connection).declare()
     with connection.clone() as other:

@@ -1,0 +1,108 @@
+"""What a caller's wait for a chord, chain or group costs. Time passes only in its pauses."""
+
+import contextlib
+import uuid
+from types import SimpleNamespace
+
+import pytest
+from celery import Celery
+from celery.backends import base
+from celery.exceptions import TimeoutError
+
+from coterie.clients.contrib.celery import backend
+
+PARTS = 50
+
+
+class Caller:
+    def __init__(self, cluster, monkeypatch):
+        url = f"{cluster.endpoints[0].replace('tcp', 'coterie')}/{uuid.uuid4().hex}"
+        self.app = Celery(broker="memory://", backend=url, set_as_current=False)
+        self.backend = self.app.backend
+        self.now, self.reads, self.batches = 0.0, [], []
+        cache = self.backend._reader._cache
+        self.backend._reader._cache = SimpleNamespace(
+            get=lambda key: self.reads.append(key) or cache.get(key),
+            get_many=lambda keys: self.batches.append(len(keys)) or cache.get_many(keys),
+        )
+        self.backend._cluster.announcements.listening = lambda _: contextlib.nullcontext(self.sleep)
+        monkeypatch.setattr(backend, "monotonic", lambda: self.now)
+        monkeypatch.setattr(backend, "POLL_S", 0.125)
+        for module in (backend, base):
+            monkeypatch.setattr(module, "time", self)
+        self.parts = [self.app.AsyncResult(f"part{number}") for number in range(PARTS)]
+
+    def sleep(self, seconds):
+        self.now += seconds
+
+    def group(self):
+        return self.app.GroupResult("group", self.parts)
+
+    def chord(self):
+        return self.app.AsyncResult("body", parent=self.group())
+
+    def nested(self):
+        return self.app.AsyncResult("body", parent=self.app.GroupResult("outer", [self.group()]))
+
+    def chain(self):
+        for parent, child in zip(self.parts, self.parts[1:], strict=False):
+            child.parent = parent
+        return self.app.AsyncResult("body", parent=self.parts[-1])
+
+
+@pytest.fixture
+def caller(cluster, monkeypatch):
+    return Caller(cluster, monkeypatch)
+
+
+@pytest.mark.parametrize("shape", [Caller.chord, Caller.nested, Caller.chain])
+@pytest.mark.parametrize(("interval", "checks"), [(0.5, 5), (60, 3)])
+def test_unfinished_parents_are_read_together_once_per_interval(caller, shape, interval, checks):
+    caller.backend.mark_as_done("part0", 1)
+    with pytest.raises(TimeoutError):
+        shape(caller).get(2, interval=interval)
+    assert sum("part" in key for key in caller.reads) == PARTS  # Celery's, before it waits
+    assert caller.batches == [PARTS - 1] * checks
+
+
+@pytest.mark.parametrize("shape", [Caller.chord, Caller.group])
+def test_many_parts_are_read_less_often(caller, monkeypatch, shape):
+    monkeypatch.setattr(backend, "READS_PER_S", PARTS / 2)
+    with pytest.raises(TimeoutError):
+        shape(caller).get(3)
+    assert (caller.now, caller.batches) == (3, [PARTS] * 3)
+
+
+def test_a_group_that_is_nearly_done_is_polled_at_its_interval(caller, monkeypatch):
+    monkeypatch.setattr(backend, "READS_PER_S", 2)
+    del caller.parts[3:]
+    for part in caller.parts[1:]:
+        caller.backend.mark_as_done(part.id, 1)
+    values = caller.group().get(on_interval=lambda: caller.backend.mark_as_done("part0", 0))
+    assert (values, caller.now) == ([0, 1, 1], 0.5)
+
+
+def test_parents_that_are_not_followed_are_not_read(caller):
+    with pytest.raises(TimeoutError):
+        caller.chord().get(1, follow_parents=False)
+    assert not caller.batches
+
+
+@pytest.mark.parametrize(("timeout", "seen_at"), [(30, 0.5), (0.25, 0.25)])
+def test_a_parts_failure_ends_the_wait(caller, timeout, seen_at):
+    def fail(_):
+        caller.backend.mark_as_failure("part7", KeyError())
+        assert caller.app.AsyncResult("part7").failed()  # not the batch's value
+
+    with pytest.raises(KeyError):
+        caller.chord().get(timeout, on_interval=fail)
+    assert caller.now == seen_at
+
+
+def test_a_parts_exception_comes_before_the_bodys_between_two_checks(caller):
+    def fail(_):
+        caller.backend.mark_as_failure("part7", KeyError())
+        caller.backend.mark_as_failure("body", ValueError())
+
+    with pytest.raises(KeyError):
+        caller.chord().get(30, on_interval=fail)
