@@ -6,6 +6,7 @@ import celery
 import pytest
 from celery.backends import base
 from celery.beat import Scheduler
+from celery.result import AsyncResult
 from celery.worker.consumer import Gossip, Mingle
 from celery.worker.request import Request
 from kombu.transport import virtual
@@ -22,6 +23,7 @@ HOOKS = [
     (virtual.Channel, "_size"),
     (virtual.Channel, "_purge"),
     (virtual.Channel, "_put"),
+    (AsyncResult, "_cache"),
     (Scheduler, "_heap"),
     (Gossip, "compatible_transports"),
     (Mingle, "compatible_transports"),
