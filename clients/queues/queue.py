@@ -432,7 +432,7 @@ class AsyncQueue(Named):
         status = await self._get_stats()
         if status is None:
             declare = declaration(self.name, self._defaults)
-            status = QueueStats(self.name, declare.settings, False, *[0] * 13)
+            status = QueueStats(self.name, declare.settings, False, *(0,) * 13)
             status = replace(status, dead_retention_us=declare.dead_retention_us, idle=0)
         return {**stats_dict(status), **await self._location()}
 
