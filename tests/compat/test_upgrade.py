@@ -189,6 +189,42 @@ def digests(installation):
     return found
 
 
+@pytest.mark.parametrize("release", ["cb93b509"], indirect=True)
+def test_causes_come_with_the_end_of_the_upgrade(old, new, tmp_path):
+    def fail(queue):
+        queue.put_many([b"nacked", b"expired"])
+        queue.get().nack(reason="KeyError: x")
+        queue.get().extend(0.01)
+        queue.join()
+
+    for installation in (old, new):
+        installation.configure_raft(digest_operations=2, snapshot_operations=5)
+        installation.customize(RECORD_DIGESTS)
+    with contextlib.closing(Nodes(tmp_path, 3)) as nodes:
+        for n, installation in enumerate((old, new, new)):
+            nodes.start(n, installation)
+        until(nodes.replicated, "the mixed cluster", 60)
+        with coterie.Client(nodes.endpoints, timeout=60) as client:
+            queues = [client.queue(f"q{n}", max_deliveries=1) for n in range(8)]
+            for queue in queues:  # at old and at new leaders
+                fail(queue)
+                assert [letter.failure for letter in queue.dead_letters()] == [None, None]
+                for call in (queue.retrying, queue.dead_causes, partial(queue.discard, ["1"])):
+                    with pytest.raises(coterie.Unsupported, match="cluster version 6"):
+                        call()
+            for n, installation in ((1, old), (1, new), (0, new)):
+                nodes.start(n, installation)
+                until(nodes.replicated, f"node{n}", 60)
+            nodes.finish_upgrade()
+            for queue in queues:
+                fail(queue)
+                assert queue.dead_causes() == {"KeyError": 1, "lease expired": 1, "other": 2}
+                assert queue.discard([letter.id for letter in queue.dead_letters()]) == 4
+    before, after = digests(old), digests(new)
+    assert before.keys() & after.keys()
+    assert all(len(found | before[key]) == 1 for key, found in after.items())
+
+
 def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(
     old, release, source, tmp_path
 ):

@@ -6,7 +6,7 @@ are replicated state, including their order and the wording of a type.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterator
 from itertools import islice
 
 import msgspec
@@ -26,6 +26,10 @@ CAUSE_BYTES, LABEL_BYTES = 350, 200
 """Memory overhead of a cause, and of a distinct label."""
 
 LABELS_LISTED = 20
+
+LIVE_MAX = 10_000
+"""Live messages that keep their cause. A nack cannot be refused for want of memory, so a failing
+backlog would otherwise grow to several times the node's limit."""
 
 
 class Cause(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -79,6 +83,8 @@ class Causes:
         self.drop(message)
         self.live[message] = cause
         self._usage.add_fixed(cause.memory)
+        if len(self.live) > LIVE_MAX:
+            self.drop(next(iter(self.live)))
 
     def mark_dead(self, message: int) -> None:
         if (cause := self.live.pop(message, None)) is not None:
@@ -107,10 +113,10 @@ class Causes:
             self._ranking.add(_rank(label, count))
             self._usage.add_fixed(label_memory(label))
 
-    def free_live(self, keep: Iterable[int] = ()) -> Iterator[None]:
+    def free_live(self, keep: Container[int] = ()) -> Iterator[None]:
         """Detach the live causes now, except `keep`, and return the steps that free them."""
         old = self.live
-        self.live = {message: old.pop(message) for message in keep if message in old} if old else {}
+        self.live = {message: old.pop(message) for message in list(old) if message in keep}
         return self._free(old, {})
 
     def free_dead(self) -> Iterator[None]:

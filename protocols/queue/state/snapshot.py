@@ -171,7 +171,8 @@ def _copy(queue: Queue) -> Copy:
         records=records,
         outcomes=replace(queue.outcomes),
         running=queue.store.running.copy(),
-        causes=(queue.store.causes.live.copy(), queue.store.causes.dead.copy()),
+        # The dead first: each is restored as a live cause, which could displace another.
+        causes=(queue.store.causes.dead.copy(), queue.store.causes.live.copy()),
         aside=[AsidePart(list(one.batches), list(one.ids)) for one in queue.store.aside.blocks()],
         dedup=list(queue.dedup.entries),
         dead_retention_us=queue.store.dead_retention_us,

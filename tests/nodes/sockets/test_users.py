@@ -389,3 +389,18 @@ def test_a_certificate_is_reloaded_once_its_files_are_valid(tls):
     chain.write_text(content + "\n")
     renewed = certificate.context()
     assert renewed is not first and certificate.context() is renewed
+
+
+def test_a_cause_needs_the_rule_of_its_queue(cluster):
+    rules = ("queue:failing:write", "queue:failing:read", "queue:other:write")
+    users = [User(cluster, rule) for rule in rules]
+    with users[0].client() as a, users[1].client() as b, users[2].client() as c:
+        writer, reader, stranger = (one.queue("failing", max_deliveries=1) for one in (a, b, c))
+        ids = [writer.put(b"job")]
+        writer.get().nack(reason="KeyError: x")
+        assert reader.dead_letters()[0].failure[:2] == ("KeyError", "x")
+        assert (reader.retrying(), reader.dead_causes()) == ([], {"KeyError": 1})
+        for call in (stranger.retrying, stranger.dead_causes, lambda: reader.discard(ids)):
+            with pytest.raises(PermissionDenied):
+                call()
+        assert writer.discard(ids) == 1

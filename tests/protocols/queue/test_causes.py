@@ -27,6 +27,7 @@ from coterie.protocols.queue.messages import (
     SettleNamed,
     SettleOwn,
 )
+from coterie.protocols.queue.state import causes
 from coterie.protocols.scopes import scoped
 from coterie.protocols.versions import CLUSTER, unsupported
 
@@ -183,3 +184,23 @@ def test_no_cause_outlives_its_message(seed):
     partition.apply(DeleteQueue("q"))
     partition.table.free_all()
     assert partition.table.footprint() == 0
+
+
+def test_only_the_latest_live_causes_are_kept(partition, monkeypatch):
+    monkeypatch.setattr(causes, "LIVE_MAX", 2)
+    partition.put(b"", b"", b"")
+    dead, *held = partition.lease(4)
+    fail(partition, dead, "bad", REJECTED)
+    for one, kind in zip(held, "ABC", strict=True):
+        fail(partition, one, kind)
+    assert [last.type for last in failures(partition)] == ["C", "B"]
+    assert failures(partition, dead=True)[0].text == "bad"
+
+
+def test_a_purge_keeps_the_order_of_failures(partition):
+    partition.put(b"")
+    for one, kind in zip(reversed(partition.lease(2)), "AB", strict=True):
+        fail(partition, one, kind)
+    partition.lease(2)
+    partition.apply(Purge("q"))
+    assert [last.type for last in failures(partition)] == ["B", "A"]
