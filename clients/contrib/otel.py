@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import threading
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from itertools import starmap
@@ -55,7 +56,7 @@ LOCK = {
 TRANSACTION = {**_named("lock lock_all commit abort"), "__exit__": "end", "__aexit__": "end"}
 QUEUE = _named(
     "ack_many join qsize empty full configure pause resume peek dead_letters purge redrive stats "
-    "delete"
+    "delete retrying dead_causes discard"
 )
 CACHE = _named(
     "get get_with_meta get_many set set_many add cas incr touch delete delete_many size clear "
@@ -290,9 +291,15 @@ def _end_processing(message: BaseMessage, error: BaseException | None) -> None:
         span.end()
 
 
+def _owns_span(message: Message) -> bool:
+    """A handler with a time limit has its own thread, which cannot detach its worker's context."""
+    return message._worker is None or message._worker is threading.current_thread()
+
+
 def _sync_enter(method: Method) -> Method:
     def enter(self: Message) -> Any:
-        _start_processing(self)
+        if _owns_span(self):
+            _start_processing(self)
         return method(self)
 
     return enter
@@ -311,7 +318,8 @@ def _sync_exit(method: Method) -> Method:
         try:
             method(self, *exc_info)
         finally:
-            _end_processing(self, exc_info[1])
+            if _owns_span(self):
+                _end_processing(self, exc_info[1])
 
     return leave
 

@@ -35,7 +35,7 @@ from .acks import UnconfirmedAcks
 from .inbox import Inbox
 from .message import AsyncMessage, Message
 from .requests import make_receiver
-from .time_limit import CLEANUP_S, HandlerThread, TimeLimit
+from .time_limit import HandlerThread, TimeLimit
 
 CONCURRENCY_MAX = 10_000
 
@@ -264,20 +264,16 @@ class AsyncConsumer:
         self._unfinished.add(message)
         try:
             await asyncio.wait([job], timeout=limit.seconds)
-            if job.done() or message not in self._unfinished:
-                return await job
-            error = limit.error()
-            job.cancel()
-            await message._fail_overdue(error)
-            return error
+            is_overdue = not job.done() and message in self._unfinished
+        except asyncio.CancelledError:
+            await limit.cancel(job)
+            raise
         finally:
             self._unfinished.discard(message)
-            if not job.done():
-                if not job.cancelling():  # The worker itself was cancelled.
-                    job.cancel()
-                limit.abandoned.add(job)
-                job.add_done_callback(limit.abandoned.discard)
-                await asyncio.wait([job], timeout=CLEANUP_S)
+        if not is_overdue:
+            return await job
+        await message._fail_after(limit.cancel(job), error := limit.error())
+        return error
 
     async def _handle(self, message: AsyncMessage) -> BaseException | None:
         """Return the handler's error. A task that raised SystemExit would stop the loop.
@@ -435,7 +431,7 @@ class Consumer:
                 ended.set()
 
     def _work_within(self, messages: Messages, limit: TimeLimit) -> None:
-        while True:
+        while not self._messages._subscription.ended:  # An exiting interpreter starts no thread.
             with closing(HandlerThread(limit)) as thread:
                 self._work(messages, thread)
             if not thread.is_abandoned:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from types import TracebackType
 from typing import Any
 
@@ -216,12 +216,18 @@ class BaseMessage:
             return round(delays[min(retries, len(delays) - 1)] * 1e6)
         return round(min(NACK_MAX_S, NACK_S * 2.0 ** min(16, retries)) * 1e6)
 
-    async def _fail_overdue(self, error: Exception) -> None:
-        """Nack a message whose task still runs. From now on, that task cannot settle it."""
-        with contextlib.suppress(CoterieError):  # it was settled, or the nack is being retried
-            request = self._request(NACK, self._retry_delay_us(), describe(error))
-            self._mark_settled()
-            await self._settle_alone(request, True)
+    async def _fail_after(self, cleanup: Awaitable[None], error: Exception) -> None:
+        """Take the message from its task, and nack it after that task's cleanup. An earlier nack
+        would start the retry, or the next message of its group, beside the cleanup."""
+        if self._lease.receipt.settled:
+            return await cleanup
+        request = self._request(NACK, self._retry_delay_us(), describe(error))
+        self._lease.receipt.settled = True
+        try:
+            await cleanup
+        finally:
+            with contextlib.suppress(CoterieError):  # it is stale, or the nack is being retried
+                await self._settle_alone(request, True)
 
     def _release_nowait(self) -> None:
         request = self._request(RELEASE)

@@ -6,14 +6,15 @@ Python can stop neither a thread nor a task that ignores its cancellation. Such 
 
 from __future__ import annotations
 
+import asyncio
 import contextvars
 import queue
 import threading
 from collections.abc import Callable
-from functools import partial
 
 from ..arguments import Duration, check_seconds
 from ..errors import CoterieError
+from .signals import is_exit_by_signal
 
 ABANDONED_MAX = 100
 """Beyond this many, or its concurrency if that is higher, a consumer ends."""
@@ -39,6 +40,19 @@ class TimeLimit:
     def error(self) -> TimeLimitExceeded:
         return TimeLimitExceeded(f"the handler was still running after {self.seconds:g} s")
 
+    async def cancel(self, job: asyncio.Task[BaseException | None]) -> None:
+        """Cancel a task that returns its handler's error, and wait for its cleanup."""
+        job.cancel()
+        self.abandoned.add(job)
+        job.add_done_callback(self._on_done)
+        await asyncio.wait([job], timeout=CLEANUP_S)
+
+    def _on_done(self, job: asyncio.Task[BaseException | None]) -> None:
+        self.abandoned.discard(job)
+        error = None if job.cancelled() else job.result()
+        if error is not None and is_exit_by_signal(error):
+            raise error
+
     def check_abandoned(self) -> None:
         if len(self.abandoned) > self._abandoned_max:
             raise CoterieError(
@@ -49,7 +63,7 @@ class TimeLimit:
 
 class HandlerThread:
     """Runs one worker's handlers, so that the worker can stop waiting for one. The thread is
-    reused, because handlers keep connections in thread-local variables."""
+    reused, because handlers keep connections in thread-local and context variables."""
 
     def __init__(self, limit: TimeLimit) -> None:
         self.is_abandoned = False
@@ -60,7 +74,14 @@ class HandlerThread:
         threading.Thread(None, self._serve, name, daemon=True).start()
 
     def run(self, handle: Callable[..., object], message: object) -> None:
-        self._jobs.put(partial(contextvars.copy_context().run, handle, message))
+        context = contextvars.copy_context()
+
+        def job() -> None:
+            for variable, value in context.items():  # such as the message's span
+                variable.set(value)
+            handle(message)
+
+        self._jobs.put(job)
         try:
             error = self._errors.get(timeout=self._limit.seconds)
         except queue.Empty:

@@ -252,3 +252,22 @@ def test_a_fast_worker_has_all_spans_of_each_message(jobs, spans):
     for operation in ("receive", "process", "ack"):
         own = [span for span in spans() if span.name == f"{operation} {jobs.name}"]
         assert len({span.attributes.get("messaging.message.id") for span in own} - {None}) == 600
+
+
+def test_a_handler_with_a_time_limit_may_have_its_own_block(jobs, spans, caplog):
+    seen = []
+
+    def handler(message):
+        with message:
+            seen.append(trace.get_current_span().attributes["messaging.message.id"])
+
+    ids = jobs.put_many([b"secret"] * 2)
+    with jobs.consume(handler, time_limit=60):
+        jobs.join()
+    assert seen == ids
+    assert "Failed to detach" not in caplog.text
+
+
+def test_calls_about_failures_have_spans(jobs, spans):
+    assert (jobs.retrying(), jobs.dead_causes(), jobs.discard([])) == ([], {}, 0)
+    assert names(spans) == ["queue.retrying", "queue.dead_causes", "queue.discard"]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
+import signal
 import subprocess
 import sys
 import threading
@@ -13,7 +15,6 @@ from urllib.parse import quote
 import pytest
 
 import coterie
-from coterie.clients.queues import consumer as consumer_module
 from coterie.clients.queues import time_limit
 from coterie.clients.queues.message import AsyncMessage
 
@@ -219,8 +220,74 @@ def test_tasks_that_run_on_are_abandoned_up_to_a_bound(run, monkeypatch):
             await queue.consume(handle, time_limit=0.02, retry_delay=0).join()
 
     monkeypatch.setattr(time_limit, "ABANDONED_MAX", 1)
-    monkeypatch.setattr(consumer_module, "CLEANUP_S", 0.01)
+    monkeypatch.setattr(time_limit, "CLEANUP_S", 0.01)
     run(test)
+
+
+@pytest.mark.parametrize("limit", [None, 60])
+def test_context_variables_last_from_job_to_job(q, limit):
+    connection, seen = contextvars.ContextVar("connection", default=0), []
+
+    def handle(message):
+        connection.set(connection.get() + 1)
+        seen.append(connection.get())
+
+    q.put(b"next")
+    with q.consume(handle, time_limit=limit):
+        q.join()
+    assert seen == [1, 2]
+
+
+def test_a_stopped_worker_starts_no_thread(q, reported, hang, monkeypatch):
+    def handle(message):
+        monkeypatch.setattr(time_limit.HandlerThread, "__init__", None)
+        worker.stop()
+        hang.wait()
+
+    q.pause()
+    worker = q.consume(handle, time_limit=0.3)
+    q.resume()
+    worker.join()
+    assert reported == ["TimeLimitExceeded"]
+
+
+def test_a_cancelled_task_cleans_up_before_its_retry(q, run, monkeypatch):
+    failed = []
+
+    async def test(queue):
+        async def handle(message):
+            try:
+                async with message:
+                    await asyncio.Event().wait()
+            finally:
+                await queue.resume()  # A write, which would follow the nack in the log.
+                failed.append((await queue.stats())["failed"])
+
+        async with queue.consume(handle, time_limit=0.02, retry_delay=0):
+            await queue.join()
+
+    monkeypatch.setattr(time_limit, "CLEANUP_S", DEADLINE_S)
+    run(test)
+    assert failed == [0, 1]
+    assert q.dead_causes() == {"TimeLimitExceeded": 1}
+
+
+def test_a_signal_in_an_overdue_task_ends_the_program(run):
+    async def handle(message):
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        signal.raise_signal(signal.SIGUSR1)
+
+    async def test(queue):
+        queue.consume(handle, time_limit=0.02)
+        await queue.join()
+
+    before = signal.signal(signal.SIGUSR1, lambda *_: sys.exit())
+    try:
+        with pytest.raises(SystemExit):
+            run(test)
+    finally:
+        signal.signal(signal.SIGUSR1, before)
 
 
 def test_the_time_to_settle_does_not_count(run, reported):
