@@ -6,6 +6,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -67,6 +68,17 @@ def test_the_lock_guide_fences_a_late_write(cluster, tmp_path):
 
     assert result.stdout.split() == ["True", "True", "False"]
     assert result.stderr == ""
+
+
+def test_the_queue_guides_scheduler_survives_overload_and_skips_a_period_after_a_pause():
+    names, clock, late = {"coterie": coterie}, [1], [0, 600, 2_000, 0]
+    (recipe,) = [block for block in examples("docs/queues.md") if "def every" in block]
+    exec(recipe, names)  # noqa: S102
+    names["time"] = Mock(time=lambda: sum(clock))
+    stop = Mock(is_set=lambda: not late, wait=lambda seconds: clock.append(seconds + late.pop(0)))
+    put = Mock(side_effect=coterie.Busy("overload"))
+    names["every"](3_600, Mock(put=put), stop)
+    assert [call.kwargs["dedup_id"] for call in put.call_args_list] == ["3600", "14400"]
 
 
 @pytest.mark.slow
