@@ -168,7 +168,7 @@ def get(name: str, timeout: float | None, count: int, as_json: bool) -> None:
 @json_option("Print a JSON list.")
 def peek(name: str, count: int, dead: bool, retrying: bool, as_json: bool) -> None:
     """Show the next messages of the queue NAME without receiving them."""
-    from .queue_report import echo_failures
+    from .queue_report import failure_cells
 
     if dead and retrying:
         raise WrongUsage("give either --dead or --retrying")
@@ -177,15 +177,14 @@ def peek(name: str, count: int, dead: bool, retrying: bool, as_json: bool) -> No
     if as_json:
         echo_json([_to_json(message) for message in seen])
         return
+    head = ["ID", "DELIVERIES", "AGE", *["REASON"] * dead, "BODY"]
+    if any(message.failure for message in seen):
+        head += ["FAILED", "WORKER"] if dead else ["FAILED", "WORKER", "CAUSE"]
     rows = [
-        (message.id, str(message.deliveries), _age(message), message.reason, _preview(message.body))
-        for message in seen
+        (m.id, str(m.deliveries), _age(m), *[m.reason] * dead, _preview(m.body), *failure_cells(m))
+        for m in seen
     ]
-    if dead:
-        table(("ID", "DELIVERIES", "AGE", "REASON", "BODY"), rows)
-    else:
-        table(("ID", "DELIVERIES", "AGE", "BODY"), [(*row[:3], row[4]) for row in rows])
-    echo_failures("Last failures", [message for message in seen if message.failure])
+    table(tuple(head), [row[: len(head)] for row in rows])
 
 
 @queue.command()

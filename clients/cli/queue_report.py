@@ -47,12 +47,15 @@ def echo_report(report: QueueReport, stats: Mapping[str, Any], rates: Mapping[st
 
 
 def echo_failures(title: str, messages: Sequence[PeekedMessage]) -> None:
-    rows = []
-    for message in messages:
-        last = message.failure
-        where = (f"{duration(time.time() - last.at)} ago", last.worker) if last else ("", "")
-        rows.append((message.id, message.deliveries, *where, describe_failure(message)))
+    rows = [(message.id, message.deliveries, *failure_cells(message)) for message in messages]
     _section(title, ("ID", "DELIVERIES", "FAILED", "WORKER", "CAUSE"), rows)
+
+
+def failure_cells(message: PeekedMessage) -> tuple[str, str, str]:
+    """When, where and why a message last failed."""
+    if (last := message.failure) is None:
+        return "", "", message.reason
+    return f"{duration(time.time() - last.at)} ago", last.worker, describe_failure(message)
 
 
 def _state(worker: Worker) -> str:

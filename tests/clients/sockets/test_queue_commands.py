@@ -263,8 +263,9 @@ def test_why_shows_failures_as_text_and_discard_deletes_one(invoke, cluster, nam
         assert report["diagnosis"]["state"] == "failing"
         assert report["jobs"][0]["id"] == report["groups"][0]["head"] == ids[3]
         assert report["retrying"][0]["failure"]["text"] == hostile
-        for flag in ("--dead", "--retrying"):
+        for flag, listed in (("--dead", ids[:2]), ("--retrying", ids[2:3])):
             text = invoke("peek", name, flag).stdout
+            assert [line.split()[0] for line in text.splitlines()] == ["ID", *listed]
             assert shown in text and "[b]mailer" in text
         assert invoke("discard", name, ids[0]).stdout == "1\n"
         assert invoke("discard", name, ids[2]).exit_code == 1
