@@ -263,6 +263,13 @@ def test_deadlines_stay_if_the_stopwatch_was_replaced():
     assert headers == {"eta": eta}
 
 
+@pytest.mark.parametrize(("seconds", "state"), [(5, "ready"), (60, "delayed")])
+def test_only_a_task_that_is_due_soon_goes_to_a_worker_early(connection, seconds, state):
+    eta = (datetime.now(UTC) + timedelta(seconds=seconds)).isoformat()
+    connection.Producer().publish(1, routing_key="q", headers={"task": "t", "eta": eta})
+    assert connection.transport.cluster.queue("q").stats()[state] == 1
+
+
 def test_messages_expire(connection):
     producer, queue = connection.Producer(), connection.transport.cluster.queue
     producer.publish(1, routing_key="a", declare=[Queue("a", message_ttl=0.05)])
