@@ -79,9 +79,9 @@ tests:
       - {series: 'coterie_queues_oldest_seconds{queue="quick"}', values: '5x20'}
       - {series: 'coterie_queues_oldest_seconds{queue="paused"}', values: '700x20'}
       - {series: 'coterie_queues_paused{queue="paused"}', values: '1x20'}
-      - {series: 'coterie_queues_failing{queue="poison"}', values: '1x20'}
+      - {series: 'coterie_queues_failing{queue="poison"}', values: '1x16 0 1x2'}
       - {series: 'coterie_queues_failing{queue="paused"}', values: '1x20'}
-      - {series: 'coterie_queues_failing{queue="quick"}', values: '1x16 0 1x2'}
+      - {series: 'coterie_queues_failing{queue="quick"}', values: '0x14 1x4 0'}
       - {series: 'coterie_queues_dead{queue="poison"}', values: '1x20'}
       - {series: 'coterie_queues_dead{queue="quick"}', values: '0x20'}
       - {series: 'coterie_queue_memory_bytes{node="a"}', values: '90x20'}

@@ -70,9 +70,9 @@ groups:
           summary: "Messages are waiting in {{ $labels.queue }}. Run `coterie queue why` on it."
 
       - alert: CoterieQueueFailing
-        # The range bridges a scrape that finds no leader.
-        expr: max by (job, queue) (min_over_time(coterie_queues_failing[1m]) unless coterie_queues_paused == 1) == 1
-        for: 5m
+        # The range bridges a scrape that finds no leader, or that follows a batch of acks.
+        expr: max by (job, queue) (avg_over_time(coterie_queues_failing[3m]) unless coterie_queues_paused == 1) > 0.5
+        for: 6m  # One burst of failures sets the gauge for five minutes.
         labels: {severity: warning}
         annotations:
           summary: "The jobs of {{ $labels.queue }} keep failing. Run `coterie queue why` on it."

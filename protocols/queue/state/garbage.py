@@ -23,7 +23,7 @@ def free_ready(store: MessageStore) -> Iterator[None]:
         _aside(store.aside, store.usage),
         _records(store, store.waiting, store.shared.ttl),
         _records(store, store.delayed, store.shared.delays),
-        _keys(store.put_times),
+        _keys(store.ready_times),
         _keys(store.order),
         _keys(store.suspects),
         _groups(store.groups, store.usage),
@@ -92,11 +92,12 @@ def _records(
     while messages:
         for _ in range(min(STEP, len(messages))):
             _, record = messages.popitem()
-            deadline_us = record.due_us or (record.expires_us if record.row.ttl_us else 0)
             if index is None:  # a dead letter
                 store.usage.add_fixed(-text_memory(record.reason))
-            elif deadline_us:
-                index.drop(deadline_us, record.id)
+            elif index is not store.shared.ttl:
+                index.drop(record.due_us, record.id)
+            elif record.row.ttl_us:
+                index.drop(record.expires_us, record.id)
             store.usage.drop_record(record)
         yield
 

@@ -57,7 +57,7 @@ def check_store(store: MessageStore) -> None:
     assert store.clients == Counter(record.client for record in store.leased.values())
     assert store.streams.keys() <= store.holders.keys()
     assert all(store.leased[message].begun for message in store.running)
-    assert list(store.put_times) == sorted(record.at_us for record in store.waiting.values())
+    assert list(store.ready_times) == sorted(r.due_us or r.at_us for r in store.waiting.values())
     assert list(store.aside.put_times) == sorted(one.at_us for _, one in store.aside.batches())
     assert store.aside.count == store.aside.fresh_count + len(aside)
     causes = store.causes

@@ -424,7 +424,7 @@ class Queue:
             if row.verb == ACK:
                 store.take_leased(record)
                 acked.append(record)
-                self.outcomes.streak = 0
+                self.acked += 1
             elif row.verb != BEGIN:
                 self._keep_cause(moment, row, worker)
                 self._settle(moment, record, row)
@@ -433,7 +433,7 @@ class Queue:
                 if is_tracked:
                     store.running[row.id] = time_us
             outcomes.append(DONE)
-        self._ack(acked)
+        self._drop_acked(acked)
         if was_busy and moment.client not in store.clients:
             self._on_finished(moment.client, time_us)
         return tuple(outcomes)
@@ -473,7 +473,7 @@ class Queue:
             return
         self.store.take_leased(record)
         if verb != RELEASE:
-            self.outcomes.on_failure(moment)
+            self.outcomes.on_failure(moment, record.id, self.acked)
         if verb == NACK:
             self._fail_delivery(record, moment, row.argument_us, "refused")
         elif verb == RELEASE:
@@ -504,8 +504,8 @@ class Queue:
         (take if lives else store.take_dead)(record)
         self._keep_cause(moment, row, worker)
         if verb == ACK:
-            self._ack([record])
-            self.outcomes.streak = 0
+            self._drop_acked([record])
+            self.acked += 1
         elif verb == NACK:
             self._requeue(_refused(record), moment, row.argument_us)
         elif verb == RELEASE:
@@ -546,14 +546,15 @@ class Queue:
             if record.begun and moment.supports(features.FAILURE_CAUSES):
                 store.causes.set(message, Cause(EXPIRED, "", worker, moment.real_time_us))
             if record.begun:
-                self.outcomes.on_failure(moment)
+                self.outcomes.on_failure(moment, record.id, self.acked)
             why = "its last lease ran out"
             self._fail_delivery(record, moment, delay_us=0, why=why, expired=True)
             return True
         record = store.delayed.get(message)
         if record is not None and record.due_us == deadline_us:
             store.take_delayed(record)
-            self._requeue(record, moment)
+            ready_us = deadline_us if moment.supports(features.QUEUE_ACTIVITY) else 0
+            self._requeue(record, moment, ready_us=ready_us)
             return True
         record = store.waiting.get(message)
         if record is not None and record.row.ttl_us and record.expires_us == deadline_us:
@@ -588,8 +589,7 @@ class Queue:
 
     # --- moves ----------------------------------------------------------------------------------
 
-    def _ack(self, records: Sequence[Record]) -> None:
-        self.acked += len(records)
+    def _drop_acked(self, records: Sequence[Record]) -> None:
         self.store.usage.drop_records(records)
         if self.store.causes.live:
             for record in records:
@@ -636,14 +636,16 @@ class Queue:
         draw = (expired.token + expired.due_us) * _GOLDEN >> 32
         return draw % min(self.settings.visibility_us, BACKOFF_MAX_US)
 
-    def _requeue(self, record: Record, moment: Moment, delay_us: int = 0) -> None:
+    def _requeue(
+        self, record: Record, moment: Moment, delay_us: int = 0, ready_us: int = 0
+    ) -> None:
         """Requeue at the original position, now or after a delay, unless the ttl has passed."""
         if delay_us > 0:
             self._delay(record, moment, delay_us)
         elif record.row.ttl_us and record.expires_us <= moment.real_time_us:
             self._expire_ttl(record)
         else:
-            self.store.put_waiting(replace(record, due_us=0))
+            self.store.put_waiting(replace(record, due_us=ready_us))
 
     def _delay(self, record: Record, moment: Moment, delay_us: int) -> None:
         """A delay ends with the ttl at the latest, so that an expired message blocks nothing."""
@@ -711,8 +713,9 @@ class Queue:
     def stats(self, time_us: int) -> QueueStats:
         """What every replica knows. `activity.py` adds the rest."""
         store = self.store
-        oldest = store.oldest_put_us()
+        oldest = store.oldest_ready_us()
         has_work = bool(store.ready or store.leased or store.retrying)
+        may_hold_failed = bool(store.retrying or store.leased or store.dead)
         return QueueStats(
             self.name,
             self.settings,
@@ -737,7 +740,7 @@ class Queue:
             longest_us=max(0, time_us - next(iter(store.running.values()), time_us)),
             retrying=store.retrying,
             failed=self.outcomes.failed,
-            failing=self.outcomes.is_failing(time_us, has_work),
+            failing=may_hold_failed and self.outcomes.is_failing(time_us, self.acked, has_work),
         )
 
     def check(self) -> None:

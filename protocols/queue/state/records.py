@@ -79,7 +79,8 @@ class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
     `token`, `client` and `consumer` describe its last lease (0 if none), and `begun` says whether
     `deliveries` counts that one. `due_us` is when the lease ends (log time) or the delay (real
     time), or when it became a dead letter (real time; 0 before cluster version 4). `reason` says
-    why it was dead-lettered, or else is `SUSPECT`, `SPARED` or empty.
+    why it was dead-lettered, or else is `SUSPECT`, `SPARED` or empty. From cluster version 6, a
+    ready record keeps the `due_us` of the delay that it has just left.
     """
 
     id: int

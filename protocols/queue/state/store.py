@@ -124,8 +124,8 @@ class MessageStore:
         self.fresh = Fresh()
         self.aside = Aside()
         self.waiting: dict[int, Record] = {}
-        self.put_times: SortedKeys[int] = SortedKeys()
-        """The `at_us` of each waiting record. Groups and redrives hide the oldest from `order`."""
+        self.ready_times: SortedKeys[int] = SortedKeys()
+        """When each waiting record was put or came due. `order` need not start with the oldest."""
         self.order: SortedKeys[int] = SortedKeys()
         self.suspects: SortedKeys[int] = SortedKeys()
         self.delayed: OrderedDict[int, Record] = OrderedDict()
@@ -183,7 +183,7 @@ class MessageStore:
 
     def put_waiting(self, record: Record) -> None:
         self.waiting[record.id] = record
-        self.put_times.add(record.at_us)
+        self.ready_times.add(record.due_us or record.at_us)
         self.retrying += record.deliveries > 0
         row = record.row
         self.bytes += (total := size(row))
@@ -197,7 +197,7 @@ class MessageStore:
 
     def take_waiting(self, record: Record) -> None:
         del self.waiting[record.id]
-        self.put_times.remove(record.at_us)
+        self.ready_times.remove(record.due_us or record.at_us)
         self.retrying -= record.deliveries > 0
         row = record.row
         self.bytes -= (total := size(row))
@@ -529,9 +529,9 @@ class MessageStore:
 
     # --- inspection -----------------------------------------------------------------------------
 
-    def oldest_put_us(self) -> int | None:
-        """The real time at which the oldest ready message was put or redriven."""
-        found = [times.first for times in (self.put_times, self.aside.put_times) if times]
+    def oldest_ready_us(self) -> int | None:
+        """The real time at which the oldest ready message was put, redriven or came due."""
+        found = [times.first for times in (self.ready_times, self.aside.put_times) if times]
         if self.fresh.count:
             found.append(self.fresh.oldest()[1])
         return min(found) if found else None

@@ -189,6 +189,50 @@ def test_a_queue_is_failing_until_a_job_succeeds(verb):
     assert not env.stats().failing
 
 
+@pytest.mark.parametrize("failures", [1, 9])
+def test_a_queue_is_failing_while_most_jobs_fail(failures):
+    env = Leader()
+    env.request(put(*[b"a"] * 80))
+    for number in range(60):
+        env.settle(env.take(), REJECTED if number % 10 < failures else ACK)
+        assert env.stats().failing == (failures == 9 and number >= 2)
+    for _ in range(17):
+        env.settle(env.take(), ACK)
+    assert not env.stats().failing
+
+
+def test_one_poison_message_does_not_make_a_queue_failing():
+    env = Leader()
+    env.request(put(b"a"))
+    for number in range(5):
+        env.settle(env.receive(consumer=number), NACK)
+    assert (env.stats().failed, env.stats().failing) == (5, False)
+
+
+@pytest.mark.parametrize("is_purged", [False, True])
+def test_a_quiet_queue_recovers_without_many_acks(is_purged):
+    env = Leader()
+    env.request(put(*[b"a"] * 12))
+    for number in range(10):
+        env.settle(env.receive(consumer=number), NACK, HOUR)
+    if is_purged:
+        env.request(Purge("q"))
+    else:
+        env.settle(env.receive(consumer=10), ACK)
+        env.pass_time(300)
+    assert not env.stats().failing
+
+
+@pytest.mark.parametrize(("version", "age_us"), [(5, HOUR + SECOND), (6, SECOND)])
+def test_a_delay_is_no_part_of_the_age(version, age_us):
+    partition = Partition()
+    partition.moment.cluster_version = version
+    partition.declare()
+    partition.apply(put(b"a", delay_us=HOUR, ttl_us=2 * HOUR))
+    partition.pass_time(3601)
+    assert partition.query(GetStats()).queues[0].oldest_us == age_us
+
+
 @pytest.mark.parametrize(
     ("limit", "settings"),
     [

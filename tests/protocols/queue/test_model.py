@@ -92,7 +92,8 @@ class NaiveQueue:
             ("put", "delivered", "redelivered", "acked", "dropped", "expired", "duplicates"), 0
         )
         self.moves = 0
-        self.results: list[str] = []
+        self.results: list[int] = []
+        """The id of each failed delivery's message, and 0 for each ack."""
 
     def at(self, *places: str) -> list[Message]:
         return [m for m in self.messages if m.place in places]
@@ -240,10 +241,10 @@ class NaiveQueue:
         if verb == "ack":
             self.messages.remove(message)
             self.counts["acked"] += 1
-            self.results.append("acked")
+            self.results.append(0)
             return DONE
         if leased and verb != "release":
-            self.results.append("failed")
+            self.results.append(message.id)
         begun, message.token, message.begun = message.begun, 0, False
         if verb == "release":
             message.deliveries -= begun
@@ -286,7 +287,7 @@ class NaiveQueue:
         found = self.find(message)
         assert found is not None
         if found.place == "leased":
-            self.results += ["failed"] * found.begun
+            self.results += [found.id] * found.begun
             if found.begun and found.deliveries >= self.settings.max_deliveries:
                 self.bury(found)
             elif found.begun and found.deliveries >= min(2, self.settings.max_deliveries - 1):
@@ -295,7 +296,9 @@ class NaiveQueue:
             else:
                 self.back(found, time_us, 0)
         elif found.place == "delayed":
+            due_us = found.due_us
             self.back(found, time_us, 0)
+            found.due_us = due_us
         else:
             self.messages.remove(found)
             self.counts["expired"] += 1
@@ -493,15 +496,19 @@ class Twins(RuleBasedStateMachine):
         assert found.ready - found.held == len(naive.open())
         seen = self.one.peek(Peek("q", 1_000)).messages
         assert [(one.id, one.body) for one in seen] == [(m.id, m.row.body) for m in naive.open()]
-        oldest_us = min((m.at_us for m in naive.at("ready")), default=self.time_us)
+        oldest_us = min((m.due_us or m.at_us for m in naive.at("ready")), default=self.time_us)
         assert found.oldest_us == self.time_us - oldest_us
         waiting = naive.at("ready", "delayed")
         assert found.bytes == sum(size(m.row) for m in waiting)
         assert found.retrying == sum(m.deliveries > 0 for m in waiting)
         running = [self.time_us - m.started_us for m in naive.at("leased") if m.begun]
         assert (found.running, found.longest_us) == (len(running), max(running, default=0))
-        assert found.failed == naive.results.count("failed")
-        assert found.failing == (naive.results[-3:] == ["failed"] * 3)
+        assert found.failed == sum(map(bool, naive.results))
+        excess = last = 0
+        for failed in naive.results:
+            excess = min(20, excess + (failed != last)) if failed else max(0, excess - 1)
+            last = failed or last
+        assert found.failing == (excess >= 3 and any((found.retrying, found.leased, found.dead)))
         assert (found.paused, found.settings) == (naive.paused, naive.settings)
 
 
