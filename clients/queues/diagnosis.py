@@ -15,7 +15,7 @@ from ...protocols.queue.messages import BLOCK, DROP_OLDEST, REJECT, Activity, Qu
 
 LONG_WAIT_US = 10_000_000
 BLOCKING_US = 1_000_000
-"""A group whose jobs are shorter than this is moving."""
+"""A job that is shorter than this does not block its group."""
 
 MANY_RETRIES = 10
 
@@ -38,12 +38,15 @@ def diagnose(stats: QueueStats, activity: Activity | None = None, failure: str =
     """`activity` and a recent `failure` only add names to the sentence."""
     found = list(_faults(stats, failure))
     if not stats.paused and (wait := _wait(stats, activity)):
-        found.append(wait)
+        # The leases of dead workers expire, which makes their jobs fail.
+        is_cause = wait.state == "no workers" and not stats.full
+        found.insert(0 if is_cause else len(found), wait)
     if not found:
         return _without_backlog(stats, activity)
     sentence = " ".join(one.sentence for one in found)
     next_step = " ".join(one.next_step for one in found if one.next_step)
-    return Diagnosis(found[0].state, found[0].tone, sentence, next_step)
+    tone: Tone = "bad" if any(one.tone == "bad" for one in found) else found[0].tone
+    return Diagnosis(found[0].state, tone, sentence, next_step)
 
 
 def _faults(stats: QueueStats, failure: str) -> Iterator[Diagnosis]:
@@ -80,24 +83,35 @@ def _wait(stats: QueueStats, activity: Activity | None) -> Diagnosis | None:
 
     if not has_workers and (stats.ready or stats.leased):
         waiting = _count(stats.ready + stats.leased, "message")
-        text = f"No workers are connected, with {waiting} waiting{oldest}."
-        step = "Start a worker, or check the queue name that it uses."
+        text = f"No workers are asking for messages, with {waiting} waiting{oldest}."
+        step = "Start a worker. If one runs, it may be stalled, or busy with another queue."
         return Diagnosis("no workers", "bad" if is_long else "warn", text, step)
     if behind and (stats.idle or not deliverable):
         text = f"A group runs one job at a time, which keeps {_count(behind, 'message')} waiting"
-        if not (is_long or stats.delayed or stats.longest_us >= BLOCKING_US):
-            return Diagnosis("active", "neutral", f"{text}.")
+        if not _may_be_blocked(stats):
+            if not is_long:
+                return Diagnosis("active", "neutral", f"{text}.")
+            step = "Use more groups or faster jobs; more workers will not help."
+            return Diagnosis("group backlog", tone, f"{text}{oldest}.", step)
         step = f"Check the group's first job; more workers will not help. {_IF_HUNG}"
         return Diagnosis("blocked group", tone, f"{text}{oldest}.{_first_group(activity)}", step)
     if not stats.idle and (deliverable or (prefetched and is_long)):
         waiting = _count(stats.ready + prefetched, "message")
         text = f"All workers are busy, with {waiting} waiting{oldest}.{_longest_job(activity)}"
         step = f"{_IF_HUNG} If more comes in than goes out, add workers."
-        return Diagnosis("all busy", tone, text + _first_group(activity), step)
+        text += _first_group(activity) if _may_be_blocked(stats) else ""
+        return Diagnosis("all busy", tone, text, step)
     if deliverable and stats.oldest_us >= LONG_WAIT_US:
         text = f"Workers ask for more, with {_count(stats.ready, 'message')} waiting{oldest}."
         return Diagnosis("backlog", "warn", text, "If it does not shrink, run 'coterie status'.")
     return None
+
+
+def _may_be_blocked(stats: QueueStats) -> bool:
+    """Whether one job or delay could explain a group's wait, rather than many short jobs."""
+    if stats.delayed or (stats.idle is None and stats.oldest_us >= LONG_WAIT_US):
+        return True
+    return stats.longest_us >= min(LONG_WAIT_US, max(BLOCKING_US, stats.oldest_us // 2))
 
 
 def _without_backlog(stats: QueueStats, activity: Activity | None) -> Diagnosis:
@@ -109,7 +123,7 @@ def _without_backlog(stats: QueueStats, activity: Activity | None) -> Diagnosis:
         text = f"No backlog waits for a worker.{_longest_job(activity)}"
         return Diagnosis("long job", "neutral", text, _IF_HUNG)
     if not (stats.ready or stats.leased or stats.consumers):
-        text = f"No message is ready, {stats.delayed:,} delayed, and no worker is connected."
+        text = f"No message is ready, {stats.delayed:,} delayed, and no worker is waiting."
         return Diagnosis("idle", "neutral", text)
     if stats.idle is None:  # Every job could be failing.
         return Diagnosis("active", "neutral", "No backlog waits for a worker.")

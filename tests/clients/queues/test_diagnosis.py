@@ -29,7 +29,11 @@ OLD = {"ready": 9, "oldest_us": MINUTE}
         ("no workers", "warn", {"ready": 1}),
         ("no workers", "bad", OLD | {"held": 8, "leased": 1}),
         ("active", "neutral", BUSY | {"ready": 9, "held": 9}),
-        ("blocked group", "warn", BUSY | OLD | {"held": 9}),
+        ("group backlog", "warn", BUSY | OLD | {"held": 9, "longest_us": MINUTE // 30}),
+        ("blocked group", "warn", BUSY | OLD | {"held": 9, "longest_us": MINUTE // 6}),
+        ("blocked group", "warn", OLD | {"held": 9, "leased": 1, "idle": None}),
+        ("no workers", "bad", {"ready": 4, "retrying": 4, "failing": True}),
+        ("paused", "bad", OLD | {"paused": True, "full": "max_length"}),
         ("blocked group", "warn", WAITING | OLD | {"held": 8, "delayed": 1}),
         ("backlog", "warn", WAITING | OLD),
         ("failing", "bad", WAITING | {"failing": True, "dead": 3}),
@@ -51,7 +55,7 @@ def test_a_full_queue_also_says_why_it_filled():
     stats = replace(EMPTY, **OLD, settings=QueueSettings(max_length=9), full="max_length")
     assert diagnose(stats).sentence == (
         "The queue is full (max_length=9), so puts are refused. "
-        "No workers are connected, with 9 messages waiting, the oldest for 60 s."
+        "No workers are asking for messages, with 9 messages waiting, the oldest for 60 s."
     )
 
 
