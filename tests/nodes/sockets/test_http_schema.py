@@ -13,12 +13,18 @@ from support.clusters import new_cluster
 from support.http_client import http_request
 
 TOOLS = os.environ.get("OPENAPI_TOOLS")
-CHECKS = (
-    "not_a_server_error,status_code_conformance,content_type_conformance,"
-    "response_headers_conformance,response_schema_conformance,unsupported_method"
-)
 CONFIGURATION = """
 hooks = "hooks"
+
+# Not --checks, which would override the exception below.
+[checks]
+enabled = false
+not_a_server_error.enabled = true
+status_code_conformance.enabled = true
+content_type_conformance.enabled = true
+response_headers_conformance.enabled = true
+response_schema_conformance.enabled = true
+unsupported_method.enabled = true
 
 # GET /queue/a/receive is valid: it names the queue "a/receive".
 [[operations]]
@@ -79,7 +85,7 @@ def test_schemathesis_finds_no_fault(own_cluster, tmp_path):
     (tmp_path / "schemathesis.toml").write_text(CONFIGURATION)
     run(
         tmp_path,
-        f"schemathesis run openapi.json --url {url} --checks {CHECKS} --phases coverage,fuzzing "
+        f"schemathesis run openapi.json --url {url} --phases coverage,fuzzing "
         "--max-examples 20 --seed 1 --suppress-health-check all --request-timeout 60 --no-color "
         "--exclude-operation-id subscribe",  # Its response never ends.
     )
