@@ -2,7 +2,7 @@
 
 Real and simulated nodes both use `assemble`, so the simulator tests the production wiring.
 Only here do plugins get more than their `Port`: those of group 0 that run the cluster, and those
-that use body files or hand their memory to the next leader.
+that use body files, show clients' names or hand their memory to the next leader.
 """
 
 from __future__ import annotations
@@ -21,8 +21,9 @@ from ...protocols.bodies.settings import BodySettings
 from ...protocols.bodies.store import Bodies
 from ...protocols.body_files import FileName
 from ...protocols.commands import CommandCodec
+from ...protocols.faults import is_third_party
 from ...protocols.migrations import Migrations, machines_of
-from ...protocols.plugin import CONTROL, Plugin
+from ...protocols.plugin import CONTROL, ClientId, Plugin
 from ...protocols.raft.consensus.application import Application
 from ...protocols.raft.consensus.state.detector import ConnectionAge, no_connection
 from ...protocols.raft.messages import MESSAGES as RAFT_MESSAGES
@@ -144,6 +145,15 @@ def assemble(
         plugin.attach_body_files(store, bodies.repair, partial(engine.called, plugin.name))
         bodies.owners[plugin.name] = plugin.quotas.set_room
     return engine
+
+
+def attach_client_names(
+    plugins: Sequence[Plugin], identify: Callable[[ClientId], tuple[str, str] | None]
+) -> None:
+    """Only the server knows a client's name and address."""
+    for plugin in _having("identify", plugins):
+        if not is_third_party(type(plugin)):  # Its attribute would mean something else.
+            plugin.identify = identify
 
 
 def _having(attribute: str, plugins: Sequence[Plugin]) -> list[Any]:

@@ -28,7 +28,6 @@ from ...bus.zeromq import descriptors
 from ...protocols.faults import PluginError, UnsupportedVersion
 from ...protocols.load import with_values
 from ...protocols.plugin import Failure, Plugin
-from ...protocols.queue.plugin import QueuePlugin
 from ...protocols.raft.joining.bootstrap import SECOND_CLUSTER
 from ...protocols.raft.plugin import Raft
 from ...protocols.session.plugin import SessionPlugin
@@ -36,7 +35,7 @@ from .. import identity as identities
 from ..build import build_id
 from ..config.configuration import NodeConfiguration
 from ..descriptors import freed_by, with_descriptors
-from ..engine.assembly import assemble, bus_codec
+from ..engine.assembly import assemble, attach_client_names, bus_codec
 from ..engine.engine import Effects, Engine
 from ..monitoring import logs
 from ..monitoring.clients import ClientTracker
@@ -139,9 +138,7 @@ class NodeProcess:
         on_connection = self._access.on_connection if self._access else lambda _: None
         clients: ClientTracker = ClientTracker(self._sockets, monotonic_s, identify, on_connection)
         cast(SessionPlugin, self.engine.called(SessionPlugin.name)).connected = clients.rows
-        for plugin in plugins:
-            if isinstance(plugin, QueuePlugin):
-                plugin.identify = lambda client: clients.describe(self.engine.route_of(client))
+        attach_client_names(plugins, lambda client: clients.describe(self.engine.route_of(client)))
         self.engine.is_open = self._sockets.is_open
         self._receiver = Receiver(
             self._codec,
