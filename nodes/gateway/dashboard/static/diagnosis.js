@@ -29,7 +29,7 @@ const GROUPS = [
   named("Group", "group"),
   ui.text("Blocked by", ({ head, state }) => `message ${head}, ${state}`),
   named("Worker", "worker"),
-  ui.field("Its age", "age", duration),
+  ui.field("Message age", "age", duration),
   ui.field("Waiting", "waiting"),
 ];
 

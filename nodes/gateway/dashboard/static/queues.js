@@ -97,7 +97,8 @@ export async function queue({ name = "", offset = 0, dead_offset = 0, retry_offs
       ["Size", bytes(stats.bytes)], ["Consumers", number(stats.consumers)]),
     ui.note(`${number(stats.put)} put, ${number(stats.acked)} acknowledged, ` +
       `${number(stats.redelivered)} redelivered. Visibility timeout ` +
-      `${duration(stats.settings.visibility)}. Partition ${stats.partition} on ${stats.primary}.` +
+      `${duration(stats.settings.visibility)}, which workers can extend. ` +
+      `Partition ${stats.partition} on ${stats.primary}.` +
       (retention ? ` Dead letters are kept for ${duration(retention)}.` : "")),
     details,
     ui.cardIf(retried.items.length || retried.error || retry_offset, "Being retried",
