@@ -12,6 +12,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from celery.result import allow_join_result
 
 import coterie
 import coterie.clients.contrib.celery
@@ -59,6 +60,13 @@ def pytest_runtest_makereport():
     return report
 
 
+@pytest.fixture(autouse=True)
+def allow_get():
+    """A test that builds a worker would make the later ones fail in `get()`, on any broker."""
+    with allow_join_result():
+        yield
+
+
 def rewrite(pattern, replacement):
     found = 0
     for path in Path("t/integration").glob("*.py"):
@@ -72,8 +80,12 @@ def rewrite(pattern, replacement):
 def adapt_tests(closed_port):
     # Many tests ask for the Redis backend only because they keep notes in Redis.
     rewrite(r"""(if not \S+\.startswith\()\(?(['"]redis['"])(?:, 'rpc'\))?""", r"\1(\2, 'coterie')")
-    # One fails on Redis for the same reason as here: it sends a property that is not JSON.
-    rewrite(r"broker_url\.startswith\('redis'\)", "broker_url.startswith(('redis', 'coterie'))")
+    # Two are expected to fail on Redis, for reasons that hold here too. One sends a property that
+    # is not JSON. In the other, Celery does not fail the group that follows a failed task.
+    rewrite(r"((?:broker_url|TEST_BACKEND)\.startswith\()('redis[:/]*')", r"\1(\2, 'coterie')")
+    # Three rely on reruns: one sleeps for longer than its limit, and two wait 10 ms for a log.
+    rewrite(r"timeout\(20\)(?=\n.*\n.*test_revoked_by_headers_complex_canvas)", "timeout(120)")
+    rewrite(r"(wait for logs from worker\n +time.sleep)\(\.01\)", r"\1(1)")
     # Two tests need a server that is down, and name addresses that could be somebody's.
     rewrite(r"foobar:1234\b", f"127.0.0.1:{closed_port}")
     rewrite(r"localhost:1\b", f"127.0.0.1:{closed_port}")
@@ -93,8 +105,8 @@ def main(arguments):
             url = "coterie://" + ",".join(cluster.endpoints).replace("tcp://", "")
         # Nothing else is inherited: CELERY_BROKER_URL, for one, would name another server.
         env = {name: os.environ[name] for name in ("PATH", "PYTHONPATH")}
-        env |= {"TEST_BROKER": url, "TEST_BACKEND": url, "C_FORCE_ROOT": "1"}
-        env |= {"REDIS_HOST": "127.0.0.1", "REDIS_PORT": str(redis.port)}
+        env |= {"TEST_BROKER": url, "TEST_BACKEND": url, "WORKER_LOGLEVEL": "INFO"}
+        env |= {"REDIS_HOST": "127.0.0.1", "REDIS_PORT": str(redis.port), "C_FORCE_ROOT": "1"}
         plugins = ["-p", "celery.contrib.pytest", "-p", "celery_suite"]
         command = [sys.executable, "-m", "pytest", *plugins, "-ra", "--timeout=300"]
         command.append("--ignore=t/integration/test_backend.py")  # tests only Azure's backend

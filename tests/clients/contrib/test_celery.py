@@ -141,7 +141,7 @@ def test_long_and_eta_tasks_run_once_and_a_dead_workers_queues_are_deleted(site)
 
     workers = [site.start(f"worker -P solo -n {name}@test") for name in "ab"]
     until(lambda: site.queue.stats()["consumers"] == 2, "both workers start", WAIT)
-    sent_at, countdowns = time.time(), {"soon": 5, "eta": 7}  # in a worker, and in the queue
+    sent_at, countdowns = time.time(), {"soon": 5, "eta": LONG_S}  # in a worker, and in the queue
     results = [site.task("record", name).apply_async(countdown=s) for name, s in countdowns.items()]
     assert site.queue.stats()["delayed"] == 1
     results.append(site.task("record", "long", LONG_S).delay())
