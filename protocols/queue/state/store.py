@@ -23,7 +23,7 @@ from ...sorted_keys import SortedKeys
 from ..messages import Lease, Row
 from .aside import Aside
 from .causes import Causes
-from .deadlines import Deadlines
+from .deadlines import TICK_BITS, Deadlines
 from .files import FileBuilder
 from .fresh import UNLIMITED, Fresh, Taken
 from .records import (
@@ -325,8 +325,9 @@ class MessageStore:
         message, due = record.id, self.shared.due
         del self.leased[message]  # it moves to the end, as snapshots of all releases have it
         self.leased[message] = renewed
-        due.drop(record.due_us, message)
-        due.add(renewed.due_us, message, self)
+        if record.due_us >> TICK_BITS != renewed.due_us >> TICK_BITS:
+            due.drop(record.due_us, message)
+            due.add(renewed.due_us, message, self)
 
     def extend_leased(self, record: Record, due_us: int) -> None:
         self.renew_leased(record, replace(record, due_us=due_us))

@@ -78,13 +78,17 @@ class Usage:
             self.unsealed[record.id] = None
 
     def drop_records(self, records: Iterable[Record]) -> None:
-        """Like `drop_record`, but consecutive rows of a block are given up in one step."""
+        """Every ack comes here, so the totals change once, as does a run of a block's rows."""
         first: SealedRow | None = None
-        count = total = fixed = 0
+        count = total = fixed = resident = 0
         for record in records:
             row = record.row
+            fixed += RECORD_BYTES + len(row.group)
             if type(row) is not SealedRow:
-                self.drop_record(record)
+                resident += MESSAGE_BYTES + (
+                    size(row) + header_overhead(row) if row.headers else len(row.body)
+                )
+                del self.unsealed[record.id]
                 continue
             if first is None:
                 first = row
@@ -94,24 +98,13 @@ class Usage:
                 first, count, total = row, 0, 0
             count += 1
             total += row.size
-            fixed += RECORD_BYTES + MESSAGE_BYTES + len(row.group)
+            fixed += MESSAGE_BYTES
         if first is not None:
             self.drop_sealed(first, count, total)
-            self.add_fixed(-fixed)
-
-    def drop_record(self, record: Record) -> None:
-        row = record.row
-        if type(row) is SealedRow:
-            self.add_fixed(-RECORD_BYTES - MESSAGE_BYTES - len(row.group))
-            self.drop_sealed(row, 1, row.size)
-            return
-        # Every acknowledgement comes here, so the calls are inlined.
-        totals, fixed = self.totals, RECORD_BYTES + len(row.group)
-        resident = MESSAGE_BYTES + (
-            size(row) + header_overhead(row) if row.headers else len(row.body)
-        )
         self.fixed -= fixed
         self.resident -= resident
-        totals.resident -= resident
-        totals.bytes -= fixed + resident
-        del self.unsealed[record.id]
+        self.totals.resident -= resident
+        self.totals.bytes -= fixed + resident
+
+    def drop_record(self, record: Record) -> None:
+        self.drop_records((record,))
