@@ -138,7 +138,10 @@ def _longest_job(activity: Activity | None) -> str:
     if activity is None or not activity.jobs:
         return ""
     job = activity.jobs[0]
-    return f" The longest job has run for {duration(job.running_us / 1e6)}{_on(job.worker)}."
+    text = f" The longest job has run for {duration(job.running_us / 1e6)}{_on(job.worker)}."
+    if not (job.worker or job.address):
+        text += " Its worker has not contacted the new leader, and may be gone."
+    return text
 
 
 def _first_group(activity: Activity | None) -> str:

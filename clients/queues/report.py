@@ -17,7 +17,7 @@ OLDER_CLUSTER = (
 
 
 class Worker(msgspec.Struct):
-    """Without `consumers` it is gone. `name` and `address` are empty if unknown or hidden."""
+    """Without `consumers` it is gone. `name` and `address` are empty if unknown."""
 
     name: str
     address: str

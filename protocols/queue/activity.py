@@ -16,8 +16,7 @@ from typing import NamedTuple, TypeAlias
 from msgspec.structs import replace
 
 from .. import features
-from ..plugin import ClientId, Port, Request
-from ..scopes import user_of
+from ..plugin import ClientId, Port
 from .delivery.dispatcher import Dispatcher
 from .messages import Activity, GroupRow, JobRow, QueueStats, WorkerRow
 from .quotas import Quotas
@@ -81,11 +80,9 @@ class Inspector:
             full=self._limit_reached(queue),
         )
 
-    def activity(self, queue: Queue, request: Request) -> Activity:
+    def activity(self, queue: Queue) -> Activity:
         def identify(client: ClientId) -> tuple[str, str]:
-            """Only an admin, who may read everything, sees other users' clients."""
-            is_visible = request.readable is None or user_of(client) == user_of(request.client)
-            return (self._identify(client) if is_visible else None) or ("", "")
+            return self._identify(client) or ("", "")
 
         store = queue.store
         consumers, idle = self._workers(queue)

@@ -647,7 +647,7 @@ class GetActivity(Query, frozen=True, tag=43):
 
 class WorkerRow(Message, frozen=True):
     """A client of a queue. With no `consumers` it is gone, but its leases still run. `name` and
-    `address` are "" if the leader does not know them, or the caller may not."""
+    `address` are "" if the leader has not heard from it."""
 
     name: str
     address: str

@@ -288,7 +288,7 @@ class QueuePlugin(ValidatingPlugin):
         return Expire(rows, tuple(workers))
 
     def _worker_name(self, group: GroupId, client: int) -> str:
-        """The name to log with a failure, or "". Its address is not for every reader."""
+        """The name to log with a failure, or ""."""
         found = self.port.moment(group).supports(features.FAILURE_CAUSES) and self.identify(client)
         return found[0] if found else ""
 
@@ -368,7 +368,7 @@ class QueuePlugin(ValidatingPlugin):
             return QueueStatsList(tuple(map(self._inspector(dispatcher).stats, found)))
         if type(query) is GetActivity:
             queue = table.queues.get(query.queue)
-            return self._inspector(dispatcher).activity(queue, request) if queue else NO_QUEUE
+            return self._inspector(dispatcher).activity(queue) if queue else NO_QUEUE
         if type(query) is WatchCondition:
             return self._await(dispatcher, table, client, query)
         if type(query) is ListLostBodies:

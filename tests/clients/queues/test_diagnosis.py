@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from coterie.clients.queues.diagnosis import diagnose
-from coterie.protocols.queue.messages import QueueSettings, QueueStats
+from coterie.protocols.queue.messages import Activity, JobRow, QueueSettings, QueueStats
 
 MINUTE = 60_000_000
 EMPTY = replace(QueueStats("q", QueueSettings(), False, *[0] * 13), idle=0)
@@ -57,6 +57,13 @@ def test_a_full_queue_also_says_why_it_filled():
         "The queue is full (max_length=9), so puts are refused. "
         "No workers are asking for messages, with 9 messages waiting, the oldest for 60 s."
     )
+
+
+@pytest.mark.parametrize("address", ["", "192.0.2.1"])
+def test_a_worker_that_is_silent_since_a_failover_may_be_gone(address):
+    stats = replace(EMPTY, **OLD, **BUSY)
+    activity = Activity(stats, (), (JobRow(1, MINUTE, 1, "", "", address),), (), 0)
+    assert ("may be gone" in diagnose(stats, activity).sentence) == (not address)
 
 
 def test_an_old_message_always_brings_a_warning_and_a_next_step():

@@ -263,7 +263,7 @@ def test_a_full_queue_names_its_limit(limit, settings):
     assert env.stats().full == ""
 
 
-def test_a_user_sees_only_the_names_of_its_own_workers():
+def test_a_reader_of_the_queue_sees_the_workers_of_all_users():
     env = Leader()
     for user in (3, 4):
         env.request(put(b"a", b"b", group=str(user)))
@@ -271,8 +271,10 @@ def test_a_user_sees_only_the_names_of_its_own_workers():
     env.port.request([GetActivity("q")], client=scoped(3, 9)).readable = lambda name: True
     env.turn()
     (found,) = env.port.responded()
-    assert [(row.name, row.address) for row in found.workers] == [("w3", "192.0.2.1"), ("", "")]
-    assert "w4" not in repr(found) and "w4" in repr(env.activity())
+    assert [(row.name, row.address) for row in found.workers] == [
+        ("w3", "192.0.2.1"),
+        ("w4", "192.0.2.1"),
+    ]
 
 
 def test_a_crowd_is_listed_in_part_and_counted_once_a_second():
