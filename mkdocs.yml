@@ -40,7 +40,6 @@ nav:
       - plugins.md
       - cache-internals.md
       - queue-internals.md
-      - raft-internals.md
       - protocol.md
   - Reference:
       - api.md

@@ -1,7 +1,7 @@
 """The row type of the protocols' transition tables.
 
-States are enum members whose values say what they mean. `docs/generate.py` prints the tables in the
-manual, and `tests/protocols/test_transitions.py` compares them with what the code does.
+States are enum members whose values say what they mean. `docs/generate.py` prints some tables in
+the manual, and `tests/protocols/test_transitions.py` compares them with what the code does.
 """
 
 from __future__ import annotations

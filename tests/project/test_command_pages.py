@@ -27,7 +27,6 @@ def generator():
         "configuration.md",
         "cache-internals.md",
         "queue-internals.md",
-        "raft-internals.md",
     ],
 )
 def test_a_generated_page_is_current(generator, page):
