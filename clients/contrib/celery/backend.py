@@ -179,12 +179,13 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     ) -> Iterator[Any]:
         """Lengthen Celery's pause between two polls of a group, while many parts are unfinished."""
         deadline = monotonic() + (timeout or math.inf)  # Celery decides what 0 means
-        unfinished = len(result)
+        unfinished = len({part.id for part in result.results})
 
         def pace() -> None:
             if on_interval:
                 on_interval()
-            if (left := deadline - monotonic()) <= 0:  # Celery counts only its own pauses
+            # Celery counts only its own pauses. 5.4 calls this after the last part too.
+            if (left := deadline - monotonic()) <= 0 and unfinished:
                 raise exceptions.TimeoutError(f"Operation timed out ({timeout})")
             time.sleep(max(0, min(unfinished / READS_PER_S, left) - (interval or 0)))
 

@@ -78,8 +78,18 @@ def test_a_group_that_is_nearly_done_is_polled_at_its_interval(caller, monkeypat
     del caller.parts[3:]
     for part in caller.parts[1:]:
         caller.backend.mark_as_done(part.id, 1)
-    values = caller.group().get(on_interval=lambda: caller.backend.mark_as_done("part0", 0))
-    assert (values, caller.now) == ([0, 1, 1], 0.5)
+    times = []
+    caller.group().get(
+        callback=lambda *_: times.append(caller.now),
+        on_interval=lambda: caller.backend.mark_as_done("part0", 0),
+    )
+    assert times == [0, 0, 0.5]
+
+
+def test_a_finished_group_does_not_time_out_in_a_slow_callback(caller):
+    del caller.parts[1:]
+    caller.backend.mark_as_done("part0", 0)
+    caller.group().get(1, callback=lambda *_: caller.sleep(2))
 
 
 def test_parents_that_are_not_followed_are_not_read(caller):
