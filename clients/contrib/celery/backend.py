@@ -177,20 +177,25 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         on_message: Any = None,
         on_interval: Any = None,
     ) -> Iterator[Any]:
-        """Lengthen Celery's pause between two polls of a group, while many parts are unfinished."""
-        deadline = monotonic() + (timeout or math.inf)  # Celery decides what 0 means
-        unfinished = len({part.id for part in result.results})
+        """Replace Celery's pause between two polls of a group, which ignores the group's size."""
+        polled_at = monotonic()
+        deadline = polled_at + (timeout or math.inf)  # Celery decides what 0 means
+        unfinished = {part.id for part in result.results}
 
         def pace() -> None:
+            nonlocal polled_at
             if on_interval:
                 on_interval()
-            # Celery counts only its own pauses. 5.4 calls this after the last part too.
-            if (left := deadline - monotonic()) <= 0 and unfinished:
+            if not unfinished:  # Celery 5.4 also pauses after the last part
+                return
+            if polled_at >= deadline:  # not the time now: parts may finish during a slow callback
                 raise exceptions.TimeoutError(f"Operation timed out ({timeout})")
-            time.sleep(max(0, min(unfinished / READS_PER_S, left) - (interval or 0)))
+            pause = max(0.5 if interval is None else interval, len(unfinished) / READS_PER_S)
+            time.sleep(max(0, min(pause, deadline - monotonic())))
+            polled_at = monotonic()
 
-        for part in super().iter_native(result, timeout, interval, no_ack, on_message, pace):
-            unfinished -= 1
+        for part in super().iter_native(result, timeout, 0, no_ack, on_message, pace):
+            unfinished.discard(part[0])
             yield part
 
     def _topic(self, task_id: str) -> str:

@@ -92,6 +92,35 @@ def test_a_finished_group_does_not_time_out_in_a_slow_callback(caller):
     caller.group().get(1, callback=lambda *_: caller.sleep(2))
 
 
+def test_a_part_that_finishes_during_a_slow_callback_is_not_missed(caller):
+    def slow(task_id, _):
+        seen.append(task_id)
+        caller.backend.mark_as_done("part1", 1)
+        caller.sleep(5)
+
+    del caller.parts[2:]
+    seen = []
+    caller.backend.mark_as_done("part0", 0)
+    caller.group().get(3, callback=slow)
+    assert seen == ["part0", "part1"]
+
+
+def test_a_finished_group_neither_pauses_nor_times_out_on_celery_5_4(caller):
+    def get_many(ids, on_interval, **_):
+        on_interval()
+        yield from ((task_id, {"status": "SUCCESS", "result": 1}) for task_id in ids)
+        on_interval()
+
+    caller.backend.get_many = get_many
+    assert (caller.group().get(0.005, interval=0), caller.now) == ([1] * PARTS, 0.005)
+
+
+def test_a_groups_last_pause_ends_at_the_timeout(caller):
+    with pytest.raises(TimeoutError):
+        caller.group().get(10, interval=8, on_interval=lambda: caller.now or caller.sleep(5))
+    assert caller.now == 10
+
+
 def test_parents_that_are_not_followed_are_not_read(caller):
     with pytest.raises(TimeoutError):
         caller.chord().get(1, follow_parents=False)
