@@ -151,6 +151,11 @@ def _retry_sends(app: Any) -> None:
     def send(*args: Any, **options: Any) -> Any:
         retry, policy = options.get("retry"), options.get("retry_policy")
         is_retried = enabled if retry is None else retry
+        given = {**(site_policy or {}), **(policy or {})}
+        # Celery's own retries of `Full` may not pause, and repeat the task in the other queues.
+        if given.get("retry_errors") and given.get("max_retries") is not None:
+            others = (one for one in maybe_list(given["retry_errors"]) if not issubclass(Full, one))
+            options["retry_policy"] = given | {"retry_errors": tuple(others)}
         token = _policy.set(_merged(default_policy, policy) if is_retried else None)
         try:
             if not waits_out or retry is not None or policy:
@@ -183,9 +188,7 @@ def put_in_all(queues: list[str], put: Callable[[str, Any], None], message: Any)
         if queues := list(refusals):
             raise refusals[queues[-1]]
 
-    policy = _policy.get()
-    # Celery itself retries the errors that the policy names.
-    if policy is None or issubclass(Full, tuple(maybe_list(policy.get("retry_errors", ())))):
+    if (policy := _policy.get()) is None:
         attempt()
     else:
         retry_over_time(attempt, Full, **{name: policy[name] for name in DEFAULT_POLICY})

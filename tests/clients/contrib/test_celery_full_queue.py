@@ -89,7 +89,7 @@ def test_a_worker_waits_for_room(cluster, monkeypatch, kind):
         ({}, {"retry_policy": {"max_retries": 2}}, [0.5, 0.5]),
         ({"task_publish_retry": False}, {"retry": True, "retry_policy": {"max_retries": 1}}, [0.5]),
         ({"task_publish_retry_policy": {"max_retries": None}}, {}, [0.2, 0.4]),
-        ({}, {"retry_policy": {"retry_errors": (coterie.Full,)}}, []),  # kombu's loop has no pause
+        ({}, {"retry_policy": {"retry_errors": (coterie.Full,), "max_retries": 1}}, [0.5]),
     ],
 )
 def test_the_policy_limits_the_wait(cluster, monkeypatch, settings, options, pauses):
@@ -99,8 +99,15 @@ def test_the_policy_limits_the_wait(cluster, monkeypatch, settings, options, pau
     assert site.pauses == pauses
 
 
-def test_a_retry_skips_the_queues_that_had_room(cluster, monkeypatch):
+def test_a_policy_that_names_the_error_and_has_no_limit_waits_for_room(cluster, monkeypatch):
+    site = Site(cluster, monkeypatch, task_publish_retry_policy=POLICY | {"max_retries": 2})
+    site.mail(retry_policy={"retry_errors": (coterie.Full,), "max_retries": None}).delay()
+    assert (site.pauses, site.queue("mail").qsize()) == ([0.5] * 5, 1)
+
+
+@pytest.mark.parametrize("errors", [(), (coterie.Full,), (Exception,)])
+def test_a_retry_skips_the_queues_that_had_room(cluster, monkeypatch, errors):
     queues = [Queue(name, Exchange("all", "fanout")) for name in ("audit", "mail", "sms")]
     site = Site(cluster, monkeypatch, task_queues=queues)
-    site.mail(declare=queues).delay()
+    site.mail(declare=queues, retry_policy={"retry_errors": errors}).delay()
     assert [site.queue(queue.name).qsize() for queue in queues] == [1, 1, 1]
