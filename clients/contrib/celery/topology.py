@@ -33,6 +33,8 @@ logger = logging.getLogger("coterie.celery")
 
 PLAIN = {"ttl": None, "expires": None}
 """Every entry of `queues` has these fields."""
+OWNERS_MAX = 500
+"""A sender stays listed after it exits. Further owners renew the list without joining it."""
 
 
 @functools.lru_cache(64)
@@ -70,7 +72,7 @@ class Topology:
         """The parent's temporary queues stay the parent's."""
         self._id = uuid.uuid4().hex
         self._owned: dict[str, tuple[dict[str, Any], set[tuple[str, str]]]] = {}
-        """The settings and bindings of this connection's temporary queues."""
+        """The arguments and bindings that this connection itself gave to temporary queues."""
         self._lock = threading.RLock()
         self._closed = threading.Event()
         self._thread: threading.Thread | None = None
@@ -118,14 +120,15 @@ class Topology:
                 self._mark_deleted(queue)
             stored = self.queues().get(queue)
             if (settings := merged(stored))["expires"]:
-                self._own(queue, settings)
+                self._own(queue, _arguments(merged(None)))
             if settings != stored:
                 self._edit("queues", queue, merged)
 
-    def _own(self, queue: str, settings: dict[str, Any]) -> None:
-        if queue not in self._owned:
+    def _own(self, queue: str, given: dict[str, Any]) -> None:
+        old, bindings = self._owned.get(queue, ({}, set()))
+        if (settings := PLAIN | old | given) != old:
             self._renew(queue, settings)
-        self._owned.setdefault(queue, ({}, set()))[0].update(settings)
+            self._owned[queue] = settings, bindings
         if self._thread is None:
             self._thread = threading.Thread(
                 target=self._maintain, name="coterie-topology", daemon=True
@@ -187,9 +190,11 @@ class Topology:
         return _parse(update(self._cache, key, apply))
 
     def _renew(self, queue: str, settings: dict[str, Any]) -> None:
-        self._edit(_owners_key(queue), self._id, lambda _: True)
-        expires = (settings | _arguments(self.queues().get(queue)))["expires"]
-        self._cache.touch(_owners_key(queue), max(expires, settings["expires"]))
+        key, stored = _owners_key(queue), _arguments(self.queues().get(queue))
+        if expires := max(settings["expires"] or 0, stored.get("expires", 0)):
+            if len(_parse(self._owners.get(key))) < OWNERS_MAX:
+                self._edit(key, self._id, lambda _: True)
+            self._cache.touch(key, max(expires, self._cluster.lease))
         self._edit("queues", queue, lambda old: settings | _arguments(old))
 
     def _is_abandoned(self, queue: str) -> bool:

@@ -270,6 +270,14 @@ def test_only_a_task_that_is_due_soon_goes_to_a_worker_early(connection, seconds
     assert connection.transport.cluster.queue("q").stats()[state] == 1
 
 
+def test_a_burst_of_short_countdowns_waits_in_the_queue(connection):
+    for _ in range(3):
+        eta = (datetime.now(UTC) + timedelta(seconds=5)).isoformat()
+        with connection.clone() as sender:
+            sender.Producer().publish(1, routing_key="q", headers={"task": "t", "eta": eta})
+    assert connection.transport.cluster.queue("q").stats()["delayed"] == 2
+
+
 def test_messages_expire(connection):
     producer, queue = connection.Producer(), connection.transport.cluster.queue
     producer.publish(1, routing_key="a", declare=[Queue("a", message_ttl=0.05)])
@@ -394,6 +402,28 @@ def test_an_abandoned_queue_passes_on_no_arguments(connection):
     connection.transport.cluster.cache("topology").delete("owners/q")
     Queue("q")(connection).declare()
     assert declared(connection)[0] == {"ttl": None, "expires": None}
+
+
+@pytest.mark.parametrize("own", [{}, {"expires": 600}])
+def test_a_renewal_does_not_restore_the_arguments_of_others_after_a_delete(connection, own):
+    topology = connection.transport.topology
+    with connection.clone() as other:
+        Queue("q", queue_arguments=ARGUMENTS)(other).declare()
+        Queue("q", **own)(connection).declare()
+        Queue("q")(other).delete()
+    topology._renew("q", topology._owned["q"][0])
+    entry, settings = declared(connection)
+    assert entry == {"ttl": None, "expires": None} | own
+    assert settings["max_length"] != ARGUMENTS["x-max-length"]
+
+
+def test_senders_that_come_and_go_do_not_fill_the_list_of_owners(connection, monkeypatch):
+    monkeypatch.setattr("coterie.clients.contrib.celery.topology.OWNERS_MAX", 2)
+    Queue("q", expires=600)(connection).declare()
+    for _ in range(3):
+        with connection.clone() as sender:
+            Queue("q")(sender).declare()
+    assert connection.transport.cluster.cache("topology").get("owners/q").count(b"true") == 2
 
 
 def test_an_owners_renewal_keeps_later_arguments(connection):
