@@ -56,6 +56,7 @@ def check_store(store: MessageStore) -> None:
     assert all(store.holders.values())
     assert store.clients == Counter(record.client for record in store.leased.values())
     assert store.streams.keys() <= store.holders.keys()
+    assert store.running.keys() <= store.leased.keys()
     assert all(store.leased[message].begun for message in store.running)
     assert list(store.ready_times) == sorted(r.due_us or r.at_us for r in store.waiting.values())
     assert list(store.aside.put_times) == sorted(one.at_us for _, one in store.aside.batches())
