@@ -60,8 +60,6 @@ class Cluster:
         self.outbox = Outbox(self.client._channel, self.outage)
         self.announcements = Announcements(self.client._channel)
         self.unprefixed = self
-        self.short_delay_at = float("-inf")
-        """When this process last sent a task with a short delay."""
 
     def with_keyprefix(self, keyprefix: str) -> Cluster:
         """Return a view whose names have kombu's `global_keyprefix` after the namespace."""

@@ -42,7 +42,7 @@ from .unprefixed import MARK, Adoption
 logger = logging.getLogger("coterie.celery")
 
 DELAY_MIN_S = 5.0
-"""A lone task that is due sooner waits in a worker, where `inspect scheduled` finds it."""
+"""A task that is due sooner waits in a worker, as on Redis, where `inspect scheduled` finds it."""
 DELAY_MAX_S = 365 * 86_400
 TURN_S = 0.005
 """Deliver for this long before the event loop gets to run its timers and acks."""
@@ -258,20 +258,10 @@ class Channel(virtual.Channel):
         )
         return {
             "body": json.dumps(message).encode(),
-            "delay": 0.0 if 0 < delay <= DELAY_MIN_S and self._is_lone() else delay,
+            "delay": delay if delay > DELAY_MIN_S else 0.0,
             "ttl": max(0.001, min(limits)) if limits else None,
             "priority": self._options.stored_priority(priority),
         }
-
-    def _is_lone(self) -> bool:
-        """Note a short delay, and return whether the previous one is over.
-
-        Celery exempts early tasks from the prefetch limit. So one worker would take a whole burst,
-        and run it ahead of higher priorities while other workers idle.
-        """
-        shared = self._cluster.unprefixed
-        previous, shared.short_delay_at = shared.short_delay_at, monotonic()
-        return shared.short_delay_at - previous > DELAY_MIN_S
 
     def basic_qos(
         self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False

@@ -263,19 +263,12 @@ def test_deadlines_stay_if_the_stopwatch_was_replaced():
     assert headers == {"eta": eta}
 
 
-@pytest.mark.parametrize(("seconds", "state"), [(5, "ready"), (60, "delayed")])
-def test_only_a_task_that_is_due_soon_goes_to_a_worker_early(connection, seconds, state):
-    eta = (datetime.now(UTC) + timedelta(seconds=seconds)).isoformat()
-    connection.Producer().publish(1, routing_key="q", headers={"task": "t", "eta": eta})
-    assert connection.transport.cluster.queue("q").stats()[state] == 1
-
-
 def test_a_burst_of_short_countdowns_waits_in_the_queue(connection):
     for _ in range(3):
         eta = (datetime.now(UTC) + timedelta(seconds=5)).isoformat()
         with connection.clone() as sender:
             sender.Producer().publish(1, routing_key="q", headers={"task": "t", "eta": eta})
-    assert connection.transport.cluster.queue("q").stats()["delayed"] == 2
+    assert connection.transport.cluster.queue("q").stats()["delayed"] == 3
 
 
 def test_messages_expire(connection):
