@@ -81,6 +81,10 @@ class ChordLog:
     def last_slot(self) -> int:
         return self._slot_of(int(self._store.get(self._counter) or 0))
 
+    def size(self) -> int | None:
+        size = self._store.get(self._key("size"))
+        return None if size is None else int(size)
+
     def raise_size(self, size: int) -> None:
         if int(self._store.get(key := self._key("size")) or -1) < size:
             self._store.update(key, lambda old: b"%d" % max(int(old or 0), size), self.ttl)

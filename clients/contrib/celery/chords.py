@@ -38,8 +38,8 @@ COMPATIBLE_SIZE = 100
 """Workers of earlier releases can share chords up to this size. Their count costs O(size)."""
 CHECKED_MAX = 1_000
 
-_checked_until: dict[str, float] = {}
-"""For each chord, until when this process need not check whether its keys are due for renewal."""
+_checked: dict[tuple[str, int], tuple[Progress, float]] = {}
+"""For each run, what this process last read, and until when the keys cannot be due for renewal."""
 
 
 def _additions(records: list[Any]) -> dict[str, bool]:
@@ -128,7 +128,7 @@ class Chord:
         log, task_id = self._log, str(request.id)
         encoded = self._backend.encode_result(result, state)
         slot = self._append([RETURNED, task_id, request.group_index, state, encoded])
-        if slot < 0 and monotonic() < _checked_until.get(log.key, 0):
+        if self._is_early(slot):
             return
         progress = log.progress()
         if progress.finished:
@@ -146,6 +146,15 @@ class Chord:
         if progress.may_end_at(slot):
             self._finish_if_complete(request, progress, slot, digests)
 
+    def _is_early(self, slot: int) -> bool:
+        """Whether the chord cannot end here. Reading its progress costs more than a short part."""
+        known, until = _checked.get((self._log.key, self._log.run), (None, 0.0))
+        if known is None or known.header.compatible or monotonic() >= until:
+            return False
+        if known.size is None:  # a generator's size is stored before its last part is sent
+            return self._log.size() is None
+        return slot < known.header.first_slot + known.size - 1
+
     def _append(self, record: list[Any]) -> int:
         return self._log.append(ensure_bytes(self._backend.encode(record)))
 
@@ -162,9 +171,9 @@ class Chord:
 
     def _renew(self, progress: Progress, slot: int) -> None:
         log = self._log
-        if len(_checked_until) >= CHECKED_MAX:
-            _checked_until.clear()
-        _checked_until[log.key] = monotonic() + (self._expires or math.inf) / 2
+        if len(_checked) >= CHECKED_MAX:
+            _checked.clear()
+        _checked[log.key, log.run] = progress, monotonic() + (self._expires or math.inf) / 2
         if not progress.renewed and log.renew(range(progress.header.first_slot, slot)):
             group_key = self._backend.get_key_for_group(self._group_id)
             self._store.touch_large(group_key, self._group_ttl())

@@ -519,7 +519,7 @@ def test_all_keys_expire_and_a_later_part_renews_them(cluster, monkeypatch):
     assert all(site.cache.ttl(key) for key in site.cache)
     for key in list(site.cache):  # as if most of the time had passed
         site.cache.delete(key) if ".renewed/" in key else site.cache.touch(key, 300)
-    monkeypatch.setattr(chords, "_checked_until", {})
+    monkeypatch.setattr(chords, "_checked", {})
     site.done("b", 0, ignore_result=True)
     assert all(site.cache.ttl(key) > 1_000 for key in site.cache if ".renewed/" not in key)
     site.done("c", 1)
@@ -688,3 +688,18 @@ def test_a_worker_resends_under_one_id_unless_the_caller_or_another_broker_decid
     with pytest.raises(OperationalError):
         site.app.send_task("next")
     assert len(ids) == 5
+
+
+def test_a_generators_parts_read_only_its_size_and_only_until_it_is_known(site):
+    names, calls = "abcdefgh", []
+    site.start(names, lazy=True)
+    site.calls.hook = lambda name, arguments, call: calls.append(name) or call()
+    reads = []
+    for index, name in enumerate(names):
+        if index == 3:
+            site.backend.set_chord_size(site.group, len(names))
+        calls.clear()
+        site.done(name, index)
+        reads.append([call for call in calls if call.startswith("get")])
+    assert reads[:-1] == [["get_many"], ["get"], ["get"], ["get", "get_many"], [], [], []]
+    assert site.sent == [list(names.upper())]
