@@ -41,8 +41,6 @@ from .unprefixed import MARK, Adoption
 
 logger = logging.getLogger("coterie.celery")
 
-DELAY_MIN_S = 5.0
-"""A task that is due sooner waits in a worker, as on Redis, where `inspect scheduled` finds it."""
 DELAY_MAX_S = 365 * 86_400
 TURN_S = 0.005
 """Deliver for this long before the event loop gets to run its timers and acks."""
@@ -258,7 +256,7 @@ class Channel(virtual.Channel):
         )
         return {
             "body": json.dumps(message).encode(),
-            "delay": delay if delay > DELAY_MIN_S else 0.0,
+            "delay": delay,
             "ttl": max(0.001, min(limits)) if limits else None,
             "priority": self._options.stored_priority(priority),
         }

@@ -141,15 +141,14 @@ def test_long_and_eta_tasks_run_once_and_a_dead_workers_queues_are_deleted(site)
 
     workers = [site.start(f"worker -P solo -n {name}@test") for name in "ab"]
     until(lambda: site.queue.stats()["consumers"] == 2, "both workers start", WAIT)
-    sent_at, countdowns = time.time(), {"soon": 5, "eta": LONG_S}  # in a worker, and in the queue
-    results = [site.task("record", name).apply_async(countdown=s) for name, s in countdowns.items()]
+    due = time.time() + LONG_S
+    results = [site.task("record", "eta").apply_async(countdown=LONG_S)]
     assert site.queue.stats()["delayed"] == 1
     results.append(site.task("record", "long", LONG_S).delay())
-    assert [result.get(WAIT) for result in results] == ["soon", "eta", "long"]
+    assert [result.get(WAIT) for result in results] == ["eta", "long"]
     until(site.drained, "both are acknowledged")
     runs = site.runs()
-    assert len(runs["long"]) == len(runs["soon"]) == len(runs["eta"]) == 1
-    assert all(runs[name][0][1] >= sent_at + seconds for name, seconds in countdowns.items())
+    assert len(runs["long"]) == len(runs["eta"]) == 1 and runs["eta"][0][1] >= due
     assert len(queues()) == 5
     kill(workers[0])
     until(lambda: len(queues()) == 3, "its control and event queues are deleted")

@@ -37,7 +37,6 @@ def sites(cluster):
 def send_as_released(sites, name, **options):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(transport, "MARK", "unmarked")
-        patch.setattr(transport, "DELAY_MIN_S", 0)
         sites.open("").send_task(name, **options)
 
 
