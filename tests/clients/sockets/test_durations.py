@@ -71,6 +71,8 @@ def test_every_duration_may_be_a_timedelta(cluster):
         call(call(queue, "get_many", 1)[0], "extend")
         queue.configure(visibility=2 * MINUTE)
         assert queue.stats()["delayed"] == 2 and queue.stats()["settings"]["visibility"] == 120
+        with call(queue, "consume", print, retry_delay=MINUTE):
+            call(queue, "worker", retry_delay=[INSTANT, MINUTE])(print).stop()
         queue.delete()
 
         with c.topic(name).subscribe() as messages:
