@@ -187,7 +187,6 @@ class ConsumerCredit(Message, frozen=True):
     - `waiting`: how many of those are for waiting receivers. They are served before any prefetch.
     - `begun`: its deliveries count when they are leased. Otherwise it reports each with BEGIN.
     - `resend`: it needs another copy of its leases after `known`.
-    - `busy`: it has no credit, but still subscribes. Older nodes ignore this.
     """
 
     queue: str
@@ -197,7 +196,6 @@ class ConsumerCredit(Message, frozen=True):
     waiting: int
     begun: bool
     resend: bool = False
-    busy: bool = False
 
 
 @declare(permission=writes(_queues_of), urgent=True, label="Attend", prevalidated=True)
@@ -379,7 +377,6 @@ class QueueStats(Message, frozen=True):
     - `retrying`: ready and delayed messages that have been delivered before.
     - `failed`: nacks, rejections and expired deliveries. For `failing`, see `state/outcomes.py`.
     - `full`: the name of the setting that leaves no room for a put, or "".
-    - `behind_delay`: the `held` messages whose group starts with a delayed one.
     """
 
     queue: str
@@ -409,7 +406,6 @@ class QueueStats(Message, frozen=True):
     failed: int = 0
     failing: bool = False
     full: str = ""
-    behind_delay: int = 0
 
 
 @declare(background=True, label="Looked")

@@ -6,9 +6,6 @@ Lost deliveries are requested again, duplicates are dropped, and unwanted ones a
 A stream that has waited in vain for a second is *parked*: the leader wakes it when there are
 messages, so it needs a keepalive only every few seconds. It polls again if one of those has no
 response for `QUIET_S`. `states.py` lists the states.
-
-An open subscription that wants no messages is *busy*. It polls once every few seconds, so that the
-leader still counts it as a worker.
 """
 
 from __future__ import annotations
@@ -28,7 +25,7 @@ from ....protocols.queue.messages import (
     UpdateCredit,
 )
 from ..needs import Need
-from ..policy import LONG_AGO, NEVER, QUIET_S, next_keepalive
+from ..policy import NEVER, QUIET_S, next_keepalive
 from ..records import remember
 from .automatic import AutomaticSettlements
 from .prefetch import ROUND_TRIP_MAX_S
@@ -67,9 +64,6 @@ PARK_AFTER_S = 0.9
 REFRESH = 2 / 3
 """Parked streams are renewed within this part of their TTL. A late renewal loses nothing."""
 
-BUSY_AFTER_S, BUSY_REPEAT_S = 1.0, PARKED_TTL_S / 2
-"""When a busy stream polls. Until the first time, its last settlement makes it count."""
-
 ROWS_MAX = 1_000
 KEEPALIVES_MAX = 256
 
@@ -105,8 +99,6 @@ class FlowControl:
         self._watch.poll_handlers.append(self.refresh)
         self.refresh_at = NEVER
         """The earliest `Stream.refresh_at` of those that are asleep."""
-        self.report_at = NEVER
-        """When the busy streams poll."""
         self._parked_s = PARKED_TTL_S
         """The last TTL that a leader has granted."""
         registry.core.needs.sources.append(self._needs)
@@ -115,10 +107,6 @@ class FlowControl:
         """Serve the receivers of each changed stream, then update its credit."""
         if now >= self.refresh_at:
             self._refresh_due(now)
-        if now >= self.report_at:
-            self.report_at = NEVER
-            for stream in filter(_is_busy, self._streams):
-                self._poll_once(stream)
         for stream in list(self._streams.changed):
             self._receivers.dispatch(stream, now)
             self._update_credit(stream, now)
@@ -134,20 +122,10 @@ class FlowControl:
         if is_short or stream.deliveries is MISSING or (stream.state is WAKING and not stream.idle):
             self._registry.keepalive_soon(stream.queue)
         elif not wanted and allowance:
-            self._poll_once(stream)
+            self._streams.on_event(stream, Event.IN_TRANSIT)
+            self._registry.keepalive_soon(stream.queue)
         elif stream.state is CLOSED and stream.idle:
-            if now < stream.busy_sent_at + PARKED_TTL_S:  # The leader still counts it.
-                self._poll_once(stream)
-            else:
-                self._streams.drop(stream)
-        elif not wanted and _is_busy(stream):
-            due_at = max(now + BUSY_AFTER_S, stream.busy_sent_at + BUSY_REPEAT_S)
-            self.report_at = min(self.report_at, due_at)
-
-    def _poll_once(self, stream: Stream) -> None:
-        """Send keepalives for a stream without credit, until the leader responds."""
-        self._change(stream, Event.IN_TRANSIT)
-        self._registry.keepalive_soon(stream.queue)
+            self._streams.drop(stream)
 
     def groups(self) -> Iterator[GroupId]:
         """Yield the partitions that have active streams. A turn takes only the first."""
@@ -180,19 +158,15 @@ class FlowControl:
         return ParkConsumers(rows) if keepalive.parks else UpdateCredit(rows)
 
     def _restate_credit(self, stream: Stream, keepalive: _Keepalive, now: float) -> ConsumerCredit:
-        credit = stream.credit
         row = ConsumerCredit(
             stream.queue.name,
             stream.number,
             stream.known_token,
-            credit,
+            stream.credit,
             stream.demand,
             begun=False,
             resend=stream.deliveries is MISSING,
-            busy=not credit and stream.prefetches,
         )
-        if not credit:
-            stream.busy_sent_at = now if row.busy else LONG_AGO
         if row.credit:
             stream.credit_request = keepalive.number
         elif stream.allowance:
@@ -303,7 +277,6 @@ class FlowControl:
 
     def _on_refused(self, stream: Stream) -> None:
         stream.queue.declared = False
-        stream.busy_sent_at = LONG_AGO
         stream.allowance = 0
         self._change(stream, Event.REFUSED)
 
@@ -371,8 +344,3 @@ class FlowControl:
         stream.allowance = stream.allowance - count if count <= stream.allowance else 1
         stream.recent.on_delivery(sum([len(one.body) for one in deliveries]) / count)
         self._streams.mark_changed(stream)
-
-
-def _is_busy(stream: Stream) -> bool:
-    """A queue that is deleted or forbidden is no longer `declared`, which ends the reports."""
-    return stream.prefetches and stream.idle and stream.queue.declared

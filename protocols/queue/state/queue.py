@@ -734,7 +734,6 @@ class Queue:
             expired=self.expired,
             duplicates=self.duplicates,
             held=store.blocked,
-            behind_delay=store.behind_delay,
             dead_retention_us=store.dead_retention_us,
             unreadable=store.aside.count,
             running=len(store.running),
