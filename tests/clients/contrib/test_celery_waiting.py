@@ -25,14 +25,16 @@ class Caller:
             get=lambda key: self.reads.append(key) or cache.get(key),
             get_many=lambda keys: self.batches.append(len(keys)) or cache.get_many(keys),
         )
-        self.backend._cluster.announcements.listening = lambda _: contextlib.nullcontext(self.sleep)
+        self.backend._cluster.announcements.listening = lambda _: contextlib.nullcontext(
+            self.advance
+        )
         monkeypatch.setattr(backend, "monotonic", lambda: self.now)
         monkeypatch.setattr(backend, "POLL_S", 0.125)
         for module in (backend, base):
-            monkeypatch.setattr(module, "time", self)
+            monkeypatch.setattr(module, "time", SimpleNamespace(sleep=self.advance))
         self.parts = [self.app.AsyncResult(f"part{number}") for number in range(PARTS)]
 
-    def sleep(self, seconds):
+    def advance(self, seconds):
         self.now += seconds
 
     def group(self):
@@ -89,14 +91,14 @@ def test_a_group_that_is_nearly_done_is_polled_at_its_interval(caller, monkeypat
 def test_a_finished_group_does_not_time_out_in_a_slow_callback(caller):
     del caller.parts[1:]
     caller.backend.mark_as_done("part0", 0)
-    caller.group().get(1, callback=lambda *_: caller.sleep(2))
+    caller.group().get(1, callback=lambda *_: caller.advance(2))
 
 
 def test_a_part_that_finishes_during_a_slow_callback_is_not_missed(caller):
     def slow(task_id, _):
         seen.append(task_id)
         caller.backend.mark_as_done("part1", 1)
-        caller.sleep(5)
+        caller.advance(5)
 
     del caller.parts[2:]
     seen = []
@@ -117,7 +119,7 @@ def test_a_finished_group_neither_pauses_nor_times_out_on_celery_5_4(caller):
 
 def test_a_groups_last_pause_ends_at_the_timeout(caller):
     with pytest.raises(TimeoutError):
-        caller.group().get(10, interval=8, on_interval=lambda: caller.now or caller.sleep(5))
+        caller.group().get(10, interval=8, on_interval=lambda: caller.now or caller.advance(5))
     assert caller.now == 10
 
 
