@@ -26,7 +26,7 @@ def unfinished_parents(result: Any) -> Iterator[str]:
         for node in nodes:
             if isinstance(node, ResultSet):
                 nodes.extend(node.results)
-            elif node._cache is None:
+            elif not node.on_ready.ready:
                 yield node.id
 
 
