@@ -84,7 +84,7 @@ def _wait(stats: QueueStats, activity: Activity | None) -> Diagnosis | None:
     if not has_workers and (stats.ready or stats.leased):
         waiting = _count(stats.ready + stats.leased, "message")
         text = f"No workers are asking for messages, with {waiting} waiting{oldest}."
-        step = "Start a worker. If one runs, it may be stalled, or busy with another queue."
+        step = "Start a worker. If one runs, it may be stalled, or use another queue name."
         return Diagnosis("no workers", "bad" if is_long else "warn", text, step)
     if behind and (stats.idle or not deliverable):
         text = f"A group runs one job at a time, which keeps {_count(behind, 'message')} waiting"
@@ -109,7 +109,7 @@ def _wait(stats: QueueStats, activity: Activity | None) -> Diagnosis | None:
 
 def _may_be_blocked(stats: QueueStats) -> bool:
     """Whether one job or delay could explain a group's wait, rather than many short jobs."""
-    if stats.delayed or (stats.idle is None and stats.oldest_us >= LONG_WAIT_US):
+    if stats.behind_delay or (stats.idle is None and stats.oldest_us >= LONG_WAIT_US):
         return True
     return stats.longest_us >= min(LONG_WAIT_US, max(BLOCKING_US, stats.oldest_us // 2))
 

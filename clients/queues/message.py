@@ -226,6 +226,7 @@ class BaseMessage:
         try:
             await cleanup
         finally:
+            self._mark_settled()
             with contextlib.suppress(CoterieError):  # it is stale, or the nack is being retried
                 await self._settle_alone(request, True)
 

@@ -24,9 +24,11 @@ from ...protocols.queue.messages import (
     Declared,
     DeleteQueue,
     Discard,
+    EndDelays,
     GetStats,
     Peek,
     Peeked,
+    PeekedRow,
     Purge,
     QueueSettings,
     QueueStats,
@@ -405,7 +407,9 @@ class AsyncQueue(Named):
             count, more, last = count + counted.count, counted.more, counted.last
         return count
 
-    async def _apply_to_ids(self, operation: type[Redrive | Discard], ids: list[int]) -> int:
+    async def _apply_to_ids(
+        self, operation: type[Redrive | Discard | EndDelays], ids: list[int]
+    ) -> int:
         count = 0
         for start in range(0, len(ids), REDRIVE_MAX):
             some = tuple(ids[start : start + REDRIVE_MAX])
@@ -484,6 +488,14 @@ class AsyncQueue(Named):
         """For Celery, whose messages may expire before they are due."""
         return str((await self._put((row,), block, None, False))[0])
 
+    async def _peek_delayed(self, position: int) -> tuple[PeekedRow, ...]:
+        peek = Peek(self.name, PEEK_MAX, delayed=position)
+        found: Peeked = await self._request(peek, Peeked, Peeked(()))
+        return found.messages
+
+    async def _end_delays(self, ids: list[int]) -> int:
+        return await self._apply_to_ids(EndDelays, ids)
+
     def _receive(self, count: int, limit: float | None) -> Awaitable[list[AsyncMessage]]:
         return self._inbox.receive(make_receiver(self.name, self._defaults, count, limit))
 
@@ -557,6 +569,8 @@ class Queue:
     put_nowait = blocking(AsyncQueue.put_nowait)
     put_many = blocking(AsyncQueue.put_many)
     _put_row = blocking(AsyncQueue._put_row)
+    _peek_delayed = blocking(AsyncQueue._peek_delayed)
+    _end_delays = blocking(AsyncQueue._end_delays)
     _get_stats = blocking(AsyncQueue._get_stats)
     join = blocking(AsyncQueue.join)
     _get = blocking(AsyncQueue.get)

@@ -1,7 +1,7 @@
 """Adds what only a leader knows to a queue's statistics, and lists its workers, jobs and groups.
 
-A busy consumer has no credit, so the dispatcher forgets it. A client therefore counts as a worker
-while it has credit, holds a lease or has just settled one, unless its connection has closed.
+A client counts as a worker while it has credit, reports a busy subscription, holds a lease or has
+just settled one, unless its connection has closed.
 
 Everything is computed on request. The work grows with the workers, but not with the messages.
 """
@@ -113,9 +113,10 @@ class Inspector:
 
     def _workers(self, queue: Queue) -> _Workers:
         store, dispatcher = queue.store, self._dispatcher
-        if not (store.clients or queue.finished or dispatcher.consumers(queue.name)):
+        busy = [key[1:] for key in dispatcher.busy_consumers(queue.name)]
+        if not (busy or store.clients or queue.finished or dispatcher.consumers(queue.name)):
             return _NOBODY
-        waits = dict.fromkeys(store.streams, False)
+        waits = dict.fromkeys(chain(store.streams, busy), False)
         for one in dispatcher.registry.queues.get(queue.name, {}).values():
             waits[one.client, one.number] = one.immediate_capacity > 0
         for _, client, number in dispatcher.parked.keys(queue.name):

@@ -19,6 +19,7 @@ from .messages import (
     Declare,
     DeleteQueue,
     Discard,
+    EndDelays,
     GetActivity,
     GetStats,
     ParkConsumers,
@@ -27,6 +28,7 @@ from .messages import (
     Put,
     QueueSettings,
     Redrive,
+    ReportBusy,
     Row,
     Settle,
     SettleNamed,
@@ -199,7 +201,7 @@ def _check_watch(operation: WatchCondition) -> Failure | None:
 
 
 def _peek(operation: Peek) -> Failure | None:
-    return _COUNT if operation.count < 0 else _queue(operation)
+    return _COUNT if min(operation.count, operation.delayed) < 0 else _queue(operation)
 
 
 def _check_get_stats(operation: GetStats) -> Failure | None:
@@ -215,6 +217,7 @@ CHECKS: Mapping[type[Any], Callable[[Any], Failure | None]] = {
     SettleOwn: _settle,
     SettleNamed: _settle,
     Discard: _queue,
+    EndDelays: _queue,
     CountCauses: _queue,
     Take: _take,
     Purge: _queue,
@@ -225,6 +228,7 @@ CHECKS: Mapping[type[Any], Callable[[Any], Failure | None]] = {
     WatchCondition: _check_watch,
     Peek: _peek,
     GetActivity: _queue,
+    ReportBusy: _queue,
     GetStats: _check_get_stats,
 }
 """Validators by request type. `Put` is validated by `estimate_bytes`."""

@@ -315,16 +315,21 @@ class Counted(Result, frozen=True, tag=16):
     last: int = 0
 
 
-@since(6, "retrying")
+@since(6, "retrying", "delayed")
 @declare(permission=reads("queue"), key="queue")
 class Peek(Query, frozen=True, tag=17):
     """The next messages that would be delivered, at most 1,000 and 1 MiB, or the dead letters.
-    With `retrying`, the live messages that have failed, the latest failure first."""
+    With `retrying`, the live messages that have failed, the latest failure first.
+
+    `delayed` reads the delayed messages backwards from that position, where 1 is the one that was
+    delayed first. Positions never rise, so a reader that counts down misses none.
+    """
 
     queue: str
     count: int = 1
     dead: bool = False
     retrying: bool = False
+    delayed: int = 0
 
 
 class FailureRow(Message, frozen=True):
@@ -377,6 +382,7 @@ class QueueStats(Message, frozen=True):
     - `retrying`: ready and delayed messages that have been delivered before.
     - `failed`: nacks, rejections and expired deliveries. For `failing`, see `state/outcomes.py`.
     - `full`: the name of the setting that leaves no room for a put, or "".
+    - `behind_delay`: the `held` messages whose group starts with a delayed one.
     """
 
     queue: str
@@ -406,6 +412,7 @@ class QueueStats(Message, frozen=True):
     failed: int = 0
     failing: bool = False
     full: str = ""
+    behind_delay: int = 0
 
 
 @declare(background=True, label="Looked")
@@ -691,6 +698,26 @@ class Activity(Result, frozen=True, tag=44):
     more_workers: int = 0
 
 
+@since(6)
+@declare(permission=writes("queue"), key="queue")
+class ReportBusy(Query, frozen=True, tag=45):
+    """Count a consumer without credit as a worker for `PARKED_TTL_S`, or until it has `ended`.
+    Returns `Counted`: 1 if it now counts."""
+
+    queue: str
+    consumer: int
+    ended: bool = False
+
+
+@since(6)
+@declare(permission=writes("queue"), key="queue")
+class EndDelays(Operation, frozen=True, tag=46):
+    """Make these delayed messages ready now. Returns `Counted`."""
+
+    queue: str
+    ids: Annotated[tuple[int, ...], Meta(max_length=1_000)]
+
+
 MESSAGES: tuple[type[Message], ...] = (
     Declare, Configure, Declared, Put, Stored, Settle, Settled, UpdateCredit, CreditUpdated,
     Delivered, WatchCondition, ConditionStatus, ConditionMet, Purge, DeleteQueue, Redrive, Counted,
@@ -698,5 +725,5 @@ MESSAGES: tuple[type[Message], ...] = (
     ParkConsumers, MessagesReady, Seal, Compact, ReportShortage, MarkUnreadable, ListLostBodies,
     LostBodies, GiveUpBodies, Started, Take, Taken,
     SettleNamed, Discard, CountCauses, CauseCounts,
-    GetActivity, Activity,
+    GetActivity, Activity, ReportBusy, EndDelays,
 )  # fmt: skip

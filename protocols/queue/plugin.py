@@ -55,6 +55,7 @@ from .messages import (
     UNATTENDED,
     ConditionMet,
     ConditionStatus,
+    Counted,
     CreditUpdated,
     Expire,
     GetActivity,
@@ -65,6 +66,7 @@ from .messages import (
     Peek,
     Put,
     QueueStatsList,
+    ReportBusy,
     ReportShortage,
     Settle,
     SettleNamed,
@@ -224,7 +226,7 @@ class QueuePlugin(ValidatingPlugin):
             dispatcher is not None
             and dispatcher.ready
             and request.operations
-            and all(isinstance(one, UpdateCredit) for one in request.operations)
+            and all(isinstance(one, (UpdateCredit, ReportBusy)) for one in request.operations)
         ):
             self._respond(dispatcher, request)
         elif _concerns_losses(request) and request.group != CONTROL and self._disk is not None:
@@ -363,6 +365,11 @@ class QueuePlugin(ValidatingPlugin):
             exhausted = tuple(r.consumer for r in query.rows if dispatcher.is_exhausted(client, r))
             last_sent = tuple(row for row in rows if isinstance(row, int))
             return refused or CreditUpdated(last_sent, promised, exhausted, ttl_s)
+        if type(query) is ReportBusy:
+            if query.queue not in table.queues:
+                return NO_QUEUE
+            key = (query.queue, client, query.consumer)
+            return Counted(int(dispatcher.set_busy(key, not query.ended)))
         if type(query) is GetStats:
             found = table.select(query, request.readable)
             return QueueStatsList(tuple(map(self._inspector(dispatcher).stats, found)))

@@ -37,7 +37,7 @@ LABELS = {
         Purge DeleteQueue Redrive Counted Peek Peeked Look Looked Lease Leased Expire Recall
         Stepped SettleOwn ParkConsumers - Seal Compact - MarkUnreadable ListLostBodies LostBodies
         GiveUpBodies Started Take Taken SettleNamed Discard CountCauses CauseCounts
-        GetActivity Activity
+        GetActivity Activity ReportBusy EndDelays
     """,
     "mesi": """
         Read Entry ReadMany Entries Set Add Cas Delete Take Increment Touch Clear Written Taken

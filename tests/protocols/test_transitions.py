@@ -26,6 +26,7 @@ from coterie.protocols.queue.messages import (
     Configure,
     DeleteQueue,
     Discard,
+    EndDelays,
     Expire,
     Purge,
     Recall,
@@ -191,6 +192,7 @@ def walk_message(rng):
     }
     last_events = {
         "overflow": overflow,
+        "end delay": lambda: partition.apply(EndDelays("q", (message,))),
         "discard": lambda: partition.apply(Discard("q", (message,))),
         "purge": lambda: partition.apply(Purge("q", dead=rng.random() < 0.5)),
         "delete": lambda: partition.apply(DeleteQueue("q")),

@@ -24,11 +24,12 @@ from coterie.clients.core.queues.records import (
     Subscription,
     Unsubscribe,
 )
+from coterie.protocols import versions
 from coterie.protocols.commands import CommandCodec
 from coterie.protocols.placement.ring import partition_of
 from coterie.protocols.plugin import Command, Query, Replicated
 from coterie.protocols.queue import messages as queue
-from coterie.protocols.queue.state.table import QueueTable
+from coterie.protocols.queue.state.table import NO_QUEUE, QueueTable
 from coterie.protocols.records import COMMANDS, Entry
 from coterie.protocols.registry import Registry, builtin
 from coterie.protocols.replica import NO_DEDUP, Replica
@@ -117,6 +118,11 @@ class QueueCluster(PartitionedCluster):
             return [
                 self._credit_updated(request.group, request.client, update_credit)
                 for update_credit in request.operations
+            ]
+        if leads and type(first) is queue.ReportBusy:
+            names = self.replicas[request.group].machines["queue"].queues
+            return [
+                queue.Counted(1) if op.queue in names else NO_QUEUE for op in request.operations
             ]
         if leads and isinstance(first, Query):
             for query in request.operations:
@@ -385,3 +391,8 @@ def bodies(receiver: Receiver) -> list[bytes]:
     """Return the bodies that a receiver got."""
     assert isinstance(receiver.result, list), receiver.result
     return [lease.delivery.body for lease in receiver.result]
+
+
+class Upgraded(dict):
+    def get(self, endpoint, default=None):
+        return 0, {versions.CLUSTER: 6}

@@ -56,6 +56,12 @@ def _enable_recovery_in_pool(**_: object) -> None:
     retries.install_in_pool_process()
 
 
+def _enable_eta_commands(sender: Any, **_: object) -> None:
+    from . import eta
+
+    eta.install(sender.app)
+
+
 def _enable_batching(sender: Any, **_: object) -> None:
     """Each pool process needs a task to run and one to follow. Further ones can arrive late."""
     from .delivery import Window
@@ -66,6 +72,7 @@ def _enable_batching(sender: Any, **_: object) -> None:
 worker_init.connect(_enable_worker_sync)
 worker_init.connect(_enable_batching)
 worker_init.connect(_enable_recovery)
+worker_init.connect(_enable_eta_commands)
 worker_process_init.connect(_enable_recovery_in_pool)
 
 

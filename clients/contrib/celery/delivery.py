@@ -208,6 +208,7 @@ class Subscription:
         rank: Any = None,
     ) -> None:
         self._messages = queue.messages(auto_extend=True)
+        self._messages._impl._subscribe()  # Other queues may fill the window from the start.
         self._window = window
         self._wakeup = wakeup
         self._settlements = settlements

@@ -176,4 +176,4 @@ class AutomaticSettlements:
 
 def _wants_extension(receipt: Receipt) -> bool:
     """A repeated extension must not cut short one that the program has requested since."""
-    return not receipt.settled and receipt.requested_until == LONG_AGO
+    return receipt.is_held and receipt.requested_until == LONG_AGO

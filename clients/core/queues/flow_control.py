@@ -28,6 +28,7 @@ from ..needs import Need
 from ..policy import NEVER, QUIET_S, next_keepalive
 from ..records import remember
 from .automatic import AutomaticSettlements
+from .busy import BusyReports
 from .prefetch import ROUND_TRIP_MAX_S
 from .receivers import Receivers
 from .records import Receipt, Stream, is_denied, leases_of
@@ -93,6 +94,7 @@ class FlowControl:
         self._receivers = receivers
         self._timeouts = timeouts
         self._automatic = automatic
+        self.busy = BusyReports(registry, streams)
         self._keepalives: dict[tuple[GroupId, float], _Keepalive] = {}
         self._last_number = 0
         self._watch = registry.core.watch
@@ -112,12 +114,16 @@ class FlowControl:
             self._update_credit(stream, now)
             stream.park_at = now + PARK_AFTER_S
             self._streams.mark_handled(stream)
+        if now >= self.busy.due_at:
+            self.busy.send_due(now)
 
     def _update_credit(self, stream: Stream, now: float) -> None:
         """Request a keepalive if the leader has too little or too much credit."""
         if stream.wanted:
             self._registry.declare(stream.receivers[0], now)
         wanted, allowance = stream.credit, stream.allowance
+        if not wanted:
+            self.busy.on_no_credit(stream, now)
         is_short = wanted - allowance > (stream.wanted + stream.prefetch) // SHORTFALL_DIVISOR
         if is_short or stream.deliveries is MISSING or (stream.state is WAKING and not stream.idle):
             self._registry.keepalive_soon(stream.queue)
@@ -125,6 +131,7 @@ class FlowControl:
             self._streams.on_event(stream, Event.IN_TRANSIT)
             self._registry.keepalive_soon(stream.queue)
         elif stream.state is CLOSED and stream.idle:
+            self.busy.on_closed(stream, now)
             self._streams.drop(stream)
 
     def groups(self) -> Iterator[GroupId]:

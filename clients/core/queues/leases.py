@@ -116,7 +116,7 @@ class LeaseExtender:
 
     def _extend(self, receipt: Receipt, now: float) -> None:
         visibility = _visibility(receipt.queue)
-        if not receipt.settled and receipt.requested_until < now + visibility:
+        if receipt.is_held and receipt.requested_until < now + visibility:
             self._automatic.add(receipt, EXTEND, round(visibility * 1e6))
 
     def _extend_by(self, receipt: Receipt, at: float) -> None:

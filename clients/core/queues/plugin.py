@@ -53,6 +53,7 @@ from .records import (
     SettleRequest,
     StartRequest,
     Stream,
+    Subscribe,
     Subscription,
     Unsubscribe,
     is_denied,
@@ -126,6 +127,8 @@ class QueueClientPlugin(ClientPlugin):
                 self._receive(request, now)
             elif type(request) is SettleBatch:
                 self._settlements.submit_batch(request)
+            elif type(request) is Subscribe:
+                self._subscribe(request, now)
             else:
                 self._join(request)
         except Busy:
@@ -202,7 +205,7 @@ class QueueClientPlugin(ClientPlugin):
         queue.joins.append(request)
         self._waits.wait(queue, DRAINED, 1, 0, lambda result: self._drained(queue, result))
 
-    def _stream_of(self, receiver: Receiver, queue: QueueState) -> Stream:
+    def _stream_of(self, receiver: Receiver | Subscribe, queue: QueueState) -> Stream:
         subscription = receiver.subscription
         if subscription is None:
             if queue.get_stream is None:
@@ -213,6 +216,12 @@ class QueueClientPlugin(ClientPlugin):
         if subscription.stream is None and not subscription.ended:
             subscription.stream = self._streams.open(queue, subscription)
         return subscription.stream or NO_STREAM
+
+    def _subscribe(self, request: Subscribe, now: float) -> None:
+        if not request.subscription.ended:
+            self._streams.mark_changed(self._stream_of(request, request.queue))
+            self._registry.declare(request, now)
+        self._registry.finish(request, None)
 
     def _unsubscribe(self, request: Unsubscribe) -> None:
         subscription = request.subscription
@@ -298,6 +307,7 @@ class QueueClientPlugin(ClientPlugin):
             self._waits.deadline(),
             self._puts.deadline(),
             None if self._flow.refresh_at == NEVER else self._flow.refresh_at,
+            None if self._flow.busy.due_at == NEVER else self._flow.busy.due_at,
         )
         return min((time for time in times if time is not None), default=None)
 

@@ -218,6 +218,11 @@ class Receipt(msgspec.Struct, eq=False):
     renewing: bool = False
     requested_until: float = LONG_AGO
 
+    @property
+    def is_held(self) -> bool:
+        """An overdue task's message is `settled` for the task, but extended during its cleanup."""
+        return self.auto_extend or not self.settled
+
 
 NO_RECEIPT = Receipt(UNKNOWN, 0, 0)
 
@@ -280,6 +285,12 @@ class Subscription(msgspec.Struct, eq=False):
     """The id of the core that `stream` belongs to."""
     starts_directly: bool = False
     """Its receivers are worker threads, which may take a message from the buffer themselves."""
+
+
+class Subscribe(QueueRequest, eq=False, kw_only=True):
+    """Opens a subscription's stream, so that it counts as a worker before its first receiver."""
+
+    subscription: Subscription
 
 
 class Unsubscribe(QueueRequest, eq=False, kw_only=True):
@@ -373,6 +384,7 @@ class Stream(msgspec.Struct, eq=False):
     - `missing_token`: sent by the leader but not received by `missing_since`.
     - `park_at`: from when it may ask to be parked, if nothing changes.
     - `refresh_at`: while it is asleep, when it needs its next keepalive.
+    - `report_at`: from when it may report again that it is busy.
     """
 
     queue: QueueState
@@ -398,6 +410,7 @@ class Stream(msgspec.Struct, eq=False):
     missing_since: float = 0.0
     park_at: float = NEVER
     refresh_at: float = NEVER
+    report_at: float = LONG_AGO
 
     def __repr__(self) -> str:
         return f"<Stream {self.number} of {self.queue!r}>"

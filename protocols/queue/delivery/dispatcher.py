@@ -16,7 +16,7 @@ from ...errors import Code
 from ...plugin import Failure, GroupId, Internal, Port, Result
 from ...replica import leader_command
 from ..backlog.reader import BodyReader
-from ..messages import ConsumerCredit, Lease, Leased, MessagesReady, Recall
+from ..messages import PARKED_TTL_S, ConsumerCredit, Lease, Leased, MessagesReady, Recall
 from ..state.queue import Queue
 from ..state.records import CONSUMERS_MAX, STEP, Record
 from ..state.table import QueueTable
@@ -68,6 +68,8 @@ class Dispatcher:
         )
         self.registry = ConsumerRegistry(port.is_connected)
         self.parked = ParkedConsumers(port.is_connected)
+        self._busy = ParkedConsumers(port.is_connected)
+        """Subscribers without credit. Only the statistics need them, so they have no timer."""
         self.starts = UnloggedStarts()
         self.ready = False
         """Entries of earlier terms are applied, so the table shows every lease."""
@@ -93,6 +95,18 @@ class Dispatcher:
 
     def consumers(self, name: str) -> int:
         return len(self.registry.queues.get(name, ())) + self.parked.count(name)
+
+    def busy_consumers(self, name: str) -> list[Key]:
+        self._busy.expire(self._port.now())
+        return self._busy.keys(name)
+
+    def set_busy(self, key: Key, is_busy: bool) -> bool:
+        """Return whether the consumer now counts."""
+        self._busy.expire(now := self._port.now())
+        self._busy.remove(key)
+        if is_busy and len(self._busy) < CONSUMERS_MAX:
+            self._busy.park(key, now + PARKED_TTL_S)
+        return key in self._busy
 
     def reserve_take(self, name: str, count: int) -> int:
         """Add a `Take` to `taking` and return its part. Return 0 if it would overtake a waiting

@@ -37,6 +37,8 @@ def check_store(store: MessageStore) -> None:
         if record.row.group:
             first = firsts.get(record.row.group, record.id)
             firsts[record.row.group] = min(first, record.id)
+    delayed = {name for name in firsts if firsts[name] in store.delayed and name not in in_flight}
+    assert store.behind_delay == sum(h.row.group in delayed for h in store.waiting.values())
     offered = [h for h in store.waiting.values() if not h.row.group]
     for name, first in firsts.items():
         if name not in in_flight and first in store.waiting:

@@ -684,6 +684,15 @@ class Queue:
             store.forget(record)
         return len(found)
 
+    def end_delays(self, moment: Moment, ids: Sequence[int]) -> int:
+        """Make these delayed messages ready, and return how many there were."""
+        delayed = self.store.delayed
+        found = [delayed[message] for message in dict.fromkeys(ids) if message in delayed]
+        for record in found:
+            self.store.take_delayed(record)
+            self._requeue(record, moment, ready_us=moment.real_time_us)
+        return len(found)
+
     def delete(self) -> Iterator[None]:
         """Drop everything and return the steps that free it."""
         return chain(free_all(self.store), self.dedup.free())
@@ -734,6 +743,7 @@ class Queue:
             expired=self.expired,
             duplicates=self.duplicates,
             held=store.blocked,
+            behind_delay=store.behind_delay,
             dead_retention_us=store.dead_retention_us,
             unreadable=store.aside.count,
             running=len(store.running),

@@ -28,6 +28,7 @@ _SUSPECT = "Under a suspect's expired lease"
 TRANSITIONS = (
     Transition([ABSENT], "put", [READY, DELAYED]),
     Transition([DELAYED], "deadline", [READY], "The delay ended"),
+    Transition([DELAYED], "end delay", [READY], "For a revoked Celery task"),
     Transition([READY], "lease", [LEASED, PREFETCHED], "LEASED for a `Take`, or an older client"),
     Transition([PREFETCHED, READY], "begin", [LEASED], _LATE),
     Transition([PREFETCHED], "recall", [READY], "The leader takes it back from the buffer"),

@@ -82,12 +82,13 @@ class Shared(Totals):
 
 class Group(msgspec.Struct, gc=False):
     """A group's waiting and delayed messages. `offered` is the one that may be leased, or 0.
-    `ready` and `ready_bytes` measure the waiting ones."""
+    `ready` and `ready_bytes` measure the waiting ones. `is_delayed`: they wait for a delay."""
 
     ids: SortedKeys[int]
     offered: int = 0
     ready: int = 0
     ready_bytes: int = 0
+    is_delayed: bool = False
 
 
 class MessageStore:
@@ -134,6 +135,8 @@ class MessageStore:
         self.groups: dict[str, Group] = {}
         self.pinned = self.pinned_bytes = 0
         """Ready messages behind a leased message of their group. They are never dropped."""
+        self.behind_delay = 0
+        """The other ready messages whose group starts with a delayed one."""
 
     @property
     def ready(self) -> int:
@@ -503,6 +506,8 @@ class MessageStore:
         group = self.groups[row.group]
         group.ready += count
         group.ready_bytes += total
+        if group.is_delayed:
+            self.behind_delay += count
         if row.group in self.in_flight:
             self.pinned += count
             self.pinned_bytes += total
@@ -519,6 +524,10 @@ class MessageStore:
         if group is None:
             return
         first = group.ids.first
+        is_delayed = first in self.delayed and name not in self.in_flight
+        if is_delayed != group.is_delayed:
+            group.is_delayed = is_delayed
+            self.behind_delay += group.ready if is_delayed else -group.ready
         wanted = first if name not in self.in_flight and first in self.waiting else 0
         if wanted == group.offered:
             return

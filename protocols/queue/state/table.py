@@ -33,6 +33,7 @@ from ..messages import (
     DeleteQueue,
     Delivered,
     Discard,
+    EndDelays,
     Expire,
     FailureRow,
     GetActivity,
@@ -52,6 +53,7 @@ from ..messages import (
     QueueStatsList,
     Recall,
     Redrive,
+    ReportBusy,
     Row,
     Seal,
     Settle,
@@ -105,6 +107,7 @@ class QueueTable(StateMachine):
             SettleOwn: self._settle,
             SettleNamed: self._settle,
             Discard: self._discard,
+            EndDelays: self._end_delays,
             Purge: self._purge,
             DeleteQueue: self._delete,
             Redrive: self._redrive,
@@ -127,7 +130,7 @@ class QueueTable(StateMachine):
     def query(self, moment: Moment, query: Any) -> Result:
         if type(query) is GetStats:
             return QueueStatsList(tuple(self.stats(query, moment.real_time_us)))
-        if isinstance(query, UpdateCredit | ListLostBodies | Started | GetActivity):
+        if isinstance(query, UpdateCredit | ListLostBodies | Started | GetActivity | ReportBusy):
             return _NOT_READ
         queue = self.queues.get(query.queue)
         if queue is None:
@@ -220,6 +223,13 @@ class QueueTable(StateMachine):
             return NO_QUEUE
         self.dirty[queue.name] = None
         return Counted(queue.discard(operation.ids))
+
+    def _end_delays(self, moment: Moment, operation: EndDelays) -> Result:
+        queue = self.queues.get(operation.queue)
+        if queue is None:
+            return NO_QUEUE
+        self.dirty[queue.name] = None
+        return Counted(queue.end_delays(moment, operation.ids))
 
     def _redrive(self, moment: Moment, operation: Redrive) -> Result:
         queue = self.queues.get(operation.queue)
@@ -444,6 +454,8 @@ def peek(queue: Queue, query: Peek, moment: Moment) -> list[Record]:
     live: Iterator[Record] = (record for record in _next(queue) if not record.is_overdue(moment))
     if query.retrying:
         live = _retrying(queue.store)
+    elif query.delayed:
+        live = _delayed(queue.store, query.delayed)
     shared = queue.store.shared
     scanned = islice(_dead(queue) if query.dead else live, PEEK_SCAN_MAX)
     readable = (record for record in scanned if not shared.is_unreadable(record.row))
@@ -502,6 +514,12 @@ def _full_reason(dead: Record, failure: FailureRow | None) -> str:
 def _retrying(store: MessageStore) -> Iterator[Record]:
     for message in reversed(store.causes.live):
         yield store.delayed.get(message) or store.leased.get(message) or store.waiting[message]
+
+
+def _delayed(store: MessageStore, position: int) -> Iterator[Record]:
+    # Nothing reorders `delayed`, and a plain dict's iterator skips 15 times faster.
+    latest_first = reversed(dict.values(store.delayed))
+    return islice(latest_first, max(0, len(store.delayed) - position), None)
 
 
 def _dead(queue: Queue) -> Iterator[Record]:

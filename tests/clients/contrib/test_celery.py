@@ -388,3 +388,19 @@ def test_results_expire(site):
     assert 900 < results.ttl(key) <= 1_000
     results.touch(key, 0.01)  # as if the time had passed
     until(lambda: site.app.AsyncResult("id").state == "PENDING", "the result expires")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_an_eta_task_is_listed_until_it_is_revoked(site, pool):
+    def scheduled():
+        reply = site.app.control.inspect(["a@test"], timeout=WAIT).scheduled()
+        return {task["request"]["id"] for task in reply["a@test"]}
+
+    site.start(f"worker -P {pool} -c 1 -n a@test")
+    until(lambda: site.app.control.ping(["a@test"]), "the worker takes commands")
+    kept, revoked = (site.task("record", "eta").apply_async(countdown=86_400) for _ in range(2))
+    assert scheduled() == {kept.id, revoked.id}
+    revoked.revoke()
+    until(lambda: site.queue.stats()["acked"] == 1, "the worker has discarded it")
+    assert (scheduled(), revoked.state, site.runs()) == ({kept.id}, "REVOKED", {})

@@ -31,12 +31,13 @@ from coterie.protocols.queue.messages import (
     Delivered,
     GetStats,
     QueueSettings,
+    ReportBusy,
     Settle,
     UpdateCredit,
 )
 
 from support.client_harness import ENDPOINTS
-from support.queue_harness import PLAIN, QueueClient, QueueCluster, bodies
+from support.queue_harness import PLAIN, QueueClient, QueueCluster, Upgraded, bodies
 
 SHORT = QueueSettings(visibility_us=2_000_000)
 
@@ -1405,3 +1406,23 @@ def test_a_program_that_extends_further_itself_is_not_cut_short(cluster: QueueCl
     assert verbs(cluster, EXTEND) == []
     user.pass_time(60.0)
     assert cluster.counts("jobs") == (0, 0, 1, 0) and verbs(cluster, EXTEND)
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_busy_subscription_reports_rarely_until_it_ends(cluster, is_deleted) -> None:
+    def reports(seconds):
+        user.pass_time(seconds)
+        sent = [op for _, _, request in cluster.requests for op in request.operations]
+        del cluster.requests[:]
+        return [not op.ended for op in sent if type(op) is ReportBusy]
+
+    user, subscription = QueueClient(cluster), Subscription("jobs", PLAIN)
+    user.core.nodes.supported = Upgraded()
+    user.submit(records.Subscribe(key="jobs", subscription=subscription))
+    assert reports(12) == [True] * 3
+    if is_deleted:
+        user.core.submit(Call("queue", DeleteQueue("jobs"), key="jobs"), user.now)
+        assert reports(12) == [True]
+    user.end(subscription)
+    assert reports(60) == [False]
+    assert user.queues.deadline() is None

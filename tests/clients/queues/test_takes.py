@@ -7,14 +7,8 @@ from coterie.clients.core.queues.receivers import EMPTY
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Failure
 from coterie.protocols.queue.messages import ACK, Delivery, Take, Taken
-from coterie.protocols.versions import CLUSTER
 
-from support.queue_harness import QueueClient, QueueCluster, bodies
-
-
-class Upgraded(dict):
-    def get(self, endpoint, default=None):
-        return 0, {CLUSTER: 6}
+from support.queue_harness import QueueClient, QueueCluster, Upgraded, bodies
 
 
 class TakingCluster(QueueCluster):

@@ -4,9 +4,11 @@ import asyncio
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 
+from coterie.clients.contrib.celery import delivery
 from coterie.protocols.queue.messages import Activity, GetActivity
 
 from support.clusters import new_cluster
@@ -57,6 +59,29 @@ def test_a_worker_counts_between_its_jobs(cluster, watcher):
             assert {queue.stats()["consumers"] for _ in range(200)} == {1}
         finally:
             done.set()
+
+
+def test_a_handler_that_acks_first_counts_while_it_works(client, watcher):
+    queue, done = watcher.queue("activity-early"), threading.Event()
+    queue.put_many([b"a"] * 2)
+    with client.queue(queue.name).consume(lambda message: (message.ack(), done.wait())):
+        try:
+            until(lambda: queue.stats()["oldest"] > 4, "the ack is no longer recent")
+            stats = queue.stats()
+            assert (stats["consumers"], stats["idle"], stats["leased"]) == (1, 0, 0)
+        finally:
+            done.set()
+
+
+def test_a_celery_worker_counts_on_a_queue_that_it_never_had_room_for(client):
+    queue, window = client.queue("activity-no-room"), delivery.Window()
+    queue.put(b"a")
+    window.limit = window.used = 1
+    with closing(
+        delivery.Subscription(queue, window, None, delivery.Settlements(None), None, False)
+    ):
+        until(lambda: queue.stats()["consumers"] == 1, "it reports")
+    until(lambda: not queue.stats()["consumers"], "it has left")
 
 
 def test_an_http_worker_counts_while_it_holds_a_message(cluster, watcher):

@@ -272,6 +272,49 @@ def test_a_cancelled_task_cleans_up_before_its_retry(q, run, monkeypatch):
     assert q.dead_causes() == {"TimeLimitExceeded": 1}
 
 
+@pytest.mark.slow
+def test_an_overdue_task_keeps_its_lease_and_group_during_cleanup(q, run, monkeypatch):
+    events = []
+
+    async def test(queue):
+        async def handle(message):
+            events.append(message.body)
+            if message.body == b"hangs":
+                with contextlib.suppress(asyncio.CancelledError):
+                    await asyncio.Event().wait()
+                while 0 < (await queue.stats())["longest"] < 2:
+                    pass
+                with pytest.raises(coterie.StaleLease):
+                    await message.ack()
+                events.append("cleaned up")
+
+        async with queue.consume(handle, concurrency=2, time_limit=0.1):
+            await queue.join()
+
+    monkeypatch.setattr(time_limit, "CLEANUP_S", DEADLINE_S)
+    q.purge()
+    q.configure(visibility=1, max_deliveries=1)
+    for body in (b"hangs", b"next"):
+        q.put(body, group="g")
+    run(test)
+    assert q.dead_causes() == {"TimeLimitExceeded": 1}
+    assert events == [b"hangs", "cleaned up", b"next"]
+
+
+@pytest.mark.parametrize("wait", [False, True])
+def test_an_ack_in_flight_wins_against_the_time_limit(q, run, wait):
+    async def test(queue):
+        async def handle(message):
+            await message.ack(wait=wait)
+            await asyncio.Event().wait()
+
+        async with queue.consume(handle, time_limit=1e-6):
+            await queue.join()
+
+    run(test)
+    assert [q.stats()[key] for key in ("acked", "failed")] == [1, 0]
+
+
 def test_a_signal_in_an_overdue_task_ends_the_program(run):
     async def handle(message):
         with contextlib.suppress(asyncio.CancelledError):

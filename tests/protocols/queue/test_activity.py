@@ -11,6 +11,7 @@ from coterie.protocols.queue.messages import (
     BEGIN,
     EXTEND,
     NACK,
+    PARKED_TTL_S,
     REJECTED,
     ROOM,
     Configure,
@@ -25,6 +26,7 @@ from coterie.protocols.queue.messages import (
     Put,
     QueueSettings,
     Redrive,
+    ReportBusy,
     Row,
     Settle,
     Settlement,
@@ -127,6 +129,22 @@ def test_a_new_leader_counts_a_busy_worker_that_it_has_not_heard_from():
     assert env.activity().workers == (WorkerRow("", "", 1, 0, 1),)
 
 
+@pytest.mark.parametrize("end", ["close", "silence", "kill"])
+def test_a_busy_subscriber_counts_without_credit_or_lease(end):
+    env = Leader()
+    env.request(ReportBusy("q", 1))
+    env.request(put(b"a"))
+    env.pass_time(PARKED_TTL_S - 1)
+    assert env.activity().workers == (WorkerRow("w7", "192.0.2.1", 1, 0, 0),)
+    if end == "close":
+        env.request(ReportBusy("q", 1, ended=True))
+    elif end == "silence":
+        env.pass_time(1)
+    else:
+        env.port.disconnected.add(7)
+    assert env.stats().consumers == 0
+
+
 def test_a_job_is_timed_from_its_begin_whatever_happens_to_its_lease():
     env = Leader()
     env.request(put(b"a"))
@@ -157,6 +175,7 @@ def test_blocked_groups_are_listed_with_their_heads():
         GroupRow("d", 1, later.ids[0], "delayed", 0, 0, ""),
     )
     assert env.stats().oldest_us == 3 * SECOND
+    assert env.stats().behind_delay == 3
 
 
 def test_a_redrive_does_not_hide_the_age_of_the_backlog():

@@ -1,6 +1,7 @@
-"""An operator who reads failures, discards dead letters, and mislays a body file on all nodes.
+"""An operator who reads failures, ends delays, discards dead letters, and mislays a body file.
 
-The file is always put back after a while. Sometimes it has been given up by then.
+The file is missing on all nodes, and is always put back after a while.
+Sometimes it has been given up by then.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from .....protocols.queue.messages import (
     Configure,
     CountCauses,
     Discard,
+    EndDelays,
     GiveUpBodies,
     ListLostBodies,
     LostBodies,
@@ -49,6 +51,7 @@ class QueueOperator:
             action = self._random.choice((self._discard_dead_letters, self._mislay_file))
             name = self._random.choice(self._checker.names)
             self._read_failures(name)
+            self._end_delays(name)
             action(name)
             self.schedule()
 
@@ -61,6 +64,15 @@ class QueueOperator:
 
         queries = (Peek(name, 10, retrying=True), Peek(name, 10, dead=True), CountCauses(name))
         self._client.submit("queue", self._random.choice(queries), check, key=name)
+
+    def _end_delays(self, name: str) -> None:
+        def end(call: Call) -> None:
+            if type(call.result) is Peeked and not self._client.finishing:
+                operation = EndDelays(name, tuple(row.id for row in call.result.messages))
+                self._client.submit("queue", operation, lambda call: None, key=name)
+
+        if any(queue.store.delayed for queue in self._checker.current(name)):
+            self._client.submit("queue", Peek(name, 2, delayed=3), end, key=name)
 
     def _discard_dead_letters(self, name: str) -> None:
         # With few deliveries, a message can die unseen, and the checker would miss it.

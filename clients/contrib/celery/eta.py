@@ -1,0 +1,178 @@
+# mypy: allow-untyped-calls, disable-error-code="import-untyped"
+"""Lets a worker list and revoke ETA tasks, which wait in the queue and not in its memory.
+
+The queue does not know task ids, so the worker reads the delayed messages. It ends the delay of a
+revoked task. Celery then receives that task and discards it, which also tells its chord.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import sys
+import threading
+from collections.abc import Container, Iterator
+from typing import Any
+
+from celery import bootsteps
+from celery.worker import state
+from celery.worker.control import Panel
+from celery.worker.request import Request
+from kombu.utils import json
+
+from ....bus.signals import reraise_if_from_signal
+from ....protocols.queue.messages import PeekedRow
+from ...errors import CoterieError
+from ...queues.queue import Queue
+
+logger = logging.getLogger("coterie.celery")
+
+BROADCAST_S = 1.0
+"""Time for a revocation to reach the other workers. One that lacks it would hold the task."""
+RETRY_S = 10.0
+REPEAT_S = 1_800.0
+"""A revoked task can be sent again, as by its `retry()`. Celery forgets it after three hours."""
+READS_PER_S = 2_000
+"""Messages that all workers of a queue read together."""
+
+LISTED_BYTES_MAX = 512 * 1024
+"""A reply is one message."""
+TIMER_PRIORITY = 6
+"""What Celery shows for every ETA task."""
+
+
+def delayed_pages(queue: Queue) -> Iterator[tuple[tuple[PeekedRow, ...], int]]:
+    """Yield the delayed messages, the latest first, and the queue's number of workers.
+
+    A message may appear twice. There are none below cluster version 6.
+    """
+    left = sys.maxsize
+    while left and (stats := queue._get_stats()) and stats.delayed and stats.idle is not None:
+        left = min(left, stats.delayed)
+        if not (page := queue._peek_delayed(left)):
+            return
+        left -= len(page)
+        yield page, stats.consumers
+
+
+def _is_revoked(row: PeekedRow, revoked: Container[str]) -> bool:
+    with contextlib.suppress(ValueError, LookupError, TypeError):  # not a task
+        return json.loads(row.body)["headers"]["id"] in revoked
+    return False
+
+
+def _queues_of(consumer: Any) -> list[Queue]:
+    """The queues of a `kombu.Consumer`, if it is connected to coterie."""
+    transport = consumer and consumer.channel.connection
+    if getattr(transport, "driver_type", None) != "coterie":
+        return []
+    return [transport.cluster.queue(queue.name) for queue in consumer.queues]
+
+
+class Sweeper:
+    """Searches a `kombu.Consumer`'s queues for revoked tasks, at its start and when `requested`."""
+
+    def __init__(self, consumer: Any, revoked: Container[str]) -> None:
+        self._consumer = consumer
+        self._revoked = revoked
+        self.requested = threading.Event()
+        self._stopped = threading.Event()
+
+    def start(self) -> None:
+        threading.Thread(target=self.run, name="coterie-revocations", daemon=True).start()
+
+    def stop(self) -> None:
+        self._stopped.set()
+        self.requested.set()
+
+    def run(self) -> None:
+        while not self._stopped.is_set():
+            pause_s = REPEAT_S
+            for queue in _queues_of(self._consumer) if self._revoked else ():
+                try:
+                    self._sweep(queue)
+                except CoterieError as error:
+                    logger.warning("Will search %s for revoked tasks again: %s", queue.name, error)
+                    pause_s = RETRY_S
+            self._stopped.wait(BROADCAST_S)  # Revocations come in bursts.
+            self.requested.wait(pause_s)
+            self.requested.clear()
+
+    def _sweep(self, queue: Queue) -> None:
+        for page, workers in delayed_pages(queue):
+            ids = [row.id for row in page if _is_revoked(row, self._revoked)]
+            if ids and not self._stopped.wait(BROADCAST_S):
+                queue._end_delays(ids)
+            if self._stopped.wait(len(page) * max(1, workers) / READS_PER_S):
+                return
+
+
+class Revocations(bootsteps.StartStopStep):  # type: ignore[misc]
+    """Runs a `Sweeper` while the worker is connected."""
+
+    requires = ("celery.worker.consumer.tasks:Tasks",)
+
+    def start(self, parent: Any) -> None:
+        if parent.connection.transport.driver_type == "coterie":
+            self.obj = parent.coterie_sweeper = Sweeper(parent.task_consumer, state.revoked)
+            self.obj.start()
+
+    def shutdown(self, parent: Any) -> None:
+        self.stop(parent)
+
+
+def _then_sweep(revoke: Any, panel: Any, *args: Any, **options: Any) -> Any:
+    reply = revoke(panel, *args, **options)
+    if sweeper := getattr(panel.consumer, "coterie_sweeper", None):
+        sweeper.requested.set()
+    return reply
+
+
+def _with_delayed(scheduled: Any, panel: Any, **options: Any) -> Any:
+    tasks = scheduled(panel, **options)
+    room = LISTED_BYTES_MAX
+    for queue in _queues_of(panel.consumer.task_consumer):
+        seen: set[int] = set()
+        for row in (row for page, _ in delayed_pages(queue) for row in page):
+            if row.id in seen:
+                continue
+            seen.add(row.id)
+            task = _describe(panel, row)
+            room -= len(json.dumps(task, default=repr) if task else row.body)
+            if room < 0:
+                logger.warning(
+                    "'inspect scheduled' lists only %d tasks. 'coterie queue stats' counts all",
+                    len(tasks),
+                )
+                return tasks
+            if task:
+                tasks.append(task)
+    return tasks
+
+
+def _describe(panel: Any, row: PeekedRow) -> dict[str, Any] | None:
+    """Return None for a message that this worker would not accept."""
+    consumer = panel.consumer.task_consumer
+    try:
+        channel = consumer.channel
+        message = channel.Message(json.loads(row.body), channel=channel, accept=consumer.accept)
+        request = Request(message, app=panel.app, hostname=panel.hostname)
+        eta = request.eta.isoformat()
+    except Exception as error:
+        reraise_if_from_signal(error)
+        return None
+    return {"eta": eta, "priority": TIMER_PRIORITY, "request": request.info()}
+
+
+@functools.cache
+def _wrap_commands() -> None:
+    for name in ("revoke", "terminate"):
+        Panel.data[name] = functools.partial(_then_sweep, Panel.data[name])
+    for name in ("scheduled", "dump_schedule"):
+        Panel.data[name] = functools.partial(_with_delayed, Panel.data[name])
+
+
+def install(app: Any) -> None:
+    app.steps["consumer"].add(Revocations)
+    _wrap_commands()
