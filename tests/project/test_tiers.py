@@ -43,6 +43,7 @@ def test_the_tiers_run_every_test_once(root, everything):
     assert collect(root) + collect(root, "--part=gate") + collect(root, *parts) == everything
 
 
+@pytest.mark.slow
 def test_a_renamed_test_does_not_leave_its_tier(everything):
     for prefix in (*tiers.LONG_DETERMINISTIC, *tiers.QUICK_ON_SOCKETS, *tiers.SLOW["gate"]):
         assert any(test.startswith(prefix) for test in everything), prefix
