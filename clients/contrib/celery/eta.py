@@ -19,6 +19,8 @@ from celery import bootsteps
 from celery.worker import state
 from celery.worker.control import Panel
 from celery.worker.request import Request
+from kombu import serialization
+from kombu.exceptions import EncodeError
 from kombu.utils import json
 
 from ....bus.signals import reraise_if_from_signal
@@ -33,11 +35,13 @@ BROADCAST_S = 1.0
 RETRY_S = 10.0
 REPEAT_S = 1_800.0
 """A revoked task can be sent again, as by its `retry()`. Celery forgets it after three hours."""
-READS_PER_S = 2_000
-"""Messages that all workers of a queue read together."""
+READ_BYTES_PER_S = 2_000_000
+"""What all workers of a queue read together. A small task has about 1,000 bytes."""
 
 LISTED_BYTES_MAX = 512 * 1024
 """A reply is one message."""
+READ_PER_LISTED = 4
+"""Bounds what a list reads, which blocks the worker. A body also holds its task's callbacks."""
 TIMER_PRIORITY = 6
 """What Celery shows for every ETA task."""
 
@@ -104,7 +108,8 @@ class Sweeper:
             ids = [row.id for row in page if _is_revoked(row, self._revoked)]
             if ids and not self._stopped.wait(BROADCAST_S):
                 queue._end_delays(ids)
-            if self._stopped.wait(len(page) * max(1, workers) / READS_PER_S):
+            size = sum(len(row.body) for row in page)
+            if self._stopped.wait(size * max(1, workers) / READ_BYTES_PER_S):
                 return
 
 
@@ -131,15 +136,17 @@ def _then_sweep(revoke: Any, panel: Any, *args: Any, **options: Any) -> Any:
 
 def _with_delayed(scheduled: Any, panel: Any, **options: Any) -> Any:
     tasks = scheduled(panel, **options)
-    room = LISTED_BYTES_MAX
-    for queue in _queues_of(panel.consumer.task_consumer):
+    if not (queues := _queues_of(panel.consumer.task_consumer)):
+        return tasks
+    room = LISTED_BYTES_MAX - _reply_size(panel, tasks)
+    for queue in queues:
         seen: set[int] = set()
         for row in (row for page, _ in delayed_pages(queue) for row in page):
             if row.id in seen:
                 continue
             seen.add(row.id)
-            task = _describe(panel, row)
-            room -= len(json.dumps(task, default=repr) if task else row.body)
+            task, size = _describe(panel, row)
+            room -= max(size, len(row.body) // READ_PER_LISTED)
             if room < 0:
                 logger.warning(
                     "'inspect scheduled' lists only %d tasks. 'coterie queue stats' counts all",
@@ -151,8 +158,13 @@ def _with_delayed(scheduled: Any, panel: Any, **options: Any) -> Any:
     return tasks
 
 
-def _describe(panel: Any, row: PeekedRow) -> dict[str, Any] | None:
-    """Return None for a message that this worker would not accept."""
+def _reply_size(panel: Any, value: Any) -> int:
+    """Raises `EncodeError`. After a reply fails, Celery drops the commands that are waiting."""
+    return len(serialization.dumps(value, panel.app.control.mailbox.serializer)[2])
+
+
+def _describe(panel: Any, row: PeekedRow) -> tuple[dict[str, Any] | None, int]:
+    """Return the list's entry and its size. A message that this worker would refuse has none."""
     consumer = panel.consumer.task_consumer
     try:
         channel = consumer.channel
@@ -161,8 +173,12 @@ def _describe(panel: Any, row: PeekedRow) -> dict[str, Any] | None:
         eta = request.eta.isoformat()
     except Exception as error:
         reraise_if_from_signal(error)
-        return None
-    return {"eta": eta, "priority": TIMER_PRIORITY, "request": request.info()}
+        return None, 0
+    for as_text in (False, True):  # A task may have another serializer than the reply.
+        task = {"eta": eta, "priority": TIMER_PRIORITY, "request": request.info(safe=as_text)}
+        with contextlib.suppress(EncodeError):
+            return task, _reply_size(panel, task)
+    return None, 0
 
 
 @functools.cache

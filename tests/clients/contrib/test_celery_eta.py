@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 from celery import Celery
+from kombu.utils import json
 
 import coterie
 from coterie.clients.contrib.celery import eta
@@ -70,3 +71,51 @@ def test_a_search_is_repeated_after_a_fault_and_on_request(panel, monkeypatch, r
     sweeper.requested.set()
     until(lambda: panel.queue.stats()["ready"] == 3, "the next one is ready")
     assert listed(panel) == [ids[2], ids[1]]
+
+
+def test_a_list_is_measured_as_its_reply_is_encoded(panel):
+    own = {"request": {"args": "x" * 300_000}}
+    for _ in range(4):
+        send(panel, [uuid.uuid4()] * 1_000)
+    reply = eta._with_delayed(lambda _: [own], panel)
+    assert len(reply) == 3 and len(json.dumps(reply)) < eta.LISTED_BYTES_MAX
+
+
+def test_arguments_that_a_reply_cannot_hold_are_listed_as_text(panel):
+    panel.consumer.task_consumer.accept.add("application/x-python-serialize")
+    send(panel, {1}, serializer="pickle")
+    [task] = json.loads(json.dumps(eta._with_delayed(lambda _: [], panel)))
+    assert task["request"]["args"] == "({1},)"
+
+
+def test_a_list_reads_few_tasks_with_large_callbacks(panel):
+    for _ in range(4):
+        send(panel, link=panel.app.signature("remind", ["x" * 500_000]))
+    assert len(listed(panel)) == 3
+
+
+def test_a_task_is_listed_once_if_an_earlier_one_becomes_due(panel, monkeypatch):
+    def peek_then_end(queue, position):
+        page = peek(queue, position)
+        queue._end_delays([first])
+        return page
+
+    first, peek = int(panel.queue.put(b"", delay=999)), queues.Queue._peek_delayed
+    monkeypatch.setattr(queues.Queue, "_peek_delayed", peek_then_end)
+    ids = [send(panel) for _ in range(3)]
+    assert listed(panel) == ids[::-1]
+
+
+def test_nothing_is_read_from_an_old_cluster_or_another_broker(panel):
+    old = SimpleNamespace(_get_stats=lambda: SimpleNamespace(delayed=1, idle=None))
+    assert not list(eta.delayed_pages(old))
+    with panel.app.connection("memory://") as other:
+        panel.consumer.task_consumer = panel.app.amqp.TaskConsumer(other)
+        assert listed(panel) == []
+
+
+def test_a_search_waits_for_the_broadcast_and_in_proportion_to_its_bytes(panel):
+    sweeper, pauses = eta.Sweeper(None, {send(panel, "x" * 600_000)}), []
+    sweeper._stopped = SimpleNamespace(wait=pauses.append)
+    sweeper._sweep(panel.queue)
+    assert pauses == [eta.BROADCAST_S, pytest.approx(0.4, abs=0.01)]
