@@ -1426,3 +1426,16 @@ def test_a_busy_subscription_reports_rarely_until_it_ends(cluster, is_deleted) -
     user.end(subscription)
     assert reports(60) == [False]
     assert user.queues.deadline() is None
+
+
+def test_a_busy_report_needs_a_stream_without_credit_or_an_open_report(cluster) -> None:
+    user = QueueClient(cluster)
+    user.core.nodes.supported = Upgraded()
+    user.take(Subscription("waiting", PLAIN))
+    user.submit(records.Subscribe(key="jobs", subscription=Subscription("jobs", PLAIN)))
+    user.now += 1
+    user.queues.flush(user.now)
+    user.queues.flush(user.now)
+    user.exchange()
+    sent = [op for _, _, request in cluster.requests for op in request.operations]
+    assert [op.queue for op in sent if type(op) is ReportBusy] == ["jobs"]

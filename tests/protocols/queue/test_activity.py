@@ -337,3 +337,11 @@ def test_messages_that_are_set_aside_keep_their_age():
     partition.pass_time(5)
     (stats,) = partition.query(GetStats()).queues
     assert (stats.unreadable, stats.oldest_us) == (2, 5 * SECOND)
+
+
+def test_busy_subscribers_are_bounded(monkeypatch):
+    monkeypatch.setattr("coterie.protocols.queue.delivery.dispatcher.CONSUMERS_MAX", 2)
+    env = Leader()
+    for number in (1, 2, 3):
+        env.request(ReportBusy("q", number))
+    assert env.stats().consumers == 2
