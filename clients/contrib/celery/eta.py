@@ -26,7 +26,7 @@ from kombu.utils import json
 from ....bus.signals import reraise_if_from_signal
 from ....protocols.queue.messages import PeekedRow
 from ...errors import CoterieError
-from ...queues.queue import Queue
+from ...queues.queue import PEEK_MAX, Queue
 
 logger = logging.getLogger("coterie.celery")
 
@@ -52,16 +52,15 @@ def delayed_pages(queue: Queue) -> Iterator[tuple[tuple[PeekedRow, ...], int]]:
     A message may appear twice. There are none below cluster version 6.
     """
     left = sys.maxsize
-    while left and (stats := queue._get_stats()) and stats.delayed and stats.idle is not None:
+    while left > 0 and (stats := queue._get_stats()) and stats.delayed and stats.idle is not None:
         left = min(left, stats.delayed)
-        if not (page := queue._peek_delayed(left)):
-            return
-        left -= len(page)
+        page = queue._peek_delayed(left)
+        left -= len(page) or PEEK_MAX  # A page leaves out bodies that no node can read.
         yield page, stats.consumers
 
 
 def _is_revoked(row: PeekedRow, revoked: Container[str]) -> bool:
-    with contextlib.suppress(ValueError, LookupError, TypeError):  # not a task
+    with contextlib.suppress(Exception):  # Not a task. kombu's decoders can raise anything.
         return json.loads(row.body)["headers"]["id"] in revoked
     return False
 
@@ -117,6 +116,16 @@ class Revocations(bootsteps.StartStopStep):  # type: ignore[misc]
     """Runs a `Sweeper` while the worker is connected."""
 
     requires = ("celery.worker.consumer.tasks:Tasks",)
+    obj: Sweeper | None
+
+    def create(self, parent: Any) -> None:
+        # The `add_consumer` command returns before it calls this method.
+        parent.add_task_queue = functools.partial(self._add_then_sweep, parent.add_task_queue)
+
+    def _add_then_sweep(self, add: Any, *args: Any, **options: Any) -> None:
+        add(*args, **options)
+        if self.obj:
+            self.obj.requested.set()
 
     def start(self, parent: Any) -> None:
         if parent.connection.transport.driver_type == "coterie":
@@ -142,10 +151,8 @@ def _with_delayed(scheduled: Any, panel: Any, **options: Any) -> Any:
     for queue in queues:
         seen: set[int] = set()
         for row in (row for page, _ in delayed_pages(queue) for row in page):
-            if row.id in seen:
-                continue
+            task, size = (None, 0) if row.id in seen else _describe(panel, row, room)
             seen.add(row.id)
-            task, size = _describe(panel, row)
             room -= max(size, len(row.body) // READ_PER_LISTED)
             if room < 0:
                 logger.warning(
@@ -163,7 +170,7 @@ def _reply_size(panel: Any, value: Any) -> int:
     return len(serialization.dumps(value, panel.app.control.mailbox.serializer)[2])
 
 
-def _describe(panel: Any, row: PeekedRow) -> tuple[dict[str, Any] | None, int]:
+def _describe(panel: Any, row: PeekedRow, room: int) -> tuple[dict[str, Any] | None, int]:
     """Return the list's entry and its size. A message that this worker would refuse has none."""
     consumer = panel.consumer.task_consumer
     try:
@@ -174,10 +181,11 @@ def _describe(panel: Any, row: PeekedRow) -> tuple[dict[str, Any] | None, int]:
     except Exception as error:
         reraise_if_from_signal(error)
         return None, 0
-    for as_text in (False, True):  # A task may have another serializer than the reply.
+    for as_text in (False, True):  # Arguments may not suit the reply's size or serializer.
         task = {"eta": eta, "priority": TIMER_PRIORITY, "request": request.info(safe=as_text)}
         with contextlib.suppress(EncodeError):
-            return task, _reply_size(panel, task)
+            if (size := _reply_size(panel, task)) <= room or as_text:
+                return task, size
     return None, 0
 
 

@@ -46,9 +46,9 @@ def test_only_tasks_that_the_worker_accepts_are_listed(panel):
 
 
 def test_a_long_list_is_cut_with_a_warning(panel, caplog):
-    ids = [send(panel, "x" * 200_000) for _ in range(3)]
-    assert listed(panel) == [ids[2], ids[1]]
-    assert "lists only 2 tasks" in caplog.text
+    ids = [send(panel, "x" * 200_000) for _ in range(4)]
+    assert listed(panel) == [ids[3], ids[2], ids[1]]
+    assert "lists only 3 tasks" in caplog.text
 
 
 def test_a_search_is_repeated_after_a_fault_and_on_request(panel, monkeypatch, request):
@@ -78,7 +78,8 @@ def test_a_list_is_measured_as_its_reply_is_encoded(panel):
     for _ in range(4):
         send(panel, [uuid.uuid4()] * 1_000)
     reply = eta._with_delayed(lambda _: [own], panel)
-    assert len(reply) == 3 and len(json.dumps(reply)) < eta.LISTED_BYTES_MAX
+    assert [type(task["request"]["args"]) for task in reply[1:]] == [list, list, str, str]
+    assert len(json.dumps(reply)) < eta.LISTED_BYTES_MAX
 
 
 def test_arguments_that_a_reply_cannot_hold_are_listed_as_text(panel):
@@ -119,3 +120,44 @@ def test_a_search_waits_for_the_broadcast_and_in_proportion_to_its_bytes(panel):
     sweeper._stopped = SimpleNamespace(wait=pauses.append)
     sweeper._sweep(panel.queue)
     assert pauses == [eta.BROADCAST_S, pytest.approx(0.4, abs=0.01)]
+
+
+def test_an_oversized_task_hides_no_others(panel):
+    ids = [send(panel), send(panel, "x" * 600_000)]
+    assert listed(panel) == ids[::-1]
+
+
+@pytest.mark.parametrize(
+    "body", [b"[" * 100_000, b'{"__type__": "decimal", "__value__": "x"}'], ids=["deep", "typed"]
+)
+def test_a_search_survives_any_error_of_a_decoder(body):
+    assert not eta._is_revoked(SimpleNamespace(body=body), {"id"})
+
+
+def test_a_search_continues_past_unreadable_bodies():
+    queue = SimpleNamespace(
+        _get_stats=lambda: SimpleNamespace(delayed=eta.PEEK_MAX + 2, idle=0, consumers=1),
+        _peek_delayed=lambda position: ("readable",) if position == 2 else (),
+    )
+    assert [page for page, _ in eta.delayed_pages(queue)] == [(), ("readable",), ()]
+
+
+def test_repeated_pages_count_towards_what_a_list_reads(panel, monkeypatch):
+    sent = send(panel, "x" * 100_000)
+    pages = iter(list(eta.delayed_pages(panel.queue)) * 100)
+    monkeypatch.setattr(eta, "delayed_pages", lambda _: pages)
+    assert listed(panel) == [sent]
+    assert len(list(pages)) > 80
+
+
+def test_a_search_is_requested_once_a_queue_has_been_added():
+    sweeper, early = eta.Sweeper(None, ()), []
+    worker = SimpleNamespace(
+        steps=[], add_task_queue=lambda _: early.append(sweeper.requested.is_set())
+    )
+    step = eta.Revocations(worker)
+    step.include(worker)
+    worker.add_task_queue("on another broker")
+    step.obj = sweeper
+    worker.add_task_queue("more")
+    assert early == [False, False] and sweeper.requested.is_set()
