@@ -174,6 +174,7 @@ def assert_whole(cluster):
     with cluster.client() as client:
         assert_serves(client)
         kept = client.queue("kept")
+        kept.configure(visibility=3_600)  # No message may return while the others are read.
         assert [kept.get(timeout=5).body for _ in KEPT] == KEPT
 
 
