@@ -27,14 +27,14 @@ def a_stale_ack_is_refused(patch: Patch) -> None:
     """Whoever had a message once may acknowledge it."""
     settle = Queue.settle
 
-    def lenient(self: Any, moment: Moment, rows: Any) -> tuple[int, ...]:
+    def lenient(self: Any, moment: Moment, rows: Any, worker: str = "") -> tuple[int, ...]:
         for row in rows:
             held = self.store.leased.get(row.id)
             if held is not None and row.verb == 0 and held.token != row.token:
                 self.store.take_leased(held)
-                self._ack([held])
+                self._drop_acked([held])
                 return (DONE,) * len(rows)
-        return settle(self, moment, rows)
+        return settle(self, moment, rows, worker)
 
     patch.setattr(Queue, "settle", lenient)
 
