@@ -42,6 +42,6 @@ def results(root, tmp_path_factory):
 def test_a_scripted_case_fails_without_the_safeguard(name, results):
     failures = results.findall(f".//property[@value='{name}']/../../*[@message]")
     messages = [failure.get("message") for failure in failures]
-    assert any(ASSERTED.match(message) for message in messages), (
+    assert messages and all(ASSERTED.match(message) for message in messages), (
         f"pytest --without {name} tests/{SAFEGUARDS[name].test} gave {messages or 'no failure'}"
     )
