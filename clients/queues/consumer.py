@@ -28,6 +28,7 @@ from ..callbacks import check_callback
 from ..core.queues.records import Receiver, Subscribe, Subscription, Unsubscribe
 from ..errors import CLOSED, CoterieError, Empty
 from ..runtime import uwsgi
+from ..runtime.clock import now
 from ..runtime.interrupts import guarded
 from ..runtime.sync_api import blocking
 from ..runtime.threads import report_in_thread, running_loop
@@ -35,6 +36,7 @@ from .acks import UnconfirmedAcks
 from .inbox import Inbox
 from .message import AsyncMessage, Message
 from .requests import make_receiver
+from .sharing import release
 from .time_limit import HandlerThread, TimeLimit
 
 CONCURRENCY_MAX = 10_000
@@ -286,6 +288,11 @@ class AsyncConsumer:
 
         Settle the message here, because the handler may have woken a task that closes the client.
         """
+        # The process may have been frozen since the worker task received it.
+        if now() >= message._lease.certain_until:
+            release(self._messages._driver, message._lease)
+            message._mark_settled()
+            return None
         inbox = self._messages._inbox
         caller = inbox.begin_handler(message)
         failure = None

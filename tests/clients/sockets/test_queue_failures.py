@@ -16,6 +16,7 @@ import pytest
 
 import coterie
 from coterie.clients.queues import time_limit
+from coterie.clients.queues.consumer import AsyncConsumer
 from coterie.clients.queues.message import AsyncMessage
 
 from support.clusters import new_cluster
@@ -383,3 +384,23 @@ def test_a_failure_survives_a_backup(tmp_path):
         (letter,) = client.queue("q").dead_letters()
     at = pytest.approx(failed_at, abs=1)
     assert letter.failure == ("rejected", "no address", "mailer", at, "dead")
+
+
+def test_a_freeze_before_a_jobs_task_runs_releases_its_message(q, run, monkeypatch):
+    stale, handled = [], []
+    handle = AsyncConsumer._handle
+
+    def freeze_once(consumer, message):
+        if not stale:
+            stale.append(message)
+            message._lease.certain_until = 0.0
+        return handle(consumer, message)
+
+    async def test(queue):
+        async with queue.consume(handled.append):
+            await queue.join()
+
+    monkeypatch.setattr(AsyncConsumer, "_handle", freeze_once)
+    run(test)
+    [message] = handled
+    assert message is not stale[0] and message.deliveries == 1
