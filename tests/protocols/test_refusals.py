@@ -159,7 +159,9 @@ class World(ControlGroup):
             self.one(name, queue.Lease("a", 0, 1, 1, pick([False, True])))
         self.time_us += pick([0, SECOND // 10])
         if name == "queue":
-            self.one(name, queue.Expire(self.replica.machines[name].passed(self.time_us, 256)))
+            # The index reports a deadline late, and a `Take` would drop the overdue message itself.
+            soon_us = self.time_us + SECOND
+            self.one(name, queue.Expire(self.replica.machines[name].passed(soon_us, 256)))
         self.tick()
         self.replica.take_notifications()
 

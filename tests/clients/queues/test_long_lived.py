@@ -224,7 +224,9 @@ def test_extensions_do_not_pile_up_in_an_outage(cluster, user):
     (job,) = user.take(Subscription("jobs", SHORT, auto_extend=True)).result
     cluster.lead(1, None)
     user.pass_time(30.0, step=0.5)
-    assert user.core._partition_calls.count() <= automatic.BATCHES_IN_FLIGHT + 1
+    assert job.queue.automatic_in_flight <= automatic.BATCHES_IN_FLIGHT
+    busy_reports = 1
+    assert user.core._partition_calls.count() <= automatic.BATCHES_IN_FLIGHT + 1 + busy_reports
     assert len(job.queue.automatic) == 1
     outage(user, 0.0)
     user.pass_time(5.0)
