@@ -68,7 +68,6 @@ def rollback_disk(faults: Faults, node: SimulatedNode) -> None:
     membership, source = faults.membership, faults.random
     if not node.up or not membership.fully_replicated() or not has_stored_its_members(node):
         return
-    copy, members = node.storage.copy(), list(membership.wanted)
     others = [each for each in faults.cluster.nodes.values() if each is not node]
     holders: list[SimulatedNode] = []
     after_s = source.random() * 2.0
@@ -80,6 +79,9 @@ def rollback_disk(faults: Faults, node: SimulatedNode) -> None:
         for each in behind:
             for sender in (node, *holders):
                 faults.network.cut(sender.name, each.name, faults.scheduler.now + after_s)
+    elif node.leads():  # Only a leader that stays can notice a rollback.
+        node = next((each for each in others if each.up and has_stored_its_members(each)), node)
+    copy, members = node.storage.copy(), list(membership.wanted)
 
     def restore() -> None:
         same_disk = copy[0].incarnation == node.storage.disk.incarnation
