@@ -70,9 +70,8 @@ def rollback_disk(faults: Faults, node: SimulatedNode) -> None:
         return
     others = [each for each in faults.cluster.nodes.values() if each is not node]
     holders: list[SimulatedNode] = []
-    after_s = source.random() * 2.0
+    after_s = source.uniform(0.05, 0.4)  # Any later, and another fault mostly prevents it.
     if source.random() < 0.75:
-        after_s = source.uniform(0.05, 0.4)
         source.shuffle(others)
         others.sort(key=lambda each: each.leads())  # cutting off the leader would stop the writes
         behind, holders = others[: len(others) // 2], others[len(others) // 2 :]
