@@ -16,6 +16,9 @@ from .messages import BreakDeadlock
 PERIOD_S = 5.0
 """Interval between the starts of two sweeps."""
 
+AFTER_DEADLOCK_S = 0.5
+"""The pause after a sweep that found cycles. Breaking one can leave another among its owners."""
+
 SLICE = 2_000
 """Visits per turn: a few milliseconds."""
 
@@ -62,10 +65,12 @@ class Sweep:
             return []
         self.count += 1
         self.reset()
+        if self._found:
+            self.repeat(now + AFTER_DEADLOCK_S)
         return self._found
 
     def repeat(self, at: float) -> None:
-        """Sweep again by `at`, because proposing the findings failed."""
+        """Sweep again by `at`."""
         self._next_s = min(self._next_s, at)
 
     def reset(self) -> None:

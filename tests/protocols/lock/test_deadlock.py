@@ -943,3 +943,22 @@ def test_ten_random_owners_always_come_to_an_end(env: Harness) -> None:
         assert (
             not env.table.index.holders and not env.table.index.waits and not env.table.index.owners
         )
+
+
+def test_a_sweep_that_finds_a_deadlock_is_repeated_soon() -> None:
+    def sweep():
+        env.plugin.on_deadline()
+        env.port.commit()
+        return env.plugin.deadline() - env.port.clock
+
+    env = Harness("sweep")
+    one, two, three = env.begin(), env.begin(), env.begin()
+    for owner, name in ((one, "a"), (two, "b"), (three, "c"), (one, "b"), (two, "a"), (three, "a")):
+        env.lock(owner, name)
+    assert sweep() == pytest.approx(0.5) and env.victims() == [two]
+    env.lock(one, "c")
+    env.lock(env.begin(), "a")
+    env.port.clock += 0.5
+    assert sweep() == pytest.approx(0.5) and env.victims() == [two, three]
+    env.port.clock += 0.5
+    assert sweep() == pytest.approx(5)
