@@ -28,7 +28,6 @@ from ...protocols.queue.messages import (
     GetStats,
     Peek,
     Peeked,
-    PeekedRow,
     Purge,
     QueueSettings,
     QueueStats,
@@ -488,10 +487,10 @@ class AsyncQueue(Named):
         """For Celery, whose messages may expire before they are due."""
         return str((await self._put((row,), block, None, False))[0])
 
-    async def _peek_delayed(self, position: int) -> tuple[PeekedRow, ...]:
+    async def _peek_delayed(self, position: int) -> Peeked:
         peek = Peek(self.name, PEEK_MAX, delayed=position)
         found: Peeked = await self._request(peek, Peeked, Peeked(()))
-        return found.messages
+        return found
 
     async def _end_delays(self, ids: list[int]) -> int:
         return await self._apply_to_ids(EndDelays, ids)

@@ -358,7 +358,10 @@ class PeekedRow(Message, frozen=True):
 
 @declare(background=True)
 class Peeked(Result, frozen=True, tag=18):
+    """`next_delayed` is the `Peek.delayed` of the next page, or 0 after the last page."""
+
     messages: tuple[PeekedRow, ...]
+    next_delayed: int = 0
 
 
 @declare(permission=reads(lambda query: (query.prefix,) if query.exact else ()), label="Look")

@@ -111,9 +111,9 @@ class Partition:
         return decode_block(self._block(row.file, row.block))[row.position]
 
     def peek(self, query: Peek) -> Peeked:
-        records = peek(self.queue(query.queue), query, self.moment)
+        records, next_delayed = peek(self.queue(query.queue), query, self.moment)
         failures = failures_of(self.queue(query.queue).store, records, self.moment)
-        return peeked(query, records, failures, map(self.row, records))
+        return peeked(query, records, next_delayed, failures, map(self.row, records))
 
     def _block(self, number: int, block: int) -> bytes:
         file = self.table.shared.files.uses[number].file

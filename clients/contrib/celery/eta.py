@@ -26,7 +26,7 @@ from kombu.utils import json
 from ....bus.signals import reraise_if_from_signal
 from ....protocols.queue.messages import PeekedRow
 from ...errors import CoterieError
-from ...queues.queue import PEEK_MAX, Queue
+from ...queues.queue import Queue
 
 logger = logging.getLogger("coterie.celery")
 
@@ -53,10 +53,9 @@ def delayed_pages(queue: Queue) -> Iterator[tuple[tuple[PeekedRow, ...], int]]:
     """
     left = sys.maxsize
     while left > 0 and (stats := queue._get_stats()) and stats.delayed and stats.idle is not None:
-        left = min(left, stats.delayed)
         page = queue._peek_delayed(left)
-        left -= len(page) or PEEK_MAX  # A page leaves out bodies that no node can read.
-        yield page, stats.consumers
+        left = page.next_delayed
+        yield page.messages, stats.consumers
 
 
 def _is_revoked(row: PeekedRow, revoked: Container[str]) -> bool:

@@ -51,8 +51,9 @@ class Peeks:
     ) -> Result:
         if self._count >= PEEKS_MAX or len(response.waiting) >= FRAME_PEEKS_MAX:
             return _BUSY
-        records, placeholder = peek(queue, query, moment), Failure(Code.BUSY)
-        result = partial(peeked, query, records, failures_of(queue.store, records, moment))
+        records, next_delayed = peek(queue, query, moment)
+        failures, placeholder = failures_of(queue.store, records, moment), Failure(Code.BUSY)
+        result = partial(peeked, query, records, next_delayed, failures)
         done = partial(self._on_rows, result, response, placeholder)
         rows = self._reader.rows(group, queue.store.shared.files, records, done)
         if rows is not None:

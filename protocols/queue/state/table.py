@@ -141,11 +141,11 @@ class QueueTable(StateMachine):
             counts = queue.store.causes.commonest()
             return CauseCounts(counts, len(queue.store.dead) - sum(count for _, count in counts))
         assert type(query) is Peek, query
-        records = peek(queue, query, moment)
+        records, next_delayed = peek(queue, query, moment)
         if any(type(record.row) is SealedRow for record in records):
             return _NOT_READ
         failures = failures_of(queue.store, records, moment)
-        return peeked(query, records, failures, [record.row for record in records])
+        return peeked(query, records, next_delayed, failures, [record.row for record in records])
 
     # --- queues ---------------------------------------------------------------------------------
 
@@ -448,25 +448,28 @@ def is_satisfied(queue: Queue, condition: int, count: int, total: int) -> bool:
     return queue.has_room(count, total)
 
 
-def peek(queue: Queue, query: Peek, moment: Moment) -> list[Record]:
+def peek(queue: Queue, query: Peek, moment: Moment) -> tuple[list[Record], int]:
+    """Return the messages, and `Peeked.next_delayed`."""
     records: list[Record] = []
-    total = 0
+    total = scanned = 0
     live: Iterator[Record] = (record for record in _next(queue) if not record.is_overdue(moment))
     if query.retrying:
         live = _retrying(queue.store)
     elif query.delayed:
         live = _delayed(queue.store, query.delayed)
-    shared = queue.store.shared
-    scanned = islice(_dead(queue) if query.dead else live, PEEK_SCAN_MAX)
-    readable = (record for record in scanned if not shared.is_unreadable(record.row))
-    for record in islice(readable, min(query.count, STEP)):
-        total += size(record.row)
-        if cause := queue.store.causes.get(record.id):
-            total += len(f"{cause.type}{cause.text}{cause.worker}".encode())
-        if total > PEEK_BYTES and records:
+    count = min(query.count, STEP)
+    for record in islice(_dead(queue) if query.dead else live, PEEK_SCAN_MAX):
+        if len(records) >= count:
             break
-        records.append(record)
-    return records
+        if not queue.store.shared.is_unreadable(record.row):
+            total += size(record.row)
+            if cause := queue.store.causes.get(record.id):
+                total += len(f"{cause.type}{cause.text}{cause.worker}".encode())
+            if total > PEEK_BYTES and records:
+                break
+            records.append(record)
+        scanned += 1
+    return records, max(0, min(query.delayed, len(queue.store.delayed)) - scanned)
 
 
 def failures_of(
@@ -485,6 +488,7 @@ def failures_of(
 def peeked(
     query: Peek,
     records: Iterable[Record],
+    next_delayed: int,
     failures: Mapping[int, FailureRow],
     rows: Iterable[Row | None],
 ) -> Peeked:
@@ -500,7 +504,7 @@ def peeked(
                     row.group, reason, failure,
                 )
             )  # fmt: skip
-    return Peeked(tuple(messages))
+    return Peeked(tuple(messages), next_delayed)
 
 
 def _full_reason(dead: Record, failure: FailureRow | None) -> str:

@@ -10,6 +10,7 @@ from kombu.utils import json
 import coterie
 from coterie.clients.contrib.celery import eta
 from coterie.clients.queues import queue as queues
+from coterie.protocols.queue.messages import Peeked
 
 from support.processes import until
 
@@ -136,10 +137,10 @@ def test_a_search_survives_any_error_of_a_decoder(body):
 
 def test_a_search_continues_past_unreadable_bodies():
     queue = SimpleNamespace(
-        _get_stats=lambda: SimpleNamespace(delayed=eta.PEEK_MAX + 2, idle=0, consumers=1),
-        _peek_delayed=lambda position: ("readable",) if position == 2 else (),
+        _get_stats=lambda: SimpleNamespace(delayed=9, idle=0, consumers=1),
+        _peek_delayed=lambda position: Peeked(("readable",)) if position == 2 else Peeked((), 2),
     )
-    assert [page for page, _ in eta.delayed_pages(queue)] == [(), ("readable",), ()]
+    assert [page for page, _ in eta.delayed_pages(queue)] == [(), ("readable",)]
 
 
 def test_repeated_pages_count_towards_what_a_list_reads(panel, monkeypatch):
