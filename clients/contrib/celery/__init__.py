@@ -57,9 +57,10 @@ def _enable_recovery_in_pool(**_: object) -> None:
 
 
 def _enable_eta_commands(sender: Any, **_: object) -> None:
-    from . import eta
+    from . import revocations, scheduled
 
-    eta.install(sender.app)
+    revocations.install(sender.app)
+    scheduled.install()
 
 
 def _enable_batching(sender: Any, **_: object) -> None:

@@ -394,7 +394,7 @@ def test_results_expire(site):
 @pytest.mark.parametrize("pool", ["prefork", "gevent"])
 def test_an_eta_task_is_listed_until_it_is_revoked(site, pool):
     def scheduled():
-        reply = site.app.control.inspect(["a@test"], timeout=WAIT).scheduled()
+        reply = until(site.app.control.inspect(["a@test"]).scheduled, "the worker replies")
         return {task["request"]["id"] for task in reply["a@test"]}
 
     site.start(f"worker -P {pool} -c 1 -n a@test")

@@ -8,7 +8,7 @@ from celery import Celery
 from kombu.utils import json
 
 import coterie
-from coterie.clients.contrib.celery import eta
+from coterie.clients.contrib.celery import eta, revocations, scheduled
 from coterie.clients.queues import queue as queues
 from coterie.protocols.queue.messages import Peeked
 
@@ -35,7 +35,7 @@ def send(panel, *args, name="remind", **options):
 
 
 def listed(panel):
-    return [task["request"]["id"] for task in eta._with_delayed(lambda _: [], panel)]
+    return [task["request"]["id"] for task in scheduled._with_delayed(lambda _: [], panel)]
 
 
 def test_only_tasks_that_the_worker_accepts_are_listed(panel):
@@ -59,12 +59,12 @@ def test_a_search_is_repeated_after_a_fault_and_on_request(panel, monkeypatch, r
 
     end_delays = queues.Queue._end_delays
     monkeypatch.setattr(queues.Queue, "_end_delays", fail_once)
-    monkeypatch.setattr(eta, "BROADCAST_S", 0)
-    monkeypatch.setattr(eta, "RETRY_S", 0)
+    monkeypatch.setattr(revocations, "BROADCAST_S", 0)
+    monkeypatch.setattr(revocations, "RETRY_S", 0)
     ids = [send(panel) for _ in range(5)]
     panel.queue.put_many([b"\xff", b"[]", b'{"headers": {"id": []}}'], delay=999)
     revoked = {ids[0], ids[3]}
-    sweeper = eta.Sweeper(panel.consumer.task_consumer, revoked)
+    sweeper = revocations.Sweeper(panel.consumer.task_consumer, revoked)
     request.addfinalizer(sweeper.stop)
     sweeper.start()
     until(lambda: panel.queue.stats()["ready"] == 2, "the revoked tasks are ready")
@@ -78,15 +78,15 @@ def test_a_list_is_measured_as_its_reply_is_encoded(panel):
     own = {"request": {"args": "x" * 300_000}}
     for _ in range(4):
         send(panel, [uuid.uuid4()] * 1_000)
-    reply = eta._with_delayed(lambda _: [own], panel)
+    reply = scheduled._with_delayed(lambda _: [own], panel)
     assert [type(task["request"]["args"]) for task in reply[1:]] == [list, list, str, str]
-    assert len(json.dumps(reply)) < eta.LISTED_BYTES_MAX
+    assert len(json.dumps(reply)) < scheduled.LISTED_BYTES_MAX
 
 
 def test_arguments_that_a_reply_cannot_hold_are_listed_as_text(panel):
     panel.consumer.task_consumer.accept.add("application/x-python-serialize")
     send(panel, {1}, serializer="pickle")
-    [task] = json.loads(json.dumps(eta._with_delayed(lambda _: [], panel)))
+    [task] = json.loads(json.dumps(scheduled._with_delayed(lambda _: [], panel)))
     assert task["request"]["args"] == "({1},)"
 
 
@@ -117,10 +117,10 @@ def test_nothing_is_read_from_an_old_cluster_or_another_broker(panel):
 
 
 def test_a_search_waits_for_the_broadcast_and_in_proportion_to_its_bytes(panel):
-    sweeper, pauses = eta.Sweeper(None, {send(panel, "x" * 600_000)}), []
+    sweeper, pauses = revocations.Sweeper(None, {send(panel, "x" * 600_000)}), []
     sweeper._stopped = SimpleNamespace(wait=pauses.append)
     sweeper._sweep(panel.queue)
-    assert pauses == [eta.BROADCAST_S, pytest.approx(0.4, abs=0.01)]
+    assert pauses == [revocations.BROADCAST_S, pytest.approx(0.4, abs=0.01)]
 
 
 def test_an_oversized_task_hides_no_others(panel):
@@ -132,7 +132,7 @@ def test_an_oversized_task_hides_no_others(panel):
     "body", [b"[" * 100_000, b'{"__type__": "decimal", "__value__": "x"}'], ids=["deep", "typed"]
 )
 def test_a_search_survives_any_error_of_a_decoder(body):
-    assert not eta._is_revoked(SimpleNamespace(body=body), {"id"})
+    assert not revocations._is_revoked(SimpleNamespace(body=body), {"id"})
 
 
 def test_a_search_continues_past_unreadable_bodies():
@@ -146,17 +146,17 @@ def test_a_search_continues_past_unreadable_bodies():
 def test_repeated_pages_count_towards_what_a_list_reads(panel, monkeypatch):
     sent = send(panel, "x" * 100_000)
     pages = iter(list(eta.delayed_pages(panel.queue)) * 100)
-    monkeypatch.setattr(eta, "delayed_pages", lambda _: pages)
+    monkeypatch.setattr(scheduled, "delayed_pages", lambda _: pages)
     assert listed(panel) == [sent]
     assert len(list(pages)) > 80
 
 
 def test_a_search_is_requested_once_a_queue_has_been_added():
-    sweeper, early = eta.Sweeper(None, ()), []
+    sweeper, early = revocations.Sweeper(None, ()), []
     worker = SimpleNamespace(
         steps=[], add_task_queue=lambda _: early.append(sweeper.requested.is_set())
     )
-    step = eta.Revocations(worker)
+    step = revocations.Revocations(worker)
     step.include(worker)
     worker.add_task_queue("on another broker")
     step.obj = sweeper
