@@ -98,6 +98,14 @@ class AsyncMessages:
         if channel.can_wait():
             await channel.driver.state(UnconfirmedAcks).wait(channel, self._subscription.name)
 
+    def _release_if_late(self, message: AsyncMessage | Message) -> bool:
+        """The process may freeze while a worker passes its message to another task or thread."""
+        if now() < message._lease.certain_until:
+            return False
+        release(self._driver, message._lease)
+        message._mark_settled()
+        return True
+
     def _check_open(self) -> None:
         """Raise if the client has been closed since before this iterator was made."""
         if self._inbox.channel.driver.reopenings < self._ends_after:
@@ -288,10 +296,7 @@ class AsyncConsumer:
 
         Settle the message here, because the handler may have woken a task that closes the client.
         """
-        # The process may have been frozen since the worker task received it.
-        if now() >= message._lease.certain_until:
-            release(self._messages._driver, message._lease)
-            message._mark_settled()
+        if self._messages._release_if_late(message):
             return None
         inbox = self._messages._inbox
         caller = inbox.begin_handler(message)
@@ -479,6 +484,8 @@ class Consumer:
 
     def _handle(self, message: Message) -> None:
         """Treat SystemExit as a failure, or one message would end each worker in turn."""
+        if self._limit is not None and self._messages._release_if_late(message):
+            return
         inbox = self._messages._inbox
         caller = inbox.begin_handler(message)
         try:

@@ -404,3 +404,20 @@ def test_a_freeze_before_a_jobs_task_runs_releases_its_message(q, run, monkeypat
     run(test)
     [message] = handled
     assert message is not stale[0] and message.deliveries == 1
+
+
+def test_a_freeze_before_a_jobs_thread_runs_releases_its_message(q, reported, monkeypatch):
+    stale, handled = [], []
+    run = time_limit.HandlerThread.run
+
+    def freeze_once(thread, handle, message):
+        if not stale:
+            stale.append(message)
+            message._lease.certain_until = 0.0
+        run(thread, handle, message)
+
+    monkeypatch.setattr(time_limit.HandlerThread, "run", freeze_once)
+    with q.consume(handled.append, time_limit=60):
+        q.join()
+    [message] = handled
+    assert message is not stale[0] and message.deliveries == 1 and not reported
