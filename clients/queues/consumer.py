@@ -36,7 +36,6 @@ from .acks import UnconfirmedAcks
 from .inbox import Inbox
 from .message import AsyncMessage, Message
 from .requests import make_receiver
-from .sharing import release
 from .time_limit import HandlerThread, TimeLimit
 
 CONCURRENCY_MAX = 10_000
@@ -102,8 +101,7 @@ class AsyncMessages:
         """The process may freeze while a worker passes its message to another task or thread."""
         if now() < message._lease.certain_until:
             return False
-        release(self._driver, message._lease)
-        message._mark_settled()
+        message._release_nowait()
         return True
 
     def _check_open(self) -> None:

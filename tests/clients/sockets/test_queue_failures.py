@@ -15,6 +15,7 @@ from urllib.parse import quote
 import pytest
 
 import coterie
+from coterie.clients.core.queues.automatic import AutomaticSettlements
 from coterie.clients.queues import time_limit
 from coterie.clients.queues.consumer import AsyncConsumer
 from coterie.clients.queues.message import AsyncMessage
@@ -416,8 +417,15 @@ def test_a_freeze_before_a_jobs_thread_runs_releases_its_message(q, reported, mo
             message._lease.certain_until = 0.0
         run(thread, handle, message)
 
+    def record_thread(core, receipt):
+        threads.append(threading.current_thread().name)
+        release(core, receipt)
+
+    threads, release = [], AutomaticSettlements.release
+    monkeypatch.setattr(AutomaticSettlements, "release", record_thread)
     monkeypatch.setattr(time_limit.HandlerThread, "run", freeze_once)
     with q.consume(handled.append, time_limit=60):
         q.join()
     [message] = handled
     assert message is not stale[0] and message.deliveries == 1 and not reported
+    assert "coterie-worker-0-handler" not in threads  # The core is not thread-safe.
