@@ -142,7 +142,8 @@ def test_lost_gives_up_bodies_only_on_confirmation(queue: Command) -> None:
         jobs.get(timeout=DEADLINE_S).ack()
         count = 69 - jobs.qsize()
         listing = [{"file": name, "queues": {"jobs": count}}]
-        assert queue("why", *lost[1:], "jobs").stdout.startswith(b"UNREADABLE: ")
+        why = queue("why", *lost[1:], "jobs").stdout.decode()  # It may also say "no workers".
+        assert f"No replica can read {count} messages." in why and "'coterie queue lost'" in why
         assert queue(*lost, "--give-up", sent=b"y\n").returncode == 64
         assert queue(*lost, "--give-up", "--yes", "typo").returncode == 1
         assert json.loads(queue(*lost, "--json").stdout) == listing
