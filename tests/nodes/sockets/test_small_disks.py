@@ -112,11 +112,12 @@ def shell(cluster, script, succeeds=True):
 
 
 def follow(cluster, script, variable, values):
-    """Run a script of the runbook, with its steps repeated for each value of its variable."""
-    first, *steps, wait = script.splitlines()
+    """Run a script of the runbook, and repeat the steps that use its variable for each value."""
+    first, *steps = script.splitlines()
     assert first.startswith(f"{variable}=")
     loop = f"for {variable} in {' '.join(values)}; do"
-    shell(cluster, "\n".join([loop, *steps, "done", wait]))
+    steps = [f"{loop}\n{step}\ndone" if f"${variable}" in step else step for step in steps]
+    shell(cluster, "\n".join(steps))
 
 
 def purge(cluster, *queues):
