@@ -28,7 +28,7 @@ SLOWER = "#d4690f"
 def speed(row: dict[str, Any], rival: str) -> float:
     """Above 1 if coterie is faster, also in a row that measures a time."""
     ratio: float = row["ratios"][rival]
-    return 1 / ratio if row["unit"] == "ms" else ratio
+    return ratio if row["unit"] == "per second" else 1 / ratio
 
 
 def text(x: float, y: float, content: str, anchor: str, more: str = "") -> str:

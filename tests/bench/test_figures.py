@@ -14,7 +14,7 @@ from click.testing import CliRunner
 
 from coterie.bench.commands import bench
 from coterie.bench.compare.report import Comparison, summarize
-from coterie.bench.compare.workloads import WORKLOADS
+from coterie.bench.compare.workloads import OF_IDEAL, WORKLOADS
 from coterie.bench.workloads.backlog import Backlog
 from coterie.bench.workloads.cost import KINDS, Cost, Usage
 from coterie.bench.workloads.crowd import Crowd
@@ -196,3 +196,8 @@ def test_the_pages_show_the_stored_results(load):
         for file, text in render.rendered(render.RESULTS).items():
             stored = (render.ROOT / file).read_text(encoding="utf-8")
             assert stored == text, "run 'python docs/figures/render.py'"
+
+
+def test_the_chart_draws_less_time_as_more_speed(load):
+    rows = [{"unit": unit, "ratios": {"r": 0.5}} for unit in ("per second", "ms", OF_IDEAL)]
+    assert [load("chart").speed(row, "r") for row in rows] == [0.5, 2, 2]
