@@ -428,4 +428,4 @@ def test_a_freeze_before_a_jobs_thread_runs_releases_its_message(q, reported, mo
         q.join()
     [message] = handled
     assert message is not stale[0] and message.deliveries == 1 and not reported
-    assert "coterie-worker-0-handler" not in threads  # The core is not thread-safe.
+    assert set(threads) <= {"coterie-client"}  # The core is not thread-safe.
