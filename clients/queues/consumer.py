@@ -190,8 +190,6 @@ class AsyncConsumer:
         self._loop = loop
         self._error: BaseException | None = None
         self._is_stopped = False
-        self._unfinished: set[AsyncMessage] = set()
-        """With a time limit: the messages whose handlers have not returned."""
         self._tasks = [loop.create_task(self._work()) for _ in range(concurrency)]
         for task in self._tasks:
             task.add_done_callback(self._on_worker_done)
@@ -275,16 +273,14 @@ class AsyncConsumer:
         self, job: asyncio.Task[BaseException | None], message: AsyncMessage, limit: TimeLimit
     ) -> BaseException | None:
         """Await a job until its time limit. The time that it takes to settle does not count."""
-        self._unfinished.add(message)
         try:
-            await asyncio.wait([job], timeout=limit.seconds)
-            is_overdue = not job.done() and message in self._unfinished
+            await asyncio.wait([job], timeout=limit.remaining(message))
+            if limit.is_running(message):  # It may have begun late.
+                await asyncio.wait([job], timeout=limit.remaining(message))
         except asyncio.CancelledError:
             await limit.cancel(job)
             raise
-        finally:
-            self._unfinished.discard(message)
-        if not is_overdue:
+        if not limit.is_running(message):
             return await job
         await message._fail_after(limit.cancel(job), error := limit.error())
         return error
@@ -301,6 +297,8 @@ class AsyncConsumer:
         failure = None
         try:
             async with message:
+                if self._limit is not None:
+                    self._limit.begin(message)
                 try:
                     result = self.handler(message)
                     if inspect.isawaitable(result):
@@ -309,8 +307,8 @@ class AsyncConsumer:
                     failure = error
                     raise
                 finally:
-                    if self._unfinished:
-                        self._unfinished.discard(message)
+                    if self._limit is not None:
+                        self._limit.end(message)
                 if isinstance(caller, asyncio.Task) and caller.cancelling():
                     await asyncio.sleep(0)  # raises a cancellation that is still pending
                 if not message._lease.receipt.settled:
@@ -486,6 +484,8 @@ class Consumer:
             return
         inbox = self._messages._inbox
         caller = inbox.begin_handler(message)
+        if self._limit is not None:
+            self._limit.begin(message)
         try:
             result = self.handler(message)
         except Exception:
@@ -493,6 +493,8 @@ class Consumer:
         except BaseException as error:
             raise RuntimeError(f"the handler wanted to exit: {error!r}") from error
         finally:
+            if self._limit is not None:
+                self._limit.end(message)
             del inbox.handling[caller]
         if result is not None:
             refuse_awaitable(result, "a handler")

@@ -1,5 +1,8 @@
 """The time limit of a consumer's handlers.
 
+The limit counts from a handler's call to its return. A freeze or a busy event loop may delay that
+call, which is no failure of the message.
+
 Python can stop neither a thread nor a task that ignores its cancellation. Such a handler is
 *abandoned*: it runs on, its result is ignored, and its worker takes the next message.
 """
@@ -7,6 +10,7 @@ Python can stop neither a thread nor a task that ignores its cancellation. Such 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import queue
 import threading
@@ -14,6 +18,7 @@ from collections.abc import Callable
 
 from ..arguments import Duration, check_seconds
 from ..errors import CoterieError
+from ..runtime.clock import now
 from .signals import is_exit_by_signal
 
 ABANDONED_MAX = 100
@@ -36,6 +41,21 @@ class TimeLimit:
             raise ValueError("time_limit must be above 0; pass None for no limit")
         self.abandoned: set[object] = set()
         self._abandoned_max = max(ABANDONED_MAX, concurrency)
+        self._deadlines: dict[object, float] = {}
+
+    def begin(self, message: object) -> None:
+        self._deadlines[message] = now() + self.seconds
+
+    def end(self, message: object) -> None:
+        del self._deadlines[message]
+
+    def is_running(self, message: object) -> bool:
+        return message in self._deadlines
+
+    def remaining(self, message: object) -> float:
+        """The seconds left for a message's handler. The whole limit if it is not running."""
+        deadline = self._deadlines.get(message)
+        return self.seconds if deadline is None else max(deadline - now(), 0.0)
 
     def error(self) -> TimeLimitExceeded:
         return TimeLimitExceeded(f"the handler was still running after {self.seconds:g} s")
@@ -82,14 +102,16 @@ class HandlerThread:
             handle(message)
 
         self._jobs.put(job)
-        try:
-            error = self._errors.get(timeout=self._limit.seconds)
-        except queue.Empty:
-            self.is_abandoned = True
-            self._limit.abandoned.add(self)
-            error = self._limit.error()
-        if error is not None:
+        if (error := self._wait(message)) is not None:
             raise error
+
+    def _wait(self, message: object) -> BaseException | None:
+        while (remaining := self._limit.remaining(message)) > 0:
+            with contextlib.suppress(queue.Empty):
+                return self._errors.get(timeout=remaining)
+        self.is_abandoned = True
+        self._limit.abandoned.add(self)
+        return self._limit.error()
 
     def close(self) -> None:
         """End the thread once its handler has returned."""

@@ -429,3 +429,61 @@ def test_a_freeze_before_a_jobs_thread_runs_releases_its_message(q, reported, mo
     [message] = handled
     assert message is not stale[0] and message.deliveries == 1 and not reported
     assert set(threads) <= {"coterie-client"}  # The core is not thread-safe.
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("hangs", [False, True])
+def test_the_limit_of_a_thread_starts_with_its_handler(q, reported, hang, monkeypatch, hangs):
+    handled, resumed, failed = [], [], []
+    serve, error = time_limit.HandlerThread._serve, time_limit.TimeLimit.error
+
+    def serve_late(thread):
+        until(thread._jobs.qsize, "it has a job")
+        hang.wait(1.5)
+        resumed.append(time.monotonic())
+        serve(thread)
+
+    def handle(message):
+        handled.append(message)
+        if hangs:
+            hang.wait()
+
+    def record_failure(limit):
+        failed.append(time.monotonic())
+        return error(limit)
+
+    monkeypatch.setattr(time_limit.HandlerThread, "_serve", serve_late)
+    monkeypatch.setattr(time_limit.TimeLimit, "error", record_failure)
+    q.configure(max_deliveries=1)
+    with q.consume(handle, time_limit=1):
+        q.join()
+    assert len(handled) == 1
+    assert q.dead_causes() == ({"TimeLimitExceeded": 1} if hangs else {})
+    assert not hangs or failed[0] - resumed[0] >= 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("hangs", [False, True])
+def test_the_limit_of_a_task_starts_with_its_handler(q, run, monkeypatch, hangs):
+    worked = []
+    begin = AsyncConsumer._handle
+
+    async def begin_late(consumer, message):
+        threading.Event().wait(1.5)  # A freeze, or another handler that blocks the loop.
+        return await begin(consumer, message)
+
+    async def handle(message):
+        await asyncio.sleep(0.1)
+        worked.append(message)
+        if hangs:
+            await asyncio.Event().wait()
+
+    async def test(queue):
+        async with queue.consume(handle, time_limit=1):
+            await queue.join()
+
+    monkeypatch.setattr(AsyncConsumer, "_handle", begin_late)
+    q.configure(max_deliveries=1)
+    run(test)
+    assert len(worked) == 1
+    assert q.dead_causes() == ({"TimeLimitExceeded": 1} if hangs else {})
