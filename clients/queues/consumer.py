@@ -177,7 +177,6 @@ class AsyncConsumer:
         retry_delay: RetryDelay = None,
     ) -> None:
         _check(concurrency)
-        self._limit = None if time_limit is None else TimeLimit(time_limit, concurrency)
         self._retry_delays = _delays_of(retry_delay)
         check_callback("a handler", handler, "message", can_await=True)
         if (loop := running_loop()) is None:
@@ -188,6 +187,7 @@ class AsyncConsumer:
         self.handler = handler
         self._messages = messages
         self._loop = loop
+        self._limit = None if time_limit is None else TimeLimit(time_limit, concurrency, loop.time)
         self._error: BaseException | None = None
         self._is_stopped = False
         self._tasks = [loop.create_task(self._work()) for _ in range(concurrency)]
@@ -274,13 +274,12 @@ class AsyncConsumer:
     ) -> BaseException | None:
         """Await a job until its time limit. The time that it takes to settle does not count."""
         try:
-            await asyncio.wait([job], timeout=limit.remaining(message))
-            if limit.is_running(message):  # It may have begun late.
-                await asyncio.wait([job], timeout=limit.remaining(message))
+            while not job.done() and (remaining := limit.remaining(message)) > 0:
+                await asyncio.wait([job], timeout=remaining)
         except asyncio.CancelledError:
             await limit.cancel(job)
             raise
-        if not limit.is_running(message):
+        if job.done():
             return await job
         await message._fail_after(limit.cancel(job), error := limit.error())
         return error
@@ -351,7 +350,7 @@ class Consumer:
         retry_delay: RetryDelay = None,
     ) -> None:
         _check(concurrency)
-        self._limit = None if time_limit is None else TimeLimit(time_limit, concurrency)
+        self._limit = None if time_limit is None else TimeLimit(time_limit, concurrency, now)
         self._retry_delays = _delays_of(retry_delay)
         check_callback("a handler", handler, "message", can_await=False)
         messages._check_open()

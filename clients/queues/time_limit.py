@@ -18,7 +18,6 @@ from collections.abc import Callable
 
 from ..arguments import Duration, check_seconds
 from ..errors import CoterieError
-from ..runtime.clock import now
 from .signals import is_exit_by_signal
 
 ABANDONED_MAX = 100
@@ -26,6 +25,9 @@ ABANDONED_MAX = 100
 
 CLEANUP_S = 1.0
 """How long a worker waits for a cancelled task before it abandons it."""
+
+WAIT_MIN_S = 0.001
+"""A shorter wait may not block, and under gevent the handler would then never begin."""
 
 
 class TimeLimitExceeded(TimeoutError):
@@ -35,27 +37,25 @@ class TimeLimitExceeded(TimeoutError):
 class TimeLimit:
     """One consumer's limit, and its abandoned threads or tasks that still run."""
 
-    def __init__(self, limit: Duration, concurrency: int) -> None:
+    def __init__(self, limit: Duration, concurrency: int, clock: Callable[[], float]) -> None:
         self.seconds = check_seconds("time_limit", limit)
         if not self.seconds:
             raise ValueError("time_limit must be above 0; pass None for no limit")
         self.abandoned: set[object] = set()
         self._abandoned_max = max(ABANDONED_MAX, concurrency)
+        self._clock = clock
         self._deadlines: dict[object, float] = {}
 
     def begin(self, message: object) -> None:
-        self._deadlines[message] = now() + self.seconds
+        self._deadlines[message] = self._clock() + self.seconds
 
     def end(self, message: object) -> None:
         del self._deadlines[message]
 
-    def is_running(self, message: object) -> bool:
-        return message in self._deadlines
-
     def remaining(self, message: object) -> float:
         """The seconds left for a message's handler. The whole limit if it is not running."""
         deadline = self._deadlines.get(message)
-        return self.seconds if deadline is None else max(deadline - now(), 0.0)
+        return self.seconds if deadline is None else deadline - self._clock()
 
     def error(self) -> TimeLimitExceeded:
         return TimeLimitExceeded(f"the handler was still running after {self.seconds:g} s")
@@ -108,7 +108,7 @@ class HandlerThread:
     def _wait(self, message: object) -> BaseException | None:
         while (remaining := self._limit.remaining(message)) > 0:
             with contextlib.suppress(queue.Empty):
-                return self._errors.get(timeout=remaining)
+                return self._errors.get(timeout=max(remaining, WAIT_MIN_S))
         self.is_abandoned = True
         self._limit.abandoned.add(self)
         return self._limit.error()

@@ -487,3 +487,24 @@ def test_the_limit_of_a_task_starts_with_its_handler(q, run, monkeypatch, hangs)
     run(test)
     assert len(worked) == 1
     assert q.dead_causes() == ({"TimeLimitExceeded": 1} if hangs else {})
+
+
+def test_the_limit_of_a_task_follows_its_loops_clock(q, run, monkeypatch):
+    """As in a user's test that moves the time."""
+    turns = []
+
+    async def handle(message):
+        while True:
+            turns.append(None)
+            await asyncio.sleep(0)
+
+    async def test(queue):
+        loop = asyncio.get_running_loop()
+        real = loop.time
+        monkeypatch.setattr(loop, "time", lambda: real() + (2 if turns else 0))
+        async with queue.consume(handle, time_limit=1):
+            await queue.join()
+
+    q.configure(max_deliveries=1)
+    run(test)
+    assert q.dead_causes() == {"TimeLimitExceeded": 1} and len(turns) <= 3
