@@ -273,13 +273,21 @@ class AsyncConsumer:
         self, job: asyncio.Task[BaseException | None], message: AsyncMessage, limit: TimeLimit
     ) -> BaseException | None:
         """Await a job until its time limit. The time that it takes to settle does not count."""
+
+        def is_running() -> bool:
+            return limit.is_running(message) and not job.done()
+
         try:
-            while not job.done() and (remaining := limit.remaining(message)) > 0:
+            # The job calls its handler in its first step, and so during this wait.
+            await asyncio.wait([job], timeout=limit.remaining(message))
+            if is_running() and (remaining := limit.remaining(message)) > 0:
                 await asyncio.wait([job], timeout=remaining)
         except asyncio.CancelledError:
-            await limit.cancel(job)
-            raise
-        if job.done():
+            if is_running():
+                await limit.cancel(job)
+                raise
+            job.cancel()
+        if not is_running():
             return await job
         await message._fail_after(limit.cancel(job), error := limit.error())
         return error

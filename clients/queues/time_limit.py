@@ -52,6 +52,9 @@ class TimeLimit:
     def end(self, message: object) -> None:
         del self._deadlines[message]
 
+    def is_running(self, message: object) -> bool:
+        return message in self._deadlines
+
     def remaining(self, message: object) -> float:
         """The seconds left for a message's handler. The whole limit if it is not running."""
         deadline = self._deadlines.get(message)

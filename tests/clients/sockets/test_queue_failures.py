@@ -508,3 +508,42 @@ def test_the_limit_of_a_task_follows_its_loops_clock(q, run, monkeypatch):
     q.configure(max_deliveries=1)
     run(test)
     assert q.dead_causes() == {"TimeLimitExceeded": 1} and len(turns) <= 3
+
+
+@pytest.mark.parametrize("limit", [1e-6, 60])
+def test_a_job_that_settles_is_not_polled_and_reports_its_error(run, reported, monkeypatch, limit):
+    polls, remaining = [], time_limit.TimeLimit.remaining
+
+    async def cancel_while_settling(message, kind, *error):
+        if kind is not ZeroDivisionError:
+            return
+        for _ in range(100):
+            await asyncio.sleep(0)
+        message._worker.cancel()
+        await asyncio.Event().wait()
+
+    async def test(queue):
+        with pytest.raises(coterie.CoterieError, match="cancelled"):
+            await queue.consume(lambda message: 1 / 0, time_limit=limit).join()
+
+    def count_poll(*arguments):
+        polls.append(None)
+        return remaining(*arguments)
+
+    monkeypatch.setattr(AsyncMessage, "__aexit__", cancel_while_settling)
+    monkeypatch.setattr(time_limit.TimeLimit, "remaining", count_poll)
+    run(test)
+    assert len(polls) == 1 and reported == ["ZeroDivisionError"]
+
+
+@pytest.mark.slow
+def test_a_greenlet_begins_under_any_limit():
+    program = """
+from gevent import monkey
+monkey.patch_all(queue=False)
+import time
+from coterie.clients.queues.time_limit import HandlerThread, TimeLimit
+HandlerThread(TimeLimit(1e-9, 1, time.monotonic)).run(print, "began")
+"""
+    command = [sys.executable, "-P", "-c", program]
+    assert subprocess.check_output(command, text=True, timeout=DEADLINE_S) == "began\n"
