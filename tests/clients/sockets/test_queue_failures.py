@@ -434,12 +434,12 @@ def test_a_freeze_before_a_jobs_thread_runs_releases_its_message(q, reported, mo
 @pytest.mark.slow
 @pytest.mark.parametrize("hangs", [False, True])
 def test_the_limit_of_a_thread_starts_with_its_handler(q, reported, hang, monkeypatch, hangs):
-    handled, resumed, failed = [], [], []
+    handled, resumed, failed, waits = [], [], [], []
+    remaining = time_limit.TimeLimit.remaining
     serve, error = time_limit.HandlerThread._serve, time_limit.TimeLimit.error
 
     def serve_late(thread):
-        until(thread._jobs.qsize, "it has a job")
-        hang.wait(1.5)
+        until(lambda: len(waits) > 1 or failed, "the worker has waited for a whole limit")
         resumed.append(time.monotonic())
         serve(thread)
 
@@ -448,12 +448,17 @@ def test_the_limit_of_a_thread_starts_with_its_handler(q, reported, hang, monkey
         if hangs:
             hang.wait()
 
+    def record_wait(limit, message):
+        waits.append(message)
+        return remaining(limit, message)
+
     def record_failure(limit):
         failed.append(time.monotonic())
         return error(limit)
 
     monkeypatch.setattr(time_limit.HandlerThread, "_serve", serve_late)
     monkeypatch.setattr(time_limit.TimeLimit, "error", record_failure)
+    monkeypatch.setattr(time_limit.TimeLimit, "remaining", record_wait)
     q.configure(max_deliveries=1)
     with q.consume(handle, time_limit=1):
         q.join()
@@ -462,23 +467,31 @@ def test_the_limit_of_a_thread_starts_with_its_handler(q, reported, hang, monkey
     assert not hangs or failed[0] - resumed[0] >= 1
 
 
-@pytest.mark.slow
+def add_to_loop_clock(monkeypatch, jumps):
+    loop = asyncio.get_running_loop()
+    before = loop.time
+    monkeypatch.setattr(loop, "time", lambda: before() + sum(jumps))
+
+
 @pytest.mark.parametrize("hangs", [False, True])
 def test_the_limit_of_a_task_starts_with_its_handler(q, run, monkeypatch, hangs):
-    worked = []
+    worked, jumps = [], []
     begin = AsyncConsumer._handle
 
     async def begin_late(consumer, message):
-        threading.Event().wait(1.5)  # A freeze, or another handler that blocks the loop.
+        jumps.append(2)  # A freeze, or another handler that blocks the loop.
         return await begin(consumer, message)
 
     async def handle(message):
-        await asyncio.sleep(0.1)
+        for _ in range(10):
+            await asyncio.sleep(0)
         worked.append(message)
         if hangs:
+            jumps.append(2)
             await asyncio.Event().wait()
 
     async def test(queue):
+        add_to_loop_clock(monkeypatch, jumps)
         async with queue.consume(handle, time_limit=1):
             await queue.join()
 
@@ -491,17 +504,16 @@ def test_the_limit_of_a_task_starts_with_its_handler(q, run, monkeypatch, hangs)
 
 def test_the_limit_of_a_task_follows_its_loops_clock(q, run, monkeypatch):
     """As in a user's test that moves the time."""
-    turns = []
+    turns, jumps = [], []
 
     async def handle(message):
+        jumps.append(2)
         while True:
             turns.append(None)
             await asyncio.sleep(0)
 
     async def test(queue):
-        loop = asyncio.get_running_loop()
-        real = loop.time
-        monkeypatch.setattr(loop, "time", lambda: real() + (2 if turns else 0))
+        add_to_loop_clock(monkeypatch, jumps)
         async with queue.consume(handle, time_limit=1):
             await queue.join()
 
