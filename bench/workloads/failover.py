@@ -18,7 +18,7 @@ import msgspec
 
 from ...clients.aio import AsyncClient
 from ...clients.cli.common import NoQuorum
-from ...clients.core.cache import partition_key
+from ...clients.core.cache.plugin import partition_key
 from ...nodes.admin.administration import Administration
 from ...nodes.admin.probe import NodeProbe, located
 from ...nodes.local.cluster import LocalCluster

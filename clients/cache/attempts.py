@@ -23,7 +23,7 @@ from ...protocols.lock.messages import Inspect, LockStates
 from ...protocols.mesi import messages as mesi
 from ...protocols.scopes import MEMOIZE_PREFIX
 from ..codecs import Encoder
-from ..core.cache import node_read
+from ..core.cache.plugin import node_read
 from ..core.records import Call
 from ..errors import CoterieError, Full, Indeterminate, LockLost, TooLarge, Unavailable, expect
 from ..locks.grant import Grant

@@ -36,7 +36,8 @@ from ..arguments import (
     check_name,
 )
 from ..codecs import Codec, encoder_of
-from ..core.cache import (
+from ..core.cache.near_writes import FlushRequest
+from ..core.cache.plugin import (
     PLUGIN,
     CacheClientPlugin,
     Declared,
@@ -47,7 +48,6 @@ from ..core.cache import (
     partition_key,
 )
 from ..core.core import Call
-from ..core.near_writes import FlushRequest
 from ..errors import Indeterminate, Unavailable, expect, result_of
 from ..runtime import forks
 from ..runtime.channel import Channel, on_loop

@@ -10,9 +10,9 @@ from ...protocols.checking import is_valid_name
 from ...protocols.mesi import messages as mesi
 from ...protocols.plugin import Failure, Message
 from ..arguments import Duration, quote_name, to_seconds
-from ..core.cache import PLUGIN, CacheClientPlugin
+from ..core.cache.key_cursor import KeyCursor
+from ..core.cache.plugin import PLUGIN, CacheClientPlugin
 from ..core.core import Call
-from ..core.key_cursor import KeyCursor
 from ..errors import BadName, Indeterminate, Unavailable, error_of, expect
 from ..runtime.channel import Channel
 from ..runtime.clock import now

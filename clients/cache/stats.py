@@ -9,8 +9,8 @@ from typing import Any
 from ...protocols.mesi import messages as mesi
 from ...protocols.mesi.cacher import Cacher
 from ...protocols.plugin import Query
-from ..core.cache import CacheClientPlugin
-from ..core.reads import ReadRequest
+from ..core.cache.plugin import CacheClientPlugin
+from ..core.cache.reads import ReadRequest
 from ..errors import CoterieError, expect
 from ..runtime.driver import Driver
 from .requests import broadcast, partitions, request_all

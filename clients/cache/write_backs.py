@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from ..core.cache import PLUGIN, CacheClientPlugin
+from ..core.cache.plugin import PLUGIN, CacheClientPlugin
 from ..errors import DirtyLost
 from ..runtime.driver import Driver
 from ..runtime.state import ClientState

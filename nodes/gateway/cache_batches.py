@@ -10,7 +10,7 @@ import msgspec
 from ...clients.arguments import check_name
 from ...clients.cache.cache import AsyncCache
 from ...clients.cache.requests import TTL_MAX_S, request_all, ttl_us
-from ...clients.core.cache import CacheClientPlugin, node_read
+from ...clients.core.cache.plugin import CacheClientPlugin, node_read
 from ...clients.errors import BadName, CoterieError, Indeterminate, TooLarge, expect
 from ...protocols.errors import Code
 from ...protocols.mesi.machine import INTEGER_MAX

@@ -1,4 +1,4 @@
-from coterie.clients.core.pacing import GATHER_S, HOLD_S, Pacer
+from coterie.clients.core.cache.pacing import GATHER_S, HOLD_S, Pacer
 
 
 def offer(pacer, count, now=0.0, reading=0):

@@ -14,7 +14,7 @@ from limits.strategies import STRATEGIES
 
 from coterie.clients.contrib import windows
 from coterie.clients.contrib.limits import CoterieStorage
-from coterie.clients.core.cache import partition_key
+from coterie.clients.core.cache.plugin import partition_key
 from coterie.protocols.placement.ring import partition_of
 
 from support.clusters import new_cluster

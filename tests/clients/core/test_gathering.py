@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from coterie.clients.core.cache import CacheClientPlugin, WriteRequest, near_read, node_read
+from coterie.clients.core.cache.pacing import GATHER_CALLS, GATHER_S
+from coterie.clients.core.cache.plugin import CacheClientPlugin, WriteRequest, near_read, node_read
 from coterie.clients.core.core import Core
-from coterie.clients.core.pacing import GATHER_CALLS, GATHER_S
 from coterie.clients.runtime.wire_codec import codec_for
 from coterie.protocols.mesi.messages import Get, Set
 

@@ -7,9 +7,9 @@ import pytest
 
 from coterie.bench.verification.simulation.counter import AddHere, ValueHere
 from coterie.clients.cache.requests import first_failure
+from coterie.clients.core.cache.pacing import MISS_HOLD_S
+from coterie.clients.core.cache.reads import NodeReads, ReadRequest
 from coterie.clients.core.core import Call, Core
-from coterie.clients.core.pacing import MISS_HOLD_S
-from coterie.clients.core.reads import NodeReads, ReadRequest
 from coterie.clients.core.window import WindowSizes
 from coterie.clients.errors import Indeterminate, Unavailable
 from coterie.clients.runtime.wire_codec import codec_for

@@ -13,17 +13,17 @@ import coterie
 from coterie.bus.codec import RequestFrame
 from coterie.bus.frame import Kind
 from coterie.clients.cache.requests import AT_ONCE, BYTES_AT_ONCE, parts
-from coterie.clients.core import cache as core_cache
-from coterie.clients.core.cache import (
+from coterie.clients.core.cache import plugin as core_cache
+from coterie.clients.core.cache.homes import HOT_KEYS, WINDOW
+from coterie.clients.core.cache.plugin import (
     CacheClientPlugin,
     WriteRequest,
     near_read,
     node_read,
     partition_key,
 )
+from coterie.clients.core.cache.reads import ReadRequest
 from coterie.clients.core.core import Call, Core
-from coterie.clients.core.homes import HOT_KEYS, WINDOW
-from coterie.clients.core.reads import ReadRequest
 from coterie.clients.errors import Busy, CoterieError, Unavailable
 from coterie.clients.runtime.wire_codec import codec_for
 from coterie.protocols import versions
@@ -221,7 +221,7 @@ def test_a_cancelled_read_is_not_retried() -> None:
 
 
 def test_reads_in_flight_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.clients.core.reads.READS_MAX", 2)
+    monkeypatch.setattr("coterie.clients.core.cache.reads.READS_MAX", 2)
     reader = Reader()
     reader.read("a")
     reader.flush()

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from coterie.clients.cache.requests import request_all
-from coterie.clients.core.cache import CacheClientPlugin, WriteRequest
+from coterie.clients.core.cache.plugin import CacheClientPlugin, WriteRequest
 from coterie.clients.core.core import Call
 from coterie.clients.core.outbox import UNRESERVED
 from coterie.clients.core.partitions import write_order

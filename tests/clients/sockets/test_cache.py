@@ -14,8 +14,8 @@ import pytest
 
 import coterie
 from coterie.clients.cache import cache as cache_api
-from coterie.clients.core import cache as core_cache
-from coterie.clients.core.cache import CacheClientPlugin
+from coterie.clients.core.cache import plugin as core_cache
+from coterie.clients.core.cache.plugin import CacheClientPlugin
 from coterie.clients.core.core import Call
 from coterie.protocols.mesi.messages import Inspect, Inspected
 

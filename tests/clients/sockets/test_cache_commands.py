@@ -14,7 +14,7 @@ from click.testing import CliRunner
 import coterie as package
 from coterie.__main__ import cli
 from coterie.clients.cache.requests import request_all
-from coterie.clients.core.reads import ReadRequest
+from coterie.clients.core.cache.reads import ReadRequest
 from coterie.protocols.mesi.messages import Read, ReadMany
 
 from support.processes import clean_environment, coterie, until

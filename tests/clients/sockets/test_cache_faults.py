@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import coterie
-from coterie.clients.core.cache import CacheClientPlugin
+from coterie.clients.core.cache.plugin import CacheClientPlugin
 from coterie.protocols.placement.ring import partition_of
 
 from support.clusters import new_cluster

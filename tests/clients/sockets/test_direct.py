@@ -8,7 +8,7 @@ import pytest
 
 import coterie
 from coterie.bus.direct_sockets import DirectSockets
-from coterie.clients.core.cache import CacheClientPlugin
+from coterie.clients.core.cache.plugin import CacheClientPlugin
 from coterie.clients.core.outbox import UNRESERVED
 from coterie.clients.core.records import Call
 from coterie.clients.errors import result_of

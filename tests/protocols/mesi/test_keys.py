@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from coterie.clients.core.key_cursor import FIRST_PAGE_KEYS, KeyCursor
+from coterie.clients.core.cache.key_cursor import FIRST_PAGE_KEYS, KeyCursor
 from coterie.protocols.errors import STORE_FAULT, Code
 from coterie.protocols.mesi.home.home import TOO_MANY_READS
 from coterie.protocols.mesi.machine import CacheMachine
@@ -159,7 +159,7 @@ def list_prefix(machine, prefix):
 
 
 def test_the_cursor_finds_exactly_the_keys_with_a_prefix(monkeypatch):
-    monkeypatch.setattr("coterie.clients.core.key_cursor.FIRST_PAGE_KEYS", 1)
+    monkeypatch.setattr("coterie.clients.core.cache.key_cursor.FIRST_PAGE_KEYS", 1)
     letters, source = " !ab\xa0\ud7ff\ue000\U0010fffe\U0010ffff", random.Random(1)
     keys = {"".join(source.choices(letters, k=source.randint(1, 4))) for _ in range(1_000)}
     keys = sorted(

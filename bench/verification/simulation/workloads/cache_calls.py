@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from .....clients.core.cache import (
+from .....clients.core.cache.plugin import (
     CacheClientPlugin,
     WriteRequest,
     near_read,

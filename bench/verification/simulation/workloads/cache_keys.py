@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from .....clients.core.cache import CacheClientPlugin
+from .....clients.core.cache.key_cursor import KeyCursor
+from .....clients.core.cache.near_writes import WriteRequest, partition_key
+from .....clients.core.cache.plugin import CacheClientPlugin
 from .....clients.core.core import Call
-from .....clients.core.key_cursor import KeyCursor
-from .....clients.core.near_writes import WriteRequest, partition_key
 from .....protocols.mesi.messages import Delete, GetTtl, KeyList, Set, Ttl, Written
 from ..checkers.cache_keys import ABSENT, KEYS, NO_EXPIRY, TTL_STEP_US, CacheKeysChecker
 from ..client import SimulatedClient

@@ -7,9 +7,9 @@ from typing import Any
 
 import msgspec
 
-from .....clients.core.cache import CacheClientPlugin, near_read, node_read
+from .....clients.core.cache.near_writes import FlushRequest, WriteRequest, partition_key
+from .....clients.core.cache.plugin import CacheClientPlugin, near_read, node_read
 from .....clients.core.core import Call
-from .....clients.core.near_writes import FlushRequest, WriteRequest, partition_key
 from .....protocols.mesi.messages import Entry, Set, Written
 from ...histories.history import Record
 from ..checkers.cache import CacheChecker

@@ -9,8 +9,8 @@ that are reading now may write next, and a batch also waits for them while it ke
 
 from __future__ import annotations
 
-from .policy import LONG_AGO
-from .records import Call
+from ..policy import LONG_AGO
+from ..records import Call
 
 BUSY_CALLS = 4
 """A client with fewer calls in flight holds nothing back."""

@@ -17,18 +17,18 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from itertools import takewhile
 
-from ...protocols.errors import OVERLOADED, STORE_FAULT, Code
-from ...protocols.load import BYTES_PER_COST, ITEMS_PER_COST
-from ...protocols.mesi.messages import Entries, Entry, Get, GetMany, Read, ReadMany
-from ...protocols.plugin import Failure, Result
-from ..errors import CLOSED, Busy, CoterieError, Unavailable
-from .core import Core
+from ....protocols.errors import OVERLOADED, STORE_FAULT, Code
+from ....protocols.load import BYTES_PER_COST, ITEMS_PER_COST
+from ....protocols.mesi.messages import Entries, Entry, Get, GetMany, Read, ReadMany
+from ....protocols.plugin import Failure, Result
+from ...errors import CLOSED, Busy, CoterieError, Unavailable
+from ..core import Core
+from ..needs import Need, due_at
+from ..policy import LONG_AGO, NEVER, NODE_READ, RetryTimer
+from ..records import DONE, SENT, Call
+from ..window import SLOW_S, Window, WindowSizes, held_too_long, worth_resending
 from .homes import HomeMap
-from .needs import Need, due_at
 from .pacing import BUSY_CALLS, MISS_HOLD_S, MISSES_PER_READ
-from .policy import LONG_AGO, NEVER, NODE_READ, RetryTimer
-from .records import DONE, SENT, Call
-from .window import SLOW_S, Window, WindowSizes, held_too_long, worth_resending
 
 READS_MAX = 65_536
 """Reads in flight beyond this number raise `Busy`."""

@@ -10,12 +10,12 @@ from collections.abc import Sequence
 from functools import lru_cache
 from itertools import repeat
 
-from ...protocols.mesi.messages import EXTERNAL, Get, GetMany, Name, Read, ReadMany
-from ...protocols.placement.ring import partition_of
-from ...protocols.plugin import GroupId
-from ...protocols.versions import CLUSTER
-from .core import Core
-from .policy import HOME_SEARCH, LONG_AGO
+from ....protocols.mesi.messages import EXTERNAL, Get, GetMany, Name, Read, ReadMany
+from ....protocols.placement.ring import partition_of
+from ....protocols.plugin import GroupId
+from ....protocols.versions import CLUSTER
+from ..core import Core
+from ..policy import HOME_SEARCH, LONG_AGO
 
 HOT_KEYS, WINDOW = 100, 2_000
 """If a window of reads has so few distinct keys, they fit in a node's default cache. The client

@@ -12,10 +12,10 @@ from typing import Any
 
 import msgspec
 
-from ...protocols.mesi.cacher import Cacher
-from ...protocols.mesi.messages import Add, Cas, Name, Owned, Set, WriteBack, Written
-from ...protocols.plugin import GroupId
-from ..errors import (
+from ....protocols.mesi.cacher import Cacher
+from ....protocols.mesi.messages import Add, Cas, Name, Owned, Set, WriteBack, Written
+from ....protocols.plugin import GroupId
+from ...errors import (
     NO_RESPONSE_ERRORS,
     Busy,
     CoterieError,
@@ -23,11 +23,11 @@ from ..errors import (
     Unavailable,
     unexpected,
 )
-from .core import Core
+from ..core import Core
+from ..partitions.calls import CANCELLED
+from ..partitions.write_order import ALL
+from ..records import Call
 from .pacing import Pacer
-from .partitions.calls import CANCELLED
-from .partitions.write_order import ALL
-from .records import Call
 
 PLUGIN = "mesi"
 WAITING_MAX = 65_536

@@ -13,9 +13,9 @@ from functools import partial
 from itertools import islice
 from typing import NamedTuple, Self
 
-from ...protocols.mesi.cacher import SILENT, Cacher
-from ...protocols.mesi.eviction import COLD, LruCache
-from ...protocols.mesi.messages import (
+from ....protocols.mesi.cacher import SILENT, Cacher
+from ....protocols.mesi.eviction import COLD, LruCache
+from ....protocols.mesi.messages import (
     READS_MAX,
     Entry,
     Invalidate,
@@ -30,19 +30,19 @@ from ...protocols.mesi.messages import (
     RenewLeases,
     topic,
 )
-from ...protocols.plugin import Failure, GroupId, Message, NodeId, Notification, Result
-from ...protocols.versions import CLUSTER
-from ..errors import CLOSED, Busy, CoterieError, DirtyLost, Unavailable
-from .core import Core
+from ....protocols.plugin import Failure, GroupId, Message, NodeId, Notification, Result
+from ....protocols.versions import CLUSTER
+from ...errors import CLOSED, Busy, CoterieError, DirtyLost, Unavailable
+from ..core import Core
+from ..plugin import ClientPlugin, Environment
+from ..policy import RETRIED_BY_CACHER
+from ..records import Call, remember
 from .near_writes import PLUGIN as PLUGIN
 from .near_writes import FlushRequest, NearWrites
 from .near_writes import WriteRequest as WriteRequest
 from .near_writes import partition_key as partition_key
 from .pacing import BUSY_CALLS, GATHER_CALLS, GATHER_S
-from .plugin import ClientPlugin, Environment
-from .policy import RETRIED_BY_CACHER
 from .reads import NodeReads, ReadRequest
-from .records import Call, remember
 
 NEAR_CACHES_MAX = 1_000
 """Only this many recently opened caches keep a near cache. Some programs open one per user."""

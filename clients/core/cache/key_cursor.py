@@ -7,8 +7,8 @@ later home can continue from.
 
 from __future__ import annotations
 
-from ...protocols.checking import NAME_BYTES_MAX
-from ...protocols.mesi.messages import READS_MAX, KeyList, ListKeys
+from ....protocols.checking import NAME_BYTES_MAX
+from ....protocols.mesi.messages import READS_MAX, KeyList, ListKeys
 
 FIRST_PAGE_KEYS, PAGE_GROWTH = 64, 4
 """With a prefix, pages start small, because the last one runs past the range."""

@@ -1,0 +1,1 @@
+"""The sans-I/O client plugin for caches. Start reading at `plugin.py`."""
