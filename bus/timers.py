@@ -27,7 +27,7 @@ class Timer(Protocol):
 
 
 class RealTimeLoop(asyncio.SelectorEventLoop):
-    """An event loop for our own threads."""
+    """An event loop of our own, whose clock freezegun does not stop."""
 
     def time(self) -> float:
         return monotonic()
@@ -80,12 +80,13 @@ async def timeout(seconds: float | None) -> AsyncIterator[None]:
         yield
         return
     loop = asyncio.get_running_loop()
-    deadline = monotonic() + seconds
+    now = loop.time if isinstance(loop, RealTimeLoop) else monotonic
+    deadline = now() + seconds
     timer: Timer
 
     def expire() -> None:
         nonlocal timer
-        if (left_s := deadline - monotonic()) > 0:
+        if (left_s := deadline - now()) > 0:
             timer = call_later(loop, left_s, expire)
         else:
             scope.reschedule(-math.inf)

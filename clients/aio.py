@@ -35,9 +35,9 @@ from .queues.requests import OnFull, settings_of
 from .queues.views import all_queues, replicas
 from .runtime import forks
 from .runtime.channel import Channel, on_loop
-from .runtime.clock import now
 from .runtime.handle import Handle
-from .settings import settings
+from .runtime.host import Host
+from .settings import Settings, settings
 from .topics import MAX_BYTES, MAX_LENGTH, AsyncSubscription, AsyncTopic
 
 R = TypeVar("R", bound=Message)
@@ -72,6 +72,13 @@ class AsyncClient:
         keys: KeyPath | None = None,
     ) -> None:
         self.__setstate__(Handle(settings(endpoints, name, session_ttl, timeout, keys), False))
+
+    @classmethod
+    def _on_host(cls, host: Host, given: Settings) -> AsyncClient:
+        """Return a client with the clocks, randomness and connections of `host`."""
+        client = cls.__new__(cls)
+        client.__setstate__(Handle(given, False, host))
+        return client
 
     def __getstate__(self) -> Handle:
         return self._channel
@@ -122,7 +129,8 @@ class AsyncClient:
 
         Deadlock victims are retried as in `Client.run`.
         """
-        return await run(partial(AsyncTransaction, self._channel), function, attempts)
+        begin = partial(AsyncTransaction, self._channel)
+        return await run(begin, function, attempts, self._driver.host.random)
 
     def semaphore(self, name: str, value: int = 1) -> AsyncSemaphore:
         """Return a semaphore with `value` permits. The first use of the name stores `value`."""
@@ -283,7 +291,7 @@ class AsyncClient:
         that this client reaches through another has that one's address under `"relay"`.
         """
         self._driver.future()
-        requested_at = now()
+        requested_at = self._driver.now()
         self._driver.locate()
         core = self._driver.core
         assert core is not None
@@ -296,8 +304,8 @@ class AsyncClient:
 
         self._connected_by = self._connected_by or requested_at + CONNECT_S
         deadline = max(requested_at + nodes.allow_for_latency(STATUS_S), self._connected_by)
-        while not await self._driver.until(responded, min(STATUS_S, deadline - now())):
-            if now() >= deadline:
+        while not await self._driver.until(responded, min(STATUS_S, deadline - self._driver.now())):
+            if self._driver.now() >= deadline:
                 break
             self._driver.locate()  # reaches the members that the responses have named
         listed: list[dict[str, Any]] = []

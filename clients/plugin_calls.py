@@ -19,7 +19,6 @@ from .core.waits import WaitingCall
 from .errors import CoterieError, TooLarge, result_of
 from .locks.holdings import Holdings
 from .runtime.channel import Channel
-from .runtime.clock import now
 from .runtime.wire_codec import installed
 
 MESSAGE_BYTES_MAX = 1024 * 1024
@@ -40,7 +39,8 @@ async def call(
         return result_of(await channel.request(Call(name, request, key=key)))
     waiting = WaitingCall(name=name, operation=request, key=key)
     if seconds:
-        waiting.waits, waiting.ready, waiting.deadline = True, _ready(request), now() + seconds
+        waiting.waits, waiting.ready = True, _ready(request)
+        waiting.deadline = channel.driver.now() + seconds
     try:
         return result_of(await channel.request(waiting))
     except BaseException:

@@ -29,7 +29,6 @@ from ..errors import CoterieError, Full, Indeterminate, LockLost, TooLarge, Unav
 from ..locks.grant import Grant
 from ..locks.lock import AsyncLock
 from ..runtime.channel import Channel
-from ..runtime.clock import now
 from .requests import request_all
 
 T = TypeVar("T")
@@ -165,7 +164,8 @@ class Attempts:
         written = mesi.Written(done=False, version=0)
         while not written.done:  # repeats to replace an entry that this process cannot decode
             # After a timeout the caller releases the lock, so the write must expire by then too.
-            expires_at = min(grant._session.lost_at, now() + self.channel.driver.settings.timeout)
+            driver = self.channel.driver
+            expires_at = min(grant._session.lost_at, driver.now() + driver.settings.timeout)
             cas = mesi.Cas(self._cache.name, key, data, written.version, self._ttl_us)
             try:
                 written = await self._cache._write(cas, mesi.Written, expires_at)

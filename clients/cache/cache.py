@@ -51,7 +51,6 @@ from ..core.core import Call
 from ..errors import Indeterminate, Unavailable, expect, result_of
 from ..runtime import forks
 from ..runtime.channel import Channel, on_loop
-from ..runtime.clock import now
 from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
 from .memoize import AsyncMemoizer, Decorator, Memoizer, decorator
@@ -120,6 +119,7 @@ class AsyncCache(Named):
         self._lost = channel.driver.state(WriteBacks).lost
         self._dirty: DirtyLines | None = None
         self._channel = channel
+        self._now = channel.driver.now
         self._wanted = wanted(name, durable, max_bytes)
         self._durable = durable is not False
         self._near = near
@@ -140,7 +140,7 @@ class AsyncCache(Named):
                 await self._declare(self._wanted)
             entry = expect(await self._channel.request(self._read_call(key), True), mesi.Entry)
             return self.decoded(entry.value) if entry.version else default
-        if self._dirty is not None and now() >= self._dirty.flush_at:
+        if self._dirty is not None and self._now() >= self._dirty.flush_at:
             await self._let_timers_run()
         line = self._hit((self.name, key)) if self._hit is not None and forks.checked[0] else None
         if line is None:
@@ -159,11 +159,11 @@ class AsyncCache(Named):
     async def _map(self, function: Callable[[Any], Any], items: list[Any]) -> list[Any]:
         """Map in steps, between which the loop can send keepalives and write-backs."""
         results = []
-        pause_at = now() + STEP_S
+        pause_at = self._now() + STEP_S
         for item in items:
-            if now() >= pause_at:
+            if self._now() >= pause_at:
                 await self._let_timers_run()
-                pause_at = now() + STEP_S
+                pause_at = self._now() + STEP_S
             results.append(function(item))
         return results
 
@@ -238,7 +238,7 @@ class AsyncCache(Named):
             line = lines[name]
         except (KeyError, TypeError):
             return False
-        return line.write(data, life_us, now())
+        return line.write(data, life_us, self._now())
 
     async def flush(self) -> None:
         """Wait until the cluster has all of this client's earlier local writes to this cache.
@@ -436,7 +436,7 @@ class AsyncCache(Named):
         """Declare the settings, until that has succeeded once for this client and cluster."""
         plugin: CacheClientPlugin | None = self._channel.driver.plugins.get(PLUGIN)
         known = plugin.declared.get(requested) if plugin is not None else None
-        if known is None or (writing and not known.writes) or known.until <= now():
+        if known is None or (writing and not known.writes) or known.until <= self._now():
             declared = await self._declared()
             known = await declare(self._channel, requested)
             if len(declared) >= DECLARED_MAX:
@@ -557,7 +557,7 @@ class AsyncCache(Named):
         return expect(await self._channel.request(call, True), mesi.Entry)
 
     async def _line(self, key: str) -> Line | mesi.Entry:
-        if self._dirty is not None and now() >= self._dirty.flush_at:
+        if self._dirty is not None and self._now() >= self._dirty.flush_at:
             await self._let_timers_run()
         if self._wanted:
             await self._declare(self._wanted)
@@ -570,7 +570,7 @@ class AsyncCache(Named):
 
     async def _lines(self, keys: list[str]) -> list[Line | mesi.Entry]:
         """Read keys in order, batching the near-cache misses."""
-        if self._dirty is not None and now() >= self._dirty.flush_at:
+        if self._dirty is not None and self._now() >= self._dirty.flush_at:
             await self._let_timers_run()
         if self._near_is_closed():
             await self._open_near()
@@ -586,7 +586,7 @@ class AsyncCache(Named):
         """Read one key of each expired lease. That renews it, and makes the other keys hits."""
         if self._lru is None or self._bounded:
             return {}
-        lines, at = self._lru.lines, now()
+        lines, at = self._lru.lines, self._now()
         expired = {
             line.lease.group: key
             for key in keys

@@ -15,7 +15,6 @@ from ..core.cache.plugin import PLUGIN, CacheClientPlugin
 from ..core.core import Call
 from ..errors import BadName, Indeterminate, Unavailable, error_of, expect
 from ..runtime.channel import Channel
-from ..runtime.clock import now
 from ..runtime.driver import Driver
 
 Consistency: TypeAlias = Literal["linearizable", "bounded"]
@@ -86,12 +85,12 @@ async def _partitions(driver: Driver) -> range:
     core = driver.core
     assert core is not None
     if not core.partitions:
-        began, timeout_s = now(), driver.settings.timeout
+        began, timeout_s = driver.now(), driver.settings.timeout
         driver.plugin(CacheClientPlugin)  # keepalives are sent only once a plugin is added
         core.keepalive_soon(1)
         driver.flush_soon()
         if not await driver.until(lambda: bool(core.partitions), timeout_s):
-            raise Unavailable(core.nodes.silence(now() - began, began, "answer"))
+            raise Unavailable(core.nodes.silence(driver.now() - began, began, "answer"))
     return range(1, core.partitions + 1)
 
 

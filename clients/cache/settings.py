@@ -19,7 +19,6 @@ from ..errors import (
     expect,
 )
 from ..runtime.channel import Channel
-from ..runtime.clock import now
 from .requests import broadcast
 
 DECLARED_MAX = 20_000
@@ -77,6 +76,7 @@ def wanted(cache: str, durable: bool | None, max_bytes: int | None) -> Requested
 
 async def declare(channel: Channel, requested: RequestedSettings) -> Declared:
     """Store the settings, or compare them with the stored ones. Raises `SettingsDiffer`."""
+    now = channel.driver.now
     results = await broadcast(channel, mesi.GetSettings(requested.cache))
     if requested.is_default and any(isinstance(result, Unsupported) for result in results):
         return Declared(now() + RECHECK_S, writes=True)  # such a cluster has only durable caches

@@ -26,7 +26,6 @@ from ..callbacks import check_callback
 from ..core.core import Call
 from ..errors import CoterieError, Timeout, expect
 from ..runtime.channel import Channel
-from ..runtime.clock import now
 from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
 from .grant import Grant
@@ -90,7 +89,7 @@ class AsyncCondition(Named):
                 channel.cancel(call)
             raise
         try:
-            channel.set_deadline(call, None if limit == -1 else now() + limit)
+            channel.set_deadline(call, None if limit == -1 else self._channel.driver.now() + limit)
             notified = _was_notified(await call.future)
         except BaseException as error:
             channel.cancel(call)
@@ -106,10 +105,10 @@ class AsyncCondition(Named):
     async def wait_for(self, predicate: Callable[[], T], timeout: Duration | None = None) -> T:
         """Wait up to `timeout` seconds for `predicate()` to be true. Return its last value."""
         check_callback("a predicate", predicate, can_await=not self._channel.driver.is_sync)
-        until = None if timeout is None else now() + to_seconds(timeout)
+        until = None if timeout is None else self._channel.driver.now() + to_seconds(timeout)
         result = await self._evaluate(predicate)
         while not result:
-            left = None if until is None else until - now()
+            left = None if until is None else until - self._channel.driver.now()
             if left is not None and left <= 0:
                 break
             await self.wait(left)

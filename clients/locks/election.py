@@ -21,7 +21,6 @@ from ..core.core import Call
 from ..core.policy import LINGER_US
 from ..errors import CoterieError, Timeout, TooLarge, expect, result_of, unexpected
 from ..runtime.channel import Channel, on_loop
-from ..runtime.clock import now
 from ..runtime.pickling import Named
 from ..runtime.sync_api import BlockingIterator, blocking
 from .grant import Grant, end, lost_error
@@ -82,7 +81,7 @@ class AsyncElection(Named):
         limit = timeout_limit(timeout)
         waits = limit != 0
         call = Call("coordination", Campaign(self.name, value, waits), None, waits)
-        call.deadline = now() + limit if waits and limit != -1 else None
+        call.deadline = self._driver.now() + limit if waits and limit != -1 else None
         try:
             result = result_of(await self._driver.request(call))
         except Timeout:
@@ -100,6 +99,7 @@ class AsyncElection(Named):
             result.leadership,
             None,
             "coordination",
+            _now=self._driver.now,
         )
         return grant
 

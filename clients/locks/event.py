@@ -14,7 +14,6 @@ from ..arguments import Duration, check_flag, check_name, timeout_limit
 from ..core.core import Call
 from ..errors import Timeout, expect
 from ..runtime.channel import Channel
-from ..runtime.clock import now
 from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
 from .holdings import Holdings
@@ -55,7 +54,7 @@ class AsyncEvent(Named):
         if limit == 0:
             return await self._state(WaitEvent(self.name, False))
         call = Call("coordination", WaitEvent(self.name), None, True)
-        call.deadline = None if limit == -1 else now() + limit
+        call.deadline = None if limit == -1 else self._channel.driver.now() + limit
         try:
             return _is_set(await self._channel.request(call))
         except Timeout:

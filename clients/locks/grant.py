@@ -50,6 +50,7 @@ class Grant(msgspec.Struct, frozen=True, eq=False):
     """Non-empty once released. Shared with the grant's upgraded and downgraded copies."""
     _holder: Any = None
     """The `Holder` of a lock object's grant."""
+    _now: Callable[[], float] = now
 
     __reduce__ = refuse_pickling
 
@@ -80,7 +81,7 @@ class Grant(msgspec.Struct, frozen=True, eq=False):
         if not forks.checked[0]:
             forks.check()
         session = self._session
-        if session.is_lost(now()):
+        if session.is_lost(self._now()):
             return True
         return self._number in session.revoked or self._owner in session.aborted
 

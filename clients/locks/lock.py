@@ -34,7 +34,6 @@ from ..arguments import Duration, check_flag, check_name, check_timeout, timeout
 from ..core.records import Call
 from ..errors import CoterieError, Timeout, expect, unexpected
 from ..runtime.channel import Channel
-from ..runtime.clock import now
 from ..runtime.sync_api import blocking
 from .grant import Grant, converted_error, end, lost_error, released_error, timeout_error
 from .holder import Holder, Releaser, caller_of, running_generator_blocks
@@ -161,7 +160,7 @@ class AsyncLock:
         grant.ensure_held()
         if grant.mode == "exclusive":
             return grant
-        deadline = None if limit == -1 else now() + limit
+        deadline = None if limit == -1 else self._driver.now() + limit
         operation = Upgrade(grant.name, grant._number, limit != 0)
         call = Call("lock", operation, None, True, deadline, session=grant._session)
         if grant._holder.is_block:
@@ -227,7 +226,7 @@ class AsyncLock:
     ) -> Grant | None:
         holder = Holder(self._channel, is_block, frame)
         acquire = self._waiting if blocking and timeout else self._trying
-        deadline = now() + timeout if timeout > 0 else None
+        deadline = self._driver.now() + timeout if timeout > 0 else None
         grant = None
         try:
             holder.begin()
@@ -260,7 +259,8 @@ class AsyncLock:
             except BaseException:
                 self._undo_acquire(call)
                 raise
-            if not _should_retry(call, result) or (deadline is not None and now() >= deadline):
+            is_late = deadline is not None and self._driver.now() >= deadline
+            if not _should_retry(call, result) or is_late:
                 return None
 
     async def _request_in_block(
@@ -282,7 +282,7 @@ class AsyncLock:
         """Record a grant. Return None if its session expired while the response was in flight."""
         session = call.session
         assert session is not None
-        if session.is_lost(now()):
+        if session.is_lost(self._driver.now()):
             return None
         acquire: Any = call.operation
         mode: Any = "shared" if acquire.shared else "exclusive"
@@ -300,6 +300,7 @@ class AsyncLock:
             "lock",
             [],
             holder,
+            self._driver.now,
         )
         self._record(grant)
         if blocks is not None:

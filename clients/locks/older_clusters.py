@@ -8,7 +8,6 @@ the wanted lock. Any cycle through the block then includes the proxy, which is y
 from __future__ import annotations
 
 import hashlib
-import secrets
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeAlias
 
@@ -22,7 +21,6 @@ from ...protocols.plugin import Failure, Message
 from ..core.records import Call
 from ..errors import Deadlock
 from ..runtime.channel import Channel
-from ..runtime.clock import now
 from .grant import Grant
 
 Request: TypeAlias = Callable[[Call], Awaitable[Any]]
@@ -58,7 +56,7 @@ class SafeWait:
             raise
 
     async def _acquire(self, acquire: Acquire, outer: list[Grant]) -> Any:
-        name = _beside(acquire.name, "wait", secrets.token_hex(8))
+        name = _beside(acquire.name, "wait", self._channel.driver.host.random.randbytes(8).hex())
         proxy = self._call(Acquire(name))
         granted = await self._request(proxy)
         if type(granted) is not Granted or proxy.session is not self._model.session:
@@ -77,7 +75,7 @@ class SafeWait:
         if _would_block(await self._request(self._call(turn))):
             return Deadlock(VICTIM)
         self._start(Acquire(upgrade.name))  # keeps new readers out
-        deadline = self._model.deadline
+        deadline, now = self._model.deadline, self._channel.driver.now
         while True:
             await self._channel.run(lambda: timers.sleep(UPGRADE_POLL_S))
             result = await self._request(self._call(replace(upgrade, wait=False)))

@@ -22,7 +22,6 @@ from ..arguments import Duration, check_blocking, check_integer, check_name, tim
 from ..core.core import Call
 from ..errors import CoterieError, LockLost, Timeout, expect, unexpected
 from ..runtime.channel import Channel, on_loop
-from ..runtime.clock import now
 from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
 from .holder import Holder, Releaser
@@ -76,7 +75,7 @@ class AsyncSemaphore(Named):
         operation = AcquirePermit(self.name, self._value, self._bounded, waits)
         call = Call("coordination", operation, None, waits)
         if waits and limit != -1:
-            call.deadline = now() + limit
+            call.deadline = self._driver.now() + limit
         result = await self._driver.request(call)
         if type(result) is PermitAcquired and call.session is not None:
             permit = Permit(call.session, result.permit, holder)
@@ -168,7 +167,7 @@ class AsyncSemaphore(Named):
 
     async def _release(self, count: int, permits: list[Permit]) -> bool:
         """Return False if the permits were lost."""
-        if permits and permits[0].session.is_lost(now()):
+        if permits and permits[0].session.is_lost(self._driver.now()):
             return False
         result = await self._driver.request(self._release_call(count, permits))
         if type(result) is PermitsReleased:

@@ -47,7 +47,6 @@ from ..core.policy import DEADLOCK_VICTIM
 from ..core.records import Session
 from ..errors import CoterieError, Deadlock, LockLost, Timeout, TooLarge, result_of, unexpected
 from ..runtime.channel import Channel, on_loop
-from ..runtime.clock import now
 from ..runtime.pickling import refuse_pickling
 from ..runtime.sync_api import blocking
 from .grant import Grant, end, forced_error, timeout_error
@@ -107,7 +106,7 @@ class AsyncTransaction:
         check_name(name)
         shared = check_flag("shared", shared)
         limit = timeout_limit(timeout)
-        until = None if limit == -1 else now() + limit
+        until = None if limit == -1 else self._driver.now() + limit
         number = await self._ensure_begun(True, until)
         if name in self._grants:
             self._grants[name].ensure_held()
@@ -156,7 +155,7 @@ class AsyncTransaction:
             if held is not None and held.mode == "shared" and not shared:
                 raise ValueError(f"the transaction holds {name!r} shared; upgrade it by lock()")
         limit = timeout_limit(timeout)
-        until = None if limit == -1 else now() + limit
+        until = None if limit == -1 else self._driver.now() + limit
         number = await self._ensure_begun(True, until)
         for name in wanted:
             if name in self._grants:
@@ -232,7 +231,7 @@ class AsyncTransaction:
         if not self._number:
             async with self._begin_lock(until):
                 if not self._number:
-                    waits = waits and (until is None or until > now())
+                    waits = waits and (until is None or until > self._driver.now())
                     beginning = BeginTransaction(self._first)
                     call = Call("lock", beginning, None, waits, until if waits else None)
                     result = await self._driver.request(call)
@@ -251,7 +250,7 @@ class AsyncTransaction:
     async def _begin_lock(self, until: float | None) -> AsyncIterator[None]:
         """Let only one task begin the transaction."""
         try:
-            async with timers.timeout(None if until is None else until - now()):
+            async with timers.timeout(None if until is None else until - self._driver.now()):
                 await self._beginning.acquire()
         except TimeoutError:
             raise Timeout(self._driver.outage or BEGIN_TIMEOUT) from None
@@ -280,8 +279,9 @@ class AsyncTransaction:
             raise LockLost(f"the transaction ended while it waited for the lock {name!r}")
         session = self._session
         assert session is not None
-        mode = "shared" if shared else "exclusive"
-        grant = Grant(name, mode, token, number, session, self._driver.run_callbacks, self._number)  # type: ignore[arg-type]
+        mode: Any = "shared" if shared else "exclusive"
+        notify, now = self._driver.run_callbacks, self._driver.now
+        grant = Grant(name, mode, token, number, session, notify, self._number, _now=now)
         if name in self._grants:  # upgraded: both grants end together
             grant = msgspec.structs.replace(grant, _ended=self._grants[name]._ended)
         self._grants[name] = grant
@@ -362,20 +362,22 @@ class Transaction:
         return self
 
 
-def pauses(attempts: int) -> Iterator[float]:
+def pauses(attempts: int, source: random.Random) -> Iterator[float]:
     """Return the pauses between attempts: exponential backoff with full jitter."""
     if check_integer("attempts", attempts) < 1:
         raise ValueError(f"attempts must be at least 1, not {attempts!r}")
-    source = random.SystemRandom()
     return (DEADLOCK_VICTIM.delay(source, attempt) for attempt in range(attempts - 1))
 
 
 async def run(
-    begin: Callable[[int], AsyncTransaction], function: Callable[[Any], Any], attempts: int
+    begin: Callable[[int], AsyncTransaction],
+    function: Callable[[Any], Any],
+    attempts: int,
+    source: random.Random,
 ) -> Any:
     """Call `function` in the transaction `begin(first id)`, retrying deadlock victims."""
     check_callback("the argument of AsyncClient.run", function, "transaction", can_await=True)
-    first, waiting = 0, pauses(attempts)
+    first, waiting = 0, pauses(attempts, source)
     while True:
         transaction = begin(first)
         try:
@@ -398,7 +400,7 @@ def run_blocking(
 ) -> T:
     """`run` for threads. It is no coroutine, so `function` may raise StopIteration."""
     check_callback("the argument of Client.run", function, "transaction", can_await=False)
-    first, waiting = 0, pauses(attempts)
+    first, waiting = 0, pauses(attempts, random.SystemRandom())
     while True:
         transaction = begin(first)
         try:

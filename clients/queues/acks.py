@@ -14,7 +14,6 @@ from typing import Any
 from ..core.records import Call
 from ..errors import CoterieError, unexpected
 from ..runtime.channel import Channel
-from ..runtime.clock import now
 from ..runtime.driver import Driver
 from ..runtime.state import ClientState
 from ..runtime.threads import report_in_thread, running_loop
@@ -40,7 +39,7 @@ class PendingAck:
     def __init__(self, acks: UnconfirmedAcks, queue: str, message_id: str) -> None:
         self.queue = queue
         self.message_id = message_id
-        self.sent_at = now()
+        self.sent_at = acks.now()
         self.submitted = False
         self._acks = acks
         self._done = False
@@ -77,6 +76,7 @@ class UnconfirmedAcks(ClientState):
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
+        self.now = driver.now
         self.after_fork()
 
     def after_fork(self) -> None:
@@ -90,7 +90,7 @@ class UnconfirmedAcks(ClientState):
             oldest = self.pending[0]
         except IndexError:
             return False
-        return len(self.pending) >= UNCONFIRMED_MAX or now() - oldest.sent_at > UNCONFIRMED_S
+        return len(self.pending) >= UNCONFIRMED_MAX or self.now() - oldest.sent_at > UNCONFIRMED_S
 
     def on_done(self) -> None:
         pending = self.pending

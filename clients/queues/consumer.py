@@ -82,7 +82,9 @@ class AsyncMessages:
         Raises `Empty` after `timeout` seconds, or once the iterator is closed.
         """
         sub = self._subscription
-        receiver = make_receiver(sub.name, sub.defaults, n, wait_of(True, timeout))
+        receiver = make_receiver(
+            sub.name, sub.defaults, n, wait_of(True, timeout), self._driver.now
+        )
         receiver.subscription = sub
         return await self._inbox.receive(receiver)
 
@@ -99,7 +101,7 @@ class AsyncMessages:
 
     def _release_if_late(self, message: AsyncMessage | Message) -> bool:
         """The process may freeze while a worker passes its message to another task or thread."""
-        if now() < message._lease.certain_until:
+        if self._driver.now() < message._lease.certain_until:
             return False
         message._release_nowait()
         return True

@@ -13,7 +13,6 @@ from ..codecs import Loads
 from ..core.queues.records import Lease, Receipt, Receiver, Subscription
 from ..errors import Empty, Unavailable, unexpected
 from ..runtime.channel import Channel
-from ..runtime.clock import now
 from ..runtime.driver import Driver
 from ..runtime.threads import current_caller
 from .message import AsyncMessage, BaseMessage
@@ -57,7 +56,7 @@ class Inbox:
                         continue
                     raise _error(receiver, result)
                 # The process may have been frozen since the core chose them, before their report.
-                if now() < result[0].certain_until:
+                if self.channel.driver.now() < result[0].certain_until:
                     return self.add(result)
             except BaseException:
                 self.channel.cancel(receiver)
@@ -76,7 +75,7 @@ class Inbox:
                 leave_receiver(driver, future, receiver)
                 raise
             if type(result) is Lease:
-                if now() < result.certain_until:
+                if driver.now() < result.certain_until:
                     return self.add([result])
                 release(driver, result)
             elif result is not None and not self._is_replaced(receiver, result):

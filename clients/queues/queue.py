@@ -54,7 +54,6 @@ from ..core.queues.records import (
 )
 from ..errors import Full, TooLarge, expect, result_of, unexpected
 from ..runtime.channel import Channel, on_loop
-from ..runtime.clock import now
 from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
 from .consumer import AsyncConsumer, AsyncMessages, Consumer, Messages, RetryDelay
@@ -138,6 +137,7 @@ class AsyncQueue(Named):
         check_name(name, "queue")
         self.name = name
         self._channel = channel
+        self._now, self._wall = channel.driver.now, channel.driver.host.wall
         self._defaults = defaults
         encoder = encoder_of(codec)
         self._encode = None if codec is None else encoder.encode
@@ -181,7 +181,7 @@ class AsyncQueue(Named):
         """
         if self._encode is not None:
             body = self._encode(body)
-        row = make_row(body, delay, ttl, priority, dedup_id, group, headers)
+        row = make_row(body, delay, ttl, priority, dedup_id, group, headers, self._wall)
         if ttl is not None:
             check_deliverable(row)
         return str((await self._put((row,), block, timeout, False))[0])
@@ -202,7 +202,7 @@ class AsyncQueue(Named):
             if isinstance(bodies, Mapping):
                 raise TypeError("put_many takes a list of bodies; use put for a single one")
             bodies = map(self._encode, bodies)
-        ids = await self._put(make_rows(bodies, dict(same)), block, timeout, True)
+        ids = await self._put(make_rows(bodies, dict(same), self._wall), block, timeout, True)
         return [str(number) for number in ids]
 
     async def get(self, block: bool = True, timeout: Duration | None = None) -> AsyncMessage:
@@ -456,7 +456,7 @@ class AsyncQueue(Named):
             raise ValueError("n must be 1 or more")
         peek = Peek(self.name, min(count, PEEK_MAX), dead, retrying)
         found = await self._request(peek, Peeked, Peeked(()))
-        return [peeked(seen, self._loads) for seen in found.messages]
+        return [peeked(seen, self._loads, self._wall) for seen in found.messages]
 
     async def _request(self, request: Request, kind: type[Any], missing: Any = None) -> Any:
         """Return a result of type `kind`, or `missing` if the queue does not exist."""
@@ -469,7 +469,7 @@ class AsyncQueue(Named):
         self, rows: tuple[Row, ...], block: bool, timeout: Duration | None, atomic: bool
     ) -> tuple[int, ...]:
         limit = wait_of(block, timeout)
-        deadline = None if limit is None or not block else now() + limit
+        deadline = None if limit is None or not block else self._now() + limit
         request = PutRequest(
             key=self.name,
             defaults=self._defaults,
@@ -496,7 +496,9 @@ class AsyncQueue(Named):
         return await self._apply_to_ids(EndDelays, ids)
 
     def _receive(self, count: int, limit: float | None) -> Awaitable[list[AsyncMessage]]:
-        return self._inbox.receive(make_receiver(self.name, self._defaults, count, limit))
+        return self._inbox.receive(
+            make_receiver(self.name, self._defaults, count, limit, self._now)
+        )
 
     def _subscribe(self, auto_extend: bool = False) -> AsyncMessages:
         auto_extend = check_flag("auto_extend", auto_extend)
@@ -526,7 +528,7 @@ class AsyncQueue(Named):
 
     async def _receive_for_another(self, count: int, limit: float) -> list[AsyncMessage]:
         """The leases must outlast this node, so their starts are committed first."""
-        receiver = make_receiver(self.name, self._defaults, count, limit)
+        receiver = make_receiver(self.name, self._defaults, count, limit, self._now)
         receiver.confirms = True
         return await self._inbox.receive(receiver)
 

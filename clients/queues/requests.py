@@ -6,7 +6,7 @@ Calls made in one turn share an operation, so one malformed row would fail the o
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from operator import index
 from typing import Any, Literal, TypedDict
 
@@ -14,7 +14,7 @@ from ...protocols.queue.messages import BLOCK, DROP_OLDEST, REJECT, QueueSetting
 from ..arguments import Duration, check_integer, check_lease, check_mapping, check_seconds
 from ..core.queues.records import FullSettings, Receiver
 from ..errors import TooLarge
-from ..runtime.clock import now
+from ..runtime.host import WallClock
 
 OnFull = Literal["reject", "drop_oldest", "block"]
 
@@ -74,7 +74,9 @@ def settings_of(
     )
 
 
-def make_receiver(name: str, defaults: QueueSettings, n: int, limit: float | None) -> Receiver:
+def make_receiver(
+    name: str, defaults: QueueSettings, n: int, limit: float | None, now: Callable[[], float]
+) -> Receiver:
     """Build a request for up to `n` messages that waits `limit` seconds."""
     if check_integer("n", n) < 1:
         raise ValueError("n must be 1 or more")
@@ -96,6 +98,7 @@ def make_row(
     dedup_id: str | None = None,
     group: str | None = None,
     headers: Mapping[str, str] | None = None,
+    wall: WallClock = time,
 ) -> Row:
     if not isinstance(body, bytes):
         body = _bytes_of(body)
@@ -104,7 +107,7 @@ def make_row(
             f"the body has {len(body)} bytes; the limit is {BODY_BYTES_MAX}. "
             "Store it elsewhere and enqueue a reference"
         )
-    wall_us = time.time_ns() // 1000
+    wall_us = wall.time_ns() // 1000
     plain = ttl is None and dedup_id is None and group is None and headers is None
     if plain and not delay and not priority:
         return Row(body, wall_us=wall_us)
@@ -136,7 +139,9 @@ def check_deliverable(row: Row) -> None:
         )
 
 
-def make_rows(bodies: Iterable[bytes], options: dict[str, Any]) -> tuple[Row, ...]:
+def make_rows(
+    bodies: Iterable[bytes], options: dict[str, Any], wall: WallClock = time
+) -> tuple[Row, ...]:
     """Build the rows of a `put_many` and check its batch limits."""
     unknown = [name for name in options if name not in PutOptions.__annotations__]
     if unknown:
@@ -146,7 +151,7 @@ def make_rows(bodies: Iterable[bytes], options: dict[str, Any]) -> tuple[Row, ..
     for body in bodies:  # It may be endless.
         if rows and rows[0].dedup_id:
             raise ValueError("a dedup_id identifies one message; put them one by one")
-        row = make_row(body, **options)
+        row = make_row(body, wall=wall, **options)
         rows.append(row)
         size += len(row.body)
         for name, value in row.headers:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from typing import Any, NamedTuple
 
 from ...bus.signals import reraise_if_from_signal
@@ -19,6 +18,7 @@ from ..core.core import Call
 from ..core.queues.records import PLUGIN, settings_dict
 from ..errors import expect
 from ..runtime.driver import Driver
+from ..runtime.host import WallClock
 
 LISTED_MAX = 1_000
 """Queues per response."""
@@ -53,7 +53,7 @@ class PeekedMessage(_PeekedFields):
     """Not part of the tuple, which programs may unpack."""
 
 
-def peeked(seen: PeekedRow, loads: Loads | None) -> PeekedMessage:
+def peeked(seen: PeekedRow, loads: Loads | None, wall: WallClock) -> PeekedMessage:
     body = seen.body
     if loads is not None:
         try:
@@ -71,7 +71,7 @@ def peeked(seen: PeekedRow, loads: Loads | None) -> PeekedMessage:
         seen.reason,
     )
     if (last := seen.failure) is not None:
-        at = time.time() - last.age_us / 1e6
+        at = wall.time_ns() / 1e9 - last.age_us / 1e6
         message.failure = LastFailure(last.type, last.text, last.worker, at, last.state)
     return message
 

@@ -36,6 +36,7 @@ class Closable(Protocol):
 
     settings: Settings
     states: ClientStates
+    now: Callable[[], float]
     core: Core | None
     context: zmq.Context[Any] | None
     loop: asyncio.AbstractEventLoop | None
@@ -92,7 +93,7 @@ class Closer:
     def holds_anything(self) -> bool:
         core = self._driver.core
         session = core.session if core is not None else None
-        if session is None or session.is_lost(now()):
+        if session is None or session.is_lost(self._driver.now()):
             return False
         return session.has_grants() or self._driver.states.need_session(session)
 

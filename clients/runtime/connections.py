@@ -26,6 +26,7 @@ class Owner(Protocol):
     name: str
     settings: Settings
     core: Core | None
+    context: zmq.Context[Any] | None
 
     def flush_soon(self) -> None: ...
 
@@ -34,15 +35,15 @@ class Connections:
     def __init__(
         self,
         owner: Owner,
-        context: zmq.Context[Any],
         loop: asyncio.AbstractEventLoop,
         on_readable: Callable[[], None],
         on_refused: Callable[[str], None],
     ) -> None:
+        assert owner.context is not None
         self._owner = owner
         self._connected: set[str] = set()
         self.sockets = ClientSockets(
-            context,
+            owner.context,
             loop,
             on_readable,
             owner.settings.keys,
@@ -55,6 +56,8 @@ class Connections:
         self.sockets.name = owner.name
         self.sockets.credentials.on_wrong_port = self._on_wrong_port
         self.sockets.on_unreachable = self._on_unreachable
+        self.poll, self.close = self.sockets.poll, self.sockets.close
+        self.secure, self.relay_of = self.sockets.secure, self.sockets.relay_of
 
     def receive(self, core: Core) -> None:
         sockets = self.sockets

@@ -7,14 +7,14 @@ from collections.abc import Callable
 
 from ...bus.timers import Timer, call_later, is_frozen
 from ..core.policy import NEVER
-from .clock import now
 
 EARLY_S = 1.0
 """The timer stays set if it is at most this early. Most deadlines move again before it fires."""
 
 
 class DeadlineTimer:
-    def __init__(self, on_due: Callable[[], None]) -> None:
+    def __init__(self, on_due: Callable[[], None], now: Callable[[], float]) -> None:
+        self._now = now
         self._on_due = on_due
         self._timer: Timer | None = None
         self._at = NEVER
@@ -27,7 +27,7 @@ class DeadlineTimer:
         self.cancel()
         self._was_frozen = frozen
         self._at = deadline
-        self._timer = call_later(loop, max(0.0, deadline - now()), self._fire)
+        self._timer = call_later(loop, max(0.0, deadline - self._now()), self._fire)
 
     def cancel(self) -> None:
         if self._timer is not None:

@@ -31,11 +31,10 @@ from ..core.records import Session
 from ..errors import CLOSED, Busy, CoterieError, Indeterminate, PermissionDenied, Unavailable
 from ..settings import Settings
 from . import forks, lifecycle, uwsgi
-from .clock import now
 from .closing import CLOSE_S, Closer
-from .connections import Connections
-from .context import shared
+from .context import SharedContext
 from .deadline_timer import DeadlineTimer
+from .host import REAL_HOST, Host, Transport
 from .state import ClientState, ClientStates
 from .threads import os_thread_id, run_callback, running_loop
 from .wire_codec import codec_for, installed
@@ -52,7 +51,11 @@ adds 20 % throughput at 256 tasks)."""
 class Driver:
     """Owns a core, its sockets and its timer. It is also the `Channel` of the async API."""
 
-    def __init__(self, settings: Settings, kinds: Sequence[type[ClientPlugin]] = ()) -> None:
+    def __init__(
+        self, settings: Settings, kinds: Sequence[type[ClientPlugin]] = (), host: Host = REAL_HOST
+    ) -> None:
+        self.host = host
+        self.now = host.now
         self.settings = settings
         self.kinds = {kind.plugin: kind for kind in kinds}
         """The classes of the client plugins that requests may name."""
@@ -95,7 +98,9 @@ class Driver:
         self._thread_id = 0
         self.loop: asyncio.AbstractEventLoop | None = None
         self.context: zmq.Context[Any] | None = None
-        self._connections: Connections | None = None
+        self._is_open = False
+        """From the first call until `teardown`."""
+        self._connections: Transport | None = None
         self.relay_of: Mapping[str, str] = {}
         """The relay's address for each endpoint that is relayed."""
         self._flush_scheduled = False
@@ -103,7 +108,7 @@ class Driver:
         self._batch_limit = BATCH_MIN
         self._in_flight = 0
         """Approximate number of awaited calls; some cancelled ones stay counted."""
-        self._timer = DeadlineTimer(self._on_timer)
+        self._timer = DeadlineTimer(self._on_timer, self.now)
         self._turn_ended = asyncio.Event()
         """Set at the end of each turn, for `until`."""
 
@@ -155,12 +160,12 @@ class Driver:
     @property
     def disk_full(self) -> str | None:
         """The error text if full disks block writes. Thread-safe."""
-        return self.core.nodes.disk_full(now()) if self.core is not None else None
+        return self.core.nodes.disk_full(self.now()) if self.core is not None else None
 
     @property
     def outage(self) -> str | None:
         """The error text if the cluster is why a wait has just timed out. Thread-safe."""
-        return self.core.outage(now()) if self.core is not None else None
+        return self.core.outage(self.now()) if self.core is not None else None
 
     def way_to(self, endpoint: str) -> Way:
         """How a further socket reaches the node that the core knows at `endpoint`. It names the
@@ -186,7 +191,7 @@ class Driver:
         if call.plugin == "coordination":
             self.states.on_coordination(call.operation)
         handler = core if type(call) is Call else self._handler_for(call)
-        handler.submit(call, now())
+        handler.submit(call, self.now())
         self._batched += 1
         if call.future is not None and call.done is None:
             self._in_flight += 1
@@ -208,7 +213,7 @@ class Driver:
         assert core is not None
         handler = self._handler_for(attempt.call)
         submit = core.submit if handler is core else handler.submit_alone
-        core.adopt(attempt, submit, now())
+        core.adopt(attempt, submit, self.now())
         self._in_flight += 1
         self.flush_soon()
 
@@ -222,7 +227,7 @@ class Driver:
         core = self.core
         if core is None or self.loop is None:
             raise CoterieError(CLOSED)
-        at = now()
+        at = self.now()
         for request in requests:
             try:
                 self._handler_for(request).submit(request, at)
@@ -245,7 +250,7 @@ class Driver:
         if self.core is not None and self.loop is not None and not self.loop.is_closed():
             if call.is_node_read and not call.completed:
                 self._in_flight -= 1  # A cancelled read never completes, so stop counting it.
-            self._handler_for(call).cancel(call, now())
+            self._handler_for(call).cancel(call, self.now())
             self.flush_soon()
 
     def _handler_for(self, call: Call) -> Any:
@@ -261,7 +266,7 @@ class Driver:
             if not kind.__module__.startswith("coterie."):
                 self.use_plugins([installed(kind.plugin)])
             warn = logging.getLogger("coterie.client").warning
-            environment = Environment(now, warn, self.read_at or self.settings.endpoints)
+            environment = Environment(self.now, warn, self.read_at or self.settings.endpoints)
             found = self.plugins[kind.plugin] = kind.create(self.core, environment)
             self.core.add_plugin(found)
         return found
@@ -286,7 +291,7 @@ class Driver:
     def undo(self, call: Call) -> None:
         """Undo a completed call without waiting."""
         if self.core is not None and self.loop is not None and not self.loop.is_closed():
-            self.core.undo(call, now())
+            self.core.undo(call, self.now())
             self.flush_soon()
 
     def use_plugins(self, plugins: Sequence[Plugin]) -> None:
@@ -308,7 +313,7 @@ class Driver:
     def locate(self) -> None:
         """Ask every node for the leader. Responses arrive in `core.nodes.located`."""
         if self.core is not None:
-            self.core.locate(now())
+            self.core.locate(self.now())
             self.flush_soon()
 
     async def until(self, condition: Callable[[], bool], seconds: float) -> bool:
@@ -329,16 +334,16 @@ class Driver:
     async def close(self, grace_s: float = CLOSE_S) -> None:
         """End the session and close the sockets. Idempotent."""
         forks.check()
-        if self.context is not None:
+        if self._is_open:
             self.attach()
         self.closed = True
         core = self.core
-        if core is None or self.context is None:
+        if core is None or not self._is_open:
             return
         grace_s = self.closer.grace(grace_s)
-        core.close(now(), grace_s)
+        core.close(self.now(), grace_s)
         self.flush_soon()
-        await self.until(lambda: self.context is None or self.core is not core, grace_s + 1.0)
+        await self.until(lambda: not self._is_open or self.core is not core, grace_s + 1.0)
         if self.core is core:  # or another task has reopened the client
             self.states.on_closed()
 
@@ -378,33 +383,37 @@ class Driver:
 
     def _start(self, loop: asyncio.AbstractEventLoop) -> None:
         """Connect, or move here from a loop that has stopped. The session carries over."""
-        if self.closed and self.context is None:
+        if self.closed and not self._is_open:
             raise CoterieError(CLOSED)
         if self.loop is not None and self.loop.is_running():
             raise CoterieError(
                 "this client is in use on another running event loop; create one per loop"
             )
-        if self.context is None:
-            uwsgi.on_connect(self.closer)
-            try:
-                self.context, self._release_context = shared.acquire(), shared.release
-            except zmq.ZMQError as error:
-                raise Unavailable(f"this process has no file descriptor left: {error}") from error
+        if not self._is_open:
+            if self.host.context is not None:
+                self._join_process(self.host.context)
             self.core = self._new_core()
-            lifecycle.register(self.closer)
+            self._is_open = True
         self.loop, self._turn_ended = loop, asyncio.Event()
         self._reopen_sockets()
 
+    def _join_process(self, shared: SharedContext) -> None:
+        """Use the process's ZeroMQ context, and close when the process exits."""
+        uwsgi.on_connect(self.closer)
+        try:
+            self.context, self._release_context = self.context or shared.acquire(), shared.release
+        except zmq.ZMQError as error:
+            raise Unavailable(f"this process has no file descriptor left: {error}") from error
+        lifecycle.register(self.closer)
+
     def _reopen_sockets(self) -> None:
-        assert self.context is not None and self.loop is not None
+        assert self.loop is not None
         self._leave_loop()
-        self._connections = Connections(
-            self, self.context, self.loop, self._on_readable, self._on_refused
-        )
-        self.secure = self._connections.sockets.secure
-        self.relay_of = self._connections.sockets.relay_of
+        self._connections = self.host.connect(self, self.loop, self._on_readable, self._on_refused)
+        self.secure = self._connections.secure
+        self.relay_of = self._connections.relay_of
         if self.core is not None:
-            self.core.watch.on_connections_closed(now())
+            self.core.watch.on_connections_closed(self.now())
         self.flush_soon()
 
     def _leave_loop(self) -> None:
@@ -413,19 +422,20 @@ class Driver:
         connections = self._connections
         self._connections = None
         if connections is not None:
-            connections.sockets.close()
+            connections.close()
 
     def _new_core(self) -> Core:
         settings = self.settings
         core = Core(
             settings.endpoints,
             codec_for(list(self.third_party.values())),
-            random.Random(random.SystemRandom().getrandbits(128)),
+            random.Random(self.host.random.getrandbits(128)),
             plugins=("session", *CONTROL_PLUGINS, *self.third_party),
             name=self.name,
             session_ttl=settings.session_ttl,
             timeout=settings.timeout,
             user=self.user,
+            window_sizes=self.host.window_sizes,
         )
         core.choice.assume(self.own_cluster())
         return core
@@ -447,8 +457,8 @@ class Driver:
 
     def _fail_all(self, old: Core, error: type[CoterieError], text: str) -> None:
         session = old.session
-        old.close(now(), 0.0)
-        old.on_deadline(now())
+        old.close(self.now(), 0.0)
+        old.on_deadline(self.now())
         self.core, self.plugins = self._new_core(), {}
         if not (old.replacement.certain or old.choice.error):
             self.core.choice.assume(old.nodes.cluster)
@@ -518,7 +528,7 @@ class Driver:
         if deadline is not None:
             assert self.loop is not None
             self._timer.set(self.loop, deadline)
-        connections.sockets.poll()
+        connections.poll()
 
     def _resolve(self, calls: list[Call]) -> None:
         for call in calls:
@@ -560,14 +570,14 @@ class Driver:
 
     def _on_timer(self) -> None:
         if self.core is not None:
-            self.core.on_deadline(now())
+            self.core.on_deadline(self.now())
             self._complete(self.core)
             self._check_cluster(self.core)
             self._flush()
 
     def teardown(self) -> None:
         self._leave_loop()
-        context, self.context = self.context, None
+        context, self.context, self._is_open = self.context, None, False
         if context is not None:
             self._release_context()
         lifecycle.unregister(self.closer)

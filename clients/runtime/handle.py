@@ -15,6 +15,7 @@ from ..settings import Settings
 from . import forks
 from .channel import Channel
 from .driver import Driver
+from .host import REAL_HOST, Host
 from .loop_thread import LoopThread
 
 COPIES_MAX = 16
@@ -30,11 +31,11 @@ class Handle:
     test_cluster: ClassVar[Settings | None] = None
     """Set by the pytest fixture, because a module-level client has read the environment before."""
 
-    def __init__(self, settings: Settings, blocking: bool) -> None:
+    def __init__(self, settings: Settings, blocking: bool, host: Host = REAL_HOST) -> None:
         self._id = secrets.token_bytes(16)
         self._settings = settings
         self._made_during = self.test_cluster
-        self.driver = Driver(settings, BUILTIN)
+        self.driver = Driver(settings, BUILTIN, host)
         self.thread = LoopThread(self.driver) if blocking else None
         channel: Channel = self.thread or self.driver
         # Bound once, so that the handle adds no call layer.

@@ -16,6 +16,7 @@ from coterie.bus.codec import Codec, MessageTypes, RequestFrame
 from coterie.bus.frame import Kind
 from coterie.clients.core.core import Call, Core
 from coterie.clients.runtime.driver import Driver
+from coterie.clients.runtime.host import REAL_HOST
 from coterie.clients.runtime.state import ClientStates
 from coterie.clients.runtime.wire_codec import codec_for
 from coterie.protocols.commands import CommandCodec
@@ -257,6 +258,7 @@ class FakeDriver:
         self.disk_full = None
         self.outage = None
         self.driver = self
+        self.host, self.now = REAL_HOST, lambda: client.now
         self._loop = None
         self.states = ClientStates()
         self.lost: list[Callable[[], object]] = []

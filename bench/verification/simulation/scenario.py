@@ -217,7 +217,10 @@ class Scenario:
             elif isinstance(plugin, TopicPlugin):
                 plugin.feeds.window_bytes = self.topics.window_bytes
                 plugin.limits = self.topics.limits
-        return [*plugins, Counter(), Tally(), *self._extra_plugins()]
+        return [*plugins, *self.added_plugins()]
+
+    def added_plugins(self) -> list[Plugin]:
+        return [Counter(), Tally(), *self._extra_plugins()]
 
     def describe(self) -> str:
         """Everything that the options and the seed chose."""

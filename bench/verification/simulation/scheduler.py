@@ -27,6 +27,14 @@ class Scheduler:
         at = time if time > self.now else self.now
         heapq.heappush(self._heap, (at, self._order, action, arguments))
 
+    def fail(self, error: BaseException) -> None:
+        """End the run from code whose errors an event loop would catch."""
+
+        def throw() -> None:
+            raise error
+
+        self.at(self.now, throw)
+
     def run_until(self, end: float) -> None:
         heap, pop = self._heap, heapq.heappop
         while heap and heap[0][0] <= end:

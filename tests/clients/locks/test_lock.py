@@ -118,13 +118,10 @@ def test_a_nested_lock_times_out_though_the_cluster_was_silent() -> None:
         asyncio.run(run())
 
 
-def test_a_known_victim_gets_deadlock_though_its_next_request_times_out(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_known_victim_gets_deadlock_though_its_next_request_times_out() -> None:
     async def test() -> None:
         cluster = Cluster()
         older, client = CoreClient(cluster, 2), CoreClient(cluster)
-        monkeypatch.setattr(transaction, "now", lambda: client.now)
         driver: Any = FakeDriver(client)
         first = requester(older)(BeginTransaction()).transaction
         requester(older)(Acquire("a", owner=first))

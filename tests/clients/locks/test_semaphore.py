@@ -26,13 +26,10 @@ def semaphore_state(cluster: Cluster) -> SemaphoreState:
 
 
 @pytest.mark.parametrize("bounded", [False, True])
-def test_a_release_spares_a_permit_in_flight_to_another_caller(
-    bounded: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_release_spares_a_permit_in_flight_to_another_caller(bounded: bool) -> None:
     """That one is given up meanwhile, and its Cancel comes late."""
     cluster = Cluster()
     client = CoreClient(cluster)
-    monkeypatch.setattr(semaphores, "now", lambda: client.now)
     semaphore = semaphores.AsyncSemaphore(FakeDriver(client), "s", 2, bounded)  # type: ignore[arg-type]
     assert asyncio.run(semaphore.acquire())
     asyncio.run(semaphore.release())
@@ -53,15 +50,12 @@ def test_a_release_spares_a_permit_in_flight_to_another_caller(
     assert semaphore_state(cluster) == SemaphoreState(True, 2, bounded, free=2)
 
 
-def test_more_is_released_than_was_taken_though_the_session_ends(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_more_is_released_than_was_taken_though_the_session_ends() -> None:
     """As with `threading`. The release is refused until then, and nothing of it was the
     session's."""
     cluster = Cluster()
     client = CoreClient(cluster, session_ttl=1.0)
     client.acquire("a")  # by this it has a session
-    monkeypatch.setattr(semaphores, "now", lambda: client.now)
     driver = FakeDriver(client)
     semaphore = semaphores.AsyncSemaphore(driver, "s", 2, False)  # type: ignore[arg-type]
     session = client.core.session
@@ -85,10 +79,9 @@ def test_more_is_released_than_was_taken_though_the_session_ends(
     assert semaphore_state(cluster).free == 4
 
 
-def test_a_bounded_semaphore_gives_back_all_or_none(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_bounded_semaphore_gives_back_all_or_none() -> None:
     cluster = Cluster()
     client = CoreClient(cluster)
-    monkeypatch.setattr(semaphores, "now", lambda: client.now)
     semaphore = semaphores.AsyncSemaphore(FakeDriver(client), "s", 5, True)  # type: ignore[arg-type]
 
     async def run() -> None:
@@ -101,12 +94,11 @@ def test_a_bounded_semaphore_gives_back_all_or_none(monkeypatch: pytest.MonkeyPa
     assert semaphore_state(cluster) == SemaphoreState(True, 5, True, free=3, held=2)
 
 
-def test_a_lost_permit_raises_in_its_holder(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_lost_permit_raises_in_its_holder() -> None:
     """And nobody else: who has a good one gives that back."""
     cluster = Cluster()
     client = CoreClient(cluster, session_ttl=1.0)
     driver = FakeDriver(client)
-    monkeypatch.setattr(semaphores, "now", lambda: client.now)
     semaphore = semaphores.AsyncSemaphore(driver, "s", 2, False)  # type: ignore[arg-type]
     taken, lost = asyncio.Event(), asyncio.Event()
 
@@ -131,11 +123,10 @@ def test_a_lost_permit_raises_in_its_holder(monkeypatch: pytest.MonkeyPatch) -> 
     assert semaphore_state(cluster).held == 0
 
 
-def test_a_refused_release_leaves_the_permit_held(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_refused_release_leaves_the_permit_held() -> None:
     cluster = Cluster()
     client = CoreClient(cluster)
     driver: Any = FakeDriver(client)
-    monkeypatch.setattr(semaphores, "now", lambda: client.now)
     semaphore = semaphores.AsyncSemaphore(driver, "s", 2, False)
     assert asyncio.run(semaphore.acquire())
     with pytest.raises(ValueError, match="made with value 2"):

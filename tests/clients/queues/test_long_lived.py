@@ -524,10 +524,9 @@ def test_nor_is_a_delivery_that_was_in_transit_during_a_freeze(cluster, user):
     assert receiver.result[0].delivery.token > late.token
 
 
-def test_nor_is_a_message_that_the_core_chose_just_before_a_freeze(cluster, user, monkeypatch):
+def test_nor_is_a_message_that_the_core_chose_just_before_a_freeze(cluster, user):
     fill(cluster, 100)
     subscription = prefetching(user)
-    monkeypatch.setattr("coterie.clients.queues.inbox.now", lambda: user.now)
     chosen = []
 
     async def request(receiver, cancel):
@@ -539,6 +538,7 @@ def test_nor_is_a_message_that_the_core_chose_just_before_a_freeze(cluster, user
         return receiver.result
 
     channel = SimpleNamespace(request=request, cancel=user.cancel, caller=lambda: None)
+    channel.driver = SimpleNamespace(now=lambda: user.now)
     receiver = user.receiver("jobs", subscription=subscription)
     (message,) = asyncio.run(Inbox(channel, AsyncMessage).receive(receiver))
     assert message.token > chosen[0].delivery.token

@@ -110,8 +110,9 @@ def test_the_window_bounds_the_number_of_unconfirmed_acks(held, single, reported
 def test_the_window_bounds_their_age(held, reported, monkeypatch):
     _, messages = held
     messages[0].ack(wait=False)
-    later = acks.now() + 1.1 * acks.UNCONFIRMED_S
-    monkeypatch.setattr(acks, "now", lambda: later)
+    window = messages[0]._channel.driver.state(acks.UnconfirmedAcks)
+    later = window.now() + 1.1 * acks.UNCONFIRMED_S
+    monkeypatch.setattr(window, "now", lambda: later)
     messages[1].ack(wait=False)
     assert len(reported) == 2
 

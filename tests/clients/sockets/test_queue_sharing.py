@@ -6,6 +6,7 @@ import pytest
 
 import coterie
 from coterie.clients.core.queues.plugin import QueueClientPlugin
+from coterie.clients.queues.sharing import Callers
 from coterie.clients.runtime.direct import DirectPath
 from coterie.protocols.queue.messages import Taken
 
@@ -76,8 +77,14 @@ def test_a_task_that_is_cancelled_late_returns_its_message(run, client, name, mo
 
 def test_a_task_gets_no_message_that_was_chosen_before_a_freeze(run, monkeypatch):
     async def test(queue):
-        times = iter([float("inf")])
-        monkeypatch.setattr("coterie.clients.queues.inbox.now", lambda: next(times, 0.0))
+        set_result = Callers.set_result
+
+        def set_late(callers, leases):
+            monkeypatch.undo()
+            leases[0].certain_until = 0.0
+            set_result(callers, leases)
+
+        monkeypatch.setattr(Callers, "set_result", set_late)
         await queue.put(b"a")
         message = await anext(queue.messages())
         assert message.deliveries == 1

@@ -9,6 +9,7 @@ from .....nodes.engine.engine import Engine
 from ..checkers.suite import Checkers
 from ..client import SimulatedClient
 from ..cluster import Cluster
+from ..host import SimulatedHost
 from .base import Workload
 from .blocks import BlockWorkload
 from .cache import CacheWorkload
@@ -49,6 +50,7 @@ class ClientPool:
         self.random = source
         self.workloads = WORKLOADS
         self._all: dict[str, SimulatedClient] = {}
+        self.hosts: dict[str, SimulatedHost] = {}
         self._raw: dict[str, RawCounterClient] = {}
         self._closing = False
         self._lives: dict[str, int] = {}
@@ -122,6 +124,8 @@ class ClientPool:
         client = self._all.get(to)
         if client is not None:
             client.receive(sender, frame)
+        elif to in self.hosts:
+            self.hosts[to].on_frame(sender, frame)
         elif to in self._raw:
             self._raw[to].receive(frame)
 

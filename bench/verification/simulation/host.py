@@ -1,0 +1,149 @@
+"""A simulated machine that runs async programs on a public `AsyncClient`.
+
+It has its own clock. It can freeze or crash between any two iterations of its event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import math
+import random
+from collections import deque
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+from ....bus.frame import Kind
+from ....clients.aio import AsyncClient
+from ....clients.core.core import Core
+from ....clients.runtime.host import Host
+from ....clients.settings import Settings
+from .clock import WALL_START_S, Clock
+from .cluster import Cluster
+from .loop import SimulatedLoop
+from .violation import Violation
+
+T = TypeVar("T")
+
+INBOX_FRAMES = 1_000
+
+
+class SimulatedHost:
+    """It is also its client's `Transport` and wall clock. Call `discard` when the run is over."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        name: str,
+        source: random.Random,
+        session_ttl_s: float = 10.0,
+        timeout_s: float = 5.0,
+    ) -> None:
+        self.name = name
+        self.scenario = cluster.scenario
+        self.scheduler = cluster.scheduler
+        self.network = cluster.network
+        self.loop = SimulatedLoop(self.scheduler, Clock(source), self._on_iteration)
+        self.loop.set_exception_handler(self._on_error)
+        self.now = self.loop.time
+        self.lag_s = 0.0
+        """How long a frame waits for the loop. Frames that arrive meanwhile share its turn."""
+        self.expected: tuple[type[BaseException], ...] = ()
+        """Any other error that reaches the loop's exception handler fails the run."""
+        self.tasks: dict[asyncio.Task[Any], None] = {}
+        """The programs that still run."""
+        self.relay_of: dict[str, str] = {}
+        self._inbox: deque[tuple[str, bytes]] = deque(maxlen=INBOX_FRAMES)
+        self._on_readable: Callable[[], None] | None = None
+        own_source, windows = random.Random(source.getrandbits(62)), self.scenario.flow.windows
+        self.client = AsyncClient._on_host(
+            Host(self.now, self, own_source, self._connect, None, windows),
+            Settings(tuple(cluster.nodes), name, session_ttl_s, timeout_s),
+        )
+        self.driver = self.client._driver
+        self.driver.use_plugins(self.scenario.added_plugins())
+
+    def spawn(self, program: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Start a program. If it raises, the run fails."""
+        task = self.loop.create_task(program, context=contextvars.Context())
+        self.tasks[task] = None
+        task.add_done_callback(self._on_done)
+        self.loop.wake()
+        return task
+
+    @property
+    def crashed(self) -> bool:
+        return self.loop.frozen_until_s == math.inf
+
+    def crash(self) -> None:
+        self.loop.freeze(math.inf)
+
+    def discard(self) -> None:
+        self.driver.abandon_loop()
+        self.driver.teardown()
+        self.loop.discard()
+
+    def on_frame(self, sender: str, frame: bytes) -> None:
+        if self._on_readable is not None:
+            if not self._inbox:
+                self.loop.call_soon(self._on_readable)
+                self.loop.wake(self.scheduler.now + self.lag_s)
+            self._inbox.append((sender, frame))
+
+    def tell_core(self, event: Callable[[Core, str, float], None], endpoint: str) -> None:
+        """Report an event of a connection, such as `Core.on_connected`."""
+
+        def tell() -> None:
+            if self.driver.core is not None:
+                event(self.driver.core, endpoint, self.now())
+                self.driver.flush_soon()
+
+        self.loop.call_soon(tell)
+        self.loop.wake()
+
+    def _on_iteration(self) -> None:
+        pass
+
+    def _on_done(self, task: asyncio.Task[Any]) -> None:
+        del self.tasks[task]
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.scheduler.fail(error)
+
+    def _on_error(self, loop: object, context: dict[str, Any]) -> None:
+        error = context.get("exception") or Violation(f"{self.name}: {context['message']}")
+        if not isinstance(error, self.expected):
+            self.scheduler.fail(error)
+
+    # For the client
+
+    def time_ns(self) -> int:
+        return round((WALL_START_S + self.scheduler.now) * 1e9)
+
+    def _connect(
+        self, owner: object, loop: object, on_readable: Callable[[], None], on_refused: object
+    ) -> SimulatedHost:
+        self._on_readable = on_readable
+        return self
+
+    def receive(self, core: Core) -> None:
+        while self._inbox:
+            sender, frame = self._inbox.popleft()
+            if frame[3] == Kind.PUBLISH:
+                core.receive_published(b"", frame, self.now())
+            else:
+                core.receive(sender, frame, self.now())
+
+    def send(self, core: Core) -> None:
+        for endpoint, frame in core.flush(self.now()):
+            self.network.send(self.scheduler.now, self.name, endpoint, frame)
+        self.network.subscriptions[self.name] = tuple(core.subscriptions.topics)
+
+    def poll(self) -> None:
+        """No frame arrives during a turn."""
+
+    def secure(self, raw: object, endpoint: str) -> None:
+        """Only threads open further sockets."""
+
+    def close(self) -> None:
+        self._on_readable = None
+        self._inbox.clear()
