@@ -17,7 +17,7 @@ from coterie.bus.bundle import bundle, unbundle
 from coterie.bus.frame import HEADER_BYTES, Kind
 from coterie.nodes.admin.status import collect, to_json
 from coterie.nodes.engine.assembly import bus_codec, replicas_of
-from coterie.protocols.features import BACKUP_REPORTS
+from coterie.protocols.features import BACKUP_REPORTS, REMOVABLE_PLUGINS
 from coterie.protocols.records import COMMANDS, Entry
 from coterie.protocols.registry import builtin
 from coterie.protocols.traits import label_of
@@ -41,9 +41,9 @@ from support.releases import (
 
 
 def releases_since(version):
-    """For tests that start processes. In the gate, the newest release stands in for c851c739."""
+    """For tests that start processes. In the gate, the newest release stands in for 0.3 and 0.4."""
     releases = [
-        pytest.param(one, marks=pytest.mark.slow if one == "c851c739" else ())
+        pytest.param(one, marks=pytest.mark.slow if one in ("c851c739", "cb93b509") else ())
         for one in RELEASES
         if RELEASES[one] >= version
     ]
@@ -223,6 +223,31 @@ def test_members_keep_their_keys_and_a_removed_one_stays_revoked(today, release,
         assert read_as("node0") == read_as("node1") == b"<html>"
         with pytest.raises(coterie.PermissionDenied):
             read_as("node2")
+
+
+CALL_PLUGINS = """
+import coterie, pytest, sys
+from coterie_ratelimit import Take
+from coterie_tallies import Look
+
+with coterie.Client(sys.argv[1], timeout=30) as c:
+    assert c.call("tallies", Look("home"), key="home").total == 1
+    with pytest.raises(coterie.CoterieError, match="plugin enable"):
+        c.call("ratelimit", Take("a", 1, 1.0, 1))
+"""
+
+
+@pytest.mark.slow
+@releases_since(REMOVABLE_PLUGINS)
+@pytest.mark.parametrize("source", ["directory", "backup"])
+def test_a_plugins_removal_stays_in_force(today, release, source, tmp_path):
+    old = data = extract(release, "plugins", tmp_path / "old")
+    if source == "backup":
+        data = tmp_path / "data"
+        options = ["--data", data, "--nodes", 1, "--port", free_base()]
+        today.run("-m", "coterie", "snapshot", "restore", old / "backup", *options)
+    with new_cluster(1, data_dir=data, env=today.env) as cluster:
+        today.run("-c", CALL_PLUGINS, *cluster.endpoints)
 
 
 @WITH_USERS

@@ -91,7 +91,7 @@ def site(release, tmp_path):
         yield Site(tmp_path, release, source, stack)
 
 
-@pytest.mark.parametrize("release", ["c851c739", "cb93b509"])
+@pytest.mark.parametrize("release", ["c851c739", "cb93b509", "cee929fc"])
 def test_every_node_goes_back_and_the_second_upgrade_is_finished(site, release, tmp_path):
     old, new, nodes = site.old, site.new, site.nodes
     for n in (2, 1, 0):

@@ -293,7 +293,7 @@ def stop_or_kill(process):
 
 
 @NEEDED
-@pytest.mark.parametrize("release", ["95bde2d", "9fbc5f7", "c851c739", "cb93b509"], indirect=True)
+@pytest.mark.parametrize("release", [one for one in RELEASES if one != "b7ca848"], indirect=True)
 def test_old_and_new_homes_take_turns_on_one_redis(old, new, release, tmp_path):
     keys = [f"k{n}" for n in range(60)]
     with redis_server() as server, contextlib.closing(Nodes(tmp_path, 3)) as nodes:

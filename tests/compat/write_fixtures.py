@@ -149,6 +149,30 @@ def write_node_keys(work):
     archive("node_keys", data)
 
 
+def write_plugins(work):
+    """`ratelimit` is removed. `tallies` lost two counts by a removal, and has got one since."""
+    from coterie_tallies import Count
+
+    import coterie
+
+    old, data = Installation(work / "plugged", work / "source"), work / "plugins"
+    with coterie.LocalCluster(1, data_dir=data, env=old.env, partitions=3) as cluster:
+
+        def command(*arguments):
+            old.run("-m", "coterie", *arguments, "--endpoints", cluster.endpoints[0])
+
+        with cluster.client(timeout=30) as client:
+            for _ in range(2):
+                client.call("tallies", Count("home"), key="home")
+            for name in ("ratelimit", "tallies"):
+                command("plugin", "remove", name, "--yes")
+            command("plugin", "enable", "tallies")
+            client.call("tallies", Count("home"), key="home")
+        command("snapshot", "save", data / "backup")
+        cluster.kill(0)
+    archive("plugins", data)
+
+
 def write_full_disk(work):
     """One of three nodes is stopped while its disk is full. It has missed puts and acks."""
     import coterie
@@ -296,6 +320,7 @@ if __name__ == "__main__":
         write_logs()
         write_stored(Path(sys.argv[2]), sys.argv[3])
         write_users(Path(sys.argv[2]))
+        write_plugins(Path(sys.argv[2]))
         write_full_disk(Path(sys.argv[2]))
         write_node_keys(Path(sys.argv[2]))
         (OUT / "written.txt").write_text(f"{datetime.now(UTC).isoformat(timespec='seconds')}\n")

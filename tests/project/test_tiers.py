@@ -21,7 +21,7 @@ def output(root, *command):
 def collect(root, *options):
     listing = output(root, sys.executable, "-m", "pytest", "--collect-only", "-q", *options)
     # Some parameters are named differently in each process.
-    test = r"^tests/(\S+::\w+(?:\[(?:[a-z]+|cb93b509)(?=[]-]))?)"
+    test = r"^tests/(\S+::\w+(?:\[(?:[a-z]+|cee929fc)(?=[]-]))?)"
     return Counter(re.findall(test, listing, re.MULTILINE))
 
 

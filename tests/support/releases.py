@@ -9,14 +9,14 @@ import time
 from datetime import datetime
 from pathlib import Path
 
-RELEASES = {"b7ca848": 1, "95bde2d": 2, "9fbc5f7": 3, "c851c739": 4, "cb93b509": 5}
+RELEASES = {"b7ca848": 1, "95bde2d": 2, "9fbc5f7": 3, "c851c739": 4, "cb93b509": 5, "cee929fc": 6}
 """The cluster version of each released commit."""
 
 BODY_FILES_SINCE = 3
 FULL_DISKS_SINCE = 4
 NODE_KEYS_SINCE = 5
 USER_UPDATES_SINCE = 5
-APPLICATIONS = ("application.py", *(f"application_{n}.py" for n in range(2, 6)))
+APPLICATIONS = ("application.py", *(f"application_{n}.py" for n in range(2, 7)))
 """One program for the features of each cluster version."""
 
 ROOT = Path(__file__).resolve().parents[2]

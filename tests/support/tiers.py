@@ -26,7 +26,7 @@ SLOW = {
         "clients/contrib/test_celery.py::test_results_control_and_events_on_each_pool[prefork",
         "clients/sockets/test_cache_faults.py::test_a_killed_home_is_replaced",
         "clients/sockets/test_queue_kill.py::test_nothing_is_lost_when_the_primary_is_killed",
-        "compat/test_fixtures.py::test_backup_restores_with_all_data[cb93b509",
+        "compat/test_fixtures.py::test_backup_restores_with_all_data[cee929fc",
         "compat/test_peer_links.py",
         "nodes/sockets/test_kill.py::test_clients_go_on_when_the_leader_is_killed",
         "nodes/sockets/test_slow_nodes.py",
