@@ -6,6 +6,9 @@ a generator's `with` block on one thread and leave it on another. So a holder al
 - Its context. Code that runs inside a block sees that block in a context variable. A later request
   on the same thread has another context. A child task inherits the variable, but is another task.
 - Its generator, which stays the same when both thread and context change.
+
+The main thread is in no pool. There, test runners and `asyncio.Runner` change the context within
+one sequence of steps, so only tasks that run side by side are told apart.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
+import threading
 from collections.abc import Callable, Sequence
 from collections.abc import Set as AbstractSet
 from contextvars import ContextVar
@@ -44,7 +48,7 @@ class Holder:
     re-entrant lock.
     """
 
-    __slots__ = ("caller", "depth", "generator", "is_block", "is_waiting", "loop")
+    __slots__ = ("caller", "depth", "generator", "is_block", "is_waiting", "loop", "task")
 
     def __init__(self, channel: Channel, is_block: bool, frame: FrameType | None = None) -> None:
         """`frame` is that of the public method. It only shortens the search for a generator."""
@@ -52,6 +56,7 @@ class Holder:
         self.generator = calling_generator(frame)
         self.loop = running_loop() if type(self.caller) is Caller else None
         """The event loop that this sync caller blocks."""
+        self.task = asyncio.current_task(self.loop) if self.loop else None
         self.is_block = is_block
         self.is_waiting = False
         """A condition has released its lock, and will take it again."""
@@ -68,7 +73,14 @@ class Holder:
 
     def encloses(self, caller: object) -> bool:
         """Whether the calling code runs under this acquisition."""
-        return self.caller is caller and (not self.is_block or self in _blocks.get())
+        if self.caller is not caller:
+            return False
+        if not self.is_block or self in _blocks.get():
+            return True
+        task = self.task
+        runs_beside = task is not None and not task.done() and self.loop is running_loop()
+        is_other_task = runs_beside and task is not asyncio.current_task()
+        return threading.get_ident() == threading.main_thread().ident and not is_other_task
 
     def waits_for(self, caller: object) -> bool:
         """Whether this holder cannot go on while the calling code waits."""
@@ -81,7 +93,7 @@ class Holder:
             if not blocks:
                 _generator_blocks.pop(generator, None)
         self.depth = 0
-        self.caller = self.generator = self.loop = None
+        self.caller = self.generator = self.loop = self.task = None
 
 
 def caller_of(channel: Channel) -> object:

@@ -1,12 +1,13 @@
 """Re-entrant locks.
 
-Only code that runs under the first acquire may re-enter, and not any code on the same thread. Only
-the first acquire and the last release contact the cluster.
+Only code that runs under the first acquire may re-enter, and not any code on the same pool thread.
+Only the first acquire and the last release contact the cluster.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from types import FrameType
 from typing import Any
 
@@ -18,6 +19,11 @@ from .grant import Grant
 from .holder import caller_of, running_generator_blocks
 from .holdings import Holdings
 from .lock import AsyncLock, Lock
+
+WAITS_FOR_ITS_THREAD = (
+    "a thread waits for the rlock %r, which it took itself in another contextvars context, as for "
+    "another request. To re-enter it, run the inner code in a copy of the holder's context"
+)
 
 
 class AsyncRLock(AsyncLock):
@@ -68,7 +74,21 @@ class AsyncRLock(AsyncLock):
         grant: Grant = self._reenter()
         if grant is not NotImplemented:
             return grant
-        return await super()._acquire(blocking, timeout, True, frame)
+        caller, is_waiting = caller_of(self._channel), True
+
+        def explain() -> None:
+            if is_waiting and caller in self._held:
+                logging.getLogger("coterie").warning(WAITS_FOR_ITS_THREAD, self.name)
+
+        async def explain_later() -> None:
+            asyncio.get_running_loop().call_later(self._driver.settings.timeout, explain)
+
+        try:
+            if blocking and caller in self._held:
+                await self._channel.run(explain_later)
+            return await super()._acquire(blocking, timeout, True, frame)
+        finally:
+            is_waiting = False
 
     # Fast paths for inner levels. None makes a call after it has changed the depth.
 

@@ -143,9 +143,54 @@ def test_a_copied_context_inside_a_block_is_nested(client, name):
             copy_context().run(next, dependency(client.lock(name, timeout=DEADLINE_S)))
 
 
-def test_a_sync_wait_for_a_task_of_the_blocked_loop_is_a_deadlock(client, name):
+def reenters(lock):
+    if entered := lock.acquire(blocking=False):
+        lock.release()
+    return entered
+
+
+async def in_a_task(function, *arguments):
+    return function(*arguments)
+
+
+def test_the_main_thread_reenters_in_any_context(client, name):
+    lock = client.rlock(name)
+    with asyncio.Runner() as runner, lock:
+        assert runner.run(in_a_task(reenters, lock))
+        with pytest.raises(coterie.Deadlock):
+            runner.run(in_a_task(next, dependency(client.lock(name, timeout=DEADLINE_S))))
+    asyncio.run(in_a_task(lock.acquire))
+    assert reenters(lock) and asyncio.run(in_a_task(reenters, lock))
+    lock.release()
+    assert not lock.locked()
+
+
+def test_the_main_thread_reenters_under_a_task_of_a_stopped_loop(client, name):
+    """As a sync fixture does under one of anyio's async fixtures."""
+
+    async def fixture():
+        with client.rlock(name):
+            await asyncio.Event().wait()
+
+    with asyncio.Runner() as runner:
+        task = runner.run(in_a_task(asyncio.create_task, fixture()))
+        assert client.locks(name) and reenters(client.rlock(name)) and not task.done()
+
+
+@pytest.mark.slow
+def test_a_thread_that_waits_long_for_its_own_rlock_says_why(client, pool, name, caplog):
+    first = dependency(client.rlock(name))
+    in_request(pool, next, first).result()
+    waiting = in_request(pool, list, dependency(client.rlock(name)))
+    until(lambda: f"{name!r}, which it took itself" in caplog.text, "the warning")
+    first.close()
+    assert waiting.result(DEADLINE_S)
+
+
+@pytest.mark.parametrize("kind", ["lock", "rlock"])
+def test_a_sync_wait_for_a_task_of_the_blocked_loop_is_a_deadlock(client, name, kind):
     async def request():
-        with client.lock(name, timeout=DEADLINE_S):
+        with getattr(client, kind)(name):
             await asyncio.sleep(0)
 
     async def serve():
