@@ -2,15 +2,18 @@
 
 Storing. A result may be outdated once its computation has lost the lock. So the caller first asks
 the cluster whether it still holds the lock. Its write overwrites nothing newer, and expires before
-its session can. If the lock may have ended earlier, as by `force_release`, it deletes the result.
+its session can. If the release shows that the lock ended earlier, as by `force_release`, the caller
+deletes the result.
 
 Waiting. Callers queue for the lock, and would take turns at a function that stores nothing. So a
 holder that finishes without a result for them *dismisses* them: it leaves a notice for each in the
-cache. A holder that dies leaves none, so the next waiter takes over.
+cache. A failure may be transient, so the first one only marks the waiters' attempts as retries.
+A holder that dies leaves nothing, and the next waiter takes over.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import warnings
 from hashlib import blake2b
@@ -19,8 +22,10 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from ...bus.signals import reraise_if_from_signal
 from ...protocols.checking import NAME_BYTES_MAX
-from ...protocols.lock.messages import Inspect, LockStates
+from ...protocols.errors import Code
+from ...protocols.lock.messages import Inspect, LockStates, Release
 from ...protocols.mesi import messages as mesi
+from ...protocols.plugin import Failure
 from ...protocols.scopes import MEMOIZE_PREFIX
 from ..codecs import Encoder
 from ..core.cache.plugin import node_read
@@ -38,6 +43,8 @@ DISMISSED = object()
 EXTENDED = "+"
 """Ends the key of a result that plain MessagePack or the cache's codec does not preserve. Older
 clients would misread it."""
+MARKS = ("", EXTENDED)
+RETRY = "/retry"
 NOTICE_TTL_US = 60_000_000
 """A waiter deletes its notice. This covers one that has left."""
 
@@ -50,8 +57,7 @@ class Store(Protocol):
     _encoder: Encoder
 
     async def get(self, key: str, default: Any) -> Any: ...
-    async def _get_latest(self, key: str, default: Any) -> Any: ...
-    async def delete(self, key: str) -> bool: ...
+    async def get_many(self, keys: list[str]) -> dict[str, Any]: ...
     async def delete_many(self, keys: list[str]) -> int: ...
     async def _write(self, operation: Any, kind: type[T], expires_at: float | None = None) -> T: ...
     async def _write_all(self, operations: list[Any]) -> list[Any]: ...
@@ -73,6 +79,39 @@ def taking_turns(waiters: list[Waiter]) -> list[Waiter]:
     return behind if turns > 1 else []
 
 
+class AttemptLock(AsyncLock):
+    """The lock of one attempt. A wait for it outlasts a slow computation, but fails in an outage as
+    the cache's other calls do."""
+
+    _fails_in_outage = True
+    is_retry = False
+    has_waiters = False
+    undo: Call | None = None
+    """Deletes the result that was stored under this lock."""
+
+    async def _leave(self, grant: Grant) -> None:
+        channel, undo = self._channel, self.undo
+        is_nested = grant._owner != grant.number
+        if undo is None or self.has_waiters or is_nested or grant.lost:
+            try:
+                return await self._release(grant)
+            except LockLost:
+                if undo is not None:
+                    await channel.request(undo)
+                raise
+
+        def on_released(call: Call) -> None:
+            if isinstance(call.result, Failure) and call.result.code is Code.NOT_HELD:
+                channel.submit_soon(undo)
+
+        # No other call depends on this release, so wait only until it is sent.
+        release = Call(
+            "lock", Release(grant.name, grant.number), session=grant._session, done=on_released
+        )
+        channel.commit(self._start_release, grant, release)
+        await channel.run(lambda: asyncio.sleep(0))
+
+
 class Attempts:
     """The steps that threads and tasks have in common. `name` is always a call's key."""
 
@@ -84,32 +123,49 @@ class Attempts:
         self._function_name = function_name
         self._ttl_us = ttl_us
         self._format = ResultFormat(cache._encoder)
-        self._marks = ("", EXTENDED)
-        """The order of lookups: the kind of result seen last comes first."""
+        self._marks: set[str] = set()
+        """The kinds of result seen so far."""
+        self._has_computed = False
 
-    def lock(self, name: str, *, wait: bool = True, shared: bool = False) -> AsyncLock:
-        """The lock that a computation takes exclusively, and `invalidate` shared. A wait for it
-        outlasts a slow computation, but fails in an outage as the cache's other calls do."""
+    def lock(self, name: str, *, wait: bool = True, shared: bool = False) -> AttemptLock:
+        """The lock that a computation takes exclusively, and `invalidate` shared."""
         digest = blake2b(f"{self._cache.name}\0{name}".encode(), digest_size=20).hexdigest()
         lock_name = MEMOIZE_PREFIX + digest
         if self.channel.driver.settings.keys is not None:  # the cache's rules then cover the lock
             scoped = f"{lock_name}/{self._cache.name}"
             lock_name = scoped.encode()[:NAME_BYTES_MAX].decode(errors="ignore")
-        lock = AsyncLock(self.channel, lock_name, shared, None if wait else 0)
-        lock._fails_in_outage = True
-        return lock
+        return AttemptLock(self.channel, lock_name, shared, None if wait else 0)
 
-    async def load(self, name: str, latest: bool = False) -> Any:
+    async def load(self, name: str) -> Any:
         """Return the stored result, or `ABSENT`."""
-        get = self._cache._get_latest if latest else self._cache.get
-        for mark in self._marks:
-            value = await get(name + mark, ABSENT)
-            if value is not ABSENT and (found := self._decode(value, mark)) is not ABSENT:
-                return found
-        return ABSENT
+        if len(marks := tuple(self._marks)) == 1:
+            value = await self._cache.get(name + marks[0], ABSENT)
+            if value is not ABSENT:
+                return self._decode(value, marks[0])
+            if self._has_computed:  # so its user may take the lock, and `begin` reads both keys
+                return ABSENT
+        return self._result(name, await self._cache.get_many([name, name + EXTENDED]))
+
+    async def load_latest(self, name: str) -> Any:
+        """A linearizable `load`, even on a bounded cache."""
+        return self._result(name, await self._read(name))
+
+    async def _read(self, name: str, *notices: str) -> dict[str, Any]:
+        """Read a result's keys and some notices in one round trip. Return those that exist."""
+        cache, keys = self._cache, [name, name + EXTENDED, *notices]
+        reads = await request_all(self.channel, [node_read(cache.name, key, False) for key in keys])
+        return {
+            key: None if key in notices else cache.decoded(read.value)
+            for key, read in zip(keys, reads, strict=True)
+            if expect(read, mesi.Entry).version
+        }
+
+    def _result(self, name: str, values: dict[str, Any]) -> Any:
+        decoded = (self._decode(values[name + m], m) for m in MARKS if name + m in values)
+        return next((found for found in decoded if found is not ABSENT), ABSENT)
 
     def _decode(self, value: Any, mark: str) -> Any:
-        self._marks = (EXTENDED, "") if mark else ("", EXTENDED)
+        self._marks.add(mark)
         try:
             return self._format.decode(value, bool(mark))
         except (LookupError, TypeError, ValueError, AttributeError):
@@ -118,62 +174,57 @@ class Attempts:
     async def delete(self, name: str) -> bool:
         return bool(await self._cache.delete_many([name, name + EXTENDED]))
 
-    async def begin(self, name: str, grant: Grant) -> Any:
+    async def begin(self, name: str, lock: AttemptLock) -> Any:
         """Return the stored result, `DISMISSED`, or `ABSENT` if the holder is to compute it."""
-        cache, marks, notice = self._cache, self._marks, self._notice(grant.number)
-        # One round trip, because the waiters pass through here one at a time.
-        keys = [notice.key, *(name + mark for mark in marks)]
-        reads = await request_all(self.channel, [node_read(cache.name, key, False) for key in keys])
-        noticed, *entries = (expect(read, mesi.Entry) for read in reads)
-        if noticed.version:
-            self._delete_soon(notice.key)
-        for mark, entry in zip(marks, entries, strict=True):
-            found = self._decode(cache.decoded(entry.value), mark) if entry.version else ABSENT
-            if found is not ABSENT:
-                return found
-        has_waited = grant.token != grant.number
-        if has_waited and any(entry.version for entry in entries):
-            return DISMISSED  # the attempt stored a result whose class this process lacks
-        if noticed.version or (has_waited and not await self._has_room_for(notice)):
+        grant = lock._current()
+        has_waited, dismissal = grant.token != grant.number, self._notice(grant.number)
+        notices = [dismissal.key, dismissal.key + RETRY] if has_waited else []
+        values = await self._read(name, *notices)
+        for key in filter(values.__contains__, notices):
+            self._delete_soon(key)
+        lock.is_retry = values.pop(dismissal.key + RETRY, ABSENT) is not ABSENT
+        found = self._result(name, values)
+        # What remains is a dismissal, or a result whose class this process lacks.
+        if found is ABSENT and has_waited and (values or not await self._has_room_for(dismissal)):
             return DISMISSED
-        return ABSENT
+        return found
 
-    async def fail(self, grant: Grant) -> None:
+    async def fail(self, lock: AttemptLock, may_be_transient: bool = True) -> None:
         """End an attempt that has no result to store."""
         with contextlib.suppress(CoterieError):
-            await self._dismiss(await self._waiters(grant))
+            waiters = await self._waiters(lock._current())
+            await self._notify(waiters, RETRY if may_be_transient and not lock.is_retry else "")
 
-    async def finish(self, name: str, grant: Grant, result: Any) -> Any:
+    async def finish(self, name: str, lock: AttemptLock, result: Any) -> Any:
         """Store a result if possible. Then return its copy, as a hit would."""
         try:
             data, extended, copy = self._format.encode(result)
-            waiters = await self._store(name + EXTENDED if extended else name, grant, data)
+            self._marks.add(MARKS[extended])
+            self._has_computed = True
+            waiters = await self._store(name + MARKS[extended], lock, data)
         except Exception as error:  # a custom codec may raise anything
             reraise_if_from_signal(error)
             if not isinstance(error, Unavailable | Indeterminate):  # or it costs another timeout
-                await self.fail(grant)
+                await self.fail(lock, may_be_transient=False)
             text = f"the result of {self._function_name} was returned but not cached: {error}"
             warnings.warn(text, RuntimeWarning, stacklevel=1)
             return result
-        await self._dismiss(taking_turns(waiters))
+        await self._notify(taking_turns(waiters))
         return copy
 
-    async def _store(self, key: str, grant: Grant, data: bytes) -> list[Waiter]:
+    async def _store(self, key: str, lock: AttemptLock, data: bytes) -> list[Waiter]:
         """Write a result, and return the lock's waiters. Raises `LockLost`."""
-        await self._waiters(grant)
+        grant, undo = lock._current(), self._cache._write_call(mesi.Delete(self._cache.name, key))
         written = mesi.Written(done=False, version=0)
         while not written.done:  # repeats to replace an entry that this process cannot decode
+            waiters = await self._waiters(grant)
             # After a timeout the caller releases the lock, so the write must expire by then too.
             driver = self.channel.driver
             expires_at = min(grant._session.lost_at, driver.now() + driver.settings.timeout)
             cas = mesi.Cas(self._cache.name, key, data, written.version, self._ttl_us)
             try:
                 written = await self._cache._write(cas, mesi.Written, expires_at)
-                waiters = await self._waiters(grant)
-            except LockLost:
-                if written.done:
-                    await self._cache.delete(key)
-                raise
+                lock.undo, lock.has_waiters = undo if written.done else None, bool(waiters)
             except BaseException as error:
                 if isinstance(error, Indeterminate) or not isinstance(error, CoterieError):
                     # The write may be applied after the release. A deletion cannot overtake it.
@@ -189,12 +240,12 @@ class Attempts:
                 return [Waiter(number, shared) for _, _, number, shared in lock.waiters]
         raise LockLost("it may be outdated, because its lock was lost during the computation")
 
-    def _notice(self, waiter: int) -> mesi.Add:
-        key = f"{MEMOIZE_PREFIX}{waiter}"
+    def _notice(self, waiter: int, kind: str = "") -> mesi.Add:
+        key = f"{MEMOIZE_PREFIX}{waiter}{kind}"
         return mesi.Add(self._cache.name, key, self._format.filler(), NOTICE_TTL_US)
 
-    async def _dismiss(self, waiters: list[Waiter]) -> None:
-        notices = [self._notice(waiter.number) for waiter in waiters if not waiter.invalidates]
+    async def _notify(self, waiters: list[Waiter], kind: str = "") -> None:
+        notices = [self._notice(one.number, kind) for one in waiters if not one.invalidates]
         if notices:
             with contextlib.suppress(CoterieError):
                 await self._cache._write_all(notices)

@@ -2,8 +2,8 @@
 
 On a miss, callers in one process share a *flight*, and processes take a cluster lock on the key.
 An exception reaches everyone in the flight and is not cached. If the computing caller is cancelled
-or dies, the next one takes over. A caller that has waited for one finished attempt and still has no
-result waits no more: it calls the function, and stores the result only if the lock is free.
+or dies, the next one takes over. After two failures, or a result that cannot be stored, a caller
+waits no more: it calls the function, and stores the result only if the lock is free.
 
 A caller that holds locks skips the flight and waits on the cluster lock, so that deadlock detection
 sees it.
@@ -93,7 +93,7 @@ class AsyncMemoizer:
                 if not flight.cancelled():
                     if (error := flight.result()) is not None:
                         raise error
-                    found = await self._attempts.load(name, latest=True)
+                    found = await self._attempts.load_latest(name)
                     break
             mine.set_result(None)
         except Exception as error:
@@ -110,16 +110,17 @@ class AsyncMemoizer:
     async def _attempt(self, name: str, function: Callable[[], Any], wait: bool) -> Any:
         """Load or compute a result under its lock. Return `ABSENT` if the caller must not wait."""
         attempts, grant, found = self._attempts, None, ABSENT
+        lock = attempts.lock(name, wait=wait)
         try:
-            async with attempts.lock(name, wait=wait) as grant:
-                found = await attempts.begin(name, grant)
+            async with lock as grant:
+                found = await attempts.begin(name, lock)
                 if found is ABSENT:
                     try:
                         result = await self._run(function)
                     except Exception:
-                        await attempts.fail(grant)
+                        await attempts.fail(lock)
                         raise
-                    found = await attempts.finish(name, grant, result)
+                    found = await attempts.finish(name, lock, result)
         except CoterieError as error:  # a failed release does not spoil the result
             if found is ABSENT and (grant or not isinstance(error, _LOCK_IS_TAKEN)):
                 raise
@@ -168,6 +169,7 @@ class Memoizer:
         self._flights: dict[object, Flight] = {}
 
     _load = blocking(Attempts.load)
+    _load_latest = blocking(Attempts.load_latest)
     _begin = blocking(Attempts.begin)
     _fail = blocking(Attempts.fail)
     _finish = blocking(Attempts.finish)
@@ -204,7 +206,7 @@ class Memoizer:
                 if flight.error is not None:
                     raise flight.error
                 if not flight.interrupted:
-                    found = self._load(name, latest=True)
+                    found = self._load_latest(name)
                     break
             mine.interrupted = False
         except Exception as error:
@@ -220,17 +222,17 @@ class Memoizer:
         return _not_awaitable(function()) if found is ABSENT else found
 
     def _attempt(self, name: str, function: Callable[[], Any], wait: bool) -> Any:
-        attempts, grant, found = self._impl, None, ABSENT
+        lock, grant, found = self._impl.lock(name, wait=wait), None, ABSENT
         try:
-            with Lock(attempts.lock(name, wait=wait)) as grant:
-                found = self._begin(name, grant)
+            with Lock(lock) as grant:
+                found = self._begin(name, lock)
                 if found is ABSENT:
                     try:
                         result = _not_awaitable(function())
                     except Exception:
-                        self._fail(grant)
+                        self._fail(lock)
                         raise
-                    found = self._finish(name, grant, result)
+                    found = self._finish(name, lock, result)
         except CoterieError as error:  # a failed release does not spoil the result
             if found is ABSENT and (grant or not isinstance(error, _LOCK_IS_TAKEN)):
                 raise

@@ -14,7 +14,9 @@ import pytest
 import coterie
 from coterie.clients.cache.attempts import ABSENT, Attempts
 from coterie.clients.cache.cache import AsyncCache
+from coterie.clients.core.records import Session
 from coterie.clients.runtime.clock import now
+from coterie.clients.runtime.driver import Driver
 from coterie.protocols.mesi import messages as mesi
 
 from support.clusters import new_cluster
@@ -95,7 +97,7 @@ def fail():
     raise ConnectionError("the backend is down")
 
 
-@pytest.mark.parametrize("outcome", [fail, object, lambda: "x" * 1_200_000])
+@pytest.mark.parametrize("outcome", [object, lambda: "x" * 1_200_000])
 def test_processes_wait_for_one_attempt_without_a_result(callers, client, name, outcome):
     backend = Backend(outcome, WAITERS)
     backend.begin(callers)
@@ -104,6 +106,58 @@ def test_processes_wait_for_one_attempt_without_a_result(callers, client, name, 
     assert results(waiting) == [1, 2, 3, 4]
     until(lambda: len(client.cache(name)) == 1, "one result and no notice")
     assert results([callers.start(callers.memoize(backend))])[0] <= WAITERS
+
+
+@pytest.mark.parametrize("failures", [1, 2])
+@pytest.mark.parametrize("has_waited", [False, True])
+def test_waiters_go_side_by_side_only_after_two_failures(
+    callers, client, name, failures, has_waited
+):
+    """With `has_waited`, the first attempt to fail has itself waited behind an invalidation."""
+    rest = Backend(int, WAITERS if failures == 2 else 1)
+    rest.finish.set()
+    rest()
+    first = Backend(int if has_waited else fail)
+    steps = iter([first, *[fail] * (failures - 1 + has_waited)])
+
+    def function():
+        return next(steps, rest)()
+
+    first.begin(callers, callers.memoize(function))
+    if has_waited:
+        callers.queue(callers.memoize(function).invalidate)
+    failing = [callers.queue(callers.memoize(function)) for _ in range(failures - 1 + has_waited)]
+    waiting = [callers.queue(callers.memoize(function)) for _ in range(WAITERS)]
+    first.finish.set()
+    assert all(isinstance(one.exception(DEADLINE_S), ConnectionError) for one in failing)
+    assert results(waiting) == ([1, 2, 3, 4] if failures == 2 else [1] * WAITERS)
+    until(lambda: len(client.cache(name)) == 1, "one result and no notice")
+
+
+@pytest.mark.parametrize("result", [1, (1,)])
+def test_a_miss_waits_for_five_round_trips(cluster, name, monkeypatch, result):
+    rounds = []
+
+    def submit(driver, call, submit=Driver.submit):
+        if call.future is not None and (not rounds or rounds[-1].completed):
+            rounds.append(call)
+        submit(driver, call)
+
+    async def function(number):
+        return result
+
+    async def main():
+        async with cluster.async_client() as client:
+            await client.cache(name).memoize()(function)(0)
+            memoized, counts = client.cache(name).memoize()(function), []
+            monkeypatch.setattr(Driver, "submit", submit)
+            for number in (1, 2, 2):
+                rounds.clear()
+                await memoized(number)
+                counts.append(len(rounds))
+            return counts
+
+    assert asyncio.run(main()) == [5, 5, 1]
 
 
 def test_processes_wait_for_one_result_that_they_cannot_decode(callers, monkeypatch):
@@ -231,6 +285,18 @@ def test_a_lock_that_is_taken_during_the_write(callers, client, name, monkeypatc
     backend.finish.set()
     assert results([backend.begin(callers)]) == [0]
     assert other() == 1
+
+
+def test_the_release_finds_a_loss_whose_notification_is_missing(callers, client, name, monkeypatch):
+    def take_the_lock():
+        monkeypatch.setattr(Session, "revoke", lambda *_: None)
+        client.force_release(callers.lock().name)
+
+    before_the_write(monkeypatch, take_the_lock)
+    backend = Backend(int)
+    backend.finish.set()
+    assert results([backend.begin(callers)]) == [0]
+    until(lambda: len(client.cache(name)) == 0, "the deletion")
 
 
 def test_a_write_with_an_unknown_outcome_is_deleted(client, name, monkeypatch):
