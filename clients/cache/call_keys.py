@@ -23,8 +23,9 @@ from weakref import WeakValueDictionary
 
 from ...protocols.checking import NAME_BYTES_MAX
 from ..callbacks import signature
-from .introspection import Ambiguous, class_name, is_pydantic, qualified_name
+from .introspection import Ambiguous, closure, is_pydantic, qualified_name
 from .keys import key
+from .names import class_name, function_suffix
 
 _SYNCHRONIZATION = ("_thread", "threading", "asyncio.locks", "multiprocessing.synchronize")
 
@@ -53,14 +54,14 @@ class _Identity:
         if with_defaults:
             self.name = self._function(function)
         else:  # not yet seen, so a recursive call still brings the defaults in
-            self.name = self._named(_display_name(function), self._closure(function))
+            self.name = self._named(_name(function), self._closure(function))
 
     def _function(self, function: Any) -> str:
         for position, seen in enumerate(self._seen):
             if seen is function:
                 return str(position)
         self._seen.append(function)
-        name, captured = _display_name(function), list[tuple[str, Any]]()
+        name, captured = _name(function), list[tuple[str, Any]]()
         if isinstance(function, functools.partial):
             captured = [("", function.func), ("*", function.args), *function.keywords.items()]
         elif isinstance(function, MethodType):
@@ -85,12 +86,9 @@ class _Identity:
             captured.append(("@", code.co_firstlineno))  # two branches may define the same name
         if code.co_name == "<lambda>":
             captured.append(("", code))
-        for variable, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-            try:
-                captured.append((variable, cell.cell_contents))
-            except ValueError:
-                self.complete = False
-        return captured
+        variables = closure(function)
+        self.complete &= len(variables) == len(code.co_freevars)
+        return [*captured, *variables.items()]
 
     def _value(self, value: Any) -> object:
         if (
@@ -137,11 +135,19 @@ def _display_name(function: Any) -> str:
     return qualified_name(named)
 
 
+def _name(function: Any) -> str:
+    name = _display_name(function)
+    if _is_transparent(function) or name.endswith("<lambda>"):
+        return name
+    return (
+        class_name(function)
+        if _is_global_class(function)
+        else name + function_suffix(name, function)
+    )
+
+
 def _is_global_class(value: object) -> bool:
-    try:
-        return isinstance(value, type) and bool(class_name(value))
-    except Ambiguous:
-        return False
+    return isinstance(value, type) and "<locals>" not in value.__qualname__
 
 
 def _is_transparent(value: object) -> bool:
@@ -184,8 +190,7 @@ def _is_ambiguous(value: object) -> bool:
 def _warn_once(function: str, kind: str) -> None:
     logging.getLogger("coterie").warning(
         "%s captures a %s, which other processes cannot identify, so they neither share nor "
-        "invalidate its memoized results. To share them, pass key= to memoize(), and define "
-        "classes at the top of a module",
+        "invalidate its memoized results. To share them, pass key= to memoize()",
         function,
         kind,
     )

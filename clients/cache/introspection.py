@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import ipaddress
 import sys
+from collections.abc import Mapping
+from enum import Enum
 from types import BuiltinFunctionType, MemberDescriptorType
-from typing import Any, TypeVar, cast, get_args, get_origin
+from typing import Any, TypeVar, cast
 
 T = TypeVar("T", bound=type)
 
@@ -51,31 +54,31 @@ def loaded_class(module: str, path: str) -> type | None:
     return real_type(found) if isinstance(found, type) else None
 
 
-def class_name(kind: type, separator: str = ".") -> str:
-    """Return a name that means this class in every process. Raises `Ambiguous`."""
-    name = f"{module_name(kind)}{separator}{kind.__qualname__}"
-    generic = vars(kind).get("__pydantic_generic_metadata__")
-    if generic and generic["origin"]:  # pydantic creates `Page[Item]` on demand
-        class_name(generic["origin"])
-        foreign = _foreign_names(generic["args"], kind.__module__)
-        return f"{name}{foreign or ''}"
-    if kind.__module__ == "builtins" or loaded_class(kind.__module__, kind.__qualname__) is kind:
-        return name
-    raise Ambiguous(
-        f"several classes may be called {name}; define it under that name at the top of a module"
-    )
+def is_importable(kind: type) -> bool:
+    return kind.__module__ == "builtins" or loaded_class(kind.__module__, kind.__qualname__) is kind
 
 
-def _foreign_names(arguments: tuple[Any, ...], module: str) -> list[str]:
-    """The classes among type arguments that their short names do not identify in `module`."""
-    names = []
-    for argument in arguments:
-        if get_origin(argument) is None and isinstance(argument, type):
-            name = class_name(argument)
-            if name not in (f"{home}.{argument.__name__}" for home in (module, "builtins")):
-                names.append(name)
-        names += _foreign_names(get_args(argument), module)
-    return names
+def closure(function: Any) -> dict[str, Any]:
+    """The variables that a function captures, without those that are still unassigned."""
+    found = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with contextlib.suppress(ValueError):
+            found[name] = cell.cell_contents
+    return found
+
+
+def is_cached_property(member: object) -> bool:
+    return type(member).__name__ == "cached_property"  # Django and Werkzeug have their own
+
+
+def fields_of(kind: Any) -> Mapping[str, Any]:
+    if issubclass(kind, Enum):
+        return kind.__members__  # type: ignore[no-any-return]
+    if dataclasses.is_dataclass(kind):
+        return {field.name: field for field in dataclasses.fields(kind)}
+    if is_named_tuple(kind):
+        return dict.fromkeys(kind._fields)
+    return kind.model_fields if is_pydantic(kind, "BaseModel") else {}
 
 
 def attributes(value: Any, base: type = object) -> dict[str, Any]:

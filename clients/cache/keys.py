@@ -1,14 +1,13 @@
 """Stable cache keys.
 
-A value becomes a key only if its exact class and its whole state are known. Clients of different
+A value becomes a key only if its whole state is known. Clients of different
 releases share keys, so state that older ones overlooked is appended only where there is some.
 """
 
 from __future__ import annotations
 
-import copy
 import dataclasses
-import functools
+import inspect
 import re
 from collections import Counter, OrderedDict, defaultdict, deque
 from datetime import date, datetime, time, timedelta, timezone, tzinfo
@@ -22,19 +21,19 @@ from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-from ...bus.signals import reraise_if_from_signal
-from .comparison import changed_part
 from .introspection import (
     IP_TYPES,
     Ambiguous,
     attributes,
-    class_name,
     dataclass_state,
+    fields_of,
+    is_cached_property,
     is_named_tuple,
     is_pydantic,
     model_state,
     real_type,
 )
+from .names import class_name
 
 KEY_BYTES_MAX = 200
 """Longer keys are replaced by their digest."""
@@ -55,7 +54,7 @@ def key(*args: Any, **kwargs: Any) -> str:
     """Build a cache key from arguments. It is the same in every process and run.
 
     Types matter: `1`, `1.0`, `True` and `"1"` give different keys. Raises TypeError for a value
-    whose exact class or whole state is unknown.
+    whose whole state is unknown.
     """
     try:
         parts = [_text(value) for value in args]
@@ -94,7 +93,8 @@ def _text(value: Any) -> str:
     if issubclass(kind, _SCALARS):
         return _scalar_text(value)
     state, rest = _state(value)
-    return f"<{class_name(kind)} {_text(state)}{_suffix(rest)}>"
+    name = class_name(kind, shows_fields=type(state) is dict)
+    return f"<{name} {_text(state)}{_suffix(_without_cached(kind, rest))}>"
 
 
 def _suffix(rest: dict[str, Any]) -> str:
@@ -107,13 +107,11 @@ def _scalar_text(value: Any) -> str:
     if (real := real_type(kind)) is not kind:
         return _text(real(*value.__reduce_ex__(4)[1]))  # protocol 4 keeps `fold`
     base: Any = next(base for base in _SCALARS if issubclass(kind, base))
-    if base in _CLOCKS and value.tzinfo is not None:
-        _check_zone(value.tzinfo)
+    rest = _zone_state(value.tzinfo) if base in _CLOCKS and value.tzinfo is not None else {}
     if kind is time:
-        return repr(value)
-    rest = {}
+        return repr(value) + _suffix(rest)
     if kind.__module__.partition(".")[0] not in _SCALAR_PACKAGES:
-        rest = _enum_state(value) if issubclass(kind, Enum) else attributes(value, base)
+        rest |= _enum_state(value) if issubclass(kind, Enum) else attributes(value, base)
         if base is _DATETIME and kind.__repr__ is not base.__repr__:
             rest[""] = base.__repr__(value)
     if base is _DATETIME:
@@ -121,14 +119,16 @@ def _scalar_text(value: Any) -> str:
     shown, plain = repr(value), base.__repr__(value)  # a subclass's repr may hide the value
     if " at 0x" in shown:
         shown = ""
-    return f"{class_name(kind)}:{shown}:{plain}{_suffix(rest)}"
+    return f"{class_name(kind)}:{shown}:{plain}{_suffix(_without_cached(kind, rest))}"
 
 
-def _check_zone(zone: tzinfo) -> None:
-    package = type(zone).__module__.partition(".")[0]
-    # These packages show a zone's name or offset, unless it was built from rules or a stream.
-    if package not in _ZONE_PACKAGES or re.search(r" at 0x|\.\.\.|from_file|tzical", repr(zone)):
+def _zone_state(zone: tzinfo) -> dict[str, Any]:
+    """What the zone's `repr` may not show."""
+    if re.search(r" at 0x|\.\.\.|from_file|tzical", repr(zone)):  # built from rules or a stream
         raise Ambiguous(f"the rules of the time zone {zone!r:.100} are unknown; use ZoneInfo")
+    if type(zone).__module__.partition(".")[0] in _ZONE_PACKAGES:
+        return {}
+    return {"tzinfo": (class_name(type(zone)), attributes(zone, tzinfo))}
 
 
 def _enum_state(member: Any) -> dict[str, Any]:
@@ -154,9 +154,10 @@ def _state(value: Any) -> tuple[object, dict[str, Any]]:
     if kind is SimpleNamespace:
         return vars(value), {}
     if dataclasses.is_dataclass(kind):
-        return dataclass_state(value), {}
+        return _without_cached(kind, dataclass_state(value)), {}
     if is_pydantic(kind, "BaseModel"):
-        return _without_derived_values(value), {}
+        state = model_state(value)
+        return state | {"__dict__": _without_cached(kind, state["__dict__"])}, {}
     if issubclass(kind, type) and "<locals>" not in value.__qualname__:
         return class_name(real_type(value)), {}
     return _collection_state(value)
@@ -169,7 +170,8 @@ def _collection_state(value: Any) -> tuple[object, dict[str, Any]]:
     if kind is deque:
         return (list(value), value.maxlen), {}
     if is_named_tuple(kind):
-        return (list(tuple.__iter__(value)), getattr(value, "__dict__", None)), {}
+        added = _without_cached(kind, vars(value)) if kind.__dictoffset__ else None
+        return (list(tuple.__iter__(value)), added), {}
     if kind is OrderedDict:
         return list(value.items()), vars(value)
     if kind is Counter:
@@ -183,24 +185,11 @@ def _collection_state(value: Any) -> tuple[object, dict[str, Any]]:
     )
 
 
-def _without_derived_values(model: Any) -> dict[str, Any]:
-    """A model's state. Reading a `cached_property` must not change its key, but one that was
-    assigned or is outdated must."""
-    kind, state = type(model), model_state(model)
-    values = state["__dict__"]
-    cached = [
-        name
-        for name in values.keys() - kind.model_fields.keys()
-        if isinstance(getattr(kind, name, None), functools.cached_property)
-    ]
-    for name in cached:
-        # A copy without them, since the property may pass its model to a memoized function.
-        unread = copy.copy(model)
-        for other in cached:
-            vars(unread).pop(other, None)
-        try:
-            if changed_part(values[name], getattr(unread, name)) is None:
-                del values[name]
-        except Exception as error:  # it cannot be derived, so it counts
-            reraise_if_from_signal(error)
-    return state
+def _without_cached(kind: type, state: dict[str, Any]) -> dict[str, Any]:
+    """Reading a `cached_property` must not change a key, or `invalidate` would miss."""
+    fields = fields_of(kind) if state else {}
+    return {
+        name: item
+        for name, item in state.items()
+        if name in fields or not is_cached_property(inspect.getattr_static(kind, name, None))
+    }

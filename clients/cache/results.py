@@ -1,4 +1,4 @@
-"""Encodes memoized results, and refuses those that would not come back as they were.
+"""Encodes memoized results so that they come back as they were.
 
 A value that plain MessagePack cannot represent becomes an array of an extension, which holds the
 name of its type, and its state. Decoding imports nothing. It builds only the types listed here,
@@ -7,7 +7,6 @@ and the enums, named tuples, dataclasses and pydantic types that the program has
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import secrets
 from base64 import b64decode, b64encode
@@ -32,14 +31,13 @@ from ..errors import TooLarge
 from .comparison import changed_part
 from .introspection import (
     IP_TYPES,
-    Ambiguous,
-    class_name,
     dataclass_state,
     is_named_tuple,
     is_pydantic,
     loaded_class,
     real_type,
 )
+from .names import DEFINITIONS_MAX, class_name
 
 _EXTENSION = 67
 _FACTORIES = (None, list, set, dict, int, float, str, Counter, Decimal, deque)
@@ -79,12 +77,12 @@ _BUILDERS = {kind.__name__: build for kind, (_, build) in _CONVERSIONS.items()}
 
 _names: WeakKeyDictionary[type, str] = WeakKeyDictionary()
 _classes: WeakValueDictionary[str, type] = WeakValueDictionary()
-"""Classes seen while encoding. Not all can be found in their module."""
+"""Classes seen while encoding, by their stored names. Not all can be found in their module."""
 
 
 class ResultFormat:
     """Uses the cache's codec if that preserves a result, and otherwise `ResultCodec`. In a cache
-    with a codec, the latter's output is base64 text."""
+    with a codec, the latter's output is base64 text. If neither preserves it, the codec decides."""
 
     def __init__(self, encoder: Encoder) -> None:
         self._encoder = encoder
@@ -106,7 +104,12 @@ class ResultFormat:
             raise
         except Exception as error:  # a custom codec may raise anything
             reraise_if_from_signal(error)
+        try:
             return self._verified(result, b64encode(self._codec.dumps(result)[0]).decode(), True)
+        except Exception as error:
+            reraise_if_from_signal(error)
+        data = self._encoder.dumps(result)
+        return data, False, self._encoder.loads(data)
 
     def filler(self) -> bytes:
         """A meaningless value that does not break a listing of the cache's items."""
@@ -133,6 +136,10 @@ def _unsupported(kind: type) -> TypeError:
 
 class ResultCodec:
     """MessagePack with the extension."""
+
+    def __init__(self) -> None:
+        self._returned: dict[str, type] = {}
+        """Classes that the function has returned here. They stand in for another process's."""
 
     def dumps(self, result: Any) -> tuple[bytes, bool]:
         """Return the encoding, and whether it uses the extension."""
@@ -164,8 +171,19 @@ class ResultCodec:
                 state = value.utcoffset(None).total_seconds()
             else:
                 raise _unsupported(kind)
-            name = _name_of(kind)
+            name = self._name_of(kind)
         return [msgpack.ExtType(_EXTENSION, name.encode()), state]
+
+    def _name_of(self, kind: type) -> str:
+        """A random second line lets this process tell classes with equal definitions apart."""
+        name = class_name(kind, ":")
+        if _class_called(name) is not kind:
+            if len(self._returned) >= DEFINITIONS_MAX:
+                self._returned.clear()
+            self._returned[name] = kind
+            name = _names.setdefault(kind, f"{name}\n{secrets.token_hex(8)}")
+        _classes[name] = kind
+        return name
 
     def _build(self, items: list[Any]) -> Any:
         if len(items) != 2 or type(items[0]) is not msgpack.ExtType or items[0].code != _EXTENSION:
@@ -173,7 +191,9 @@ class ResultCodec:
         name, state = items[0].data.decode(), items[1]
         if name in _BUILDERS:
             return _BUILDERS[name](state)
-        kind: Any = _class_called(name) or _classes.get(name)
+        kind: Any = (
+            _class_called(name) or _classes.get(name) or self._returned.get(name.partition("\n")[0])
+        )
         if kind is None:
             raise TypeError(f"{name} is not a loaded class")
         if issubclass(kind, Enum) or is_pydantic(kind, "AnyUrl") or _is_pydantic_zone(kind):
@@ -205,22 +225,8 @@ def _is_pydantic_zone(kind: type) -> bool:
 def _class_called(name: str) -> type | None:
     """A module's `Page[Item]` may be for any `Item`, so look among the subclasses of `Page`."""
     origin, bracket, _ = name.partition("[")
-    found = loaded_class(*origin.split(":", 1))
-    if found is None or not bracket:
-        return found
-    subclasses: list[type] = type.__subclasses__(found)
-    for kind in subclasses:
-        with contextlib.suppress(Ambiguous):
-            if kind.__name__ in name and class_name(kind, ":") == name:
-                return kind
-    return None
-
-
-def _name_of(kind: type) -> str:
-    """A class whose name is ambiguous gets a random one, which other processes do not know."""
-    try:
-        name = class_name(kind, ":")
-    except Ambiguous:
-        name = _names.setdefault(kind, f":{secrets.token_hex(16)}")
-    _classes[name] = kind
-    return name
+    found = loaded_class(*origin.partition("#")[0].split(":", 1))
+    if found is None:
+        return None
+    kinds: list[type] = type.__subclasses__(found) if bracket else [found]
+    return next((k for k in kinds if k.__name__ in name and class_name(k, ":") == name), None)

@@ -1,14 +1,13 @@
 """A memoized function returns what the plain one does, in a second process too, or refuses."""
 
 import json
-import pickle
 
 import pytest
 
 from coterie.clients.cache.results import ResultFormat
 from coterie.clients.codecs import encoder_of
 
-from support.memoized_values import Forgetful, having, rows
+from support.memoized_values import Forgetful, having
 from support.processes import script
 from support.releases import ROOT, finish
 
@@ -29,6 +28,6 @@ def test_generated_arguments_and_results(cluster, name, seed):
         assert not plain["refused"] and bool(plain["computed"]) == computes
 
 
-def test_a_loss_that_equality_hides_is_found_under_any_codec():
+def test_a_loss_that_equality_hides_is_found():
     with pytest.raises(TypeError):
-        ResultFormat(encoder_of(pickle)).encode(rows(having(Forgetful(), "alice")))
+        ResultFormat(encoder_of(None)).encode([having(Forgetful(), "alice")])

@@ -128,13 +128,6 @@ def test_another_process_decodes_a_model_unless_it_has_a_new_field():
         ResultCodec().loads(data.replace(b"cost", b"gone"), True)
 
 
-def test_an_outdated_cached_property_is_in_the_key():
-    search = Search(text="a b")
-    assert search.words
-    search.text = "c"
-    assert coterie.key(search) != coterie.key(Search(text="c"))
-
-
 class Letter(BaseModel):
     @functools.cached_property
     def template(self):
@@ -144,17 +137,11 @@ class Letter(BaseModel):
     def key(self):
         return coterie.key(self)
 
-    @functools.cached_property
-    def sender(self):
-        raise LookupError("assign it first")
-
 
 @pytest.mark.parametrize("attribute", ["template", "key"])
 def test_a_cached_property_may_be_any_object_and_use_the_key(attribute):
     letter = Letter()
     assert getattr(letter, attribute) and coterie.key(letter) == coterie.key(Letter())
-    letter.sender = "alice"
-    assert coterie.key(letter) != coterie.key(Letter())
 
 
 def test_a_generic_result_is_decoded_by_a_process_that_never_encoded_one(monkeypatch):

@@ -1,0 +1,187 @@
+"""Classes and functions that have one name, and what a key may read of a value."""
+
+import collections
+import dataclasses
+import datetime
+import enum
+import functools
+import gc
+import pickle
+import sys
+import types
+import typing
+import weakref
+
+import pydantic
+import pytest
+from django.utils import functional, safestring
+
+import coterie
+from coterie.clients.cache import names, results
+from coterie.clients.cache.call_keys import CallKeys
+from coterie.clients.cache.results import ResultCodec, ResultFormat
+from coterie.clients.codecs import encoder_of
+
+
+@pytest.fixture
+def new_process(monkeypatch):
+    def forget():
+        monkeypatch.setattr(names, "_known", {})
+        monkeypatch.setattr(names, "_suffixes", weakref.WeakKeyDictionary())
+        monkeypatch.setattr(results, "_classes", weakref.WeakValueDictionary())
+
+    forget()
+    return forget
+
+
+def with_constant(tenant):
+    class Search(pydantic.BaseModel, frozen=True):
+        owner: typing.ClassVar = tenant
+        columns: typing.ClassVar = ["id"]
+        tags: list[str] | None = pydantic.Field(default_factory=lambda: ["new"])
+        _page: int = 1
+
+    return Search()
+
+
+def with_capture(tenant):
+    @dataclasses.dataclass(frozen=True, slots=True)
+    class Search:
+        tags: list[str] = dataclasses.field(default_factory=list)
+
+        @property
+        def owner(self):
+            return tenant, Search
+
+    return Search()
+
+
+FACTORIES = [
+    lambda field: collections.namedtuple("Row", [field])(1),
+    lambda field: typing.NamedTuple("Row", [(field, int)])(1),
+    lambda field: type("Row", (collections.namedtuple("Row", [field]),), {})(1),
+    lambda field: dataclasses.make_dataclass("Row", [field])(1),
+    lambda field: pydantic.create_model("Row", **{field: (int, 1)})(),
+    lambda value: enum.Enum("Tenant", {"CURRENT": value}).CURRENT,
+    with_constant,
+    with_capture,
+]
+
+
+@pytest.mark.parametrize("make", FACTORIES)
+def test_a_factorys_classes_have_their_keys_in_any_order(make, new_process):
+    keys = [coterie.key(make(variant)) for variant in "aba"]
+    assert keys[0] == keys[2] != keys[1]
+    new_process()
+    assert [coterie.key(make(variant)) for variant in "ba"] == keys[1:]
+
+
+@pytest.mark.parametrize("make", FACTORIES)
+def test_another_process_decodes_a_result_once_it_has_returned_that_class(make, new_process):
+    data, _ = ResultCodec().dumps(make("a"))
+    new_process()
+    codec = ResultCodec()
+    codec.dumps(make("b"))
+    with pytest.raises(TypeError, match="not a loaded class"):
+        codec.loads(data, True)
+    codec.dumps(make("a"))
+    gc.collect()
+    assert coterie.key(codec.loads(data, True)) == coterie.key(make("a"))
+
+
+@pytest.mark.parametrize("make", FACTORIES)
+def test_equal_definitions_keep_their_classes_in_a_result(make):
+    result = [make("a"), make("a")]
+    copy = ResultFormat(encoder_of(None)).encode(result)[2]
+    assert list(map(type, copy)) == list(map(type, result))
+
+
+def test_classes_that_capture_different_objects_stay_apart(new_process, caplog):
+    databases = [{} for _ in range(2 * names.DEFINITIONS_MAX)]
+    keys = [coterie.key(with_capture(database)) for database in databases]
+    assert len(set(keys)) == len(keys) and coterie.key(with_capture(databases[1])) == keys[1]
+    assert caplog.text.count("Search has several definitions") == 1
+    assert max(map(len, names._known.values())) == names.DEFINITIONS_MAX
+
+
+def decorated(function):
+    @functools.wraps(function)
+    def wrapper(*args):
+        return function(*args)
+
+    return wrapper
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "def read(n): return n {} 1\nkey = CallKeys(read, None).of((1,), {{}})",
+        "@decorated\ndef read(n): return n {} 1\nkey = CallKeys(read, str).of((1,), {{}})",
+        "@functools.cache\ndef read(n): return n {} 1\nkey = CallKeys(read, None).of((1,), {{}})",
+        "@dataclasses.dataclass\nclass A:\n def f(s, n): return n {} 1\nkey = coterie.key(A())",
+    ],
+)
+def test_a_redefinition_gets_its_own_key(source, new_process, monkeypatch):
+    def key_after(operator):
+        exec(source.format(operator), vars(module))  # noqa: S102
+        return module.key
+
+    module = types.ModuleType("routes")
+    vars(module).update(globals(), __name__="routes")
+    monkeypatch.setitem(sys.modules, "routes", module)
+    keys = list(map(key_after, "+-*+-*"))
+    assert len(set(keys)) == 3 and keys[:3] == keys[3:] and "#" not in keys[0]
+    new_process()
+    assert list(map(key_after, "+-*")) == keys[:3]
+
+
+@dataclasses.dataclass
+class Record:
+    id: int
+
+
+class Model(pydantic.BaseModel, ignored_types=(functional.cached_property,)):
+    id: int
+
+
+@pytest.mark.parametrize("cached", [functools.cached_property, functional.cached_property])
+@pytest.mark.parametrize("base", [Record, Model, collections.namedtuple("Row", "id")])
+def test_a_key_neither_runs_nor_counts_a_cached_property(base, cached):
+    class User(base):
+        @cached
+        def roles(self):
+            queries.append(self.id)
+            return object()
+
+    queries, user = [], User(id=1)
+    key_of = CallKeys(repr, None).of
+    assert user.roles and key_of((user,), {}) == key_of((User(id=1),), {})
+    assert queries == [1] and coterie.key(user) != coterie.key(User(id=2))
+
+
+@dataclasses.dataclass
+class Offset(datetime.tzinfo):
+    hours: int = dataclasses.field(repr=False)
+
+
+def test_a_programs_own_time_zone_counts_by_its_state():
+    keys = [coterie.key(datetime.datetime(2024, 3, 1, tzinfo=Offset(hours))) for hours in (1, 2, 1)]
+    assert keys[0] == keys[2] != keys[1]
+
+
+@pytest.mark.parametrize("codec", ["json", "msgpack"])
+def test_the_codec_decides_only_where_nothing_preserves_a_result(codec):
+    def stored(result):
+        return ResultFormat(encoder_of(codec)).encode(result)[2]
+
+    assert stored(("<p>",)) == ("<p>",)
+    assert stored((safestring.mark_safe("<p>"),)) == ["<p>"]
+
+
+def test_a_result_that_fits_only_in_the_codecs_form_is_stored():
+    assert ResultFormat(encoder_of("json")).encode(("x" * 900_000,))[2] == ["x" * 900_000]
+
+
+def test_a_result_that_the_codec_refuses_is_not_stored():
+    with pytest.raises(TypeError, match="pickle"):
+        ResultFormat(encoder_of(pickle)).encode(sys)
