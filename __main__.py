@@ -117,11 +117,12 @@ class LazyGroup(click.Group):
         return super().resolve_command(ctx, args)
 
     def invoke(self, ctx: click.Context) -> object:
-        from .clients.cli.common import Denied
+        from .clients.cli.common import Denied, plain_warnings
         from .clients.errors import PermissionDenied
 
         try:
-            return super().invoke(ctx)
+            with plain_warnings():
+                return super().invoke(ctx)
         except PermissionDenied as error:
             raise Denied(str(error)) from None
 

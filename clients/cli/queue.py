@@ -35,7 +35,7 @@ from .common import (
 )
 from .lines import input_lines
 from .lost import lost
-from .values import Limit, Seconds
+from .values import Count, Limit, Seconds
 
 if TYPE_CHECKING:
     from ..queues.message import Message
@@ -139,7 +139,7 @@ def put(
 @endpoints_option
 @click.argument("name")
 @timeout_option
-@click.option("-n", "--count", type=click.IntRange(min=1), default=1, help="Number of messages.")
+@click.option("-n", "--count", type=Count(min=1), default=1, help="Number of messages.")
 @json_option("Print one JSON object per line.")
 def get(name: str, timeout: float | None, count: int, as_json: bool) -> None:
     """Receive a message from the queue NAME, print its body and acknowledge it.
@@ -162,7 +162,7 @@ def get(name: str, timeout: float | None, count: int, as_json: bool) -> None:
 @queue.command()
 @endpoints_option
 @click.argument("name")
-@click.option("-n", "--count", type=click.IntRange(min=1), default=10, help="Number of messages.")
+@click.option("-n", "--count", type=Count(min=1), default=10, help="Number of messages.")
 @click.option("--dead", is_flag=True, help="Show dead letters and their reasons.")
 @click.option("--retrying", is_flag=True, help="Show messages that failed and are not dead.")
 @json_option("Print a JSON list.")
@@ -280,7 +280,9 @@ def _count(text: str) -> int:
 @endpoints_option
 @click.argument("name")
 @click.option("--visibility", type=Seconds(), metavar="S", help="How long a lease lasts.")
-@click.option("--max-deliveries", type=int, metavar="N", help="Attempts before a message is dead.")
+@click.option(
+    "--max-deliveries", type=Count(min=1), metavar="N", help="Attempts before a message is dead."
+)
 @click.option("--max-length", type=Limit(_count), metavar="N", help="Limit on waiting messages.")
 @click.option("--max-bytes", type=Limit(parsing.size), metavar="SIZE", help="Limit on their size.")
 @click.option(
@@ -290,7 +292,7 @@ def _count(text: str) -> int:
 )
 @click.option(
     "--dead-retention",
-    type=Limit(parsing.duration),
+    type=Limit(parsing.retention),
     metavar="S",
     help="Limit on how long dead letters are kept.",
 )

@@ -19,6 +19,7 @@ from .common import (
     timeout_option,
 )
 from .queue import check_bodies, read_bodies
+from .values import Count
 
 
 @click.group()
@@ -52,7 +53,7 @@ def publish(name: str, body: tuple[str, ...], lines: bool) -> None:
 @endpoints_option
 @click.argument("name")
 @timeout_option
-@click.option("-n", "--count", type=click.IntRange(min=1), help="Exit after this many messages.")
+@click.option("-n", "--count", type=Count(min=1), help="Exit after this many messages.")
 @json_option("Print one JSON object per line.")
 def subscribe(name: str, timeout: float | None, count: int | None, as_json: bool) -> None:
     """Print the messages of the topic NAME, one per line, until interrupted.

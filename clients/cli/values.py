@@ -26,6 +26,15 @@ class Seconds(click.FloatRange):
         return "" if self.min is None else super()._describe_range()
 
 
+class Count(click.IntRange):
+    """An integer, whose error spells out a form such as 10k."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if count := parsing.abbreviated(str(value)):
+            self.fail(f"{value!r} is not an integer; write {count}", param, ctx)
+        return super().convert(value, param, ctx)
+
+
 class Limit(click.types.StringParamType):
     """What `parse` accepts, or `none` for no limit."""
 

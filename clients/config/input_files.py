@@ -10,6 +10,8 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+from .slips import warn_of_slip
+
 TEXT_BYTES_MAX = 1 << 20
 HEAD_BYTES = 1 << 16
 """How much of an input decides its encoding."""
@@ -23,6 +25,8 @@ _MAGIC = {
     rb"7z\xbc\xaf": "7z",
     rb"(?s).{257}ustar[\0 ]": "tar",
 }
+_NARROW_LINE_END = rb"(?s)(?<!\0)(?<!\n.)\n(?!\0|.\n)"
+"""In wide text, LF is beside a NUL, or is every second byte of a word in Gujarati or Gurmukhi."""
 
 
 class UnreadableFile(ValueError):
@@ -84,7 +88,10 @@ def read_text(path: Path) -> str:
         with contextlib.suppress(UnicodeError):
             text = data.decode(encoding).lstrip("\ufeff").rstrip("\x1a")
             if "\0" not in text:
-                return re.sub(r"\r\r?\n|\r", "\n", text)
+                text = re.sub(r"\r\r?\n|\r", "\n", text)
+                if encoding == "cp1252" and not re.sub(r"(?m)(^|\s)#.*", "", text).isascii():
+                    warn_of_slip(f"{path} is read as Windows-1252; save it as UTF-8")
+                return text
     raise UnreadableFile("is not a text file; save it as UTF-8")
 
 
@@ -96,7 +103,7 @@ def wide_encoding(head: bytes) -> str | None:
         return "utf-32"
     if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return "utf-16"
-    if 0 not in head:
+    if head.count(0) <= len(re.findall(_NARROW_LINE_END, head)):
         return None
     for encoding in ("utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be"):
         with contextlib.suppress(UnicodeError):
@@ -104,5 +111,18 @@ def wide_encoding(head: bytes) -> str | None:
             # Almost any bytes decode as UTF-16, but only the right codec finds the line ends.
             plausible = re.search(r"[\r\n]|\A[ -\xff]+\Z", text)
             if plausible and not re.search(r"[\0-\x08]", text):
-                return encoding
+                return None if "16" in encoding and _has_stray_nuls(head, text) else encoding
     return None
+
+
+def _has_stray_nuls(head: bytes, as_utf16: str) -> bool:
+    """Whether this is UTF-8 text whose NULs are too few to be the upper halves of its letters."""
+    letters = re.sub(r"[\r\n]", "", as_utf16)
+    if 2 * sum(letter <= "\xff" for letter in letters) >= len(letters):
+        return False
+    try:
+        narrow = codecs.getincrementaldecoder("utf-8")().decode(head)
+    except UnicodeError:
+        return False
+    # The letters of one alphabet share their upper half, which is a control character in ASCII.
+    return 2 * len(re.findall(r"[\x01-\x09\x0b\x0c\x0e-\x1f]", narrow)) < len(letters)

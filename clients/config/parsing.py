@@ -6,6 +6,7 @@ for endpoints, their text continues a sentence that begins with the value: "is n
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 from collections.abc import Iterable
@@ -14,8 +15,12 @@ from typing import TypeVar
 from urllib.parse import unquote
 
 from ...bus.zeromq.resolver import is_ip
+from .slips import warn_of_slip
 
 Word = TypeVar("Word", bound=str)
+
+YES, NO = ("1", "true", "yes", "y", "on"), ("0", "false", "no", "n", "off")
+CAPITAL_M = "M in a duration means minutes, not months; write m for minutes, or days as in 90d"
 
 _NUMBER = r"(?:[0-9][0-9_]{0,24}(?:\.[0-9]*)?|\.[0-9]+)"
 _UNITS_S = {
@@ -30,6 +35,17 @@ _UNITS_S = {
     )
     for name in names.split()
 }
+_LONG_UNITS_S = {
+    name: days * 86_400.0
+    for names, days in (
+        ("w wk wks week weeks", 7),
+        ("mo mon month months", 30),
+        ("y yr yrs year years", 365),
+    )
+    for name in names.split()
+}
+"""Only for errors, which show the same time in days."""
+_PART = rf"({_NUMBER})\s*([^\W\d_]+)\s*"
 _QUOTES = ('""', "''", "\u201c\u201d", "\u2018\u2019")
 
 
@@ -52,16 +68,25 @@ def choice(text: str, words: Iterable[Word], error: str) -> Word:
 
 
 def boolean(text: str) -> bool:
-    yes, no = ("1", "true", "yes", "y", "on"), ("0", "false", "no", "n", "off")
-    return choice(text, yes + no, "is neither yes nor no") in yes
+    return choice(text, YES + NO, "is neither yes nor no") in YES
 
 
 def integer(text: str, most: int, error: str) -> int:
     """A whole number from 0 to `most`, with optional separators between thousands."""
     digits = re.sub(r"(?<=\d)(_|[,\s](?=\d{3}\b))", "", clean(text))
     if not re.fullmatch(r"\+?[0-9]{1,20}", digits) or int(digits) > most:
-        raise ValueError(error)
+        count = abbreviated(text)
+        raise ValueError(f"{error}; write {count}" if 0 < count <= most else error)
     return int(digits)
+
+
+def abbreviated(text: str) -> int:
+    """What a count such as 10k or 1e6 stands for, or 0. Only for errors."""
+    match = re.fullmatch(rf"({_NUMBER})\s*(?:([kmg])|e([0-9]))", clean(text).lower())
+    if match is None:
+        return 0
+    exponent = int(match[3] or 3 * " kmg".index(match[2]))
+    return round(float(f"{match[1].replace('_', '')}e{exponent}"))
 
 
 def size(text: str) -> int:
@@ -75,16 +100,51 @@ def size(text: str) -> int:
 
 def duration(text: str, unit: str | None = "s") -> float:
     """Seconds, from forms such as 50ms or 1m30s. A bare number is in `unit`, if there is one."""
-    text = clean(text).casefold()
-    part = rf"({_NUMBER})\s*([^\W\d_]+)\s*"
-    try:
-        if re.fullmatch(f"(?:{part})+", text):
-            return round(sum(float(n) * _UNITS_S[name] for n, name in re.findall(part, text)), 9)
-        if unit is not None and "nan" not in text:
-            return round(float(text) * _UNITS_S[unit], 9)
-    except (KeyError, ValueError):
-        pass
-    raise ValueError("is not a duration, as in 50ms, 1.5s or 2m30s")
+    folded = clean(text).casefold()
+    with contextlib.suppress(KeyError, ValueError):
+        seconds = _seconds(folded, unit, _UNITS_S)
+        if has_capital_m(text):
+            warn_of_slip(CAPITAL_M)
+        return seconds
+    raise ValueError(f"is not a duration, as in 50ms, 1.5s or 2m30s{hint_in_days(text)}")
+
+
+def _seconds(text: str, unit: str | None, units_s: dict[str, float]) -> float:
+    if re.fullmatch(f"(?:{_PART})+", text):
+        return round(sum(float(n) * units_s[name] for n, name in re.findall(_PART, text)), 9)
+    if unit is None or "nan" in text:
+        raise ValueError(text)
+    return round(float(text) * units_s[unit], 9)
+
+
+def hint_in_days(text: str) -> str:
+    """The end of an error for a duration in weeks, months or years, and "" for other text."""
+    folded = clean(text).casefold()
+    with contextlib.suppress(KeyError, ValueError):
+        days = _seconds(folded, None, _UNITS_S | _LONG_UNITS_S) / 86_400
+        if any(name in _LONG_UNITS_S for _, name in re.findall(_PART, folded)):
+            return f"; write {days:g}d"
+    return ""
+
+
+def has_capital_m(text: str) -> bool:
+    return "M" in text and re.search(r"[\d.\s]M(?![A-Za-z])", text) is not None
+
+
+def minutes_or_months(text: str) -> str:
+    """The error for 3M where months are plausible, or "". 1H30M and 3M30S leave no doubt."""
+    match = re.match(rf"({_NUMBER})\s*M(?![A-Za-z]|\s*{_NUMBER}\s*[sS])", clean(text))
+    if match is None:
+        return ""
+    count = float(match[1].replace("_", ""))
+    return f"could be minutes or months; write {count:g}m or {count * 30:g}d"
+
+
+def retention(text: str) -> float:
+    """A duration after which data is deleted."""
+    if doubt := minutes_or_months(text):
+        raise ValueError(doubt)
+    return duration(text)
 
 
 def path(given: str | os.PathLike[str], base: Path = Path()) -> Path:

@@ -104,7 +104,7 @@ class CacheRoutes:
                 can_replace = False  # before cluster version 3
                 continue
             if written.done:
-                headers = {"ETag": etag(written.version)}
+                headers = {"ETag": etag(written.version), **request.warning_of("ttl")}
                 return Response(KeyWritten(written.version), 200 if version else 201, headers)
             version = written.version
         raise Busy("the key keeps changing and nothing was written; retry")
@@ -144,4 +144,7 @@ def _ttl_us(text: str | None) -> int:
     try:
         return ttl_us(parsing.duration(text))
     except ValueError:
-        raise HttpError(400, "BadRequest", "ttl must be a number of seconds above 0") from None
+        hint = parsing.hint_in_days(text)
+        raise HttpError(
+            400, "BadRequest", f"ttl must be a number of seconds above 0{hint}"
+        ) from None

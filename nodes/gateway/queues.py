@@ -195,7 +195,8 @@ class QueueRoutes:
         if len(rows) * len(given.get("headers", "").encode()) > BINARY_BYTES_MAX:
             text = f"the headers of all messages exceed {BINARY_BYTES_MAX} bytes; split the request"
             raise HttpError(413, "TooLarge", text)
-        return Response(Put(await queue._put_rows(deduplicated(request, rows))))
+        ids = await queue._put_rows(deduplicated(request, rows))
+        return Response(Put(ids), headers=request.warning_of("delay", "ttl"))
 
     @route("POST /queue/{name}/receive", ReceivedList, NAME, body=ReceiveBody, errors=[404])
     async def receive(self, request: Request) -> Response:
@@ -328,7 +329,8 @@ def _number(given: Mapping[str, str], name: str) -> float | None:
         number = float(text) if name == "priority" else parsing.duration(text)
         if math.isfinite(number):
             return number
-    raise HttpError(400, "BadRequest", f"{name} must be a number, not {text[:40]!r}")
+    hint = "" if name == "priority" else parsing.hint_in_days(text)
+    raise HttpError(400, "BadRequest", f"{name} must be a number, not {text[:40]!r}{hint}")
 
 
 def _received(message: AsyncMessage) -> Received:

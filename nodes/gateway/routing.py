@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from ...clients.config import parsing
 from ...protocols.users.rules import NODE, Rights
 from . import paths
 from .errors import HttpError
@@ -58,6 +59,12 @@ class Request(msgspec.Struct, frozen=True):
     """The caller. It is the node itself without keys, or with the node's own token."""
     query: Mapping[str, str] = {}
     """Holds only parameters that the route declares."""
+
+    def warning_of(self, *durations: str) -> dict[str, str]:
+        """The response header for a doubtful unit in one of these parameters."""
+        if self.query and any(parsing.has_capital_m(self.query.get(d, "")) for d in durations):
+            return {"Warning": f'299 - "{parsing.CAPITAL_M}"'}
+        return {}
 
     @property
     def name(self) -> str:

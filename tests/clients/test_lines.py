@@ -63,6 +63,32 @@ def test_a_doubtful_byte_is_kept_with_one_warning(split, capsys, byte, name):
     assert f"line 2 has {name}" in warning
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        b"order 17\n",
+        b"order 17\norder 180\norder 181\n",
+        b"17\tfirst\r\n18\tsecond\r\n",
+        "für Änna\n日本語\n".encode(),
+        "für Änna\nfür Bob\n".encode("cp1252"),
+    ],
+)
+def test_one_nul_anywhere_does_not_change_the_encoding(split, text):
+    for at in range(len(text) + 1):
+        data = text[:at] + b"\0" + text[at:]
+        assert split(data) == [one.rstrip(b"\r") for one in data.removesuffix(b"\n").split(b"\n")]
+
+
+def test_lines_that_all_end_in_a_nul_keep_their_bytes(split):
+    assert split(b"order 17\0\norder 18\0\n") == [b"order 17\0", b"order 18\0"]
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("text", ["привет\n", "上海\n北京\n東京都\n", "नमस्ते\n", "ગુજરાત\n"])
+def test_other_scripts_need_no_byte_order_mark(split, text, encoding):
+    assert split(text.encode(encoding)) == text.encode().splitlines()
+
+
 @pytest.mark.parametrize("end", [b"\n", b"\r\n", b"\r"])
 def test_the_limit_is_per_line(split, end):
     expected = [b"a" * 1000] * 2000 + [b"b" * INPUT_BYTES_MAX, b"c"]

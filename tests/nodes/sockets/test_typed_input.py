@@ -11,8 +11,11 @@ import pytest
 
 from coterie.__main__ import cli, main
 from coterie.clients.cli import common
+from coterie.clients.config.input_files import read_text
+from coterie.clients.config.parsing import CAPITAL_M
 
 from support.http_client import http_request
+from support.processes import coterie
 
 
 @pytest.fixture
@@ -149,3 +152,48 @@ def test_a_session_name_must_be_printable_ascii(cluster):
     )
     refused = http_request(cluster.http[0], "POST", "/session", {"name": "a\nb"})
     assert "printable ASCII" in refused.json["message"]
+
+
+@pytest.mark.parametrize(
+    ("option", "typed", "spelling", "value"),
+    [
+        ("dead-retention", "3M", "90d", 90 * 86_400),
+        ("dead-retention", "'3 M'", "3m", 180),
+        ("dead-retention", "1w", "7d", 7 * 86_400),
+        ("dead-retention", "2 weeks 12h", "14.5d", 14.5 * 86_400),
+        ("max-length", "10k", "10000", 10_000),
+        ("max-length", "1.5M", "1500000", 1_500_000),
+        ("max-deliveries", "1e3", "1000", 1_000),
+    ],
+)
+def test_a_refusal_shows_a_spelling_that_works(run, queue, capsys, option, typed, spelling, value):
+    configure = ("queue", "configure", queue.name, "--create", f"--{option}")
+    assert run(*configure, typed)[0] == 64
+    assert spelling in capsys.readouterr().err.replace(";", "").split()
+    assert run(*configure, spelling)[0] == 0
+    assert queue.stats()["settings"][option.replace("-", "_")] == value
+
+
+def test_a_command_warns_of_a_capital_m_in_one_line(cluster, queue, tmp_path):
+    options = ("--delay", "3M", "--endpoints", cluster.endpoints[0])
+    done = coterie("queue", "put", queue.name, "job", *options, cwd=tmp_path)
+    assert (done.returncode, done.stderr) == (0, f"warning: {CAPITAL_M}\n")
+    assert queue.stats()["delayed"] == 1
+
+
+@pytest.mark.parametrize(("method", "path"), [("POST", "/queue/{}"), ("PUT", "/cache/{}/k")])
+def test_http_warns_of_a_capital_m_and_spells_out_weeks(cluster, queue, method, path):
+    def send(ttl):
+        return http_request(cluster.http[0], method, f"{path.format(queue.name)}?ttl={ttl}", b"x")
+
+    assert "minutes, not months" in send("3M").headers["warning"]
+    assert "warning" not in send("3Min").headers
+    assert b"write 7d" in send("1w").body
+
+
+def test_a_guessed_code_page_warns_if_a_value_depends_on_it(tmp_path, recwarn):
+    (path := tmp_path / "coterie.toml").write_text('name = "a" # für uns', "cp1252")
+    assert "für" in read_text(path) and not recwarn
+    path.write_text('data = "/srv/büro"', "cp1252")
+    with pytest.warns(RuntimeWarning, match="save it as UTF-8"):
+        assert "büro" in read_text(path)
