@@ -34,7 +34,7 @@ from ..runtime.sync_api import blocking
 from ..runtime.threads import report_in_thread, running_loop
 from .acks import UnconfirmedAcks
 from .inbox import Inbox
-from .message import AsyncMessage, Message
+from .message import HOW_TO_STOP, AsyncMessage, Message
 from .requests import make_receiver
 from .time_limit import HandlerThread, TimeLimit
 
@@ -265,7 +265,8 @@ class AsyncConsumer:
             if failure is not None:
                 if message._is_interrupt(failure):
                     raise failure
-                self._report(f"a handler of {message!r} failed", failure)
+                hint = f" ({HOW_TO_STOP})" if isinstance(failure, SystemExit) else ""
+                self._report(f"a handler of {message!r} failed{hint}", failure)
             if worker.cancelling():  # The handler has swallowed the cancellation.
                 raise asyncio.CancelledError
             if limit is not None:
@@ -500,7 +501,7 @@ class Consumer:
         except Exception:
             raise
         except BaseException as error:
-            raise RuntimeError(f"the handler wanted to exit: {error!r}") from error
+            raise RuntimeError(f"the handler wanted to exit: {error!r} ({HOW_TO_STOP})") from error
         finally:
             if self._limit is not None:
                 self._limit.end(message)

@@ -39,6 +39,7 @@ NACK_S, NACK_MAX_S = 1.0, 60.0
 REASON_BYTES_MAX = 1_024
 INTERRUPTS = (KeyboardInterrupt, GeneratorExit)
 """These do not count as a delivery. SystemExit does, or a poison message would loop forever."""
+HOW_TO_STOP = "a handler's exit fails only its message; to end the worker, call consumer.stop()"
 
 ACKS_AT_ONCE = 16_000
 """Of one `ack_many`. Well below the client's limit of pending settlements."""
@@ -362,6 +363,8 @@ def describe(error: BaseException) -> str:
     except Exception as failure:
         reraise_if_from_signal(failure)
         text = "<str() failed>"
+    if isinstance(error, SystemExit):
+        text = f"{text:.200} ({HOW_TO_STOP})".lstrip()
     return clip(f"{type(error).__name__}: {text}", CAUSE_BYTES_MAX)
 
 

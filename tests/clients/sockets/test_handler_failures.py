@@ -209,3 +209,18 @@ def test_a_late_cancellation_does_not_hide_a_handlers_error(cluster, name):
             await queue.join()
 
     assert [type(error) for error in run(cluster, name, test)] == [ValueError]
+
+
+def test_a_job_that_exits_is_told_how_to_stop_its_worker(cluster, client, name, monkeypatch):
+    async def test(queue):
+        await queue.put(b"async")
+        async with queue.consume(lambda _: sys.exit(3)):
+            await queue.join()
+
+    run(cluster, name, test)
+    monkeypatch.setattr(threading, "excepthook", lambda _: None)
+    queue = client.queue(name, max_deliveries=1)
+    queue.put(b"sync")
+    with queue.consume(lambda _: sys.exit(3)):
+        queue.join()
+    assert ["consumer.stop()" in one.failure.text for one in queue.dead_letters()] == [True, True]
