@@ -1,4 +1,8 @@
-"""Argument checks. They raise the same exceptions as `threading` and `queue`."""
+"""Argument checks. They raise the same exceptions as `threading` and `queue`.
+
+A call that a release accepted is refused only if its result would be wrong. If it merely looks like
+a slip, it works with a warning.
+"""
 
 from __future__ import annotations
 
@@ -8,10 +12,14 @@ import operator
 import threading
 from collections.abc import Iterable
 from datetime import timedelta
+from enum import Enum
 from typing import Any, TypeAlias
+
+import msgspec
 
 from ..protocols.lock.plugin import is_valid_name
 from .config import parsing
+from .config.slips import warn_of_slip
 from .errors import BadName, CoterieError
 
 Duration: TypeAlias = float | timedelta | str
@@ -19,6 +27,12 @@ Duration: TypeAlias = float | timedelta | str
 
 SECONDS_MAX = 366 * 86_400.0
 LEASE_MIN_S, LEASE_MAX_S = 0.001, 12 * 3_600.0
+
+_MEANT_AS_FALSE = (
+    *parsing.NO, "f", "none", "null", "never", "disabled", "volatile",
+    "exclusive", "ex", "x", "write", "w", "rw",
+)  # fmt: skip
+"""With the opposites of `durable` and `shared`."""
 
 
 class WrongType(CoterieError, TypeError):
@@ -56,8 +70,33 @@ def check_integer(what: str, number: Any, next_step: str = "convert it with int(
     try:
         return operator.index(number)
     except TypeError:
-        next_step = "give a number" if number is None else next_step
+        if isinstance(number, Enum) and isinstance(number.value, int):
+            warn_of_slip(f"{what} should be an integer; pass the member's value")
+            return number.value
+        if number is None:
+            next_step = "give a number"
+        elif isinstance(number, str) and (count := parsing.abbreviated(number)):
+            next_step = f"write {count}"
         raise WrongType(f"{what} must be an integer, not {number!r:.100}; {next_step}") from None
+
+
+def check_string(what: str, text: object, next_step: str) -> None:
+    """Accept also what is sent as a string, such as a UUID or an enum's member."""
+    if isinstance(text, str):
+        return
+    with contextlib.suppress(TypeError, ValueError, OverflowError, msgspec.MsgspecError):
+        msgspec.msgpack.decode(msgspec.msgpack.encode(text), type=str)
+        warn_of_slip(f"{what} should be a string; pass str() of it, or an enum's value")
+        return
+    raise WrongType(f"{what} must be a string, not {text!r:.100}; {next_step}")
+
+
+def check_names(method: str, what: str, names: object) -> None:
+    """Like `check_many`, but accept a string that is too short to be split."""
+    if isinstance(names, str) and len(names) <= 1:
+        warn_of_slip(f"{method} takes a list of {what}; put a single one in a list")
+    else:
+        check_many(method, what, names)
 
 
 def check_many(method: str, what: str, items: object) -> None:
@@ -74,23 +113,24 @@ def check_mapping(what: str, mapping: object) -> None:
         raise TypeError(f"{what} must be a mapping, not {type(mapping).__name__}; pass a dict")
 
 
-def check_flag(what: str, flag: object) -> bool:
-    """Refuse a string that does not mean yes, such as "false" from the environment: it is true."""
+def check_flag(what: str, flag: object, next_step: str = "pass True or False") -> bool:
+    """Refuse a string that means no, such as "false" from the environment: it is true."""
     if flag and isinstance(flag, str):
-        with contextlib.suppress(ValueError):
-            if parsing.boolean(flag):
-                return True
-        raise TypeError(f"{what}={flag!r} would count as true; pass True or False")
+        word = parsing.clean(flag).lower()
+        if word in _MEANT_AS_FALSE:
+            raise TypeError(f"{what}={flag!r} would count as true; pass True or False")
+        if word not in parsing.YES:
+            warn_of_slip(f"any string for {what} counts as true; {next_step}")
     return bool(flag)
 
 
 def check_blocking(what: str, blocking: object) -> None:
-    """Refuse a timeout in the place of `blocking`, as in `get(5)`, which would wait for ever."""
-    if blocking and (blocking != 1 or isinstance(blocking, float)):
-        raise TypeError(
-            f"{what} must be True or False, not {blocking!r:.100}; "
-            "name other arguments, as in timeout=5"
-        )
+    """Warn of a timeout in the place of `blocking`, as in `get(5)`, which sets no limit."""
+    next_step = "pass True or False, and name other arguments, as in timeout=5"
+    if isinstance(blocking, str):
+        check_flag(what, blocking, next_step)
+    elif blocking and (blocking != 1 or isinstance(blocking, float)):
+        warn_of_slip(f"the value for {what} only counts as true; {next_step}")
 
 
 def to_seconds(duration: Duration) -> float:
@@ -140,6 +180,12 @@ def check_seconds(what: str, duration: Duration) -> float:
         limit = f"{SECONDS_MAX:.0f} (366 days)"
         raise ValueError(f"{what} must be a number of seconds from 0 to {limit}, not {duration!r}")
     return seconds
+
+
+def check_retention(duration: Duration) -> float:
+    if isinstance(duration, str) and (doubt := parsing.minutes_or_months(duration)):
+        raise ValueError(f"dead_retention={duration!r} {doubt}")
+    return check_seconds("dead_retention", duration)
 
 
 def check_lease(what: str, duration: Duration) -> float:

@@ -155,7 +155,7 @@ class Client:
         `name` defaults to the lock's name. Give two conditions on one lock different names, or
         notifying one may wake a waiter of the other.
         """
-        if not isinstance(lock, Lock):
+        if not hasattr(lock, "_impl") or not hasattr(lock, "upgrade"):  # It may be wrapped.
             raise TypeError(f"{lock!r} is not a lock of a Client; pass client.lock(name)")
         return Condition(self._impl.condition(lock._impl, name))
 

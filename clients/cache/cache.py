@@ -28,12 +28,12 @@ from ...protocols.mesi.eviction import Line, LruCache
 from ...protocols.plugin import Failure, Message
 from ..arguments import (
     Duration,
-    WrongType,
     check_flag,
     check_integer,
-    check_many,
     check_mapping,
     check_name,
+    check_names,
+    check_string,
 )
 from ..codecs import Codec, encoder_of
 from ..core.cache.near_writes import FlushRequest
@@ -190,13 +190,13 @@ class AsyncCache(Named):
 
     async def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         """Return a dict of the keys that are present, in the order given."""
-        check_many("get_many", "keys", keys)
+        check_names("get_many", "keys", keys)
         if self._wanted:
             await self._declare(self._wanted)
         distinct = list(dict.fromkeys(keys))
         for key in distinct:
             if not isinstance(key, str):  # The node checks the rest, at less cost.
-                raise WrongType(f"a cache key must be a string, not {key!r}; use coterie.key()")
+                check_string("a cache key", key, "use coterie.key()")
         values = await self._get_step(distinct[:KEYS_AT_ONCE])
         for start in range(KEYS_AT_ONCE, len(distinct), KEYS_AT_ONCE):
             await self._let_timers_run()
@@ -331,7 +331,7 @@ class AsyncCache(Named):
 
     async def delete_many(self, keys: Iterable[str]) -> int:
         """Delete several keys and return how many existed. Failures are raised as in `set_many`."""
-        check_many("delete_many", "keys", keys)
+        check_names("delete_many", "keys", keys)
         deletes = await self._map(
             lambda key: mesi.Delete(self.name, key), list(dict.fromkeys(keys))
         )

@@ -68,14 +68,16 @@ class AsyncBarrier(Named):
         """Whether the barrier is broken. Await it."""
         return self._broken()
 
-    @on_loop()
     async def wait(self, timeout: Duration | None = None) -> int:
         """Wait for all parties and return a distinct index from 0 to `parties - 1`.
 
         Raises `BrokenBarrier` if the barrier breaks or `timeout` (by default the barrier's)
         expires, and `Indeterminate` if the cluster is unreachable at that time.
         """
-        limit = timeout_limit(self._timeout if timeout is None else timeout)
+        return await self._arrive(timeout_limit(self._timeout if timeout is None else timeout))
+
+    @on_loop()
+    async def _arrive(self, limit: float) -> int:
         operation = WaitBarrier(self.name, self.parties)
         call = Call("coordination", operation, self._driver.future(), True)
         call.queued = self._driver.future()

@@ -47,7 +47,7 @@ class AsyncCondition(Named):
     """
 
     def __init__(self, channel: Channel, lock: AsyncLock, name: str | None) -> None:
-        if not isinstance(lock, AsyncLock):
+        if not inspect.iscoroutinefunction(getattr(lock, "upgrade", None)):  # It may be wrapped.
             raise TypeError(f"{lock!r} is not a lock of an AsyncClient; pass client.lock(name)")
         self.name = lock.name if name is None else name
         check_name(self.name, "condition")

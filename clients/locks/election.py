@@ -60,7 +60,6 @@ class AsyncElection(Named):
         self._entered: dict[Holder, Grant] = {}
         """The grant that each `with` block received."""
 
-    @on_loop(undo=lambda self, grant: self._undo_campaign(grant))
     async def campaign(self, value: bytes = b"", timeout: Duration | None = None) -> Grant:
         """Wait in line to become leader and return the grant. Observers see `value`.
 
@@ -69,16 +68,19 @@ class AsyncElection(Named):
             TooLarge: `value` exceeds 64 KiB.
             RuntimeError: This object is already the leader.
         """
-        return await self._campaign(value, timeout)
+        return await self._campaign_on_loop(value, timeout_limit(timeout))
 
-    async def _campaign(self, value: bytes, timeout: Duration | None) -> Grant:
+    @on_loop(undo=lambda self, grant: self._undo_campaign(grant))
+    async def _campaign_on_loop(self, value: bytes, limit: float) -> Grant:
+        return await self._campaign(value, limit)
+
+    async def _campaign(self, value: bytes, limit: float) -> Grant:
         if not isinstance(value, bytes):
             raise TypeError(f"an election's value must be bytes, not {value!r}")
         if len(value) > VALUE_BYTES_MAX:
             raise TooLarge(f"the value has {len(value)} bytes; the limit is {VALUE_BYTES_MAX}")
         if self._grant is not None and not self._grant.lost:
             raise RuntimeError("this election is won already; resign first")
-        limit = timeout_limit(timeout)
         waits = limit != 0
         call = Call("coordination", Campaign(self.name, value, waits), None, waits)
         call.deadline = self._driver.now() + limit if waits and limit != -1 else None
@@ -143,7 +145,7 @@ class AsyncElection(Named):
 
     @on_loop(undo=lambda self, grant: self._undo_campaign(grant))
     async def _enter(self, holder: Holder) -> Grant:
-        grant = self._entered[holder] = await self._campaign(b"", None)
+        grant = self._entered[holder] = await self._campaign(b"", -1)
         return grant
 
     async def __aexit__(

@@ -18,7 +18,7 @@ from ...protocols.lock.messages import (
     Watch,
 )
 from ...protocols.plugin import Message
-from ..arguments import WrongType, check_name
+from ..arguments import check_name, check_string
 from ..core.core import Call
 from ..core.policy import LINGER_US
 from ..errors import expect
@@ -110,7 +110,7 @@ class LockInspector:
         self._channel = channel
 
     async def locks(self, prefix: str) -> list[LockInfo]:
-        _check_prefix(prefix)
+        check_string("a prefix", prefix, "omit it for all locks")
         return (await self.listed(prefix))[0]
 
     async def listed(self, prefix: str) -> tuple[list[LockInfo], int]:
@@ -150,7 +150,7 @@ class Watcher(AsyncIterator[LockEvent]):
     """The `watch_locks` stream. It lists the locks again if the cluster has dropped events."""
 
     def __init__(self, inspector: LockInspector, prefix: str) -> None:
-        _check_prefix(prefix)
+        check_string("a prefix", prefix, "omit it for all locks")
         self._inspector = inspector
         self._prefix = prefix
         self._revision: int | None = None
@@ -168,11 +168,6 @@ class Watcher(AsyncIterator[LockEvent]):
                 self._revision = batch.revision if batch.complete else None
             self._ready += events  # no call since `_revision` was set, so no interrupt either
         return self._ready.popleft()
-
-
-def _check_prefix(prefix: str) -> None:
-    if not isinstance(prefix, str):
-        raise WrongType(f"a prefix must be a string, not {prefix!r}; omit it for all locks")
 
 
 def _listed(lock: LockInfo, holder: Claimant) -> LockEvent:

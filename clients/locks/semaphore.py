@@ -61,16 +61,14 @@ class AsyncSemaphore(Named):
 
         Raises `SettingsDiffer` if the semaphore exists with another value or kind.
         """
-        return await self._acquire(Holder(self._channel, False), blocking, timeout) is not None
-
-    @on_loop(undo=lambda self, permit: self._undo_acquire(permit))
-    async def _acquire(
-        self, holder: Holder, blocking: bool, timeout: Duration | None
-    ) -> Permit | None:
         check_blocking("blocking", blocking)
         if not blocking and timeout is not None:
             raise ValueError("can't specify timeout for non-blocking acquire")
         limit = timeout_limit(timeout) if blocking else 0
+        return await self._acquire(Holder(self._channel, False), blocking, limit) is not None
+
+    @on_loop(undo=lambda self, permit: self._undo_acquire(permit))
+    async def _acquire(self, holder: Holder, blocking: bool, limit: float) -> Permit | None:
         waits = limit != 0
         operation = AcquirePermit(self.name, self._value, self._bounded, waits)
         call = Call("coordination", operation, None, waits)
@@ -121,7 +119,7 @@ class AsyncSemaphore(Named):
         holder = Holder(self._channel, True)
         try:
             holder.begin()
-            return await self._acquire(holder, True, None) is not None
+            return await self._acquire(holder, True, -1) is not None
         except BaseException:
             holder.end()
             raise

@@ -36,8 +36,8 @@ from ..arguments import (
     Duration,
     check_flag,
     check_integer,
-    check_many,
     check_name,
+    check_names,
     refuse_awaitable,
     timeout_limit,
 )
@@ -92,7 +92,6 @@ class AsyncTransaction:
             raise RuntimeError("the transaction has not begun; use `with`, or take a lock")
         return self._number
 
-    @on_loop()
     async def lock(
         self, name: str, *, shared: bool = False, timeout: Duration | None = None
     ) -> Grant:
@@ -104,8 +103,10 @@ class AsyncTransaction:
             LockLost: The transaction's session ended.
         """
         check_name(name)
-        shared = check_flag("shared", shared)
-        limit = timeout_limit(timeout)
+        return await self._lock(name, check_flag("shared", shared), timeout_limit(timeout))
+
+    @on_loop()
+    async def _lock(self, name: str, shared: bool, limit: float) -> Grant:
         until = None if limit == -1 else self._driver.now() + limit
         number = await self._ensure_begun(True, until)
         if name in self._grants:
@@ -132,7 +133,7 @@ class AsyncTransaction:
 
         Raises the errors of `lock`, and ValueError if a lock would need an upgrade.
         """
-        check_many("lock_all", "names", names)
+        check_names("lock_all", "names", names)
         shared = check_flag("shared", shared)
         # Iterate on the caller's thread: a generator may use this client.
         wanted: list[str] = []
@@ -144,17 +145,14 @@ class AsyncTransaction:
                 missing.add(name)
             if len(missing) > CLAIMS_PER_OWNER_MAX:
                 raise TooLarge(f"request at most {CLAIMS_PER_OWNER_MAX} distinct locks at once")
-        return await self._lock_all(wanted, shared, timeout)
+        return await self._lock_all(wanted, shared, timeout_limit(timeout))
 
     @on_loop()
-    async def _lock_all(
-        self, wanted: list[str], shared: bool, timeout: Duration | None
-    ) -> list[Grant]:
+    async def _lock_all(self, wanted: list[str], shared: bool, limit: float) -> list[Grant]:
         for name in wanted:
             held = self._grants.get(name)
             if held is not None and held.mode == "shared" and not shared:
                 raise ValueError(f"the transaction holds {name!r} shared; upgrade it by lock()")
-        limit = timeout_limit(timeout)
         until = None if limit == -1 else self._driver.now() + limit
         number = await self._ensure_begun(True, until)
         for name in wanted:

@@ -59,7 +59,15 @@ from ..runtime.sync_api import blocking
 from .consumer import AsyncConsumer, AsyncMessages, Consumer, Messages, RetryDelay
 from .inbox import Inbox
 from .message import AsyncMessage, BaseMessage, Message, ack_all
-from .requests import PutOptions, check_deliverable, make_receiver, make_row, make_rows, settings_of
+from .requests import (
+    PutOptions,
+    check_deliverable,
+    check_one_body,
+    make_receiver,
+    make_row,
+    make_rows,
+    settings_of,
+)
 from .views import PeekedMessage, peeked, stats_dict
 
 PEEK_MAX = 1_000
@@ -179,6 +187,8 @@ class AsyncQueue(Named):
             Unavailable: The message was not enqueued.
             Indeterminate: The message may have been enqueued.
         """
+        if block is not True:
+            check_one_body(body, block)
         if self._encode is not None:
             body = self._encode(body)
         row = make_row(body, delay, ttl, priority, dedup_id, group, headers, self._wall)
@@ -425,7 +435,7 @@ class AsyncQueue(Named):
         check_many("ack_many", "messages", messages)
         messages = list(messages)
         for message in messages:
-            if not isinstance(message, BaseMessage):
+            if not hasattr(message, "_lease"):  # It may be wrapped.
                 raise TypeError(f"{message!r:.100} has no lease; pass messages that get returned")
         await self._channel.run(partial(ack_all, self._channel.driver, messages))
 
@@ -451,7 +461,7 @@ class AsyncQueue(Named):
         return response.queues[0] if response.queues else None
 
     async def _peek(self, count: int, dead: bool, retrying: bool = False) -> list[PeekedMessage]:
-        asks_for_all = isinstance(count, float) and count > PEEK_MAX  # such as `math.inf`
+        asks_for_all = hasattr(count, "__float__") and count > PEEK_MAX  # such as `math.inf`
         if not asks_for_all and (count := check_integer("n", count)) < 1:
             raise ValueError("n must be 1 or more")
         peek = Peek(self.name, min(count, PEEK_MAX), dead, retrying)

@@ -11,7 +11,15 @@ from operator import index
 from typing import Any, Literal, TypedDict
 
 from ...protocols.queue.messages import BLOCK, DROP_OLDEST, REJECT, QueueSettings, Row
-from ..arguments import Duration, check_integer, check_lease, check_mapping, check_seconds
+from ..arguments import (
+    Duration,
+    check_integer,
+    check_lease,
+    check_mapping,
+    check_retention,
+    check_seconds,
+)
+from ..config.slips import warn_of_slip
 from ..core.queues.records import FullSettings, Receiver
 from ..errors import TooLarge
 from ..runtime.host import WallClock
@@ -25,6 +33,10 @@ MANY_MAX = 10_000
 MANY_BYTES_MAX = 4 * 1024 * 1024
 GET_MAX = 1_000
 """Messages returned per receive."""
+
+EXPIRES_UNSEEN = (
+    "the message expires within its delay; ttl counts from the put, so add the delay to it"
+)
 
 ON_FULL: dict[str, int] = {"reject": REJECT, "drop_oldest": DROP_OLDEST, "block": BLOCK}
 
@@ -61,7 +73,7 @@ def settings_of(
         raise ValueError(f"on_full must be one of {', '.join(ON_FULL)}, not {on_full!r}")
     retention_us = 0
     if dead_retention is not None:
-        retention_us = round(check_seconds("dead_retention", dead_retention) * 1e6)
+        retention_us = round(check_retention(dead_retention) * 1e6)
         if not retention_us:
             raise ValueError("dead_retention must be over 0, or None to keep dead letters")
     return FullSettings(
@@ -131,12 +143,20 @@ def make_row(
     )
 
 
+def expires_unseen(row: Row) -> bool:
+    return 0 < row.ttl_us <= row.delay_us
+
+
 def check_deliverable(row: Row) -> None:
-    if 0 < row.ttl_us <= row.delay_us:
-        raise ValueError(
-            f"the message would expire after {row.ttl_us / 1e6:g} s, within its delay of "
-            f"{row.delay_us / 1e6:g} s; ttl counts from the put, so add the delay to it"
-        )
+    """Only warn: a retry's delay may well pass the deadline that its `ttl` stands for."""
+    if expires_unseen(row):
+        warn_of_slip(EXPIRES_UNSEEN)
+
+
+def check_one_body(body: object, block: object) -> None:
+    """Refuse `put(a, b)`, which would lose `b`."""
+    if block and type(block) is type(body) and not isinstance(block, int | float):
+        raise TypeError("put takes one body; use put_many for several, and name other arguments")
 
 
 def make_rows(
