@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from ...clients.core.core import Call
+from ...clients.runtime.threads import running_loop
 from ...nodes.engine.engine import Effects
 from ...protocols.faults import PLUGIN_FAULT
 from ...protocols.plugin import Failure, GroupId, Operation, Plugin, Query
@@ -14,10 +16,10 @@ from ...protocols.records import Entry, EntryRecord
 from ...protocols.round_trip import RoundTrip
 from ...protocols.traits import key_of
 from .plugin_replay import Replay, instantiate
-from .simulation.scenario import Options, Scenario
+from .simulation.scenario import Options
 from .simulation.simulator import Failed, Simulation
 from .simulation.violation import Violation
-from .simulation.workloads.base import Workload
+from .simulation.workloads.process import Process
 
 Draw = Callable[[random.Random], Operation | Query]
 
@@ -68,13 +70,17 @@ class _Run:
         self._queries: list[Query] = []
         options = Options(seconds=seconds, groups=3)
         self._simulation = Simulation(seed, options, extra_plugins=lambda: [instantiate(make)])
-        self._simulation.clients.workloads = (self._workload(),)
+        self._simulation.clients.workloads = (self._start,)
         self._simulation.cluster.checker.on_effects = self._on_effects
 
     def check(self) -> None:
         simulation, failed = self._simulation, None
         try:
-            simulation.run()
+            if running_loop() is None:
+                simulation.run()
+            else:  # as in an async test; the simulated clients' loops cannot run inside another
+                with ThreadPoolExecutor(1) as thread:
+                    thread.submit(simulation.run).result()
         except Failed as error:
             failed = error
         # The simulator may notice that replicas differ, but only the replay can say why.
@@ -94,35 +100,20 @@ class _Run:
             if event == PLUGIN_FAULT:
                 raise Violation(reason)
 
-    def _workload(self) -> type[Workload]:
-        submit = self._submit
+    def _start(self, process: Process) -> None:
+        for _ in range(2):
+            process.repeat(lambda: self._call(process), cancels=0.0)
 
-        class PluginWorkload(Workload):
-            plugin = self._plugin.name
-
-            @classmethod
-            def draw(cls, scenario: Scenario, source: random.Random) -> int:
-                return 2
-
-            def begin(self) -> None:
-                if self.client.finishing:
-                    self.client.ended()
-                else:
-                    submit(self)
-
-        return PluginWorkload
-
-    def _submit(self, workload: Workload) -> None:
-        def on_completed(call: Call) -> None:
-            if isinstance(call.result, Failure):
-                self.failure = call.result
-            elif not isinstance(call.result, Exception):
-                self.succeeded += 1
-            workload.client.later(workload.begin)
-
-        request, key = self._messages.copy(self._draw(workload.random), (Operation, Query)), None
+    async def _call(self, process: Process) -> None:
+        request: Any = self._messages.copy(self._draw(process.random), (Operation, Query))
         if isinstance(request, Query):
             self._queries.append(request)
+        key = None
         if self._plugin.placement == "partitioned":
             key = key_of(request) or "all requests that declare no key meet in one partition"
-        workload.client.submit(self._plugin.name, request, on_completed, key=key)
+        # Not `client.call`, which would refuse some bad requests before the plugin sees them.
+        result = await process.host.driver.request(Call(self._plugin.name, request, key=key))
+        if isinstance(result, Failure):
+            self.failure = result
+        elif not isinstance(result, Exception):
+            self.succeeded += 1

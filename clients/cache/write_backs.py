@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import logging
-
 from ..core.cache.plugin import PLUGIN, CacheClientPlugin
 from ..errors import DirtyLost
 from ..runtime.driver import Driver
@@ -40,4 +38,4 @@ class WriteBacks(ClientState):
         if (plugin := self._driver.plugins.get(PLUGIN)) is not None:
             plugin.forget()
         for error in list(self.lost.values()):
-            logging.getLogger("coterie.client").warning("DirtyLost: %s", error)
+            self._driver.host.warn(f"DirtyLost: {error}")

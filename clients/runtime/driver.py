@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import operator
 import os
 import random
@@ -265,7 +264,7 @@ class Driver:
             assert self.core is not None
             if not kind.__module__.startswith("coterie."):
                 self.use_plugins([installed(kind.plugin)])
-            warn = logging.getLogger("coterie.client").warning
+            warn = self.host.warn
             environment = Environment(self.now, warn, self.read_at or self.settings.endpoints)
             found = self.plugins[kind.plugin] = kind.create(self.core, environment)
             self.core.add_plugin(found)
@@ -445,7 +444,7 @@ class Driver:
         if not (old.choice.error or old.replacement.endpoints) or old.closing:
             return
         text = old.choice.error or old.replacement.describe()
-        logging.getLogger("coterie.client").warning("client %r: %s", self.name, text)
+        self.host.warn(f"client {self.name!r}: {text}")
         self._fail_all(old, Unavailable, text)
 
     def _on_refused(self, cause: str) -> None:

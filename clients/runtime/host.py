@@ -8,6 +8,7 @@ and the interpreter's exit uses the real machine directly.
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import Callable, Mapping
 from random import Random, SystemRandom
@@ -63,6 +64,7 @@ class Host(NamedTuple):
     context: SharedContext | None = shared
     """None if the connections need no ZeroMQ."""
     window_sizes: WindowSizes = WindowSizes()
+    warn: Callable[[str], None] = logging.getLogger("coterie.client").warning
 
 
 REAL_HOST = Host()

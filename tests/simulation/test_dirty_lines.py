@@ -14,7 +14,7 @@ OPTIONS = Options(seconds=4)
 @pytest.mark.parametrize(("owner", "name"), [(WriteScheduler, "_recall"), (DirtyLines, "withhold")])
 def test_the_removal_gives_a_stale_read(owner, name, monkeypatch):
     monkeypatch.setattr(owner, name, lambda *arguments: None)
-    with pytest.raises(Failed, match=r"reads \d+ from w\d+ after"):
+    with pytest.raises(Failed, match=r"reads \d+ from \w+/w\d+ after"):
         for seed in range(1, 200):
             if any(mode.write_back for mode in Scenario(seed, OPTIONS).caches.modes):
                 simulate(seed, OPTIONS)

@@ -9,7 +9,7 @@ import pytest
 from coterie.bench.verification.simulation.mix import LONG_LEASE_US
 from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import KINDS, Simulation
-from coterie.bench.verification.simulation.workloads.queues import QueueWorkload
+from coterie.bench.verification.simulation.workloads import queues
 
 pytestmark = pytest.mark.slow
 
@@ -44,17 +44,13 @@ def test_a_primary_cut_off_from_the_others_takes_no_puts() -> None:
 @pytest.fixture
 def outages_meet_prefetching(monkeypatch: Patch) -> None:
     """Every client prefetches, and an outage begins only while a buffer holds a job."""
-    begin, (outage, weight) = QueueWorkload.begin, KINDS["outage"]
-
-    def begin_fast(workload):
-        workload._fast = True
-        begin(workload)
+    outage, weight = KINDS["outage"]
 
     def outage_if_prefetched(faults, node):
         if faults.clients.checkers.queues.prefetched():
             outage(faults, node)
 
-    monkeypatch.setattr(QueueWorkload, "begin", begin_fast)
+    monkeypatch.setattr(queues, "FAST_SHARE", 1.0)
     monkeypatch.setitem(KINDS, "outage", (outage_if_prefetched, weight))
 
 

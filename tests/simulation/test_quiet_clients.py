@@ -2,6 +2,7 @@
 
 import pytest
 
+from coterie.bench.verification.simulation.clock import DRIFT_MAX
 from coterie.bench.verification.simulation.users import APP, GUEST
 from coterie.clients.core.policy import QUIET_S
 from coterie.clients.core.queues.records import Receiver, Subscription
@@ -210,7 +211,7 @@ def test_a_parked_consumer_is_forgotten_when_it_leaves_or_dies():
     workers[0].after(0, workers[0].queues.cancel, receivers[0], workers[0].now())
     workers[1].crashed = True
     fleet.until(lambda: fleet.consumers() == 1, SOON_S)
-    fleet.until(lambda: fleet.consumers() == 0, PARKED_TTL_S)
+    fleet.until(lambda: fleet.consumers() == 0, PARKED_TTL_S * (1 + DRIFT_MAX) + SOON_S)
 
 
 def test_a_consumer_is_parked_after_a_burst_that_made_it_prefetch():

@@ -49,7 +49,7 @@ def test_a_volatile_miss_fails_the_run(uneventful):
     sim = uneventful(
         lambda scenario: [mode.name for mode in scenario.caches.modes] == ["users", "pages"]
     )
-    sim.checkers.strict.on_completed = lambda *_: None  # a write would fail it first
+    sim.checkers.strict.on_error = lambda *_: None  # a write would fail it first
     sim.scheduler.at(5, lambda: next(n for n in sim.nodes.values() if n.leads(1)).crash())
     with pytest.raises(Failed, match=r"strict: \w+ misses"):
         sim.run()
@@ -66,7 +66,7 @@ def test_a_lost_write_back_fails_the_run(uneventful):
         else:
             sim.scheduler.at(sim.scheduler.now + 0.0001, crash_after_a_local_write)
 
-    sim.checkers.strict.on_completed = lambda *_: None
+    sim.checkers.strict.on_error = lambda *_: None
     sim.checkers.caches["scratch"].note_miss = lambda *_: None
     sim.scheduler.at(4, sim.checkers.reached.clear)
     sim.scheduler.at(4, crash_after_a_local_write)
@@ -78,6 +78,6 @@ def test_a_redelivery_fails_the_run(uneventful):
     sim = uneventful(lambda scenario: scenario.queues)
     for name in sim.scenario.queues:
         sim.scenario.queues[name] = QueueSettings(visibility_us=100_000)
-    sim.checkers.strict.on_completed = lambda *_: None  # a late ack would fail it first
+    sim.checkers.strict.on_error = lambda *_: None  # a late ack would fail it first
     with pytest.raises(Failed, match="is redelivered"):
         sim.run()

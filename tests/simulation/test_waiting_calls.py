@@ -6,7 +6,6 @@ import pytest
 
 from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Simulation
-from coterie.bench.verification.simulation.workloads.base import Workload
 from coterie.clients.core.policy import NOT_AFTER_US
 from coterie.clients.core.waits import WaitingCall, Waits
 from coterie.clients.errors import CoterieError, Indeterminate, Unavailable
@@ -36,15 +35,15 @@ class User:
         client.core.add_plugin(self.waits)
         client.core.set_codec(client.scenario.codec, [NAME])
 
-    def pop(self, seconds=1e6, then=None):
+    def pop(self, seconds=1e6):
         call = WaitingCall(name=NAME, operation=sets.Pop("s"), ready=sets.Peek("s"), key=self.key)
-        call.waits, call.deadline, call.future = True, self.client.now() + seconds, then
+        call.waits, call.deadline = True, self.client.now() + seconds
         self.waits.submit(call, self.client.now())
         self.client.turn()
         return call
 
-    def add(self, member, name="s", then=None):
-        call = self.client.submit(NAME, sets.Add(name, member, 1.0), then, key=self.key)
+    def add(self, member, name="s"):
+        call = self.client.submit(NAME, sets.Add(name, member, 1.0), None, key=self.key)
         self.client.turn()
         return call
 
@@ -210,48 +209,39 @@ def test_a_plugin_in_group_0_waits_too(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_random_faults_neither_lose_nor_duplicate_a_member(seed):
-    added, popped, users = [], [], []
+    added, taken, popping = [], [], {}
 
-    class Pops(Workload):
-        plugin = NAME
+    def start_pops(process):
+        # Another workload shortens this, and an expired request has an unknown outcome.
+        process.core.not_after_us = NOT_AFTER_US
+        popping[process] = 0
+        process.repeat(lambda: add(process), cancels=0.0)
+        for _ in range(3):
+            process.repeat(lambda: pop(process), cancels=0.3)
 
-        @classmethod
-        def draw(cls, scenario, source):
-            return 1
+    async def add(process):
+        member = str(process.random.random())
+        await process.client.call(NAME, sets.Add("s", member, 1.0))
+        added.append(member)
 
-        def begin(self):
-            self.user, self.pops = User(self.client), []
-            # Another workload shortens this, and an expired request has an unknown outcome.
-            self.client.core.not_after_us = NOT_AFTER_US
-            users.append(self)
-            self.step()
+    async def pop(process):
+        popping[process] += 1
+        try:
+            first = await process.client.call(NAME, sets.Pop("s"), wait=process.random.random())
+            taken.append(first.member)
+        finally:
+            popping[process] -= not process.crashed
 
-        def step(self):
-            client, draw = self.client, self.random.random
-            if client.finishing:
-                client.after(0.1, self.step) if self.in_doubt() else client.ended()
-                return
-            member = str(draw())
-            if draw() < 0.4:
-                self.user.add(member, then=added.append)
-            else:
-                self.pops.append(pop := self.user.pop(draw(), popped.append))
-                if draw() < 0.3:
-                    client.after(draw() ** 4, lambda: pop.completed or self.user.cancel(pop))
-            client.later(self.step)
-
-        def in_doubt(self):
-            """The members that a crash of this client could take along."""
-            unfinished = [pop for pop in self.pops if pop not in popped]
-            return len(self.client.core._partition_calls.pending()) + len(unfinished)
+    def in_doubt(process):
+        """The members that a crash of this client could take along."""
+        return len(process.core._partition_calls.pending()) + popping[process]
 
     options = Options(seconds=10.0, groups=2)
     simulation = Simulation(seed, options, extra_plugins=lambda: [sets.SortedSets()])
-    simulation.clients.workloads += (Pops,)
+    simulation.clients.workloads += (start_pops,)
     simulation.run()
     leader = next(node for node in simulation.nodes.values() if node.leads(1))
-    taken = [pop.result.member for pop in popped if type(pop.result) is sets.First]
     found = taken + members(leader)
     assert taken and len(found) == len(set(found))
-    lost = {add.operation.member for add in added if type(add.result) is sets.Ranked} - set(found)
-    assert len(lost) <= sum(one.in_doubt() for one in users if one.client.crashed)
+    crashed = [process for process in popping if not process.finishing]
+    assert len(set(added) - set(found)) <= sum(map(in_doubt, crashed))

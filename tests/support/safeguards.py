@@ -31,6 +31,7 @@ from coterie.protocols.raft.snapshotting import compaction, snapshots
 from coterie.protocols.records import Entry, Snapshot
 
 from support import (
+    safeguards_api,
     safeguards_cache,
     safeguards_disk,
     safeguards_queue,
@@ -41,6 +42,7 @@ from support import (
 from support.safeguard_registry import SAFEGUARDS, Patch, safeguard
 
 PARTS = (
+    safeguards_api,
     safeguards_cache,
     safeguards_disk,
     safeguards_queue,

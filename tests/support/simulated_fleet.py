@@ -1,12 +1,10 @@
 """Simulated nodes without faults, and clients that a test drives step by step."""
 
-import random
 from collections import Counter
 
 import pytest
 
 from coterie.bench.verification.simulation import scenario
-from coterie.bench.verification.simulation.client import SimulatedClient
 from coterie.bench.verification.simulation.mix import Deployment
 from coterie.bench.verification.simulation.network import Conditions
 from coterie.bench.verification.simulation.scenario import Options
@@ -18,12 +16,12 @@ from coterie.clients.core.queues.records import PutRequest, Receiver
 from coterie.protocols.queue.messages import Row
 from coterie.protocols.raft.settings import Settings
 
+from support.stepped_client import SteppedClient
 
-class Worker(SimulatedClient):
+
+class Worker(SteppedClient):
     def __init__(self, fleet, name, endpoints):
-        source, names = random.Random(name), list(endpoints or fleet.nodes)
-        arguments = (fleet.scenario, fleet.scheduler, fleet.network, names, ["lock"])
-        super().__init__(name, source, *arguments, lambda *_: None)
+        super().__init__(fleet, name, list(endpoints or fleet.nodes))
         self.queues = QueueClientPlugin(self.core)
         self.core.add_plugin(self.queues)
 

@@ -11,11 +11,13 @@ import math
 import random
 from collections import deque
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, TypeVar
 
 from ....bus.frame import Kind
 from ....clients.aio import AsyncClient
 from ....clients.core.core import Core
+from ....clients.errors import CoterieError
 from ....clients.runtime.host import Host
 from ....clients.settings import Settings
 from .clock import WALL_START_S, Clock
@@ -26,6 +28,7 @@ from .violation import Violation
 T = TypeVar("T")
 
 INBOX_FRAMES = 1_000
+HICCUP_MAX_S = 0.3
 
 
 class SimulatedHost:
@@ -48,16 +51,25 @@ class SimulatedHost:
         self.now = self.loop.time
         self.lag_s = 0.0
         """How long a frame waits for the loop. Frames that arrive meanwhile share its turn."""
+        self.hiccups = 0.0
+        """The share of the loop's iterations after which it freezes for a moment."""
+        self.after_receive: list[Callable[[Core], None]] = []
+        self.after_send: list[Callable[[Core], None]] = []
+        self.on_error: Callable[[CoterieError], None] = self.fail
+        """Gets what the client reports in the background, such as a failed ack."""
         self.expected: tuple[type[BaseException], ...] = ()
         """Any other error that reaches the loop's exception handler fails the run."""
         self.tasks: dict[asyncio.Task[Any], None] = {}
         """The programs that still run."""
         self.relay_of: dict[str, str] = {}
+        self._random = source.random
+        self._next_freeze_s = 0.0
         self._inbox: deque[tuple[str, bytes]] = deque(maxlen=INBOX_FRAMES)
         self._on_readable: Callable[[], None] | None = None
         own_source, windows = random.Random(source.getrandbits(62)), self.scenario.flow.windows
+        warn = partial(cluster.trace.note, "warning", name)
         self.client = AsyncClient._on_host(
-            Host(self.now, self, own_source, self._connect, None, windows),
+            Host(self.now, self, own_source, self._connect, None, windows, warn),
             Settings(tuple(cluster.nodes), name, session_ttl_s, timeout_s),
         )
         self.driver = self.client._driver
@@ -68,7 +80,8 @@ class SimulatedHost:
         task = self.loop.create_task(program, context=contextvars.Context())
         self.tasks[task] = None
         task.add_done_callback(self._on_done)
-        self.loop.wake()
+        if not self.loop.is_running():
+            self.loop.wake()
         return task
 
     @property
@@ -77,6 +90,14 @@ class SimulatedHost:
 
     def crash(self) -> None:
         self.loop.freeze(math.inf)
+
+    def freeze_soon(self, seconds: float) -> None:
+        """Freeze within a few iterations, and so often in the middle of a call."""
+        self._next_freeze_s = seconds
+
+    def heal(self) -> None:
+        self.hiccups = self._next_freeze_s = 0.0
+        self.loop.freeze(0.0)
 
     def discard(self) -> None:
         self.driver.abandon_loop()
@@ -98,21 +119,36 @@ class SimulatedHost:
                 event(self.driver.core, endpoint, self.now())
                 self.driver.flush_soon()
 
-        self.loop.call_soon(tell)
-        self.loop.wake()
+        self.call_soon(tell)
+
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        if not self.crashed:
+            self.loop.call_soon(callback)
+            self.loop.wake()
+
+    def fail(self, error: BaseException) -> None:
+        if not self.crashed:
+            self.scheduler.fail(error)
 
     def _on_iteration(self) -> None:
-        pass
+        if self._next_freeze_s and self._random() < 0.3:
+            self.loop.freeze(self.scheduler.now + self._next_freeze_s)
+            self._next_freeze_s = 0.0
+        elif self.hiccups and self._random() < self.hiccups:
+            self.loop.freeze(self.scheduler.now + self._random() * HICCUP_MAX_S)
 
     def _on_done(self, task: asyncio.Task[Any]) -> None:
         del self.tasks[task]
         if not task.cancelled() and (error := task.exception()) is not None:
-            self.scheduler.fail(error)
+            self.fail(error)
 
     def _on_error(self, loop: object, context: dict[str, Any]) -> None:
         error = context.get("exception") or Violation(f"{self.name}: {context['message']}")
-        if not isinstance(error, self.expected):
-            self.scheduler.fail(error)
+        # With a handle, the error has escaped from a callback, and is no report of the client's.
+        if isinstance(error, CoterieError) and "handle" not in context:
+            self.loop.call_soon(self.on_error, error)
+        elif not isinstance(error, self.expected):
+            self.fail(error)
 
     # For the client
 
@@ -132,11 +168,15 @@ class SimulatedHost:
                 core.receive_published(b"", frame, self.now())
             else:
                 core.receive(sender, frame, self.now())
+        for observe in self.after_receive:
+            observe(core)
 
     def send(self, core: Core) -> None:
         for endpoint, frame in core.flush(self.now()):
             self.network.send(self.scheduler.now, self.name, endpoint, frame)
         self.network.subscriptions[self.name] = tuple(core.subscriptions.topics)
+        for observe in self.after_send:
+            observe(core)
 
     def poll(self) -> None:
         """No frame arrives during a turn."""

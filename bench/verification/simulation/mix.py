@@ -7,6 +7,7 @@ import random
 
 import msgspec
 
+from ....clients.cache.settings import SHARE_MIN
 from ....clients.core.window import WindowSizes
 from ....nodes.server.bulk_output import OutputLimits
 from ....nodes.server.fair_queue import Limits
@@ -159,7 +160,7 @@ class CacheSetup:
         optional = (
             (CacheMode("pages", durable=False), 0.8),
             # An external store cannot bound a durable cache.
-            (CacheMode("recent", source.random() < 0.7 and not self.external, 700), 0.3),
+            (CacheMode("recent", source.random() < 0.7 and not self.external, SHARE_MIN), 0.3),
             (CacheMode("counters", write_back=True), 0.7),
             (CacheMode("scratch", durable=False, write_back=True), 0.3),
         )

@@ -8,6 +8,7 @@ states, every request answered, no lock held or awaited, and every node healthy.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -135,7 +136,8 @@ class Simulation:
     def run(self) -> Summary:
         """Run both phases. Raises `Failed`."""
         try:
-            with scaled_log_room():
+            with scaled_log_room(), warnings.catch_warnings():
+                warnings.filterwarnings("ignore", ".* was returned but not cached")  # by memoize
                 self._run_with_faults()
                 self._converge()
             self.verify()
@@ -144,6 +146,12 @@ class Simulation:
                 str(error) if isinstance(error, Violation) else f"{type(error).__name__}: {error}"
             )
             raise Failed(self, cause) from error
+        else:
+            return self._summarize()
+        finally:
+            self.clients.discard()
+
+    def _summarize(self) -> Summary:
         self._paths.finish()
         if self.users is not None and self.users.denied:
             self.checkers.reached.add("permission_denied")

@@ -15,6 +15,7 @@ from .....clients.errors import CoterieError, Empty
 from ...histories.history import Record, by_key
 from ...histories.queues import check_queue
 from ...histories.store_losses import Loss
+from ...programs.queues import RecordedQueue
 from ..log import now
 from .base import CheckResult, Work, Workload, added, text_of
 from .checking import FAILURES_MAX, outcomes, pictures
@@ -111,56 +112,38 @@ async def _produce(work: Work) -> None:
                 await work.rest(0.1)
 
 
+def _recorded(work: Work) -> RecordedQueue:
+    return RecordedQueue(_queue(work), work.log, work.process, lambda body: text_of(body, PADDING))
+
+
 async def _put(work: Work) -> None:
-    source, queue, key = work.source, _queue(work), _key(work)
-    group = work.process if source.random() < 0.5 else None
-    count = MANY if source.random() < 0.2 else 1
-    bodies = [work.unique() for _ in range(count)]
-    more = {} if group is None else {"group": group}
-    records = [work.begin(key, "put", body=body, **more) for body in bodies]
-    payloads = [work.body(body, PADDING) for body in bodies]
-    try:
-        if count == 1:
-            ids = [await queue.put(payloads[0], timeout=5.0, **more)]
-        else:
-            ids = await queue.put_many(payloads, timeout=5.0, **more)
-    except CoterieError as error:
-        for record in records:
-            work.log.failed(record, error)
-        return
-    for record, message_id in zip(records, ids, strict=True):
-        work.log.done(record, message_id)
+    more = {"group": work.process} if work.source.random() < 0.5 else {}
+    count = MANY if work.source.random() < 0.2 else 1
+    bodies = [work.body(work.unique(), PADDING) for _ in range(count)]
+    with contextlib.suppress(CoterieError):
+        await _recorded(work).put(bodies, timeout=5.0, **more)
 
 
 async def _take(work: Work, *, settle: bool) -> bool:
     """Handle one message at random, or with `settle` ack it. Return whether one arrived."""
-    source, key = work.source, _key(work)
-    record = work.begin(key, "get")
+    recorded = _recorded(work)
+    record = recorded.begin("get")
     try:
-        message = await _queue(work).get(timeout=WAIT_S)
+        message = await recorded.queue.get(timeout=WAIT_S)
     except Empty:
         work.log.done(record)
         return False
     except CoterieError as error:
         work.log.failed(record, error)
         return False
-    body, token = text_of(message.body, PADDING), message.token
-    result = {"body": body, "id": message.id, "token": token, "deliveries": message.deliveries}
-    work.log.done(record, result)
-    draw = source.random()
-    if settle or draw < 0.85:
-        if not settle and draw < 0.03:
-            await work.rest(VISIBILITY_S)
-        await _act(work, message.ack, "ack", body, token)
-    elif draw < 0.90:
-        await _act(work, message.nack, "nack", body, token)
-    elif draw < 0.95:
-        await _act(work, message.release, "release", body, token)
-    # Otherwise abandon it, so that its lease expires.
+    recorded.received(record, message)
+    draw = work.source.random()
+    with contextlib.suppress(CoterieError):
+        if settle or draw < 0.85:
+            if not settle and draw < 0.03:
+                await work.rest(VISIBILITY_S)
+            await recorded.settle(message, "ack")
+        elif draw < 0.95:
+            await recorded.settle(message, "nack" if draw < 0.9 else "release")
+        # Otherwise abandon it, so that its lease expires.
     return True
-
-
-async def _act(work: Work, action: Any, name: str, body: str, token: int) -> None:
-    with work.attempt(_key(work), name, body=body, token=token) as record:
-        await action()
-        work.log.done(record, True)

@@ -11,10 +11,11 @@ from collections import Counter
 from collections.abc import Sequence
 
 from .....clients.cache.cache import AsyncCache
-from .....clients.errors import CoterieError, DirtyLost
+from .....clients.errors import CoterieError
 from ...histories.history import Record, by_key
 from ...histories.store_losses import Loss
 from ...histories.write_back import stale_read, stale_read_between
+from ...programs.write_back import read, write
 from ..log import now
 from .base import CheckResult, Work, Workload
 
@@ -82,16 +83,8 @@ async def _write(work: Work) -> None:
 
 async def _step(work: Work, cache: AsyncCache, value: int) -> None:
     """Set the value, or flush if it is 0."""
-    key = _own_key(work, cache)
-    name = f"{cache.name}/{key}"
-    record = work.begin(name, "set" if value else "flush", value=value)
-    try:
-        work.log.done(record, await (cache.set(key, b"%d" % value) if value else cache.flush()))
-    except DirtyLost:
-        work.log.refused(record)
-        work.log.done(work.begin(name, "lost"))
-    except CoterieError as error:
-        work.log.failed(record, error)
+    with contextlib.suppress(CoterieError):
+        await write(work.log, work.process, cache, _own_key(work, cache), value)
 
 
 async def _read_all(work: Work, times: int) -> None:
@@ -100,9 +93,7 @@ async def _read_all(work: Work, times: int) -> None:
         await work.rest(0.02)
         with contextlib.suppress(CoterieError):
             for key in [key async for key in cache if key != _own_key(work, cache)] * times:
-                record = work.begin(f"{cache.name}/{key}", "get")
-                value = await cache.get(key)
-                work.log.done(record, value and int(value))
+                await read(work.log, work.process, cache, key)
                 await work.rest(0.05)
                 if times > 1 and not work.running:
                     return

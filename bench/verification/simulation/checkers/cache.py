@@ -15,7 +15,6 @@ from .....protocols.mesi.messages import Entry, Name
 from .....protocols.mesi.plugin import MesiPlugin
 from .....protocols.mesi.settings import loses_keys
 from .....protocols.placement.ring import partition_of
-from ...histories.history import Record
 from ...histories.write_back import stale_read
 from ..mix import CacheMode
 from ..node import SimulatedNode, engines_of
@@ -23,7 +22,7 @@ from ..scenario import Scenario
 from ..scheduler import Scheduler
 from ..store import SimulatedStore
 from ..violation import Violation
-from .base import Checker
+from .base import Checker, History
 
 HOT_KEYS = ("a", "b", "c")
 
@@ -62,8 +61,9 @@ class CacheChecker(Checker):
         self.values: dict[tuple[Name, int], bytes] = {}
         self.deleting: set[Name] = set()
         """Keys that some client tried to delete."""
-        self.write_backs: dict[str, list[Record]] = {}
-        """The history of each write-back key."""
+        self.write_back_keys: list[str] = []
+        self.log = History(scheduler)
+        """The history of those keys."""
         self.on_written: list[Callable[[Name], None]] = []
         """Called when a write has returned."""
         self.strict = False
@@ -168,7 +168,8 @@ class CacheChecker(Checker):
 
     def verify(self) -> None:
         self._check_store()
-        for key, history in self.write_backs.items() if not self._lost[0] else ():
+        for key in self.write_back_keys if not self._lost[0] else ():
+            history = self.log.of(f"{self.mode.name}/{key}")
             refused = {int(value) for value in self.refused.get(key, ())}
             if text := stale_read(history, self.mode.evicts, refused):
                 raise Violation(f"{self.mode.name}: {text}")

@@ -10,7 +10,6 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from .....protocols.mesi.messages import Ttl
 from ...histories.write_back import LEASED_NS
 from ..mix import CacheMode
 from ..scheduler import Scheduler
@@ -19,7 +18,7 @@ from ..violation import Violation
 
 KEYS = ("p", "p.z", "p/", "p/1", "p/2", "p/3", "p0")
 
-TTL_STEP_US, TTL_STEPS = 10**12, 300
+TTL_STEP_S, TTL_STEPS = 10**6, 300
 """TTLs are multiples of about 11 days, which no run or clock fault uses up."""
 
 ABSENT, NO_EXPIRY = -1, 0
@@ -60,12 +59,11 @@ class CacheKeysChecker:
     def end_write(self, write: KeyWrite, local: bool) -> None:
         write.returned, write.local = self._scheduler.now, local
 
-    def read_ttl(self, who: str, key: str, began: float, found: Ttl) -> None:
-        state = NO_EXPIRY if found.ttl_us < 0 else round(found.ttl_us / TTL_STEP_US)
+    def read_ttl(self, who: str, key: str, began: float, state: int) -> None:
         possible = self._possible(key, began)
-        if possible and (state if found.version else ABSENT) not in possible:
+        if possible and state not in possible:
             name = (self.mode.name, key)
-            raise Violation(f"{who} reads {found} of {name}, whose TTL is one of {possible}")
+            raise Violation(f"{who} reads {state} of {name}, whose TTL is one of {possible}")
 
     def listed(self, who: str, prefix: str, began: float, keys: Sequence[str]) -> None:
         what = f"{who} lists {list(keys)} for {prefix!r} in {self.mode.name!r}"

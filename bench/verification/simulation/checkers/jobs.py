@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from .....protocols.queue.messages import Delivery
-from ..client import SimulatedClient
 from ..violation import Violation
+from .base import Client
 from .queues import QueueChecker
 
 CONNECTED_S = 3.5
@@ -30,7 +30,7 @@ class RunningJob:
 
     def __init__(
         self,
-        client: SimulatedClient,
+        client: Client,
         queues: QueueChecker,
         name: str,
         delivery: Delivery,
@@ -42,16 +42,15 @@ class RunningJob:
         self._name = name
         self._delivery = delivery
         self._finish = finish
-        self._connected_since_s = self._held_s = client.scheduler.now
-        self._done_s = client.scheduler.now + work_s
+        self._connected_since_s = self._held_s = queues.scheduler.now
+        self._done_s = queues.scheduler.now + work_s
 
     def watch(self) -> None:
-        client, delivery = self._client, self._delivery
+        client, delivery, scheduler = self._client, self._delivery, self._queues.scheduler
         if client.crashed:
             return
-        now = client.scheduler.now
-        disturbed_s = max(client.paused_until_s, client.network.disturbed_s.get(client.name, 0.0))
-        self._connected_since_s = max(self._connected_since_s, min(now, disturbed_s))
+        now = scheduler.now
+        self._connected_since_s = max(self._connected_since_s, min(now, client.disturbed_s))
         for queue in self._queues.current(self._name)[:1]:
             record = queue.store.leased.get(delivery.id)
             if record is None or record.token != delivery.token:
@@ -59,9 +58,9 @@ class RunningJob:
                 return
             self._held_s = now
             if record.begun and (client.finishing or now >= self._done_s):
-                client.after(0, self._finish)
+                self._finish()
                 return
-        client.scheduler.at(client.scheduler.awake_s + POLL_S, self.watch)
+        scheduler.at(scheduler.awake_s + POLL_S, self.watch)
 
     def _on_lost(self) -> None:
         connected_s = self._held_s - self._connected_since_s
@@ -70,4 +69,4 @@ class RunningJob:
                 f"{self._name}: {self._client.name} lost the lease of its running job"
                 f" {self._delivery.body.decode()} after {connected_s:.1f} s connected"
             )
-        self._client.after(0, self._finish)
+        self._finish()

@@ -6,26 +6,34 @@ from collections.abc import Container
 
 import msgspec
 
+from .....clients.core.records import Session
+from .....clients.locks.grant import Grant
 from .....nodes.engine.engine import Engine
+from .....protocols.coordination.messages import InspectSemaphore, SemaphoreState
 from .....protocols.lock.messages import ListLocks, LockStates
 from .....protocols.plugin import CONTROL
 from .....protocols.session.messages import ListSessions, SessionList
-from ..client import SimulatedClient
 from ..violation import Violation
-from .base import Checker
+from .base import Checker, Client
+
+SEMAPHORE, PERMITS = "pool", 2
 
 
 class Hold(msgspec.Struct, eq=False):
     """A client's belief that it holds a lock, until it releases it or its session times out."""
 
-    client: SimulatedClient
+    client: Client
     name: str
     shared: bool
     token: int
-    session: object
+    session: Session
     ended: bool = False
     suspended: bool = False
     """The transaction is waiting for a response and relies on no lock meanwhile."""
+
+    @classmethod
+    def of(cls, client: Client, grant: Grant) -> Hold:
+        return cls(client, grant.name, grant.mode == "shared", grant.token, grant._session)
 
     def may_be_active(self) -> bool:
         """Whether the client relies on the lock now or may do so later."""
@@ -40,14 +48,13 @@ class LockChecker(Checker):
         self._holds: dict[str, list[Hold]] = {}
         self._last: dict[str, tuple[int, bool]] = {}
         self._holders: dict[tuple[str, int], list[str]] = {}
-        self.grants = 0
-        self.transactions = 0
-        self.victims = 0
+        self._permits: list[Hold] = []
 
     def granted(self, hold: Hold) -> None:
         """A client starts or resumes relying on a lock."""
         name, token = hold.name, hold.token
-        self.grants += 1
+        if not hold.may_be_active():
+            return
         known = self._holds.get(name, ())
         others = [other for other in known if other.may_be_active() and other is not hold]
         for other in others:
@@ -70,7 +77,25 @@ class LockChecker(Checker):
         if self._last.get(hold.name, (0, False))[0] == hold.token:
             self._last[hold.name] = (hold.token, True)
 
-    def alone(self, hold: Hold) -> None:
+    def upgraded(self, hold: Hold, token: int) -> None:
+        if not hold.may_be_active():
+            return
+        if token == hold.token:
+            self._alone(hold)
+        else:
+            self._holds[hold.name].remove(hold)
+            hold.shared, hold.token = False, token
+        self.granted(hold)
+
+    def permitted(self, hold: Hold) -> int:
+        """A client starts relying on a permit. Return how many do."""
+        self._permits = [each for each in (*self._permits, hold) if each.active()]
+        if len(self._permits) > PERMITS:
+            names = [each.client.name for each in self._permits]
+            raise Violation(f"{names} all believe that they hold one of {PERMITS} permits")
+        return len(self._permits)
+
+    def _alone(self, hold: Hold) -> None:
         """A downgrade never took effect, so no other client may have shared its token."""
         holders = self._holders[hold.name, hold.token]
         if len(holders) > 1:
@@ -82,15 +107,13 @@ class LockChecker(Checker):
         if self._last.get(hold.name, (0, False))[0] == hold.token:
             self._last[hold.name] = (hold.token, False)
 
-    def victim(self, owner: int, cycle: tuple[str, ...]) -> None:
+    def victim(self, owner: int, edges: list[tuple[int, int, str]]) -> None:
         """Check that a deadlock victim is the youngest transaction of a closed cycle."""
-        self.victims += 1
-        edges = [cycle[place : place + 3] for place in range(0, len(cycle), 3)]
         follows = zip(edges, [*edges[1:], *edges[:1]], strict=True)
         closed = all(edge[1] == following[0] for edge, following in follows)
         if not edges or not closed:
             raise Violation(f"{owner} was aborted for {edges}, which is no cycle")
-        if owner != max(int(waiter) for waiter, _, _ in edges):
+        if owner != max(waiter for waiter, _, _ in edges):
             raise Violation(f"{owner} was aborted, and is not the youngest of {edges}")
 
     def lost(self, client: str, session: int, left_s: float) -> None:
@@ -104,7 +127,10 @@ class LockChecker(Checker):
             for row in (*lock.holders, *lock.waiters):
                 if row[1] in sessions:
                     return f"held or waiting, though given up: {lock}"
-        return ""
+        replica = engine.replicas[CONTROL]
+        state = replica.machines["coordination"].query(replica.moment, InspectSemaphore(SEMAPHORE))
+        assert isinstance(state, SemaphoreState)
+        return f"permits are missing: {state}" if state.exists and state.free != PERMITS else ""
 
     def leftovers(self, engine: Engine) -> str:
         locks, sessions = _locks(engine), _sessions(engine)

@@ -12,39 +12,15 @@ from .....protocols.queue.state.queue import Queue
 from .....protocols.queue.state.records import Record as Message
 from .....protocols.queue.state.records import SealedRow
 from .....protocols.scopes import scoped
-from ...histories.history import Outcome, Record, Value
+from ...histories.history import Value
 from ...histories.queues import check_queue
-from ..client import SimulatedClient
 from ..mix import LONG_LEASE_US
 from ..node import SimulatedNode, engines_of
 from ..scheduler import Scheduler
 from ..violation import Violation
-from .base import Checker
+from .base import Checker, Client, History
 from .bodies import body_of
 from .shadow import Committed
-
-
-class PendingOperation:
-    """An operation in progress, which becomes a `Record`."""
-
-    def __init__(self, process: str, action: str, invoked: int, **arguments: Value) -> None:
-        self.process = process
-        self.action = action
-        self.invoked = invoked
-        self.arguments = arguments
-        self.returned: int | None = None
-        self.outcome: Outcome = "unknown"
-        self.result: Value = None
-
-    def end(self, returned: int, outcome: Outcome, result: Value | None = None) -> None:
-        self.returned, self.outcome, self.result = returned, outcome, result
-
-    def record(self, number: int, queue: str) -> Record:
-        return Record(
-            process=self.process, number=number, key=queue, action=self.action,
-            arguments=self.arguments, invoked=self.invoked, returned=self.returned,
-            outcome=self.outcome, result=self.result,
-        )  # fmt: skip
 
 
 def _describe(queue: Queue) -> str:
@@ -83,10 +59,10 @@ class QueueChecker(Checker):
         self.names = list(settings)
         self._long = [name for name, of in settings.items() if of.visibility_us == LONG_LEASE_US]
         self.partitions = partitions
-        self.notes: dict[str, list[PendingOperation]] = {name: [] for name in self.names}
+        self.log = History(scheduler)
         self.counts = dict.fromkeys(("put", "delivered", "redelivered", "acknowledged"), 0)
-        self.puts_in_flight: dict[SimulatedClient, int] = {}
-        self.resting: dict[SimulatedClient, bool] = {}
+        self.puts_in_flight: dict[Client, int] = {}
+        self.resting: dict[Client, bool] = {}
         """Whether a client's consumer is taking a break with messages in its prefetch buffer."""
         self.bodies = 0
         self.discarding: set[str] = set()
@@ -96,18 +72,9 @@ class QueueChecker(Checker):
         self._given_up: dict[str, set[str]] = {name: set() for name in self.names}
         """By queue: the ids of the messages that an operator has agreed to lose."""
 
-    @property
-    def now_us(self) -> int:
-        return round(self.scheduler.now * 1e6)
-
     def body(self) -> str:
         self.bodies += 1
         return f"m{self.bodies}"
-
-    def note(self, queue: str, process: str, action: str, **arguments: Value) -> PendingOperation:
-        note = PendingOperation(process, action, self.now_us, **arguments)
-        self.notes[queue].append(note)
-        return note
 
     def allow_loss(self, lost: LostFile) -> None:
         """Excuse the messages in these blocks, but only of the queues that were listed."""
@@ -125,7 +92,7 @@ class QueueChecker(Checker):
 
     def _excused(self, name: str) -> list[Value]:
         """The unacknowledged bodies that an operator may have removed."""
-        notes = self.notes[name]
+        notes = self.log.of(name)
         acked = {n.arguments["body"] for n in notes if n.action == "ack" and n.outcome == "done"}
         removed = [n for n in notes if n.action == "put" and n.result in self._given_up[name]]
         if name in self.discarding:
@@ -201,10 +168,9 @@ class QueueChecker(Checker):
                         for held in kept
                         if str(held.id) not in self._given_up[name]
                     ]
-            end = self.note(name, "the end", "remaining")
-            end.end(self.now_us, "done", remaining + self._excused(name))
-            records = [note.record(number, name) for number, note in enumerate(self.notes[name])]
-            verdict = check_queue(records)
+            end = self.log.begin("the end", name, "remaining")
+            self.log.done(end, remaining + self._excused(name))
+            verdict = check_queue(self.log.of(name))
             for violation in verdict.violations:
                 raise Violation(f"{name}: {violation.kind}: {violation.text}")
             for count in self.counts:

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from .....clients.core.core import Call
-from .....clients.errors import Empty, Timeout
-from .....protocols.errors import Code
-from .....protocols.lock.messages import Downgrade, Upgrade
+from .....clients.errors import CoterieError, Deadlock, Empty, Timeout
 from .....protocols.mesi.machine import NO_NUMBER
-from .....protocols.plugin import Failure
 from ..violation import Violation
 
 
@@ -21,18 +17,7 @@ class StrictChecker:
         if self.enabled:
             raise Violation(f"strict: {what}")
 
-    def on_completed(self, client: str, call: Call) -> None:
-        result = call.result
-        if self.enabled and isinstance(result, Failure | Exception) and not _is_provoked(call):
-            self.forbid(f"{client} gets {result!r} for {call.operation or type(call).__name__}")
-
-
-def _is_provoked(call: Call) -> bool:
-    """Whether a workload would get this error from an undisturbed cluster too."""
-    result = call.result
-    if isinstance(result, Failure):
-        if result.code is Code.NOT_HELD and isinstance(call.operation, Upgrade | Downgrade):
-            # It was sent before the client knew that its transaction was a deadlock's victim.
-            return call.session is not None and bool(call.session.aborted)
-        return result.code in (Code.WOULD_BLOCK, Code.DEADLOCK) or result == NO_NUMBER
-    return call.waits and isinstance(result, Timeout | Empty)
+    def on_error(self, client: str, error: CoterieError) -> None:
+        """Allow only what a program would get from an undisturbed cluster too."""
+        if not isinstance(error, Timeout | Empty | Deadlock) and str(error) != NO_NUMBER.text:
+            self.forbid(f"{client} gets {error!r}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
 from .....protocols.errors import Code
@@ -49,6 +50,9 @@ class Checkers:
             self.cache_keys = CacheKeysChecker(listed, scheduler, store if listed.durable else None)
         self.settings: dict[tuple[str, int], Settings] = {}
         """The first settings that a client saw, by cache and group (0: any)."""
+        self.revisions: Counter[str] = Counter()
+        self.invalidated: Counter[str] = Counter()
+        """Each memoized record's revision, and the highest whose `invalidate` has returned."""
         self.node_caches = NodeCacheChecker(nodes)
         self.queues = QueueChecker(nodes, scheduler, committed, scenario.queues, count)
         self.topics = TopicChecker()

@@ -2,70 +2,47 @@
 
 from __future__ import annotations
 
-import random
-
-from .....clients.core.core import Call
-from .....protocols.mesi.messages import Configure, GetSettings, Set, Settings
+from .....clients.errors import SettingsDiffer
+from .....protocols.mesi.messages import Configure, GetSettings
 from .....protocols.mesi.settings import DURABLE, HAS_KEYS
 from .....protocols.records import CLUSTER_VERSION
-from ..checkers.suite import Checkers
-from ..client import SimulatedClient
-from ..scenario import Scenario
 from ..violation import Violation
-from .base import Workload
+from .process import Process
 
 NAME_S = {"contested": 1.5, "split": 5.0}
 """All clients use the same name of each kind for this long."""
 
 
-class CacheSettingsWorkload(Workload):
+def start(process: Process) -> None:
+    scenario = process.scenario
+    # Its conflicts are meant to fail, which a strict run forbids.
+    if scenario.caches.enabled and not scenario.options.strict and process.chance(0.6):
+        process.repeat(lambda: _step(process), 0.15)
+
+
+async def _step(process: Process) -> None:
     """A "contested" cache is declared at partition 1 and never shows two settings. A "split" one is
     declared at another partition, as by an interrupted old client, and may become durable."""
-
-    plugin = "mesi"
-
-    def __init__(self, client: SimulatedClient, source: random.Random, checkers: Checkers) -> None:
-        super().__init__(client, source, checkers)
-        self._partitions = client.scenario.drawn.groups - 1
-
-    @classmethod
-    def draw(cls, scenario: Scenario, source: random.Random) -> int:
-        if scenario.options.strict:
-            return 0  # its conflicts are meant to fail
-        return int(scenario.caches.enabled and source.random() < 0.6)
-
-    def begin(self) -> None:
-        client, source = self.client, self.random
-        if client.finishing:
-            client.ended()
-            return
-        atomic = client.scenario.deployment.first_version == CLUSTER_VERSION
-        kind = source.choice(("contested", "split")) if atomic else "split"
-        cache = f"{kind}-{int(client.scheduler.now / NAME_S[kind])}"
-        operation = source.choice(
-            (
-                Configure(cache, False, 0, 1),
-                Configure(cache, False, 700, 1),
-                Set(cache, "k", b"", 1_000_000),
-                GetSettings(cache),
-                GetSettings(cache),
-            )
-        )
-        group = source.randint(1, self._partitions)
-        if type(operation) is Configure:
-            group = 1 if kind == "contested" else self._partitions
-        client.submit("mesi", operation, lambda call: self._check(cache, call), group=group)
-
-    def _check(self, cache: str, call: Call) -> None:
-        result, contested = call.result, cache.startswith("contested")
-        if contested and result == HAS_KEYS:
-            self.checkers.reached.add("settings_refused")
-        elif type(result) is Settings and result.stored:
-            seen = self.checkers.settings.setdefault(
-                (cache, 0 if contested else call.group), result
-            )
-            if result == DURABLE and not contested:
-                self.checkers.reached.add("settings_repaired")
-            elif result != seen and (contested or seen != DURABLE):
-                raise Violation(f"group {call.group} has {result} for {cache!r} after {seen}")
-        self.client.after(self.random.expovariate(1 / 0.15), self.begin)
+    source, partitions = process.random, len(process.checkers.partitions)
+    contested = process.scenario.deployment.first_version == CLUSTER_VERSION and process.chance(0.5)
+    kind = "contested" if contested else "split"
+    cache = f"{kind}-{int(process.scheduler.now / NAME_S[kind])}"
+    if process.chance(0.2):
+        await process.client.cache(cache).set(source.choice("klmn"), b"", ttl=1)
+        return
+    configure = Configure(cache, False, source.choice((0, 700)), 1)
+    operation, group = source.choice((configure, GetSettings(cache))), source.randint(1, partitions)
+    if operation is configure:
+        group = 1 if contested else partitions
+    try:
+        result = await process.request("mesi", operation, group)
+    except SettingsDiffer as error:
+        if contested and str(error) == HAS_KEYS.text:
+            process.reach("settings_refused")
+        return
+    if result.stored:
+        seen = process.checkers.settings.setdefault((cache, 0 if contested else group), result)
+        if result == DURABLE and not contested:
+            process.reach("settings_repaired")
+        elif result != seen and (contested or seen != DURABLE):
+            raise Violation(f"group {group} has {result} for {cache!r} after {seen}")

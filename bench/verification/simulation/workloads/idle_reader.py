@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import random
+import asyncio
+from functools import partial
 
-from .....protocols.mesi.messages import topic
+from .....clients.core.cache.plugin import CacheClientPlugin
 from ..checkers.cache import HOT_KEYS, KEYS
-from ..checkers.suite import Checkers
-from ..client import SimulatedClient
-from ..mix import CacheMode
-from ..scenario import Scenario
-from .base import Workload
-from .cache_calls import CacheCalls, add_cache_plugin
-from .declaration import Declaration
+from .cache_calls import CacheCalls
+from .process import Process
 
 LAPSE_S = (1.05, 1.4)
 """From the end of a round of reads until its leases have expired, at the holder and the home."""
@@ -25,75 +21,28 @@ SPREAD_S = (0.0, 0.002, 0.05)
 """A round's reads join the renewal, race its response or follow it."""
 
 
-class IdleReaderWorkload(Workload):
-    """Reads all its keys, lets the leases expire, and often has one key changed before it reads
-    again. It needs a client of its own, since any other use of the cacher renews the leases."""
+def start(process: Process) -> None:
+    """It needs a process of its own, since any other use of the cacher renews the leases."""
+    process.spawn(_run(process))
 
-    plugin = "mesi"
 
-    def __init__(self, client: SimulatedClient, source: random.Random, checkers: Checkers) -> None:
-        super().__init__(client, source, checkers)
-        self._keys = [source.choice(HOT_KEYS), *source.sample(KEYS[len(HOT_KEYS) :], 3)]
-        self._caches: list[CacheCalls] = []
-        self._reading = 0
-        self._late_rounds = 0
-        self._plugin = add_cache_plugin(client, source)
-
-    @classmethod
-    def draw(cls, scenario: Scenario, source: random.Random) -> int:
-        return 1 if scenario.caches.enabled else 0
-
-    def begin(self) -> None:
-        for mode in self.client.scenario.caches.modes:
-            if not mode.write_back:
-                Declaration(self.client, mode, self.checkers.reached, self._open).start()
-        self._read_all()
-
-    def _open(self, mode: CacheMode) -> None:
-        client, checker = self.client, self.checkers.caches[mode.name]
-        reached = self.checkers.reached
-        self._caches.append(
-            CacheCalls(client, self.random, self._plugin, checker, reached, len(self._keys))
-        )
-        subscriptions = client.network.subscriptions
-        subscriptions[client.name] = (*subscriptions.get(client.name, ()), topic(mode.name))
-
-    def _read_all(self) -> None:
-        if self._is_done():
-            self.client.ended()
+async def _run(process: Process) -> None:
+    """Read all keys, let the leases expire, and often change one key before reading again."""
+    source, plugin = process.random, process.host.driver.plugin(CacheClientPlugin)
+    keys = [source.choice(HOT_KEYS), *source.sample(KEYS[len(HOT_KEYS) :], 3)]
+    modes = [mode for mode in process.scenario.caches.modes if not mode.write_back]
+    readers = [CacheCalls(process, mode, len(keys)) for mode in modes]
+    writers = [CacheCalls(process, mode, 0) for mode in modes]
+    reads = [partial(cache.read, key) for cache in readers for key in keys]
+    late_rounds = 0
+    while True:
+        late_rounds += process.finishing
+        await process.attempt_all(lambda read: read(), reads, spread_s=source.choice(SPREAD_S))
+        has_revalidated = plugin.cacher is not None and plugin.cacher.counts["revalidated"] > 0
+        if has_revalidated:
+            process.reach("revalidation")
+        if late_rounds >= LATE_ROUNDS or (process.finishing and has_revalidated):
             return
-        self._late_rounds += self.client.finishing
-        if not self._caches:
-            self.client.later(self._read_all)
-            return
-        spread_s = self.random.choice(SPREAD_S)
-        for cache in self._caches:
-            for key in self._keys:
-                self._reading += 1
-                self.client.after(self.random.random() * spread_s, cache.read, key, self._on_read)
-
-    def _is_done(self) -> bool:
-        enough = self._has_revalidated() or self._late_rounds >= LATE_ROUNDS
-        return self.client.finishing and enough
-
-    def _has_revalidated(self) -> bool:
-        cacher = self._plugin.cacher
-        return cacher is not None and cacher.counts["revalidated"] > 0
-
-    def _on_read(self) -> None:
-        if self._has_revalidated():
-            self.checkers.reached.add("revalidation")
-        self._reading -= 1
-        if self._reading:
-            return
-        if self._is_done():
-            self.client.ended()
-        else:
-            self.client.after(self.random.uniform(*LAPSE_S), self._after_lapse)
-
-    def _after_lapse(self) -> None:
-        if self.random.random() < 0.3:
-            self._read_all()
-            return
-        cache = self.random.choice(self._caches)
-        cache.write(self.random.choice(self._keys), self._read_all, near=False)
+        await asyncio.sleep(source.uniform(*LAPSE_S))
+        if process.chance(0.7):
+            await process.attempt(source.choice(writers).write(source.choice(keys)))

@@ -1,65 +1,106 @@
-"""Lock workload. A client relies on a lock until it releases it or its session may have expired."""
+"""Locks, semaphores, and nested blocks that deadlock with each other and with transactions.
+
+A program relies on a lock until it releases it or its session may have expired. Unlike a
+transaction, a block does so at all times: while it waits, and as a victim.
+"""
 
 from __future__ import annotations
 
-import random
+import contextlib
+from collections.abc import Iterator, Sequence
 
-from .....clients.core.core import Call
-from .....protocols.lock.messages import Acquire, Granted, Release
-from ..checkers.locks import Hold
-from ..scenario import Scenario
-from .base import Workload
+from .....clients.errors import Deadlock, Timeout
+from .....clients.locks.grant import Grant
+from .....clients.locks.lock import AsyncLock
+from .....protocols import features
+from ..checkers.locks import PERMITS, SEMAPHORE, Hold
+from . import transactions
+from .process import Process
 
 NAMES = ("a", "b", "c")
 LONG_S = 3.0
 """Some locks are held for about a session TTL."""
 
 
-class LockWorkload(Workload):
-    plugin = "lock"
+def start(process: Process) -> None:
+    for _ in range(process.random.choice((1, 1, 2, 0))):
+        process.repeat(lambda: _lock(process))
+    if process.scenario.drawn.detection:
+        process.repeat(lambda: _nest(process, transactions.NAMES))
+    if process.scenario.stream("semaphores").random() < 0.3:
+        for _ in range(2):
+            process.repeat(lambda: _use_permit(process), cancels=0.3)
 
-    @classmethod
-    def draw(cls, scenario: Scenario, source: random.Random) -> int:
-        return source.choice((1, 1, 2, 0))
 
-    def begin(self) -> None:
-        """Acquire, hold and release a lock. Some acquires are cancelled."""
-        if self.client.finishing:
-            self.client.ended()
-            return
-        draw = self.random.random
-        wait = draw() < 0.8
-        operation = Acquire(self.random.choice(NAMES), shared=draw() < 0.3, wait=wait)
-        deadline = self.client.now() + draw() * 2.0 if wait and draw() < 0.4 else None
-        call = self.client.submit("lock", operation, self._acquired, waits=wait, deadline=deadline)
-        if draw() < 0.1:
-            self.client.later(self._cancel, call)
-
-    def _cancel(self, call: Call) -> None:
-        """Cancel the request, as a cancelled task would."""
-        if not call.completed:
-            call.future = None
-            self.client.core.cancel(call, self.client.now())
-            self.client.later(self.begin)
-
-    def _acquired(self, call: Call) -> None:
-        result, session = call.result, call.session
-        if type(result) is not Granted or session is None or not self.client.session_valid(session):
-            self.client.later(self.begin)
-            return
-        operation = call.operation
-        assert isinstance(operation, Acquire)
-        hold = Hold(self.client, operation.name, operation.shared, result.token, session)
-        self.checkers.locks.granted(hold)
-        if self.random.random() < 0.15:
-            self.client.after(self.random.random() * LONG_S, self._release, call, hold)
-        else:
-            self.client.later(self._release, call, hold)
-
-    def _release(self, call: Call, hold: Hold) -> None:
+@contextlib.contextmanager
+def _relying_on(process: Process, grant: Grant) -> Iterator[Hold]:
+    hold = Hold.of(process, grant)
+    process.checkers.locks.granted(hold)
+    try:
+        yield hold
+    finally:
         hold.ended = True
-        operation = Release(hold.name, call.result.grant)
-        self.client.submit("lock", operation, self._released, waits=True, session=call.session)
 
-    def _released(self, call: Call) -> None:
-        self.client.later(self.begin)
+
+async def _work(process: Process) -> None:
+    is_long = process.chance(0.15)
+    await (process.linger(process.random.random() * LONG_S) if is_long else process.rest())
+
+
+async def _lock(process: Process) -> None:
+    name = process.random.choice(NAMES)
+    if process.chance(0.1):
+        async with process.client.rlock(name) as grant:
+            with _relying_on(process, grant):
+                async with process.client.rlock(name):
+                    await process.rest()
+                await process.rest()
+        return
+    lock = process.client.lock(name, shared=process.chance(0.3))
+    if await lock.acquire(timeout=process.random.choice((0, -1, -1, 2 * process.random.random()))):
+        try:
+            with _relying_on(process, lock._current()):
+                await _work(process)
+        finally:
+            await lock.release()
+
+
+async def _nest(process: Process, names: Sequence[str]) -> None:
+    name, timeout = process.random.choice(names), transactions.draw_timeout(process)
+    lock = process.client.lock(name, shared=process.chance(0.4), timeout=timeout)
+    async with lock as grant:
+        with _relying_on(process, grant) as hold:
+            await process.rest()
+            try:
+                while process.chance(0.4):
+                    await process.impatiently(_convert(process, lock, hold), 0.3)
+                if len(names) > 1 and process.chance(0.7):
+                    await _nest(process, [other for other in names if other != name])
+            except Deadlock as error:
+                process.reach("deadlock_in_block")
+                # In an older cluster, the victim is a proxy that waits in the block's place.
+                if process.scenario.deployment.first_version >= features.VICTIMS_KEEP_LOCKS:
+                    process.checkers.locks.victim(grant._owner, error.cycle)
+            await process.rest()
+
+
+async def _convert(process: Process, lock: AsyncLock, hold: Hold) -> None:
+    if hold.shared:
+        with contextlib.suppress(Timeout):
+            grant = await lock.upgrade(transactions.draw_timeout(process))
+            process.checkers.locks.upgraded(hold, grant.token)
+    else:
+        process.checkers.locks.shared(hold)  # Others may share it before the response arrives.
+        await lock.downgrade()
+
+
+async def _use_permit(process: Process) -> None:
+    semaphore = process.client.bounded_semaphore(SEMAPHORE, PERMITS)
+    async with semaphore:
+        hold = Hold(process, SEMAPHORE, True, 0, semaphore._permits[SEMAPHORE][-1].session)
+        try:
+            if process.checkers.locks.permitted(hold) == PERMITS:
+                process.reach("all_permits_held")
+            await _work(process)
+        finally:
+            hold.ended = True

@@ -3,39 +3,48 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 from typing import Any
 
+from .....clients.core.core import Core
 from .....nodes.engine.engine import Engine
 from ..checkers.suite import Checkers
-from ..client import SimulatedClient
 from ..cluster import Cluster
 from ..host import SimulatedHost
-from .base import Workload
-from .blocks import BlockWorkload
-from .cache import CacheWorkload
-from .cache_settings import CacheSettingsWorkload
-from .counter import CounterWorkload
-from .idle_reader import IdleReaderWorkload
-from .locks import LockWorkload
-from .partitions import PartitionWorkload, RawCounterClient
-from .queues import QueueWorkload
-from .topics import TopicWorkload
-from .transactions import TransactionWorkload
+from . import (
+    cache,
+    cache_keys,
+    cache_settings,
+    counter,
+    idle_reader,
+    locks,
+    memoize,
+    queues,
+    topics,
+    transactions,
+)
+from .process import Process
+from .raw_counter import RawCounterClient
 
-WORKLOADS: tuple[type[Workload], ...] = (
-    LockWorkload,
-    CounterWorkload,
-    TransactionWorkload,
-    BlockWorkload,
-    PartitionWorkload,
-    QueueWorkload,
-    CacheWorkload,
-    CacheSettingsWorkload,
-    TopicWorkload,
+Workload = Callable[[Process], None]
+
+WORKLOADS: tuple[Workload, ...] = (
+    locks.start,
+    counter.start,
+    transactions.start,
+    queues.start,
+    cache.start,
+    cache_keys.start,
+    cache_settings.start,
+    memoize.start,
+    topics.start,
 )
 """The order affects the random draws, so changing it changes what every seed does."""
 
 RECONNECT_S = 0.2
+
+HICCUPS = (0.0, 0.0, 0.005)
+"""Most processes never freeze unasked, because a freeze excuses the loss of a lease."""
 
 
 class ClientPool:
@@ -49,7 +58,7 @@ class ClientPool:
         self.checkers = checkers
         self.random = source
         self.workloads = WORKLOADS
-        self._all: dict[str, SimulatedClient] = {}
+        self._all: dict[str, Process] = {}
         self.hosts: dict[str, SimulatedHost] = {}
         self._raw: dict[str, RawCounterClient] = {}
         self._closing = False
@@ -62,7 +71,7 @@ class ClientPool:
         for _ in range(self.random.randint(2, 4)):
             self._add()
         if self.cluster.scenario.caches.enabled:
-            self._add((IdleReaderWorkload,))
+            self._add((idle_reader.start,))
         for raw in self._raw.values():
             raw.work()
         self._reconnect()
@@ -73,38 +82,24 @@ class ClientPool:
             if node.up and self._lives.get(name) != node.life:
                 self._lives[name] = node.life
                 for client in self._living():
-                    client.after(0, client.on_connected, name)
+                    client.host.tell_core(Core.on_connected, name)
         self.scheduler.at(self.scheduler.awake_s + RECONNECT_S, self._reconnect)
 
-    def _add(self, kinds: tuple[type[Workload], ...] = ()) -> None:
-        name, scenario = f"client{len(self._all) + 1}", self.cluster.scenario
-        source = random.Random(self.random.getrandbits(62))
-        client = self._all[name] = SimulatedClient(
-            name,
-            source,
-            scenario,
-            self.scheduler,
-            self.cluster.network,
-            endpoints=list(self.cluster.nodes),
-            plugins=list(dict.fromkeys(kind.plugin for kind in (*WORKLOADS, *self.workloads))),
-            on_session_lost=self._on_session_lost,
-        )
-        client.lag_s = source.choice((0.0, 0.0005, 0.003))
-        client.on_completed = self.checkers.strict.on_completed
-        client.core.locate(client.now())
-        drawn = [
-            kind for kind in kinds or self.workloads for _ in range(kind.draw(scenario, source))
-        ]
-        for kind in drawn or [LockWorkload]:
-            client.running += 1
-            workload = kind(client, random.Random(source.getrandbits(62)), self.checkers)
-            client.later(workload.begin)
-        client.turn()
+    def _add(self, workloads: tuple[Workload, ...] = ()) -> None:
+        name, source = f"client{len(self._all) + 1}", random.Random(self.random.getrandbits(62))
+        process = self._all[name] = Process(self.cluster, self.checkers, name, source)
+        self.hosts[name] = process.host
+        options = self.cluster.scenario.options
+        if not options.is_calm and (not options.faults or "pause_client" in options.faults):
+            process.host.hiccups = source.choice(HICCUPS)
 
-    def _on_session_lost(self, client: str, session: int, left_s: float) -> None:
-        self.checkers.reached.add("session_lost")
-        self.checkers.strict.forbid(f"{client} loses its session and locks")
-        self.checkers.locks.lost(client, session, left_s)
+        async def main() -> None:
+            process.host.driver.attach()
+            process.host.driver.locate()
+            for start in workloads or self.workloads:
+                start(process)
+
+        process.spawn(main())
 
     @property
     def completed(self) -> int:
@@ -117,56 +112,52 @@ class ClientPool:
     def names(self) -> list[str]:
         return [client.name for client in self._living()]
 
-    def _living(self) -> list[SimulatedClient]:
+    def _living(self) -> list[Process]:
         return [client for client in self._all.values() if not client.crashed]
 
     def receive(self, sender: str, to: str, frame: Any) -> None:
-        client = self._all.get(to)
-        if client is not None:
-            client.receive(sender, frame)
-        elif to in self.hosts:
+        if to in self.hosts:
             self.hosts[to].on_frame(sender, frame)
         elif to in self._raw:
             self._raw[to].receive(frame)
 
     def sessions(self) -> dict[int, None]:
         """The ids of the open sessions."""
-        living = self._living()
-        return {c.core.session.number: None for c in living if c.core.session is not None}
+        return dict.fromkeys(filter(None, (each.client.session_id for each in self._living())))
 
     def crash(self, source: random.Random) -> str:
         """Crash a random client and return its name."""
         client = source.choice(self._living())
-        client.crashed = True
+        client.host.crash()
         if client.random.random() < 0.5:  # otherwise its host has lost power
-            client.network.closed.add(client.name)
+            self.cluster.network.closed.add(client.name)
         self._add()
         return client.name
 
     def replace(self, source: random.Random) -> str:
         """Let a random client finish its work and close, and return its name."""
         client = source.choice([each for each in self._living() if not each.finishing])
-        client.finishing = True
+        client.finish()
         self._close_when_idle(client)
         self._add()
         return client.name
 
-    def _close_when_idle(self, client: SimulatedClient) -> None:
-        if client.running:
-            client.later(self._close_when_idle, client)
+    def _close_when_idle(self, client: Process) -> None:
+        if client.host.tasks:
+            self.scheduler.at(self.scheduler.now + RECONNECT_S, self._close_when_idle, client)
         else:
-            client.close()
+            client.spawn(client.attempt(client.client.close()))
 
     def pause(self, source: random.Random) -> str:
         """Pause a random client and return its name."""
         client = source.choice(self._living())
-        client.pause(self.scheduler.now + source.random() * 3.0)
+        client.host.freeze_soon(source.random() * 3.0)
         return client.name
 
     def sleep(self, until: float) -> None:
         """Pause all clients."""
         for client in self._living():
-            client.pause(max(until, client.paused_until_s))
+            client.host.loop.freeze(max(until, client.host.loop.frozen_until_s))
 
     def longest_timeout_s(self) -> float:
         return max(client.timeout_s for client in self._living())
@@ -185,10 +176,15 @@ class ClientPool:
     def finish(self) -> None:
         """Let the workloads complete what they started and start nothing new."""
         for client in self._living():
-            client.finishing = True
-            client.pause(0.0)
+            client.finish()
+            client.host.heal()
         for raw in self._raw.values():
             raw.finishing = True
+
+    def discard(self) -> None:
+        """Free the hosts' event loops, however the run has ended."""
+        while self.hosts:
+            self.hosts.popitem()[1].discard()
 
     def raw_unfinished(self) -> str:
         waiting = [raw.name for raw in self._raw.values() if raw.busy]
@@ -197,7 +193,7 @@ class ClientPool:
     def unfinished(self, engine: Engine) -> str:
         """Advance the shutdown and describe what is pending, or "". `engine` must be up to date."""
         living = self._living()
-        busy = [client.name for client in living if client.running]
+        busy = [client.name for client in living if client.host.tasks]
         if busy:
             return f"workloads still run: {', '.join(busy)}"
         sessions = self.sessions()
@@ -209,7 +205,7 @@ class ClientPool:
                 return waiting
             self._closing = True
             for client in living:
-                client.close()
+                self._close_when_idle(client)
         if not all(client.core.closed for client in living):
             return "clients close"
         left: list[str] = [text for of in self.checkers if (text := of.leftovers(engine))]

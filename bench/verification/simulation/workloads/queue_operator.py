@@ -6,89 +6,67 @@ Sometimes it has been given up by then.
 
 from __future__ import annotations
 
-import random
-from functools import partial
-
-from .....clients.core.core import Call
+from .....clients.queues.queue import AsyncQueue
 from .....nodes.storage.bodies import file_name
 from .....protocols.body_files import FileName
 from .....protocols.placement.ring import partition_of
 from .....protocols.queue.messages import (
-    Configure,
-    CountCauses,
-    Discard,
-    EndDelays,
     GiveUpBodies,
     ListLostBodies,
-    LostBodies,
-    Peek,
-    Peeked,
-    Purge,
     QueueSettings,
 )
-from ..checkers.queues import QueueChecker
-from ..client import SimulatedClient
 from ..disk import SimulatedDisk
 from ..violation import Violation
+from .process import Process
 
 PAUSE_MAX_S = 4.0
 AWAY_MAX_S = 5.0
 
 
 class QueueOperator:
-    def __init__(
-        self, client: SimulatedClient, source: random.Random, checker: QueueChecker
-    ) -> None:
-        self._client = client
-        self._random = source
-        self._checker = checker
+    def __init__(self, process: Process, queues: list[AsyncQueue]) -> None:
+        self._process = process
+        self._queues = queues
+        self._random = process.random
+        self._checker = process.checkers.queues
 
-    def schedule(self) -> None:
-        self._client.after(self._random.random() * PAUSE_MAX_S, self._act)
+    async def run(self) -> None:
+        while True:
+            await self._process.linger(self._random.random() * PAUSE_MAX_S)
+            if self._process.finishing:
+                return
+            last = self._random.choice((self._discard_dead_letters, self._mislay_file))
+            queue = self._random.choice(self._queues)
+            for action in (self._read_failures, self._end_delays, last):
+                self._process.spawn(self._process.attempt(action(queue)))
 
-    def _act(self) -> None:
-        if not self._client.finishing:
-            action = self._random.choice((self._discard_dead_letters, self._mislay_file))
-            name = self._random.choice(self._checker.names)
-            self._read_failures(name)
-            self._end_delays(name)
-            action(name)
-            self.schedule()
+    async def _read_failures(self, queue: AsyncQueue) -> None:
+        for message in await self._random.choice((queue.retrying, queue.dead_letters))(10):
+            last = message.failure
+            if last and last.type.startswith("Error") and last.text != message.id:
+                raise Violation(f"{queue.name}: message {message.id} has another's failure, {last}")
+        await queue.dead_causes()
 
-    def _read_failures(self, name: str) -> None:
-        def check(call: Call) -> None:
-            for row in call.result.messages if type(call.result) is Peeked else ():
-                last = row.failure
-                if last and last.type.startswith("Error") and last.text != str(row.id):
-                    raise Violation(f"{name}: message {row.id} has another's failure, {last}")
+    async def _end_delays(self, queue: AsyncQueue) -> None:
+        """As the Celery adapter does."""
+        if any(state.store.delayed for state in self._checker.current(queue.name)):
+            await queue._end_delays([row.id for row in (await queue._peek_delayed(3)).messages[:2]])
 
-        queries = (Peek(name, 10, retrying=True), Peek(name, 10, dead=True), CountCauses(name))
-        self._client.submit("queue", self._random.choice(queries), check, key=name)
-
-    def _end_delays(self, name: str) -> None:
-        def end(call: Call) -> None:
-            if type(call.result) is Peeked and not self._client.finishing:
-                operation = EndDelays(name, tuple(row.id for row in call.result.messages))
-                self._client.submit("queue", operation, lambda call: None, key=name)
-
-        if any(queue.store.delayed for queue in self._checker.current(name)):
-            self._client.submit("queue", Peek(name, 2, delayed=3), end, key=name)
-
-    def _discard_dead_letters(self, name: str) -> None:
+    async def _discard_dead_letters(self, queue: AsyncQueue) -> None:
         # With few deliveries, a message can die unseen, and the checker would miss it.
-        if self._client.scenario.queues[name].max_deliveries < QueueSettings().max_deliveries:
+        settings = self._process.scenario.queues[queue.name]
+        if settings.max_deliveries < QueueSettings().max_deliveries:
             return
-        retention_us = self._random.choice((0, 1, 1_000_000))
-        dead = [one for queue in self._checker.current(name)[:1] for one in queue.store.dead]
-        operations = (
-            Discard(name, tuple(dead[::2])),
-            Purge(name, dead=True),
-            Configure(name, dead_retention_us=retention_us),
-        )
-        self._checker.discarding.add(name)
-        self._client.submit("queue", self._random.choice(operations), lambda call: None, key=name)
+        self._checker.discarding.add(queue.name)
+        if self._process.chance(0.33):
+            await queue.discard([message.id for message in await queue.dead_letters()][::2])
+        elif self._process.chance(0.5):
+            await queue.purge(dead=True)
+        else:
+            await queue.configure(dead_retention=self._random.choice((None, 1e-6, 1.0)))
 
-    def _mislay_file(self, name: str) -> None:
+    async def _mislay_file(self, queue: AsyncQueue) -> None:
+        name = queue.name
         queues = self._checker.current(name)
         files = list(queues[0].store.shared.files.ledger.live.values()) if queues else []
         if not files:
@@ -99,12 +77,13 @@ class QueueOperator:
         away_s = self._random.random() * AWAY_MAX_S
         for node in self._checker.nodes.values():
             self._move(node.storage.snapshot_disk, path, f"{path}.away", back_s=away_s)
-        if self._random.random() < 0.4 and not self._client.scenario.deployment.users:
-            self._client.after(self._random.random() * away_s, self._list, mislaid)
+        if self._random.random() < 0.4 and not self._process.scenario.deployment.users:
+            await self._process.linger(self._random.random() * away_s)
+            await self._give_up(mislaid)
 
     def _move(self, disk: SimulatedDisk, path: str, to: str, back_s: float | None = None) -> None:
         """Rename a file between two of the node's own disk tasks, and back after `back_s`."""
-        scheduler = self._client.scheduler
+        scheduler = self._process.scheduler
         if disk._calls:
             scheduler.at(scheduler.now + 0.01, self._move, disk, path, to, back_s)
             return
@@ -119,16 +98,9 @@ class QueueOperator:
             disk.remove(path)
         disk.settle()
 
-    def _list(self, mislaid: FileName) -> None:
-        if not self._client.finishing:
-            done = partial(self._give_up, mislaid)
-            self._client.submit("queue", ListLostBodies(), done, group=mislaid.group)
-
-    def _give_up(self, mislaid: FileName, call: Call) -> None:
-        if type(call.result) is not LostBodies or self._client.finishing:
-            return
-        for lost in call.result.files:
-            if lost.number == mislaid.number:
+    async def _give_up(self, mislaid: FileName) -> None:
+        process, group = self._process, mislaid.group
+        for lost in (await process.request("queue", ListLostBodies(), group)).files:
+            if lost.number == mislaid.number and not process.finishing:
                 self._checker.allow_loss(lost)
-                operation = GiveUpBodies(lost.number, lost.blocks)
-                self._client.submit("queue", operation, lambda call: None, group=mislaid.group)
+                await process.request("queue", GiveUpBodies(lost.number, lost.blocks), group)

@@ -1,4 +1,4 @@
-"""Transaction workload: takes locks in random order, which causes deadlocks.
+"""Transactions that take locks in random order, which causes deadlocks.
 
 A waiting transaction relies on no lock, since it may already be a victim. When it resumes it holds
 everything it was granted. A victim holds nothing.
@@ -6,177 +6,69 @@ everything it was granted. A victim holds nothing.
 
 from __future__ import annotations
 
-import random
-from typing import Any
+from functools import partial
 
-from .....protocols.errors import Code
-from .....protocols.lock.messages import (
-    Abort,
-    Acquire,
-    AcquireAll,
-    BeginTransaction,
-    Begun,
-    Commit,
-    Converted,
-    Downgrade,
-    Granted,
-    GrantedAll,
-    Upgrade,
-)
-from .....protocols.plugin import Failure
+from .....clients.errors import Deadlock, Timeout
+from .....clients.locks.grant import Grant
+from .....clients.locks.transaction import AsyncTransaction
 from ..checkers.locks import Hold
-from ..checkers.suite import Checkers
-from ..client import SimulatedClient
-from ..scenario import Scenario
-from .base import Workload
+from .process import Process
 
 NAMES = ("x", "y", "z")
 
 
-class TransactionWorkload(Workload):
-    plugin = "lock"
+def start(process: Process) -> None:
+    for _ in range(2 if process.scenario.drawn.detection else 0):
+        process.repeat(lambda: process.client.run(partial(_transact, process), attempts=3))
 
-    def __init__(self, client: SimulatedClient, source: random.Random, checkers: Checkers) -> None:
-        super().__init__(client, source, checkers)
-        self.checker = checkers.locks
-        self.first = 0
-        """The id of the aborted transaction that this one retries."""
-        self.owner = 0
-        self.session: Any = None
-        self.grants: dict[str, int] = {}
-        self.holds: dict[str, Hold] = {}
-        self.steps = 0
 
-    @classmethod
-    def draw(cls, scenario: Scenario, source: random.Random) -> int:
-        return 2 if scenario.drawn.detection else 0
+def draw_timeout(process: Process) -> float | None:
+    return 2 * process.random.random() if process.chance(0.2) else None
 
-    def begin(self) -> None:
-        client = self.client
-        if client.finishing:
-            client.ended()
-            return
-        operation = BeginTransaction(self.first)
-        client.submit("lock", operation, self._begun, waits=True)
 
-    def _begun(self, call: Any) -> None:
-        result = call.result
-        if type(result) is not Begun:
-            self._over()
-            return
-        self.checker.transactions += 1
-        self.owner, self.session = result.transaction, call.session
-        self.steps = self.random.randint(1, 5)
-        self.client.later(self._step)
-
-    def _step(self) -> None:
-        """Send the next request. Held locks are suspended until the response."""
-        if self._is_lost():
-            self._over()
-            return
-        self.steps -= 1
-        if self.steps < 0:
-            self._end()
-            return
-        operation = self._draw()
-        self._suspend(True)
-        # A downgrade cannot be undone, so it has no deadline.
-        timed = self.random.random() < 0.2 and type(operation) is not Downgrade
-        deadline = self.client.now() + self.random.random() * 2.0 if timed else None
-        call = self.client.submit(
-            "lock",
-            operation,
-            self._on_response,
-            waits=True,
-            deadline=deadline,
-            session=self.session,
-        )
-        if self.random.random() < 0.1:
-            self.client.later(self._cancel, call)
-
-    def _cancel(self, call: Any) -> None:
-        """Cancel the request and continue. Held locks stay suspended until the next response, which
-        the core delays until the cancellation is confirmed."""
-        if not call.completed:
-            call.future = None
-            self.client.core.cancel(call, self.client.now())
-            self._step()
-
-    def _is_lost(self) -> bool:
-        """Whether the client knows that the session expired or the transaction was aborted."""
-        return not self.client.session_valid(self.session) or self.owner in self.session.aborted
-
-    def _draw(self) -> Any:
-        draw = self.random.random
-        missing = [name for name in NAMES if name not in self.grants]
-        shared = draw() < 0.4
-        if missing and (not self.grants or draw() < 0.7):
-            if len(missing) > 1 and draw() < 0.3:
-                names = self.random.sample(missing, 2)
-                return AcquireAll(tuple(names), shared, owner=self.owner)
-            return Acquire(self.random.choice(missing), shared, owner=self.owner)
-        name = self.random.choice(sorted(self.grants))
-        if self.holds[name].shared:
-            return Upgrade(name, self.grants[name])
-        # Others may share the lock before the response arrives.
-        self.checker.shared(self.holds[name])
-        return Downgrade(name, self.grants[name])
-
-    def _on_response(self, call: Any) -> None:
-        result, operation = call.result, call.operation
-        if type(result) is Failure and result.code is Code.DEADLOCK:
-            self.checkers.reached.add("deadlock_victim")
-            self.checker.victim(self.owner, result.detail)
-            self._over(self.owner)
-            return
-        if self._is_lost():
-            self._over()
-            return
-        if type(result) is Granted:
-            assert isinstance(operation, Acquire)
-            self._hold(operation.name, operation.shared, result.grant, result.token)
-        elif type(result) is GrantedAll:
-            assert isinstance(operation, AcquireAll)
-            for place, name in enumerate(operation.names):
-                number, token = result.grant + place, result.tokens[place]
-                self._hold(name, operation.shared, number, token)
-        elif type(result) is Converted and not result.shared:
-            assert isinstance(operation, Upgrade)
-            hold = self.holds[operation.name]
-            if result.token == hold.token:
-                # The preceding downgrade was cancelled before it took effect.
-                self.checker.alone(hold)
-            else:
-                hold.ended = True
-                self._hold(operation.name, False, result.grant, result.token)
-        self._suspend(False)
-        self.client.later(self._step)
-
-    def _hold(self, name: str, shared: bool, number: int, token: int) -> None:
-        hold = Hold(self.client, name, shared, token, self.session, suspended=True)
-        self.grants[name], self.holds[name] = number, hold
-
-    def _suspend(self, suspended: bool) -> None:
-        """Suspend or resume all beliefs, including new ones."""
-        for hold in self.holds.values():
-            was, hold.suspended = hold.suspended, suspended
-            if was and not suspended:
-                self.checker.granted(hold)
-
-    def _end(self) -> None:
-        self._drop_locks()
-        ending = Commit(self.owner) if self.random.random() < 0.7 else Abort(self.owner)
-        self.client.submit(
-            "lock", ending, lambda call: self._over(), waits=True, session=self.session
-        )
-
-    def _over(self, first: int = 0) -> None:
-        """Start the next transaction, as a retry of the victim `first` if given."""
-        self._drop_locks()
-        self.first, self.owner = first, 0
-        self.client.later(self.begin)
-
-    def _drop_locks(self) -> None:
-        for hold in self.holds.values():
+async def _transact(process: Process, transaction: AsyncTransaction) -> None:
+    checker, gave_up = process.checkers.locks, False
+    grants: dict[str, Grant] = {}
+    holds: dict[tuple[str, int], Hold] = {}
+    try:
+        for _ in range(process.random.randint(1, 5)):
+            if process.finishing or any(grant.lost for grant in grants.values()):
+                break
+            for hold in holds.values():
+                hold.suspended = True
+            granted = await process.impatiently(_lock(process, transaction, grants), 0.15)
+            gave_up |= not granted
+            grants |= {grant.name: grant for grant in granted or ()}
+            # After a cancellation, only the next response shows whether it was a victim.
+            if granted is not None and not any(grant.lost for grant in grants.values()):
+                for grant in grants.values():
+                    hold = holds.setdefault((grant.name, grant.token), Hold.of(process, grant))
+                    hold.suspended = False
+                    checker.granted(hold)
+                await process.rest()
+    except Deadlock as error:
+        process.reach("deadlock_victim")
+        if error.cycle or not gave_up:  # The cycle may have gone to the wait that was given up.
+            checker.victim(transaction.id, error.cycle)
+        raise
+    finally:
+        for hold in holds.values():
             hold.ended = True
-        self.grants, self.holds = {}, {}
+    if process.chance(0.3):
+        await transaction.abort()
+
+
+async def _lock(
+    process: Process, transaction: AsyncTransaction, held: dict[str, Grant]
+) -> list[Grant]:
+    """Take one or two more locks, or upgrade one."""
+    missing = [name for name in NAMES if name not in held]
+    shared, timeout = process.chance(0.4), draw_timeout(process)
+    try:
+        if len(missing) > 1 and process.chance(0.3):
+            names = process.random.sample(missing, 2)
+            return await transaction.lock_all(names, shared=shared, timeout=timeout)
+        name = process.random.choice([*NAMES, *missing])
+        return [await transaction.lock(name, shared=shared, timeout=timeout)]
+    except Timeout:
+        return []

@@ -1,0 +1,39 @@
+"""Seeds that exercise the code between a user's call and the client's core.
+
+Each test is the case of a safeguard in `support/safeguards_api.py`, so it names no single seed.
+"""
+
+import itertools
+
+import pytest
+
+from coterie.bench.verification.simulation.scenario import Options, Scenario
+from coterie.bench.verification.simulation.simulator import Failed, Simulation
+from coterie.bench.verification.simulation.workloads import locks, pool, queues
+
+pytestmark = pytest.mark.slow
+
+
+def paths_of(workload, is_wanted, runs, groups=2):
+    """Run only one workload, with no fault but frozen clients."""
+    options, paths = Options(seconds=6.0, groups=groups, faults="pause_client"), set()
+    seeds = (seed for seed in itertools.count(1) if is_wanted(Scenario(seed, options)))
+    for seed in itertools.islice(seeds, runs):
+        simulation = Simulation(seed, options)
+        simulation.clients.workloads = (workload,)
+        try:
+            paths.update(simulation.run().paths)
+        except Failed as failed:
+            raise failed.__cause__ from None
+    return paths
+
+
+def test_a_job_gets_its_whole_time_limit(monkeypatch):
+    monkeypatch.setattr(pool, "HICCUPS", (0.05,))
+    monkeypatch.setattr(queues, "FAST_SHARE", 0.0)
+    assert "time_limit" in paths_of(queues.start, lambda one: len(one.queues) == 1, runs=8)
+
+
+def test_a_victim_keeps_the_locks_of_its_blocks():
+    paths = paths_of(locks.start, lambda one: one.drawn.detection, runs=8, groups=1)
+    assert "deadlock_in_block" in paths
