@@ -123,8 +123,8 @@ class Attempts:
         self._function_name = function_name
         self._ttl_us = ttl_us
         self._format = ResultFormat(cache._encoder)
-        self._marks: set[str] = set()
-        """The kinds of result seen so far."""
+        self._marks: tuple[str, ...] = ()
+        """The kinds of result seen so far, the latest first."""
         self._has_computed = False
 
     def lock(self, name: str, *, wait: bool = True, shared: bool = False) -> AttemptLock:
@@ -136,19 +136,17 @@ class Attempts:
             lock_name = scoped.encode()[:NAME_BYTES_MAX].decode(errors="ignore")
         return AttemptLock(self.channel, lock_name, shared, None if wait else 0)
 
-    async def load(self, name: str) -> Any:
-        """Return the stored result, or `ABSENT`."""
-        if len(marks := tuple(self._marks)) == 1:
-            value = await self._cache.get(name + marks[0], ABSENT)
-            if value is not ABSENT:
-                return self._decode(value, marks[0])
-            if self._has_computed:  # so its user may take the lock, and `begin` reads both keys
-                return ABSENT
-        return self._result(name, await self._cache.get_many([name, name + EXTENDED]))
-
-    async def load_latest(self, name: str) -> Any:
-        """A linearizable `load`, even on a bounded cache."""
-        return self._result(name, await self._read(name))
+    async def load(self, name: str, latest: bool = False) -> Any:
+        """Return the stored result, or `ABSENT`. `latest` overrides a bounded cache's staleness."""
+        if latest:
+            return self._result(name, await self._read(name))
+        for mark in (marks := self._marks):
+            if (value := await self._cache.get(name + mark, ABSENT)) is not ABSENT:
+                return self._decode(value, mark)
+        if self._has_computed:  # so its user may take the lock, and `begin` reads both keys
+            return ABSENT
+        others = [name + mark for mark in MARKS if mark not in marks]
+        return self._result(name, await self._cache.get_many(others))
 
     async def _read(self, name: str, *notices: str) -> dict[str, Any]:
         """Read a result's keys and some notices in one round trip. Return those that exist."""
@@ -164,8 +162,11 @@ class Attempts:
         decoded = (self._decode(values[name + m], m) for m in MARKS if name + m in values)
         return next((found for found in decoded if found is not ABSENT), ABSENT)
 
+    def _expect(self, mark: str) -> None:
+        self._marks = tuple(dict.fromkeys((mark, *self._marks)))
+
     def _decode(self, value: Any, mark: str) -> Any:
-        self._marks.add(mark)
+        self._expect(mark)
         try:
             return self._format.decode(value, bool(mark))
         except (LookupError, TypeError, ValueError, AttributeError):
@@ -199,7 +200,7 @@ class Attempts:
         """Store a result if possible. Then return its copy, as a hit would."""
         try:
             data, extended, copy = self._format.encode(result)
-            self._marks.add(MARKS[extended])
+            self._expect(MARKS[extended])
             self._has_computed = True
             waiters = await self._store(name + MARKS[extended], lock, data)
         except Exception as error:  # a custom codec may raise anything

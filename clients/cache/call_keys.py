@@ -23,7 +23,14 @@ from weakref import WeakValueDictionary
 
 from ...protocols.checking import NAME_BYTES_MAX
 from ..callbacks import signature
-from .introspection import Ambiguous, closure, is_pydantic, qualified_name
+from .introspection import (
+    Ambiguous,
+    closure,
+    generic_origin,
+    is_importable,
+    is_pydantic,
+    qualified_name,
+)
 from .keys import key
 from .names import class_name, function_suffix
 
@@ -46,22 +53,25 @@ _tokens: WeakValueDictionary[int, _Token] = WeakValueDictionary()
 class _Identity:
     """Names a function together with its captures. `complete` is false if one is unassigned."""
 
-    def __init__(self, function: Any, use_tokens: bool, with_defaults: bool = True) -> None:
+    def __init__(
+        self, function: Any, cache: str, use_tokens: bool, with_defaults: bool = True
+    ) -> None:
         self.tokens: list[_Token] = []
         self.complete = True
+        self._cache = cache
         self._use_tokens = use_tokens
         self._seen: list[object] = []
         if with_defaults:
             self.name = self._function(function)
         else:  # not yet seen, so a recursive call still brings the defaults in
-            self.name = self._named(_name(function), self._closure(function))
+            self.name = self._named(_name(function, self._cache), self._closure(function))
 
     def _function(self, function: Any) -> str:
         for position, seen in enumerate(self._seen):
             if seen is function:
                 return str(position)
         self._seen.append(function)
-        name, captured = _name(function), list[tuple[str, Any]]()
+        name, captured = _name(function, self._cache), list[tuple[str, Any]]()
         if isinstance(function, functools.partial):
             captured = [("", function.func), ("*", function.args), *function.keywords.items()]
         elif isinstance(function, MethodType):
@@ -135,19 +145,14 @@ def _display_name(function: Any) -> str:
     return qualified_name(named)
 
 
-def _name(function: Any) -> str:
-    name = _display_name(function)
-    if _is_transparent(function) or name.endswith("<lambda>"):
-        return name
-    return (
-        class_name(function)
-        if _is_global_class(function)
-        else name + function_suffix(name, function)
-    )
+def _name(function: Any, cache: str) -> str:
+    name = class_name(function) if _is_global_class(function) else _display_name(function)
+    return name if name.endswith("<lambda>") else name + function_suffix(name, function, cache)
 
 
 def _is_global_class(value: object) -> bool:
-    return isinstance(value, type) and "<locals>" not in value.__qualname__
+    """A function may use any detail of a class, so a generated one counts as an object."""
+    return isinstance(value, type) and is_importable(generic_origin(value))
 
 
 def _is_transparent(value: object) -> bool:
@@ -175,7 +180,7 @@ def _key_error(value: object) -> TypeError | None:
         key(value)
     except TypeError as error:
         return error
-    return None
+    return Ambiguous() if isinstance(value, type) and not _is_global_class(value) else None
 
 
 def _is_constant(value: object) -> bool:
@@ -199,7 +204,9 @@ def _warn_once(function: str, kind: str) -> None:
 class CallKeys:
     """Builds the keys of one function. `custom` is the `key=` argument of `memoize`."""
 
-    def __init__(self, function: Callable[..., Any], custom: Callable[..., Any] | None) -> None:
+    def __init__(
+        self, function: Callable[..., Any], custom: Callable[..., Any] | None, cache: str = ""
+    ) -> None:
         self.function_name = _display_name(function)
         if not callable(function):
             raise TypeError(
@@ -210,6 +217,7 @@ class CallKeys:
             raise TypeError("cannot memoize a lambda: results are keyed by function name; use def")
         self._function = function
         self._custom = custom
+        self._cache = cache
         self._identify()
         self._signature = signature(function, follow_wrapped=False)
         parameters = self._signature.parameters.values()
@@ -221,10 +229,12 @@ class CallKeys:
 
     def _identify(self) -> None:
         function = self._function
-        self._identity = _Identity(function, use_tokens=self._custom is None)
+        self._identity = _Identity(function, self._cache, use_tokens=self._custom is None)
         self._without_defaults = self._identity
         if self._custom is None and self._identity.tokens and isinstance(function, FunctionType):
-            self._without_defaults = _Identity(function, use_tokens=True, with_defaults=False)
+            self._without_defaults = _Identity(
+                function, self._cache, use_tokens=True, with_defaults=False
+            )
         self._warn_if_unshared(self._without_defaults)
 
     def _warn_if_unshared(self, identity: _Identity) -> None:

@@ -54,6 +54,11 @@ def loaded_class(module: str, path: str) -> type | None:
     return real_type(found) if isinstance(found, type) else None
 
 
+def generic_origin(kind: type) -> type:
+    """`Page` for `Page[Item]`, which pydantic creates on demand. Otherwise the class itself."""
+    return vars(kind).get("__pydantic_generic_metadata__", {}).get("origin") or kind
+
+
 def is_importable(kind: type) -> bool:
     return kind.__module__ == "builtins" or loaded_class(kind.__module__, kind.__qualname__) is kind
 
@@ -68,7 +73,8 @@ def closure(function: Any) -> dict[str, Any]:
 
 
 def is_cached_property(member: object) -> bool:
-    return type(member).__name__ == "cached_property"  # Django and Werkzeug have their own
+    """By name, because Django and Werkzeug have their own."""
+    return any(kind.__name__ == "cached_property" for kind in type(member).__mro__)
 
 
 def fields_of(kind: Any) -> Mapping[str, Any]:

@@ -128,7 +128,9 @@ def _zone_state(zone: tzinfo) -> dict[str, Any]:
         raise Ambiguous(f"the rules of the time zone {zone!r:.100} are unknown; use ZoneInfo")
     if type(zone).__module__.partition(".")[0] in _ZONE_PACKAGES:
         return {}
-    return {"tzinfo": (class_name(type(zone)), attributes(zone, tzinfo))}
+    return {
+        "tzinfo": (class_name(type(zone)), _without_cached(type(zone), attributes(zone, tzinfo)))
+    }
 
 
 def _enum_state(member: Any) -> dict[str, Any]:

@@ -93,7 +93,7 @@ class AsyncMemoizer:
                 if not flight.cancelled():
                     if (error := flight.result()) is not None:
                         raise error
-                    found = await self._attempts.load_latest(name)
+                    found = await self._attempts.load(name, latest=True)
                     break
             mine.set_result(None)
         except Exception as error:
@@ -169,7 +169,6 @@ class Memoizer:
         self._flights: dict[object, Flight] = {}
 
     _load = blocking(Attempts.load)
-    _load_latest = blocking(Attempts.load_latest)
     _begin = blocking(Attempts.begin)
     _fail = blocking(Attempts.fail)
     _finish = blocking(Attempts.finish)
@@ -206,7 +205,7 @@ class Memoizer:
                 if flight.error is not None:
                     raise flight.error
                 if not flight.interrupted:
-                    found = self._load_latest(name)
+                    found = self._load(name, latest=True)
                     break
             mine.interrupted = False
         except Exception as error:
@@ -302,7 +301,7 @@ def decorator(
     life_us = ttl_us(ttl)
 
     def decorate(function: Callable[..., Any]) -> Any:
-        keys = CallKeys(function, key)
+        keys = CallKeys(function, key, cache.name)
         if _is_generator(function):
             raise TypeError(f"cannot memoize the generator {keys.function_name}; return a list")
         memoizer = kind(function, keys, Attempts(cache, keys.function_name, life_us))

@@ -3,12 +3,13 @@
 A name is trusted until this process sees two different definitions of it. The first keeps the name,
 and each later one gets a suffix. Running the same `class` or `def` again makes no new definition.
 
-Processes may meet a factory's classes in any order. So if a class cannot be imported, its fields
-and constants are part of its name from the start.
+Processes may meet a factory's classes in any order. So if a class cannot be imported, its fields,
+bases and constants are part of its name from the start.
 """
 
 from __future__ import annotations
 
+import functools
 import inspect
 import logging
 import secrets
@@ -16,13 +17,14 @@ import sys
 from collections.abc import Iterator
 from enum import Enum
 from hashlib import blake2b
-from types import CodeType, FunctionType
+from types import CodeType, FunctionType, MemberDescriptorType
 from typing import Any, get_args, get_origin
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 from .introspection import (
     closure,
     fields_of,
+    generic_origin,
     is_cached_property,
     is_importable,
     loaded_class,
@@ -36,8 +38,11 @@ DEFINITIONS_MAX = 100
 
 _SCALARS = (str, bytes, int, float, bool, type(None))
 _SCALAR_MODULES = ("datetime", "decimal", "pathlib", "uuid", "zoneinfo")
-_FIELD_OPTIONS = ("value", "type", "annotation", "serialization_alias", "exclude")
+_CONTAINERS = (list, dict, set)
+_METHODS = (classmethod, staticmethod, property, type(functools.cache(id)))
+_FIELD_OPTIONS = ("type", "annotation", "serialization_alias", "exclude")
 _GENERATED = ("_abc_impl", "__annotate", "model_fields", "model_computed_fields")
+_LIBRARIES = sys.stdlib_module_names | {"pydantic", "sqlmodel"}
 _REDEFINED = "%s has several definitions; rename one, unless all processes use them in one order"
 
 _known: dict[object, list[tuple[list[object], str]]] = {}
@@ -47,17 +52,16 @@ _suffixes: WeakKeyDictionary[type, dict[bool, str]] = WeakKeyDictionary()
 
 def _suffix(parts: list[object], name: str, *scope: object) -> str:
     """Record a definition. Return "" if it equals the first of that name and scope."""
-    if len(_known) >= NAMES_MAX:
-        _known.clear()
-    known, unshared = _known.setdefault((name, *scope), [(parts, "")]), f"#{secrets.token_hex(10)}"
+    has_objects, unshared = tuple in map(type, parts), f"#{secrets.token_hex(10)}"
+    if len(_known) >= NAMES_MAX and (name, *scope) not in _known:
+        return unshared if has_objects else ""
+    known = _known.setdefault((name, *scope), [(parts, "")])
     if len(known) < DEFINITIONS_MAX and all(other != parts for other, _ in known):
         if len(known) == 1:
             logging.getLogger("coterie").warning(_REDEFINED, name)
-        lines = [part.co_firstlineno for part in parts if type(part) is CodeType]
-        has_objects = any(type(part) is tuple for part in parts)
-        known.append(
-            (parts, unshared if has_objects else _digest([f"{len(known)}{lines}", *parts]))
-        )
+        used = [c.co_names + c.co_consts for c in parts if type(c) is CodeType]
+        shared = _digest([str(len(known)), *parts, *_parts(tuple(used), {})])
+        known.append((parts, unshared if has_objects else shared))
     return next((suffix for other, suffix in known if other == parts), unshared)
 
 
@@ -66,33 +70,44 @@ def _digest(parts: list[object]) -> str:
     return f"#{blake2b(ascii(texts).encode(), digest_size=10).hexdigest()}" if texts else ""
 
 
-def _parts(value: Any, seen: list[object]) -> Iterator[object]:
-    """Flatten a definition into its code, text for each constant, and `(id, object)` for others."""
+def _is_library(module: object) -> bool:
+    return str(module).partition(".")[0] in _LIBRARIES
+
+
+def _parts(value: Any, seen: dict[int, object], is_captured: bool = False) -> Iterator[object]:
+    """Flatten a definition into code, text for each constant, and a tuple for any other object."""
     kind, inner = type(value), list[Any]()
     if kind in _SCALARS or kind.__module__.partition(".")[0] in _SCALAR_MODULES:
         yield repr(value)
-    elif any(value is one for one in seen) or inspect.ismemberdescriptor(value):
+    elif kind is MemberDescriptorType or id(value) in seen:
         return
     elif issubclass(kind, type):
         yield qualified_name(value)
         yield from () if is_importable(value) else _class_parts(value, seen)
     elif kind is FunctionType:
-        seen.append(value)
+        seen[id(value)] = value
         yield value.__code__
-        package = str(value.__globals__.get("__name__")).partition(".")[0]
-        is_generated = package in sys.stdlib_module_names or package == "pydantic"
+        is_generated, is_captured = _is_library(value.__globals__.get("__name__")), True
         inner = [inspect.unwrap(value)] if is_generated else [*closure(value).values()]
         inner += [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values()]
-    elif kind in (classmethod, staticmethod, property) or is_cached_property(value):
-        inner = [getattr(value, a) for a in ("__func__", "fget", "func") if hasattr(value, a)]
+    elif kind in _METHODS or is_cached_property(value):
+        inner = [getattr(value, a) for a in ("__wrapped__", "fget", "func") if hasattr(value, a)]
     elif issubclass(kind, Enum):
-        inner = [kind, value.value]
-    elif kind is tuple or (kind.__module__ in ("typing", "types") and get_args(value)):
-        inner = list(get_args(value) or value)
+        inner = [kind, value._value_]
+    # The body of a class builds its containers anew in each run, so their contents count.
+    elif kind in (tuple, frozenset) or (kind in _CONTAINERS and not is_captured):
+        yield f"{kind.__name__} of {len(value)}"
+        inner = list(value.items() if kind is dict else value)
+        if kind in (set, frozenset):
+            inner.sort(key=lambda item: _digest([*_parts(item, dict(seen))]))
+    elif kind.__module__ in ("typing", "types") and get_args(value):
+        inner = list(get_args(value))
     else:
-        yield id(value), value
+        yield id(value), ref(value) if kind.__weakrefoffset__ else value
+    if kind in _CONTAINERS:
+        seen[id(value)] = value
     for part in inner:
-        yield from _parts(part, seen)
+        yield from _parts(part, seen, is_captured)
 
 
 def _members(kind: type) -> dict[str, Any]:
@@ -106,44 +121,51 @@ def _members(kind: type) -> dict[str, Any]:
     }
 
 
-def _field_parts(kind: type, seen: list[object]) -> list[object]:
-    fields = fields_of(kind).items()
-    options = [(name, *(getattr(field, o, 0) for o in _FIELD_OPTIONS)) for name, field in fields]
-    return [part for part in _parts(tuple(options), seen) if type(part) is str]
+def _field_parts(kind: type, seen: dict[int, object]) -> list[object]:
+    options = [
+        (name, field._value_)
+        if issubclass(kind, Enum)
+        else (name, *(getattr(field, option, 0) for option in _FIELD_OPTIONS))
+        for name, field in fields_of(kind).items()
+    ]
+    # An enum's values are its whole state. Other fields' values are in each key.
+    return [p for p in _parts(options, seen) if type(p) is str or issubclass(kind, Enum)]
 
 
-def _class_parts(kind: type, seen: list[object]) -> list[object]:
-    seen.append(kind)
-    members = [(name, _frozen(member)) for name, member in _members(kind).items()]
-    return [*_field_parts(kind, seen), *_parts((*kind.__bases__, *members), seen)]
+def _class_parts(kind: type, seen: dict[int, object]) -> list[object]:
+    seen[id(kind)] = kind
+    return [*_field_parts(kind, seen), *_parts((kind.__bases__, _members(kind)), seen)]
 
 
-def _frozen(member: Any) -> Any:
-    """The body of a class builds its containers anew in each run, so their contents count."""
-    if type(member) in (set, frozenset):
-        return tuple(sorted(member, key=lambda item: item if type(item) is str else ""))
-    if type(member) is dict:
-        return tuple(member.items())
-    return tuple(member) if type(member) is list else member
+def _public_parts(kind: type) -> list[object]:
+    """The bases and members that the program gave a class. A plain dataclass or model has none."""
+    own = [base for base in kind.__bases__ if not _is_library(base.__module__)]
+    own += [m for name, m in _members(kind).items() if not name.startswith(("__", "model_config"))]
+    return [part for member in own for part in _parts(member, {id(kind): kind})]
 
 
-def function_suffix(name: str, function: Any) -> str:
+def holds_objects(kind: type) -> bool:
+    """Whether another process may mean a different class by its `class_name`."""
+    return tuple in map(type, _public_parts(kind))
+
+
+def function_suffix(name: str, function: Any, cache: str) -> str:
     function = inspect.unwrap(function, stop=inspect.isfunction)
     if not inspect.isfunction(function):
         return ""
     code = function.__code__
     # The key of a nested function already has its line.
     scope = (code.co_qualname, code.co_firstlineno) if code.co_flags & inspect.CO_NESTED else ()
-    return _suffix([code], name, "def", *scope)
+    return _suffix([code], name, "def", cache, *scope)
 
 
 def class_name(kind: type, separator: str = ".", *, shows_fields: bool = False) -> str:
     """`shows_fields`: the names of the fields stand beside this name, which can omit them."""
     name = f"{module_name(kind)}{separator}{kind.__qualname__}"
-    generic = vars(kind).get("__pydantic_generic_metadata__")
-    if generic and generic["origin"]:  # pydantic creates `Page[Item]` on demand
-        name += str(_foreign_names(generic["args"], kind.__module__) or "")
-        kind = generic["origin"]
+    if generic_origin(kind) is not kind:
+        arguments = vars(kind)["__pydantic_generic_metadata__"]["args"]
+        name += str(_foreign_names(arguments, kind.__module__) or "")
+        kind = generic_origin(kind)
     suffixes = _suffixes.setdefault(kind, {})
     if shows_fields not in suffixes:
         suffixes.setdefault(shows_fields, _class_suffix(kind, shows_fields))
@@ -151,15 +173,16 @@ def class_name(kind: type, separator: str = ".", *, shows_fields: bool = False) 
 
 
 def _class_suffix(kind: type, shows_fields: bool) -> str:
-    digest = ""
-    if not is_importable(kind):
-        public = tuple(member for name, member in _members(kind).items() if name[:2] != "__")
-        fields = [] if shows_fields else _field_parts(kind, [kind])
-        digest = _digest([*_parts(public, [kind]), *fields])
+    digest, parts = "", _class_parts(kind, {})
+    if is_importable(kind):  # its objects are like globals, which no key covers
+        parts = [part for part in parts if type(part) is not tuple]
+    else:
+        fields = [] if shows_fields else _field_parts(kind, {id(kind): kind})
+        digest = _digest(_public_parts(kind) + fields)
         if imported := loaded_class(kind.__module__, kind.__qualname__):
             class_name(imported, shows_fields=shows_fields)  # it comes first in every process
     shown = tuple(fields_of(kind)) if shows_fields else None
-    return digest + _suffix(_class_parts(kind, []), qualified_name(kind), digest, shown)
+    return digest + _suffix(parts, qualified_name(kind), digest, shown)
 
 
 def _foreign_names(arguments: tuple[Any, ...], module: str) -> list[str]:

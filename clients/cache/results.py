@@ -37,7 +37,7 @@ from .introspection import (
     loaded_class,
     real_type,
 )
-from .names import DEFINITIONS_MAX, class_name
+from .names import DEFINITIONS_MAX, class_name, holds_objects
 
 _EXTENSION = 67
 _FACTORIES = (None, list, set, dict, int, float, str, Counter, Decimal, deque)
@@ -97,19 +97,22 @@ class ResultFormat:
     def encode(self, result: Any) -> tuple[bytes, bool, Any]:
         """Return the bytes to store, whether they are extended, and their decoded copy."""
         if self._encoder.loads is None:
-            return self._verified(result, *self._codec.dumps(result))
+            return _verified(result, self._stored(*self._codec.dumps(result)))
+        plain = None
         try:
-            return self._verified(result, result, False)
+            return _verified(result, plain := self._stored(result, False))
         except TooLarge:
             raise
         except Exception as error:  # a custom codec may raise anything
             reraise_if_from_signal(error)
         try:
-            return self._verified(result, b64encode(self._codec.dumps(result)[0]).decode(), True)
+            text = b64encode(self._codec.dumps(result)[0]).decode()
+            return _verified(result, self._stored(text, True))
         except Exception as error:
             reraise_if_from_signal(error)
-        data = self._encoder.dumps(result)
-        return data, False, self._encoder.loads(data)
+            if plain is None or isinstance(error, TooLarge):  # size must not change a result's form
+                raise
+            return plain
 
     def filler(self) -> bytes:
         """A meaningless value that does not break a listing of the cache's items."""
@@ -119,12 +122,15 @@ class ResultFormat:
             reraise_if_from_signal(error)
         return b""
 
-    def _verified(self, result: Any, value: Any, extended: bool) -> tuple[bytes, bool, Any]:
+    def _stored(self, value: Any, extended: bool) -> tuple[bytes, bool, Any]:
         data, loads = self._encoder.dumps(value), self._encoder.loads
-        copy = self.decode(loads(data) if loads else data, extended)
-        if kind := changed_part(result, copy):
-            raise _unsupported(kind)
-        return data, extended, copy
+        return data, extended, self.decode(loads(data) if loads else data, extended)
+
+
+def _verified(result: Any, stored: tuple[bytes, bool, Any]) -> tuple[bytes, bool, Any]:
+    if kind := changed_part(result, stored[2]):
+        raise _unsupported(kind)
+    return stored
 
 
 def _unsupported(kind: type) -> TypeError:
@@ -180,7 +186,8 @@ class ResultCodec:
         if _class_called(name) is not kind:
             if len(self._returned) >= DEFINITIONS_MAX:
                 self._returned.clear()
-            self._returned[name] = kind
+            if self._returned.get(name) is not kind and not holds_objects(kind):
+                self._returned[name] = kind
             name = _names.setdefault(kind, f"{name}\n{secrets.token_hex(8)}")
         _classes[name] = kind
         return name

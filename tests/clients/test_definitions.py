@@ -56,6 +56,12 @@ def with_capture(tenant):
     return Search()
 
 
+class Admin: ...
+
+
+class Guest: ...
+
+
 FACTORIES = [
     lambda field: collections.namedtuple("Row", [field])(1),
     lambda field: typing.NamedTuple("Row", [(field, int)])(1),
@@ -63,6 +69,10 @@ FACTORIES = [
     lambda field: dataclasses.make_dataclass("Row", [field])(1),
     lambda field: pydantic.create_model("Row", **{field: (int, 1)})(),
     lambda value: enum.Enum("Tenant", {"CURRENT": value}).CURRENT,
+    lambda value: enum.Enum("Tenant", {"CURRENT": {"roles": [value]}}).CURRENT,
+    lambda base: dataclasses.make_dataclass("Row", [], bases=({"a": Admin, "b": Guest}[base],))(),
+    lambda role: with_constant({"roles": [{role, "all"}]}),
+    lambda shape: with_capture({"a": ((1,), ()), "b": ((), (1,))}[shape]),
     with_constant,
     with_capture,
 ]
@@ -104,6 +114,54 @@ def test_classes_that_capture_different_objects_stay_apart(new_process, caplog):
     assert max(map(len, names._known.values())) == names.DEFINITIONS_MAX
 
 
+def test_definitions_stay_apart_beyond_the_limit_of_names(new_process, monkeypatch):
+    monkeypatch.setattr(names, "NAMES_MAX", 1)
+    keys = {coterie.key(with_capture((number, {}))) for number in (1, 2, 1, 2)}
+    assert len(keys) == 4 and len(names._known) == 1
+
+
+def test_a_definition_does_not_keep_what_it_captures_alive(new_process):
+    coterie.key(with_capture(request := Guest()))
+    request = weakref.ref(request)
+    gc.collect()
+    assert request() is None
+
+
+def test_a_class_that_captures_an_object_does_not_stand_in_for_another(new_process):
+    data, _ = ResultCodec().dumps(with_capture({"tax": 19}))
+    new_process()
+    codec = ResultCodec()
+    codec.dumps(with_capture({"tax": 8}))
+    with pytest.raises(TypeError, match="not a loaded class"):
+        codec.loads(data, True)
+
+
+@pytest.mark.parametrize("custom", [None, str])
+def test_functions_that_capture_generated_classes_stay_apart(custom):
+    forms = [pydantic.create_model("Form", n=(int, pydantic.Field(le=n))) for n in (10, 100)]
+    keys = [CallKeys(form.model_validate, custom) for form in forms]
+    assert keys[0].of((1,), {}) != keys[1].of((1,), {})
+
+
+def test_functions_of_one_name_keep_it_in_different_caches(new_process):
+    for cache, function in enumerate((with_constant, with_capture)):
+        read = types.FunctionType(function.__code__, {"__name__": "routes"})
+        read.__qualname__ = "read"
+        assert CallKeys(read, None, str(cache)).of((1,), {}) == "routes.read(1)"
+
+
+def test_naming_a_class_runs_none_of_its_code():
+    class Kind(enum.Enum):
+        A = 1
+        type = property(lambda _: pytest.fail("ran"))
+
+    @dataclasses.dataclass
+    class Site: ...
+
+    Site.current = functional.SimpleLazyObject(lambda: pytest.fail("ran"))
+    assert coterie.key(Kind.A) != coterie.key(Site())
+
+
 def decorated(function):
     @functools.wraps(function)
     def wrapper(*args):
@@ -140,11 +198,14 @@ class Record:
     id: int
 
 
-class Model(pydantic.BaseModel, ignored_types=(functional.cached_property,)):
+class Lazy(functools.cached_property): ...
+
+
+class Model(pydantic.BaseModel, ignored_types=(functional.cached_property, Lazy)):
     id: int
 
 
-@pytest.mark.parametrize("cached", [functools.cached_property, functional.cached_property])
+@pytest.mark.parametrize("cached", [functools.cached_property, functional.cached_property, Lazy])
 @pytest.mark.parametrize("base", [Record, Model, collections.namedtuple("Row", "id")])
 def test_a_key_neither_runs_nor_counts_a_cached_property(base, cached):
     class User(base):
@@ -178,10 +239,16 @@ def test_the_codec_decides_only_where_nothing_preserves_a_result(codec):
     assert stored((safestring.mark_safe("<p>"),)) == ["<p>"]
 
 
-def test_a_result_that_fits_only_in_the_codecs_form_is_stored():
-    assert ResultFormat(encoder_of("json")).encode(("x" * 900_000,))[2] == ["x" * 900_000]
+def test_its_size_does_not_change_the_form_of_a_result():
+    with pytest.raises(coterie.TooLarge):
+        ResultFormat(encoder_of("json")).encode({1: "x" * 900_000})
+
+
+def test_a_codec_may_consume_a_result():
+    codec = types.SimpleNamespace(dumps=bytes, loads=list)
+    assert ResultFormat(encoder_of(codec)).encode(iter([1]))[2] == [1]
 
 
 def test_a_result_that_the_codec_refuses_is_not_stored():
-    with pytest.raises(TypeError, match="pickle"):
+    with pytest.raises(TypeError, match="this module"):
         ResultFormat(encoder_of(pickle)).encode(sys)
