@@ -17,7 +17,9 @@ import zmq
 from .bundle import unbundle
 from .connections.loop_socket import LoopSocket, SocketSet, has_port
 from .connections.reconnect import Connector, out_of_descriptors
+from .express import ExpressConnections
 from .frame import PEER_FRAME_BYTES
+from .relay.messages import FLOWING
 from .relay.node_link import Directory, LinkContext, NodeLink, NoRelays
 from .routes import named_route
 from .security.credentials import Credentials
@@ -74,6 +76,7 @@ class ClientSockets(SocketSet):
         self.relay_of: dict[str, str] = {}
         """The relay's address for each endpoint that is relayed now. Other threads may read it,
         also after `close`."""
+        self.express = ExpressConnections(self, context)
         self._link_context = LinkContext(
             sockets=self,
             directory=directory or NoRelays(),
@@ -166,6 +169,25 @@ class ClientSockets(SocketSet):
             return False
         return link.send(frames)
 
+    def send_express(self, endpoint: str, frame: bytes) -> None:
+        """Send on a second connection, which takes the same way as the first."""
+        link = self._links.get(endpoint)
+        if link is not None and link.socket is not None:
+            node = self._link_context.directory.name_of(endpoint) or ""
+            self.express.send(endpoint, (self.relay_of.get(endpoint, endpoint), node), frame)
+
+    def receive_express(self, limit: int) -> list[tuple[str, bytes]]:
+        frames = []
+        for endpoint, _, part in _round_robin(self.express.sockets, limit):
+            self.express.keep_open(endpoint)
+            frames += [(endpoint, frame) for frame in unbundle(part)]
+        return frames
+
+    def bytes_moved(self, endpoint: str) -> int:
+        """See `Watchdog.bytes_moved`."""
+        link = self._links.get(endpoint)
+        return 0 if link is None else link.watchdog.bytes_moved()
+
     def connected(self, endpoint: str) -> bool:
         """True if the endpoint is connected and takes frames now."""
         link = self._links.get(endpoint)
@@ -175,7 +197,12 @@ class ClientSockets(SocketSet):
         """(endpoint, frame) pairs from up to `limit` messages, read round-robin."""
         self._announced = False
         parts = _round_robin(self._links, limit)
-        return [(endpoint, frame) for endpoint, _, part in parts for frame in unbundle(part)]
+        return [
+            (endpoint, frame)
+            for endpoint, _, part in parts
+            if part != FLOWING
+            for frame in unbundle(part)
+        ]
 
     def listen(self, publishers: Mapping[str, None], topics: Mapping[bytes, None]) -> None:
         """Set the publishers and topic prefixes to subscribe to. Frames published before a
@@ -236,6 +263,8 @@ class ClientSockets(SocketSet):
         """Close every socket; the context's `term()` waits up to 500 ms for their last frames."""
         while self._links:
             self._links.popitem()[1].close(LINGER_MS)
+        for endpoint in list(self.express.sockets):
+            self.express.close(endpoint)
         super().close()
 
 

@@ -35,6 +35,9 @@ CLIENT_FRAME_BYTES = 5 * 1024 * 1024
 DIRECT_ROUTE = b"direct"
 """A client socket whose routing id starts with this gets responses but no notifications."""
 
+EXPRESS_ROUTE = DIRECT_ROUTE + b" express"
+"""As `DIRECT_ROUTE`, and a relay keeps its frames apart from bulk (`express.py`)."""
+
 Reason: TypeAlias = Literal[
     "short", "magic", "version", "kind", "plugin", "cluster", "body", "role", "oversize"
 ]

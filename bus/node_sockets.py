@@ -280,8 +280,8 @@ class NodeSockets(SocketSet):
         requests = []
         for route, frame in received:
             suffix = route[self._routing_id][-SUFFIX_BYTES:]
-            if link := self._forwarder.links.get(suffix):
-                link.forward(route, frame)
+            if suffix in self._forwarder.links:
+                self._forwarder.forward(suffix, route, frame)
                 self._forwarded_at = monotonic()
             elif frame != HELLO:
                 requests.append((route, frame))

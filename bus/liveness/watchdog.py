@@ -67,6 +67,8 @@ class Watchdog:
         """How much of a large frame's time has passed since the last progress."""
         self.is_overdue = False
         self._bytes_acked = self._bytes_unacked = 0
+        self._uploaded = self._uploaded_at_check = 0
+        """The bytes that were acknowledged out of a backlog."""
         self._has_probed = False
         self._check_s = check_s or CHECK_S
         self._counts_bytes = response_bytes_max > 0
@@ -140,7 +142,8 @@ class Watchdog:
             return
         if not self._checks and monotonic() >= self._in_transit_until:
             self._extension_s = 0.0
-        self._checks = 0 if self._has_input(socket) else self._checks + 1
+        is_uploading = self._is_uploading(socket)
+        self._checks = 0 if self._has_input(socket) or is_uploading else self._checks + 1
         if self._silent_s() >= self._silence_s:
             self.on_given_up()
             self.on_received()
@@ -150,19 +153,32 @@ class Watchdog:
         if self._checks == round(self._probe_s / self._check_s):
             self.probe()
         if self._extension_s or self._uncounted_s:
-            has_progress = self._is_uploading(socket) or not self._checks
+            has_progress = not self._checks
             self._stalled_s = 0.0 if has_progress else self._stalled_s + self._check_s
             self.is_overdue = not has_progress and self._stalled_s >= self._time_left_s()
         if self.is_silent():
             self._on_late(self._stalled_s if self.is_overdue else self._silent_s())
 
+    def bytes_moved(self) -> int:
+        """A count that rises while input arrives or a backlog drains, where the kernel tells."""
+        if self._socket is None:
+            return 0
+        self._count_upload(self._socket)
+        return self._uploaded + sum(map(bytes_read, self._socket.monitor.connections()))
+
     def _is_uploading(self, socket: LoopSocket) -> bool:
-        """Whether a backlog drains. A stuck proxy acknowledges bytes too, but at once or never."""
+        self._count_upload(socket)
+        before, self._uploaded_at_check = self._uploaded_at_check, self._uploaded
+        return self._uploaded > before
+
+    def _count_upload(self, socket: LoopSocket) -> None:
+        """Only a backlog counts. A stuck proxy acknowledges bytes too, but at once or never."""
         acked, had_backlog = self._bytes_acked, self._bytes_unacked > SMALL_BYTES
         connections = socket.monitor.connections()
         self._bytes_acked = sum(map(bytes_acked, connections))
         self._bytes_unacked = sum(map(bytes_written, connections)) - self._bytes_acked
-        return had_backlog and self._bytes_acked > acked
+        if had_backlog:
+            self._uploaded += max(0, self._bytes_acked - acked)
 
     def _has_input(self, socket: LoopSocket) -> bool:
         """Whether a message waits to be read, or a part of one has arrived."""

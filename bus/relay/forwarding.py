@@ -2,6 +2,7 @@
 
 A link opens with its first client. It is apart from the connection for peer frames, so that clients
 cannot fill Raft's queue. Each end of a relayed connection sees the other end close.
+Express connections share a second link, which the bulk in the first does not delay.
 """
 
 from __future__ import annotations
@@ -15,19 +16,23 @@ import zmq
 from ..connections.loop_socket import LoopSocket, SocketSet
 from ..connections.reconnect import Connector
 from ..connections.route_table import RouteTable
-from ..frame import PEER_FRAME_BYTES
+from ..frame import DIRECT_ROUTE, EXPRESS_ROUTE, PEER_FRAME_BYTES
 from ..limits.send_limit import SMALL_BYTES, SendLimit
 from ..liveness.incoming_peers import route_to
 from ..liveness.peer_link import ACK, PEER_RETRY_MAX_S
 from ..liveness.watchdog import Watchdog
 from ..routes import suffix_for
+from ..timers import monotonic
 from ..zeromq.options import RawContext, RawSocket, new_socket
-from .messages import CLOSED, LINK_ROUTE_END, OVERHEAD_BYTES, Envelope, decode, encode
+from .messages import CLOSED, FLOWING, LINK_ROUTE_END, OVERHEAD_BYTES, Envelope, decode, encode
 
 QUEUED_MESSAGES = 10_000
 """For each link and direction. `SendLimit` bounds the large ones."""
 
 RESPONSES_PER_CALL = 256
+
+LATE_S = 0.1
+"""A client that has waited this long is told whether the link makes progress."""
 
 
 class Forwarder(SocketSet):
@@ -42,23 +47,29 @@ class Forwarder(SocketSet):
         super().__init__(context, node.loop, self._pass_responses, node.credentials)
         self.counters = node.counters
         self.links: dict[bytes, Link] = {}
-        """By the suffix of the routing ids that name the member."""
+        """By the suffix of the routing ids that name the member, and that with `EXPRESS_ROUTE`."""
         self.send_client = send_client
         self.send_limit = SendLimit(self.counters, self._send)
 
     def add_member(self, node: str, endpoint: str, routes: RouteTable) -> None:
-        self.links[suffix_for(node)] = Link(self, self._context, node, endpoint, routes)
+        for key in _keys_of(node):
+            self.links[key] = Link(self, self._context, node, key, endpoint, routes)
 
     def remove_member(self, node: str) -> None:
-        if link := self.links.pop(suffix_for(node), None):
-            link.close()
+        for key in _keys_of(node):
+            if link := self.links.pop(key, None):
+                link.close()
+
+    def forward(self, suffix: bytes, route: bytes, frame: bytes) -> None:
+        key = suffix + EXPRESS_ROUTE if route.startswith(EXPRESS_ROUTE) else suffix
+        self.links[key].forward(route, frame)
 
     def on_client_closed(self, route: bytes) -> None:
         for link in self.links.values():
             link.on_client_closed(route)
 
-    def _send(self, suffix: bytes, message: bytes) -> bool:
-        return self.links[suffix].send(message)
+    def _send(self, key: bytes, message: bytes) -> bool:
+        return self.links[key].send(message)
 
     def _pass_responses(self) -> None:
         self._announced = False
@@ -66,16 +77,28 @@ class Forwarder(SocketSet):
             link.pass_responses()
 
 
+def _keys_of(node: str) -> tuple[bytes, bytes]:
+    return suffix_for(node), suffix_for(node) + EXPRESS_ROUTE
+
+
 class Link:
     """The connection to one member, and the clients that use it."""
 
     def __init__(
-        self, owner: Forwarder, context: RawContext, node: str, endpoint: str, routes: RouteTable
+        self,
+        owner: Forwarder,
+        context: RawContext,
+        node: str,
+        key: bytes,
+        endpoint: str,
+        routes: RouteTable,
     ) -> None:
         self.clients: dict[bytes, bytes] = {}
         """Each open route, with a first frame that waits for the link to come up, or b""."""
         self._owner, self._context, self._routes = owner, context, routes
-        self._node, self._suffix, self._endpoint = node, suffix_for(node), endpoint
+        self._node, self._key, self._endpoint = node, key, endpoint
+        self._waiting: dict[bytes, tuple[float, int]] = {}
+        """For each client without a response: when it was last checked, and the bytes by then."""
         self._connection: tuple[Connector, Watchdog] | None = None
         self._is_up = False
 
@@ -87,10 +110,24 @@ class Link:
             self._send(route, frame)
             if not is_open:  # The client's last frames are read after its connection has closed.
                 self._report_closed(route)
+            elif not route.startswith(DIRECT_ROUTE):
+                self._report_progress(route)
         elif self._connection is None:
             self._open()
 
+    def _report_progress(self, route: bytes) -> None:
+        """Frames pass whole, so a client would take a full link for silence, and start over."""
+        assert self._connection is not None
+        now = monotonic()
+        checked_at, before = self._waiting.setdefault(route, (now, 0))
+        if now >= checked_at + LATE_S:
+            moved = self._connection[1].bytes_moved()
+            self._waiting[route] = (now, moved)
+            if before and moved > before + SMALL_BYTES:
+                self._owner.send_client(route, FLOWING)
+
     def on_client_closed(self, route: bytes) -> None:
+        self._waiting.pop(route, None)
         if self.clients.pop(route, None) is not None and self._is_up:
             self._report_closed(route)
 
@@ -107,6 +144,7 @@ class Link:
         for _, message in connector.socket.receive(RESPONSES_PER_CALL):
             watchdog.on_received()
             if message != ACK and (envelope := decode(message)) is not None:
+                self._waiting.pop(envelope.route, None)
                 self._owner.send_client(envelope.route, envelope.frame)
 
     def close(self) -> None:
@@ -147,7 +185,7 @@ class Link:
         assert self._connection is not None
         self._is_up = True
         for descriptor in self._connection[0].socket.monitor.connections():
-            self._owner.send_limit.on_route(self._suffix, descriptor)
+            self._owner.send_limit.on_route(self._key, descriptor)
         waiting, self.clients = self.clients, dict.fromkeys(self.clients, b"")
         for route, frame in waiting.items():
             if frame:
@@ -168,4 +206,4 @@ class Link:
 
     def _send(self, route: bytes, frame: bytes) -> bool:
         envelope = Envelope(route, frame, self._routes.address_of(route))
-        return self._owner.send_limit.send(self._suffix, encode(envelope))
+        return self._owner.send_limit.send(self._key, encode(envelope))

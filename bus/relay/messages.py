@@ -9,6 +9,9 @@ from ..liveness.peer_link import WANTS_ACKS
 HELLO = b"cH"
 """A client's first frame through a relay. The named node echoes it, which proves the whole path."""
 
+FLOWING = b"cF"
+"""From a relay to a client that waits: the link to the node is full, and not stuck."""
+
 LINK_ROUTE_END = b" relay" + WANTS_ACKS
 """Tells a relay's link from the connections that carry peer frames."""
 

@@ -15,6 +15,7 @@ from ...bus.codec import Codec, NotificationFrame, ResponseFrame
 from ...bus.frame import Kind, Malformed, VersionMismatch, unpack
 from ...protocols.load import is_urgent
 from ...protocols.plugin import GroupId, Message, Query
+from ...protocols.resends import BULK_BYTES
 from ...protocols.scopes import DELEGATED, delegated
 from ...protocols.session.messages import LeaderNotification
 from ..errors import CLOSED, Busy, CoterieError, Indeterminate
@@ -101,7 +102,10 @@ class Core:
         self._aborted = False
 
         self._outbox = outbox = Outbox(codec, self.client, nodes)
-        self._discovery = discovery = Discovery(outbox.locate, source)
+        self.links = outbox.links
+        self.express: Sequence[tuple[str, bytes]] = ()
+        """Frames of the last `flush` that the driver also sends on express connections."""
+        self._discovery = discovery = Discovery(outbox.locate, source, self.links.is_any_full)
         self.watch = LeaderWatch(outbox)
         self._deadlines = Deadlines(DEADLINES_MIN, nodes.allow_for_latency)
         self._completions = completions = Completions()
@@ -277,7 +281,8 @@ class Core:
         self._sessions.check_expiry(now)
         self._partitions.flush(self.not_after_us, now)
         self._control.flush(now)
-        return self._outbox.take()
+        self.express = self._outbox.take_express(now) if self._outbox.probes else ()
+        return self._outbox.take(now)
 
     def take_completed(self) -> list[Call]:
         """Return the newly completed calls. Each `result` is a response or an exception."""
@@ -303,6 +308,11 @@ class Core:
         else:
             self._dispatch(endpoint, frame, now)
 
+    def receive_express(self, endpoint: str, frame: bytes, now: float) -> None:
+        """As `receive`, but the frame says nothing about the link that it has bypassed."""
+        if self.nodes.cluster:
+            self._dispatch(endpoint, frame, now, is_express=True)
+
     def _receive_vote(self, endpoint: str, frame: bytes, now: float) -> None:
         """No cluster's frames take effect until the client has chosen one."""
         try:
@@ -323,7 +333,7 @@ class Core:
             for endpoint, frame, received_at in self.choice.decide():
                 self._dispatch(endpoint, frame, received_at)
 
-    def _dispatch(self, endpoint: str, frame: bytes, now: float) -> None:
+    def _dispatch(self, endpoint: str, frame: bytes, now: float, is_express: bool = False) -> None:
         cluster = self.nodes.cluster
         try:
             plugin, _, envelope = self._codec.decode(
@@ -337,6 +347,11 @@ class Core:
             self.dropped += 1
             return
         self.nodes.responded_at[endpoint] = now
+        if plugin == "session":
+            if type(envelope) is ResponseFrame and not is_express:
+                self.links.on_probe_response(endpoint, envelope.sequences, now)
+        elif len(frame) > BULK_BYTES:
+            self.links.on_bulk_received(endpoint, now)
         self._sessions.check_expiry(now)
         if type(envelope) is ResponseFrame:
             self._on_response(endpoint, plugin, envelope, now)
@@ -351,10 +366,10 @@ class Core:
                     notify(notification, now)
 
     def on_connected(self, endpoint: str, now: float) -> None:
-        self.nodes.reconnected_at[endpoint] = now
-        if endpoint in self.nodes.disconnected:
-            del self.nodes.disconnected[endpoint]
+        if endpoint in self.nodes.disconnected or endpoint in self.nodes.responded_at:
+            self.nodes.disconnected.pop(endpoint, None)
             # The requests or responses on the old connection are lost.
+            self.links.on_reconnected(endpoint, now)
             self._control.on_reconnected(endpoint, now)
             self._partitions.on_reconnected(endpoint, now)
         self.nodes.wrong_ports.pop(endpoint, None)

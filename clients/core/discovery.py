@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Container
 
-from .policy import LEADER_SEARCH, LEADER_SEARCH_SOON, LONG_AGO, NEVER
+from .policy import KEEPALIVE_S, LEADER_SEARCH, LEADER_SEARCH_SOON, LONG_AGO, NEVER
 from .records import remember
 
 PARTITION_COUNT = 0
@@ -22,12 +22,18 @@ RECENT = 8
 class Discovery:
     """`broadcast` sends `Locate` to all nodes and returns its sequence number."""
 
-    def __init__(self, broadcast: Callable[[], int], source: random.Random) -> None:
+    def __init__(
+        self,
+        broadcast: Callable[[], int],
+        source: random.Random,
+        is_link_full: Callable[[float], bool],
+    ) -> None:
         self.next_at = NEVER
         self.missing: dict[int, None] = {}
         """Partitions whose leader is unknown or unresponsive."""
         self._broadcast = broadcast
         self._random = source
+        self._is_link_full = is_link_full
         self._recent: dict[int, float] = {}
         """The sequence numbers of the last broadcasts, and when they were sent if that is known."""
         self._sent_at = self._missing_since = LONG_AGO
@@ -36,6 +42,8 @@ class Discovery:
         """Broadcast now, and repeat until `stop`."""
         self._sent_at = now
         self.next_at = now + LEADER_SEARCH.delay(self._random)
+        if self._is_link_full(now):  # The leader is probably there, and responses are in the link.
+            self.next_at += KEEPALIVE_S
         self.probe(now)
 
     def probe(self, now: float = LONG_AGO) -> None:

@@ -64,8 +64,6 @@ class Nodes:
         self.responded_at: dict[str, float] = {}
         self.disconnected: dict[str | None, None] = {}
         """The endpoints whose connection has closed, until they have a new one."""
-        self.reconnected_at: dict[str | None, float] = {}
-        """When each connection last opened. Frames sent before may be lost."""
         self.located: dict[str, tuple[float, Located]] = {}
         self.supported: dict[str, tuple[int, dict[str, int]]] = {}
         """Per endpoint, the sequence number of its last `Locate` and the versions it reported."""
@@ -131,7 +129,6 @@ class Nodes:
         for endpoint in [e for e in self.endpoints if e not in kept and e != self.leader]:
             self.endpoints.remove(endpoint)
             self.responded_at.pop(endpoint, None)
-            self.reconnected_at.pop(endpoint, None)
             self.disconnected.pop(endpoint, None)
             self.located.pop(endpoint, None)
             self.supported.pop(endpoint, None)

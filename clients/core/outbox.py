@@ -16,9 +16,11 @@ from ...bus.codec import Codec, ResponseFrame, TooLarge
 from ...bus.frame import Kind, Malformed
 from ...protocols.errors import Code
 from ...protocols.plugin import CONTROL, Failure, GroupId, Message, Query
-from ...protocols.session.messages import KeepAliveRequest, Locate
+from ...protocols.resends import BULK_BYTES
+from ...protocols.session.messages import KeepAliveRequest, Locate, OpenSession
 from ...protocols.traits import PREVALIDATED
-from ...protocols.versions import unsupported
+from ...protocols.versions import CLUSTER, unsupported
+from .links import Links
 from .nodes import Nodes
 from .records import DONE, IS_QUERY, SENT, Call, Keepalive, Partition, Session
 
@@ -28,6 +30,9 @@ KEEPALIVE_ITEMS = 500
 
 UNSENDABLE = (TooLarge, Malformed, OverflowError, RecursionError, TypeError, UnicodeError)
 UNRESERVED = 1 << 64
+
+PROBES = (Locate, KeepAliveRequest, OpenSession)
+"""What a session depends on. A node answers these at once, and copies do no harm."""
 
 
 class Header(msgspec.Struct):
@@ -53,15 +58,32 @@ class Outbox:
         """The number of a direct write in progress, which the cluster must not forget yet."""
         self._numbers = itertools.count(1)  # atomic, for `reserve`
         self.frames: list[tuple[str, bytes]] = []
+        self.links = Links(self._locate_at)
+        self.probes: list[tuple[str, int, bytes]] = []
+        """The endpoint, sequence number and frame of each probe among `frames`."""
         self.rejected: list[tuple[str, ResponseFrame[Message]]] = []
         """(plugin, failure response) for each request that could not be encoded. The rest of its
         batch is still sent."""
 
-    def take(self) -> list[tuple[str, bytes]]:
+    def take(self, now: float) -> list[tuple[str, bytes]]:
         frames = self.frames
         if frames:
             self.frames = []
+            for endpoint, frame in frames:
+                if len(frame) > BULK_BYTES:
+                    self.links.on_bulk_sent(endpoint, now)
         return frames
+
+    def take_express(self, now: float) -> list[tuple[str, bytes]]:
+        """Record the turn's probes, and return those that need an express copy."""
+        probes, self.probes = self.probes, []
+        copies = []
+        for endpoint, sequence, frame in probes:
+            if self.links.on_probe(endpoint, sequence, now):
+                _, versions = self.nodes.supported.get(endpoint, (0, {}))
+                if versions.get(CLUSTER, 1) >= 2:  # or that connection would get the notifications
+                    copies.append((endpoint, frame))
+        return copies
 
     def new_sequence(self) -> int:
         sequence = next(self._numbers)
@@ -179,7 +201,11 @@ class Outbox:
         ):
             for endpoint in self.nodes.endpoints:
                 self.frames.append((endpoint, frame))
+                self.probes.append((endpoint, sequence, frame))
         return sequence
+
+    def _locate_at(self, endpoint: str) -> None:
+        self.query_node(endpoint, "session", [self.new_sequence()], [Locate()])
 
     def keepalive(
         self, session: Session, renews: bool, linger_s: float, now: float
@@ -266,6 +292,8 @@ class Outbox:
             principals = [principals[n] for n in kept] if principals else ()
         for frame in self._encode_or_reject(header, sequences, operations, principals):
             self.frames.append((endpoint, frame))
+            if header.plugin == "session" and all(type(one) in PROBES for one in operations):
+                self.probes.append((endpoint, sequences[0], frame))
 
     def _understood(
         self, endpoint: str, header: Header, sequences: Sequence[int], operations: Sequence[object]
@@ -286,7 +314,7 @@ class Outbox:
             else:
                 refresh = True
         if refresh:
-            self.query_node(endpoint, "session", [self.new_sequence()], [Locate()])
+            self._locate_at(endpoint)
         return kept
 
     def _reject(self, header: Header, sequence: int, failure: Failure) -> None:

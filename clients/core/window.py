@@ -6,8 +6,7 @@ waits in the client, where it loads no node and its outcome is never in doubt.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from ...protocols.errors import OVERLOADED
 from ...protocols.plugin import Failure
@@ -15,17 +14,11 @@ from ..errors import Busy
 from .policy import LONG_AGO
 from .records import Call
 
-C = TypeVar("C", bound=Call)
-
 SLOW_S = 0.25
 """A slower response halves the window."""
 
 GROWTH = 0.25
 """Per window of prompt responses."""
-
-BULK_COST = 64
-BULK_RESEND_S = 3.0
-"""Longer than a node lets a request wait."""
 
 
 class WindowSizes(NamedTuple):
@@ -48,24 +41,6 @@ class Window:
         elif sent_at >= self._halved_at:  # earlier requests say nothing about the present size
             self.size = max(self.size / 2, self._sizes.least)
             self._halved_at = now
-
-
-def worth_resending(late: Sequence[C], lost_before: float, now: float) -> Sequence[C]:
-    """Choose among calls whose response is late. A few small ones are resent at once, unless they
-    are known to wait at an overloaded node.
-
-    Bulk is far more often slow than lost, and a copy would make it slower. It is resent if it was
-    sent by `lost_before`, and otherwise only after a delay that grows with each copy.
-    """
-    if sum([call.cost for call in late]) <= BULK_COST:
-        gone_by = max(lost_before, now - BULK_RESEND_S)
-        return [call for call in late if not call.overloaded or call.sent_at <= gone_by]
-    return [
-        call
-        for call in late
-        if not call.cost
-        or call.sent_at <= max(lost_before, now - BULK_RESEND_S * min(max(call.copies, 1), 4))
-    ]
 
 
 def awaits_other_copy(call: Call, failure: Failure) -> bool:

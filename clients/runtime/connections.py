@@ -64,6 +64,9 @@ class Connections:
         at = now()
         for endpoint, frame in sockets.receive(MESSAGES_PER_TURN):
             core.receive(endpoint, frame, at)
+        if sockets.express.sockets:
+            for endpoint, frame in sockets.receive_express(MESSAGES_PER_TURN):
+                core.receive_express(endpoint, frame, at)
         if core.subscriptions.topics:
             for topic, frame in sockets.receive_published(MESSAGES_PER_TURN):
                 core.receive_published(topic, frame, at)
@@ -72,6 +75,7 @@ class Connections:
         """Flush the core, and send its frames in one batch per node."""
         sockets = self.sockets
         sockets.in_turn = True
+        core.links.bytes_moved = sockets.bytes_moved
         try:
             outgoing: dict[str, list[bytes]] = {}
             for endpoint, frame in core.flush(now()):
@@ -80,6 +84,8 @@ class Connections:
                 if endpoint not in self._connected:
                     self._connect(endpoint)
                 sockets.send(endpoint, *frames)
+            for endpoint, frame in core.express:
+                sockets.send_express(endpoint, frame)
             if core.nodes.pruned:
                 self._disconnect_forgotten(core)
             sockets.listen(core.nodes.publishers, core.subscriptions.topics)
@@ -131,6 +137,7 @@ class Connections:
         for endpoint in self._connected.difference(core.nodes.endpoints):
             self._connected.remove(endpoint)
             self.sockets.disconnect(endpoint)
+            core.links.forget(endpoint)
             core.on_disconnected(endpoint)
 
     def _on_connected(self, endpoint: str) -> None:
@@ -149,6 +156,7 @@ class Connections:
             self._owner.flush_soon()
 
     def _on_disconnected(self, endpoint: str) -> None:
+        self.sockets.express.close(endpoint)  # The way to the node may change.
         if (core := self._owner.core) is not None:
             core.on_disconnected(endpoint)
             self._owner.flush_soon()

@@ -15,9 +15,11 @@ import msgspec
 from .. import features
 from ..access import AccessPolicy
 from ..errors import Code
+from ..load import value_bytes
 from ..placement.ring import partition_of
 from ..plugin import (
     CONTROL,
+    FOREVER,
     RESPONSES_BYTES,
     Failure,
     GroupId,
@@ -29,6 +31,7 @@ from ..plugin import (
     Result,
     run_queries,
 )
+from ..resends import BULK_BYTES
 from .cacher import Cacher
 from .eviction import Eviction
 from .handover import HandoverManager
@@ -124,6 +127,8 @@ class MesiPlugin:
         self._closed: list[Home] = []
         """Former homes, which are freed in steps."""
         self._limits = DirectoryLimits(self.homes)
+        self._filled_at: dict[NodeId | None, float] = {}
+        """When each peer last sent values in bulk."""
         self._replies = Replies()
         self._needs_flush = False
         self._changed = True
@@ -150,7 +155,14 @@ class MesiPlugin:
         self.port = self.handovers.port = port
         # A new name on every start, so that grants to an earlier process are ignored.
         name = f"{port.node}.{port.random.getrandbits(48):012x}"
-        self.cacher = Cacher(name, port.clock, self._group_of, READ_TIMEOUT_S, self._node_of)
+        self.cacher = Cacher(
+            name,
+            port.clock,
+            self._group_of,
+            READ_TIMEOUT_S,
+            self._node_of,
+            flowed_at=self._flowed_at,
+        )
         self.lru = self.cacher.open_lru("", self._lines, self._eviction)
         self._reads = CacherReads(self.cacher, self.lru, self._replies)
         self._home_reads = HomeReads(port, {} if self._external else self.homes, self._reads)
@@ -325,6 +337,8 @@ class MesiPlugin:
         elif isinstance(message, NodeResponse):
             if message.cacher == self.cacher.name:
                 self._routes.confirm(message.group, sender)
+                if value_bytes((message,)) > BULK_BYTES:
+                    self._filled_at[sender] = now
                 self.cacher.granted(message.group, message.grants)
         elif kind is Redirect:
             assert isinstance(message, Redirect)
@@ -341,6 +355,9 @@ class MesiPlugin:
                 self.cacher.renewed(message.body)
         elif isinstance(message, HandoverChunk | HandoverAck | HandoverDone):
             self.handovers.on_message(sender, message)
+
+    def _flowed_at(self, group: GroupId) -> float:
+        return self._filled_at.get(self._routes.known(group) if group else None, -FOREVER)
 
     def _send_renewal(self, to: NodeId, cacher: str, body: RenewLeases | LeasesRenewed) -> None:
         self.port.send(to, NodeRenewal(cacher, body))

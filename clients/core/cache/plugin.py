@@ -108,6 +108,7 @@ class CacheClientPlugin(ClientPlugin):
                 self._timeout_s,
                 self._node_of,
                 self._core.pauses.before,
+                self._flowed_at,
             )
             self._writes = NearWrites(
                 self._core, self.cacher, self._clock, self.lost, self.submit, self._leave
@@ -130,6 +131,9 @@ class CacheClientPlugin(ClientPlugin):
         endpoint = self._core.leader_of(group)
         report = self._core.nodes.supported.get(endpoint or "")
         return endpoint if report is not None and report[1].get(CLUSTER, 1) >= 3 else None
+
+    def _flowed_at(self, group: GroupId) -> float:
+        return self._core.links.flowed_at(self._core.leader_of(group))
 
     # For any thread
 

@@ -2,9 +2,11 @@
 
 A read with a `home` is tried there first. All others go to one node, so that its cache stays warm.
 A read has no side effects, so a slow one is also sent to another node, and a node that is silent or
-refuses reads is replaced. Each read completes once, within `timeout_s` of being sent.
+refuses reads is replaced. Each read completes once, within `timeout_s` of being sent. But a read
+that only waits in a full link is neither repeated nor timed out (`../links.py`).
 
-Reads wait for room in their node's window. Their cost is estimated from recent values.
+Reads wait for room in their node's window. Their cost is estimated from recent values. A read that
+is given up keeps its room, because its response still takes the link.
 
 The tasks that one node's response wakes have their next misses at all nodes, so a busy near cache's
 frames would get ever smaller. Its misses therefore wait until most reads in flight have returned.
@@ -18,15 +20,16 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import takewhile
 
 from ....protocols.errors import OVERLOADED, STORE_FAULT, Code
-from ....protocols.load import BYTES_PER_COST, ITEMS_PER_COST
+from ....protocols.load import BYTES_PER_COST, ITEMS_PER_COST, value_bytes
 from ....protocols.mesi.messages import Entries, Entry, Get, GetMany, Read, ReadMany
 from ....protocols.plugin import Failure, Result
+from ....protocols.resends import SERVICE_S
 from ...errors import CLOSED, Busy, CoterieError, Unavailable
 from ..core import Core
 from ..needs import Need, due_at
-from ..policy import LONG_AGO, NEVER, NODE_READ, RetryTimer
+from ..policy import LONG_AGO, NEVER, NODE_READ, SUSPECT_S, RetryTimer
 from ..records import DONE, SENT, Call
-from ..window import SLOW_S, Window, WindowSizes, held_too_long, worth_resending
+from ..window import SLOW_S, Window, WindowSizes, held_too_long
 from .homes import HomeMap
 from .pacing import BUSY_CALLS, MISS_HOLD_S, MISSES_PER_READ
 
@@ -36,9 +39,17 @@ READS_MAX = 65_536
 HEDGE_S = 0.5
 """A read with no response after this long is also sent to another node."""
 
+STARVED_S = 4 * HEDGE_S
+"""In a full link, TCP can leave one connection without a byte for this long."""
+
 SLOW_NODE_S = 1.5
 """A query for one node waits this long, unless that node was silent before."""
 
+INDIRECT_READS = 256
+"""After a large value that was slow, so many responses go through the core. A thread that reads
+directly gives up early, and the next such value would cross the link twice."""
+
+LARGE_BYTES = 4 * BYTES_PER_COST
 CHECK_S = 0.1
 BATCH = 1_000
 
@@ -59,6 +70,8 @@ class ReadRequest(Call, eq=False, kw_only=True):
     """A busy near cache may read a cold line at its home without caching it."""
     lane_key: str = ""
     """The `home` or `node` that it was submitted with. A hedged read stays in its lane."""
+    sent_to: str = ""
+    is_hedged: bool = False
 
 
 class _Lane:
@@ -92,18 +105,22 @@ class NodeReads:
         self._timeout_s = timeout_s
         self._node: str | None = None
         self._last_contact_at = LONG_AGO
+        self._served_at: dict[str, float] = {}
+        """When each node last responded to a read."""
         self._open: dict[int, ReadRequest] = {}
         """By sequence number, oldest first."""
+        self._given_up: dict[int, ReadRequest] = {}
         self._lanes: defaultdict[str, _Lane] = defaultdict(lambda: _Lane(core.window_sizes))
         self._unsent = 0
         """The number of reads that wait in all lanes."""
         self._hold_until: float | None = None
         """Set while all unsent reads may wait."""
-        self._value_bytes = 4 * BYTES_PER_COST
+        self._indirect_reads = 0
+        self._value_bytes = LARGE_BYTES
         """A moving average. It starts high, because the first values may be large."""
         self._progress_at = LONG_AGO
         """When a read last got its result."""
-        self._retries: list[ReadRequest] = []
+        self._retries: dict[int, ReadRequest] = {}
         self._retry_timer = RetryTimer()
         self._check_at = NEVER
         core.handle_node_responses(plugin, self._on_response)
@@ -130,6 +147,8 @@ class NodeReads:
         return next(iter(self._open.values())).submitted_at if self._open else NEVER
 
     def endpoint_for(self, call: ReadRequest) -> str | None:
+        if self._indirect_reads > 0:
+            return None
         if call.home:
             return call.home
         return self._node if self.homes.settled and not call.node else None
@@ -182,6 +201,7 @@ class NodeReads:
             for call in part:
                 call.state = SENT
                 call.sent_at = now
+                call.sent_to = node
             sequences = [call.sequence for call in part]
             self._core.query_node(node, self._plugin, sequences, [call.operation for call in part])
 
@@ -190,16 +210,20 @@ class NodeReads:
     ) -> None:
         if endpoint == self._node:
             self._last_contact_at = now
+        self._served_at[endpoint] = now
         opened, complete = self._open, self._core.complete
-        if results and (first := opened.get(sequences[0])) is not None:
+        if results and (first := opened.get(sequences[0]) or self._given_up.get(sequences[0])):
             self._observe(first, results, now)
         for sequence, result in zip(sequences, results, strict=True):
             call = opened.get(sequence)
             if call is None:
+                self._free_given_up(sequence)
                 self.on_other_response(sequence, result)
                 continue
             if type(result) is Failure and OVERLOADED in result.detail and not call.node:
                 self._close(call)
+                if self._core.links.is_any_full(now):  # The refusal has waited behind values.
+                    call.submitted_at, call.sequence = now, 0
                 if call.submitted_at <= now - self._timeout_s:
                     complete(call, result)
                 else:
@@ -220,7 +244,8 @@ class NodeReads:
                     ].in_flight -= call.cost  # others may not need the store
                     call.cost = 0
                 _detach_from_home(call)
-                self._retries.append(call)
+                if endpoint == call.sent_to:  # Otherwise a later copy is on its way.
+                    self._retries[sequence] = call
                 self._retry_timer.advance(NODE_READ, self._random, now)
             else:
                 del opened[sequence]
@@ -233,6 +258,9 @@ class NodeReads:
         sample: object = results[0]
         if type(sample) is Entries and sample.entries:
             sample = sample.entries[0]
+        self._indirect_reads -= 1
+        if now - call.sent_at > SERVICE_S and value_bytes(results[:1]) > LARGE_BYTES:
+            self._indirect_reads = INDIRECT_READS
         if type(sample) is Entry:
             self._value_bytes = (self._value_bytes + len(sample.value)) // 2
         lane = self._lanes[call.lane_key]
@@ -246,7 +274,12 @@ class NodeReads:
 
     def cancel(self, call: ReadRequest) -> None:
         call.state = DONE
-        self._close(call)
+        if self._open.pop(call.sequence, None) is not None:
+            self._given_up[call.sequence] = call
+
+    def _free_given_up(self, sequence: int) -> None:
+        if (call := self._given_up.pop(sequence, None)) is not None:
+            self._lanes[call.lane_key].in_flight -= call.cost
 
     def _needs(self, timeout_s: float, now: float) -> Iterator[Need]:
         """Any node may serve a read that has been hedged."""
@@ -259,9 +292,9 @@ class NodeReads:
 
     def on_deadline(self, now: float) -> None:
         if self._retry_timer.expire(now):
-            calls, self._retries = self._retries, []
+            calls, self._retries = self._retries, {}
             if self._node is not None:
-                open_still = [call for call in calls if call.sequence in self._open]
+                open_still = [call for call in calls.values() if call.sequence in self._open]
                 self._send(self._node, open_still, now)
         if now >= self._check_at:
             self._check(now)
@@ -271,35 +304,72 @@ class NodeReads:
         self._fail_timed_out(now)
         for lane in list(self._lanes.values()):
             self._fail_held(lane, now)
-        self._check_at = now + CHECK_S if self._open else NEVER
-        late = [c for c in self._open.values() if not c.node and c.sent_at <= now - HEDGE_S]
         by_node: defaultdict[str, list[ReadRequest]] = defaultdict(list)
-        for call in late:
-            assert self._node is not None
-            by_node[call.home or self._node].append(call)
-        nodes = self._core.nodes
+        for call in (*self._open.values(), *self._given_up.values()):
+            if call.sent_at <= now - SUSPECT_S:
+                by_node[call.sent_to].append(call)
         for node, calls in by_node.items():
-            is_silent = nodes.responded_at.get(node, LONG_AGO) <= now - HEDGE_S
-            lost_before = now if is_silent else nodes.reconnected_at.get(node, LONG_AGO)
-            if hedged := worth_resending(calls, lost_before, now):
-                self._hedge(node, hedged, now)
+            self._check_node(node, calls, now)
+        self._check_at = now + CHECK_S if self._open or self._given_up else NEVER
 
-    def _hedge(self, slow: str, calls: Sequence[ReadRequest], now: float) -> None:
+    def _check_node(self, node: str, calls: list[ReadRequest], now: float) -> None:
+        nodes, links = self._core.nodes, self._core.links
+        links.watch(node, now)
+        silent_s = now - max(nodes.responded_at.get(node, LONG_AGO), links.flowed_at(node))
+        others = [other for other in nodes.distinct() if other != node]
+        if silent_s >= SUSPECT_S:
+            for other in others:
+                links.watch(other, now)
+        is_silent = silent_s >= (STARVED_S if links.is_any_full(now) else HEDGE_S)
+        late = []
+        for call in calls:
+            if call.sent_at > now - HEDGE_S:
+                continue
+            if call.state != DONE and not call.node:
+                late.append(call)
+            elif is_silent or not links.may_hold(node, call.sent_at):
+                self._free_given_up(call.sequence)
+        if others and not any(call.is_hedged for call in late) and links.may_guess(late, now):
+            hedged = late
+        elif others and is_silent:
+            # If the others are silent too, the fault is in the client's own link.
+            since = max([call.sent_at for call in late], default=now)
+            others = [other for other in others if links.has_answered(other, since)]
+            hedged = late if others else []
+        else:
+            hedged = self._stuck_at(node, late, now)
+        if hedged:
+            self._hedge(node, self._random.choice(others or self._endpoints), hedged, now)
+
+    def _stuck_at(self, node: str, late: list[ReadRequest], now: float) -> list[ReadRequest]:
+        """The reads to repeat although their node responds. One that serves no read at all may be
+        cut off from its peers. To leave it is a failover, which needs no budget."""
+        links = self._core.links
+        stuck = [call for call in late if not links.may_hold(node, call.sent_at)]
+        if self._served_at.get(node, LONG_AGO) > now - HEDGE_S:
+            return links.within_budget(node, stuck, now)
+        first = [call for call in stuck if not call.is_hedged]
+        return first + links.within_budget(node, [call for call in stuck if call.is_hedged], now)
+
+    def _hedge(self, slow: str, other: str, calls: Sequence[ReadRequest], now: float) -> None:
+        for call in calls:
+            call.is_hedged = True
         self.homes.forget(slow)
         for call in (*calls, *self._lanes[slow].unsent):
             if call.home == slow:
                 _detach_from_home(call)
         self._core.probe()  # notices a replaced cluster
-        other = self._other_node(slow)
         if slow == self._node and self._last_contact_at <= now - HEDGE_S:
             self._node, self._last_contact_at = other, now
         self._send(other, calls, now)
 
     def _fail_timed_out(self, now: float) -> None:
+        links = self._core.links
         for call in list(self._open.values()):
             if call.submitted_at > now - HEDGE_S:
                 break
-            if call.submitted_at <= self._core.pauses.before(now, self._wait_s(call)):
+            limit = self._core.pauses.before(now, self._wait_s(call))
+            if call.submitted_at <= limit and not links.is_carrying(call.sent_to, call, limit, now):
                 self._close(call)
                 self._fail_unanswered(call, now)
 
@@ -312,7 +382,7 @@ class NodeReads:
     def _fail_held(self, lane: _Lane, now: float) -> None:
         """Fail reads that wait for room after the timeout, or twice that while others succeed."""
         limit = self._core.pauses.before(now, self._timeout_s)
-        is_silent = self._progress_at <= limit
+        is_silent = self._progress_at <= limit and not self._is_arriving(limit, now)
         too_old = limit if is_silent else limit - self._timeout_s
         for call in list(takewhile(lambda one: one.submitted_at <= too_old, lane.unsent)):
             if call.state == DONE:
@@ -321,6 +391,10 @@ class NodeReads:
                 self._fail_unanswered(call, now)
             elif not call.batched:
                 self._core.complete(call, held_too_long(now - call.submitted_at))
+
+    def _is_arriving(self, since: float, now: float) -> bool:
+        sent = (*self._open.values(), *self._given_up.values())
+        return any(self._core.links.is_carrying(call.sent_to, call, since, now) for call in sent)
 
     def _fail_unanswered(self, call: ReadRequest, now: float) -> None:
         text = self._core.nodes.silence(now - call.submitted_at, call.submitted_at, "answer")
@@ -337,6 +411,7 @@ class NodeReads:
         for lane in self._lanes.values():
             calls += [call for call in lane.unsent if call.state != DONE]
         self._open.clear()
+        self._given_up.clear()
         self._lanes.clear()
         self._unsent = 0
         self._hold_until = None

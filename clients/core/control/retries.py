@@ -17,8 +17,11 @@ from ..outbox import Outbox
 from ..pauses import Pauses
 from ..policy import CONTROL_BUSY, LONG_AGO, REDIRECT, RESEND_S, RetryTimer
 from ..records import SENT, UNSENT, Call
-from ..window import awaits_other_copy, held_too_long, worth_resending
-from .calls import ControlCalls
+from ..window import awaits_other_copy, held_too_long
+from .calls import CONTROL_PLUGINS, ControlCalls
+
+SMALL_PLUGINS = ("session", *CONTROL_PLUGINS)
+"""A copy of their calls costs no more than a probe would."""
 
 
 class ControlRetries:
@@ -81,9 +84,11 @@ class ControlRetries:
         self._resend_late(self._calls.in_flight(), now)
 
     def _resend_late(self, late: list[Call], now: float) -> None:
-        nodes = self._outbox.nodes
-        lost_before = nodes.reconnected_at.get(nodes.leader, LONG_AGO)
-        self._outbox.resend(worth_resending(late, lost_before, now), now)
+        links, leader = self._outbox.links, self._outbox.nodes.leader
+        small = [call for call in late if call.plugin in SMALL_PLUGINS]
+        others = [call for call in late if call.plugin not in SMALL_PLUGINS]
+        chosen = links.within_budget(leader, small, now) + links.to_resend(leader, others, now)
+        self._outbox.resend(chosen, now)
 
     def clear(self) -> None:
         self._scheduled.clear()
@@ -99,6 +104,8 @@ class ControlRetries:
             if call.completed or call.submitted_at > oldest:
                 continue
             if call.waits and not (call.fails_in_outage and is_outage):
+                continue
+            if self._outbox.links.is_carrying(nodes.leader, call, limit, now):
                 continue
             if last_contact_at <= limit:
                 text = nodes.silence(now - max(call.submitted_at, last_contact_at), limit)

@@ -18,7 +18,7 @@ from ..outbox import Outbox
 from ..pauses import Pauses
 from ..policy import LONG_AGO, NEVER, PARTITION_BUSY, REDIRECT, RESEND_S, SUSPECT_S, RetryPolicy
 from ..records import DONE, NOT_IN_FLIGHT, Call, Partition
-from ..window import awaits_other_copy, held_too_long, worth_resending
+from ..window import awaits_other_copy, held_too_long
 from .calls import PartitionCalls
 from .routing import PartitionMap
 from .write_order import is_removal
@@ -129,29 +129,37 @@ class PartitionRetries:
 
     def resend_lost(self, group: Partition, now: float) -> None:
         """Resend to a suspected leader that turned out to be alive. It is slow, or lost frames."""
-        if now - group.resent_at >= RESEND_S:
+        if now - group.resent_at >= RESEND_S and self._resend_late(group, now - SUSPECT_S, now):
             group.resent_at = now
-            self._resend_late(group, now - SUSPECT_S, now)
 
     def resend_stalled(self, group: Partition, now: float) -> None:
         oldest = (next(iter(calls.values())) for calls in (group.open, group.queries) if calls)
-        if any(call.submitted_at <= now - RESEND_S for call in oldest):
+        if any(call.submitted_at <= now - SUSPECT_S for call in oldest):
+            if group.leader is not None and group.sent_before(now - SUSPECT_S):
+                self._outbox.links.watch(group.leader, now)
             self._resend_late(group, now - RESEND_S, now)
 
-    def _resend_late(self, group: Partition, sent_by: float, now: float) -> None:
-        lost_before = self._outbox.nodes.reconnected_at.get(group.leader, LONG_AGO)
-        late = worth_resending(group.sent_before(sent_by), lost_before, now)
+    def _resend_late(self, group: Partition, sent_by: float, now: float) -> bool:
+        late = self._outbox.links.to_resend(group.leader, group.sent_before(sent_by), now)
         self._outbox.resend_partition(group, late, now)
+        return bool(late)
 
     def fail_held(self, calls: Iterable[Call], group: Partition, now: float) -> None:
         """As `fail_timed_out`, for calls that wait for room in a window."""
         limit = self._pauses.before(now, self._timeout_s)
-        if self._calls.backlog.last_progress_at(group) <= limit:
+        if self._progress_at(group) <= limit:
             self.fail_timed_out(calls, group, now)
             return
         for call in list(takewhile(lambda one: one.submitted_at <= limit - self._timeout_s, calls)):
             if not call.batched and call.state != DONE:
                 self._calls.fail(call, held_too_long(now - call.submitted_at))
+
+    def _progress_at(self, group: Partition) -> float:
+        links, oldest = self._outbox.links, group.oldest()
+        progress_at = self._calls.backlog.last_progress_at(group)
+        if oldest is None or links.may_hold(group.leader, oldest.submitted_at):
+            return max(progress_at, links.flowed_at(group.leader))
+        return progress_at
 
     def fail_timed_out(self, calls: Iterable[Call], group: Partition | None, now: float) -> None:
         """Fail non-blocking calls after the timeout, or twice that if the leader answers others.
@@ -167,6 +175,8 @@ class PartitionRetries:
             if not call.waits and not call.completed and call.state != DONE:
                 overdue.append(call)
         for call in overdue:
+            if group and self._outbox.links.is_carrying(group.leader, call, limit, now):
+                continue
             self._calls.fail(call, Unavailable(self._timeout_text(group, call, now, limit)))
 
     def _timeout_text(self, group: Partition | None, call: Call, now: float, limit: float) -> str:

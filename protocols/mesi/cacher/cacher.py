@@ -43,6 +43,7 @@ from .dirty import DirtyLines, OwnedLine
 from .fetches import FLIGHTS_MAX, WAITERS_MAX, FetchTable, InFlightFetch, Sample, Waiter
 from .invalidation import Invalidator
 from .lines import LineTable
+from .probing import HomeProbes
 from .renewal import NodeOf, Renewer
 from .response_times import ResponseTimes
 
@@ -51,8 +52,8 @@ REVALIDATE_S = 0.25
 which costs far more."""
 
 RETRY_S, RETRY_MAX_S = 0.1, 0.8
-"""First and longest delay before an unanswered fetch is resent. This wait and the one above are
-longer for a home that responds slowly."""
+"""First and longest delay before an unanswered fetch is probed for. This wait and the one above
+are longer for a home that responds slowly."""
 
 SAMPLE_S, FEW_SAMPLES_S = 0.1, 60.0
 """The least time between verifications of sampled hits, each of which costs the homes a fetch. A
@@ -80,7 +81,8 @@ class Cacher:
     """`name` must never be reused by another cacher. `clock` is monotonic, includes suspended time
     and is not cached. `group_of` returns 0 while a name's group is unknown. A read fails with BUSY
     after `timeout_s`; `before(now, seconds)` says when that time began, without the process's own
-    pauses. For `node_of`, see `Renewer`."""
+    pauses. A read that waits in a full link does not fail: `flowed_at(group)` is when that link
+    last made progress. For `node_of`, see `Renewer`."""
 
     def __init__(
         self,
@@ -90,6 +92,7 @@ class Cacher:
         timeout_s: float = FOREVER,
         node_of: NodeOf | None = None,
         before: Callable[[float, float], float] = operator.sub,
+        flowed_at: Callable[[int], float] = lambda _: -FOREVER,
     ) -> None:
         self.name = name
         self.number = 0
@@ -124,6 +127,8 @@ class Cacher:
         self._sent: OrderedDict[int, float] = OrderedDict()
         self._timeout_s = timeout_s
         self._before = before
+        self._flowed_at = flowed_at
+        self._probes = HomeProbes(flowed_at)
         self._scan_at = FOREVER
         self._sample_at = clock()
         self._unpark_at = FOREVER
@@ -266,17 +271,21 @@ class Cacher:
         self.renewer.responded(group)
         if lease is not None and sent is not None:
             self.renewer.extend(lease, sent)
-        valid = lease is not None and self._clock() < lease.until
+        now = self._clock()
+        valid = lease is not None and now < lease.until
         filled = grants.fills[-1].number if grants.fills else 0
         if answered := max(grants.leased, filled):
             self.fetches.on_answered(group, answered)
             self._observe_response(group, answered)
+        if group in self._probes.unanswered and self._probes.on_response(group, answered, now):
+            self._scan_at = min(self._scan_at, now + SCAN_PAUSE_S * len(self.flights))
         for fill in grants.fills:
             flight = self.flights.get(((fill.cache, fill.key), fill.mode))
             # A response to a message from before this fetch may be stale.
             if flight is not None and 0 < flight.first <= fill.number:
                 self.counts["fills"] += 1
                 self.fetches.on_fill(len(fill.value or b""))
+                self.fetches.adapt_window(flight.sent_at, now)
                 self._fill(flight, fill, lease if valid else None)
             elif flight is not None and not fill.number:
                 flight.cause = fill.failure
@@ -440,11 +449,15 @@ class Cacher:
         if self.fetches.unsent or self.fetches.held:
             self.fetches.take_unsent(groups)
         renewing = self.renewer.take_by_group(now)
+        if self._probes.due:
+            renewing |= self._probes.due
         for group in renewing:
             groups.setdefault(group, [])
         wanted: list[tuple[int, LineRequests]] = []
         for group, flights in groups.items():
             wanted += self._line_requests(group, flights, group in renewing, now)
+            if group in self._probes.due:
+                self._probes.on_sent(group, self.number, now)
         return wanted
 
     def take_renewals(self, now: float) -> list[tuple[str, RenewLeases]]:
@@ -509,7 +522,7 @@ class Cacher:
         self._scan_at = FOREVER
         timeout_s = now - self._before(now, self._timeout_s)
         for flight in list(self.flights.values()):
-            if flight.waiters and now >= flight.waiters[0].arrived_at + timeout_s:
+            if now >= self._waiting_since(flight) + timeout_s:
                 late = flight.take_timed_out(now, timeout_s)
                 if not flight.waiters:
                     self._fail(flight, late, flight.cause or SILENT)
@@ -523,19 +536,38 @@ class Cacher:
             wait_s = RETRY_MAX_S if is_bulk else _backoff(flight.tries)
             retry_at = flight.sent_at + wait_s + self.response_times.allowance_s(flight.group, now)
             if flight.first and now >= retry_at:
-                self.fetches.resend(flight)
+                self._resend_or_probe(flight, now)
             elif flight.first:
                 self._scan_at = min(self._scan_at, retry_at)
-            if flight.waiters:
-                self._scan_at = min(self._scan_at, flight.waiters[0].arrived_at + timeout_s)
+            self._scan_at = min(self._scan_at, self._waiting_since(flight) + timeout_s)
         if len(self.flights) > SCAN_FREELY_MAX:
             self._scan_at = max(self._scan_at, now + SCAN_PAUSE_S * len(self.flights))
+
+    def _waiting_since(self, flight: InFlightFetch) -> float:
+        """When the timeout of a fetch's first reader began."""
+        if not flight.waiters:
+            return FOREVER
+        arrived_at = flight.waiters[0].arrived_at
+        sent_at = min(flight.sent_at, arrived_at + 2 * self._timeout_s)  # Copies must not go on.
+        if flight.first and not self._probes.have_overtaken(flight.group, sent_at):
+            return max(arrived_at, self._flowed_at(flight.group))
+        if not flight.first:  # It waits for room, for at most twice the timeout.
+            return max(arrived_at, min(self._flowed_at(flight.group), arrived_at + self._timeout_s))
+        return arrived_at
+
+    def _resend_or_probe(self, flight: InFlightFetch, now: float) -> None:
+        if self._probes.have_overtaken(flight.group, flight.sent_at):
+            self.fetches.resend(flight)
+        else:
+            interval_s = min(max(RETRY_S, (now - flight.sent_at) / 2), RETRY_MAX_S)
+            self._scan_at = min(self._scan_at, self._probes.request(flight.group, interval_s, now))
 
     def drop(self) -> None:
         """Forget all lines, leases and requests. Message numbers keep rising."""
         self.leases.clear()
         self.renewer.by_node.clear()
         self.fetches.clear()
+        self._probes.due.clear()
         self.writes.clear()
         self.lines.reset()
 

@@ -14,6 +14,7 @@ from typing import Any
 from ...plugin import FOREVER, Failure
 from ..eviction import Line
 from ..messages import LINEARIZABLE, SAMPLE, Name
+from ..timing import LEASE_S
 
 FLIGHTS_MAX = 10_000
 WAITERS_MAX = 10_000
@@ -21,6 +22,10 @@ WAITERS_MAX = 10_000
 
 WINDOW_BYTES = 1 << 20
 """The expected fills in flight from one home, per cache: one cache may wait for its store."""
+
+SLOW_S = LEASE_S / 4
+"""A slower fill halves the values in flight. In a full link they would outlast their lease, and
+delay Raft's messages."""
 
 BULK_BYTES = 64 << 10
 FILL_BYTES = 2 << 10
@@ -118,10 +123,20 @@ class FetchTable:
         """By group, the latest message that its home has responded to."""
         self._value_bytes = BULK_BYTES // 4
         """A moving average. It starts high, because the first values may be large."""
+        self._window_bytes = WINDOW_BYTES
+        """For the values alone, so that distance does not limit small ones."""
+        self._halved_at = -FOREVER
         self._group_of = group_of
 
     def on_fill(self, value_bytes: int) -> None:
         self._value_bytes = (3 * self._value_bytes + value_bytes) // 4
+
+    def adapt_window(self, sent_at: float, now: float) -> None:
+        if now - sent_at <= SLOW_S:
+            if self._window_bytes < WINDOW_BYTES:
+                self._window_bytes += self._value_bytes // 16
+        elif sent_at >= self._halved_at:  # Earlier fetches say nothing about the present size.
+            self._window_bytes, self._halved_at = max(self._window_bytes // 2, BULK_BYTES), now
 
     def on_answered(self, group: int, number: int) -> None:
         self._answered[group] = max(number, self._answered.get(group, 0))
@@ -207,6 +222,8 @@ class FetchTable:
             else:
                 self.unsent[key] = flight
         window = max(2, WINDOW_BYTES // (FILL_BYTES + self._value_bytes))
+        if self._window_bytes < WINDOW_BYTES:
+            window = min(window, 1 + self._window_bytes // (1 + self._value_bytes))
         for lane, held in list(self.held.items()):
             for key in list(islice(held, max(0, window - self._sent[lane]))):
                 groups.setdefault(lane[0], []).append(held.pop(key))

@@ -24,7 +24,9 @@ CHUNK_ROWS, CHUNK_BYTES = 1_000, 256 << 10
 CHANGED_MAX = 100_000
 """If more changed names wait to be sent, their caches are dropped from the copy."""
 
-RESEND_S = 0.1
+PROBE_S = 0.1
+"""A late chunk is followed by a probe (`protocols/resends.py`): an empty copy of the chunk before
+it, which the successor acknowledges again."""
 
 SILENCE_S = 1.2
 """The handover then goes on without an acknowledgement. A successor may pause for a second."""
@@ -49,7 +51,8 @@ class ValueSender:
         self._hottest_first = False
         self._changed: OrderedDict[Name, None] = OrderedDict()
         self._in_flight: HandoverChunk | None = None
-        self._first_sent_at = self._resend_at = 0.0
+        self._first_sent_at = self._probe_at = 0.0
+        self._is_due = self._has_probed = False
         self._ahead_us = 0
         """A lower bound on the successor's clock minus ours."""
         self._volatile.on_changed = self.on_changed
@@ -88,15 +91,22 @@ class ValueSender:
             self.acknowledged += 1
             self._hottest_first = ack.takes_older
             self._ahead_us = ack.clock_us - int(self._home.port.clock() * 1e6)
+        elif self._has_probed and ack.index == self.acknowledged - 1:
+            self._is_due = True
 
     def send(self, now: float) -> None:
         # The first chunk is empty, and tells the successor to expect a `HandoverDone`.
         if self._in_flight is None and (self._uncopied or self._changed or not self.acknowledged):
             self._in_flight = self._next_chunk()
-            self._first_sent_at = self._resend_at = now
-        if self._in_flight is not None and now >= self._resend_at:
-            self._resend_at = now + RESEND_S
-            self._home.port.send(self._target, self._in_flight)
+            self._first_sent_at, self._is_due = now, True
+        chunk = self._in_flight
+        if chunk is None or not (self._is_due or now >= self._probe_at):
+            return
+        self._has_probed = not self._is_due
+        if self._has_probed:
+            chunk = HandoverChunk(chunk.group, chunk.term, chunk.attempt, max(0, chunk.index - 1))
+        self._is_due, self._probe_at = False, now + PROBE_S
+        self._home.port.send(self._target, chunk)
 
     def _next_chunk(self) -> HandoverChunk:
         home, machine = self._home, self._volatile.machine
