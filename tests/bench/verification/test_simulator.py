@@ -192,7 +192,7 @@ def test_seeds_combine_the_features() -> None:
     assert any(run.caches.external for run in mixed)
     assert any(len(run.caches.modes) == 5 for run in mixed)
     assert {run.deployment.users for run in mixed} == {False, True}
-    assert {run.deployment.first_version for run in mixed} == {1, 2, 3, 4, 5, 6}
+    assert {run.deployment.first_version for run in mixed} == {1, 2, 3, 4, 5, 6, 7}
     assert any(run.deployment.node_delay_s == 0.075 for run in mixed)
     assert any(run.settings == Settings(partitions=run.drawn.groups - 1) for run in mixed)
 
