@@ -39,6 +39,7 @@ _PEER, _REQUEST, _RESPONSE = Kind.PEER, Kind.REQUEST, Kind.RESPONSE
 
 Count = Annotated[int, Meta(ge=0)]
 Name = Annotated[str, Meta(max_length=255)]
+Key = tuple[Annotated[bytes, Meta(max_length=32)], Annotated[int, Meta(ge=0, lt=1 << 31)]]
 UpTo = Annotated[list[T], Meta(max_length=OPERATIONS)]
 
 
@@ -65,6 +66,11 @@ class RequestFrame(
     sequences: UpTo[Count]
     operations: UpTo[T]
     principals: UpTo[Count] = []
+    keys: UpTo[Key | None] | None = None
+
+    def keys_by_sequence(self) -> dict[int, tuple[bytes, int]]:
+        pairs = zip(self.sequences, self.keys or (), strict=False)
+        return {sequence: key for sequence, key in pairs if key is not None}
 
 
 class ResponseFrame(msgspec.Struct, Generic[T], array_like=True, frozen=True, gc=False):
@@ -218,13 +224,16 @@ class Codec:
         sequences: Sequence[int],
         operations: Sequence[Any],
         principals: Sequence[int] = (),
+        keys: Sequence[Key | None] = (),
     ) -> list[bytes]:
         """Frames of about 1 MiB and at most 10,000 operations. Raises `TooLarge`."""
         trim = self._trim
         if not self._trimmed.isdisjoint(map(type, operations)):
             operations = [trim[type(o)](o) if type(o) in trim else o for o in operations]
         head = (client, session, group, done_below, not_after_us)
-        columns = ([*sequences], [*operations], [*principals])
+        columns: tuple[list[Any], ...] = ([*sequences], [*operations], [*principals])
+        if keys:  # An older node drops a frame with this column.
+            columns += ([*keys],)
         return self._frames(_REQUEST, plugin, cluster, head, columns, OPERATIONS)
 
     def encode_response(
@@ -331,6 +340,8 @@ class Codec:
             count = len(envelope.operations)
             if envelope.principals and len(envelope.principals) != count:
                 raise Malformed("body", f"{len(envelope.principals)} principals for {count} items")
+            if envelope.keys and len(envelope.keys) != count:
+                raise Malformed("body", f"{len(envelope.keys)} keys for {count} items")
         elif kind is _RESPONSE:
             count = len(envelope.results)
         else:

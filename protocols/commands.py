@@ -20,6 +20,7 @@ from .plugin import (
     ClientId,
     Command,
     Failure,
+    IdempotencyKey,
     Internal,
     Message,
     Operation,
@@ -47,6 +48,7 @@ class Payload(msgspec.Struct, array_like=True, gc=False):
     sequences: list[int]
     operations: msgspec.Raw
     principals: list[int] = []
+    keys: dict[int, IdempotencyKey] | None = None
 
 
 class WindowRow(msgspec.Struct, array_like=True, gc=False):
@@ -182,6 +184,26 @@ class CommandCodec:
             return indeterminate(f"plugin {plugin!r} returned an invalid result")
         return stored
 
+    def encode_recorded(self, plugin: str, result: Result) -> bytes | None:
+        """What an idempotency key keeps of a result, or None if the operation had no effect. One
+        of our results may define `recorded()` to decide that."""
+        if isinstance(result, Failure):
+            return None
+        if plugin in self.third_party:
+            return self._encoder.encode(self.storable(plugin, result))
+        kept = result.recorded() if hasattr(result, "recorded") else result
+        if kept is None:
+            return None
+        trim = self._trim.get(type(kept))
+        return self._encoder.encode(trim(kept) if trim else kept)
+
+    def decode_recorded(self, plugin: str, data: bytes) -> Result:
+        try:
+            result: Result = self._results[plugin].decode(data)
+        except Exception:  # Third-party types may raise anything, and may have changed since.
+            return _UNENCODABLE
+        return result
+
     def encode(self, commands: Sequence[Command]) -> bytes:
         return self._encoder.encode([self._row(command) for command in commands])
 
@@ -190,7 +212,8 @@ class CommandCodec:
         if trim and not trim.keys().isdisjoint(map(type, command.operations)):
             operations = [trim[type(o)](o) if type(o) in trim else o for o in command.operations]
             command = msgspec.structs.replace(command, operations=operations)
-        return msgspec.structs.astuple(command)
+        row = msgspec.structs.astuple(command)
+        return row if command.keys else row[:-1]  # as before cluster version 7
 
     def decode(self, payload: bytes) -> list[Command]:
         return [
@@ -203,6 +226,7 @@ class CommandCodec:
                 outer.sequences,
                 self._decode_operations(outer),
                 outer.principals,
+                outer.keys,
             )
             for outer in self._outer.decode(payload)
         ]

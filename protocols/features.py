@@ -82,3 +82,8 @@ FAILURE_CAUSES = 6
 """A message keeps the cause of its last failed delivery."""
 QUEUE_ACTIVITY = 6
 """A queue records when its running jobs began, and counts its failed deliveries."""
+
+# Cluster version 7
+
+IDEMPOTENCY_KEYS = 7
+"""An operation may carry a key, under which its result is recorded; see `idempotency.py`."""

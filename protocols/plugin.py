@@ -36,6 +36,7 @@ from .records import (
 
 ClientId: TypeAlias = int
 SessionId: TypeAlias = int
+IdempotencyKey: TypeAlias = tuple[bytes, int]
 
 FOREVER = float("inf")
 """The time of a deadline that is not set."""
@@ -111,6 +112,8 @@ class Command(msgspec.Struct, gc=False):
     `principals` (group 0 only) optionally names, per operation, the client whose session it acts
     for (0: the sender's). Numbering and deduplication stay with the sender. Knowing a client id is
     enough to act for it, so ids are secrets.
+
+    `keys` has the idempotency keys by sequence number; see `idempotency.py`.
     """
 
     plugin: str
@@ -121,6 +124,7 @@ class Command(msgspec.Struct, gc=False):
     sequences: Sequence[int]
     operations: Sequence[Operation | Internal]
     principals: Sequence[ClientId] = ()
+    keys: Mapping[int, IdempotencyKey] | None = None
 
 
 class Request(msgspec.Struct, gc=False, eq=False):
@@ -143,6 +147,13 @@ class Request(msgspec.Struct, gc=False, eq=False):
     received_s: float = 0.0
     readable: Callable[[str], bool] | None = None
     """Whether the user may read a name of this plugin, for listings. None: all names."""
+    keys: Mapping[int, IdempotencyKey] | None = None
+
+    def keys_of(self, sequences: Sequence[int]) -> dict[int, IdempotencyKey] | None:
+        """The `Command.keys` for these of its operations."""
+        if not self.keys:
+            return None
+        return {number: self.keys[number] for number in sequences if number in self.keys}
 
 
 class Moment(msgspec.Struct, gc=False):
@@ -165,6 +176,8 @@ class Moment(msgspec.Struct, gc=False):
     """The cluster version in force in this group. It is the same on all replicas at an entry."""
     outage_us: int = 0
     """The total time that log time has missed. Always 0 in group 0."""
+    digest: bytes = b""
+    """That of the operation's idempotency key, if it has one."""
 
     @property
     def real_time_us(self) -> int:
@@ -489,6 +502,7 @@ class Replicated:
             request.sequences,
             request.operations,  # type: ignore[arg-type]
             request.principals,
+            request.keys and request.keys_of(request.sequences),
         )
 
     def on_applied(self, group: GroupId, token: Any, results: Sequence[Result]) -> None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from inspect import isgeneratorfunction
 from itertools import chain, islice
 from typing import Any, TypeAlias
@@ -22,6 +23,7 @@ from .body_files import Ledger
 from .commands import CommandCodec, Window
 from .errors import Code
 from .faults import PluginError, UnsupportedVersion, is_third_party
+from .idempotency import KeyedResults
 from .migrations import Migrations
 from .plugin import (
     CONTROL,
@@ -40,7 +42,7 @@ from .plugin import (
     StateMachine,
 )
 from .records import COMMANDS, CONFIGURATION, ClockMark, Entry
-from .snapshot import BODIES, READABLE_BYTES_MAX, VERSION, WINDOWS, Header, encode
+from .snapshot import BODIES, KEYS, READABLE_BYTES_MAX, VERSION, WINDOWS, Header, encode
 from .versions import Versions, cluster_version, is_removable, not_enabled, removals
 
 WINDOW_MAX = 65_536
@@ -138,6 +140,7 @@ class Replica:
         self.moment = Moment(hints=[])
         self.clock_mark: ClockMark | None = None
         self.windows: OrderedDict[int, Window] = OrderedDict()
+        self.keyed = KeyedResults()
         self.body_files = Ledger()
         """The queue table replaces it with its own."""
         self._attach(self.machines.values())
@@ -179,6 +182,8 @@ class Replica:
                 if window.last_not_after_us < self.moment.time_us:
                     self._drop_old_windows()
                 break
+        if self.keyed.tables:
+            self.keyed.expire(self.moment.time_us)
         if entry.kind != COMMANDS:
             if entry.kind == CONFIGURATION:
                 self.configure(entry.payload)
@@ -256,6 +261,7 @@ class Replica:
         self.needs_snapshot = True
         self.unsavable.pop(plugin, None)
         self._drop_responses(self.windows.values(), [plugin])
+        self.keyed.tables.pop(plugin, None)
         self.digest_at = self.number + self._digest_operations
 
     def _drop_responses(self, windows: Iterable[Window], owners: Container[str]) -> None:
@@ -273,7 +279,7 @@ class Replica:
 
     def deadlines_pending(self) -> bool:
         """True while something here waits for log time to pass."""
-        return bool(self.windows) or any(
+        return bool(self.windows or self.keyed.tables) or any(
             self._ask(name, "deadlines_pending", bool) for name in self._pending
         )
 
@@ -312,9 +318,11 @@ class Replica:
                 # the operation has stored another failure.
                 ignored.append("")
             self._drop_responses((window for _, window in windows), ignored)
+        keyed = [name for name in self.keyed.tables if not (to_compare and is_removable(name))]
         sections: list[tuple[str, Iterable[bytes]]] = [
             (BODIES, bodies),
             (WINDOWS, self.codec.encode_windows(windows)),
+            (KEYS, self.keyed.snapshot(keyed)),
         ]
         for name, machine in self.machines.items():
             if is_third_party(type(machine)):
@@ -349,7 +357,8 @@ class Replica:
     def size(self) -> int:
         """How many records a snapshot would hold now."""
         windows = sum(1 + len(window.responses) for window in self.windows.values())
-        return windows + sum(self._ask(name, "size") for name in self.machines)
+        keyed = sum(len(table.records) for table in self.keyed.tables.values())
+        return windows + keyed + sum(self._ask(name, "size") for name in self.machines)
 
     def footprint(self) -> int:
         """An estimate of the machines' bytes, to notice that they have shrunk. Not replicated."""
@@ -370,7 +379,7 @@ class Replica:
         Freeing a million records at once would stall the node. Only containers that the machines
         name are emptied; others may be shared. That must also break their reference cycles.
         """
-        steps = [_free([self.windows])]
+        steps = [_free([self.windows, *(table.records for table in self.keyed.tables.values())])]
         for name, machine in self.machines.items():
             release = getattr(machine, "release", list)
             is_ours = not is_third_party(type(machine))
@@ -411,6 +420,8 @@ class Replica:
         if command.done_below > window.done_below:
             window.forget_below(command.done_below)
         done_below, responses, apply = window.done_below, window.responses, machine.apply
+        if command.keys:
+            apply = partial(self._apply_keyed, command)
         acting, principals = bool(command.principals), iter(command.principals)
         checks = command.plugin in self.codec.third_party and moment.supports(
             features.CHECKED_RESULTS
@@ -450,6 +461,22 @@ class Replica:
                     result = self.codec.read(result)
             replies.append(result)
         return replies
+
+    def _apply_keyed(self, command: Command, moment: Moment, operation: Any) -> Result:
+        """Apply an operation, unless its idempotency key has a result."""
+        assert command.keys
+        plugin, machine = command.plugin, self.machines[command.plugin]
+        key = command.keys.get(moment.sequence)
+        if key is None or plugin in self.absent:
+            return machine.apply(moment, operation)
+        if (recorded := self.keyed.find(plugin, key)) is not None:
+            return self.codec.decode_recorded(plugin, recorded)
+        moment.digest = key[0]
+        result = machine.apply(moment, operation)
+        moment.digest = b""
+        if (recorded := self.codec.encode_recorded(plugin, result)) is not None:
+            self.keyed.table_of(plugin).add(key, recorded, moment.time_us)
+        return result
 
     def _act_for(self, principal: ClientId, session: SessionId) -> None:
         """Run the next operation in the session of `principal` (0: the sender's)."""

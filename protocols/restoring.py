@@ -10,7 +10,7 @@ import msgspec
 from .body_files import BackupPiece
 from .faults import UnsupportedVersion, blaming
 from .replica import Replica
-from .snapshot import BODIES, WINDOWS, DamagedSnapshot, Header, Reader
+from .snapshot import BODIES, KEYS, WINDOWS, DamagedSnapshot, Header, Reader
 
 OnBodies = Callable[[BackupPiece], None]
 
@@ -48,6 +48,8 @@ class Restoring:
             for section, chunk in chunks:
                 if section == WINDOWS:
                     replica.codec.decode_windows(chunk, replica.windows)
+                elif section == KEYS:
+                    replica.keyed.restore(chunk)
                 elif section == BODIES and self._on_bodies is not None:
                     pieces.append(msgspec.msgpack.decode(chunk, type=BackupPiece))
                 else:

@@ -18,7 +18,7 @@ from .errors import Code
 from .records import ClockMark, GroupId
 
 VERSION = 1
-HEADER, WINDOWS, BODIES, END = "", "/windows", "/bodies", "."
+HEADER, WINDOWS, KEYS, BODIES, END = "", "/windows", "/keys", "/bodies", "."
 """Reserved section names. All others are plugin names. Only a backup has `BODIES`."""
 
 ITEM_BYTES_MAX = 4 << 20

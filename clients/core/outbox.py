@@ -15,7 +15,7 @@ import msgspec
 from ...bus.codec import Codec, ResponseFrame, TooLarge
 from ...bus.frame import Kind, Malformed
 from ...protocols.errors import Code
-from ...protocols.plugin import CONTROL, Failure, GroupId, Message, Query
+from ...protocols.plugin import CONTROL, Failure, GroupId, IdempotencyKey, Message, Query
 from ...protocols.resends import BULK_BYTES
 from ...protocols.session.messages import KeepAliveRequest, Locate, OpenSession
 from ...protocols.traits import PREVALIDATED
@@ -43,6 +43,8 @@ class Header(msgspec.Struct):
     session: int = 0
     done_below: int = 0
     not_after_us: int = 0
+    keys: dict[int, IdempotencyKey] | None = None
+    """By sequence number."""
 
 
 class Outbox:
@@ -269,6 +271,7 @@ class Outbox:
             batch = calls[start : start + BATCH_OPERATIONS]
             sequences = [call.sequence for call in batch]
             operations = [call.operation for call in batch]
+            header.keys = {c.sequence: c.idempotency_key for c in batch if c.idempotency_key}
             principals = _principals(batch) if header.session else ()
             self._emit(endpoint, header, sequences, operations, principals)
 
@@ -339,6 +342,7 @@ class Outbox:
             sequences,
             operations,
             principals,
+            list(map(header.keys.get, sequences)) if header.keys else (),
         )
         if not PREVALIDATED.issuperset(map(type, operations)):
             for frame in frames:  # A node drops a malformed frame whole.

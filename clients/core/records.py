@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Protocol, TypeVar
 
 import msgspec
 
-from ...protocols.plugin import Message, Query
+from ...protocols.plugin import IdempotencyKey, Message, Query
 from .operations import WaitOutcome
 from .policy import LONG_AGO, RetryTimer
 
@@ -80,6 +80,7 @@ class Call(msgspec.Struct, eq=False):
     - `keeps_locks`: if it fails in a deadlock, its owner is not aborted.
     - `expires_at`: when a partition stops applying it, even a copy that is already on its way.
     - `linger_s`: how long a partition may hold this query. `sent_at` is later by that much.
+    - `idempotency_key`: another client may get its result too, so it is never undone.
     """
 
     plugin: str
@@ -112,6 +113,7 @@ class Call(msgspec.Struct, eq=False):
     keeps_locks: bool = False
     expires_at: float | None = None
     linger_s: float = 0.0
+    idempotency_key: IdempotencyKey | None = None
 
     is_node_read: ClassVar[bool] = False
     """A thread may send it itself, to the node that its plugin's `endpoint_for` names, unless its

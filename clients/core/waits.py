@@ -108,6 +108,7 @@ class Waits(ClientPlugin):
     def _try(self, call: WaitingCall) -> None:
         done = partial(self._on_attempt, call)
         call.attempt = Call(call.name, call.operation, key=call.key, waits=call.waits, done=done)
+        call.attempt.idempotency_key = call.idempotency_key
         self._send(call.attempt)
 
     def _on_attempt(self, call: WaitingCall, attempt: Call) -> None:
@@ -129,7 +130,7 @@ class Waits(ClientPlugin):
 
     def _undo(self, call: WaitingCall, result: object) -> None:
         undo = UNDO.get(type(call.operation))
-        if undo is None or not _is_success(result):
+        if undo is None or call.idempotency_key or not _is_success(result):
             return
         try:
             reverse = Call(call.name, undo(call.operation, result), key=call.key, waits=True)

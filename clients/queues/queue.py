@@ -409,7 +409,10 @@ class AsyncQueue(Named):
             check_many("redrive", "ids", ids)
             return await self._apply_to_ids(Redrive, [_parse_id(text) for text in ids])
         status = await self._get_stats()
-        left = 0 if status is None else status.dead  # ignore those that fail again
+        return await self._redrive_oldest(0 if status is None else status.dead)
+
+    async def _redrive_oldest(self, left: float) -> int:
+        """Stop once `left` are requeued, which ignores those that die meanwhile."""
         count, more, last = 0, True, 0
         while more and count < left:
             counted = await self._request(Redrive(self.name, above=last), Counted, NOTHING)

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from ...protocols.idempotency import KEPT_US
 from ...protocols.plugin import CONTROL, GroupId
 from ...protocols.queue.quotas import DISK, MEMORY, RESIDENT_DIVISOR, reserve_of
 from ...protocols.raft.joining.bootstrap import UPDATE_PEERS
@@ -31,6 +32,7 @@ from ..monitoring.reasons import (
     group_reasons,
     no_room_for_bodies,
     queue_limit,
+    short_key_window,
     store_problem,
 )
 from . import loaded_keys
@@ -144,6 +146,7 @@ def diagnose(
     problems += loaded_keys.problems(
         {n: r for n, r in reports.items() if n in members}, cluster_keys
     )
+    problems += _short_key_windows(reports)
     return Diagnosis(
         problems + _missing_bodies(reports) + _queue_limits(reports) + _store_problems(reports),
         0 if down or not partitions else max(0, min(g.ready() - g.majority for g in groups)),
@@ -250,6 +253,16 @@ def _queue_limits(reports: Mapping[str, Report]) -> list[Reason]:
             least = min(limits.values())
             reasons.append(queue_limit(list(limits), setting, least, least - reserve_of(least)))
     return reasons
+
+
+def _short_key_windows(reports: Mapping[str, Report]) -> list[Reason]:
+    windows = {
+        int(number): state["key_window_s"]
+        for report in reports.values()
+        for number, state in report["raft"]["groups"].items()
+        if "key_window_s" in state and state["key_window_s"] < KEPT_US / 1e6
+    }
+    return [short_key_window(sorted(windows), min(windows.values()))] if windows else []
 
 
 def _store_problems(reports: Mapping[str, Report]) -> list[Reason]:

@@ -247,6 +247,8 @@ class Engine:
         operations = request.operations
         if self.refusing is not None and not isinstance(operations[0], Query):
             return dict.fromkeys(range(len(operations)), self.refusing)
+        if request.keys and (gated := self.gate.key_failures(request)):
+            return gated
         return self.gate.failures(request.plugin, request.group, operations)
 
     def refuse(self, request: Request, failure: Failure) -> None:
@@ -361,6 +363,8 @@ class Engine:
         log["body_files_copied"] = self.bodies.repair.repaired
         for number, group in log["groups"].items():
             group.update(self.bodies.status(number))
+            if (replica := self.replicas.get(number)) is not None:
+                group.update(replica.keyed.shortfall.status(replica.time_us))
         return {
             "node": self.identity.node,
             "cluster": self.identity.cluster,

@@ -144,7 +144,12 @@ class GuardedPort:
         self._unguarded.read(group, self._wrap(token, is_read=True))
 
     def propose(self, group: GroupId, command: Command, token: Any) -> None:
-        self.submit(group, command, self._wrap(token, is_read=False))
+        wrapped = self._wrap(token, is_read=False)
+        _, request, _ = wrapped
+        if request and request.keys and (group, command.client) == (request.group, request.client):
+            # A plugin that builds its own commands need not know of idempotency keys.
+            command = msgspec.structs.replace(command, keys=request.keys_of(command.sequences))
+        self.submit(group, command, wrapped)
 
     def _wrap(self, token: Any, is_read: bool) -> _Token:
         self.submitted += 1

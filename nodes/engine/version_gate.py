@@ -4,13 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from ...protocols import features
 from ...protocols.errors import Code
 from ...protocols.log_plugin import LogPlugin
-from ...protocols.plugin import CONTROL, Failure, GroupId, NodeId
+from ...protocols.plugin import CONTROL, Failure, GroupId, Message, NodeId, Request
 from ...protocols.replica import Replica
-from ...protocols.versions import can_rise, not_enabled, stage_of, unsupported
+from ...protocols.versions import can_rise, not_enabled, since, stage_of, unsupported
 
 UPGRADING = Failure(Code.BUSY, "the group is switching to a new version; retry")
+
+
+@since(features.IDEMPOTENCY_KEYS)
+class KeyedOperation(Message, frozen=True):
+    """Stands for any operation with an idempotency key."""
 
 
 class VersionGate:
@@ -39,6 +45,14 @@ class VersionGate:
             for position, message in enumerate(messages)
             if unsupported(plugin, message, applied)
         }
+
+    def key_failures(self, request: Request) -> dict[int, Failure]:
+        """As `failures`, for the operations that have an idempotency key."""
+        if self._replicas[request.group].moment.supports(features.IDEMPOTENCY_KEYS):
+            return {}
+        failure = self.refusal(request.plugin, request.group, KeyedOperation())
+        keys = request.keys or {}
+        return {n: failure for n, sequence in enumerate(request.sequences) if sequence in keys}
 
     def _awaits_removal(self, plugin: str, replica: Replica) -> bool:
         """A write would be dropped with the old state, although the plugin may be enabled again."""

@@ -126,7 +126,7 @@ class CacheBatchRoutes:
     @route("POST /api/cache/set", Affected, NAME, body=SetBody, is_batch=True)
     async def set(self, request: Request) -> Response:
         """Store many values."""
-        cache = self._cluster.cache(name_in_query(request))
+        cache = self._cluster.cache(name_in_query(request), request)
         entries = request.json(SetBody).entries
         convert_rows("entries[{}].key", [new.key for new in entries], check_name)
         rows = convert_rows("entries[{}]", entries, partial(_set, cache.name))
@@ -140,7 +140,7 @@ class CacheBatchRoutes:
     @route("POST /api/cache/delete", Affected, NAME, body=KeysBody, is_batch=True)
     async def delete(self, request: Request) -> Response:
         """Remove many keys, and count those that existed."""
-        cache, keys = self._cluster.cache(name_in_query(request)), _keys(request)
+        cache, keys = self._cluster.cache(name_in_query(request), request), _keys(request)
 
         async def delete() -> Response:
             async with self._windows.writes.room(len(keys) * WRITE_BYTES):
@@ -151,7 +151,7 @@ class CacheBatchRoutes:
     @route("POST /api/cache/incr", KeyIncremented, NAME, body=IncrementBody, errors=[404, 409])
     async def incr(self, request: Request) -> Response:
         """Atomically add to a decimal value, and return the sum."""
-        cache = self._cluster.cache(name_in_query(request))
+        cache = self._cluster.cache(name_in_query(request), request)
         increment = partial(_increment, cache, request.json(IncrementBody))
         return await self._idempotency.once_shielded(request, f"incr {cache.name}", increment)
 

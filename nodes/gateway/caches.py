@@ -23,6 +23,7 @@ from .routing import Request, Response, route
 
 BINARY = "application/octet-stream"
 ATTEMPTS = 16
+NO_VERSION = 2**63 - 1
 
 PATH = "/cache/{name}/{key}"
 KEY = (
@@ -86,6 +87,12 @@ class CacheRoutes:
         version = (
             await _version(cache, key) if conditions else int(await cache.get(key) is not None)
         )
+        if not conditions.hold(version) and self._cluster.is_keyed(request):
+            # An earlier run may be the cause. This write succeeds only by that run's record.
+            written = await cache._write(Cas(cache.name, key, b"", NO_VERSION), Written)
+            if written.done:
+                return _written(request, written, created=conditions.none_match == {"*"})
+            version = written.version
         can_replace = True
         for _ in range(ATTEMPTS):
             conditions.require(version)
@@ -104,8 +111,7 @@ class CacheRoutes:
                 can_replace = False  # before cluster version 3
                 continue
             if written.done:
-                headers = {"ETag": etag(written.version), **request.warning_of("ttl")}
-                return Response(KeyWritten(written.version), 200 if version else 201, headers)
+                return _written(request, written, created=not version)
             version = written.version
         raise Busy("the key keeps changing and nothing was written; retry")
 
@@ -114,21 +120,25 @@ class CacheRoutes:
         """Remove a key."""
         cache, key = self._line(request)
         conditions = Preconditions(request.headers)
-        if conditions:
+        if conditions and (conditions.match != {"*"} or conditions.none_match):
             version = await _version(cache, key)
             conditions.require(version)
             if not version:
                 return Response(KeyDeleted(False))
-            if conditions.match != {"*"} or conditions.none_match:
-                text = "DELETE cannot compare ETags atomically; PUT an empty value with If-Match"
-                raise HttpError(400, "BadRequest", text)
+            text = "DELETE cannot compare ETags atomically; PUT an empty value with If-Match"
+            raise HttpError(400, "BadRequest", text)
         deleted = await cache.delete(key)
         if not deleted:
             conditions.require(0)
         return Response(KeyDeleted(deleted))
 
     def _line(self, request: Request) -> tuple[AsyncCache, str]:
-        return self._cluster.cache(request.name), paths.name(request.message)
+        return self._cluster.cache(request.name, request), paths.name(request.message)
+
+
+def _written(request: Request, written: Written, *, created: bool) -> Response:
+    headers = {"ETag": etag(written.version), **request.warning_of("ttl")}
+    return Response(KeyWritten(written.version), 201 if created else 200, headers)
 
 
 async def _version(cache: AsyncCache, key: str) -> int:

@@ -29,8 +29,10 @@ from ...clients.errors import (
 )
 from ...clients.locks.grant import forced_error
 from ...clients.queues.queue import AsyncQueue
+from ...clients.runtime.channel import Channel
 from ...clients.runtime.clock import now
 from ...clients.runtime.driver import Driver
+from ...clients.runtime.keyed import keyed
 from ...clients.settings import settings
 from ...protocols.lock.messages import (
     Abort,
@@ -56,8 +58,10 @@ from ...protocols.session.messages import (
     SessionRenewed,
 )
 from .errors import drop_tracebacks
+from .idempotency import digest_of
 from .outcome import Outcome, Timeouts
 from .pacing import Gatherer
+from .routing import Request
 
 ATTEMPTS = 3
 """Attempts at a request whose outcome is unknown, as when the gateway's own session expired."""
@@ -85,7 +89,7 @@ class _AcquireKey(NamedTuple):
 
 class Cluster:
     """The cluster operations that routes use. The first endpoint is the local node. Every method
-    can raise `CoterieError`."""
+    can raise `CoterieError`. With `once`, it acts under that HTTP request's Idempotency-Key."""
 
     def __init__(
         self,
@@ -95,7 +99,9 @@ class Cluster:
         user: int = 0,
         own_cluster: Callable[[], int] = lambda: 0,
         plugins: Sequence[Plugin] = (),
+        records_keys: Callable[[], bool] = lambda: True,
     ) -> None:
+        self._records_keys = records_keys
         self._driver = Driver(settings(list(endpoints), name, 10.0, 5.0, keys), BUILTIN)
         self._driver.use_plugins(list(plugins))
         self._driver.user = user
@@ -114,6 +120,15 @@ class Cluster:
     @property
     def outage(self) -> str | None:
         return self._driver.outage
+
+    def is_keyed(self, request: Request) -> bool:
+        """Whether the cluster will record the request's results."""
+        return bool(request.headers.get("Idempotency-Key")) and self._records_keys()
+
+    def channel(self, once: Request | None) -> Channel:
+        if once is not None and self.is_keyed(once):
+            return keyed(self.driver, digest_of(once))
+        return self.driver
 
     async def close(self) -> None:
         await self._driver.close(CLOSE_S)
@@ -177,9 +192,11 @@ class Cluster:
     async def locks(self, prefix: str, after: str) -> LockStates:
         return await self._request("lock", ListLocks(prefix, after), 0, LockStates)
 
-    async def release(self, principal: int, name: str, token: int) -> None:
+    async def release(
+        self, principal: int, name: str, token: int, once: Request | None = None
+    ) -> None:
         """Release the lock a session holds under this token."""
-        await self._retry_release(Release(name, 0, token), principal, Message)
+        await self._retry_release(Release(name, 0, token), principal, Message, once)
 
     def try_acquire(self, principal: int, name: str, shared: bool, transaction: int) -> Acquisition:
         """Start an acquire that fails with `Timeout` if the lock is not free."""
@@ -249,26 +266,26 @@ class Cluster:
 
     # Queues
 
-    def queue(self, name: str) -> AsyncQueue:
-        return AsyncQueue(self.driver, name, QueueSettings())
+    def queue(self, name: str, once: Request | None = None) -> AsyncQueue:
+        return AsyncQueue(self.channel(once), name, QueueSettings())
 
     # Caches
 
-    def cache(self, name: str) -> AsyncCache:
+    def cache(self, name: str, once: Request | None = None) -> AsyncCache:
         """Return a cache that reads from the local node."""
-        return AsyncCache(self.driver, name, 0, "linearizable", None)
+        return AsyncCache(self.channel(once), name, 0, "linearizable", None)
 
     # Transactions
 
-    async def begin(self, principal: int) -> int:
+    async def begin(self, principal: int, once: Request | None = None) -> int:
         """Begin a transaction and return its id. A duplicate from a retry holds nothing."""
-        begun = await self._retry("lock", BeginTransaction(), principal, Begun)
+        begun = await self._retry("lock", BeginTransaction(), principal, Begun, once)
         return begun.transaction
 
-    async def commit(self, principal: int, transaction: int) -> None:
+    async def commit(self, principal: int, transaction: int, once: Request | None = None) -> None:
         """End a transaction. Then raise `Deadlock` if it was a victim, or `LockLost` if it had lost
         a lock."""
-        ended = await self._retry_release(Commit(transaction), principal, Ended)
+        ended = await self._retry_release(Commit(transaction), principal, Ended, once)
         if ended.taken:
             raise forced_error(ended.taken)
 
@@ -282,13 +299,15 @@ class Cluster:
 
     # Calls
 
-    async def _retry_release(self, operation: Operation, principal: int, kind: type[M]) -> M:
+    async def _retry_release(
+        self, operation: Operation, principal: int, kind: type[M], once: Request | None = None
+    ) -> M:
         """Retry a release or commit. If a retry finds the lock gone, raise the earlier error:
         either the unanswered attempt released it, or it was revoked before that."""
         no_response: CoterieError | None = None
         for _ in range(ATTEMPTS):
             try:
-                return await self._request("lock", operation, principal, kind)
+                return await self._request("lock", operation, principal, kind, once)
             except (Indeterminate, SessionExpired) as error:
                 drop_tracebacks(error)
                 no_response = error
@@ -299,14 +318,21 @@ class Cluster:
         assert no_response is not None
         raise no_response
 
-    async def _retry(self, plugin: str, operation: Message, principal: int, kind: type[M]) -> M:
+    async def _retry(
+        self,
+        plugin: str,
+        operation: Message,
+        principal: int,
+        kind: type[M],
+        once: Request | None = None,
+    ) -> M:
         """Retry an idempotent request while its outcome is unknown."""
         for _ in range(ATTEMPTS - 1):
             try:
-                return await self._request(plugin, operation, principal, kind)
+                return await self._request(plugin, operation, principal, kind, once)
             except (Indeterminate, SessionExpired) as error:
                 drop_tracebacks(error)
-        return await self._request(plugin, operation, principal, kind)
+        return await self._request(plugin, operation, principal, kind, once)
 
     async def _request(
         self,
@@ -314,10 +340,12 @@ class Cluster:
         request: Message,
         principal: int,
         kind: type[M],
-        key: str | None = None,
+        once: Request | None = None,
     ) -> M:
-        """Send one request. `key` selects a partition; partitions have no principals."""
-        call = Call(plugin, request, self._driver.future(), principal=principal, key=key)
+        """Send one request to group 0."""
+        call = Call(plugin, request, self._driver.future(), principal=principal)
+        if once is not None and self.is_keyed(once):
+            call.idempotency_key = digest_of(once), 0
         self._driver.submit(call)
         result = result_of(await call.future)
         assert isinstance(result, kind), result

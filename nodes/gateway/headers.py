@@ -43,8 +43,11 @@ class Preconditions:
         excluded = (re.fullmatch(r'(?:W/)?"([0-9]{1,20})"', tag) for tag in self.none_match or ())
         return self.match in (None, {"*"}) and all(int(e[1]) < version for e in excluded if e)
 
+    def hold(self, version: int) -> bool:
+        return self.if_match(version) and self.if_none_match(version)
+
     def require(self, version: int) -> None:
-        if not (self.if_match(version) and self.if_none_match(version)):
+        if not self.hold(version):
             state = f"has the ETag {etag(version)}" if version else "does not exist"
             raise HttpError(412, "PreconditionFailed", f"the key {state}; read it again and retry")
 

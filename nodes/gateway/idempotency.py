@@ -1,6 +1,8 @@
 """Replays the response when a request is repeated with the same Idempotency-Key.
 
-The cache is local to this node. It never forgets a response early: while it is full, it refuses
+The cluster's records (`protocols/idempotency.py`) make a request take effect once. This cache is
+local to the node. It serves clusters below version 7, and has what no record keeps, such as the
+bodies of settled messages. It never forgets a response early: while it is full, it refuses
 requests with new keys before they have any effect.
 """
 
@@ -8,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import json
 import math
 import sys
 from collections import OrderedDict
@@ -15,6 +18,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from ...clients.runtime.clock import now
+from ...protocols.idempotency import DIGEST_BYTES
 from . import paths
 from .errors import HttpError
 from .routing import Request, Response
@@ -147,7 +151,15 @@ def fingerprint(request: Request, operation: str, key: str) -> bytes:
     """Hash the path, operation, key and body. A different body makes a different request."""
     path = paths.decode(request.target.rest)
     known_by = f"{path}\n{operation}\n{key}\n".encode("utf-8", "surrogateescape")
-    return hashlib.blake2b(known_by + request.body, digest_size=16).digest()
+    return hashlib.blake2b(known_by + request.body, digest_size=DIGEST_BYTES).digest()
+
+
+def digest_of(request: Request) -> bytes:
+    """Identify a request with an Idempotency-Key at every node."""
+    headers = [request.headers.get(n) for n in ("Idempotency-Key", "If-Match", "If-None-Match")]
+    target = [request.method, request.template, paths.decode(request.message)]
+    known_by = json.dumps([request.rights.user.id, target, sorted(request.query.items()), headers])
+    return fingerprint(request, known_by, "")
 
 
 def _size(content: object) -> int:

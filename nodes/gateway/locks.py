@@ -133,7 +133,9 @@ class LockRoutes:
             text = "session and token are required: DELETE /lock/NAME?session=…&token=…"
             raise HttpError(400, "BadRequest", text)
         number = operation_number(given["token"], "token")
-        await self._cluster.release(self._sessions.principal(given["session"]), name, number)
+        await self._cluster.release(
+            self._sessions.principal(given["session"]), name, number, request
+        )
         return Response(LockReleased())
 
 

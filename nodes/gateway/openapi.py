@@ -87,7 +87,7 @@ def _operation(route: Route, kinds: dict[Any, dict[str, Any]]) -> dict[str, Any]
         "operationId": OPERATION_IDS[f"{route.method} {route.path}"],
         "summary": route.summary,
     }
-    keyed = [IDEMPOTENCY_KEY] if route.method == "POST" and route.body else []
+    keyed = [IDEMPOTENCY_KEY] if route.method != "GET" else []
     if parameters := [*route.parameters, *keyed]:
         operation["parameters"] = parameters
     if isinstance(route.body, str):

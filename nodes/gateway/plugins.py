@@ -62,7 +62,7 @@ class PluginRoutes:
         plugin, kind = self._find(request.name, paths.name(request.message))
         message = plugin_json.decode(kind, request)
         key, wait_s, to_all = options = _options(plugin, message, request)
-        send = partial(self._send, plugin.name, message, key, wait_s, to_all)
+        send = partial(self._send, request, plugin.name, message, key, wait_s, to_all)
         operation = f"plugin {label_of(kind)} {options}"
         if kind in UNDO:
             return await self._idempotency.once(request, operation, send)
@@ -81,14 +81,21 @@ class PluginRoutes:
         return plugin, requests[label]
 
     async def _send(
-        self, plugin: str, message: Any, key: str | None, wait_s: float, to_all: bool
+        self,
+        request: Request,
+        plugin: str,
+        message: Any,
+        key: str | None,
+        wait_s: float,
+        to_all: bool,
     ) -> Response:
         driver, encode = self._cluster.driver, partial(plugin_json.encode, plugin)
+        channel = self._cluster.channel(request)
         try:
             if to_all:
                 results = await plugin_calls.call_all(driver, plugin, message)
                 return Response(b"[%b]\n" % b",".join(map(encode, results)))
-            result = await plugin_calls.call(driver, plugin, message, key=key, wait=wait_s)
+            result = await plugin_calls.call(channel, plugin, message, key=key, wait=wait_s)
         except CoterieError as error:
             raise _http_error(error) from None
         except TypeError as error:  # such as a wait for a request that cannot wait
@@ -96,7 +103,8 @@ class PluginRoutes:
         undo = UNDO.get(type(message))
 
         def confirm(written: bool) -> None:
-            if undo is not None and not written:
+            # A repeat at another node may have got a recorded result.
+            if undo is not None and not written and channel is driver:
                 driver.submit(Call(plugin, undo(message, result), key=key))
 
         return Response(encode(result) + b"\n", confirm=confirm if undo else None)

@@ -32,7 +32,7 @@ from .queues import (
     RejectBody,
     Seconds,
     TokenBody,
-    deduplicated,
+    put_rows,
 )
 from .routing import Request, Response, route
 
@@ -102,12 +102,12 @@ class QueueBatchRoutes:
         """Enqueue all of the messages or none."""
         queue = self._cluster.queue(name_in_query(request))
         rows = convert_rows("messages[{}]", request.json(PutBody).messages, _row)
-        return Response(Put(await queue._put_rows(deduplicated(request, rows))))
+        return Response(await put_rows(self._cluster, queue, request, rows))
 
     @route("POST /api/queue/settle", MessagesSettled, NAME, body=SettleBody, is_batch=True)
     async def settle(self, request: Request) -> Response:
         """Acknowledge, return, extend or reject many messages."""
-        queue = self._cluster.queue(name_in_query(request))
+        queue = self._cluster.queue(name_in_query(request), request)
         rows = _settlements(request.json(SettleBody))
 
         async def settle() -> Response:

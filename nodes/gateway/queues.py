@@ -1,17 +1,19 @@
 """The /queue routes.
 
 A put returns ids once the messages are stored. Received messages are leased; if the response cannot
-be delivered, they are released without counting an attempt. An Idempotency-Key deduplicates puts at
-any node, and other requests at the same node.
+be delivered, they are released without counting an attempt. Those that are recorded under an
+Idempotency-Key stay leased, because a repeat may have got them.
 """
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import contextlib
+import hashlib
 import math
 from codecs import BOM_UTF8
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Annotated
 
 import msgspec
@@ -19,12 +21,28 @@ import msgspec
 from ...clients.arguments import LEASE_MAX_S, LEASE_MIN_S
 from ...clients.config import parsing
 from ...clients.errors import Empty, StaleLease, Unavailable
+from ...clients.queues.keyed import KeyedQueue
 from ...clients.queues.message import AsyncMessage
+from ...clients.queues.queue import AsyncQueue
 from ...clients.queues.requests import GET_MAX, make_row
-from ...protocols.queue.messages import ACK, CAUSE_BYTES_MAX, EXTEND, NACK, REJECTED, Row, clip
+from ...protocols.queue.messages import (
+    ACK,
+    CAUSE_BYTES_MAX,
+    EXTEND,
+    NACK,
+    REJECTED,
+    STALE,
+    PeekedRow,
+    Row,
+    Settle,
+    Settled,
+    Settlement,
+    clip,
+)
+from ...protocols.queue.state.dedup import with_derived_ids
 from .cluster import Cluster
 from .errors import HttpError
-from .idempotency import IdempotencyCache, fingerprint
+from .idempotency import IdempotencyCache, digest_of, fingerprint
 from .locks import TOKEN_MAX, operation_number
 from .near_misses import has_stray_slash, is_mistyped_put
 from .openapi import name_parameter, parameter, query
@@ -195,8 +213,8 @@ class QueueRoutes:
         if len(rows) * len(given.get("headers", "").encode()) > BINARY_BYTES_MAX:
             text = f"the headers of all messages exceed {BINARY_BYTES_MAX} bytes; split the request"
             raise HttpError(413, "TooLarge", text)
-        ids = await queue._put_rows(deduplicated(request, rows))
-        return Response(Put(ids), headers=request.warning_of("delay", "ttl"))
+        stored = await put_rows(self._cluster, queue, request, rows)
+        return Response(stored, headers=request.warning_of("delay", "ttl"))
 
     @route("POST /queue/{name}/receive", ReceivedList, NAME, body=ReceiveBody, errors=[404])
     async def receive(self, request: Request) -> Response:
@@ -205,7 +223,7 @@ class QueueRoutes:
         if has_stray_slash(request.target.rest):
             await self._require_queue(request)
         return await self._idempotency.once(
-            request, "receive", lambda: self._receive(request.name, body)
+            request, "receive", lambda: self._receive(request, body)
         )
 
     async def _require_queue(self, request: Request) -> None:
@@ -218,19 +236,17 @@ class QueueRoutes:
             )
             raise HttpError(404, "NotFound", text)
 
-    async def _receive(self, name: str, body: ReceiveBody) -> Response:
-        queue = self._cluster.queue(name)
-        messages: list[AsyncMessage] = []
-        try:
-            messages = await queue._receive_for_another(min(body.max, GET_MAX), body.timeout)
-        except Unavailable as error:  # it may be an `Empty` too
-            raise Unavailable(str(error)) from None
-        except Empty:
-            pass
+    async def _receive(self, request: Request, body: ReceiveBody) -> Response:
+        queue = self._cluster.queue(request.name)
+        if self._cluster.is_keyed(request):
+            received = await _receive_once(queue, digest_of(request), body)
+            # With `confirm`, a wait that has outlasted its caller's token gets no messages.
+            return Response(ReceivedList(received), confirm=lambda _: None)
+        messages = await _lease(queue, body)
 
         def confirm(written: bool) -> None:
-            for message in () if written else messages:
-                message._release_nowait()
+            if not written:
+                _release(messages)
 
         return Response(ReceivedList([_received(message) for message in messages]), confirm=confirm)
 
@@ -260,12 +276,17 @@ class QueueRoutes:
     async def _settle(
         self, request: Request, body: TokenBody, verb: int, seconds: float = 0.0, reason: str = ""
     ) -> Response:
-        queue = self._cluster.queue(request.name)
+        queue = self._cluster.queue(request.name, request)
         message = operation_number(request.message, "message id")
         argument_us = round(seconds * 1e6)
 
         async def settle() -> Response:
-            await queue._settle(message, body.token, verb, argument_us, reason)
+            if self._cluster.is_keyed(request):  # It needs an operation of its own.
+                row = Settlement(message, body.token, verb, argument_us, reason)
+                if STALE in (await queue._request(Settle(queue.name, (row,)), Settled)).outcomes:
+                    raise StaleLease
+            else:
+                await queue._settle(message, body.token, verb, argument_us, reason)
             return Response(MessageSettled())
 
         try:
@@ -277,16 +298,48 @@ class QueueRoutes:
             raise HttpError(409, "StaleLease", text) from None
 
 
-def deduplicated(request: Request, rows: list[Row]) -> tuple[Row, ...]:
-    """Derive a `dedup_id` from the Idempotency-Key, if there is one, for each row that has none."""
+async def put_rows(cluster: Cluster, queue: AsyncQueue, request: Request, rows: list[Row]) -> Put:
+    """Store the rows, once for each Idempotency-Key."""
     key = request.idempotency_key()
     if not key:
-        return tuple(rows)
-    digest = fingerprint(request, "put", key).hex()
-    return tuple(
-        msgspec.structs.replace(row, dedup_id=row.dedup_id or f"http-{digest}-{index}")
-        for index, row in enumerate(rows)
-    )
+        return Put(await queue._put_rows(tuple(rows)))
+    digest = fingerprint(request, "put", key)  # as in every release, for a repeat after an upgrade
+    if not cluster.is_keyed(request):
+        return Put(await queue._put_rows(with_derived_ids(rows, digest)))
+    scope = hashlib.blake2b(queue.name.encode(), digest_size=8).digest()
+    return Put([str(number) for number in await KeyedQueue(queue, scope + digest).put(tuple(rows))])
+
+
+async def _lease(queue: AsyncQueue, body: ReceiveBody) -> list[AsyncMessage]:
+    try:
+        return await queue._receive_for_another(min(body.max, GET_MAX), body.timeout)
+    except Unavailable as error:  # it may be an `Empty` too
+        raise Unavailable(str(error)) from None
+    except Empty:
+        return []
+
+
+def _release(messages: Sequence[AsyncMessage]) -> None:
+    for message in messages:
+        message._release_nowait()
+
+
+async def _receive_once(queue: AsyncQueue, digest: bytes, body: ReceiveBody) -> list[Received]:
+    """Return the messages of the first run that recorded any."""
+    keyed = KeyedQueue(queue, digest)
+
+    async def offer(messages: list[AsyncMessage]) -> list[Received]:
+        leases = tuple((int(message.id), message.token) for message in messages)
+        first = await keyed.record(leases)
+        if first == leases:
+            return [_received(message) for message in messages]
+        _release(messages)
+        return [_received_again(*found) for found in await keyed.read(first)]
+
+    if earlier := await keyed.record():
+        return [_received_again(*found) for found in await keyed.read(earlier)]
+    # Even if the caller leaves, its messages must be either recorded or released.
+    return await asyncio.shield(offer(await _lease(queue, body)))
 
 
 def _headers(given: Mapping[str, str]) -> dict[str, str] | None:
@@ -335,9 +388,18 @@ def _number(given: Mapping[str, str], name: str) -> float | None:
 
 def _received(message: AsyncMessage) -> Received:
     shown = Received(message.id, message.token, message.deliveries, message.enqueued_at)
-    shown.headers = message.headers
+    return _with_content(shown, message.body, message.headers)
+
+
+def _received_again(row: PeekedRow, token: int) -> Received:
+    shown = Received(str(row.id), token, row.deliveries, row.wall_us / 1e6)
+    return _with_content(shown, row.body, dict(row.headers))
+
+
+def _with_content(shown: Received, body: bytes, headers: dict[str, str]) -> Received:
+    shown.headers = headers
     try:
-        shown.body = message.body.decode()
+        shown.body = body.decode()
     except UnicodeDecodeError:
-        shown.body_base64 = base64.b64encode(message.body).decode()
+        shown.body_base64 = base64.b64encode(body).decode()
     return shown

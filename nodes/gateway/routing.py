@@ -59,6 +59,8 @@ class Request(msgspec.Struct, frozen=True):
     """The caller. It is the node itself without keys, or with the node's own token."""
     query: Mapping[str, str] = {}
     """Holds only parameters that the route declares."""
+    template: str = ""
+    """The path of its route."""
 
     def warning_of(self, *durations: str) -> dict[str, str]:
         """The response header for a doubtful unit in one of these parameters."""

@@ -21,10 +21,12 @@ from ...bus.zeromq import descriptors
 from ...clients.config.key_files import KeyPath, KeysInUse
 from ...clients.errors import CoterieError
 from ...clients.runtime.wire_codec import codec_for
+from ...protocols import features
 from ...protocols.faults import is_third_party
 from ...protocols.plugin import Plugin
 from ...protocols.users.messages import User
 from ...protocols.users.rules import NODE, Rights
+from ...protocols.versions import cluster_version
 from ..access.control import OUT_OF_DATE, TICK_S, AccessControl
 from ..config.configuration import NodeConfiguration
 from ..descriptors import with_descriptors
@@ -132,6 +134,7 @@ class Gateway:
         self._access = access
         self._users = UserClients(access, self._connect) if access is not None else None
         self._own_cluster = lambda: engine.identity.cluster if engine is not None else 0
+        self._engine = engine
         self._cluster = self._new_client()
         self._overview = Overview(self._cluster, options.node, options.endpoints, options.keys)
         self._replica = LocalReplica(engine)
@@ -165,8 +168,22 @@ class Gateway:
         options = self._options
         name = f"http@{options.node}"
         return Cluster(
-            options.endpoints, name, options.keys, user, self._own_cluster, self._plugins
+            options.endpoints,
+            name,
+            options.keys,
+            user,
+            self._own_cluster,
+            self._plugins,
+            self._records_keys,
         )
+
+    def _records_keys(self) -> bool:
+        """A node that cannot know yet assumes so. An older cluster then fails the request, where
+        the opposite guess could apply it twice."""
+        configuration = self._engine and self._engine.log.configuration()
+        if not configuration:
+            return True
+        return cluster_version(configuration.plugins) >= features.IDEMPOTENCY_KEYS
 
     def _connect(self, user: User) -> tuple[Cluster, list[Route]]:
         """A cluster client that acts as this user, and the routes that use it."""
@@ -263,7 +280,9 @@ class Gateway:
                 held = AsyncExitStack()
                 body = await self._upload(request, route, held)
             query = route.parse_query(target.query) if target.query else {}
-            checked = Request(route.method, target, request.headers, body, message, rights, query)
+            checked = Request(
+                route.method, target, request.headers, body, message, rights, query, route.path
+            )
             if self._access is not None and route.permission == ADMIN:
                 caller = rights.user.name, request.remote or ""
                 action = f"{route.method} {route.path}"

@@ -54,7 +54,7 @@ class TopicRoutes:
     @route("POST /topic/{name}", Published, NAME, body="The message")
     async def publish(self, request: Request) -> Response:
         """Publish the body as one message."""
-        topic = AsyncTopic(self._cluster.driver, request.name)
+        topic = AsyncTopic(self._cluster.channel(request), request.name)
 
         async def publish() -> Response:
             return Response(Published(await topic.publish(request.body)))

@@ -61,7 +61,7 @@ class TransactionRoutes:
 
     async def _begin(self, request: Request, body: TransactionBody) -> Response:
         async with self._sessions.session_for(request, body.session, body.ttl) as session:
-            number = await self._cluster.begin(session.principal)
+            number = await self._cluster.begin(session.principal, request)
 
         def confirm(written: bool) -> None:
             if not written and session.private:
@@ -88,5 +88,5 @@ class TransactionRoutes:
         if given.get("abort") == "true":
             await self._cluster.abort(principal, number)
         else:
-            await self._cluster.commit(principal, number)
+            await self._cluster.commit(principal, number, request)
         return Response(TransactionEnded())

@@ -20,6 +20,7 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
+from ...protocols.idempotency import KEPT_US
 from ...protocols.metrics import numbers
 from ...protocols.plugin import Plugin
 from . import logs
@@ -97,6 +98,8 @@ def _group(group: Mapping[str, Any]) -> dict[str, Any]:
         "lag": group["commit"] - group["applied"],
         "body_bytes": group.get("body_bytes", 0),
         "missing_body_bytes": group.get("missing_bodies", 0),
+        "idempotency_window_s": group.get("key_window_s", KEPT_US / 1e6),
+        "idempotency_forgotten": group.get("keys_forgotten", 0),
         "peers": {
             node: {"match": match, "lag": last - match} for node, match in group["match"].items()
         },
@@ -146,6 +149,7 @@ class _Status(Collector):
         for metric in chain(
             _of_groups(status["raft"]["groups"]),
             _of_bodies(status["raft"]),
+            _of_idempotency(status["raft"]["groups"]),
             _of_process(status["process"]),
             _of_plugins(status, self._plugins),
         ):
@@ -190,6 +194,13 @@ def _of_bodies(raft: Mapping[str, Any]) -> Iterator[Metric]:
         yield _gauge(f"raft_{name}", text, sizes, "group")
     text = "Body files copied from other replicas, or repaired."
     yield _counter("raft_body_files_copied", text, raft.get("body_files_copied", 0))
+
+
+def _of_idempotency(groups: Mapping[Any, Any]) -> Iterator[Metric]:
+    windows = {number: group.get("key_window_s", KEPT_US / 1e6) for number, group in groups.items()}
+    yield _gauge("idempotency_window_seconds", "How long Idempotency-Keys last.", windows, "group")
+    counts = {number: group.get("keys_forgotten", 0) for number, group in groups.items()}
+    yield _counter("idempotency_forgotten", "Idempotency-Keys forgotten early.", counts, "group")
 
 
 def _of_process(process: Mapping[str, Any]) -> Iterator[Metric]:

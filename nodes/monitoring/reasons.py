@@ -34,6 +34,7 @@ class Cause(StrEnum):
     # The node stays healthy: everything else works, and restarting it would not help.
     STORE = "store"
     QUEUE_LIMIT = "queue_limit"
+    IDEMPOTENCY = "idempotency"
     OVERRIDDEN = "overridden"
     KEYS = "keys"
     SETTINGS = "settings"
@@ -46,7 +47,15 @@ CLUSTER_ERRORS = OUTAGES | {Cause.FOREIGN_CLUSTER, Cause.VERSION_MISMATCH}
 """Data is unavailable or members disagree: `coterie status` exits 1. The others are warnings."""
 
 ADVISORY = frozenset(
-    {Cause.NOT_MEMBER, Cause.STORE, Cause.QUEUE_LIMIT, Cause.OVERRIDDEN, Cause.KEYS, Cause.SETTINGS}
+    {
+        Cause.NOT_MEMBER,
+        Cause.STORE,
+        Cause.QUEUE_LIMIT,
+        Cause.OVERRIDDEN,
+        Cause.KEYS,
+        Cause.SETTINGS,
+        Cause.IDEMPOTENCY,
+    }
 )
 """The members can be fully replicated in spite of these."""
 
@@ -195,6 +204,16 @@ def queue_limit(nodes: list[str], setting: str, limit: int, threshold: int) -> R
         f"queues on {', '.join(nodes)} are at or near their {setting.split('_')[1]} limit of"
         f" {describe_bytes(limit)}; long ones refuse puts from {describe_bytes(threshold)}",
         step,
+    )
+
+
+def short_key_window(groups: list[int], window_s: float) -> Reason:
+    return Reason(
+        Cause.IDEMPOTENCY,
+        f"for lack of room, Idempotency-Keys last only {window_s:.0f} s in"
+        f" {describe_groups(groups)}, so a later repeat takes effect again",
+        "send fewer requests with keys, such as puts in batches, or spread them over more queues",
+        tuple(groups),
     )
 
 

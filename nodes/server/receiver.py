@@ -204,6 +204,8 @@ class Receiver:
             envelope.principals,
             began,
         )
+        if envelope.keys:
+            request.keys = envelope.keys_by_sequence()
         if count == 1 and is_renewal(envelope.operations[0]):
             engine.on_request(request)  # it never waits
         else:

@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from ..errors import Code
+from ..idempotency import Shortfall
 from ..plugin import Failure, Moment, Result, StateMachine
 from ..replica import Replica
 from .deadlines import BUCKET_US, Deadlines
@@ -106,6 +107,7 @@ class CacheMachine(StateMachine):
         self._volatile = volatile
         self._cleared = [] if cleared is None else cleared
         self._moment = Moment()
+        self.shortfall = Shortfall()
         self.tables: dict[str, Table] = {}
         self.unsaved: dict[Name, RowToSave] = {}
         self.unsaved_bytes = 0
@@ -144,6 +146,7 @@ class CacheMachine(StateMachine):
 
     def attach(self, replica: Replica) -> None:
         self._moment = replica.moment
+        self.shortfall = replica.keyed.shortfall
 
     # Reads
 

@@ -729,6 +729,7 @@ class HandoverDone(Message, frozen=True, tag=59):
     The copy is valid if it has the first `chunks` chunks, and once `removed` is dropped from it.
     `offset` is the last version offset used. `windows` has the results of the volatile writes that
     were first sent from term `first_term` on. The caches in `taken` have since become durable.
+    `keyed` has the newest records of idempotency keys.
     """
 
     group: int
@@ -741,6 +742,7 @@ class HandoverDone(Message, frozen=True, tag=59):
     first_term: int
     windows: tuple[CopiedWindow, ...]
     taken: tuple[str, ...] = ()
+    keyed: tuple[tuple[bytes, int, bytes], ...] = ()
 
 
 MESSAGES: tuple[type[Message], ...] = (

@@ -47,4 +47,5 @@ def part(request: Request, positions: Sequence[int]) -> Request:
         request.route,
         [request.principals[position] for position in positions] if request.principals else (),
         request.received_s,
+        keys=request.keys,
     )

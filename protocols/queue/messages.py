@@ -8,7 +8,7 @@ time.
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, TypeAlias
 
 from msgspec import Meta
 
@@ -40,6 +40,9 @@ ROOM, DRAINED = 1, 2
 
 CAUSE_BYTES_MAX = 500
 """How much of a failure's description a message keeps."""
+
+LeaseRow: TypeAlias = tuple[int, int]
+"""A message's id and token."""
 
 
 def clip(text: str, bytes_max: int) -> str:
@@ -131,6 +134,14 @@ class Stored(Result, frozen=True, tag=4):
 
     ids: tuple[int, ...]
     failure: Failure | None = None
+
+    def recorded(self) -> Result | None:
+        """What an idempotency key keeps, so that a batch takes no more room than one message."""
+        if not self.ids:
+            return None
+        first, count = self.ids[0], len(self.ids)
+        is_range = self.ids == tuple(range(first, first + count))
+        return StoredRange(first, count) if is_range and self.failure is None else self
 
 
 UNATTENDED = 1
@@ -315,6 +326,7 @@ class Counted(Result, frozen=True, tag=16):
     last: int = 0
 
 
+@since(7, "leases")
 @since(6, "retrying", "delayed")
 @declare(permission=reads("queue"), key="queue")
 class Peek(Query, frozen=True, tag=17):
@@ -323,6 +335,8 @@ class Peek(Query, frozen=True, tag=17):
 
     `delayed` reads the delayed messages backwards from that position, where 1 is the one that was
     delayed first. Positions never rise, so a reader that counts down misses none.
+
+    `leases` reads the messages that are still leased under these tokens.
     """
 
     queue: str
@@ -330,6 +344,7 @@ class Peek(Query, frozen=True, tag=17):
     dead: bool = False
     retrying: bool = False
     delayed: int = 0
+    leases: Annotated[tuple[LeaseRow, ...], Meta(max_length=1_000)] = ()
 
 
 class FailureRow(Message, frozen=True):
@@ -721,6 +736,30 @@ class EndDelays(Operation, frozen=True, tag=46):
     ids: Annotated[tuple[int, ...], Meta(max_length=1_000)]
 
 
+class StoredRange(Result, frozen=True, tag=47):
+    """In place of a `Stored` with consecutive ids, for a repeated idempotency key."""
+
+    first: int
+    count: int
+
+
+@since(7)
+@declare(permission=writes("queue"), key="queue")
+class RecordLeases(Operation, frozen=True, tag=48):
+    """Returns its `leases`, and changes no queue. Under an idempotency key, all runs of a receive
+    thus agree on the first leases that one of them got."""
+
+    queue: str
+    leases: Annotated[tuple[LeaseRow, ...], Meta(max_length=1_000)]
+
+
+class RecordedLeases(Result, frozen=True, tag=49):
+    leases: tuple[LeaseRow, ...]
+
+    def recorded(self) -> Result | None:
+        return self if self.leases else None
+
+
 MESSAGES: tuple[type[Message], ...] = (
     Declare, Configure, Declared, Put, Stored, Settle, Settled, UpdateCredit, CreditUpdated,
     Delivered, WatchCondition, ConditionStatus, ConditionMet, Purge, DeleteQueue, Redrive, Counted,
@@ -728,5 +767,5 @@ MESSAGES: tuple[type[Message], ...] = (
     ParkConsumers, MessagesReady, Seal, Compact, ReportShortage, MarkUnreadable, ListLostBodies,
     LostBodies, GiveUpBodies, Started, Take, Taken,
     SettleNamed, Discard, CountCauses, CauseCounts,
-    GetActivity, Activity, ReportBusy, EndDelays,
+    GetActivity, Activity, ReportBusy, EndDelays, StoredRange, RecordLeases, RecordedLeases,
 )  # fmt: skip

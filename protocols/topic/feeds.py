@@ -11,7 +11,17 @@ import msgspec
 
 from ..errors import Code
 from ..plugin import ClientId, Failure, GroupId
-from .messages import FEED_S, WINDOW_BYTES, FeedState, Relayed, Row, UpdateFeed, size_of
+from .messages import (
+    FEED_S,
+    WINDOW_BYTES,
+    FeedState,
+    Keys,
+    Relayed,
+    Row,
+    UpdateFeed,
+    keys_of,
+    size_of,
+)
 
 FEED_TOPICS_MAX = 20_000
 SUBSCRIPTIONS_MAX = 500_000
@@ -39,6 +49,7 @@ class Batch(NamedTuple):
     publisher: bytes
     size: int
     rows: tuple[Row, ...]
+    keys: Keys = ()
 
 
 class Feed(msgspec.Struct, eq=False):
@@ -200,8 +211,8 @@ class Feeds:
             began = feed.position
             has_room = began - feed.acknowledged < self.window_bytes
             if has_room:
-                for publisher, size, own in parts:
-                    relayed = Relayed(group, feed.epoch, feed.position, size, publisher, own)
+                for publisher, size, own, keys in parts:
+                    relayed = Relayed(group, feed.epoch, feed.position, size, publisher, own, keys)
                     notify(feed.client, relayed)
                     feed.position += size
             elif names:
@@ -243,4 +254,12 @@ def _select(batches: Sequence[Batch], wanted: list[tuple[int, Row]]) -> list[Bat
     by_batch: dict[int, list[Row]] = {}
     for index, row in sorted(wanted):
         by_batch.setdefault(index, []).append(row)
-    return [Batch(batches[n].publisher, size_of(rows), tuple(rows)) for n, rows in by_batch.items()]
+    return [
+        Batch(
+            batches[n].publisher,
+            size_of(rows),
+            tuple(rows),
+            batches[n].keys and keys_of(rows, batches[n].keys),
+        )
+        for n, rows in by_batch.items()
+    ]

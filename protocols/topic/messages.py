@@ -7,7 +7,9 @@ lives in the leader's memory. Every request is a query, so none needs the log or
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TypeAlias
+from typing import Annotated, TypeAlias
+
+from msgspec import Meta
 
 from ..plugin import Message, Notification, Query, Result
 from ..traits import declare, reads, writes
@@ -35,7 +37,12 @@ WINDOW_BYTES = 16 << 20
 Row: TypeAlias = tuple[int, str, bytes]
 """A message: its publisher's number for it, the topic and the body."""
 
+Digest: TypeAlias = Annotated[bytes, Meta(max_length=32)]
+Keys: TypeAlias = Annotated[tuple[tuple[int, Digest], ...], Meta(max_length=ITEMS_MAX)]
+"""The number and the idempotency key of each message that has one."""
 
+
+@since(7, "keys")
 @since(4)
 @declare(
     permission=writes(lambda publish: [row[1] for row in publish.rows]),
@@ -47,6 +54,7 @@ class Publish(Query, frozen=True, tag=0):
     leaders, which share no state."""
 
     rows: tuple[Row, ...]
+    keys: Keys = ()
 
 
 class Published(Result, frozen=True, tag=1):
@@ -95,6 +103,7 @@ class Relayed(Notification, frozen=True, tag=4):
     size: int
     publisher: bytes
     rows: tuple[Row, ...]
+    keys: Keys = ()
 
 
 MESSAGES: tuple[type[Message], ...] = (Publish, Published, UpdateFeed, FeedState, Relayed)
@@ -102,3 +111,9 @@ MESSAGES: tuple[type[Message], ...] = (Publish, Published, UpdateFeed, FeedState
 
 def size_of(rows: Iterable[Row]) -> int:
     return sum([ROW_BYTES + len(topic) + len(body) for _, topic, body in rows])
+
+
+def keys_of(rows: Iterable[Row], keys: Keys) -> Keys:
+    """The keys that belong to these rows."""
+    digests = dict(keys)
+    return tuple([(number, digests[number]) for number, _, _ in rows if number in digests])

@@ -28,6 +28,7 @@ from .messages import (
     Publish,
     Relayed,
     UpdateFeed,
+    keys_of,
     size_of,
 )
 from .relay import Relay, RelayLimits
@@ -89,7 +90,7 @@ class TopicPlugin(Replicated):
             elif now < since + RETURN_S:
                 self.port.reply(request, [_NOT_YET])
             else:
-                self._relay.add(request, query.rows)
+                self._relay.add(request, query.rows, query.keys)
 
     def on_leader(self, group: GroupId, leader: NodeId | None, term: int) -> None:
         if self._led.pop(group, None) is not None:
@@ -148,7 +149,8 @@ class TopicPlugin(Replicated):
         """A subscription can outlast its rule. The feed's next renewal tells the client."""
         for name in denied:
             self.feeds.deny(relayed.group, client, name, partial(deny, UpdateFeed, name))
-        return replace(relayed, rows=tuple(row for row in relayed.rows if row[1] not in denied))
+        rows = tuple(row for row in relayed.rows if row[1] not in denied)
+        return replace(relayed, rows=rows, keys=keys_of(rows, relayed.keys))
 
 
 def _only_renews(query: object) -> bool:

@@ -25,7 +25,7 @@ import msgspec
 from ..errors import OVERLOADED, Code
 from ..plugin import ClientId, Failure, GroupId, Port, Request
 from .feeds import Batch, Feeds
-from .messages import BATCH_BYTES_MAX, ITEMS_MAX, Published, Row, size_of
+from .messages import BATCH_BYTES_MAX, ITEMS_MAX, Keys, Published, Row, size_of
 
 REFUSED = Failure(
     Code.BUSY,
@@ -97,7 +97,7 @@ class Relay:
         self._cost_left = self._limits.turn_cost
         self._work()
 
-    def add(self, request: Request, rows: tuple[Row, ...]) -> None:
+    def add(self, request: Request, rows: tuple[Row, ...], keys: Keys = ()) -> None:
         """Relay the request's one publish and respond, now or in a later turn."""
         group, limit = request.group, self._limits.waiting_bytes
         answered = self._answered.get((group, request.client))
@@ -115,7 +115,7 @@ class Relay:
         if is_full or (group, request.client) in self._unanswered:
             self._port.reply(request, [REFUSED])
             return
-        batch = Batch(blake2b(b"%d" % request.client, digest_size=8).digest(), size, rows)
+        batch = Batch(blake2b(b"%d" % request.client, digest_size=8).digest(), size, rows, keys)
         waiting = _Waiting(request, batch, weight_bytes, Published(subscribers))
         self._unanswered[group, request.client] = waiting
         self._weight_bytes += weight_bytes

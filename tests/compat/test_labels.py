@@ -38,6 +38,7 @@ LABELS = {
         Stepped SettleOwn ParkConsumers - Seal Compact - MarkUnreadable ListLostBodies LostBodies
         GiveUpBodies Started Take Taken SettleNamed Discard CountCauses CauseCounts
         GetActivity Activity ReportBusy EndDelays
+        StoredRange RecordLeases RecordedLeases
     """,
     "mesi": """
         Read Entry ReadMany Entries Set Add Cas Delete Take Increment Touch Clear Written Taken

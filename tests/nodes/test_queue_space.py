@@ -109,3 +109,13 @@ def test_nodes_of_an_older_release_report_no_disk_space(nodes):
     status = observed(nodes)
     assert not status.diagnosis.problems
     assert " - " in queue_space(status) and "'mail', 9.0 MiB in memory" in queue_space(status)
+
+
+def test_a_short_window_of_idempotency_keys_is_a_warning(nodes):
+    group = nodes[1][2]["raft"]["groups"]["1"]
+    group |= {"keys_forgotten": 7, "key_window_s": 42.0}
+    status = observed(nodes)
+    assert "Idempotency-Keys last only 42 s in group 1" in summary(status)
+    assert status.ok and not status.diagnosis.pending
+    group["key_window_s"] = 300.0
+    assert not observed(nodes).diagnosis.problems

@@ -259,6 +259,8 @@ class ControlCalls:
         """Make sure that nothing stays held for a call whose caller has left."""
         if call.state == UNSENT:
             self._abandoned.add(call)
+        elif call.idempotency_key:
+            return
         elif call.state in (SENT, WAITING):
             session = call.session
             assert session is not None

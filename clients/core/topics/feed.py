@@ -25,6 +25,7 @@ from ...errors import CLOSED, Busy, CoterieError, Unavailable
 from ..plugin import Call, ClientPort
 from .publisher import denied_topic
 from .records import Subscriber, SubscribeRequest
+from .seen_keys import SeenKeys
 
 PUBLISHERS_MAX = 4_096
 """Publishers whose last number is kept. A retry comes long before so many others have published."""
@@ -59,6 +60,7 @@ class Feed:
         self._acknowledged = 0
         self._gaps = 0
         self._last_numbers: OrderedDict[bytes, int] = OrderedDict()
+        self._seen_keys = SeenKeys()
 
     @property
     def is_idle(self) -> bool:
@@ -211,7 +213,7 @@ class Feed:
 
     # Messages
 
-    def on_notification(self, relayed: Relayed) -> None:
+    def on_notification(self, relayed: Relayed, now: float) -> None:
         if relayed.epoch != self._epoch or relayed.position < self._position:
             return
         if relayed.position > self._position:
@@ -219,9 +221,13 @@ class Feed:
         self._position = relayed.position + relayed.size
         self._note_drained(self._position)
         last = self._last_numbers.pop(relayed.publisher, 0)
+        keys = dict(relayed.keys)
         for number, topic, body in relayed.rows:
             if number > last:
                 last = number
+                # With the topic, so that no publisher suppresses the messages of another topic.
+                if number in keys and not self._seen_keys.add((topic, keys[number]), now):
+                    continue
                 for subscriber in self._subscribers.get(topic, ()):
                     subscriber.add(body, self._gaps)
                     subscriber.wake(self._core)

@@ -148,7 +148,7 @@ class TopicClientPlugin(ClientPlugin):
 
     def on_notification(self, notification: Notification, now: float) -> None:
         if type(notification) is Relayed and notification.group in self._feeds:
-            self._feeds[notification.group].on_notification(notification)
+            self._feeds[notification.group].on_notification(notification, now)
 
     def on_leader(self, group: GroupId, term: int, now: float) -> None:
         self._contact_nodes(now)

@@ -60,7 +60,10 @@ class Publisher:
             rows.append(row)
             self._sent.append(self._waiting.popleft())
         if rows:
-            call = Call(PLUGIN, Publish(tuple(rows)), group=self._group, done=self._on_result)
+            keys = [(r.sequence, r.idempotency_key[0]) for r in self._sent if r.idempotency_key]
+            call = Call(
+                PLUGIN, Publish(tuple(rows), tuple(keys)), group=self._group, done=self._on_result
+            )
             try:
                 self._core.submit(call, now)
             except CoterieError as error:

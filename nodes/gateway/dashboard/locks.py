@@ -23,6 +23,7 @@ from ....protocols.users.rules import LOCK, READ, Rights
 from ...access.redaction import HIDDEN
 from ...engine.engine import Engine
 from ..cluster import Cluster
+from ..routing import Request
 from .listing import Listing, select
 from .queries import Affected, Count, Limit, Named, view
 
@@ -192,15 +193,16 @@ class LockViews:
         return WaitGraph(edges, more, self._victims(rights))
 
     @view("POST /api/lock/release")
-    async def release(self, query: ReleaseQuery, rights: Rights) -> Affected:
+    async def release(self, query: ReleaseQuery, request: Request) -> Affected:
         """Release a lock by force."""
         if query.token:
             found = await self._cluster.lock(query.name)
             if [lock.token for lock in found.locks] != [query.token]:
                 raise LockLost("the lock has changed hands, so it was not released; check it again")
+        channel = self._cluster.channel(request)
         count, revoked = 0, STEP
         while revoked == STEP:  # one command revokes at most this many
-            result = await self._cluster.driver.request(Call("lock", ForceRelease(query.name)))
+            result = await channel.request(Call("lock", ForceRelease(query.name)))
             revoked = len(expect(result, ForceReleased).holders)
             count += revoked
         return Affected(count)

@@ -47,7 +47,8 @@ def name_in_query(request: Request) -> str:
 
 
 def view(target: str) -> Callable[[H], H]:
-    """Like `route`, for a method that takes a query and the caller's rights, and returns JSON."""
+    """Like `route`, for a method that takes a query and the caller's rights, and returns JSON.
+    One that changes something takes the `request` in place of the rights."""
     return lambda handler: _declare(target, handler)
 
 
@@ -69,7 +70,8 @@ def _declare(target: str, handler: Any) -> Any:
             raise HttpError(400, "BadRequest", f"invalid query parameter: {error}") from None
         if isinstance(query, Named):
             check_name(query.name, target.split("/")[2])
-        return Response(await handler(resource, query, request.rights))
+        context = request if "request" in type_hints else request.rights
+        return Response(await handler(resource, query, context))
 
     route(target, type_hints["return"], *parameters, errors=[404, 408, 409, 413, 415])(handler)
     handler.route = replace(handler.route, handler=handle)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from time import monotonic
 from typing import Annotated, Literal, NamedTuple
@@ -239,16 +240,16 @@ class QueueViews:
         name, settings = name_in_query(request), msgspec.to_builtins(request.json(SettingsBody))
 
         async def configure() -> Response:
-            await self._cluster.queue(name).configure(**settings)
+            await self._cluster.queue(name, request).configure(**settings)
             self._readings.expire()
             return Response(await self.one(Named(name), request.rights))
 
         return await self._idempotency.once_shielded(request, f"configure {name}", configure)
 
     @view("DELETE /api/queue")
-    async def delete(self, query: Named, rights: Rights) -> QueueDeleted:
+    async def delete(self, query: Named, request: Request) -> QueueDeleted:
         """Delete a queue with its messages and settings."""
-        deleted = await self._cluster.queue(query.name).delete()
+        deleted = await self._cluster.queue(query.name, request).delete()
         self._readings.expire()
         return QueueDeleted(deleted)
 
@@ -262,46 +263,50 @@ class QueueViews:
         return MessagePage(page, len(found) > end)
 
     @view("POST /api/queue/pause")
-    async def pause(self, query: Named, rights: Rights) -> QueueStatsBody:
+    async def pause(self, query: Named, request: Request) -> QueueStatsBody:
         """Stop deliveries."""
-        await (await self._existing(query)).pause()
+        await (await self._existing(query, request)).pause()
         self._readings.expire()
-        return await self.one(query, rights)
+        return await self.one(query, request.rights)
 
     @view("POST /api/queue/resume")
-    async def resume(self, query: Named, rights: Rights) -> QueueStatsBody:
+    async def resume(self, query: Named, request: Request) -> QueueStatsBody:
         """Resume deliveries."""
-        await (await self._existing(query)).resume()
+        await (await self._existing(query, request)).resume()
         self._readings.expire()
-        return await self.one(query, rights)
+        return await self.one(query, request.rights)
 
     @view("POST /api/queue/purge")
-    async def purge(self, query: PurgeQuery, rights: Rights) -> Affected:
+    async def purge(self, query: PurgeQuery, request: Request) -> Affected:
         """Delete ready and delayed messages, or with `dead` only the dead letters."""
         # The purge comes first: beside a full disk, there may be no leader to read from without it.
-        count = await self._cluster.queue(query.name).purge(dead=query.dead)
+        count = await self._cluster.queue(query.name, request).purge(dead=query.dead)
         if not count:
             await self._existing(query)
         self._readings.expire()
         return Affected(count)
 
     @view("POST /api/queue/redrive")
-    async def redrive(self, query: RedriveQuery, rights: Rights) -> Affected:
+    async def redrive(self, query: RedriveQuery, request: Request) -> Affected:
         """Requeue the dead letters that `id` lists, separated by commas, or all."""
         ids = _ids(query.id) if isinstance(query.id, str) else None
-        count = await (await self._existing(query)).redrive(ids)
+        queue = await self._existing(query, request)
+        if ids is None and self._cluster.is_keyed(request):
+            count = await queue._redrive_oldest(math.inf)  # A repeat would count other letters.
+        else:
+            count = await queue.redrive(ids)
         self._readings.expire()
         return Affected(count)
 
     @view("POST /api/queue/discard")
-    async def discard(self, query: DiscardQuery, rights: Rights) -> Affected:
+    async def discard(self, query: DiscardQuery, request: Request) -> Affected:
         """Delete the dead letters that `id` lists, separated by commas."""
-        count = await (await self._existing(query)).discard(_ids(query.id))
+        count = await (await self._existing(query, request)).discard(_ids(query.id))
         self._readings.expire()
         return Affected(count)
 
-    async def _existing(self, query: Named) -> AsyncQueue:
-        queue = self._cluster.queue(query.name)
+    async def _existing(self, query: Named, once: Request | None = None) -> AsyncQueue:
+        queue = self._cluster.queue(query.name, once)
         await _stats_of(queue)
         return queue
 

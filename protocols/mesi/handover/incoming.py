@@ -47,6 +47,7 @@ class IncomingHandover:
             self.discard()
         volatile.offset, volatile.first_term = done.offset, done.first_term
         volatile.taken.update(done.taken)
+        volatile.keyed.load(done.keyed)
         for client, done_below, not_after_us, results in done.windows:
             volatile.windows[client] = Window(client, done_below, not_after_us, dict(results))
         home.serving_at, home.may_inherit = min(home.serving_at, self._leases_end), False

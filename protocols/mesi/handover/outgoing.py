@@ -97,6 +97,7 @@ class OutgoingHandover:
             first_term=home.term + 1 if windows is None else first_term,
             windows=windows or (),
             taken=tuple(sorted(volatile.taken)),
+            keyed=volatile.keyed.newest(RESULT_BYTES_MAX, home.port.log_time_us(home.group)),
         )
         home.port.send(self.target, done)
         if self.values.skipped:

@@ -196,6 +196,7 @@ def client_command(writes: Sequence[Write], request: Request, operations: list[A
         request.not_after_us,
         sequences,
         operations,
+        keys=request.keys and request.keys_of(sequences),
     )
 
 

@@ -16,8 +16,11 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import msgspec
+
 from ...commands import Window
 from ...errors import Code
+from ...idempotency import RecordTable
 from ...plugin import Failure, Moment, Request, Result
 from ...replica import CLIENTS_MAX, NOT_AFTER_MAX_US, WINDOW_MAX
 from ...term_stamp import has_stamp
@@ -27,11 +30,14 @@ from ..messages import (
     HOME_CHANGED,
     VALUES_LOST,
     Clear,
+    Cleared,
     Delete,
     Expire,
+    Incremented,
     Name,
     Reserve,
     Reserved,
+    Taken,
     Written,
 )
 from ..table import Row
@@ -51,6 +57,8 @@ LOST_WITH_HOME = Failure(OTHER_TERM.code, OTHER_TERM.text, (HOME_CHANGED, VALUES
 LATE = Failure(Code.STALE_REQUEST, "the request has finished or expired")
 CROWDED = Failure(Code.BUSY, "too many clients or unfinished writes at this partition; retry later")
 
+_decode_result = msgspec.msgpack.Decoder(Written | Incremented | Taken | Cleared).decode
+
 
 class VolatileBackend(Backend):
     def __init__(self, home: Host, memory: Memory) -> None:
@@ -63,6 +71,8 @@ class VolatileBackend(Backend):
         self.first_term = home.term
         """`windows` knows of every write that was applied from this term on."""
         self.windows: OrderedDict[int, Window] = OrderedDict()
+        self.keyed = RecordTable(home.machine.shortfall)
+        """Lost with the values, as the effects of its writes are."""
         self.on_changed: Callable[[Name], None] | None = None
         """Called for each write, eviction and expiry."""
         self._has_inherited = False
@@ -102,10 +112,19 @@ class VolatileBackend(Backend):
     def earlier_result(self, write: Write) -> Result | None:
         """The result of a write that was applied here before its cache was taken."""
         client, sequence = write.identity
+        if (recorded := self._recorded(write.request, sequence)) is not None:
+            return recorded
         window = self.windows.get(client)
         if window is None:
             return None
         return LATE if sequence < window.done_below else window.responses.get(sequence)
+
+    def _recorded(self, request: Request, sequence: int) -> Result | None:
+        if not request.keys or sequence not in request.keys:
+            return None
+        self.keyed.expire(self._port.log_time_us(self._group))
+        data = self.keyed.find(request.keys[sequence])
+        return None if data is None else _decode_result(data)
 
     # Reads
 
@@ -159,6 +178,8 @@ class VolatileBackend(Backend):
         if sequence < window.done_below:
             return LATE
         result = window.responses.get(sequence)
+        if result is None and request.keys:
+            result = self._recorded(request, sequence)
         if result is not None:
             return result
         kind = type(operation)
@@ -173,6 +194,9 @@ class VolatileBackend(Backend):
         if kind is Delete and type(result) is Written:
             result = Written(result.done, self._moment.number)  # even if the key was absent
         window.responses[sequence] = result
+        if request.keys and sequence in request.keys and type(result) is not Failure:
+            time_us = self._port.log_time_us(self._group)
+            self.keyed.add(request.keys[sequence], msgspec.msgpack.encode(result), time_us)
         self._memory.evict()
         return result
 

@@ -3,14 +3,30 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
+from msgspec.structs import replace
+
+from ...idempotency import DIGEST_BYTES
+from ..messages import Row
 from .records import DEDUP_MAX, STEP, DedupEntry
 from .store import Shared
 from .usage import Usage
 
 ENTRY_BYTES = 220
 """Memory overhead of an entry, besides the characters of its id."""
+
+
+def with_derived_ids(rows: Sequence[Row], digest: bytes) -> tuple[Row, ...]:
+    """Before cluster version 7, an idempotency key gives a `dedup_id` to each row without one."""
+    return tuple(
+        replace(row, dedup_id=row.dedup_id or _derived_id(digest, index))
+        for index, row in enumerate(rows)
+    )
+
+
+def _derived_id(digest: bytes, index: int) -> str:
+    return f"http-{digest[-DIGEST_BYTES:].hex()}-{index}"
 
 
 class DedupWindow:
@@ -31,6 +47,11 @@ class DedupWindow:
     def find(self, dedup_id: str, time_us: int, window_us: int) -> DedupEntry | None:
         entry = self._latest.get(dedup_id)
         return entry if entry is not None and time_us < entry.at_us + window_us else None
+
+    def as_first_sent(self, rows: tuple[Row, ...], digest: bytes) -> tuple[Row, ...]:
+        """Give a put its derived ids again, if it repeats one from before cluster version 7."""
+        last = max((index for index, row in enumerate(rows) if not row.dedup_id), default=0)
+        return with_derived_ids(rows, digest) if _derived_id(digest, last) in self._latest else rows
 
     def add(self, entry: DedupEntry, window_us: int) -> None:
         self.entries.append(entry)

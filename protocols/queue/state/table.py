@@ -52,6 +52,8 @@ from ..messages import (
     QueueStats,
     QueueStatsList,
     Recall,
+    RecordedLeases,
+    RecordLeases,
     Redrive,
     ReportBusy,
     Row,
@@ -118,6 +120,7 @@ class QueueTable(StateMachine):
             Seal: self._seal,
             Compact: self._compact,
             MarkUnreadable: self._mark_unreadable,
+            RecordLeases: lambda moment, operation: RecordedLeases(operation.leases),
             GiveUpBodies: lambda moment, operation: _NOT_READ,
         }
 
@@ -203,6 +206,9 @@ class QueueTable(StateMachine):
         if queue is None:
             return NO_QUEUE
         self.dirty[queue.name] = None
+        if moment.digest and queue.dedup.entries:
+            rows = queue.dedup.as_first_sent(operation.rows, moment.digest)
+            operation = Put(queue.name, rows, operation.atomic)
         return queue.put(moment, operation)
 
     def _settle(self, moment: Moment, operation: Settle) -> Result:
@@ -457,6 +463,8 @@ def peek(queue: Queue, query: Peek, moment: Moment) -> tuple[list[Record], int]:
         live = _retrying(queue.store)
     elif query.delayed:
         live = _delayed(queue.store, query.delayed)
+    elif query.leases:
+        live = _leased(queue.store, query.leases)
     count = min(query.count, STEP)
     for record in islice(_dead(queue) if query.dead else live, PEEK_SCAN_MAX):
         if len(records) >= count:
@@ -524,6 +532,13 @@ def _delayed(store: MessageStore, position: int) -> Iterator[Record]:
     # Nothing reorders `delayed`, and a plain dict's iterator skips 15 times faster.
     latest_first = reversed(dict.values(store.delayed))
     return islice(latest_first, max(0, len(store.delayed) - position), None)
+
+
+def _leased(store: MessageStore, leases: Iterable[tuple[int, int]]) -> Iterator[Record]:
+    for message, token in leases:
+        record = store.leased.get(message)
+        if record is not None and record.token == token:
+            yield record
 
 
 def _dead(queue: Queue) -> Iterator[Record]:

@@ -1,6 +1,7 @@
 """The HTTP route for plugins, on a real node with keys."""
 
 import asyncio
+import json
 import re
 from concurrent.futures import ThreadPoolExecutor
 
@@ -148,6 +149,24 @@ def test_a_result_that_no_caller_received_is_undone(node, user):
     with imported("sortedset") as module:
         asyncio.run(pop_twice([module.SortedSets()]))
     assert post(user, "sortedset/Peek", {"name": "u"}).status == 408
+
+
+def test_a_recorded_result_is_kept_for_a_repeat_by_the_same_user(node, user):
+    async def pop(caller, plugins):
+        cluster = Cluster(node.endpoints, "test", caller.key, plugins=plugins)
+        routes = PluginRoutes(cluster, IdempotencyCache(), plugins)
+        target, key = paths.Target("plugin", "sortedset"), {"Idempotency-Key": "k"}
+        try:
+            response = await routes.call(Request("POST", target, key, b'{"name": "r"}', "Pop"))
+            response.confirm(False)
+            return json.loads(response.content)["member"]
+        finally:
+            await cluster.close()
+
+    add(user, "r", "x"), add(user, "r", "y")
+    callers = user, user, User(node, "sortedset:*:write")
+    with imported("sortedset") as module:
+        assert [asyncio.run(pop(one, [module.SortedSets()])) for one in callers] == ["x", "x", "y"]
 
 
 def test_the_openapi_document_describes_the_route(user):

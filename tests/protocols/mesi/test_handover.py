@@ -499,3 +499,12 @@ def test_a_retry_is_not_applied_again_after_its_cache_became_durable(harness):
     harness.retry(10)
     harness.run()
     assert harness.log.machine.lookup((CACHE, "count")).value == b"1"
+
+
+def test_idempotency_keys_move_with_the_values(harness):
+    time_us = harness.home.port.log_time_us(GROUP)
+    harness.home.backend.volatile.keyed.add((b"digest", 0), b"\x07", time_us)
+    harness.hand_over()
+    harness.run()
+    move(harness)
+    assert harness.home.backend.volatile.keyed.find((b"digest", 0)) == b"\x07"

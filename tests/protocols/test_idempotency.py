@@ -1,0 +1,92 @@
+"""A replica's records of idempotency keys."""
+
+import msgspec
+import pytest
+
+from coterie.protocols import idempotency
+from coterie.protocols.mesi.messages import Increment
+from coterie.protocols.plugin import Command
+from coterie.protocols.queue.messages import Declare, Put, QueueSettings, Row, StoredRange
+from coterie.protocols.queue.state.dedup import with_derived_ids
+from coterie.protocols.restoring import restore
+
+from support.control_group import ControlGroup
+
+ROWS = (Row(b"x"),) * 1_000
+
+
+@pytest.fixture
+def group():
+    group = ControlGroup(group=1)
+    send(group, "queue", Declare("q", QueueSettings()))
+    return group
+
+
+def send(group, plugin, operation, key=None):
+    """Each copy comes from another client."""
+    client, keys = 1 + len(group.log), key and {1: key}
+    ((result,),) = group.apply(
+        Command(plugin, client, 0, 0, group.time_us, [1], [operation], (), keys)
+    )
+    return result
+
+
+def incr(group, digest, step=0):
+    return send(group, "mesi", Increment("c", "k", 1), (digest, step)).value
+
+
+def test_the_steps_of_a_request_share_a_record_for_five_minutes(group):
+    assert [incr(group, b"a", step) for step in (0, 1, 0, 1)] == [1, 2, 1, 2]
+    assert len(group.replica.keyed.tables["mesi"].records) == 1
+    group.time_us += 299_999_999
+    assert incr(group, b"a") == 1
+    group.time_us += 1
+    group.tick()
+    assert not group.replica.deadlines_pending()
+    assert incr(group, b"a") == 3
+
+
+def test_a_batch_takes_the_room_of_one_request_and_no_dedup_id(group, monkeypatch):
+    monkeypatch.setattr(idempotency, "BYTES_MAX", 3_000)
+    stored = [send(group, "queue", Put("q", ROWS, True), (b"%d" % n, 0)) for n in range(10)]
+    again = send(group, "queue", Put("q", ROWS, True), (b"0", 0))
+    assert again == StoredRange(stored[0].ids[0], 1_000)
+    assert not group.replica.machines["queue"].queues["q"].dedup.entries
+
+
+def test_a_put_from_before_the_upgrade_is_not_stored_again(group):
+    digest, rows = bytes(range(16)), (*ROWS, Row(b"y", dedup_id="own"))
+    first = send(group, "queue", Put("q", with_derived_ids(rows, digest), True))
+    assert send(group, "queue", Put("q", rows, True), (b"scope" + digest, 0)) == first
+
+
+def test_a_full_table_forgets_its_oldest_keys_and_says_so(group, monkeypatch):
+    monkeypatch.setattr(idempotency, "BYTES_MAX", 600)
+    status = group.replica.keyed.shortfall.status
+    send(group, "queue", Put("q", ROWS, True), (b"put", 0))
+    for digest in (b"a", b"b", b"c"):
+        assert not status(group.time_us)
+        group.time_us += 10_000_000
+        incr(group, digest)
+    assert status(group.time_us) == {"keys_forgotten": 1, "key_window_s": 20}
+    assert status(group.time_us + 280_000_000)["key_window_s"] == 300
+    assert [incr(group, b"b"), incr(group, b"a")] == [2, 4]
+    assert type(send(group, "queue", Put("q", ROWS, True), (b"put", 0))) is StoredRange
+
+
+def test_a_restored_replica_has_the_records_and_forgets_the_same(group, monkeypatch):
+    monkeypatch.setattr(idempotency, "BYTES_MAX", 100_000)
+    for number in range(400):
+        incr(group, b"%d" % (number // 2), number)
+        incr(group, b"other %d" % number)
+    other = ControlGroup(group=1)
+    restore(other.replica, group.replica.snapshot(1, 0, b""))
+    other.log = group.log.copy()
+    for one in (group, other):
+        assert [incr(one, b"other 399"), incr(one, b"new")] == [800, 801]
+    assert list(other.replica.snapshot(1, 0, b"")) == list(group.replica.snapshot(1, 0, b""))
+
+
+def test_a_command_without_keys_has_its_released_form(group):
+    (command,) = msgspec.msgpack.decode(group.log[0].payload)
+    assert len(command) == 8
