@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import subprocess
 import sys
@@ -9,8 +10,9 @@ import zlib
 
 import pytest
 
-from coterie.bench.verification.simulation.scenario import Options
+from coterie.bench.verification.simulation.scenario import Options, Scenario
 from coterie.bench.verification.simulation.simulator import KINDS, Summary, simulate
+from coterie.bench.verification.simulation.workloads import memoize
 
 pytestmark = pytest.mark.slow
 
@@ -49,21 +51,42 @@ def test_runs_pass_and_exercise_elections_and_disk_faults() -> None:
 
 
 TRACE = """
-import zlib
+import gc, zlib
 from coterie.bench.verification.simulation.scenario import Options
-from coterie.bench.verification.simulation.simulator import simulate
+from coterie.bench.verification.simulation.simulator import Simulation
+gc.set_threshold(THRESHOLD)
 lines = []
-summary = simulate(SEED, Options(seconds=5.0), echo=lines.append)
-print(len(lines), zlib.crc32("\\n".join(lines).encode()), summary)
+run = Simulation(SEED, Options(seconds=5.0), echo=lines.append)
+note = run.trace.note
+def note_bytes(kind, who, what):
+    if kind == "frame" and isinstance(what[1], bytes):
+        lines.append(what[1].hex())
+    note(kind, who, what)
+run.trace.note = note_bytes
+print(run.run(), len(lines), zlib.crc32("\\n".join(lines).encode()))
 """
 
 
-@pytest.mark.parametrize("seed", [5, 12])
-def test_one_seed_gives_one_trace_under_any_hash_seed(seed: int) -> None:
+def has_most_programs(one: Scenario) -> bool:
+    return bool(one.queues and one.topics.names and one.listed_cache and memoize.is_drawn(one))
+
+
+def nests_in_an_old_cluster(one: Scenario) -> bool:
+    return bool(one.drawn.detection) and one.deployment.first_version == 1
+
+
+@pytest.mark.parametrize("is_wanted", [has_most_programs, nests_in_an_old_cluster])
+def test_one_seed_gives_one_trace_under_any_hash_seed(is_wanted) -> None:
+    """Nor does it matter when the garbage collector runs."""
+    seed = next(seed for seed in itertools.count(1) if is_wanted(Scenario(seed, Options())))
     traces = []
-    for hash_seed in ("1", "2"):
+    for hash_seed, threshold in (("1", "0"), ("2", "700")):
         run = subprocess.run(
-            [sys.executable, "-c", TRACE.replace("SEED", str(seed))],
+            [
+                sys.executable,
+                "-c",
+                TRACE.replace("SEED", str(seed)).replace("THRESHOLD", threshold),
+            ],
             env={
                 **os.environ,
                 "PYTHONHASHSEED": hash_seed,

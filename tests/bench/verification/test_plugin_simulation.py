@@ -1,5 +1,6 @@
 """`simulate_plugin` passes a sound plugin, and names the bug of each faulty one."""
 
+import asyncio
 import random
 import time
 
@@ -129,3 +130,11 @@ def test_a_bug_is_named_with_its_seed(plugin, words):
 def test_a_run_in_which_all_requests_fail_proves_nothing():
     with pytest.raises(AssertionError, match=r"nothing was tested.*never"):
         coterie.simulate_plugin(Refusing, draw, seeds=[1], seconds=3)
+
+
+def test_it_runs_inside_an_event_loop():
+    async def test():
+        coterie.simulate_plugin(Refusing, draw, seeds=[1], seconds=3)
+
+    with pytest.raises(AssertionError, match=r"nothing was tested.*never"):
+        asyncio.run(test())

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+from ..scenario import Scenario
 from ..violation import Violation
 from .process import Process
 
 RECORDS = ("a", "b")
 
 
+def is_drawn(scenario: Scenario) -> bool:
+    """Not with an external store, which may go back to an earlier state."""
+    caches = scenario.caches
+    return caches.enabled and not caches.external and scenario.stream("memoize").random() >= 0.5
+
+
 def start(process: Process) -> None:
-    caches, checkers = process.scenario.caches, process.checkers
-    # An external store may go back to an earlier state.
-    if not caches.enabled or caches.external or process.scenario.stream("memoize").random() < 0.5:
+    if not is_drawn(process.scenario):
         return
+    checkers = process.checkers
     cache = process.client.cache("memoized", near=process.random.choice((0, 10)))
     revision_of = cache.memoize(key=lambda process, record: record)(_revision_of)
 
