@@ -226,10 +226,15 @@ class Attempts:
             try:
                 written = await self._cache._write(cas, mesi.Written, expires_at)
                 lock.undo, lock.has_waiters = undo if written.done else None, bool(waiters)
+            except (Indeterminate, GeneratorExit):  # it has expired, or we cannot wait
+                self._delete_soon(key)
+                raise
             except BaseException as error:
-                if isinstance(error, Indeterminate) or not isinstance(error, CoterieError):
-                    # The write may be applied after the release. A deletion cannot overtake it.
-                    self._delete_soon(key)
+                if not isinstance(error, CoterieError):
+                    # The write is still on its way, and could follow the next holder's
+                    # `invalidate`. A deletion cannot overtake it, so keep the lock until then.
+                    with contextlib.suppress(CoterieError):
+                        await self.channel.request(undo)
                 raise
         return waiters
 
