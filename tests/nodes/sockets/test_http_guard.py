@@ -7,6 +7,8 @@ import resource
 import socket
 import time
 from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -361,3 +363,15 @@ def test_tokens_are_compared_in_constant_time(monkeypatch):
     monkeypatch.setattr(guard.hmac, "compare_digest", lambda *pair: compared.append(pair) or True)
     guard.check_token(["Bearer other"], TOKEN)
     assert compared == [(b"other", TOKEN.encode())]
+
+
+@pytest.mark.parametrize("chunked", [False, True])
+def test_a_client_that_offers_http2_keeps_its_body(nodes: list[str], chunked: bool) -> None:
+    """As `curl --http2` and Java's HttpClient do. It sets the lowest version of aiohttp."""
+    offer = {"Connection": "Upgrade, HTTP2-Settings", "Upgrade": "h2c", "HTTP2-Settings": ""}
+    with closing(HTTPConnection(nodes[0].removeprefix("http://"), timeout=10)) as connection:
+        for value in (b"small", b"large" * 100_000):
+            connection.request("PUT", "/cache/h2c/k", iter([value]) if chunked else value, offer)
+            connection.getresponse().read()
+            connection.request("GET", "/cache/h2c/k", headers=offer)
+            assert connection.getresponse().read() == value
