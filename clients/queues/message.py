@@ -14,6 +14,7 @@ from ...protocols.queue.messages import (
     CAUSE_BYTES_MAX,
     EXTEND,
     NACK,
+    REASON_BYTES_MAX,
     REJECTED,
     RELEASE,
     UNATTENDED,
@@ -36,7 +37,6 @@ from .sharing import join_settlement
 from .signals import is_exit_by_signal
 
 NACK_S, NACK_MAX_S = 1.0, 60.0
-REASON_BYTES_MAX = 1_024
 INTERRUPTS = (KeyboardInterrupt, GeneratorExit)
 """These do not count as a delivery. SystemExit does, or a poison message would loop forever."""
 HOW_TO_STOP = "a handler's exit fails only its message; to end the worker, call consumer.stop()"
@@ -117,6 +117,8 @@ class BaseMessage:
         receipt = self._lease.receipt
         if receipt.settled:
             raise StaleLease("this message is settled already; a message is settled once")
+        if reason:
+            reason = clip(reason, REASON_BYTES_MAX)
         return Settlement(receipt.id, receipt.token, verb, argument_us, reason)
 
     def _request(self, verb: int, argument_us: int = 0, reason: str = "") -> SettleRequest:
@@ -284,11 +286,9 @@ class AsyncMessage(BaseMessage):
         await self._settle(RELEASE)
 
     async def reject(self, reason: str = "") -> None:
-        """Move the message to the dead letters, with a `reason` of at most 1,024 bytes."""
+        """Move the message to the dead letters, with about the first 1,000 bytes of `reason`."""
         if not isinstance(reason, str):
             raise TypeError(f"reason must be a string, not {reason!r}")
-        if len(reason.encode()) > REASON_BYTES_MAX:
-            raise ValueError(f"reason must be at most {REASON_BYTES_MAX} bytes")
         await self._settle(REJECTED, 0, reason)
 
     async def extend(self, seconds: Duration) -> None:

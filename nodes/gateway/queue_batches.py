@@ -108,7 +108,7 @@ class QueueBatchRoutes:
     async def settle(self, request: Request) -> Response:
         """Acknowledge, return, extend or reject many messages."""
         queue = self._cluster.queue(name_in_query(request), request)
-        rows = _settlements(request.json(SettleBody))
+        rows = _settlements(request.mended_json(SettleBody))
 
         async def settle() -> Response:
             result = gone = Settled((STALE,) * len(rows))

@@ -30,6 +30,7 @@ from ...protocols.queue.messages import (
     CAUSE_BYTES_MAX,
     EXTEND,
     NACK,
+    REASON_BYTES_MAX,
     REJECTED,
     STALE,
     PeekedRow,
@@ -127,9 +128,12 @@ class ExtendBody(TokenBody, forbid_unknown_fields=True):
 
 
 class RejectBody(TokenBody, forbid_unknown_fields=True):
-    """`reason` is stored with the dead letter."""
+    """The dead letter keeps about 1,000 bytes of `reason`."""
 
-    reason: Annotated[str, msgspec.Meta(max_length=250)] = ""
+    reason: str = ""
+
+    def __post_init__(self) -> None:
+        self.reason = clip(self.reason, REASON_BYTES_MAX)
 
 
 class MessageSettled(msgspec.Struct):
@@ -255,10 +259,12 @@ class QueueRoutes:
         """Acknowledge a message and remove it."""
         return await self._settle(request, request.json(TokenBody), ACK)
 
-    @route(f"{ON_MESSAGE}/nack", MessageSettled, *MESSAGE, body=NackBody, errors=[409])
+    @route(
+        f"{ON_MESSAGE}/nack", MessageSettled, *MESSAGE, body=NackBody, errors=[409], is_batch=True
+    )
     async def nack(self, request: Request) -> Response:
         """Return a message for redelivery."""
-        body = request.json(NackBody)
+        body = request.mended_json(NackBody)
         return await self._settle(request, body, NACK, body.delay, body.reason)
 
     @route(f"{ON_MESSAGE}/extend", MessageSettled, *MESSAGE, body=ExtendBody, errors=[409])
@@ -267,10 +273,17 @@ class QueueRoutes:
         body = request.json(ExtendBody)
         return await self._settle(request, body, EXTEND, body.seconds)
 
-    @route(f"{ON_MESSAGE}/reject", MessageSettled, *MESSAGE, body=RejectBody, errors=[409])
+    @route(
+        f"{ON_MESSAGE}/reject",
+        MessageSettled,
+        *MESSAGE,
+        body=RejectBody,
+        errors=[409],
+        is_batch=True,
+    )
     async def reject(self, request: Request) -> Response:
         """Move a message to the dead letters."""
-        body = request.json(RejectBody)
+        body = request.mended_json(RejectBody)
         return await self._settle(request, body, REJECTED, reason=body.reason)
 
     async def _settle(

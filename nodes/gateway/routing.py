@@ -8,6 +8,7 @@ A name may contain slashes. Paths are matched before percent-decoding, so any na
 
 from __future__ import annotations
 
+import json
 import re
 from codecs import BOM_UTF8
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
@@ -85,6 +86,18 @@ class Request(msgspec.Struct, frozen=True):
             cause = "it is nested too deeply"
         raise HttpError(400, "BadRequest", f"invalid request body: {cause}")
 
+    def mended_json(self, kind: type[B]) -> B:
+        """As `json`, but replace broken characters. A caller that cuts a reason may split one."""
+        try:
+            return self.json(kind)
+        except HttpError as error:
+            try:
+                found = json.loads(self.body.decode("utf-8-sig", "replace"))
+                body = json.dumps(found, ensure_ascii=False).encode(errors="replace")
+            except (ValueError, RecursionError):
+                raise error from None
+        return msgspec.structs.replace(self, body=body).json(kind)
+
     def idempotency_key(self) -> str:
         """Return the Idempotency-Key scoped to the user, or "" if absent. Raises `HttpError`."""
         key = self.headers.get("Idempotency-Key")
@@ -112,7 +125,8 @@ class Route:
       those that every route, or every route with a body, has.
     - `parameters`: from `openapi.parameter`.
     - `body`: its JSON type, or the description of a binary body.
-    - `is_batch`: its JSON body holds many rows, so it may be large and waits like a binary one.
+    - `is_batch`: its JSON body holds many rows or a reason, so it may be large and waits like a
+      binary one.
     """
 
     method: str

@@ -41,6 +41,9 @@ ROOM, DRAINED = 1, 2
 CAUSE_BYTES_MAX = 500
 """How much of a failure's description a message keeps."""
 
+REASON_BYTES_MAX = 1_024
+"""How much of the reason for a rejection is sent."""
+
 LeaseRow: TypeAlias = tuple[int, int]
 """A message's id and token."""
 

@@ -250,3 +250,20 @@ def test_a_name_may_end_like_any_of_these_routes(nodes, client):
         assert http_request(nodes[0], "GET", f"/queue/ends/{word}").json["ready"] == 1
         assert http_request(nodes[0], "PUT", f"/cache/ends/{word}", b"a").status == 201
         assert client.cache("ends").get(word) == b"a"
+
+
+@pytest.mark.parametrize("verb", ["nack", "reject"])
+@pytest.mark.parametrize("tail", ["é" * 100_000, "\ud83d"], ids=["long", "half a character"])
+def test_no_reason_refuses_a_settlement(api, lease, nodes, client, name, verb, tail):
+    queue, reason = client.queue(name), f"TypeError: no address {tail}"
+    queue.configure(max_deliveries=1)
+    good, bad, single = lease([b"a", b"b", b"c"])
+    settled = api("queue/settle", {"ack": [good], verb: [{**bad, "reason": reason}]})
+    assert settled.json == {"settled": 2, "stale": []}
+    path = f"/queue/{quote(name, safe='')}/{single.pop('id')}/{verb}"
+    assert http_request(nodes[0], "POST", path, {**single, "reason": reason}).status == 200
+    queue.put(b"d")
+    getattr(queue.get(timeout=5), verb)(reason=reason)
+    reasons = [letter.reason for letter in queue.dead_letters()]
+    assert len(reasons) == 3
+    assert all("TypeError: no address" in one and len(one.encode()) <= 1_024 for one in reasons)
