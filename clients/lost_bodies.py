@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from ..protocols.queue.messages import Counted, GiveUpBodies, ListLostBodies, LostBodies, LostFile
-from .cache.requests import partitions
+from .cache.requests import partitions, request_all
 from .core.core import Call
 from .core.queues.records import PLUGIN
 from .errors import Unavailable, expect
@@ -25,11 +25,11 @@ class Loss(NamedTuple):
 
 async def _find(channel: Channel) -> list[Loss]:
     losses: list[Loss] = []
-    for group in await partitions(channel):
-        after = 0
-        while True:
-            call = Call(PLUGIN, ListLostBodies(after), group=group)
-            page = expect(await channel.request(call), LostBodies)
+    calls = [Call(PLUGIN, ListLostBodies(), group=group) for group in await partitions(channel)]
+    while calls:
+        asked, calls = calls, []
+        for call, result in zip(asked, await request_all(channel, asked), strict=True):
+            group, page = call.group, expect(result, LostBodies)
             if page.unheard:
                 raise Unavailable(
                     f"partition {group} lacks message bodies that may be on"
@@ -37,10 +37,9 @@ async def _find(channel: Channel) -> list[Loss]:
                     " catch up, or replace their data directories"
                 )
             losses += [Loss(group, file) for file in page.files]
-            after = page.last
-            if not after:
-                break
-    return losses
+            if page.last:
+                calls.append(Call(PLUGIN, ListLostBodies(page.last), group=group))
+    return sorted(losses, key=lambda loss: loss.group)
 
 
 async def _give_up(channel: Channel, loss: Loss) -> Counted:

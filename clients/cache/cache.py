@@ -346,7 +346,7 @@ class AsyncCache(Named):
         count = 0
         try:
             async for keys in self._pages(prefix):
-                count += await self.delete_many(keys) if keys else 0
+                count += await self.delete_many(keys)
         except Unavailable as error:
             if not count:
                 raise
@@ -419,7 +419,7 @@ class AsyncCache(Named):
         return self.decoded(taken.value)
 
     async def _take_any(self) -> tuple[str, Any] | None:
-        async for keys in self._pages():
+        async for keys in KeyPages(self._channel, self.name, few=True):
             for key in keys:
                 found, value = await self._take(key)
                 if found:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from functools import partial
+from itertools import islice
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 from ...protocols.checking import is_valid_name
@@ -23,6 +24,8 @@ TTL_MAX_S = 10 * 365 * 86_400.0
 AT_ONCE = 1_000
 BYTES_AT_ONCE = 8 * 1024 * 1024
 """Limits on one call's operations and value bytes in the core, so that other calls get a turn."""
+LISTED_AT_ONCE = 64
+"""The partitions of which a listing holds a page."""
 
 
 class Entry(NamedTuple):
@@ -43,25 +46,44 @@ class Entry(NamedTuple):
 
 
 class KeyPages(AsyncIterator[tuple[str, ...]]):
-    """Lists a cache's keys page by page, one partition after another.
+    """Lists a cache's keys page by page. It asks the partitions together.
 
     Not an async generator, which would be closed with any event loop running on a sync caller's
     thread.
     """
 
-    def __init__(self, channel: Channel, cache: str, prefix: str = "") -> None:
+    def __init__(self, channel: Channel, cache: str, prefix: str = "", few: bool = False) -> None:
         check_prefix(prefix)
         self._channel = channel
-        self._groups = range(0)
-        self._cursor = KeyCursor(cache, prefix)
+        self._new_cursor = partial(KeyCursor, cache, prefix, few=few)
+        self._cursors: dict[int, KeyCursor] | None = None
+        self._keys: list[str] = []
+        self._error: BaseException | None = None
 
     async def __anext__(self) -> tuple[str, ...]:
-        channel, cursor = self._channel, self._cursor
-        self._groups = self._groups or await partitions(channel)
-        if cursor.group not in self._groups:
-            raise StopAsyncIteration
-        call = Call(PLUGIN, cursor.request, group=cursor.group)
-        return cursor.advance(expect(await channel.request(call, True), mesi.KeyList))
+        if self._cursors is None:
+            self._cursors = {n: self._new_cursor(n) for n in await partitions(self._channel)}
+        while not self._keys:
+            if (error := self._error) is not None:  # after the keys of the other partitions
+                self._error = None
+                raise error
+            if not self._cursors:
+                raise StopAsyncIteration
+            await self._fetch(self._cursors)
+        page = tuple(self._keys[:AT_ONCE])  # A caller may read the values of a whole page.
+        del self._keys[:AT_ONCE]
+        return page
+
+    async def _fetch(self, cursors: dict[int, KeyCursor]) -> None:
+        asked = islice(cursors.values(), LISTED_AT_ONCE)
+        calls = [Call(PLUGIN, cursor.request, group=cursor.group) for cursor in asked]
+        for call, result in zip(calls, await request_all(self._channel, calls), strict=True):
+            if isinstance(result, BaseException):
+                self._error = result
+                continue
+            self._keys += cursors[call.group].advance(expect(result, mesi.KeyList))
+            if cursors[call.group].group != call.group:
+                del cursors[call.group]
 
 
 def check_prefix(prefix: str) -> None:

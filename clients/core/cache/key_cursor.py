@@ -18,12 +18,14 @@ _ABOVE_ANY_SUFFIX = "\U0010ffff" * (NAME_BYTES_MAX // 4 + 1)
 
 class KeyCursor:
     """Send `request` to partition `group` and pass the response to `advance`, until `group` is
-    past the last partition."""
+    past the last partition to list. With `few`, the caller will probably stop early."""
 
-    def __init__(self, cache: str, prefix: str = "") -> None:
+    def __init__(self, cache: str, prefix: str = "", group: int = 1, few: bool = False) -> None:
         self._prefix = prefix
-        self._first = ListKeys(cache, _before(prefix), FIRST_PAGE_KEYS if prefix else READS_MAX)
-        self.group = 1
+        self._first = ListKeys(
+            cache, _before(prefix), FIRST_PAGE_KEYS if prefix or few else READS_MAX
+        )
+        self.group = group
         self.request = self._first
 
     def advance(self, page: KeyList) -> tuple[str, ...]:

@@ -14,6 +14,7 @@ import coterie
 from support.clusters import new_cluster
 from support.processes import until
 from support.redis_server import NEEDED, redis_cluster, redis_server
+from support.round_trips import round_trips
 
 MODES = {
     "durable": {},
@@ -143,7 +144,7 @@ def test_none_is_not_the_empty_prefix(cluster, name):
 def test_an_outage_after_a_deletion_is_indeterminate(cluster, name, deleted, error, monkeypatch):
     with cluster.client() as client:
         cache = client.cache(name)
-        cache.set_many({f"k{number}": b"" for number in range(50)})
+        cache.set_many({f"k{number}": b"" for number in range(1_001)})  # over one page
         delete_many, batches = cache._impl.delete_many, count()
 
         async def failing(keys):
@@ -154,7 +155,7 @@ def test_an_outage_after_a_deletion_is_indeterminate(cluster, name, deleted, err
         monkeypatch.setattr(cache._impl, "delete_many", failing)
         with pytest.raises(coterie.CoterieError, match="no leader") as caught:
             cache.delete_prefix("k")
-        assert caught.type is error and (len(cache) < 50) == bool(deleted)
+        assert caught.type is error and (len(cache) < 1_001) == bool(deleted)
 
 
 def test_the_async_cache_has_the_same_calls(cluster, name):
@@ -170,3 +171,13 @@ def test_the_async_cache_has_the_same_calls(cluster, name):
             assert [key async for key in cache] == ["b"]
 
     asyncio.run(test())
+
+
+def test_the_partitions_are_asked_together(cluster):
+    with cluster.client() as client:
+        cache = client.cache("asked together")
+        cache.set_many({f"{prefix}{n}": b"" for prefix in "ab" for n in range(100)})
+        assert round_trips(client, lambda: len(list(cache.keys("a")))) == (100, 1)
+        assert round_trips(client, lambda: cache.delete_prefix("a")) == (100, 2)
+        cache.set_many({f"c{n}": b"" for n in range(2_000)})
+        assert round_trips(client, lambda: list(map(len, cache._pages()))) == ([1000, 1000, 100], 1)
