@@ -18,6 +18,7 @@ from coterie.protocols.versions import CLUSTER_VERSION
 
 from support import mixed_backlog
 from support.clusters import new_cluster
+from support.http_client import http_request
 from support.mixed_nodes import Nodes
 from support.ports import free_base
 from support.processes import coterie as command
@@ -436,3 +437,24 @@ def test_another_wire_version_is_named_to_clients_and_peers(tmp_path):
         until(lambda: f"{theirs} {both}" in summary(collect([theirs])), "the report of status")
         with coterie.Client(theirs, timeout=2) as c, pytest.raises(coterie.Unavailable, match=both):
             c.cache("c").get("k")
+
+
+@pytest.mark.parametrize("release", ["cee929fc"], indirect=True)
+def test_a_keyed_put_is_stored_once_across_the_upgrade(old, new, tmp_path):
+    with contextlib.closing(Nodes(tmp_path, 1)) as nodes:
+
+        def put(key):
+            url, body = f"http://127.0.0.1:{nodes.http_ports[0]}", {"messages": [{"body": ""}] * 2}
+            headers = {"Idempotency-Key": key}
+            return http_request(url, "POST", "/api/queue/put?name=q", body, headers=headers).json[
+                "ids"
+            ]
+
+        ids = {}
+        for key, installation in zip("abcd", (old, new, new, new), strict=True):
+            nodes.start(0, installation)
+            until(nodes.are_healthy, "the node", 60)
+            if key == "c":
+                nodes.finish_upgrade()
+            ids[key] = put(key)
+            assert {earlier: put(earlier) for earlier in ids} == ids

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from .....clients import plugin_calls
 from .....clients.core.core import Call
 from .....clients.core.plugin import ClientPlugin
 from .....clients.errors import CoterieError, is_definite, unexpected
+from .....clients.runtime.keyed import keyed
 from .....protocols.errors import definite
 from .....protocols.placement.ring import partition_of
 from .....protocols.plugin import Failure, GroupId, Query, Result
@@ -42,6 +44,11 @@ async def _count(process: Process, key: str | None, reads: float) -> None:
         checker.read(process.name, (await process.client.call(plugin, get(), key=key)).total, floor)
         return
     checker.indeterminate += amount  # for good, if this task is cancelled or its process crashes
+    if process.chance(0.2):
+        total = await _repeat_with_key(process, plugin, add(amount), key)
+        checker.indeterminate -= amount
+        checker.added(process.name, amount, total, floor)
+        return
     try:
         value = await process.client.call(plugin, add(amount), key=key)
     except CoterieError as error:
@@ -49,6 +56,21 @@ async def _count(process: Process, key: str | None, reads: float) -> None:
         raise
     checker.indeterminate -= amount
     checker.added(process.name, amount, value.total, floor)
+
+
+async def _repeat_with_key(process: Process, plugin: str, add: Any, key: str | None) -> int:
+    """Run one request twice, as two HTTP gateways would. The runs may overlap."""
+    digest = process.random.randbytes(16)
+
+    def run() -> Any:
+        return plugin_calls.call(keyed(process.host.driver, digest), plugin, add, key)
+
+    first = await process.attempt(run(), cancels=0.5)
+    await process.rest()
+    again = await run()
+    if first not in (None, again):
+        raise Violation(f"{process.name} gets {first}, and with the same key {again}")
+    return int(again.total)
 
 
 class TallyClientPlugin(ClientPlugin):
