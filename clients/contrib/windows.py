@@ -3,6 +3,9 @@
 Redis checks and counts a hit in one script. Here a hit increments a counter, checks the total, and
 takes its cost back if that is over the limit. Compare-and-set on one record would be simpler, but
 many processes would starve each other. Every release uses the same counters, so they count jointly.
+
+Of two hits on different counters, at least one must see the other. So a hit reads the other
+counters again after its increment. Each kind of window says how that fits in two round trips.
 """
 
 from __future__ import annotations
@@ -15,7 +18,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
+from ..cache.cache import AsyncCache
 from ..cache.requests import TTL_MAX_S
+from ..runtime import clock
+from .background import BackgroundCalls
 from .connection import GuardedCache
 from .names import valid_name
 
@@ -34,6 +40,15 @@ ATTEMPTS = 6
 PAUSE_S = 0.002
 """The first wait for other hits to take their costs back. It doubles with each attempt."""
 
+REFUSED_MAX = 10_000
+"""Keys of which a process remembers that their last hit was refused."""
+
+RACING_HITS = 2
+"""Near the edge of a sliding window means within the duration of so many hits."""
+
+CLOCK_ERROR = 0.001
+"""By this part of a window, the cluster's clock may have gained on ours during a hit."""
+
 _HIT = struct.Struct(">dq")
 """A hit's time and cost."""
 
@@ -44,7 +59,10 @@ class Counters:
     def __init__(self, guarded: GuardedCache, root: str) -> None:
         self.cache = guarded.cache
         self.call = guarded.breaker.call
+        self.background = BackgroundCalls(guarded)
         self._root = root
+        self._clock_offset_s: float | None = None
+        self._refused_until: dict[str, float] = {}
 
     def name(self, part: object, key: str) -> str:
         return valid_name(f"{self._root}{part}/{key}")
@@ -56,12 +74,31 @@ class Counters:
             except KeyError:
                 self.call(self.cache.add, CLOCK, b"", ttl=TTL_MAX_S)
 
+    def guess_now(self) -> float | None:
+        """What `now` would return, judged by the last `read_with_time`."""
+        return None if self._clock_offset_s is None else clock.now() + self._clock_offset_s
+
+    def read_with_time(self, names: list[str]) -> tuple[float, dict[str, bytes]]:
+        """Return `now` and `read` from one round trip."""
+        began = clock.now()
+        values = self.background.start(lambda cache: cache.get_many(names))
+        now = self.now()
+        self._clock_offset_s = now - began
+        return now, values()
+
+    def was_refused(self, key: str) -> bool:
+        return clock.now() < self._refused_until.get(key, 0.0)
+
+    def note_outcome(self, key: str, expiry: int, *, allowed: bool) -> None:
+        if allowed:
+            self._refused_until.pop(key, None)
+            return
+        if len(self._refused_until) >= REFUSED_MAX:
+            self._refused_until.clear()
+        self._refused_until[key] = clock.now() + expiry
+
     def read(self, names: list[str]) -> dict[str, bytes]:
         return self.call(self.cache.get_many, names)
-
-    def counts(self, names: list[str]) -> list[int]:
-        values = self.read(names)
-        return [_count(values, name) for name in names]
 
     def seconds_left(self, name: str) -> float:
         try:
@@ -77,10 +114,12 @@ class Counters:
             self.call(self.cache.incr, name, -amount, create=False)
 
     def delete(self, names: list[str]) -> None:
+        self.call(self.background.wait_for_all)
         self.call(self.cache.delete_many, names)
 
     def reset(self) -> int:
         """Delete all keys, and return how many of them were counters."""
+        self.call(self.background.wait_for_all)
         for part in ("hits/", "start/"):
             self.call(self.cache.delete_prefix, self._root + part)
         return self.call(self.cache.delete_prefix, self._root)
@@ -94,12 +133,13 @@ def _valid_ttl(seconds: float) -> float:
     return min(seconds, TTL_MAX_S)
 
 
-def _decide(attempt: Callable[[], bool | None]) -> bool:
-    """Repeat an attempt while it returns None: it saw costs that others may yet take back."""
+def _decide(attempt: Callable[[bool], bool | None]) -> bool:
+    """Repeat an attempt while it returns None: it saw costs that others may yet take back, or a
+    shortcut has failed. Its argument is true for the first one, which alone may take shortcuts."""
     for number in range(ATTEMPTS):
         if number:
             time.sleep(random.random() * PAUSE_S * 2**number)
-        if (allowed := attempt()) is not None:
+        if (allowed := attempt(number == 0)) is not None:
             return allowed
     return False
 
@@ -121,7 +161,11 @@ class _Ring(NamedTuple):
 
 class MovingWindow:
     """The counters decide. A record of the hits' times frees each hit on time, before its bucket
-    expires. Concurrent hits may overwrite each other there, which can only free a hit later."""
+    expires. Concurrent hits may overwrite each other there, which can only free a hit later.
+
+    A hit guesses its bucket, and increments that while it reads the clock and the ring. After a
+    refusal it reads first, so that a flood of refused hits writes nothing.
+    """
 
     def __init__(self, counters: Counters, key: str, limit: int, expiry: int) -> None:
         self._counters = counters
@@ -135,7 +179,9 @@ class MovingWindow:
         return [counters.name(part, key) for part in ("hits", *map(_slot, range(RING)))]
 
     def acquire(self, amount: int) -> bool:
-        return amount <= self._limit and _decide(lambda: self._attempt(amount))
+        allowed = amount <= self._limit and _decide(lambda first: self._attempt(amount, first))
+        self._counters.note_outcome(self._key, self._expiry, allowed=allowed)
+        return allowed
 
     def state(self) -> tuple[float, int]:
         """Return the age of the oldest hit in seconds, and the total cost."""
@@ -151,32 +197,56 @@ class MovingWindow:
             age = self._expiry - self._counters.seconds_left(ring.names[oldest])
         return age, min(self._limit, ring.used)
 
-    def _attempt(self, amount: int) -> bool | None:
+    def _attempt(self, amount: int, may_guess: bool) -> bool | None:
         counters = self._counters
+        guess = counters.guess_now()
+        if may_guess and guess is not None and not counters.was_refused(self._key):
+            return self._attempt_at(guess, amount)
         ring = self._read()
         if ring.used + amount > self._limit:
             return None if ring.used > self._limit else False
-        *earlier, current = ring.names
-        count = counters.incr(current, amount, self._expiry)
-        # Read again, so that of two hits in different buckets at least one sees the other.
-        counts = self._counts(earlier, counters.read(earlier))
-        if count + sum(counts) - min(ring.expired, counts[1]) > self._limit:
-            counters.take_back(current, amount)
-            return None
-        if not counters.call(counters.cache.touch, current, _valid_ttl(self._expiry)):
+        name = ring.names[-1]
+        return self._confirm(ring, name, counters.incr(name, amount, self._expiry), amount)
+
+    def _attempt_at(self, guess: float, amount: int) -> bool | None:
+        counters, began, ttl = self._counters, clock.now(), _valid_ttl(self._expiry)
+        name = counters.name(_slot(self._bucket(guess)), self._key)
+        counted = counters.background.start(lambda cache: cache.incr(name, amount, ttl=ttl))
+        ring = self._read()
+        count = counted()
+        others = ring.used - ring.counts[ring.names.index(name)] + count - amount
+        # All counters are summed, so a neighbour will do when the hit is at a bucket's edge.
+        is_close = abs(ring.now - guess) <= min(clock.now() - began, self._expiry / BUCKETS)
+        is_placed = name == ring.names[-1] or is_close
+        if is_placed and others + amount <= self._limit:
+            return self._confirm(ring, name, count, amount)
+        counters.take_back(name, amount)
+        return False if is_placed and others <= self._limit else None
+
+    def _confirm(self, ring: _Ring, name: str, count: int, amount: int) -> bool | None:
+        """Decide on a hit that has raised the counter `name` to `count`."""
+        counters, ttl = self._counters, _valid_ttl(self._expiry)
+        touched = counters.background.start(lambda cache: cache.touch(name, ttl))
+        values = counters.read([other for other in [*ring.names, self._hits] if other != name])
+        again = self._ring_of(ring.now, values)
+        if not touched():
             return None  # the counter has expired meanwhile, and this hit with it
-        if len(ring.hits) < HITS_MAX:
-            record = b"".join(_HIT.pack(*hit) for hit in [*ring.hits, (ring.now, amount)])
-            ttl = _valid_ttl(self._expiry * RING / BUCKETS)  # it outlives the counters
-            counters.call(counters.cache.set, self._hits, record, ttl=ttl)
+        if count + again.used > self._limit:
+            counters.take_back(name, amount)
+            return None
+        if name == ring.names[-1] and len(again.hits) < HITS_MAX:
+            record = b"".join(_HIT.pack(*hit) for hit in [*again.hits, (ring.now, amount)])
+            life = _valid_ttl(self._expiry * RING / BUCKETS)  # it outlives the counters
+            counters.background.start(lambda cache: cache.set(self._hits, record, ttl=life))
         return True
 
     def _read(self) -> _Ring:
-        now = self._counters.now()
+        return self._ring_of(*self._counters.read_with_time(self.names(self._counters, self._key)))
+
+    def _ring_of(self, now: float, values: dict[str, bytes]) -> _Ring:
         edge = self._bucket(now) - BUCKETS  # the bucket in which the window starts
         slots = map(_slot, range(edge - 1, edge - 1 + RING))
         names = [self._counters.name(slot, self._key) for slot in slots]
-        values = self._counters.read([*names, self._hits])
         counts = self._counts(names, values)
         recorded = _HIT.iter_unpack(values.get(self._hits, b""))
         hits = [(at, cost) for at, cost in recorded if self._bucket(at) >= edge]
@@ -203,11 +273,20 @@ class _Window(NamedTuple):
     left_s: float
     previous_count: int
     current_count: int
+    follows_another: bool
+    save_start: Callable[[], bool]
+    """Waits until `start` is stored. False if another hit has stored its own first."""
 
 
 class SlidingWindow:
     """One counter for each window. As in Redis, the first hit starts a window, and others follow
-    it without a gap for as long as each is used. The key `start` has the latest one's start."""
+    it without a gap for as long as each is used. The key `start` has the latest one's start.
+
+    Only hits on either side of a window's edge use different counters. So a hit reads again while
+    it increments, and starts over if its window has ended by then. A hit of an older release does
+    not start over, nor does a second attempt. To see those, a hit reads a third time if it is near
+    an edge or takes the last place.
+    """
 
     def __init__(self, counters: Counters, key: str, expiry: int) -> None:
         self._counters = counters
@@ -216,65 +295,96 @@ class SlidingWindow:
         self._start = counters.name("start", key)
 
     def acquire(self, limit: int, amount: int) -> bool:
-        return amount <= limit and _decide(lambda: self._attempt(limit, amount))
+        return amount <= limit and _decide(lambda first: self._attempt(limit, amount, first))
 
     def state(self) -> tuple[int, float, int, float]:
         """Return the count and the seconds left of the previous window, then of the current."""
         window = self._read(create=False)
         if window is None:
             return 0, 0.0, 0, 0.0
+        window.save_start()
         previous_s = window.left_s if window.previous_count else 0.0
         return window.previous_count, previous_s, window.current_count, window.left_s + self._expiry
 
     def clear(self) -> None:
         self._counters.delete([self._start, *self._names_around(self._counters.now())])
 
-    def _attempt(self, limit: int, amount: int) -> bool | None:
+    def _attempt(self, limit: int, amount: int, is_first: bool) -> bool | None:
+        counters, began = self._counters, clock.now()
         window = self._read(create=True)
         assert window is not None
         weight = window.left_s / self._expiry
         used = math.floor(window.previous_count * weight) + window.current_count
         if used + amount > limit:
-            return None if used > limit else False
+            return False if window.save_start() and used <= limit else None
         before, name, after = (self._name(window.number + step) for step in (-1, 0, 1))
-        current = self._counters.incr(name, amount, window.left_s + self._expiry)
-        # Read again, so that of two hits on either side of a boundary at least one sees the other.
-        previous, following = self._counters.counts([before, after])
-        if math.floor(previous * weight) + current + following <= limit:
-            return True
-        self._counters.take_back(name, amount)
+        neighbours = counters.background.start(lambda cache: cache.get_many([before, after]))
+        current = counters.incr(name, amount, window.left_s + self._expiry)
+        took_s = clock.now() - began
+
+        def room_beside(values: dict[str, bytes]) -> int:
+            previous = math.floor(_count(values, before) * weight)
+            return limit - previous - current - _count(values, after)
+
+        room = room_beside(neighbours())
+        is_late = is_first and took_s >= window.left_s
+        if window.save_start() and not is_late and room >= 0:
+            if self._may_race(window, took_s, is_last=room < amount):
+                room = room_beside(counters.read([before, after]))
+            if room >= 0:
+                return True
+        counters.take_back(name, amount)
         return None
 
+    def _may_race(self, window: _Window, took_s: float, *, is_last: bool) -> bool:
+        if window.left_s <= took_s + CLOCK_ERROR * self._expiry:
+            return True
+        is_early = self._expiry - window.left_s < RACING_HITS * took_s
+        return window.follows_another and (is_early or is_last)
+
     def _read(self, *, create: bool) -> _Window | None:
-        counters, expiry = self._counters, self._expiry
-        while True:
-            now = counters.now()
-            values = counters.read([self._start, *self._names_around(now)])
-            stored = values.get(self._start)
-            aligned = int(now // expiry)
-            if stored is not None:
-                start = float(stored)
-            elif self._name(aligned - 1) in values or self._name(aligned) in values:
-                start = aligned * expiry  # as releases without `start` counted them
-            elif create:
-                start = now
-            else:
-                return None
-            passed = max(0, (now - start) // expiry)
-            start += passed * expiry
-            left_s = min(expiry, start + expiry - now)
+        expiry = self._expiry
+        now, values = self._read_counters()
+        stored = values.get(self._start)
+        aligned = int(now // expiry)
+        if stored is not None:
+            start = float(stored)
+        elif self._name(aligned - 1) in values or self._name(aligned) in values:
+            start = aligned * expiry  # as releases without `start` counted them
+        elif create:
+            start = now
+        else:
+            return None
+        passed = max(0, (now - start) // expiry)
+        start += passed * expiry
+        left_s = min(expiry, start + expiry - now)
+
+        async def save(cache: AsyncCache) -> bool:
             value, ttl = repr(start).encode(), _valid_ttl(left_s + expiry)
-            if passed:
-                counters.call(counters.cache.set, self._start, value, ttl=ttl)
-            elif not stored and not counters.call(counters.cache.add, self._start, value, ttl=ttl):
-                continue
-            number = int(start // expiry)
-            return _Window(
-                number=number,
-                left_s=left_s,
-                previous_count=_count(values, self._name(number - 1)),
-                current_count=_count(values, self._name(number)),
-            )
+            if not passed:
+                return await cache.add(self._start, value, ttl=ttl)
+            await cache.set(self._start, value, ttl=ttl)
+            return True
+
+        is_saved = stored and not passed
+        number = int(start // expiry)
+        return _Window(
+            number=number,
+            left_s=left_s,
+            previous_count=_count(values, self._name(number - 1)),
+            current_count=_count(values, self._name(number)),
+            follows_another=bool(passed) or self._name(number - 1) in values,
+            save_start=(lambda: True) if is_saved else self._counters.background.start(save),
+        )
+
+    def _read_counters(self) -> tuple[float, dict[str, bytes]]:
+        """Their names depend on the time, so a wrong guess of it costs a round trip."""
+        counters = self._counters
+        guessed = self._names_around(counters.guess_now() or 0.0)
+        now, values = counters.read_with_time([self._start, *guessed])
+        if (names := self._names_around(now)) != guessed:
+            values = counters.read([self._start, *names])
+        return now, values
 
     def _names_around(self, now: float) -> list[str]:
         """Return all counters that can be in use, wherever the windows start."""

@@ -19,6 +19,7 @@ from coterie.protocols.placement.ring import partition_of
 
 from support.clusters import new_cluster
 from support.processes import ended_after, line, until, user_program
+from support.round_trips import round_trips
 from support.time_travel import age_cache
 
 every_window = pytest.mark.parametrize("strategy", ["moving-window", "sliding-window-counter"])
@@ -275,3 +276,44 @@ def test_50_processes_keep_a_limit_through_a_leader_kill(strategy):
         finally:
             code, output, errors = ended_after(fleet, "\n")
         assert (code, output.strip()) == (0, "199"), errors
+
+
+@every_window
+@pytest.mark.parametrize("scheme", ["", "async+"])
+def test_an_allowed_hit_takes_two_round_trips(cluster, strategy, scheme):
+    storage, limit = storage_from_string(scheme + url_of(cluster)), parse("3/hour")
+    limiter = (aio.strategies.STRATEGIES if scheme else STRATEGIES)[strategy](storage)
+
+    def hit(user):
+        return asyncio.run(limiter.hit(limit, user)) if scheme else limiter.hit(limit, user)
+
+    assert hit("the first hit learns the time")
+    for _ in range(3):
+        assert round_trips(storage.client, lambda: hit("user")) == (True, 2)
+    assert not hit("user")
+    assert round_trips(storage.client, lambda: hit("user")) == (False, 1)
+
+
+@pytest.mark.parametrize(("now", "most"), [(3_600, 9), (3_610, 1)], ids=["early", "last place"])
+def test_a_late_hit_of_an_earlier_release_is_seen(storage, monkeypatch, now, most):
+    limiter, limit = STRATEGIES["sliding-window-counter"](storage), parse(f"{most}/hour")
+    counters, incr = storage._counters, storage._counters.incr
+    counters.cache.set(counters.name("start", limit.key_for()), b"0")
+
+    def incr_after_the_late_hit(*args):
+        counters.background.wait_for_all()
+        incr(counters.name(0, limit.key_for()), most + 1, 3_600)
+        return incr(*args)
+
+    monkeypatch.setattr(counters, "now", lambda: now)
+    monkeypatch.setattr(counters, "incr", incr_after_the_late_hit)
+    assert not limiter.hit(limit)
+
+
+def test_a_hit_that_outlasts_its_window_counts_in_the_next(storage, monkeypatch):
+    limiter, limit = STRATEGIES["sliding-window-counter"](storage), parse("9/hour")
+    counters = storage._counters
+    counters.cache.set(counters.name("start", limit.key_for()), b"0")
+    monkeypatch.setattr(counters, "now", iter([3_599.999_999, 3_600]).__next__)
+    assert limiter.hit(limit)
+    assert [counters.cache[counters.name(n, limit.key_for())] for n in (0, 1)] == [b"0", b"1"]
