@@ -20,6 +20,7 @@ from ....clients.core.core import Core
 from ....clients.errors import CoterieError
 from ....clients.runtime.host import Host
 from ....clients.settings import Settings
+from .bandwidth import Express
 from .clock import WALL_START_S, Clock
 from .cluster import Cluster
 from .loop import SimulatedLoop
@@ -166,17 +167,25 @@ class SimulatedHost:
             sender, frame = self._inbox.popleft()
             if frame[3] == Kind.PUBLISH:
                 core.receive_published(b"", frame, self.now())
+            elif type(frame) is Express:
+                core.receive_express(sender, frame, self.now())
             else:
                 core.receive(sender, frame, self.now())
         for observe in self.after_receive:
             observe(core)
 
     def send(self, core: Core) -> None:
+        core.links.bytes_moved = self._bytes_moved
         for endpoint, frame in core.flush(self.now()):
             self.network.send(self.scheduler.now, self.name, endpoint, frame)
+        for endpoint, frame in core.express:
+            self.network.send(self.scheduler.now, self.name, endpoint, Express(frame))
         self.network.subscriptions[self.name] = tuple(core.subscriptions.topics)
         for observe in self.after_send:
             observe(core)
+
+    def _bytes_moved(self, endpoint: str) -> int:
+        return self.network.bandwidth.progress(self.name, endpoint, self.scheduler.now)
 
     def poll(self) -> None:
         """No frame arrives during a turn."""

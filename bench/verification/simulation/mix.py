@@ -46,6 +46,7 @@ class Deployment(msgspec.Struct, frozen=True):
     - `peer_graces_s`: a node takes one of these at each start.
     - `reset_share`: the share of cut links whose connection closes at once.
     - `keys_from`: the share of the run after which nodes get their own keys; None for never.
+    - `bytes_per_s`: the bandwidth of each link; 0 for no limit.
     """
 
     users: bool = False
@@ -56,6 +57,7 @@ class Deployment(msgspec.Struct, frozen=True):
     peer_graces_s: tuple[float, ...] = (PEER_GRACE_S,)
     reset_share: float = 0.0
     keys_from: float | None = None
+    bytes_per_s: float = 0.0
 
     @property
     def slowdown(self) -> float:
@@ -102,6 +104,7 @@ def draw_deployment(source: random.Random, users: bool) -> Deployment:
         peer_graces_s=(PEER_GRACE_S,) if production else graces_s,
         reset_share=source.choice((0.0, 0.5, 1.0)),
         keys_from=source.choice((None, None, 0.0, source.random())),
+        bytes_per_s=source.choice((3e5, 3e6)) if source.random() < 0.3 else 0.0,
     )
 
 

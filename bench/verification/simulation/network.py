@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from .bandwidth import Bandwidth, Express
+
 LATE_S = 2.0
 """The minimum delay of a late frame."""
 
@@ -73,6 +75,7 @@ class Network:
         self.conditions = self._normal = conditions
         self.end_s = end_s
         self.sent = 0
+        self.bandwidth = Bandwidth()
         self.closed: set[str] = set()
         """The clients whose connections the nodes have seen close."""
         self.subscriptions: dict[str, tuple[bytes, ...]] = {}
@@ -108,6 +111,8 @@ class Network:
             self._storm_until, self.conditions = 0.0, self._normal
         conditions, draw, counts = self.conditions, self._random, self.counts
         between_nodes = sender in self._nodes and to in self._nodes
+        if not between_nodes:
+            frame = self.bandwidth.mark_response(sender, to, frame)
         now += self.node_delay_s if between_nodes else self.client_delay_s
         if conditions.late and draw() < conditions.late:
             counts["late"] += 1
@@ -132,11 +137,16 @@ class Network:
             if conditions.stall and not between_nodes and draw() < conditions.stall:
                 counts["stalled"] += 1
                 at += STALL_MIN_S * (STALL_MAX_S / STALL_MIN_S) ** draw()
-            # One connection delivers in order.
-            at = max(at, self._last_s.get(pair, 0.0))
             if self._clogged_until:
                 at = max(at, self._clogged_until.get(pair, 0.0))
-            self._last_s[pair] = at
+            if type(frame) is not Express:
+                client = "" if between_nodes else to if sender in self._nodes else sender
+                if (crossed := self.bandwidth.carry(at, pair, client, frame)) is None:
+                    counts["lost"] += 1
+                    self._disturb(sender, to, now)
+                    return
+                # One connection delivers in order.
+                at = self._last_s[pair] = max(crossed, self._last_s.get(pair, 0.0))
         self._at(at, self._deliver, sender, to, frame)
 
     def _disturb(self, sender: str, to: str, until: float) -> None:

@@ -26,6 +26,7 @@ PATHS = {
     "rollback": "a node was found to have restarted from an older disk",
     "hibernation": "a follower's group hibernated",
     "hibernation_without_peer": "a group hibernated while one of its followers was silent",
+    "full_link": "a narrow link carried its load again after a fault",
     "rest": "a node with followers skipped heartbeats",
     "torn_write": "a node lost power in the middle of a write",
     "corruption": "a node refused its damaged disk",

@@ -39,6 +39,7 @@ from .users import Users
 from .violation import Violation
 from .volume import scaled_log_room
 from .workloads.pool import ClientPool
+from .workloads.steady_load import SteadyLoad
 
 LIVENESS_S = 30.0
 """The cluster must converge within this time after the faults stop, on a fast network."""
@@ -110,6 +111,8 @@ class Simulation:
         deployment = scenario.deployment
         self.network.node_delay_s = deployment.node_delay_s
         self.network.client_delay_s = deployment.client_delay_s
+        self.network.bandwidth.bytes_per_s[""] = deployment.bytes_per_s
+        self._settled_s = 0.0
         cluster = self.cluster = Cluster(scenario, scheduler, self.network, self.trace)
         self.nodes = cluster.nodes
         self.checkers = Checkers(
@@ -140,7 +143,9 @@ class Simulation:
                 warnings.filterwarnings("ignore", ".* was returned but not cached")  # by memoize
                 self._run_with_faults()
                 self._converge()
-            self.verify()
+                self._settled_s = self.scheduler.now - self.faults.end_s
+                self.verify()
+                self._check_steady_load()
         except Exception as error:
             cause = (
                 str(error) if isinstance(error, Violation) else f"{type(error).__name__}: {error}"
@@ -150,6 +155,13 @@ class Simulation:
             return self._summarize()
         finally:
             self.clients.discard()
+
+    def _check_steady_load(self) -> None:
+        scenario = self.scenario
+        has_room = scenario.drawn.groups > 1 and not scenario.caches.memory_bytes
+        if scenario.deployment.bytes_per_s and has_room:
+            SteadyLoad(self.clients).check()
+            self.checkers.reached.add("full_link")
 
     def _summarize(self) -> Summary:
         self._paths.finish()
@@ -169,7 +181,7 @@ class Simulation:
             self.network.counts,
             sum(node.storage.torn for node in (self.nodes | self.cluster.removed).values()),
             self.cluster.noticed,
-            self.scheduler.now - self.faults.end_s,
+            self._settled_s,
             self.cluster.checker.counts,
             sorted(self.checkers.reached),
         )
