@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import socket
 import threading
 from pathlib import Path
@@ -17,9 +18,11 @@ TIMING = ("--heartbeat", "200", "--election-timeout", "1000-2000")
 
 
 class Relays:
-    """Each relay delays bytes by half of `round_trip_s`, and a new connection by all of it."""
+    """Each relay delays bytes by half of `round_trip_s`, and a new connection by all of it.
+    All share `bytes_per_s`, and count the bytes that they have `carried`."""
 
     def __init__(self, round_trip_s: float) -> None:
+        self.bytes_per_s, self.carried, self._free_at = math.inf, 0, 0.0
         self._delay_s = round_trip_s / 2
         self._listeners: list[socket.socket] = []
         self._loop = asyncio.new_event_loop()
@@ -89,6 +92,10 @@ class Relays:
             if not data:
                 target.shutdown(socket.SHUT_WR)
                 return
+            self.carried += len(data)
+            if self.bytes_per_s < math.inf:
+                self._free_at = max(self._free_at, self._loop.time()) + len(data) / self.bytes_per_s
+                await self._hold(self._free_at)
             await self._loop.sock_sendall(target, data)
 
 

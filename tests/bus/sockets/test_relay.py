@@ -22,6 +22,7 @@ from coterie.protocols.raft.joining.member_keys import Trusted
 
 from support.ports import find_free
 from support.processes import eventually
+from support.slow_links import Relays
 
 FREE = "tcp://127.0.0.1:*"
 NODE, ADMIN = key_files.new_cluster()
@@ -458,3 +459,25 @@ async def test_a_relay_does_not_pause(rig):
     rig.near.sockets.pause_clients(3600)
     client.send(rig.hidden, b"second")
     assert (await rig.far.request())[1] == b"second"
+
+
+@with_keys
+async def test_a_full_link_behind_the_relay_is_no_silence_and_delays_no_express_frame(rig):
+    link, far = rig.stack.enter_context(contextlib.closing(Relays(0))), rig.far.sockets
+    port = link.open(int(far.peers_endpoint.rpartition(":")[2]))
+    rig.near.sockets.connect_peer("far", f"tcp://127.0.0.1:{port}", far.publish_endpoint)
+    client, route = await rig.relayed_client()
+    link.bytes_per_s, before = 500_000, client.bytes_moved(rig.hidden)
+    far.send_client(route, 4 * MIB)
+
+    client.send_express(rig.hidden, b"keepalive")
+    express, _ = await rig.far.request()
+    far.send_client(express, b"alive")
+    await eventually(lambda: client.receive_express(1) == [(rig.hidden, b"alive")], "the response")
+
+    def has_progress():
+        client.send(rig.hidden, b"probe")
+        return client.bytes_moved(rig.hidden) > before
+
+    await eventually(has_progress, "the relay's report")
+    assert not rig.received

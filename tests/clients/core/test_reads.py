@@ -457,3 +457,35 @@ def test_only_a_read_that_is_late_makes_the_client_need_its_nodes() -> None:
     assert [time_left_s(node, reader.now) for node in NODES] == [float("inf")] * 3
     reader.pass_time(1.0)
     assert [time_left_s(node, reader.now) for node in NODES] == [4.0] * 3
+
+
+@pytest.mark.parametrize(("bytes_per_s", "copies"), [(100_000, 1), (0, 2)])
+def test_a_read_is_hedged_once_in_a_stalled_link_and_never_in_a_full_one(bytes_per_s, copies):
+    reader = Reader()
+    reader.core.links.bytes_moved = lambda _: int(bytes_per_s * reader.now)
+    [call] = reader.read("a")
+    reader.flush()
+    reader.pass_time(8)
+    assert len(reader.requested) == copies and call.completed == (not bytes_per_s)
+
+
+def test_cancelled_reads_keep_their_room_until_their_responses_arrive():
+    reader = Reader()
+    calls = reader.read(*map(str, range(1_000)))
+    [(node, sequences, _)] = reader.flush()
+    for call in calls:
+        reader.caches.cancel(call, reader.now)
+    reader.read("next")
+    assert not reader.flush()
+    reader.respond(node, sequences, *[Entry(0)] * len(sequences))
+    assert reader.flush()[0][2] == ["next"] and not reader.done
+
+
+@pytest.mark.parametrize(("size", "is_direct"), [(100, True), (100_000, False)])
+def test_a_slow_large_value_suspends_direct_reads(size, is_direct):
+    reader = located()
+    reader.read("a")
+    [(node, sequences, _)] = reader.flush()
+    reader.pass_time(0.15)
+    reader.respond(node, sequences, Entry(1, bytes(size)))
+    assert bool(reader.caches.endpoint_for(reader.caches.home_read("c", "k", False))) == is_direct

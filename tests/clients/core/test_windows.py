@@ -118,3 +118,14 @@ def test_a_cacher_fetches_few_large_values_at_once_and_does_not_rush_them():
     assert [len(request.fetches) for _, request in cacher.flush(0.0)] == [2]
     cacher.on_deadline(0.5)
     assert cacher.flush(0.5) == []
+
+
+def test_a_cacher_fetches_fewer_values_at_once_while_they_are_slow():
+    cacher = Cacher("c", lambda: 0.0, lambda name: 1)
+    cacher.open_lru("c")
+    for second in range(10):
+        cacher.fetches.on_fill(100_000)
+        cacher.fetches.adapt_window(sent_at=second, now=second + 1)
+    for number in range(100):
+        cacher.read(("c", str(number)), object(), 0.0)
+    assert [len(request.fetches) for _, request in cacher.flush(0.0)] == [1]

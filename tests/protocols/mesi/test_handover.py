@@ -508,3 +508,16 @@ def test_idempotency_keys_move_with_the_values(harness):
     harness.run()
     move(harness)
     assert harness.home.backend.volatile.keyed.find((b"digest", 0)) == b"\x07"
+
+
+def test_a_late_chunk_is_resent_only_after_a_probe_has_overtaken_it(harness, monkeypatch):
+    sent = []
+    monkeypatch.setattr(harness.home.port, "send", lambda _, chunk: sent.append(chunk))
+    sender, first = values.ValueSender(harness.home, "home2", 1), HandoverAck(GROUP, 1, 1, 0, 0)
+    sender.send(0.0)
+    sender.on_ack(first)
+    for now in (0.0, 0.2, 0.4):
+        sender.send(now)
+    sender.on_ack(first)
+    sender.send(0.41)
+    assert [len(chunk.rows + chunk.older) for chunk in sent] == [0, 2, 0, 0, 2]

@@ -1,0 +1,66 @@
+"""What waits in a full link is neither repeated nor timed out."""
+
+import pytest
+
+from coterie.bench.verification.simulation.counter import AddHere, GetHere, ValueHere
+from coterie.clients.core.core import Call
+from coterie.clients.errors import Unavailable
+from coterie.protocols.resends import BUDGET_COST_PER_S, Probes, ResendBudget
+
+from support.partition_harness import PartitionedCluster, TallyClient
+
+
+def behind_a_queue(operation, moves_for_s):
+    """Return a client, its call, and the responses that wait in its link."""
+    client, waiting = TallyClient(PartitionedCluster()), []
+    client.add(1)
+    client.pass_time(0.1)
+    client.cluster.requests.clear()
+    client.lose_response = lambda *response: waiting.append(response) is None
+    end = client.now + moves_for_s
+    client.core.links.bytes_moved = lambda _: int(1e5 * min(client.now, end))
+    client.submit(call := Call("tally", operation, group=1))
+    client.exchange()
+    return client, call, waiting
+
+
+@pytest.mark.parametrize("operation", [AddHere(1), GetHere()])
+def test_a_call_waits_for_a_response_that_is_arriving(operation):
+    client, call, waiting = behind_a_queue(operation, moves_for_s=20)
+    client.pass_time(20)
+    for response in waiting:
+        client.core.receive(*response, client.now)
+    assert type(call.result) is ValueHere
+    assert sum(one.group == 1 for _, _, one in client.cluster.requests) == 1
+
+
+def test_the_timeout_counts_from_the_last_byte():
+    client, call, _ = behind_a_queue(GetHere(), moves_for_s=4)
+    client.pass_time(8)
+    assert not call.completed
+    client.pass_time(1.5)
+    assert type(call.result) is Unavailable
+
+
+def test_a_slow_probe_counts_only_after_another_round_trip():
+    probes = Probes()
+    probes.on_response(sent_at=1.0, now=3.0)
+    probes.on_response(sent_at=2.99, now=3.0)
+    assert not probes.have_overtaken(0.0, flowed_at=0.0)
+    probes.on_response(sent_at=3.2, now=5.0)
+    assert probes.have_overtaken(0.0, flowed_at=0.0)
+    assert not probes.have_overtaken(2.0, flowed_at=0.0)
+
+
+def test_other_bulk_delays_the_repeat_of_a_lost_request_only_for_a_while():
+    probes = Probes()
+    probes.on_response(sent_at=1.0, now=1.0)
+    assert not probes.have_overtaken(0.0, flowed_at=2.0)
+    probes.on_response(sent_at=4.0, now=4.0)
+    assert probes.have_overtaken(0.0, flowed_at=5.0)
+
+
+def test_the_budget_bounds_the_rate_of_copies():
+    budget = ResendBudget()
+    taken = sum(8 * budget.take(8, tick / 100) for tick in range(1_000))
+    assert 10 * BUDGET_COST_PER_S <= taken <= 11 * BUDGET_COST_PER_S
