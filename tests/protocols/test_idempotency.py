@@ -1,14 +1,20 @@
 """A replica's records of idempotency keys."""
 
+from unittest.mock import Mock
+
 import msgspec
 import pytest
 
+from coterie.clients.core.topics import seen_keys
+from coterie.nodes.engine.version_gate import VersionGate
 from coterie.protocols import idempotency
+from coterie.protocols.errors import Code
 from coterie.protocols.mesi.messages import Increment
-from coterie.protocols.plugin import Command
+from coterie.protocols.plugin import Command, Request
 from coterie.protocols.queue.messages import Declare, Put, QueueSettings, Row, StoredRange
 from coterie.protocols.queue.state.dedup import with_derived_ids
 from coterie.protocols.restoring import restore
+from coterie.protocols.versions import CLUSTER
 
 from support.control_group import ControlGroup
 
@@ -90,3 +96,19 @@ def test_a_restored_replica_has_the_records_and_forgets_the_same(group, monkeypa
 def test_a_command_without_keys_has_its_released_form(group):
     (command,) = msgspec.msgpack.decode(group.log[0].payload)
     assert len(command) == 8
+
+
+def test_a_subscriber_forgets_keys_by_age_and_by_number(monkeypatch):
+    monkeypatch.setattr(seen_keys, "KEYS_MAX", 2)
+    seen = seen_keys.SeenKeys()
+    assert [seen.add(("t", b"a"), now) for now in (0, 299, 300)] == [True, False, True]
+    assert all(seen.add(("t", digest), 300) for digest in (b"b", b"c", b"a"))
+
+
+def test_no_key_enters_a_group_below_version_7(group):
+    log = Mock(leader=lambda _: ("node", 1), configuration=lambda: Mock(plugins=((CLUSTER, 6),)))
+    gate = VersionGate("node", log, {1: group.replica})
+    request = Request("queue", 1, 0, 1, 0, 0, [4, 5], [Put("q", ROWS)] * 2, keys={5: (b"a", 0)})
+    assert not gate.key_failures(request)
+    group.replica.moment.cluster_version = 6
+    assert {n: one.code for n, one in gate.key_failures(request).items()} == {1: Code.UNSUPPORTED}

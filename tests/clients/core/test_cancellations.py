@@ -428,3 +428,14 @@ def test_a_call_cancelled_before_sending_leaves_no_deadline(cluster: Cluster) ->
     client.core.cancel(call, client.now)
     client.core.on_deadline(client.now + 1.1)
     assert not client.core._deadlines
+
+
+@pytest.mark.parametrize("key", [None, (b"digest", 0)])
+def test_a_result_under_an_idempotency_key_is_not_undone(cluster: Cluster, key) -> None:
+    client = CoreClient(cluster)
+    call = Call("lock", Acquire("a"), idempotency_key=key)
+    client.core.submit(call, client.now)
+    client.exchange()
+    client.core.cancel(call, client.now)
+    client.exchange()
+    assert cluster.locks() == ({"a": 1} if key else {})

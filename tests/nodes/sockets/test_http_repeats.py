@@ -9,6 +9,7 @@ from support.clusters import new_cluster
 from support.fixtures import module_client  # noqa: F401
 from support.http_client import http_request, open_session, take
 from support.processes import until
+from support.redis_server import NEEDED, redis_server
 
 
 @pytest.fixture
@@ -182,3 +183,22 @@ def test_increments_count_once_through_a_kill():
             values = pool.map(lambda send: send(urls[0])["value"], sends)
             assert sorted(values) == list(range(1, 401))
         assert cache["n"] == b"400"
+
+
+@NEEDED
+@pytest.mark.slow
+def test_an_increment_in_redis_counts_once():
+    with redis_server() as redis, new_cluster(3, partitions=1, store=redis.url) as cluster:
+        for total in (1, 2):
+            send = request("POST", "/api/cache/incr?name=c", {"key": "n"})
+            assert everywhere(cluster.http, send) == {"value": total}
+
+
+def test_a_repeated_receive_gets_large_bodies_but_no_newer_lease(nodes, client, name):
+    queue = client.queue(name)
+    queue.put_many([b"%d" % n * 600_000 for n in range(3)])
+    receive = request("POST", f"/queue/{name}/receive", {"max": 3, "timeout": 5})
+    one, *others = receive(nodes[0])["messages"]
+    request("POST", f"/queue/{name}/{one['id']}/nack", {"token": one["token"]})(nodes[0])
+    assert queue.get(timeout=5).id == one["id"]
+    assert receive(nodes[1])["messages"] == others
