@@ -38,6 +38,8 @@ class Takes:
         self._receivers = receivers
         self._automatic = automatic
         self._responses: list[tuple[Receiver, Call]] = []
+        self._returning: dict[Receiver, Stream] = {}
+        """Each waits until that stream has released its messages, or it would get later ones."""
 
     def prepare(self, receiver: Receiver, queue: QueueState) -> Take | None:
         """Return the operation, unless the receiver must use the stream. For any thread."""
@@ -73,6 +75,10 @@ class Takes:
     def flush(self, now: float) -> None:
         while self._responses:
             self._finish(*self._responses.pop(), now)
+        for receiver, stream in list(self._returning.items()):
+            if stream.idle or receiver.completed:
+                del self._returning[receiver]
+                self._join_stream(receiver, now)
 
     def _finish(self, receiver: Receiver, call: Call, now: float) -> None:
         queue = receiver.queue
@@ -89,6 +95,12 @@ class Takes:
             assert receiver.take is not None
             stream = Stream(queue, receiver.take.consumer, state=CLOSED, deliveries=MISSING)
             self._streams.mark_changed(self._streams.add(stream))
+            if type(result) is Taken:
+                self._returning[receiver] = stream
+                return
+        self._join_stream(receiver, now)
+
+    def _join_stream(self, receiver: Receiver, now: float) -> None:
         if not receiver.completed:
             self._receivers.requeue(receiver)
             if receiver.nonblocking:

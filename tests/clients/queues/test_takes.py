@@ -125,3 +125,12 @@ def test_a_lease_that_is_passed_on_is_not_extended(user):
     user.cluster.response = Taken(1, (delivery,))
     user.pass_time(2)
     assert bodies(receiver) == [b"a"] and set(user.cluster.seen) == {Take}
+
+
+@pytest.mark.parametrize("timeout", [None, 0])
+def test_a_message_whose_body_went_to_disk_meanwhile_keeps_its_place(user, timeout):
+    user.put("jobs", b"b")
+    user.cluster.response = Taken(1)
+    receiver = user.get("jobs", timeout=timeout)
+    user.pass_time(0.5)
+    assert bodies(receiver) == [b"a"] and receiver.result[0].delivery.deliveries == 1
