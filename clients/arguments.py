@@ -30,7 +30,7 @@ LEASE_MIN_S, LEASE_MAX_S = 0.001, 12 * 3_600.0
 
 _MEANT_AS_FALSE = (
     *parsing.NO, "f", "none", "null", "never", "disabled", "volatile",
-    "exclusive", "ex", "x", "write", "w", "rw",
+    "ex", "x", "w", "rw",
 )  # fmt: skip
 """With the opposites of `durable` and `shared`."""
 
@@ -117,7 +117,7 @@ def check_flag(what: str, flag: object, next_step: str = "pass True or False") -
     """Refuse a string that means no, such as "false" from the environment: it is true."""
     if flag and isinstance(flag, str):
         word = parsing.clean(flag).lower()
-        if word in _MEANT_AS_FALSE:
+        if word in _MEANT_AS_FALSE or any(part in word for part in ("excl", "writ", "update")):
             raise TypeError(f"{what}={flag!r} would count as true; pass True or False")
         if word not in parsing.YES:
             warn_of_slip(f"any string for {what} counts as true; {next_step}")

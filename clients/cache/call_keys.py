@@ -113,6 +113,9 @@ class _Identity:
 
     def _object(self, value: Any) -> object:
         kind = type(value)
+        if isinstance(value, type) and "<locals>" not in value.__qualname__:
+            self.complete = False  # a class decorator runs before the class has its name
+            return self._token(value)
         if _is_constant(value):
             return value
         if isinstance(value, ModuleType):
@@ -129,6 +132,9 @@ class _Identity:
                     return [kind.__name__, name, impl._channel.driver.settings.endpoints]
         if not self._use_tokens and not _is_ambiguous(value):  # `key=` need not cover constants
             return ["object"]
+        return self._token(value)
+
+    def _token(self, value: object) -> object:
         self.tokens.append(_tokens.setdefault(id(value), _Token(value)))
         return ["object", self.tokens[-1].text]
 
@@ -180,11 +186,12 @@ def _key_error(value: object) -> TypeError | None:
         key(value)
     except TypeError as error:
         return error
-    return Ambiguous() if isinstance(value, type) and not _is_global_class(value) else None
+    return None
 
 
 def _is_constant(value: object) -> bool:
-    return _is_immutable(value) and _key_error(value) is None
+    is_generated = isinstance(value, type) and not _is_global_class(value)
+    return not is_generated and _is_immutable(value) and _key_error(value) is None
 
 
 def _is_ambiguous(value: object) -> bool:
@@ -219,6 +226,8 @@ class CallKeys:
         self._custom = custom
         self._cache = cache
         self._identify()
+        if self._identity.complete:
+            self._warn_if_unshared(self._without_defaults)
         self._signature = signature(function, follow_wrapped=False)
         parameters = self._signature.parameters.values()
         positional = all(p.kind <= p.POSITIONAL_OR_KEYWORD for p in parameters)
@@ -235,7 +244,6 @@ class CallKeys:
             self._without_defaults = _Identity(
                 function, self._cache, use_tokens=True, with_defaults=False
             )
-        self._warn_if_unshared(self._without_defaults)
 
     def _warn_if_unshared(self, identity: _Identity) -> None:
         if identity.tokens:
@@ -260,6 +268,7 @@ class CallKeys:
         """Return a call's key. Raises TypeError for unsupported arguments."""
         if not self._identity.complete:
             self._identify()
+            self._warn_if_unshared(self._without_defaults)
         identity = self._without_defaults
         if self._custom is not None:
             args, kwargs = (), {"": self._custom_key(self._custom, args, kwargs)}

@@ -14,7 +14,8 @@ import inspect
 import logging
 import secrets
 import sys
-from collections.abc import Iterator
+from collections import ChainMap
+from collections.abc import Iterator, MutableMapping
 from enum import Enum
 from hashlib import blake2b
 from types import CodeType, FunctionType, MemberDescriptorType
@@ -74,7 +75,9 @@ def _is_library(module: object) -> bool:
     return str(module).partition(".")[0] in _LIBRARIES
 
 
-def _parts(value: Any, seen: dict[int, object], is_captured: bool = False) -> Iterator[object]:
+def _parts(
+    value: Any, seen: MutableMapping[int, object], is_captured: bool = False
+) -> Iterator[object]:
     """Flatten a definition into code, text for each constant, and a tuple for any other object."""
     kind, inner = type(value), list[Any]()
     if kind in _SCALARS or kind.__module__.partition(".")[0] in _SCALAR_MODULES:
@@ -99,7 +102,7 @@ def _parts(value: Any, seen: dict[int, object], is_captured: bool = False) -> It
         yield f"{kind.__name__} of {len(value)}"
         inner = list(value.items() if kind is dict else value)
         if kind in (set, frozenset):
-            inner.sort(key=lambda item: _digest([*_parts(item, dict(seen))]))
+            inner.sort(key=lambda item: _digest([*_parts(item, ChainMap({}, seen))]))
     elif kind.__module__ in ("typing", "types") and get_args(value):
         inner = list(get_args(value))
     else:
@@ -121,7 +124,7 @@ def _members(kind: type) -> dict[str, Any]:
     }
 
 
-def _field_parts(kind: type, seen: dict[int, object]) -> list[object]:
+def _field_parts(kind: type, seen: MutableMapping[int, object]) -> list[object]:
     options = [
         (name, field._value_)
         if issubclass(kind, Enum)
@@ -132,7 +135,7 @@ def _field_parts(kind: type, seen: dict[int, object]) -> list[object]:
     return [p for p in _parts(options, seen) if type(p) is str or issubclass(kind, Enum)]
 
 
-def _class_parts(kind: type, seen: dict[int, object]) -> list[object]:
+def _class_parts(kind: type, seen: MutableMapping[int, object]) -> list[object]:
     seen[id(kind)] = kind
     return [*_field_parts(kind, seen), *_parts((kind.__bases__, _members(kind)), seen)]
 

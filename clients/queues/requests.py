@@ -155,7 +155,8 @@ def check_deliverable(row: Row) -> None:
 
 def check_one_body(body: object, block: object) -> None:
     """Refuse `put(a, b)`, which would lose `b`."""
-    if block and type(block) is type(body) and not isinstance(block, int | float):
+    is_body = type(block) is type(body) or isinstance(block, dict | list | tuple | bytes)
+    if block and is_body and not isinstance(block, int | float):
         raise TypeError("put takes one body; use put_many for several, and name other arguments")
 
 

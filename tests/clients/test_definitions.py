@@ -193,6 +193,24 @@ def test_a_redefinition_gets_its_own_key(source, new_process, monkeypatch):
     assert list(map(key_after, "+-*")) == keys[:3]
 
 
+def with_lookup(kind):
+    def get(number):
+        return kind(number)
+
+    kind.lookup_keys = CallKeys(get, str)
+    return kind
+
+
+def test_a_class_decorator_captures_its_class_by_name():
+    def key(kind):
+        return kind.lookup_keys.of((1,), {})
+
+    assert key(Record) == key(with_lookup(Record)) and "Record" in key(Record)
+    made = [with_lookup(dataclasses.make_dataclass(name, ["id"])) for name in ("User", "Order")]
+    assert key(made[0]) == key(made[0]) != key(made[1])
+
+
+@with_lookup
 @dataclasses.dataclass
 class Record:
     id: int

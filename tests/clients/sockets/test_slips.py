@@ -30,6 +30,8 @@ TYPE_ERRORS = {
     "await lock.acquire('false')": "True or False",
     "await c.queue(name, codec='json').put({'a': 1}, {'b': 2})": "put_many",
     "await queue.put(b'a', b'b')": "name other arguments",
+    "await c.queue(name, codec='json').put('send', {'to': 1})": "one body",
+    "c.lock(name, shared='read-write')": "True or False",
     "c.lock(name, shared='false')": "True or False",
     "await c.transaction().lock(name, shared='exclusive')": "True or False",
     "await c.transaction().lock_all([name], shared='0')": "True or False",
