@@ -87,5 +87,5 @@ def test_a_version_that_rises_by_itself_is_caught(monkeypatch):
 
     monkeypatch.setattr(upgrades.Upgrades, "on_heartbeat", on_heartbeat)
     with pytest.raises(Failed, match=r"rose before the operator|data is at version"):
-        for run in islice(upgrading_runs(), 10):
+        for run in islice(upgrading_runs(), 60):
             run.run()
