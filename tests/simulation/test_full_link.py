@@ -7,8 +7,8 @@ from coterie.bench.verification.simulation.simulator import Simulation
 from coterie.bench.verification.simulation.workloads.steady_load import SteadyLoad
 
 
-def check(fault, near):
-    run = Simulation(1, Options(strict=True))
+def check(fault, near, nodes=3):
+    run = Simulation(1, Options(strict=True, nodes=nodes))
     for node in run.nodes.values():
         node.start()
     run.scheduler.run_until(5.0)
@@ -32,4 +32,4 @@ def test_lost_responses_are_requested_again(near):
 
 
 def test_a_burst_of_reads_keeps_the_session():
-    check("burst", near=0)
+    check("burst", near=0, nodes=1)  # so that all values share the session's connection

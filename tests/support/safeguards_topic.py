@@ -23,10 +23,10 @@ def a_skipped_position_is_a_gap(patch: Patch) -> None:
     """Any later notification counts as the next one."""
     on_notification = feed.Feed.on_notification
 
-    def trusting(self: Any, relayed: Any) -> None:
+    def trusting(self: Any, relayed: Any, *more: Any) -> None:
         if relayed.epoch == self._epoch:
             self._position = max(self._position, relayed.position)
-        on_notification(self, relayed)
+        on_notification(self, relayed, *more)
 
     patch.setattr(feed.Feed, "on_notification", trusting)
 

@@ -20,6 +20,8 @@ KEYS, VALUE = 12, bytes(16_000)
 READS_PER_S = 8
 FAULT_S, BURST_S, RECOVERY_S, PROMPT_S = 2.0, 12.0, 10.0, 1.0
 FAULTS = ("stall", "cut", "burst")
+SESSION_TTL_S = 3 * FAULT_S
+"""Shorter than a window of reads takes to cross the link."""
 
 
 class SteadyLoad:
@@ -28,7 +30,7 @@ class SteadyLoad:
         self._fault = fault or source.choice(FAULTS)
         self._near = source.choice((0, 1)) if near is None else near
         self._nodes = list(pool.cluster.nodes)
-        self._host = pool.hosts[NAME] = SimulatedHost(pool.cluster, NAME, source)
+        self._host = pool.hosts[NAME] = SimulatedHost(pool.cluster, NAME, source, SESSION_TTL_S)
         self._keys = itertools.cycle(map(str, range(KEYS)))
         self._prompt_reads = 0
 
