@@ -6,7 +6,8 @@ from typing import Any
 
 import msgspec
 
-from ....bus.frame import plugin_code, unpack
+from ....bus.codec import RequestFrame, ResponseFrame
+from ....bus.frame import HEADER_BYTES, Kind
 from ....protocols.resends import BULK_BYTES
 
 QUEUE_S = 30.0
@@ -23,7 +24,7 @@ class Bandwidth:
         """By client. That of "" holds for all other links."""
         self._free_s: dict[tuple[str, bool] | tuple[str, str], float] = {}
         self._busy_s: dict[tuple[str, str], tuple[float, float]] = {}
-        self._express_owed: dict[tuple[str, str], int] = {}
+        self._express_owed: dict[tuple[str, str], set[int]] = {}
 
     def carry(self, at: float, pair: tuple[str, str], client: str, frame: Any) -> float | None:
         """Return when a frame has crossed its link, or None if the queue is full."""
@@ -48,11 +49,13 @@ class Bandwidth:
         return round(1e6 * sum(min(now, until) for since, until in periods if since <= now))
 
     def mark_response(self, sender: str, to: str, frame: Any) -> Any:
-        """Nodes know one route per client, so an express request gets the next like response."""
-        owed = self._express_owed
+        """Nodes know one route per client, so an express response is told by its number."""
         if type(frame) is Express:
-            owed[to, sender] = owed.get((to, sender), 0) + 1
-        elif owed.get((sender, to)) and unpack(frame).plugin == plugin_code("session"):
-            owed[sender, to] -= 1
-            return Express(frame)
+            request = msgspec.msgpack.decode(frame[HEADER_BYTES:], type=RequestFrame)
+            self._express_owed.setdefault((to, sender), set()).update(request.sequences)
+        elif (owed := self._express_owed.get((sender, to))) and frame[3] == Kind.RESPONSE:
+            response = msgspec.msgpack.decode(frame[HEADER_BYTES:], type=ResponseFrame)
+            if owed.intersection(response.sequences):
+                owed.difference_update(response.sequences)
+                return Express(frame)
         return frame
