@@ -283,9 +283,9 @@ class SlidingWindow:
     it without a gap for as long as each is used. The key `start` has the latest one's start.
 
     Only hits on either side of a window's edge use different counters. So a hit reads again while
-    it increments, and starts over if its window has ended by then. A hit of an older release does
-    not start over, nor does a second attempt. To see those, a hit reads a third time if it is near
-    an edge or takes the last place.
+    it increments, and starts over if its window has ended by then. A slow hit could start over
+    forever, so a later attempt counts in both windows instead. A hit of an older release does
+    neither. To see it, a hit reads a third time if it is near an edge or takes the last place.
     """
 
     def __init__(self, counters: Counters, key: str, expiry: int) -> None:
@@ -327,9 +327,14 @@ class SlidingWindow:
             return limit - previous - current - _count(values, after)
 
         room = room_beside(neighbours())
-        is_late = is_first and took_s >= window.left_s
-        if window.save_start() and not is_late and room >= 0:
-            if self._may_race(window, took_s, is_last=room < amount):
+        is_late = took_s >= window.left_s
+        if window.save_start() and not (is_late and is_first) and room >= 0:
+            if is_late:
+                counters.incr(after, amount, window.left_s + 2 * self._expiry)
+                room = room_beside(counters.read([before, after])) + amount
+                if room < 0:
+                    counters.take_back(after, amount)
+            elif self._may_race(window, took_s, is_last=room < amount):
                 room = room_beside(counters.read([before, after]))
             if room >= 0:
                 return True

@@ -317,3 +317,23 @@ def test_a_hit_that_outlasts_its_window_counts_in_the_next(storage, monkeypatch)
     monkeypatch.setattr(counters, "now", iter([3_599.999_999, 3_600]).__next__)
     assert limiter.hit(limit)
     assert [counters.cache[counters.name(n, limit.key_for())] for n in (0, 1)] == [b"0", b"1"]
+
+
+def test_a_stalled_retry_and_a_hit_in_the_next_window_do_not_both_pass(storage, monkeypatch):
+    counters, incr, passed = storage._counters, storage._counters.incr, []
+    window = windows.SlidingWindow(counters, "key", 3_600)
+    counters.cache.set(counters.name("start", "key"), b"0")
+
+    def incr_after_the_retry(*args):
+        counters.background.wait_for_all()
+        monkeypatch.setattr(counters, "incr", incr)
+        with monkeypatch.context() as stalled:
+            stalled.setattr(window, "_read", lambda create: before_the_edge)
+            passed.append(window._attempt(10, 10, is_first=False))
+        return incr(*args)
+
+    monkeypatch.setattr(counters, "now", lambda: 3_599.999_999)
+    before_the_edge = window._read(create=True)
+    monkeypatch.setattr(counters, "now", lambda: 3_660)
+    monkeypatch.setattr(counters, "incr", incr_after_the_retry)
+    assert not window.acquire(10, 5) and passed == [True]
