@@ -14,6 +14,7 @@ import msgspec
 
 from .absent import UnreadResult, unread_operation
 from .faults import PluginError, indeterminate, is_third_party
+from .idempotency import has_failed
 from .plugin import (
     Cancel,
     Cancelled,
@@ -184,7 +185,7 @@ class CommandCodec:
             return indeterminate(f"plugin {plugin!r} returned an invalid result")
         return stored
 
-    def encode_recorded(self, plugin: str, result: Result) -> bytes | None:
+    def encode_recorded(self, plugin: str, operation: Any, result: Result) -> bytes | None:
         """What an idempotency key keeps of a result, or None if the operation had no effect. One
         of our results may define `recorded()` to decide that."""
         if isinstance(result, Failure):
@@ -192,7 +193,7 @@ class CommandCodec:
         if plugin in self.third_party:
             return self._encoder.encode(self.storable(plugin, result))
         kept = result.recorded() if hasattr(result, "recorded") else result
-        if kept is None:
+        if kept is None or has_failed(operation, result):
             return None
         trim = self._trim.get(type(kept))
         return self._encoder.encode(trim(kept) if trim else kept)

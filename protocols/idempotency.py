@@ -5,19 +5,19 @@ node, whose gateway is another client. So an operation may carry a key: the dige
 request, and the operation's *step* within that request.
 
 A request has one record in each group that it changes. The entry that applies an operation also
-records its result, so no crash separates the two. A `Failure` is not recorded, and a repeat tries
-again.
+records its result, so no crash separates the two. A `Failure` or a failed condition is not
+recorded, and a repeat tries again.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import msgspec
 
-from .plugin import IdempotencyKey
+from .plugin import Failure, IdempotencyKey, Result
 from .snapshot import CHUNK_BYTES
 
 KEPT_US = 300_000_000
@@ -43,8 +43,15 @@ _decode_steps = msgspec.msgpack.Decoder(dict[int, msgspec.Raw]).decode
 _decode_chunk = msgspec.msgpack.Decoder(tuple[str, list[Record]]).decode
 
 
+def has_failed(operation: Any, result: Result) -> bool:
+    """For our own operations. A conditional one defines `is_refused`."""
+    if isinstance(result, Failure):
+        return True
+    return hasattr(operation, "is_refused") and operation.is_refused(result)
+
+
 class Shortfall:
-    """Counts the keys that a group forgot early. A statistic, not state."""
+    """Counts the keys and `dedup_id`s that a group forgot early. A statistic, not state."""
 
     def __init__(self) -> None:
         self._count = 0
@@ -72,13 +79,15 @@ class RecordTable:
         self.records: OrderedDict[bytes, Record] = OrderedDict()
         self._bytes = 0
         self._shortfall = shortfall
+        self._decoded: tuple[bytes, dict[int, msgspec.Raw]] = b"", {}
+        """The results last used. Each row of a cache's batch is a step of the same record."""
 
     def find(self, key: IdempotencyKey) -> bytes | None:
         digest, step = key
         if digest not in self.records:
             return None
         _, _, results = self.records[digest]
-        result = _decode_steps(results).get(step)
+        result = self._steps(results).get(step)
         return None if result is None else bytes(result)
 
     def add(self, key: IdempotencyKey, result: bytes, time_us: int) -> None:
@@ -86,9 +95,11 @@ class RecordTable:
         began_us, steps = time_us, {}
         if digest in self.records:
             _, began_us, results = self.records[digest]
-            steps = _decode_steps(results)
+            steps = self._steps(results)
         steps[step] = msgspec.Raw(result)
-        self.load([(digest, began_us, _encode(steps))])
+        results = _encode(steps)
+        self._decoded = results, steps
+        self.load([(digest, began_us, results)])
         while self._bytes > BYTES_MAX:
             self._shortfall.add(self._oldest_us(), time_us)
             self._drop_oldest()
@@ -117,6 +128,11 @@ class RecordTable:
                 break
             kept.append(record)
         return tuple(reversed(kept))
+
+    def _steps(self, results: bytes) -> dict[int, msgspec.Raw]:
+        if results != self._decoded[0]:
+            self._decoded = results, _decode_steps(results)
+        return self._decoded[1]
 
     def _oldest_us(self) -> int:
         return next(iter(self.records.values()))[1]

@@ -474,7 +474,7 @@ class Replica:
         moment.digest = key[0]
         result = machine.apply(moment, operation)
         moment.digest = b""
-        if (recorded := self.codec.encode_recorded(plugin, result)) is not None:
+        if (recorded := self.codec.encode_recorded(plugin, operation, result)) is not None:
             self.keyed.table_of(plugin).add(key, recorded, moment.time_us)
         return result
 

@@ -24,6 +24,11 @@ def scoped(user: int, client: int) -> int:
     return user << _BITS | client & _MASK if client else 0
 
 
+def scoped_digest(user: int, digest: bytes) -> bytes:
+    """Keep a user's idempotency keys apart from those of others."""
+    return user.to_bytes(2) + digest
+
+
 def user_of(client: int) -> int:
     return client >> _BITS
 

@@ -43,10 +43,8 @@ class KeyedQueue:
         """Store all rows or none, and return their ids."""
         while rows:
             result = await self._apply(Put(self._name, rows, atomic=True))
-            if type(result) is Stored:
+            if isinstance(result, Stored | StoredRange):
                 return result.ids
-            if type(result) is StoredRange:
-                return range(result.first, result.first + result.count)
             if is_missing(result):
                 await self._queue._request(Declare(self._name, QueueSettings()), Declared)
             elif type(result) is not Failure or DROPPING not in result.detail:

@@ -194,8 +194,10 @@ class AccessControl:
         if request.principals:
             request.principals = [scopes.scoped(user.id, one) for one in request.principals]
         if request.keys:
-            scope = user.id.to_bytes(2)
-            request.keys = {n: (scope + digest, step) for n, (digest, step) in request.keys.items()}
+            request.keys = {
+                n: (scopes.scoped_digest(user.id, digest), step)
+                for n, (digest, step) in request.keys.items()
+            }
         if request.group != CONTROL:
             request.session = 0  # only group 0 can verify it
         return request

@@ -87,12 +87,8 @@ class CacheRoutes:
         version = (
             await _version(cache, key) if conditions else int(await cache.get(key) is not None)
         )
-        if not conditions.hold(version) and self._cluster.is_keyed(request):
-            # An earlier run may be the cause. This write succeeds only by that run's record.
-            written = await cache._write(Cas(cache.name, key, b"", NO_VERSION), Written)
-            if written.done:
-                return _written(request, written, created=conditions.none_match == {"*"})
-            version = written.version
+        if not conditions.hold(version) and (earlier := await self._earlier_write(request)):
+            return _written(request, earlier, created=conditions.none_match == {"*"})
         can_replace = True
         for _ in range(ATTEMPTS):
             conditions.require(version)
@@ -104,7 +100,7 @@ class CacheRoutes:
                     cache.name, key, request.body, version, life_us, any_version=replace
                 )
             try:
-                written = await cache._write(operation, Written)
+                written = await self._attempt(request, operation)
             except Unsupported:
                 if not replace:
                     raise
@@ -120,17 +116,36 @@ class CacheRoutes:
         """Remove a key."""
         cache, key = self._line(request)
         conditions = Preconditions(request.headers)
-        if conditions and (conditions.match != {"*"} or conditions.none_match):
+        if conditions:
             version = await _version(cache, key)
+            if not conditions.hold(version) and await self._earlier_write(request):
+                return Response(KeyDeleted(True))
             conditions.require(version)
             if not version:
                 return Response(KeyDeleted(False))
-            text = "DELETE cannot compare ETags atomically; PUT an empty value with If-Match"
-            raise HttpError(400, "BadRequest", text)
+            if conditions.match != {"*"} or conditions.none_match:
+                text = "DELETE cannot compare ETags atomically; PUT an empty value with If-Match"
+                raise HttpError(400, "BadRequest", text)
         deleted = await cache.delete(key)
         if not deleted:
             conditions.require(0)
         return Response(KeyDeleted(deleted))
+
+    async def _earlier_write(self, request: Request) -> Written | None:
+        """A condition may fail because an earlier run of the request has succeeded."""
+        if not self._cluster.is_keyed(request):
+            return None
+        cache, key = self._line(request)
+        # No version matches, so this succeeds only by that run's record.
+        written = await self._attempt(request, Cas(cache.name, key, b"", NO_VERSION))
+        return written if written.done else None
+
+    async def _attempt(self, request: Request, operation: Operation) -> Written:
+        """A new channel makes each attempt the request's first step, so at most one succeeds."""
+        written: Written = await self._cluster.cache(request.name, request)._write(
+            operation, Written
+        )
+        return written
 
     def _line(self, request: Request) -> tuple[AsyncCache, str]:
         return self._cluster.cache(request.name, request), paths.name(request.message)

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
-import hashlib
 import math
 from codecs import BOM_UTF8
 from collections.abc import Mapping, Sequence
@@ -20,7 +19,7 @@ import msgspec
 
 from ...clients.arguments import LEASE_MAX_S, LEASE_MIN_S
 from ...clients.config import parsing
-from ...clients.errors import Empty, StaleLease, Unavailable
+from ...clients.errors import CoterieError, Empty, StaleLease, Unavailable, is_definite
 from ...clients.queues.keyed import KeyedQueue
 from ...clients.queues.message import AsyncMessage
 from ...clients.queues.queue import AsyncQueue
@@ -40,7 +39,7 @@ from ...protocols.queue.messages import (
     Settlement,
     clip,
 )
-from ...protocols.queue.state.dedup import with_derived_ids
+from ...protocols.queue.state.dedup import put_digest, with_derived_ids
 from .cluster import Cluster
 from .errors import HttpError
 from .idempotency import IdempotencyCache, digest_of, fingerprint
@@ -317,10 +316,11 @@ async def put_rows(cluster: Cluster, queue: AsyncQueue, request: Request, rows: 
     if not key:
         return Put(await queue._put_rows(tuple(rows)))
     digest = fingerprint(request, "put", key)  # as in every release, for a repeat after an upgrade
-    if not cluster.is_keyed(request):
-        return Put(await queue._put_rows(with_derived_ids(rows, digest)))
-    scope = hashlib.blake2b(queue.name.encode(), digest_size=8).digest()
-    return Put([str(number) for number in await KeyedQueue(queue, scope + digest).put(tuple(rows))])
+    if cluster.is_keyed(request):
+        ids = await KeyedQueue(queue, put_digest(queue.name, digest)).put(tuple(rows))
+    else:  # An atomic put has an operation of its own, which a record can answer.
+        ids = await queue._put(with_derived_ids(rows, digest), False, None, atomic=bool(rows))
+    return Put([str(number) for number in ids])
 
 
 async def _lease(queue: AsyncQueue, body: ReceiveBody) -> list[AsyncMessage]:
@@ -343,7 +343,12 @@ async def _receive_once(queue: AsyncQueue, digest: bytes, body: ReceiveBody) -> 
 
     async def offer(messages: list[AsyncMessage]) -> list[Received]:
         leases = tuple((int(message.id), message.token) for message in messages)
-        first = await keyed.record(leases)
+        try:
+            first = await keyed.record(leases)
+        except CoterieError as error:
+            if is_definite(error):
+                _release(messages)
+            raise
         if first == leases:
             return [_received(message) for message in messages]
         _release(messages)

@@ -210,9 +210,9 @@ def queue_limit(nodes: list[str], setting: str, limit: int, threshold: int) -> R
 def short_key_window(groups: list[int], window_s: float) -> Reason:
     return Reason(
         Cause.IDEMPOTENCY,
-        f"for lack of room, Idempotency-Keys last only {window_s:.0f} s in"
+        f"for lack of room, dedup_ids or Idempotency-Keys last only {window_s:.0f} s in"
         f" {describe_groups(groups)}, so a later repeat takes effect again",
-        "send fewer requests with keys, such as puts in batches, or spread them over more queues",
+        "use fewer of them, such as one key for a batch, or spread them over more queues",
         tuple(groups),
     )
 

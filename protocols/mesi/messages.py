@@ -145,6 +145,9 @@ class Cas(Operation, frozen=True, tag=6):
     def matches(self, version: int) -> bool:
         return version != 0 if self.any_version else version == self.version
 
+    def is_refused(self, result: Written) -> bool:
+        return not result.done
+
 
 @declare(permission=writes("cache"), key=_key, overwrites=_line, removal=True)
 class Delete(Operation, frozen=True, tag=7):
@@ -410,7 +413,7 @@ class Processed(Result, frozen=True, tag=30):
     count: int
 
 
-WRITTEN, TAKEN, INCREMENTED, CLEARED = 0, 1, 2, 3
+WRITTEN, TAKEN, INCREMENTED, CLEARED, MISMATCHED = 0, 1, 2, 3, 4
 """Result types of a `Resolve`."""
 
 
@@ -433,6 +436,10 @@ class Resolve(Internal, frozen=True, tag=31):
     returned: bytes = b""
     amount: int = 0
     left_us: int = 0
+
+    def is_refused(self, result: Result) -> bool:
+        """Whether this is a failed `Cas`. Every release applies its kind as `WRITTEN`."""
+        return self.kind == MISMATCHED
 
 
 class Saved(Internal, frozen=True, tag=32):

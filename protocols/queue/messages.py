@@ -745,6 +745,10 @@ class StoredRange(Result, frozen=True, tag=47):
     first: int
     count: int
 
+    @property
+    def ids(self) -> tuple[int, ...]:
+        return tuple(range(self.first, self.first + self.count))
+
 
 @since(7)
 @declare(permission=writes("queue"), key="queue")

@@ -7,11 +7,12 @@ import pytest
 
 from coterie.clients.core.topics import seen_keys
 from coterie.nodes.engine.version_gate import VersionGate
-from coterie.protocols import idempotency
+from coterie.protocols import idempotency, scopes
 from coterie.protocols.errors import Code
 from coterie.protocols.mesi.messages import Increment
 from coterie.protocols.plugin import Command, Request
 from coterie.protocols.queue.messages import Declare, Put, QueueSettings, Row, StoredRange
+from coterie.protocols.queue.state import dedup
 from coterie.protocols.queue.state.dedup import with_derived_ids
 from coterie.protocols.restoring import restore
 from coterie.protocols.versions import CLUSTER
@@ -28,9 +29,9 @@ def group():
     return group
 
 
-def send(group, plugin, operation, key=None):
+def send(group, plugin, operation, key=None, user=0):
     """Each copy comes from another client."""
-    client, keys = 1 + len(group.log), key and {1: key}
+    client, keys = scopes.scoped(user, 1 + len(group.log)), key and {1: key}
     ((result,),) = group.apply(
         Command(plugin, client, 0, 0, group.time_us, [1], [operation], (), keys)
     )
@@ -112,3 +113,29 @@ def test_no_key_enters_a_group_below_version_7(group):
     assert not gate.key_failures(request)
     group.replica.moment.cluster_version = 6
     assert {n: one.code for n, one in gate.key_failures(request).items()} == {1: Code.UNSUPPORTED}
+
+
+def test_a_put_with_derived_ids_finds_only_the_record_of_its_user(group):
+    digest = bytes(range(16))
+    key = scopes.scoped_digest(5, dedup.put_digest("q", digest)), 0
+    first = send(group, "queue", Put("q", ROWS, True), key, user=5)
+    again = Put("q", with_derived_ids(ROWS, digest), True)
+    assert send(group, "queue", again, user=5) == first
+    assert send(group, "queue", again, user=6).ids != first.ids
+
+
+def test_a_dedup_id_that_is_pushed_out_is_reported(group, monkeypatch):
+    monkeypatch.setattr(dedup, "DEDUP_MAX", 2)
+    status = group.replica.keyed.shortfall.status
+    for dedup_id in "abc":
+        assert not status(group.time_us)
+        group.time_us += 10_000_000
+        send(group, "queue", Put("q", (Row(b"x", dedup_id=dedup_id),)))
+    assert status(group.time_us) == {"keys_forgotten": 1, "key_window_s": 20}
+
+
+def test_a_batch_does_not_decode_its_record_for_each_row(group, monkeypatch):
+    monkeypatch.setattr(idempotency, "_decode_steps", Mock(wraps=idempotency._decode_steps))
+    for digest, first in ((b"a", 1), (b"b", 51), (b"a", 1)):
+        assert [incr(group, digest, step) for step in range(50)] == [*range(first, first + 50)]
+    assert idempotency._decode_steps.call_count == 1

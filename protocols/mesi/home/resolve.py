@@ -12,6 +12,7 @@ from ..machine import INTEGER_MAX, NO_NUMBER, parse_number
 from ..messages import (
     CLEARED,
     INCREMENTED,
+    MISMATCHED,
     NO_KEY,
     TAKEN,
     WRITTEN,
@@ -70,9 +71,8 @@ def resolve(operation: Any, row: StoredValue | None) -> Resolve | Failure:
             return unchanged(TAKEN, done=True, returned=row.value)
         return unchanged()
     if kind is Cas:
-        return (
-            saved(operation.value, operation.ttl_us) if operation.matches(version) else unchanged()
-        )
+        matches = operation.matches(version)
+        return saved(operation.value, operation.ttl_us) if matches else unchanged(MISMATCHED)
     if kind is Delete:
         return saved(None) if row is not None else unchanged()
     if kind is Take:

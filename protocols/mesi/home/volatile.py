@@ -20,7 +20,7 @@ import msgspec
 
 from ...commands import Window
 from ...errors import Code
-from ...idempotency import RecordTable
+from ...idempotency import RecordTable, has_failed
 from ...plugin import Failure, Moment, Request, Result
 from ...replica import CLIENTS_MAX, NOT_AFTER_MAX_US, WINDOW_MAX
 from ...term_stamp import has_stamp
@@ -194,7 +194,7 @@ class VolatileBackend(Backend):
         if kind is Delete and type(result) is Written:
             result = Written(result.done, self._moment.number)  # even if the key was absent
         window.responses[sequence] = result
-        if request.keys and sequence in request.keys and type(result) is not Failure:
+        if request.keys and sequence in request.keys and not has_failed(operation, result):
             time_us = self._port.log_time_us(self._group)
             self.keyed.add(request.keys[sequence], msgspec.msgpack.encode(result), time_us)
         self._memory.evict()

@@ -2,19 +2,46 @@
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from collections.abc import Iterator, Sequence
+from hashlib import blake2b
 
+import msgspec
 from msgspec.structs import replace
 
-from ...idempotency import DIGEST_BYTES
-from ..messages import Row
+from ...idempotency import DIGEST_BYTES, KeyedResults
+from ...scopes import scoped_digest, user_of
+from ..messages import Put, Row, Stored, StoredRange
 from .records import DEDUP_MAX, STEP, DedupEntry
 from .store import Shared
 from .usage import Usage
 
 ENTRY_BYTES = 220
 """Memory overhead of an entry, besides the characters of its id."""
+
+_DERIVED_ID = re.compile("http-([0-9a-f]{32})-[0-9]+")
+_decode_stored = msgspec.msgpack.Decoder(Stored | StoredRange).decode
+
+
+def put_digest(queue: str, digest: bytes) -> bytes:
+    """Scope the digest of a put to its queue."""
+    return blake2b(queue.encode(), digest_size=8).digest() + digest
+
+
+def find_recorded(keyed: KeyedResults, client: int, put: Put) -> Stored | None:
+    """A gateway that has not yet heard of cluster version 7 repeats a put with derived ids."""
+    matches = (_DERIVED_ID.fullmatch(row.dedup_id) for row in put.rows if row.dedup_id)
+    if "queue" not in keyed.tables or not (derived := next(filter(None, matches), None)):
+        return None
+    digest = put_digest(put.queue, bytes.fromhex(derived[1]))
+    of_user = scoped_digest(user_of(client), digest)  # in a cluster with keys
+    if not (recorded := keyed.find("queue", (of_user, 0)) or keyed.find("queue", (digest, 0))):
+        return None
+    try:
+        return Stored(_decode_stored(recorded).ids)
+    except msgspec.ValidationError:  # A client gave this key to another operation.
+        return None
 
 
 def with_derived_ids(rows: Sequence[Row], digest: bytes) -> tuple[Row, ...]:
@@ -60,6 +87,8 @@ class DedupWindow:
         if self.timer is None:
             self._set_timer(entry.at_us + 2 * window_us)
         while len(self.entries) > DEDUP_MAX:
+            if entry.at_us < self.entries[0].at_us + window_us:
+                self._shared.keyed.shortfall.add(self.entries[0].at_us, entry.at_us)
             self._evict()
 
     def expire(self, time_us: int, window_us: int) -> None:

@@ -19,6 +19,7 @@ from typing import cast
 import msgspec
 from msgspec.structs import replace
 
+from ...idempotency import KeyedResults
 from ...sorted_keys import SortedKeys
 from ..messages import Lease, Row
 from .aside import Aside
@@ -66,6 +67,8 @@ class Shared(Totals):
         self.ttl: Deadlines[MessageStore] = Deadlines()
         self.retention: Deadlines[MessageStore] = Deadlines()
         self.dedup: Deadlines[str] = Deadlines()
+        self.keyed = KeyedResults()
+        """The replica replaces it with its own."""
         self.unreadable: dict[int, tuple[int, ...]] = {}
         """Replicated state: by file, the blocks that leases pass over."""
 

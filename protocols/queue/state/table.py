@@ -71,6 +71,7 @@ from ..messages import (
 )
 from . import invariants, snapshot
 from .causes import EXPIRED, NAME_BYTES_MAX, REFUSED, REJECTION
+from .dedup import find_recorded
 from .files import FileBuilder, compact_block
 from .queue import Queue
 from .records import CONSUMERS_MAX, QUEUES_MAX, STEP, Record, SealedRow, size
@@ -126,6 +127,7 @@ class QueueTable(StateMachine):
 
     def attach(self, replica: Replica) -> None:
         replica.body_files = self.shared.files.ledger
+        self.shared.keyed = replica.keyed
 
     def apply(self, moment: Moment, operation: Any) -> Result:
         return self._apply[type(operation)](moment, operation)
@@ -206,6 +208,10 @@ class QueueTable(StateMachine):
         if queue is None:
             return NO_QUEUE
         self.dirty[queue.name] = None
+        if operation.atomic and (
+            stored := find_recorded(self.shared.keyed, moment.client, operation)
+        ):
+            return stored
         if moment.digest and queue.dedup.entries:
             rows = queue.dedup.as_first_sent(operation.rows, moment.digest)
             operation = Put(queue.name, rows, operation.atomic)

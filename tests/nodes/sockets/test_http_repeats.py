@@ -2,12 +2,18 @@
 
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import AsyncMock
 
 import pytest
 
+from coterie.clients.cache.cache import AsyncCache
+from coterie.clients.errors import Busy
+from coterie.clients.queues.keyed import KeyedQueue
+from coterie.nodes.gateway.server import Gateway
+
 from support.clusters import new_cluster
 from support.fixtures import module_client  # noqa: F401
-from support.http_client import http_request, open_session, take
+from support.http_client import at_own_gateway, http_request, open_session, take
 from support.processes import until
 from support.redis_server import NEEDED, redis_server
 
@@ -82,10 +88,60 @@ def test_each_row_of_a_batch_is_written(nodes, client, name):
     assert len(client.cache(name)) == 1_000
 
 
-def test_a_failed_condition_writes_nothing(nodes, client, name):
-    headers = {"Idempotency-Key": name, "If-Match": '"1"'}
-    assert http_request(nodes[0], "PUT", f"/cache/{name}/a", b"x", headers=headers).status == 412
-    assert "a" not in client.cache(name)
+def check_failed_conditions(nodes, cache):
+    def send(node, method, condition):
+        headers = {"Idempotency-Key": cache.name, condition: "*"}
+        body = condition.encode() if method == "PUT" else None
+        reply = http_request(nodes[node], method, f"/cache/{cache.name}/a", body, headers=headers)
+        return reply.status, cache.get("a")
+
+    assert send(0, "PUT", "If-Match") == send(0, "DELETE", "If-Match") == (412, None)
+    cache["a"] = b"other"
+    assert send(0, "PUT", "If-None-Match") == (412, b"other")
+    assert send(1, "PUT", "If-Match") == (200, b"If-Match")
+    assert send(1, "DELETE", "If-Match") == (200, None)
+    assert send(1, "PUT", "If-None-Match") == (201, b"If-None-Match")
+    assert send(2, "PUT", "If-Match") == send(2, "DELETE", "If-Match") == (200, b"If-None-Match")
+
+
+@pytest.mark.parametrize("durable", [True, False])
+def test_a_failed_condition_writes_nothing_and_is_tried_again(nodes, client, name, durable):
+    check_failed_conditions(nodes, client.cache(name, durable=durable))
+
+
+def test_a_put_that_lost_a_race_at_first_is_written_once(cluster, nodes, client, name, monkeypatch):
+    cache, send = client.cache(name), request("PUT", f"/cache/{name}/a", b"mine")
+    cache["a"] = b"written after the gateway's read"
+    with monkeypatch.context() as raced:
+        raced.setattr(AsyncCache, "get", AsyncMock(return_value=None))
+        at_own_gateway(cluster.endpoints, send)
+    cache["a"] = b"later"
+    send(nodes[0])
+    assert cache["a"] == b"later"
+
+
+@pytest.mark.parametrize("bodies", [["a"], ["a", "b"]])
+def test_a_node_that_missed_the_upgrade_stores_no_put_again(
+    cluster, nodes, client, name, monkeypatch, bodies
+):
+    send, again = request("POST", f"/queue/{name}", bodies), []
+    first = send(nodes[0])
+    monkeypatch.setattr(Gateway, "_records_keys", lambda _: False)
+    at_own_gateway(cluster.endpoints, lambda url: again.append(send(url)))
+    assert again == [first] and client.queue(name).qsize() == len(bodies)
+
+
+def test_messages_whose_record_is_refused_return_uncounted(cluster, client, name, monkeypatch):
+    queue = client.queue(name)
+    queue.put(b"job")
+    monkeypatch.setattr(KeyedQueue, "record", AsyncMock(side_effect=[(), Busy("overloaded")]))
+
+    def receive(url):
+        path, headers = f"/queue/{name}/receive", {"Idempotency-Key": name}
+        assert http_request(url, "POST", path, {"timeout": 5}, headers=headers).status == 429
+        assert queue.get(timeout=5).deliveries == 1
+
+    at_own_gateway(cluster.endpoints, receive)
 
 
 @pytest.mark.parametrize("verb", ["ack", "nack", "reject", "settle"])
@@ -187,11 +243,13 @@ def test_increments_count_once_through_a_kill():
 
 @NEEDED
 @pytest.mark.slow
-def test_an_increment_in_redis_counts_once():
+def test_a_write_to_redis_takes_effect_once():
     with redis_server() as redis, new_cluster(3, partitions=1, store=redis.url) as cluster:
         for total in (1, 2):
             send = request("POST", "/api/cache/incr?name=c", {"key": "n"})
             assert everywhere(cluster.http, send) == {"value": total}
+        with cluster.client() as client:
+            check_failed_conditions(cluster.http, client.cache("c"))
 
 
 def test_a_repeated_receive_gets_large_bodies_but_no_newer_lease(nodes, client, name):
