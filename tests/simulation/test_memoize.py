@@ -23,7 +23,7 @@ def test_the_write_of_a_cancelled_call_does_not_follow_an_invalidation(request):
     slow_read, other_read = (
         host.client.cache("rows").memoize(key=len)(read) for host in (slow, other)
     )
-    send = fleet.network.send
+    send, has_arrived = fleet.network.send, asyncio.Event()
 
     def hold_from_the_write_on(now, sender, to, frame, *more):
         if sender == "slow" and (held or b"outdated" in frame):
@@ -35,7 +35,7 @@ def test_the_write_of_a_cancelled_call_does_not_follow_an_invalidation(request):
     async def update_and_read():
         database["row"] = "current"
         await other_read.invalidate(database)
-        await asyncio.sleep(0.2)
+        await has_arrived.wait()
         return await other_read(database)
 
     fleet.network.send = hold_from_the_write_on
@@ -45,6 +45,8 @@ def test_the_write_of_a_cancelled_call_does_not_follow_an_invalidation(request):
     reader = other.spawn(update_and_read())
     fleet.wait(0.1)
     send(fleet.scheduler.now, *held[0])
+    fleet.wait(0.1)
+    other.call_soon(has_arrived.set)
     fleet.wait(1)
     fleet.network.send = send
     fleet.until(reader.done, 5)
