@@ -17,8 +17,9 @@ from typing import Any, TypeVar
 from ....bus.frame import Kind
 from ....clients.aio import AsyncClient
 from ....clients.core.core import Core
+from ....clients.core.window import WindowSizes
 from ....clients.errors import CoterieError
-from ....clients.runtime.host import Host
+from ....clients.runtime.host import REAL_HOST, Host
 from ....clients.settings import Settings
 from .bandwidth import Express
 from .clock import WALL_START_S, Clock
@@ -42,6 +43,7 @@ class SimulatedHost:
         source: random.Random,
         session_ttl_s: float = 10.0,
         timeout_s: float = 5.0,
+        windows: WindowSizes = REAL_HOST.window_sizes,
     ) -> None:
         self.name = name
         self.scenario = cluster.scenario
@@ -67,7 +69,7 @@ class SimulatedHost:
         self._next_freeze_s = 0.0
         self._inbox: deque[tuple[str, bytes]] = deque(maxlen=INBOX_FRAMES)
         self._on_readable: Callable[[], None] | None = None
-        own_source, windows = random.Random(source.getrandbits(62)), self.scenario.flow.windows
+        own_source = random.Random(source.getrandbits(62))
         warn = partial(cluster.trace.note, "warning", name)
         self.client = AsyncClient._on_host(
             Host(self.now, self, own_source, self._connect, None, windows, warn),

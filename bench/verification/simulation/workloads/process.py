@@ -53,7 +53,8 @@ class Process:
             ttl_s, timeout_s = SESSION_TTL_S, TIMEOUT_S
         ttl_s = max(ttl_s, deployment.slowdown)
         self.timeout_s = max(timeout_s, 0.5 * deployment.slowdown)
-        self.host = SimulatedHost(cluster, name, source, ttl_s, self.timeout_s)
+        windows = self.scenario.flow.windows
+        self.host = SimulatedHost(cluster, name, source, ttl_s, self.timeout_s, windows)
         self.host.lag_s = source.choice((0.0, 0.0005, 0.003))
         self.host.after_send.append(self._observe)
         self.host.on_error = self.on_error
