@@ -90,6 +90,14 @@ class DeliverySender:
         consumer.sent = consumer.known
         self.send(queue, consumer, _unsent(queue, consumer), resent=True)
 
+    def resume(self, queue: Queue, consumer: Consumer) -> None:
+        """A silent consumer is back. Its deliveries may still be in a full link, so they count as
+        sent. It requests them again once the response to a keepalive has overtaken them."""
+        if consumer.key in self.waiting:
+            self.resend(queue, consumer)
+        else:
+            consumer.mark_sent([record.token for record in _unsent(queue, consumer)])
+
     def send(
         self, queue: Queue, consumer: Consumer, records: Sequence[Record], *, resent: bool = False
     ) -> None:

@@ -83,6 +83,8 @@ class Dispatcher:
         """By queue: how the proposals in flight will change the number of available messages."""
         self._proposed: dict[Key, int] = {}
         """By consumer, even a departed one: messages in the proposals in flight."""
+        self._inherited: set[Key] = set()
+        """The holders of earlier terms' leases, until this leader has sent those."""
         self._backoff = False
 
     def _mark_dirty(self, name: str) -> None:
@@ -167,8 +169,11 @@ class Dispatcher:
             if consumer is None:
                 return _MANY_CONSUMERS
         consumer.update(request, self._port.now() + CONSUMER_TTL_S)
-        if new or request.resend:
+        if request.resend or (new and (key in self._inherited or not self.ready)):
+            self._inherited.discard(key)
             self.sender.resend(queue, consumer)
+        elif new:
+            self.sender.resume(queue, consumer)
         self.dirty[request.queue] = None
         return self._last_sent(queue, consumer)
 
@@ -242,6 +247,7 @@ class Dispatcher:
         for name, queue in self._table().queues.items():
             for client, number in queue.store.holders:
                 self.registry.recalls[name, client, number] = due_s
+                self._inherited.add((name, client, number))
 
     def recall(self, key: Key) -> Recall | None:
         """Return what takes a silent consumer's prefetched messages back, or end its recall."""

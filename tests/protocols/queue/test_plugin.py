@@ -485,6 +485,17 @@ def test_a_lost_notification_is_resent(env: Harness) -> None:
     assert [d.body for d in resend[1].deliveries] == [b"b"]
 
 
+def test_a_consumer_that_was_silent_gets_no_copy_until_it_asks(env: Harness) -> None:
+    env.request(put(b"a", b"b"))
+    come(env, credit=1)
+    [(_, in_the_link)] = env.notifications()
+    wait(env, 1.5)
+    assert come(env, credit=1) == in_the_link.deliveries[0].token
+    assert env.notified() == []
+    come(env, credit=1, resend=True)
+    assert env.notified() == [(7, 1, [b"a"])]
+
+
 def test_a_departing_consumer_learns_of_lost_deliveries(env: Harness) -> None:
     env.request(put(b"a"))
     come(env)
