@@ -39,8 +39,11 @@ class Window:
         if now - sent_at <= slow_s:
             self.size = min(self.size + GROWTH * cost, self._sizes.most)
         elif sent_at >= self._halved_at:  # earlier requests say nothing about the present size
-            self.size = max(self.size / 2, self._sizes.least)
-            self._halved_at = now
+            self.halve(now)
+
+    def halve(self, now: float) -> None:
+        self.size = max(self.size / 2, self._sizes.least)
+        self._halved_at = now
 
 
 def awaits_other_copy(call: Call, failure: Failure) -> bool:

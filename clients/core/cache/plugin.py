@@ -211,7 +211,7 @@ class CacheClientPlugin(ClientPlugin):
             self._writes.cancel_write(call, now)
         elif type(call) is ReadRequest:
             if call.name is None:
-                self._reads.cancel(call)
+                self._reads.cancel(call, now)
             elif self.cacher is not None and self._writes is not None:
                 self._writes.cancel(call.name, call)
                 self.cacher.cancel(call.name, call)

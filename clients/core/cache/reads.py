@@ -6,7 +6,8 @@ refuses reads is replaced. Each read completes once, within `timeout_s` of being
 that only waits in a full link is neither repeated nor timed out (`../links.py`).
 
 Reads wait for room in their node's window. Their cost is estimated from recent values. A read that
-is given up keeps its room, because its response still takes the link.
+is given up keeps its room, because its response still takes the link. While callers give up
+before their reads have room, the newest go first: the oldest would be given up in the link.
 
 The tasks that one node's response wakes have their next misses at all nodes, so a busy near cache's
 frames would get ever smaller. Its misses therefore wait until most reads in flight have returned.
@@ -28,7 +29,7 @@ from ...errors import CLOSED, Busy, CoterieError, Unavailable
 from ..core import Core
 from ..needs import Need, due_at
 from ..policy import LONG_AGO, NEVER, NODE_READ, SUSPECT_S, RetryTimer
-from ..records import DONE, SENT, Call
+from ..records import DONE, SENT, UNSENT, Call
 from ..window import SLOW_S, Window, WindowSizes, held_too_long
 from .homes import HomeMap
 from .pacing import BUSY_CALLS, MISS_HOLD_S, MISSES_PER_READ
@@ -82,6 +83,16 @@ class _Lane:
         self.unsent: deque[ReadRequest] = deque()
         self.in_flight = 0
         """The cost of the open reads."""
+        self.gave_up_at, self.patience_s = LONG_AGO, 0.0
+        """When a caller last gave up an unsent read, and how long it had waited."""
+
+    def take_next(self, now: float) -> ReadRequest:
+        if now - self.gave_up_at < self.patience_s:
+            oldest = self.unsent[0]
+            is_patient = now - oldest.submitted_at > self.patience_s + SLOW_S
+            if oldest.state != DONE and not is_patient:
+                return self.unsent.pop()
+        return self.unsent.popleft()
 
 
 class NodeReads:
@@ -167,18 +178,18 @@ class NodeReads:
         by_node: defaultdict[str, list[ReadRequest]] = defaultdict(list)
         for lane in self._lanes.values():
             if lane.unsent:
-                for call in self._admit(lane):
+                for call in self._admit(lane, now):
                     by_node[call.home or call.node or self._node].append(call)
         self.homes.search(now)
         for node, share in by_node.items():
             self._send(node, share, now)
         self._check_at = min(self._check_at, now + CHECK_S)
 
-    def _admit(self, lane: _Lane) -> list[ReadRequest]:
+    def _admit(self, lane: _Lane, now: float) -> list[ReadRequest]:
         """Open and return the reads that fit into the lane's window."""
         admitted = []
         while lane.unsent and lane.in_flight < lane.window.size:
-            call = lane.unsent.popleft()
+            call = lane.take_next(now)
             self._unsent -= 1
             if call.state == DONE:
                 continue
@@ -264,7 +275,9 @@ class NodeReads:
         if type(sample) is Entry:
             self._value_bytes = (self._value_bytes + len(sample.value)) // 2
         lane = self._lanes[call.lane_key]
-        if lane.unsent:
+        if call.state == DONE and now - call.sent_at > self._core.nodes.allow_for_latency(SLOW_S):
+            lane.window.halve(now)  # It took the link in vain, and those behind it will too.
+        elif lane.unsent:
             slow_s = self._core.nodes.allow_for_latency(SLOW_S)
             lane.window.on_response(call.cost * len(results), call.sent_at, slow_s, now)
 
@@ -272,7 +285,10 @@ class NodeReads:
         if self._open.pop(call.sequence, None) is not None:
             self._lanes[call.lane_key].in_flight -= call.cost
 
-    def cancel(self, call: ReadRequest) -> None:
+    def cancel(self, call: ReadRequest, now: float) -> None:
+        if call.state == UNSENT and call.submitted_at:  # not if `submit` refused it
+            lane = self._lanes[call.lane_key]
+            lane.gave_up_at, lane.patience_s = now, now - call.submitted_at
         call.state = DONE
         if self._open.pop(call.sequence, None) is not None:
             self._given_up[call.sequence] = call

@@ -489,3 +489,30 @@ def test_a_slow_large_value_suspends_direct_reads(size, is_direct):
     reader.pass_time(0.15)
     reader.respond(node, sequences, Entry(1, bytes(size)))
     assert bool(reader.caches.endpoint_for(reader.caches.home_read("c", "k", False))) == is_direct
+
+
+@pytest.mark.parametrize(("waited_s", "first"), [(0.0, "new"), (0.4, "old")])
+def test_the_newest_read_goes_first_while_callers_give_up_unless_an_old_one_stays(waited_s, first):
+    reader = Reader()
+    calls = reader.read(*map(str, range(1_000)))
+    [(node, sequences, _)] = reader.flush()
+    reader.read("old")
+    reader.now += 2
+    for call in calls[len(sequences) :]:
+        reader.caches.cancel(call, reader.now)
+    reader.now += waited_s
+    reader.read("new")
+    reader.respond(node, sequences, *[Entry(0)] * len(sequences))
+    assert reader.flush()[0][2][0] == first
+
+
+def test_each_late_response_without_a_caller_halves_the_window():
+    reader = Reader()
+    calls = reader.read(*"abcd")
+    [(node, sequences, _)] = reader.flush()
+    reader.now += 2
+    for call, sequence in zip(calls, sequences, strict=True):
+        reader.caches.cancel(call, reader.now)
+        reader.respond(node, [sequence], Entry(1, bytes(100_000)))
+    reader.read(*map(str, range(100)))
+    assert len(reader.flush()[0][2]) == 2
