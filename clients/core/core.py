@@ -281,8 +281,9 @@ class Core:
         self._sessions.check_expiry(now)
         self._partitions.flush(self.not_after_us, now)
         self._control.flush(now)
-        self.express = self._outbox.take_express(now) if self._outbox.probes else ()
-        return self._outbox.take(now)
+        outbox = self._outbox
+        self.express = outbox.take_express(now) if outbox.probes or outbox.express else ()
+        return outbox.take(now)
 
     def take_completed(self) -> list[Call]:
         """Return the newly completed calls. Each `result` is a response or an exception."""
@@ -350,7 +351,7 @@ class Core:
         if plugin == "session":
             if type(envelope) is ResponseFrame and not is_express:
                 self.links.on_probe_response(endpoint, envelope.sequences, now)
-        elif len(frame) > BULK_BYTES:
+        elif len(frame) > BULK_BYTES and not is_express:
             self.links.on_bulk_received(endpoint, now)
         self._sessions.check_expiry(now)
         if type(envelope) is ResponseFrame:

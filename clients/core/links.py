@@ -5,7 +5,7 @@ client sends nothing for it. While a probe waits and bytes move, the link is *fl
 not silent, and the calls in the link do not time out.
 
 A session must not wait behind its client's bulk. While probes do, a copy of each takes an
-*express* connection, which carries nothing else.
+*express* connection, which carries no bulk. So do copies of a queue's settlements.
 """
 
 from __future__ import annotations
@@ -61,8 +61,7 @@ class Links:
             remember(link.unanswered, sequence, now, PROBES_MAX)
         link.probed_at = now
         link.waiting_since = min(link.waiting_since, now)
-        has_bulk = max(link.flowed_at, link.bulk_sent_at) >= link.answered_probe_at > LONG_AGO
-        return has_bulk and link.waiting_since <= now - SUSPECT_S
+        return self.is_behind_bulk(endpoint, now)
 
     def on_probe_response(self, endpoint: str, sequences: Sequence[int], now: float) -> None:
         link = self._links[endpoint]
@@ -127,6 +126,12 @@ class Links:
             return False
         self.watch(endpoint, now)
         return self.may_hold(endpoint, sent_at)
+
+    def is_behind_bulk(self, endpoint: str | None, now: float) -> bool:
+        """Whether probes wait behind bulk, in either direction."""
+        link = self._links[endpoint]
+        has_bulk = max(link.flowed_at, link.bulk_sent_at) >= link.answered_probe_at > LONG_AGO
+        return has_bulk and link.waiting_since <= now - SUSPECT_S
 
     def is_any_full(self, now: float) -> bool:
         return any(

@@ -34,6 +34,9 @@ UNRESERVED = 1 << 64
 PROBES = (Locate, KeepAliveRequest, OpenSession)
 """What a session depends on. A node answers these at once, and copies do no harm."""
 
+EXPRESS_BYTES_MAX = 32 << 10
+"""Enough for a full batch of acks. A larger call would delay the session's keepalives."""
+
 
 class Header(msgspec.Struct):
     """What the requests of one frame share."""
@@ -63,6 +66,7 @@ class Outbox:
         self.links = Links(self._locate_at)
         self.probes: list[tuple[str, int, bytes]] = []
         """The endpoint, sequence number and frame of each probe among `frames`."""
+        self.express: list[tuple[str, bytes]] = []
         self.rejected: list[tuple[str, ResponseFrame[Message]]] = []
         """(plugin, failure response) for each request that could not be encoded. The rest of its
         batch is still sent."""
@@ -77,15 +81,18 @@ class Outbox:
         return frames
 
     def take_express(self, now: float) -> list[tuple[str, bytes]]:
-        """Record the turn's probes, and return those that need an express copy."""
+        """Record the turn's probes, and return the frames for express connections."""
         probes, self.probes = self.probes, []
-        copies = []
+        copies, self.express = self.express, []
         for endpoint, sequence, frame in probes:
-            if self.links.on_probe(endpoint, sequence, now):
-                _, versions = self.nodes.supported.get(endpoint, (0, {}))
-                if versions.get(CLUSTER, 1) >= 2:  # or that connection would get the notifications
-                    copies.append((endpoint, frame))
+            if self.links.on_probe(endpoint, sequence, now) and self._has_express(endpoint):
+                copies.append((endpoint, frame))
         return copies
+
+    def _has_express(self, endpoint: str) -> bool:
+        """An older node would send its notifications to that connection."""
+        _, versions = self.nodes.supported.get(endpoint, (0, {}))
+        return versions.get(CLUSTER, 1) >= 2
 
     def new_sequence(self) -> int:
         sequence = next(self._numbers)
@@ -182,6 +189,18 @@ class Outbox:
             call.sent_at = now + call.linger_s
             call.copies += 1
         self._batch_partition(group, outgoing)
+
+    def copy_express(self, group: Partition, calls: Iterable[Call]) -> None:
+        """Send copies of a partition's small calls on the express connection alone."""
+        if group.leader is None or not self._has_express(group.leader):
+            return
+        small = [call for call in calls if self.size_of(call.operation) <= EXPRESS_BYTES_MAX]
+        for call in small:
+            call.copies += 1
+        start = len(self.frames)
+        self._batch_partition(group, small)
+        self.express += self.frames[start:]
+        del self.frames[start:]
 
     def query_partition(self, group: Partition, plugin: str, query: Query) -> int:
         """Send an untracked query to a partition's leader. Return its sequence number."""

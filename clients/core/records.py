@@ -81,6 +81,7 @@ class Call(msgspec.Struct, eq=False):
     - `expires_at`: when a partition stops applying it, even a copy that is already on its way.
     - `linger_s`: how long a partition may hold this query. `sent_at` is later by that much.
     - `idempotency_key`: another client may get its result too, so it is never undone.
+    - `is_express`: a lease depends on it and its response is small, so a copy may bypass bulk.
     """
 
     plugin: str
@@ -114,6 +115,7 @@ class Call(msgspec.Struct, eq=False):
     expires_at: float | None = None
     linger_s: float = 0.0
     idempotency_key: IdempotencyKey | None = None
+    is_express: bool = False
 
     is_node_read: ClassVar[bool] = False
     """A thread may send it itself, to the node that its plugin's `endpoint_for` names, unless its
@@ -228,6 +230,7 @@ class Partition(msgspec.Struct, eq=False):
     - `last_contact_at`: when the leader last responded.
     - `keepalive_at`: when the oldest unanswered keepalive was sent.
     - `resent_at`: when all calls in flight were last resent.
+    - `bypassed_until`: the express calls that were sent by then have their copy.
     """
 
     number: int
@@ -245,6 +248,7 @@ class Partition(msgspec.Struct, eq=False):
     last_contact_at: float = LONG_AGO
     keepalive_at: float = LONG_AGO
     resent_at: float = LONG_AGO
+    bypassed_until: float = LONG_AGO
 
     def observe_log_time(self, time_us: int, now: float) -> None:
         """Record a lower bound on the partition's log time."""

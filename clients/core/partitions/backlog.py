@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from ....protocols.load import cost_of, is_urgent
 from ....protocols.plugin import Failure, GroupId, Message
 from ..outbox import Outbox
 from ..policy import LONG_AGO
-from ..records import DONE, Call, Lane, Partition
+from ..records import DONE, NOT_IN_FLIGHT, Call, Lane, Partition, remember
 from ..window import SLOW_S, Window, WindowSizes
 
 SMALL_COST = 8
@@ -24,12 +24,22 @@ WindowKey: TypeAlias = tuple[str | None, str]
 """A leader's endpoint, or None while it is unknown, and a plugin."""
 
 
+class _GivenUp(NamedTuple):
+    group: Partition
+    endpoint: str
+    plugin: str
+    cost: int
+    sent_at: float
+
+
 class Backlog:
     """Passes calls to `Partition.unsent` as the windows allow."""
 
     def __init__(self, outbox: Outbox, sizes: WindowSizes) -> None:
         self.holding: dict[tuple[GroupId, str], tuple[Partition, Lane]] = {}
         """The lanes that hold calls, the next one first."""
+        self.given_up: dict[int, _GivenUp] = {}
+        """By sequence number, the writes that have ended but may still be in a link."""
         self._outbox = outbox
         self._sizes = sizes
         self._windows: dict[WindowKey, Window] = {}
@@ -53,19 +63,21 @@ class Backlog:
             if lane.held[0].submitted_at < too_old < group.last_contact_at and not call.batched:
                 return False
             lane.held.append(call)
-        elif self._in_flight < self._sizes.least:  # hot path: no window can be full
+        elif self._in_flight < self._sizes.least and not self.given_up:  # no window can be full
             self._admit(group, lane, call)
         else:
             lane.held.append(call)
             self.holding[group.number, call.plugin] = (group, lane)
         return True
 
-    def release(self, active: dict[GroupId, Partition]) -> None:
+    def release(self, active: dict[GroupId, Partition], now: float) -> None:
         """Fill the windows. A partition's calls count at whichever node leads it now."""
         in_flight: Counter[WindowKey] = Counter()
         for group in active.values():
             for plugin, lane in group.lanes.items():
                 in_flight[group.leader, plugin] += lane.in_flight
+        if self.given_up:
+            self._count_given_up(in_flight, now)
         for (number, plugin), (group, lane) in list(self.holding.items()):
             key = (group.leader, plugin)
             room = self._window(key).size - in_flight[key]
@@ -86,6 +98,23 @@ class Backlog:
             if lane.held:
                 self.holding[number, plugin] = (group, lane)
 
+    def keep_room(self, group: Partition, call: Call) -> None:
+        """A large write that is given up still takes the link. If others got its room, callers
+        with deadlines would queue ever more bytes there."""
+        if call.lane is not None and call.cost > 1 and call.copies > 0 and group.leader:
+            sent_at = call.submitted_at if call.sent_at == NOT_IN_FLIGHT else call.sent_at
+            write = _GivenUp(group, group.leader, call.plugin, call.cost, sent_at)
+            remember(self.given_up, call.sequence, write, self._sizes.most)
+
+    def _count_given_up(self, in_flight: Counter[WindowKey], now: float) -> None:
+        links = self._outbox.links
+        for sequence, (group, endpoint, plugin, cost, sent_at) in list(self.given_up.items()):
+            if group.leader == endpoint and links.may_hold(endpoint, sent_at):
+                in_flight[endpoint, plugin] += cost
+                links.watch(endpoint, now)
+            else:
+                del self.given_up[sequence]
+
     def _admit(self, group: Partition, lane: Lane, call: Call) -> None:
         call.lane = lane
         lane.in_flight += call.cost
@@ -100,7 +129,7 @@ class Backlog:
             call.lane = None
 
     def on_response(
-        self, endpoint: str, call: Call, results: Sequence[Message], now: float
+        self, endpoint: str, call: Call | _GivenUp, results: Sequence[Message], now: float
     ) -> None:
         """Adapt the window to a response frame. `call` has the first result."""
         if type(results[0]) is not Failure:

@@ -96,6 +96,7 @@ class PartitionCalls:
         if is_removal(call):
             self._completions.complete(call, result)
         else:
+            self.backlog.keep_room(self._routes.groups[call.group], call)
             self.finish(call, result)
 
     def deactivate(self, group: Partition) -> None:

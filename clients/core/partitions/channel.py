@@ -59,7 +59,7 @@ class PartitionChannel:
             else:
                 self._discovery.search(PARTITION_COUNT, now)
         if calls.backlog.holding:
-            calls.backlog.release(calls.active)
+            calls.backlog.release(calls.active, now)
         for group in calls.active.values():
             if not group.unsent:
                 continue
@@ -90,12 +90,14 @@ class PartitionChannel:
         backlog = self._calls.backlog
         if backlog.holding and results:
             first = response.sequences[0]
-            if (call := operations.get(first) or group.queries.get(first)) is not None:
-                backlog.on_response(endpoint, call, results, now)
+            sent = operations.get(first) or group.queries.get(first) or backlog.given_up.get(first)
+            if sent is not None:
+                backlog.on_response(endpoint, sent, results, now)
         for sequence, result in zip(response.sequences, results, strict=True):
             table = operations if sequence in operations else group.queries
             call = table.get(sequence)
             if call is None:
+                backlog.given_up.pop(sequence, None)
                 self._plugins.on_response(endpoint, group, sequence, result, now)
             elif type(result) is Failure:
                 self._retries.on_failure(endpoint, group, call, result, now)
@@ -175,6 +177,7 @@ class PartitionChannel:
             self._retries.fail_timed_out(calls, group, now)
         for lane in group.lanes.values():
             self._retries.fail_held(lane.held, group, now)
+        self._retries.bypass_bulk(group, now)
         if group.leader is None or is_unresponsive(group, group.oldest(), now):
             self._discovery.search(group.number, now)
             return

@@ -139,6 +139,15 @@ class PartitionRetries:
                 self._outbox.links.watch(group.leader, now)
             self._resend_late(group, now - RESEND_S, now)
 
+    def bypass_bulk(self, group: Partition, now: float) -> None:
+        """Copy each late express call once, or its lease could end while it is in the link."""
+        if self._outbox.links.is_behind_bulk(group.leader, now):
+            since, group.bypassed_until = group.bypassed_until, now - SUSPECT_S
+            late = group.sent_before(group.bypassed_until)
+            self._outbox.copy_express(
+                group, [call for call in late if call.is_express and call.sent_at > since]
+            )
+
     def _resend_late(self, group: Partition, sent_by: float, now: float) -> bool:
         late = self._outbox.links.to_resend(group.leader, group.sent_before(sent_by), now)
         self._outbox.resend_partition(group, late, now)

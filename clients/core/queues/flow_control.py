@@ -59,6 +59,10 @@ NO_RECALL_S = 2.0
 LOST_S = 0.1
 """A delivery that has not arrived after this long is considered lost."""
 
+IN_LINK_MAX = 1 / 4
+"""After a delivery that spent this part of its lease in the link, a stream lets the link drain.
+Otherwise leases would end there, and their messages would be sent again and again."""
+
 PARK_AFTER_S = 0.9
 """A stream that has not changed for this long is parked by its next keepalive."""
 
@@ -121,6 +125,8 @@ class FlowControl:
         """Request a keepalive if the leader has too little or too much credit."""
         if stream.wanted:
             self._registry.declare(stream.receivers[0], now)
+        if stream.is_congested:
+            stream.is_congested = self._registry.core.links.is_any_full(now)
         wanted, allowance = stream.credit, stream.allowance
         if not wanted:
             self.busy.on_no_credit(stream, now)
@@ -347,6 +353,8 @@ class FlowControl:
         certain_until = stream.heard_at + min(shortest_s - commit_s, NO_RECALL_S)
         stream.buffer.extend(leases_of(queue, deliveries, certain_until, now))
         stream.known_token = deliveries[-1].token
+        core, is_late = self._registry.core, now - stream.heard_at > IN_LINK_MAX * shortest_s
+        stream.is_congested = is_late and core.links.is_any_full(now)
         # If the leader exceeded the credit we know of, 1 forces another credit update.
         stream.allowance = stream.allowance - count if count <= stream.allowance else 1
         stream.recent.on_delivery(sum([len(one.body) for one in deliveries]) / count)

@@ -381,6 +381,7 @@ class Stream(msgspec.Struct, eq=False):
     - `allowance`: the credit that the leader still has.
     - `credit_request`: the number of the last keepalive with credit, which may have parked it.
     - `heard_at`: when the last keepalive that the leader answered was sent.
+    - `is_congested`: its deliveries spend much of their lease in a full link.
     - `missing_token`: sent by the leader but not received by `missing_since`.
     - `park_at`: from when it may ask to be parked, if nothing changes.
     - `refresh_at`: while it is asleep, when it needs its next keepalive.
@@ -406,6 +407,7 @@ class Stream(msgspec.Struct, eq=False):
     allowance: int = 0
     credit_request: int = 0
     heard_at: float = LONG_AGO
+    is_congested: bool = False
     missing_token: int = 0
     missing_since: float = 0.0
     park_at: float = NEVER
@@ -423,7 +425,8 @@ class Stream(msgspec.Struct, eq=False):
     @property
     def credit(self) -> int:
         """How many more messages the leader may lease to it."""
-        return max(0, self.wanted + self.prefetch - len(self.buffer))
+        room = max(0, self.wanted + self.prefetch - len(self.buffer))
+        return min(room, 1) if self.is_congested else room
 
     @property
     def may_get_more(self) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ....protocols.plugin import GroupId, Message
-from ....protocols.queue.messages import Declared, Settled
+from ....protocols.queue.messages import Declared, Settle, Settled
 from ...errors import CoterieError, Indeterminate
 from ..calls import Deadlines
 from ..core import Call, Core
@@ -66,6 +66,8 @@ class QueueRegistry:
             done(call)
 
         call = Call(PLUGIN, operation, waits=waits, key=queue.name, done=on_response)
+        # A settlement without a token is a barrier, which must keep its place.
+        call.is_express = type(operation) is Settle and any(row.token for row in operation.rows)
         try:
             self.core.submit(call, now)
         except CoterieError as error:

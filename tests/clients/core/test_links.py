@@ -8,6 +8,7 @@ from coterie.clients.errors import Unavailable
 from coterie.protocols.resends import BUDGET_COST_PER_S, Probes, ResendBudget
 
 from support.partition_harness import PartitionedCluster, TallyClient
+from support.queue_harness import Upgraded
 
 
 def behind_a_queue(operation, moves_for_s):
@@ -64,3 +65,12 @@ def test_the_budget_bounds_the_rate_of_copies():
     budget = ResendBudget()
     taken = sum(8 * budget.take(8, tick / 100) for tick in range(1_000))
     assert 10 * BUDGET_COST_PER_S <= taken <= 11 * BUDGET_COST_PER_S
+
+
+@pytest.mark.parametrize(("is_express", "moves_for_s"), [(True, 9), (True, 0), (False, 9)])
+def test_an_express_call_behind_bulk_gets_one_copy(is_express, moves_for_s):
+    client, call, _ = behind_a_queue(AddHere(1), moves_for_s)
+    call.is_express = is_express
+    client.core.nodes.supported = Upgraded()
+    client.pass_time(4)
+    assert call.copies == (2 if is_express and moves_for_s else 1)

@@ -332,3 +332,19 @@ def test_a_write_carries_its_expiry_in_log_time(is_direct):
     assert usual - early == pytest.approx(55e6, abs=1e5)
     assert early % 1_000 == usual % 1_000, "the term stamp"
     assert not_after_us(writer.now + 600) == usual
+
+
+@pytest.mark.parametrize("arrives", [True, False], ids=["late", "lost"])
+def test_cancelled_writes_keep_their_room_while_they_may_be_in_the_link(arrives):
+    writer, value = Writer(), b"old" * 250_000
+    for key in "abcdef":
+        writer.cancel(writer.set(value, key))
+    assert len(writer.delayed) == 3
+    later = writer.set(bytes(100_000))
+    assert not later.completed
+    if arrives:
+        writer.deliver_writes()
+        writer.exchange()
+    else:
+        writer.pass_time(1)
+    assert type(later.result) is Written
