@@ -108,9 +108,9 @@ class AsyncSubscription:
             CoterieError: The subscription or its client is closed.
         """
         seconds = wait_of(block, timeout)
-        deadline = None if seconds is None else self._channel.driver.now() + seconds
+        deadline = None if seconds is None else self._channel.now() + seconds
         while (taken := self._take()) is None:
-            if deadline is not None and self._channel.driver.now() >= deadline:
+            if deadline is not None and self._channel.now() >= deadline:
                 raise Empty(f"no message from {self._subscriber.topic!r} arrived in time")
             wait = WaitRequest(subscriber=self._subscriber, waits=True, deadline=deadline)
             result_of(await self._channel.request(wait, True))

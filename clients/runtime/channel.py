@@ -25,6 +25,10 @@ class Channel(Protocol):
     def closed(self) -> bool:
         """Whether `close` was called."""
 
+    @property
+    def now(self) -> Callable[[], float]:
+        """The clock of deadlines."""
+
     async def request(self, call: Call, cancel: bool = False) -> Any:
         """Submit a call and return its result, which may be a `Failure` or an exception.
 

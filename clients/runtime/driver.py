@@ -31,7 +31,7 @@ from ..errors import CLOSED, Busy, CoterieError, Indeterminate, PermissionDenied
 from ..settings import Settings
 from . import forks, lifecycle, uwsgi
 from .closing import CLOSE_S, Closer
-from .context import SharedContext
+from .context import shared
 from .deadline_timer import DeadlineTimer
 from .host import REAL_HOST, Host, Transport
 from .state import ClientState, ClientStates
@@ -389,14 +389,14 @@ class Driver:
                 "this client is in use on another running event loop; create one per loop"
             )
         if not self._is_open:
-            if self.host.context is not None:
-                self._join_process(self.host.context)
+            if self.host.uses_zeromq:
+                self._join_process()
             self.core = self._new_core()
             self._is_open = True
         self.loop, self._turn_ended = loop, asyncio.Event()
         self._reopen_sockets()
 
-    def _join_process(self, shared: SharedContext) -> None:
+    def _join_process(self) -> None:
         """Use the process's ZeroMQ context, and close when the process exits."""
         uwsgi.on_connect(self.closer)
         try:

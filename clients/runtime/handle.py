@@ -44,7 +44,7 @@ class Handle:
         self.submit_soon, self.cancel = channel.submit_soon, channel.cancel
         self.attach, self.future, self.can_wait = channel.attach, channel.future, channel.can_wait
         self.caller, self.set_deadline = channel.caller, channel.set_deadline
-        self.submit_later = channel.submit_later
+        self.submit_later, self.now = channel.submit_later, channel.now
 
     @property
     def closed(self) -> bool:

@@ -19,7 +19,6 @@ from ..core.core import Core
 from ..core.window import WindowSizes
 from . import clock
 from .connections import Connections, Owner
-from .context import SharedContext, shared
 
 
 class WallClock(Protocol):
@@ -61,8 +60,7 @@ class Host(NamedTuple):
     wall: WallClock = time
     random: Random = SystemRandom()
     connect: Connect = Connections
-    context: SharedContext | None = shared
-    """None if the connections need no ZeroMQ."""
+    uses_zeromq: bool = True
     window_sizes: WindowSizes = WindowSizes()
     warn: Callable[[str], None] = logging.getLogger("coterie.client").warning
 

@@ -92,6 +92,7 @@ class LoopThread:
 
     def __init__(self, driver: Driver) -> None:
         self.driver = driver
+        self.now = driver.now
         self._closed = False
         self._grace_s = CLOSE_S
         driver.is_sync = True

@@ -72,7 +72,7 @@ class SimulatedHost:
         own_source = random.Random(source.getrandbits(62))
         warn = partial(cluster.trace.note, "warning", name)
         self.client = AsyncClient._on_host(
-            Host(self.now, self, own_source, self._connect, None, windows, warn),
+            Host(self.now, self, own_source, self._connect, False, windows, warn),
             Settings(tuple(cluster.nodes), name, session_ttl_s, timeout_s),
         )
         self.driver = self.client._driver
