@@ -43,6 +43,7 @@ NEVER_REFUSED = {
     "lock": {"Abort", "ForceRelease", "Withdraw"},
     "coordination": {"Leave", "NotifyCondition"},
     "_users": {"RemoveUser"},
+    "queue": {"RecordLeases"},
 }
 """These succeed whatever the state. `Withdraw` also reports a deadlock."""
 
@@ -114,6 +115,7 @@ FIELDS = {
     "id": lambda world: world.random.choice([0, *world.replica.machines["_users"].by_id]),
     "client_endpoint": any_name, "peer_endpoint": any_name, "publish_endpoint": any_name,
     (queue.Configure, "dead_retention_us"): one_of(None, 0, SECOND),
+    (queue.RecordLeases, "leases"): one_of((), ((1, 1),)),
     (queue.Put, "rows"): several(any_row, 4),
     (queue.Settle, "rows"): several(any_settlement, 1),
     (queue.SettleNamed, "rows"): several(any_settlement, 1), "worker": any_name,

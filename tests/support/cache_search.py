@@ -27,6 +27,8 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from coterie.protocols.mesi.cacher import Cacher
 from coterie.protocols.mesi.cacher.dirty import OwnedLine
+from coterie.protocols.mesi.cacher.fetches import WINDOW_BYTES
+from coterie.protocols.mesi.cacher.probing import HomeProbes
 from coterie.protocols.mesi.cacher.response_times import ResponseTimes
 from coterie.protocols.mesi.eviction import Line
 from coterie.protocols.mesi.home.external import CHECKPOINT_S
@@ -34,6 +36,7 @@ from coterie.protocols.mesi.machine import CacheMachine
 from coterie.protocols.mesi.messages import Set
 from coterie.protocols.mesi.replies import Replies
 from coterie.protocols.mesi.timing import HOME_LEASE_S, ROUND_S, TAKEOVER_S
+from coterie.protocols.plugin import FOREVER
 
 from support import cache_harness
 from support.cache_harness import CacheHarness, Reader, Stale
@@ -386,6 +389,13 @@ def vars_of(machine: CacheMachine) -> dict[str, Any]:
     }
 
 
+class InstantProbes(HomeProbes):
+    """The search reorders messages, so a probe may overtake any fetch."""
+
+    def have_overtaken(self, group: int, sent_at: float) -> bool:
+        return True
+
+
 class Frozen(NamedTuple):
     """A state as (pickle, digest) parts. Unchanged parts are shared between states."""
 
@@ -529,7 +539,9 @@ class Space:
         return self._part({}, home)
 
     def _freeze_reader(self, one: Any) -> tuple[bytes, bytes]:
-        ignored = ("counts", "response_times")  # Without those times, retries come soonest.
+        # Without those times and probes, retries come soonest.
+        ignored = ("counts", "response_times", "_probes", "_flowed_at")
+        one.cacher.fetches._window_bytes, one.cacher.fetches._halved_at = WINDOW_BYTES, -FOREVER
         return self._part({k: v for k, v in one.cacher.__dict__.items() if k not in ignored}, ())
 
     def _part(self, state: dict[str, Any], more: Any) -> tuple[bytes, bytes]:
@@ -568,6 +580,8 @@ class Space:
         one.cacher = Cacher.__new__(Cacher)
         one.cacher.__dict__.update(pickle.loads(part[0])[0], counts=defaultdict(int))  # noqa: S301
         one.cacher.response_times = ResponseTimes()
+        one.cacher._flowed_at = lambda _: -FOREVER
+        one.cacher._probes = InstantProbes(one.cacher._flowed_at)
         one.lru = one.cacher.open_lru("")
         return one
 

@@ -256,7 +256,7 @@ def test_a_stream_ends_if_its_client_closes_before_the_first_read(cluster, name)
 def test_a_key_listing_raises_if_a_close_cuts_it_short(cluster, name):
     with cluster.client() as own:
         cache = own.cache(name)
-        cache.update({f"k{number}": b"" for number in range(50)})  # in several partitions
+        cache.update({f"k{number}": b"" for number in range(15_000)})  # over one round of pages
         listings = [iter(cache), cache.keys("k"), iter(cache.items()), iter(cache.values())]
         for listing in listings:
             next(listing)
