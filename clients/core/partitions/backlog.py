@@ -13,7 +13,7 @@ from typing import NamedTuple, TypeAlias
 from ....protocols.load import cost_of, is_urgent
 from ....protocols.plugin import Failure, GroupId, Message
 from ..outbox import Outbox
-from ..policy import LONG_AGO
+from ..policy import LONG_AGO, SUSPECT_S
 from ..records import DONE, NOT_IN_FLIGHT, Call, Lane, Partition, remember
 from ..window import SLOW_S, Window, WindowSizes
 
@@ -105,6 +105,11 @@ class Backlog:
             sent_at = call.submitted_at if call.sent_at == NOT_IN_FLIGHT else call.sent_at
             write = _GivenUp(group, group.leader, call.plugin, call.cost, sent_at)
             remember(self.given_up, call.sequence, write, self._sizes.most)
+
+    def is_overdue(self, endpoint: str, now: float) -> bool:
+        """Whether a node is late with a write that was given up, while calls wait for room."""
+        writes = self.given_up.values() if self.holding else ()
+        return any(one.endpoint == endpoint and one.sent_at <= now - SUSPECT_S for one in writes)
 
     def _count_given_up(self, in_flight: Counter[WindowKey], now: float) -> None:
         links = self._outbox.links

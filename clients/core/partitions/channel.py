@@ -181,7 +181,9 @@ class PartitionChannel:
         if group.leader is None or is_unresponsive(group, group.oldest(), now):
             self._discovery.search(group.number, now)
             return
-        if now - group.log_time_at > REFRESH_S:
+        if group.oldest() is None and self._calls.backlog.is_overdue(group.leader, now):
+            self._discovery.search(group.number, now)  # No call in flight would show its silence.
+        elif now - group.log_time_at > REFRESH_S:
             self._discovery.start(now)
         self._retries.resend_stalled(group, now)
 

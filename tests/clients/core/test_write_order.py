@@ -348,3 +348,19 @@ def test_cancelled_writes_keep_their_room_while_they_may_be_in_the_link(arrives)
     else:
         writer.pass_time(1)
     assert type(later.result) is Written
+
+
+@pytest.mark.parametrize("is_replaced", [True, False], ids=["paused", "cut off"])
+def test_a_write_behind_cancelled_ones_leaves_their_silent_leader(is_replaced):
+    writer = Writer()
+    silent, other = ENDPOINTS[1:]
+    writer.cluster.kill(silent)
+    for key in "abc":
+        writer.cancel(writer.set(b"old" * 250_000, key))
+    later = writer.set(bytes(100_000))
+    writer.cluster.lead(1, other if is_replaced else silent)
+    writer.pass_time(1)
+    if is_replaced:
+        assert type(later.result) is Written
+    else:
+        assert writer.core.needs.time_left_s(silent, writer.now) <= 2, "so a relay is tried"
