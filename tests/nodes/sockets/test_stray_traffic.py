@@ -53,14 +53,15 @@ def test_other_protocols_are_disconnected(admin):
 def test_fuzzed_connections_disturb_no_client(node, admin, seeds):
     ports = [*zeromq_ports(admin), node.http[0]]
     with node.client() as client, client.lock("held") as grant:
-        connected_at = dict(client._driver.core.nodes.reconnected_at)
+        link = client._driver.core.links._links[client._driver.leader]
+        connected_at = link.reconnected_at
         for seed in range(seeds):
             source = random.Random(seed)
             with contextlib.ExitStack() as connections:
                 for port in ports * CONNECTIONS:
                     send_stray(connections.enter_context(connect(port)), source)
                 client.cache("seeds")["last"] = b"%d" % seed
-        assert not grant.lost and client._driver.core.nodes.reconnected_at == connected_at
+        assert not grant.lost and link.reconnected_at == connected_at
     dropped = admin.described()["node1"]["process"]["dropped"]
     assert not [cause for cause in dropped if cause.startswith("socket_")]
     assert "Traceback" not in (node.data_dir / "node1.log").read_text()
