@@ -4,6 +4,7 @@
     peers    ROUTER  bound      peer frames in
     publish  XPUB    bound      invalidations out
     per peer DEALER  connected  peer frames out
+    per peer DEALER  connected  peer frames that bypass the first one's bulk, while its link is full
     per peer SUB     connected  that peer's publications in
     per peer DEALER  connected  relayed clients' frames, in and out, once there are any (`relay/`)
 
@@ -41,7 +42,7 @@ from .limits.message_limit import LimitChecks, MessageLimit
 from .limits.publish_limit import PublishLimit
 from .limits.send_limit import SendLimit
 from .liveness.incoming_peers import RECIPIENT, IncomingPeers, new_route, route_to
-from .liveness.peer_link import PEER_RETRY_MAX_S, Acknowledger, PeerLink
+from .liveness.peer_link import PEER_RETRY_MAX_S, Acknowledger, ExpressLink, PeerLink
 from .relay.forwarding import QUEUED_MESSAGES, Forwarder
 from .relay.messages import HELLO, LINK_ROUTE_END
 from .relay.relayed import RelayedClients
@@ -57,6 +58,8 @@ from .zeromq.options import CLIENT_IDLE_S, RawContext, RawSocket, new_socket
 IO_THREADS = 2
 """Peer frames get their own ZeroMQ thread. Otherwise heartbeats would wait behind a publication to
 a thousand clients, or behind their handshakes."""
+
+PEER_QUEUE_MESSAGES = 128
 
 RELAYING_S = 0.25
 """How long a node counts as a relay after it has forwarded a request."""
@@ -323,6 +326,15 @@ class NodeSockets(SocketSet):
             self._peers_traffic.sent(frame)
         return True
 
+    def send_express(self, node: str, *frames: bytes) -> bool:
+        """As `send_peer`, but on a second connection once that is open."""
+        link = self._peers.get(node)
+        if link is None or link.age_s() is None or not link.express.send(frames):
+            return self.send_peer(node, *frames)
+        for frame in frames:
+            self._peers_traffic.sent(frame)
+        return True
+
     def peer_connection_age_s(self, node: str) -> float | None:
         """How long the connection to a peer has been open, or None if there is none."""
         link = self._peers.get(node)
@@ -377,7 +389,12 @@ class NodeSockets(SocketSet):
         connectors: list[Connector] = []
         try:
             for kind, endpoint, queue, wrap in (
-                (zmq.DEALER, peers, 128, partial(SendOnly, self, cause="unsolicited")),
+                (
+                    zmq.DEALER,
+                    peers,
+                    PEER_QUEUE_MESSAGES,
+                    partial(SendOnly, self, cause="unsolicited"),
+                ),
                 (zmq.SUB, publish, 10_000, partial(LoopSocket, self, prefixed=True)),
             ):
                 create = partial(self._peer_socket, node, kind, endpoint, queue)
@@ -389,7 +406,9 @@ class NodeSockets(SocketSet):
             exhausted = out_of_descriptors(error)
             self.counters["no_descriptor" if exhausted else "no_endpoint"] += 1
             return not exhausted
-        self._peers[node] = PeerLink(self, *connectors)
+        dealer, subscriber = connectors
+        create = partial(self._peer_socket, node, zmq.DEALER, peers, PEER_QUEUE_MESSAGES)
+        self._peers[node] = PeerLink(self, dealer, subscriber, ExpressLink(self, peers, create))
         self._forwarder.add_member(node, peers, self._clients)
         return True
 

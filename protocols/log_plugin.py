@@ -136,6 +136,20 @@ class LogPlugin(Plugin, Protocol):
         """Our connection to a peer has closed. A turn must follow."""
         ...
 
+    def late_commands(self, group: GroupId) -> list[Command]:
+        """What this leader appended over an election timeout ago, and has not applied yet."""
+        ...
+
+    def on_bulk_sent(self, to: NodeId) -> None:
+        """Another plugin has sent a peer a frame that may fill the link."""
+        ...
+
+    def split_express(
+        self, to: NodeId, messages: list[Message]
+    ) -> tuple[list[Message], list[Message]]:
+        """Divide our messages of one turn between a peer's main and express connections."""
+        ...
+
     def transfer(self) -> bool:
         """Hand all leaderships over (SIGTERM). True once this node leads no group."""
         ...

@@ -273,6 +273,14 @@ class Engine:
         unwritten = [name.size for name in self.bodies.store.unwritten if self._leads(name.group)]
         return self.log.uncommitted_bytes(group), sum(unwritten)
 
+    def is_replicating(self, request: Request) -> bool:
+        """Whether a request only repeats operations whose commit is late."""
+        late: set[int] = set()
+        for command in self.log.late_commands(request.group):
+            if (command.client, command.plugin) == (request.client, request.plugin):
+                late.update(command.sequences)
+        return bool(late) and late.issuperset(request.sequences)
+
     def fan_out(self, request: Request) -> int:
         """How many messages to other clients a request will cause at once, if its plugin knows."""
         count = getattr(self._plugins.get(request.plugin), "request_fan_out", None)

@@ -175,6 +175,10 @@ class FairQueue:
         return uncommitted + self._bulk_bytes >= limits.uncommitted_bytes
 
     def _deliver(self, engine: Engine, request: Request, size: int, cost: int) -> None:
+        if size > self._limits.bulk_bytes and engine.is_replicating(request):
+            # Another copy in the log would keep a full link to the followers full.
+            engine.refuse(request, REFUSED)
+            return
         self._cost_left -= cost
         if not self._turn_ends_at:
             self._turn_ends_at = self._clock() + SERVING_S

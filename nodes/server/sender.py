@@ -13,6 +13,7 @@ from ...bus.codec import Codec, TooLarge
 from ...bus.publications import Numbering
 from ...protocols.errors import Code
 from ...protocols.plugin import Failure, Message, Notification, Request, Result
+from ...protocols.resends import BULK_BYTES
 from ..engine.engine import Effects, Engine
 from ..monitoring import logs
 from ..monitoring.counters import Counters
@@ -28,6 +29,7 @@ class Sockets(Protocol):
     """The part of `NodeSockets` used here."""
 
     def send_peer(self, node: str, /, *frames: bytes) -> object: ...
+    def send_express(self, node: str, /, *frames: bytes) -> object: ...
     def send_client(self, route: bytes, /, *frames: bytes) -> object: ...
     def publish(self, topic: bytes, frame: bytes) -> object: ...
 
@@ -102,25 +104,35 @@ class Sender:
             return []
 
     def send_peers(self, engine: Engine, batches: Mapping[tuple[str, str], list[Message]]) -> None:
-        identity, log = engine.identity, engine.log
+        log = engine.log
         outgoing: dict[str, list[bytes]] = {}
         for (to, plugin), messages in batches.items():
-            try:
-                frames = self._codec.encode_peer(
-                    plugin,
-                    identity.cluster,
-                    identity.node,
-                    identity.incarnation,
-                    log.recorded_incarnation(to) or 0,
-                    messages,
-                )
-            except TooLarge as error:
-                self._counters.dropped["too_large_for_peer"] += 1
-                logs.log(logs.error, "cannot send", to=to, reason=error)
-                continue
-            outgoing.setdefault(to, []).extend(frames)
+            if plugin == log.name:
+                main, express = log.split_express(to, messages)
+                frames = self._peer_frames(engine, to, plugin, main) if main else []
+                if express:
+                    self._sockets.send_express(to, *self._peer_frames(engine, to, plugin, express))
+            else:
+                frames = self._peer_frames(engine, to, plugin, messages)
+                if sum(map(len, frames)) > BULK_BYTES:
+                    log.on_bulk_sent(to)
+            if frames:
+                outgoing.setdefault(to, []).extend(frames)
         for to, frames in outgoing.items():
             self._sockets.send_peer(to, *frames)
+
+    def _peer_frames(
+        self, engine: Engine, to: str, plugin: str, messages: list[Message]
+    ) -> list[bytes]:
+        identity, recorded = engine.identity, engine.log.recorded_incarnation(to) or 0
+        try:
+            return self._codec.encode_peer(
+                plugin, identity.cluster, identity.node, identity.incarnation, recorded, messages
+            )
+        except TooLarge as error:
+            self._counters.dropped["too_large_for_peer"] += 1
+            logs.log(logs.error, "cannot send", to=to, reason=error)
+            return []
 
     def publish(self, engine: Engine, published: Sequence[tuple[str, bytes, Message]]) -> None:
         identity = engine.identity

@@ -68,6 +68,7 @@ from .settings import Settings
 from .snapshotting.digests import Digests
 from .snapshotting.snapshots import Snapshots
 from .timing.clocks import Clocks, on_read_clock
+from .timing.express import ExpressRouter
 from .timing.hibernation import FollowerHibernation, LeaderHibernation
 from .timing.timers import Timers
 
@@ -148,6 +149,7 @@ class Raft:
         self.timers = Timers(self.groups)
         self.as_leader = LeaderHibernation(self.turn, self.groups, self.clocks, self.timers)
         self.as_follower = FollowerHibernation(self.turn, self.groups)
+        self.express = ExpressRouter(self.turn, self.groups)
         self.beating = False
         """This turn sends heartbeats."""
         self.aligned = False
@@ -305,6 +307,7 @@ class Raft:
             on_read_clock(group, sender, message)
         elif type(message) is ClockReading and group.group == CONTROL:
             self.as_leader.on_reading(sender, message)
+            self.express.on_probe_response(sender, message)
         elif type(message) is ClockReading:
             group.touch()
             self.clocks.on_reading(group, message)
@@ -331,6 +334,15 @@ class Raft:
 
     def on_disconnected(self, node: NodeId) -> None:
         self.as_follower.on_disconnected(node)
+        self.express.forget(node)
+
+    def on_bulk_sent(self, to: NodeId) -> None:
+        self.express.on_bulk(to)
+
+    def split_express(
+        self, to: NodeId, messages: list[Message]
+    ) -> tuple[list[Message], list[Message]]:
+        return self.express.split(to, messages)
 
     def _on_introduction(self, message: Introduce | Introduced) -> None:
         self.bootstrap.observe(message.member, message.cluster)
@@ -462,6 +474,18 @@ class Raft:
             # Proposals that wait out a stall have no size yet, and one turn will encode them all.
             uncommitted += self.settings.uncommitted_bytes
         return uncommitted
+
+    def late_commands(self, group: GroupId) -> list[Command]:
+        held = self.groups.get(group)
+        if held is None or held.role is not Role.LEADER:
+            return []
+        late_us = held.time.time_us - self.settings.election_timeout_max_s * 1e6
+        late: list[Command] = []
+        for index, (commands, _) in held.proposals.appended.items():
+            if held.log.get(index).time_us > late_us:
+                break
+            late += commands
+        return late
 
     def log_time_us(self, group: GroupId) -> int:
         found = self.groups.get(group)

@@ -23,6 +23,8 @@ class Relays:
 
     def __init__(self, round_trip_s: float) -> None:
         self.bytes_per_s, self.carried, self._free_at = math.inf, 0, 0.0
+        self.prompt_bytes = 0
+        """Chunks up to this size wait only for their own connection, as under fair queuing."""
         self._delay_s = round_trip_s / 2
         self._listeners: list[socket.socket] = []
         self._loop = asyncio.new_event_loop()
@@ -95,7 +97,8 @@ class Relays:
             self.carried += len(data)
             if self.bytes_per_s < math.inf:
                 self._free_at = max(self._free_at, self._loop.time()) + len(data) / self.bytes_per_s
-                await self._hold(self._free_at)
+                if len(data) > self.prompt_bytes:
+                    await self._hold(self._free_at)
             await self._loop.sock_sendall(target, data)
 
 

@@ -29,6 +29,12 @@ class Frame(NamedTuple):
     envelope: Any
 
 
+class PeerExpress(NamedTuple):
+    """A frame for a node's second connection to a peer."""
+
+    frame: Any
+
+
 class Conditions(msgspec.Struct):
     """Per-frame fault probabilities, and latency in seconds. With probability `stall`, a client's
     frame is delayed and those behind it wait, as after a TCP retransmission."""
@@ -85,7 +91,7 @@ class Network:
         self.disturbed_s: dict[str, float] = {}
         """By client, until when its frames were dropped or clogged."""
         self.counts = dict.fromkeys(
-            ("lost", "cut_off", "doubled", "overtaken", "late", "stalled"), 0
+            ("lost", "cut_off", "doubled", "overtaken", "late", "stalled", "bypassed"), 0
         )
         self.on_cut: Callable[[str, str, float], None] = lambda *_: None
         self.on_heal: Callable[[], None] = lambda: None
@@ -102,7 +108,10 @@ class Network:
     def send(self, now: float, sender: str, to: str, frame: Any) -> None:
         """Send a frame that leaves at the simulated time `now`."""
         self.sent += 1
-        pair = (sender, to)
+        pair = connection = (sender, to)
+        if type(frame) is PeerExpress:
+            frame, connection = frame.frame, (sender, f"{to} express")
+            self.counts["bypassed"] += 1
         if self._cut_until and now < self._cut_until.get(pair, 0.0):
             self.counts["cut_off"] += 1
             self._disturb(sender, to, now)
@@ -141,12 +150,12 @@ class Network:
                 at = max(at, self._clogged_until.get(pair, 0.0))
             if type(frame) is not Express:
                 client = "" if between_nodes else to if sender in self._nodes else sender
-                if (crossed := self.bandwidth.carry(at, pair, client, frame)) is None:
+                if (crossed := self.bandwidth.carry(at, connection, client, frame)) is None:
                     counts["lost"] += 1
                     self._disturb(sender, to, now)
                     return
                 # One connection delivers in order.
-                at = self._last_s[pair] = max(crossed, self._last_s.get(pair, 0.0))
+                at = self._last_s[connection] = max(crossed, self._last_s.get(connection, 0.0))
         self._at(at, self._deliver, sender, to, frame)
 
     def _disturb(self, sender: str, to: str, until: float) -> None:

@@ -20,7 +20,7 @@ from ....nodes.server.receiver import FRAMES_PER_TURN, Receiver
 from ....nodes.server.sender import Sender
 from ....protocols.load import with_values
 from ....protocols.registry import builtin
-from .network import Frame
+from .network import Frame, PeerExpress
 from .violation import Violation
 
 PEER, PUBLISH = Kind.PEER, Kind.PUBLISH
@@ -172,6 +172,9 @@ class SimulatedSockets:
             self.outgoing.append((to, frame))
 
     send_client = send_peer
+
+    def send_express(self, to: Any, /, *frames: Any) -> None:
+        self.send_peer(to, *map(PeerExpress, frames))
 
     def publish(self, topic: bytes, frame: bytes) -> None:
         """One copy per subscriber, so that each can be lost independently."""

@@ -26,6 +26,7 @@ def short_limits(monkeypatch):
     monkeypatch.setattr(watchdog, "PROBE_S", LIMIT_S / 5)
     monkeypatch.setattr(watchdog, "SILENCE_S", LIMIT_S)
     monkeypatch.setattr(peer_link, "ACK_S", LIMIT_S / 10)
+    monkeypatch.setattr(peer_link, "SILENCE_S", LIMIT_S)
 
 
 class Proxy:
@@ -319,3 +320,16 @@ async def test_a_sync_client_recovers_its_direct_and_its_main_connection(rig):
             assert driver._connections.sockets.counters["silent_connection"]
 
     await asyncio.to_thread(use)
+
+
+@with_rig
+async def test_an_express_connection_opens_with_bulk_and_closes_when_stuck_or_unused(rig):
+    sender, _ = await rig.peers()
+    express = sender._peers["receiver"].express
+    assert express._socket is None
+    rig.send(bytes(2 * watchdog.SMALL_BYTES))
+    await eventually(lambda: express._socket.connected, "a second connection")
+    rig.dealer.stick()
+    send = partial(sender.send_express, "receiver", b"beat")
+    await eventually(lambda: send() and b"beat" in rig.requests, "a new connection")
+    await eventually(lambda: express._socket is None, "its end")

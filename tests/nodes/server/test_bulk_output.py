@@ -21,7 +21,9 @@ LARGE = mesi.Entry(1, bytes(MIB))
 GRANTS = mesi.LineGrants(1, 1, fills=(mesi.Fill("c", "k", 0, 1, 1, 1, bytes(MIB)),))
 ENGINE = SimpleNamespace(
     identity=SimpleNamespace(cluster=1, node="n1", incarnation=1),
-    log=SimpleNamespace(recorded_incarnation=lambda node: 1),
+    log=SimpleNamespace(
+        name="raft", recorded_incarnation=lambda node: 1, on_bulk_sent=lambda node: None
+    ),
 )
 
 

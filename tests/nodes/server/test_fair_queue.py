@@ -28,6 +28,9 @@ class Node:
 
     bodies = SimpleNamespace(owners={"queue"})
 
+    def is_replicating(self, request):
+        return False
+
     def bytes_ahead(self, group):
         return self.uncommitted, self.unwritten
 
