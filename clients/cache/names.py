@@ -80,7 +80,8 @@ def _parts(
 ) -> Iterator[object]:
     """Flatten a definition into code, text for each constant, and a tuple for any other object."""
     kind, inner = type(value), list[Any]()
-    if kind in _SCALARS or kind.__module__.partition(".")[0] in _SCALAR_MODULES:
+    package = str(kind.__module__).partition(".")[0]  # a proxy's class has a property there
+    if kind in _SCALARS or package in _SCALAR_MODULES:
         yield repr(value)
     elif kind is MemberDescriptorType or id(value) in seen:
         return
@@ -103,7 +104,7 @@ def _parts(
         inner = list(value.items() if kind is dict else value)
         if kind in (set, frozenset):
             inner.sort(key=lambda item: _digest([*_parts(item, ChainMap({}, seen))]))
-    elif kind.__module__ in ("typing", "types") and get_args(value):
+    elif package in ("typing", "types") and get_args(value):
         inner = list(get_args(value))
     else:
         yield id(value), ref(value) if kind.__weakrefoffset__ else value

@@ -159,6 +159,7 @@ def test_naming_a_class_runs_none_of_its_code():
     class Site: ...
 
     Site.current = functional.SimpleLazyObject(lambda: pytest.fail("ran"))
+    Site.task = type("Proxy", (), {"__module__": property(lambda _: pytest.fail("ran"))})()
     assert coterie.key(Kind.A) != coterie.key(Site())
 
 
