@@ -30,6 +30,7 @@ from zoneinfo import ZoneInfo
 import pydantic
 import sqlmodel
 from dateutil import tz
+from sqlalchemy.orm.exc import DetachedInstanceError
 
 import coterie
 from coterie.clients.cache import results
@@ -299,9 +300,12 @@ def _in_the_codecs_form(value, codec):
 
 async def _check_family(report, members, by_argument, by_position, codec):
     for position, value in members * 2:
-        answers = [describe(await asyncio.to_thread(by_position, position, value))]
-        if answers == [_in_the_codecs_form(value, codec)]:
-            answers = []
+        result, answers = await asyncio.to_thread(by_position, position, value), []
+        try:
+            if describe(result) != _in_the_codecs_form(value, codec):
+                answers.append(describe(result))
+        except DetachedInstanceError:
+            assert codec is pickle, "only pickle stores an expired row, which then cannot load"
         session().expire_all()
         try:
             answers.append(await by_argument(value))
