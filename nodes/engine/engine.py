@@ -91,6 +91,7 @@ class Access(Protocol):
     """Permission checks; see `nodes/access/control.py`."""
 
     def admit(self, request: Request) -> Request | None: ...
+    def identify(self, route: bytes, client: ClientId) -> tuple[ClientId, object]: ...
     def refuse(self, request: Request, failure: Failure) -> None: ...
     def notification(
         self, client: ClientId, route: Any, notification: Notification
@@ -276,8 +277,11 @@ class Engine:
     def is_replicating(self, request: Request) -> bool:
         """Whether a request only repeats operations whose commit is late."""
         late: set[int] = set()
+        client = request.client
+        if self.access is not None:  # the log has the id that includes the user
+            client, _ = self.access.identify(request.route, client)
         for command in self.log.late_commands(request.group):
-            if (command.client, command.plugin) == (request.client, request.plugin):
+            if (command.client, command.plugin) == (client, request.plugin):
                 late.update(command.sequences)
         return bool(late) and late.issuperset(request.sequences)
 

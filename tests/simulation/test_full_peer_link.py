@@ -20,13 +20,15 @@ NAME = "client0"
 class FullLinks:
     """A client holds a lock, and has a queue for each writer."""
 
-    def __init__(self, writers=8, seed=1):
-        sim = self.sim = Simulation(seed, Options(strict=True, nodes=3, groups=7))
+    def __init__(self, writers=8, seed=1, users=False):
+        sim = self.sim = Simulation(seed, Options(strict=True, nodes=3, groups=7, users=users))
         self.network, self.nodes = sim.network, sim.nodes
         self.network.conditions = Conditions()
         for node in self.nodes.values():
             node.storage.stall_share = 0.0
             node.start()
+        if users:
+            sim.users.start()
         self.run(5)
         self.host = sim.clients.hosts[NAME] = SimulatedHost(sim.cluster, NAME, random.Random(seed))
         self.failures = 0
@@ -87,8 +89,8 @@ class FullLinks:
         self.sim.clients.discard()
 
 
-def full_links():
-    return contextlib.closing(FullLinks())
+def full_links(**options):
+    return contextlib.closing(FullLinks(**options))
 
 
 def test_a_full_link_changes_no_leader():
@@ -127,12 +129,16 @@ def test_a_steady_load_is_carried_again(fault):
         assert (links.failures, links.elections()) == before and not links.lock.lost
 
 
-def test_a_slow_put_crosses_each_link_once():
-    with contextlib.closing(FullLinks(writers=1)) as links:
+def test_a_slow_put_crosses_each_link_once(users=False):
+    with contextlib.closing(FullLinks(users=users, writers=1)) as links:
         links.network.bandwidth.bytes_per_s[""] = 50_000
         links.write(200_000, count=1)
         links.wait(links.is_drained, limit_s=5)
         assert not links.failures
+
+
+def test_a_repeat_is_recognized_under_its_users_id():
+    test_a_slow_put_crosses_each_link_once(users=True)
 
 
 def test_a_returning_follower_gets_each_entry_once():
