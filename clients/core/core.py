@@ -345,6 +345,7 @@ class Core:
                 self.nodes.mismatch = (now, f"{endpoint} {error.difference}")
             elif error.reason == "cluster" and unpack(frame).cluster:
                 self.replacement.on_foreign_response(endpoint, now)
+            self.links.on_unusable_frame(endpoint)
             self.dropped += 1
             return
         self.nodes.responded_at[endpoint] = now

@@ -78,6 +78,11 @@ class Links:
     def on_bulk_received(self, endpoint: str, now: float) -> None:
         self._links[endpoint].on_bytes(now, now)
 
+    def on_unusable_frame(self, endpoint: str) -> None:
+        """A node of another version or cluster answers no probe, so its bytes are no progress."""
+        link = self._links[endpoint]
+        link.flowed_at, link.sample = LONG_AGO, None
+
     def on_reconnected(self, endpoint: str, now: float) -> None:
         link = self._links[endpoint]
         link.reconnected_at, link.waiting_since, link.sample = now, NEVER, None

@@ -158,9 +158,16 @@ def test_clients_outlast_a_cut_link_to_the_leader(on_site, way):
 
 
 async def name_at_leader(client):
-    leader, core = (await client.status())["leader"], client._driver.core
-    names = (f"name-{n}" for n in range(100))
-    return next(one for one in names if core.primary(core.group_of(one)) == leader), leader
+    found = []
+
+    async def search():
+        leader, core = (await client.status())["leader"], client._driver.core
+        names = (f"name-{n}" for n in range(100))
+        found.extend((one, leader) for one in names if core.primary(core.group_of(one)) == leader)
+        return found
+
+    await eventually(search, "a partition at the leader of group 0")
+    return found[0]
 
 
 @pytest.mark.parametrize("way", ["direct", "plain"])
