@@ -87,3 +87,5 @@ QUEUE_ACTIVITY = 6
 
 IDEMPOTENCY_KEYS = 7
 """An operation may carry a key, under which its result is recorded; see `idempotency.py`."""
+ONLY_FAILURE_COUNTS = 7
+"""A queue's snapshot has the count of its failed deliveries, and no judgement of them."""

@@ -23,15 +23,20 @@ def echo_report(report: QueueReport, stats: Mapping[str, Any], rates: Mapping[st
         click.echo(report.missing)
     counts = [f"{stats[key]:,} {key}" for key in ("ready", "delayed", "leased", "dead")]
     click.echo("\nMessages:   " + ", ".join(counts))
+    totals = [f"{stats[key]:,} {key}" for key in ("put", "acked", "expired", "dropped")]
+    click.echo("So far:     " + ", ".join(totals))
+    if report.outcomes_unknown:  # A rate of 0 would not show that the tasks succeed.
+        rates = {key: rate for key, rate in rates.items() if rate or key != "failed"}
     click.echo("Per second: " + ", ".join(f"{rate:,.1f} {key}" for key, rate in rates.items()))
+    verb = "held" if report.outcomes_unknown else "running"
     _section(
         f"Workers ({report.more_workers:,} more not shown)" if report.more_workers else "Workers",
         ("NAME", "ADDRESS", "STATE", "LEASED"),
         [(w.name, w.address, _state(w), w.leased) for w in report.workers],
     )
     _section(
-        "Longest-running jobs",
-        ("ID", "RUNNING", "DELIVERIES", "WORKER", "ADDRESS", "GROUP"),
+        f"Longest-{verb} jobs",
+        ("ID", verb.upper(), "DELIVERIES", "WORKER", "ADDRESS", "GROUP"),
         [
             (j.id, duration(j.seconds), j.deliveries, j.worker, j.address, j.group)
             for j in report.jobs

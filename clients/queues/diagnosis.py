@@ -2,27 +2,27 @@
 
 The state and the tone depend only on the statistics, so a listing agrees with a queue's own page.
 Waiting is normal for a while: it is named at once, but becomes a warning only when it lasts.
+
+A queue sees leases and acks, and not what a worker does. So no sentence rules out a backlog inside
+a worker, and a queue whose acks do not mean success is never called healthy.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Literal
+from typing import Literal, get_args
 
 import msgspec
 
 from ...protocols.queue.messages import BLOCK, DROP_OLDEST, REJECT, Activity, QueueStats
 
 LONG_WAIT_US = 10_000_000
-BLOCKING_US = 1_000_000
-"""A job that is shorter than this does not block its group."""
-
-MANY_RETRIES = 10
 
 Tone = Literal["good", "neutral", "warn", "bad"]
 
 _AT_LIMIT = {REJECT: "puts are refused", BLOCK: "puts wait", DROP_OLDEST: "puts drop old messages"}
 _IF_HUNG = "If a job hangs, restart its worker and give it a time_limit."
+_ASK_CELERY = "Ask the workers: see 'celery inspect active', their logs and the task results."
 
 
 class Diagnosis(msgspec.Struct, frozen=True):
@@ -33,6 +33,10 @@ class Diagnosis(msgspec.Struct, frozen=True):
     sentence: str
     next_step: str = ""
 
+    @property
+    def needs_attention(self) -> bool:
+        return self.tone in ("warn", "bad")
+
 
 def diagnose(stats: QueueStats, activity: Activity | None = None, failure: str = "") -> Diagnosis:
     """`activity` and a recent `failure` only add names to the sentence."""
@@ -41,12 +45,14 @@ def diagnose(stats: QueueStats, activity: Activity | None = None, failure: str =
         # The leases of dead workers expire, which makes their jobs fail.
         is_cause = wait.state == "no workers" and not stats.full
         found.insert(0 if is_cause else len(found), wait)
+    found += _losses(stats)
     if not found:
         return _without_backlog(stats, activity)
     sentence = " ".join(one.sentence for one in found)
     next_step = " ".join(one.next_step for one in found if one.next_step)
-    tone: Tone = "bad" if any(one.tone == "bad" for one in found) else found[0].tone
-    return Diagnosis(found[0].state, tone, sentence, next_step)
+    tone = max((one.tone for one in found), key=get_args(Tone).index)
+    main = next((one for one in found if one.needs_attention), found[0])
+    return Diagnosis(main.state, tone, sentence, next_step)
 
 
 def _faults(stats: QueueStats, failure: str) -> Iterator[Diagnosis]:
@@ -68,6 +74,16 @@ def _faults(stats: QueueStats, failure: str) -> Iterator[Diagnosis]:
     if stats.unreadable:
         text = f"No replica can read {_count(stats.unreadable, 'message')}."
         yield Diagnosis("unreadable", "bad", text, "Run 'coterie queue lost'.")
+
+
+def _losses(stats: QueueStats) -> Iterator[Diagnosis]:
+    if stats.recently_expired:
+        text = f"{_count(stats.recently_expired, 'message')} recently expired unfinished."
+        yield Diagnosis("expiring", "warn", text, "Process messages sooner, or raise their ttl.")
+    if stats.recently_dropped:
+        text = f"Puts recently dropped {_count(stats.recently_dropped, 'message')} to make room."
+        step = "To keep them, change the limit or on_full with 'coterie queue configure'."
+        yield Diagnosis("dropping", "warn", text, step)
 
 
 def _wait(stats: QueueStats, activity: Activity | None) -> Diagnosis | None:
@@ -98,12 +114,15 @@ def _wait(stats: QueueStats, activity: Activity | None) -> Diagnosis | None:
     if not stats.idle and (deliverable or (prefetched and is_long)):
         waiting = _count(stats.ready + prefetched, "message")
         text = f"All workers are busy, with {waiting} waiting{oldest}.{_longest_job(activity)}"
-        step = f"{_IF_HUNG} If more comes in than goes out, add workers."
+        step = _ASK_CELERY if stats.outcomes_unknown else _IF_HUNG
+        step += " If more comes in than goes out, add workers."
         text += _first_group(activity) if _may_be_blocked(stats) else ""
         return Diagnosis("all busy", tone, text, step)
     if deliverable and stats.oldest_us >= LONG_WAIT_US:
         text = f"Workers ask for more, with {_count(stats.ready, 'message')} waiting{oldest}."
         return Diagnosis("backlog", "warn", text, "If it does not shrink, run 'coterie status'.")
+    if stats.outcomes_unknown and stats.longest_us >= LONG_WAIT_US:
+        return Diagnosis("held by workers", "warn", _held(stats, activity), _ASK_CELERY)
     return None
 
 
@@ -111,34 +130,57 @@ def _may_be_blocked(stats: QueueStats) -> bool:
     """Whether one job or delay could explain a group's wait, rather than many short jobs."""
     if stats.behind_delay or (stats.idle is None and stats.oldest_us >= LONG_WAIT_US):
         return True
-    return stats.longest_us >= min(LONG_WAIT_US, max(BLOCKING_US, stats.oldest_us // 2))
+    explains_most = stats.longest_us > stats.oldest_us - stats.longest_us
+    return explains_most or stats.longest_us >= LONG_WAIT_US
 
 
 def _without_backlog(stats: QueueStats, activity: Activity | None) -> Diagnosis:
     if stats.retrying:
-        tone: Tone = "warn" if stats.retrying >= MANY_RETRIES else "neutral"
+        tone: Tone = "warn" if stats.retrying > stats.consumers else "neutral"
         text = f"{_count(stats.retrying, 'job')} will be tried again."
         return Diagnosis("retrying", tone, text, "Read the last failures.")
     if stats.longest_us >= LONG_WAIT_US:
-        text = f"No backlog waits for a worker.{_longest_job(activity)}"
-        return Diagnosis("long job", "neutral", text, _IF_HUNG)
+        return Diagnosis("long job", "neutral", _held(stats, activity), _IF_HUNG)
+    lost = _lifetime_losses(stats)
     if not (stats.ready or stats.leased or stats.consumers):
-        text = f"No message is ready, {stats.delayed:,} delayed, and no worker is waiting."
+        text = f"No message is ready, {stats.delayed:,} delayed, and no worker is waiting.{lost}"
         return Diagnosis("idle", "neutral", text)
-    if stats.idle is None:  # Every job could be failing.
-        return Diagnosis("active", "neutral", "No backlog waits for a worker.")
+    # An older node would not say if every job failed, or if the losses still go on.
+    if stats.idle is None or (lost and stats.recently_expired is None):
+        return Diagnosis("active", "neutral", f"The workers take the messages.{lost}")
     if stats.dead:
-        text = f"The workers keep up, but {_count(stats.dead, 'job')} failed for good."
-        return Diagnosis("dead letters", "neutral", text, "Redrive or delete them.")
-    delayed = f" Producers have delayed {_count(stats.delayed, 'message')}." * bool(stats.delayed)
-    return Diagnosis("healthy", "good", f"The workers keep up.{delayed}")
+        text = f"The workers take the messages, but {_count(stats.dead, 'job')} failed for good."
+        return Diagnosis("dead letters", "neutral", text + lost, "Redrive or delete them.")
+    delayed = f" Producers have delayed {_count(stats.delayed, 'message')}."
+    notes = delayed + lost if stats.delayed else lost
+    if stats.outcomes_unknown:
+        text = (
+            "The workers take the messages. Whether their tasks succeed is unknown, because "
+            f"Celery also acks those that fail or hang.{notes}"
+        )
+        return Diagnosis("outcome unknown", "neutral", text, _ASK_CELERY)
+    return Diagnosis("healthy", "good", f"The workers keep up.{notes}")
+
+
+def _lifetime_losses(stats: QueueStats) -> str:
+    if not (stats.expired or stats.dropped):
+        return ""
+    total = _count(stats.put, "message")
+    return f" Of {total} so far: {stats.expired:,} expired, {stats.dropped:,} dropped."
+
+
+def _held(stats: QueueStats, activity: Activity | None) -> str:
+    """A worker that receives in batches does not report when each job begins."""
+    text = f"Workers hold {_count(stats.leased, 'message')}, which may be running or waiting there."
+    return text + _longest_job(activity)
 
 
 def _longest_job(activity: Activity | None) -> str:
     if activity is None or not activity.jobs:
         return ""
     job = activity.jobs[0]
-    text = f" The longest job has run for {duration(job.running_us / 1e6)}{_on(job.worker)}."
+    what = "One has been held" if activity.stats.outcomes_unknown else "The longest job has run"
+    text = f" {what} for {duration(job.running_us / 1e6)}{_on(job.worker)}."
     if not (job.worker or job.address):
         text += " Its worker has not contacted the new leader, and may be gone."
     return text

@@ -505,6 +505,11 @@ class AsyncQueue(Named):
         found: Peeked = await self._request(peek, Peeked, Peeked(()))
         return found
 
+    async def _peek_soonest(self, after: int, count: int) -> Peeked:
+        peek = Peek(self.name, min(count, PEEK_MAX), delayed=after, soonest=True)
+        found: Peeked = await self._request(peek, Peeked, Peeked(()))
+        return found
+
     async def _end_delays(self, ids: list[int]) -> int:
         return await self._apply_to_ids(EndDelays, ids)
 
@@ -583,6 +588,7 @@ class Queue:
     put_nowait = blocking(AsyncQueue.put_nowait)
     put_many = blocking(AsyncQueue.put_many)
     _put_row = blocking(AsyncQueue._put_row)
+    _peek_soonest = blocking(AsyncQueue._peek_soonest)
     _peek_delayed = blocking(AsyncQueue._peek_delayed)
     _end_delays = blocking(AsyncQueue._end_delays)
     _get_stats = blocking(AsyncQueue._get_stats)

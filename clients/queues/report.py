@@ -52,7 +52,8 @@ class DeadCause(msgspec.Struct):
 
 
 class QueueReport(msgspec.Struct):
-    """The lists are bounded, with the worst first. If they are unknown, `missing` says why."""
+    """The lists are bounded, with the worst first. If they are unknown, `missing` says why.
+    With `outcomes_unknown`, the `jobs` may not have begun, and an ack does not mean success."""
 
     diagnosis: Diagnosis
     missing: str = ""
@@ -61,6 +62,7 @@ class QueueReport(msgspec.Struct):
     jobs: list[RunningJob] = []
     groups: list[BlockedGroup] = []
     dead_causes: list[DeadCause] = []
+    outcomes_unknown: bool = False
 
 
 async def read_report(queue: AsyncQueue, stats: QueueStats) -> QueueReport:
@@ -85,6 +87,7 @@ async def read_report(queue: AsyncQueue, stats: QueueStats) -> QueueReport:
             for g in activity.groups
         ],
         dead_causes=[DeadCause(*pair) for pair in causes.items()],
+        outcomes_unknown=activity.stats.outcomes_unknown,
     )
 
 

@@ -82,6 +82,11 @@ tests:
       - {series: 'coterie_queues_failing{queue="poison"}', values: '1x16 0 1x2'}
       - {series: 'coterie_queues_failing{queue="paused"}', values: '1x20'}
       - {series: 'coterie_queues_failing{queue="quick"}', values: '0x14 1x4 0'}
+      - {series: 'coterie_queues_recently_expired{queue="codes"}', values: '_x17 197x3'}
+      - {series: 'coterie_queues_recently_expired{queue="quick"}', values: '1x9 0x10'}
+      - {series: 'coterie_queues_recently_dropped{queue="feed"}', values: '0x16 3x3'}
+      - {series: 'coterie_queues_full{queue="feed"}', values: '1x16 0 1x2'}
+      - {series: 'coterie_queues_full{queue="quick"}', values: '0x17 1x2'}
       - {series: 'coterie_queues_dead{queue="poison"}', values: '1x20'}
       - {series: 'coterie_queues_dead{queue="quick"}', values: '0x20'}
       - {series: 'coterie_queue_memory_bytes{node="a"}', values: '90x20'}
@@ -98,6 +103,9 @@ tests:
         exp_samples:
           - {labels: '{alertname="CoterieQueueStalled",queue="moved"}', value: 1}
           - {labels: '{alertname="CoterieQueueFailing",queue="poison"}', value: 1}
+          - {labels: '{alertname="CoterieQueueExpiring",queue="codes"}', value: 1}
+          - {labels: '{alertname="CoterieQueueDropping",queue="feed"}', value: 1}
+          - {labels: '{alertname="CoterieQueueFull",queue="feed"}', value: 1}
           - {labels: '{alertname="CoterieDeadLetters",queue="poison"}', value: 1}
           - {labels: '{alertname="CoterieQueueMemoryHigh",node="a"}', value: 1}
           - {labels: '{alertname="CoterieQueueDiskHigh",node="b"}', value: 1}

@@ -77,6 +77,27 @@ groups:
         annotations:
           summary: "The jobs of {{ $labels.queue }} keep failing. Run `coterie queue why` on it."
 
+      - alert: CoterieQueueExpiring
+        expr: max by (job, queue) (coterie_queues_recently_expired) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.queue }} loses messages to their TTL. Run `coterie queue why` on it."
+
+      - alert: CoterieQueueDropping
+        expr: max by (job, queue) (coterie_queues_recently_dropped) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.queue }} drops messages to make room. Run `coterie queue why` on it."
+
+      - alert: CoterieQueueFull
+        expr: max by (job, queue) (avg_over_time(coterie_queues_full[3m])) > 0.5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.queue }} has no room for puts. Run `coterie queue why` on it."
+
       - alert: CoterieDeadLetters
         expr: max by (job, queue) (coterie_queues_dead) > 0
         for: 5m

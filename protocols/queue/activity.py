@@ -78,6 +78,9 @@ class Inspector:
             consumers=consumers,
             idle=idle if self._is_supported else None,
             full=self._limit_reached(queue),
+            recently_expired=queue.outcomes.expired.at(self._time_us),
+            recently_dropped=queue.outcomes.dropped.at(self._time_us),
+            outcomes_unknown=queue.outcomes.are_unknown,
         )
 
     def activity(self, queue: Queue) -> Activity:

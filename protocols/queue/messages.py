@@ -153,6 +153,10 @@ UNATTENDED = 1
 ATTENDED = 1
 """As the argument of a BEGIN: a caller waits for it. It has no effect on the queue."""
 
+OUTCOME_UNKNOWN = "?"
+"""As the reason of an ACK: a framework runs the job, and acks it even if it fails or has yet to
+begin. It affects only the statistics."""
+
 
 class Settlement(Message, frozen=True):
     """A consumer's action on one message. `argument_us` is the delay of a NACK or the new lease
@@ -329,7 +333,7 @@ class Counted(Result, frozen=True, tag=16):
     last: int = 0
 
 
-@since(7, "leases")
+@since(7, "leases", "soonest")
 @since(6, "retrying", "delayed")
 @declare(permission=reads("queue"), key="queue")
 class Peek(Query, frozen=True, tag=17):
@@ -340,6 +344,9 @@ class Peek(Query, frozen=True, tag=17):
     delayed first. Positions never rise, so a reader that counts down misses none.
 
     `leases` reads the messages that are still leased under these tokens.
+
+    `soonest` reads the delayed messages in the order in which they come due. `delayed` is then the
+    id to continue after. If that message is no longer delayed, the read starts again.
     """
 
     queue: str
@@ -348,6 +355,7 @@ class Peek(Query, frozen=True, tag=17):
     retrying: bool = False
     delayed: int = 0
     leases: Annotated[tuple[LeaseRow, ...], Meta(max_length=1_000)] = ()
+    soonest: bool = False
 
 
 class FailureRow(Message, frozen=True):
@@ -404,6 +412,9 @@ class QueueStats(Message, frozen=True):
     - `failed`: nacks, rejections and expired deliveries. For `failing`, see `state/outcomes.py`.
     - `full`: the name of the setting that leaves no room for a put, or "".
     - `behind_delay`: the `held` messages whose group starts with a delayed one.
+    - `recently_expired`, `recently_dropped`: live messages lost in the last five to ten minutes.
+      Older nodes do not know them.
+    - `outcomes_unknown`: the last ack had the reason `OUTCOME_UNKNOWN`.
     """
 
     queue: str
@@ -434,6 +445,9 @@ class QueueStats(Message, frozen=True):
     failing: bool = False
     full: str = ""
     behind_delay: int = 0
+    recently_expired: int | None = None
+    recently_dropped: int | None = None
+    outcomes_unknown: bool = False
 
 
 @declare(background=True, label="Looked")

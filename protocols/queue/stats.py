@@ -29,6 +29,8 @@ RANKINGS: tuple[Callable[[QueueStats], int], ...] = (
     lambda stats: 0 if stats.paused else stats.oldest_us,
     lambda stats: stats.ready + stats.delayed + stats.leased,
     attrgetter("failing"),
+    lambda stats: (stats.recently_expired or 0) + (stats.recently_dropped or 0),
+    lambda stats: bool(stats.full),
     attrgetter("dead"),
     attrgetter("bytes"),
     attrgetter("put"),
@@ -56,6 +58,8 @@ def summarize(partitions: Sequence[Inspector]) -> dict[str, Any]:
                 "longest_seconds": stats.longest_us / 1e6,
                 "failing": stats.failing,
                 "full": bool(stats.full),
+                "recently_expired": stats.recently_expired,
+                "recently_dropped": stats.recently_dropped,
             }
             for stats in _listed(queues)
         },

@@ -5,7 +5,9 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import heapq
 import logging
+from itertools import repeat
 from typing import Any
 
 from celery.worker.control import Panel
@@ -16,7 +18,7 @@ from kombu.utils import json
 
 from ....bus.signals import reraise_if_from_signal
 from ....protocols.queue.messages import PeekedRow
-from .eta import delayed_pages, queues_of
+from .eta import eta_of, queues_of, soonest_first
 
 logger = logging.getLogger("coterie.celery")
 
@@ -33,21 +35,24 @@ def _with_delayed(scheduled: Any, panel: Any, **options: Any) -> Any:
     if not (queues := queues_of(panel.consumer.task_consumer)):
         return tasks
     room = LISTED_BYTES_MAX - _reply_size(panel, tasks)
-    for queue in queues:
-        seen: set[int] = set()
-        for row in (row for page, _ in delayed_pages(queue) for row in page):
-            task, size = (None, 0) if row.id in seen else _describe(panel, row, room)
-            seen.add(row.id)
-            room -= max(size, len(row.body) // READ_PER_LISTED)
-            if room < 0:
-                logger.warning(
-                    "'inspect scheduled' lists only %d tasks. 'coterie queue stats' counts all",
-                    len(tasks),
-                )
-                return tasks
-            if task:
-                tasks.append(task)
-    return tasks
+    streams = [zip(repeat(one.name), soonest_first(one, room * READ_PER_LISTED)) for one in queues]
+    seen: set[tuple[str, int]] = set()
+    listed: list[tuple[float, dict[str, Any]]] = []
+    for name, row in heapq.merge(*streams, key=lambda pair: eta_of(pair[1])):
+        task, size = (None, 0) if (name, row.id) in seen else _describe(panel, row, room)
+        seen.add((name, row.id))
+        room -= max(size, len(row.body) // READ_PER_LISTED)
+        if room < 0:
+            logger.warning(
+                "'inspect scheduled' lists only %d tasks. 'coterie queue stats' counts all",
+                len(tasks) + len(listed),
+            )
+            break
+        if task:
+            listed.append((eta_of(row), task))
+    # A delay starts when its put arrives, so close ETAs can come due in another order.
+    listed.sort(key=lambda pair: pair[0])
+    return [*tasks, *(task for _, task in listed)]
 
 
 def _reply_size(panel: Any, value: Any) -> int:

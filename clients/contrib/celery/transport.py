@@ -21,7 +21,7 @@ from kombu.utils import json
 
 from ....bus.signals import is_from_signal
 from ....bus.timers import monotonic
-from ....protocols.queue.messages import ACK, NACK, REJECTED
+from ....protocols.queue.messages import ACK, NACK, OUTCOME_UNKNOWN, REJECTED
 from ...errors import TRANSIENT_ERRORS, Empty, PermissionDenied, Unavailable
 from ...queues.message import Message
 from ...queues.queue import Queue
@@ -355,7 +355,7 @@ class Channel(virtual.Channel):
             return None
         if no_ack:
             window.add(-1)
-            self._settlements.add(leased, ACK)
+            self._settlements.add(leased, ACK, OUTCOME_UNKNOWN)
         else:
             self._unacked[tag] = leased
         return message
@@ -363,7 +363,7 @@ class Channel(virtual.Channel):
     def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
         for tag in list(self._unacked) if multiple else [delivery_tag]:
             if tag <= delivery_tag and (leased := self._unacked.pop(tag, None)):
-                self._settlements.add(leased, ACK)
+                self._settlements.add(leased, ACK, OUTCOME_UNKNOWN)
                 self._window.add(-1)
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:

@@ -29,7 +29,7 @@ from ..idempotency import IdempotencyCache
 from ..locks import operation_number
 from ..queues import QueueStats as QueueStatsBody
 from ..routing import Request, Response, route
-from .listing import Listing, Shared, select
+from .listing import SLICE, Listing, Shared, select
 from .previews import PREVIEW_BYTES, preview
 from .queries import NAME, Affected, Limit, Named, name_in_query, view
 
@@ -46,6 +46,7 @@ class QueueListing(Listing):
         "name", "ready", "leased", "delayed", "dead", "oldest", "consumers", "put_rate", "ack_rate",
         "bytes",
     ] = "name"  # fmt: skip
+    attention: bool = False
 
 
 class MessageQuery(Named):
@@ -146,6 +147,7 @@ class Reading(NamedTuple):
     before: dict[str, QueueStats]
     elapsed_s: float
     unavailable: list[int]
+    troubled: list[str]
 
     def rate(self, name: str, counter: str) -> float | None:
         if name not in self.before:
@@ -185,7 +187,7 @@ class QueueReader:
             await asyncio.wait([tasks[group]], timeout=0.02)
         unavailable = [group for group, task in tasks.items() if not await task]
         before = self._last if now - self._at < RATE_WINDOW_MAX_S else {}
-        reading = Reading(queues, before, now - self._at, unavailable)
+        reading = Reading(queues, before, now - self._at, unavailable, await _troubled(queues))
         self._last, self._at = queues, now
         return reading, len(queues)
 
@@ -215,11 +217,10 @@ class QueueViews:
 
     @view("GET /api/queues")
     async def page(self, query: QueueListing, rights: Rights) -> QueuePage:
-        """Search, sort and page queues."""
+        """Search, sort and page queues. With `attention`, only those whose diagnosis warns."""
         found = await self._readings.get()
-        page, total = await select(
-            list(found.queues), found.value(query.sort), query, rights, "queue"
-        )
+        names = found.troubled if query.attention else list(found.queues)
+        page, total = await select(names, found.value(query.sort), query, rights, "queue")
         return QueuePage([found.row(name) for name in page], total, found.unavailable)
 
     @view("GET /api/queue")
@@ -309,6 +310,16 @@ class QueueViews:
         queue = self._cluster.queue(query.name, once)
         await _stats_of(queue)
         return queue
+
+
+async def _troubled(queues: dict[str, QueueStats]) -> list[str]:
+    names = []
+    for count, (name, stats) in enumerate(queues.items(), 1):
+        if diagnose(stats).needs_attention:
+            names.append(name)
+        if count % SLICE == 0:
+            await asyncio.sleep(0)
+    return names
 
 
 async def _stats_of(queue: AsyncQueue) -> QueueStats:

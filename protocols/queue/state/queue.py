@@ -45,6 +45,7 @@ from ..messages import (
     EXTEND,
     IDS_PER_OPERATION,
     NACK,
+    OUTCOME_UNKNOWN,
     REJECTED,
     RELEASE,
     STALE,
@@ -216,6 +217,7 @@ class Queue:
                 return refused
             self._drops_left -= dropped
             self.dropped += dropped
+            self.outcomes.dropped.add(moment.real_time_us, dropped)
 
     def _drop_ready(self, count: int, total: int) -> int:
         """Drop up to a block of the ready messages that are in the way, and return how many."""
@@ -357,7 +359,7 @@ class Queue:
                     continue
                 self.store.take_waiting(record)
                 if record.is_overdue(moment):
-                    self._expire_ttl(record)
+                    self._expire_ttl(record, moment)
                     skipped += 1
                 else:
                     left -= self._lease_one(record, lease, token + given, due_us)
@@ -425,6 +427,7 @@ class Queue:
                 store.take_leased(record)
                 acked.append(record)
                 self.acked += 1
+                self.outcomes.are_unknown = row.reason == OUTCOME_UNKNOWN
             elif row.verb != BEGIN:
                 self._keep_cause(moment, row, worker)
                 self._settle(moment, record, row)
@@ -559,7 +562,7 @@ class Queue:
         record = store.waiting.get(message)
         if record is not None and record.row.ttl_us and record.expires_us == deadline_us:
             store.take_waiting(record)
-            self._expire_ttl(record)
+            self._expire_ttl(record, moment)
             return True
         if store.dead_timer == (deadline_us, message):
             self._expire_dead(moment)
@@ -573,7 +576,8 @@ class Queue:
                 return
             record = store.dead[store.dead_timer[1]]
             store.take_dead(record)
-            self._expire_ttl(record)
+            store.forget(record)
+            self.expired += 1
 
     def recall(self, moment: Moment, client: int, consumer: int, up_to: int, limit: int) -> int:
         """Requeue a consumer's prefetched messages with tokens up to `up_to`."""
@@ -595,8 +599,9 @@ class Queue:
             for record in records:
                 self.store.causes.drop(record.id)
 
-    def _expire_ttl(self, record: Record) -> None:
+    def _expire_ttl(self, record: Record, moment: Moment) -> None:
         self.expired += 1
+        self.outcomes.expired.add(moment.real_time_us)
         self.store.forget(record)
 
     def _fail_delivery(
@@ -643,7 +648,7 @@ class Queue:
         if delay_us > 0:
             self._delay(record, moment, delay_us)
         elif record.row.ttl_us and record.expires_us <= moment.real_time_us:
-            self._expire_ttl(record)
+            self._expire_ttl(record, moment)
         else:
             self.store.put_waiting(replace(record, due_us=ready_us))
 
@@ -721,7 +726,7 @@ class Queue:
 
     def stats(self, time_us: int) -> QueueStats:
         """What every replica knows. `activity.py` adds the rest."""
-        store = self.store
+        store, failures = self.store, self.outcomes.failures
         oldest = store.oldest_ready_us()
         has_work = bool(store.ready or store.leased or store.retrying)
         may_hold_failed = bool(store.retrying or store.leased or store.dead)
@@ -749,8 +754,8 @@ class Queue:
             running=len(store.running),
             longest_us=max(0, time_us - next(iter(store.running.values()), time_us)),
             retrying=store.retrying,
-            failed=self.outcomes.failed,
-            failing=may_hold_failed and self.outcomes.is_failing(time_us, self.acked, has_work),
+            failed=failures.count,
+            failing=may_hold_failed and failures.is_failing(time_us, self.acked, has_work),
         )
 
     def check(self) -> None:

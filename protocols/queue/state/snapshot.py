@@ -12,12 +12,12 @@ from itertools import groupby
 from typing import Any, TypeAlias
 
 import msgspec
-from msgspec.structs import astuple, replace
+from msgspec.structs import astuple
 
 from ...body_files import BodyFile
 from ..messages import QueueSettings, Row
 from .causes import Cause
-from .outcomes import Outcomes
+from .outcomes import Failures
 from .queue import Queue
 from .records import FIRST_PRIORITY, Batch, DedupEntry, Record, SealedRow, size
 from .sealed import SealedBatch
@@ -107,7 +107,7 @@ class CausePart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=10):
 class OutcomesPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=11):
     """Only for a queue that has counted a failure (cluster version 6)."""
 
-    outcomes: Outcomes
+    failures: Failures
 
 
 class StartPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
@@ -144,7 +144,7 @@ class Copy(msgspec.Struct, gc=False):
     records: tuple[list[Record], ...]
     dedup: list[DedupEntry]
     aside: list[AsidePart]
-    outcomes: Outcomes
+    failures: Failures
     running: dict[int, int]
     causes: tuple[dict[int, Cause], ...]
     dead_retention_us: int
@@ -169,7 +169,7 @@ def _copy(queue: Queue) -> Copy:
         head=head,
         fresh=queue.store.fresh.copy(),
         records=records,
-        outcomes=replace(queue.outcomes),
+        failures=queue.outcomes.for_snapshot(),
         running=queue.store.running.copy(),
         # The dead first: each is restored as a live cause, which could displace another.
         causes=(queue.store.causes.dead.copy(), queue.store.causes.live.copy()),
@@ -239,8 +239,8 @@ def _encode(marks: list[UnreadablePart], copies: list[Copy], chunks: _Chunks) ->
         for causes in copy.causes:
             for message, cause in causes.items():
                 yield from chunks.add_whole(CausePart(message, cause), cause.memory)
-        if copy.outcomes.failed:
-            chunks.add(OutcomesPart(copy.outcomes))
+        if copy.failures.count:
+            chunks.add(OutcomesPart(copy.failures))
         for start in copy.running.items():
             yield from chunks.add_whole(StartPart(*start), 0)
         yield from _aside(chunks, copy.aside)
@@ -365,7 +365,7 @@ def _restore_messages(queue: Queue, part: Part) -> None:
         if part.id in store.dead:
             store.causes.mark_dead(part.id)
     elif type(part) is OutcomesPart:
-        queue.outcomes = part.outcomes
+        queue.outcomes.failures = part.failures
     elif type(part) is StartPart:
         store.running[part.id] = part.at_us
     elif type(part) is RetentionPart:

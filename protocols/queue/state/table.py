@@ -11,7 +11,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain, islice
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Any
 
 from ...body_files import Blocks, BodyFile
@@ -464,14 +464,18 @@ def peek(queue: Queue, query: Peek, moment: Moment) -> tuple[list[Record], int]:
     """Return the messages, and `Peeked.next_delayed`."""
     records: list[Record] = []
     total = scanned = 0
+    count = min(query.count, STEP)
+    soonest: list[Record] = []
     live: Iterator[Record] = (record for record in _next(queue) if not record.is_overdue(moment))
     if query.retrying:
         live = _retrying(queue.store)
+    elif query.soonest:
+        soonest = _soonest(queue.store, query.delayed, count + 1)
+        live = islice(soonest, count)
     elif query.delayed:
         live = _delayed(queue.store, query.delayed)
     elif query.leases:
         live = _leased(queue.store, query.leases)
-    count = min(query.count, STEP)
     for record in islice(_dead(queue) if query.dead else live, PEEK_SCAN_MAX):
         if len(records) >= count:
             break
@@ -483,6 +487,8 @@ def peek(queue: Queue, query: Peek, moment: Moment) -> tuple[list[Record], int]:
                 break
             records.append(record)
         scanned += 1
+    if query.soonest:
+        return records, soonest[scanned - 1].id if 0 < scanned < len(soonest) else 0
     return records, max(0, min(query.delayed, len(queue.store.delayed)) - scanned)
 
 
@@ -538,6 +544,24 @@ def _delayed(store: MessageStore, position: int) -> Iterator[Record]:
     # Nothing reorders `delayed`, and a plain dict's iterator skips 15 times faster.
     latest_first = reversed(dict.values(store.delayed))
     return islice(latest_first, max(0, len(store.delayed) - position), None)
+
+
+def _soonest(store: MessageStore, after: int, count: int) -> list[Record]:
+    """The delayed messages that come due next after the message `after`."""
+    delayed, order = store.delayed, attrgetter("due_us", "id")
+    start = order(delayed[after]) if after in delayed else (0, 0)
+    found: list[Record] = []
+    visited = 0
+    for ids in store.shared.delays.by_tick():
+        visited += len(ids)
+        # The index also has the other queues' messages, so a scan of this queue may be shorter.
+        if visited > len(delayed):
+            found = [record for record in delayed.values() if order(record) > start]
+            break
+        found += [delayed[one] for one in ids if one in delayed and order(delayed[one]) > start]
+        if len(found) >= count:
+            break
+    return heapq.nsmallest(count, found, order)
 
 
 def _leased(store: MessageStore, leases: Iterable[tuple[int, int]]) -> Iterator[Record]:

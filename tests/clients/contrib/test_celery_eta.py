@@ -1,5 +1,7 @@
 """Listing and revoking the ETA tasks that wait in a queue."""
 
+import itertools
+import random
 import uuid
 from types import SimpleNamespace
 
@@ -30,8 +32,11 @@ def panel(cluster, monkeypatch):
         yield SimpleNamespace(app=app, consumer=consumer, hostname="w", queue=queue)
 
 
+MINUTES = itertools.count(1_000)
+
+
 def send(panel, *args, name="remind", **options):
-    return panel.app.send_task(name, args, countdown=86_400, **options).id
+    return panel.app.send_task(name, args, **{"countdown": 60 * next(MINUTES), **options}).id
 
 
 def listed(panel):
@@ -43,12 +48,12 @@ def test_only_tasks_that_the_worker_accepts_are_listed(panel):
     send(panel, serializer="pickle")
     send(panel, name="unknown")
     panel.queue.put(b"\xff", delay=999)
-    assert listed(panel) == ids[::-1]
+    assert listed(panel) == ids
 
 
 def test_a_long_list_is_cut_with_a_warning(panel, caplog):
     ids = [send(panel, "x" * 200_000) for _ in range(4)]
-    assert listed(panel) == [ids[3], ids[2], ids[1]]
+    assert listed(panel) == ids[:3]
     assert "lists only 3 tasks" in caplog.text
 
 
@@ -71,7 +76,7 @@ def test_a_search_is_repeated_after_a_fault_and_on_request(panel, monkeypatch, r
     revoked.add(ids[4])
     sweeper.requested.set()
     until(lambda: panel.queue.stats()["ready"] == 3, "the next one is ready")
-    assert listed(panel) == [ids[2], ids[1]]
+    assert listed(panel) == ids[1:3]
 
 
 def test_a_list_is_measured_as_its_reply_is_encoded(panel):
@@ -96,16 +101,34 @@ def test_a_list_reads_few_tasks_with_large_callbacks(panel):
     assert len(listed(panel)) == 3
 
 
-def test_a_task_is_listed_once_if_an_earlier_one_becomes_due(panel, monkeypatch):
-    def peek_then_end(queue, position):
-        page = peek(queue, position)
-        queue._end_delays([first])
+def test_a_task_is_listed_once_if_the_end_of_its_page_is_revoked(panel, monkeypatch):
+    def peek_then_end(queue, after, count):
+        page = peek(queue, after, count)
+        if after and page.next_delayed:
+            queue._end_delays([page.next_delayed])
         return page
 
-    first, peek = int(panel.queue.put(b"", delay=999)), queues.Queue._peek_delayed
-    monkeypatch.setattr(queues.Queue, "_peek_delayed", peek_then_end)
-    ids = [send(panel) for _ in range(3)]
-    assert listed(panel) == ids[::-1]
+    peek = queues.Queue._peek_soonest
+    monkeypatch.setattr(queues.Queue, "_peek_soonest", peek_then_end)
+    ids = [send(panel) for _ in range(5)]
+    assert listed(panel) == ids
+
+
+@pytest.mark.parametrize("can_sort", [True, False])
+def test_the_soonest_tasks_of_all_queues_are_listed(panel, monkeypatch, can_sort):
+    def refuse(*_):
+        raise coterie.Unsupported("needs cluster version 7")
+
+    if not can_sort:
+        monkeypatch.setattr(queues.Queue, "_peek_soonest", refuse)
+    monkeypatch.setattr(scheduled, "LISTED_BYTES_MAX", 8_000)
+    panel.consumer.task_consumer.add_queue(panel.app.amqp.queues["other"])
+    rng = random.Random(1)
+    for hours in rng.sample(range(1, 41), 40):
+        queue = rng.choice(["celery", "other"])
+        send(panel, countdown=3600 * hours, task_id=str(hours), queue=queue)
+    found = list(map(int, listed(panel)))
+    assert 10 < len(found) < 40 and found == list(range(1, len(found) + 1))
 
 
 def test_nothing_is_read_from_an_old_cluster_or_another_broker(panel):
@@ -124,8 +147,8 @@ def test_a_search_waits_for_the_broadcast_and_in_proportion_to_its_bytes(panel):
 
 
 def test_an_oversized_task_hides_no_others(panel):
-    ids = [send(panel), send(panel, "x" * 600_000)]
-    assert listed(panel) == ids[::-1]
+    ids = [send(panel, "x" * 600_000), send(panel)]
+    assert listed(panel) == ids
 
 
 @pytest.mark.parametrize(
@@ -145,8 +168,8 @@ def test_a_search_continues_past_unreadable_bodies():
 
 def test_repeated_pages_count_towards_what_a_list_reads(panel, monkeypatch):
     sent = send(panel, "x" * 100_000)
-    pages = iter(list(eta.delayed_pages(panel.queue)) * 100)
-    monkeypatch.setattr(scheduled, "delayed_pages", lambda _: pages)
+    pages = iter(list(eta.soonest_first(panel.queue, 0)) * 100)
+    monkeypatch.setattr(scheduled, "soonest_first", lambda *_: pages)
     assert listed(panel) == [sent]
     assert len(list(pages)) > 80
 

@@ -45,6 +45,14 @@ OLD = {"ready": 9, "oldest_us": MINUTE}
         ("unreadable", "bad", WAITING | OLD | {"held": 9, "unreadable": 9}),
         ("all busy", "warn", OLD | {"idle": None, "leased": 3}),
         ("active", "neutral", {"idle": None, "consumers": 1, "delayed": 9}),
+        ("expiring", "warn", WAITING | {"recently_expired": 197}),
+        ("expiring", "warn", BUSY | {"recently_expired": 1, "ready": 5}),
+        ("dropping", "warn", {"recently_dropped": 1}),
+        ("no workers", "bad", OLD | {"recently_expired": 1}),
+        ("healthy", "good", WAITING | {"expired": 9, "recently_expired": 0}),
+        ("active", "neutral", WAITING | {"expired": 9, "recently_expired": None}),
+        ("outcome unknown", "neutral", WAITING | {"outcomes_unknown": True}),
+        ("held by workers", "warn", BUSY | {"outcomes_unknown": True, "longest_us": MINUTE}),
     ],
 )
 def test_each_state_has_its_name_and_tone(state, tone, fields):
@@ -75,3 +83,14 @@ def test_an_old_message_always_brings_a_warning_and_a_next_step():
     for values in itertools.product(*choices.values()):
         found = diagnose(replace(EMPTY, **OLD, **dict(zip(choices, values, strict=True))))
         assert found.tone in ("warn", "bad") and found.next_step, values
+
+
+def test_a_batch_that_a_worker_holds_may_be_waiting():
+    stats = replace(EMPTY, consumers=1, leased=4, running=4, longest_us=MINUTE)
+    assert "4 messages, which may be running or waiting" in diagnose(stats).sentence
+
+
+@pytest.mark.parametrize("fields", [{}, WAITING, BUSY | OLD, {"paused": True}, {"failing": True}])
+def test_no_other_cause_hides_a_loss(fields):
+    found = diagnose(replace(EMPTY, **fields, recently_expired=197, recently_dropped=3))
+    assert "197 messages recently expired" in found.sentence and "dropped 3" in found.sentence

@@ -112,6 +112,17 @@ def test_a_click_redrives_pauses_and_purges(page, visit, client):
     assert queue.stats()["dead"] == 0
 
 
+def test_the_overview_names_the_queues_that_need_attention(page, visit, client):
+    losing, fine = client.queue(f"codes {MARKUP}"), client.queue("reminders")
+    fine.put(b"", delay=999)
+    losing.put_many([b""] * 3, ttl=0.01)
+    visit("")
+    page.shows("3 messages recently expired", "[data-label=Why]")
+    assert losing.name in page.text("[data-label=Queue]") and fine.name not in page.text()
+    losing.delete()
+    fine.delete()
+
+
 def test_the_list_and_the_page_name_each_cause(page, visit, client):
     states = ("no workers", "paused", "full", "all busy", "blocked group", "healthy")
     queues = {state: client.queue(f"why/{number}") for number, state in enumerate(states)}

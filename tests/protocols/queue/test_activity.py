@@ -9,8 +9,10 @@ from coterie.protocols.queue import activity
 from coterie.protocols.queue.messages import (
     ACK,
     BEGIN,
+    DROP_OLDEST,
     EXTEND,
     NACK,
+    OUTCOME_UNKNOWN,
     PARKED_TTL_S,
     REJECTED,
     ROOM,
@@ -22,6 +24,7 @@ from coterie.protocols.queue.messages import (
     JobRow,
     MarkUnreadable,
     ParkConsumers,
+    Peek,
     Purge,
     Put,
     QueueSettings,
@@ -34,6 +37,7 @@ from coterie.protocols.queue.messages import (
     WatchCondition,
     WorkerRow,
 )
+from coterie.protocols.queue.state.table import QueueTable
 from coterie.protocols.scopes import scoped
 
 from support.queue_leader import Harness, come, put, update_credit
@@ -345,3 +349,68 @@ def test_busy_subscribers_are_bounded(monkeypatch):
     for number in (1, 2, 3):
         env.request(ReportBusy("q", number))
     assert env.stats().consumers == 2
+
+
+def test_losses_are_recent_for_five_to_ten_minutes():
+    env = Leader(max_length=3, on_full=DROP_OLDEST)
+    for expected in [(3, 2), (6, 4), (6, 4)]:
+        for _ in range(5):
+            env.request(put(b"a", ttl_us=SECOND))
+        env.pass_time(2)
+        env.rest()
+        assert (env.stats().recently_expired, env.stats().recently_dropped) == expected
+        env.pass_time(298)
+    env.pass_time(300)
+    stats = env.stats()
+    assert (stats.recently_expired, stats.recently_dropped, stats.expired) == (0, 0, 9)
+
+
+def test_the_end_of_a_dead_letters_retention_is_no_loss():
+    env = Leader()
+    env.request(Configure("q", dead_retention_us=SECOND))
+    env.request(put(b"a"))
+    env.settle(env.take(), REJECTED)
+    env.pass_time(2)
+    env.rest()
+    assert (env.stats().expired, env.stats().recently_expired) == (1, 0)
+
+
+def test_the_last_ack_says_whether_outcomes_are_known():
+    env = Leader()
+    env.request(put(b"a", b"b"))
+    for reason in (OUTCOME_UNKNOWN, ""):
+        message = env.take()
+        env.request(Settle("q", (Settlement(message.id, message.token, ACK, 0, reason),)))
+        assert env.stats().outcomes_unknown == bool(reason)
+
+
+@pytest.mark.parametrize("version", [6, 7])
+def test_from_version_7_a_snapshot_has_only_the_count_of_failures(version):
+    partition, copy = Partition(), QueueTable()
+    partition.moment.cluster_version = version
+    partition.declare()
+    for message in (1, 2, 3):
+        partition.table.queues["q"].outcomes.on_failure(partition.moment, message, 0)
+    for chunk in partition.table.snapshot():
+        copy.restore(chunk)
+    failures = copy.queues["q"].outcomes.failures
+    assert (failures.count, failures.excess) == (3, 3 if version == 6 else 0)
+    assert list(copy.snapshot()) == list(partition.table.snapshot())
+    for table in (copy, partition.table):
+        table.queues["q"].outcomes.on_failure(partition.moment, 4, 0)
+    assert list(copy.snapshot()) == list(partition.table.snapshot())
+
+
+@pytest.mark.parametrize("others", [0, 500])
+@pytest.mark.parametrize("count", [1, 7, 1_000])
+def test_delayed_messages_are_read_soonest_first(others, count):
+    partition, rng = Partition(), random.Random(count)
+    for name, length in (("other", others), ("q", 60)):
+        partition.apply(Declare(name, QueueSettings()))
+        delays = [rng.choice([HOUR, rng.randint(1, 99 * HOUR)]) for _ in range(length)]
+        ids = partition.apply(Put(name, tuple(Row(b"", delay) for delay in delays))).ids
+    pages = [partition.query(Peek("q", count, soonest=True))]
+    while after := pages[-1].next_delayed:
+        pages.append(partition.query(Peek("q", count, delayed=after, soonest=True)))
+    expected = [message for _, message in sorted(zip(delays, ids, strict=True))]
+    assert [row.id for page in pages for row in page.messages] == expected

@@ -50,7 +50,11 @@ class QueueOperator:
     async def _end_delays(self, queue: AsyncQueue) -> None:
         """As the Celery adapter does."""
         if any(state.store.delayed for state in self._checker.current(queue.name)):
-            await queue._end_delays([row.id for row in (await queue._peek_delayed(3)).messages[:2]])
+            ids = [row.id for row in (await queue._peek_delayed(3)).messages]
+            await queue._end_delays(ids[:2])
+            page = await queue._peek_soonest(after := max(ids, default=0), 3)
+            if after in [row.id for row in page.messages]:
+                raise Violation(f"{queue.name}: the page after message {after} repeats it")
 
     async def _discard_dead_letters(self, queue: AsyncQueue) -> None:
         # With few deliveries, a message can die unseen, and the checker would miss it.

@@ -22,7 +22,6 @@ const JOBS = [
   ui.text("Worker", (job) => [ui.name(job.worker), h("small", job.address)]),
   named("Group", "group"),
   ui.field("Deliveries", "deliveries"),
-  ui.field("Running for", "seconds", duration),
 ];
 
 const GROUPS = [
@@ -57,8 +56,10 @@ export function verdict({ diagnosis: { state, tone, sentence, next_step }, missi
     ui.note(missing));
 }
 
-export function evidence(stats, { missing, workers, more_workers, jobs, groups, dead_causes }) {
-  const series = { put: "In", acked: "Out", ...(!missing && { failed: "Failed" }) };
+export function evidence(stats, report) {
+  const { missing, workers, more_workers, jobs, groups, dead_causes, outcomes_unknown } = report;
+  const series = { put: "In", acked: "Out", ...(!missing && !outcomes_unknown && { failed: "Failed" }) };
+  const verb = outcomes_unknown ? "Held" : "Running";
   const list = (title, columns, rows) => ui.cardIf(rows.length, title, ui.table(columns, rows));
   return [
     h("div.halves",
@@ -68,7 +69,7 @@ export function evidence(stats, { missing, workers, more_workers, jobs, groups, 
         ui.note(workers.some(({ address }) => !address) && "One with no address may be gone."),
         ui.note(more_workers > 0 && `And ${number(more_workers)} more.`))),
     list("Blocked groups", GROUPS, groups),
-    list("Longest-running jobs", JOBS, jobs),
+    list(`Longest-${verb.toLowerCase()} jobs`, [...JOBS, ui.field(`${verb} for`, "seconds", duration)], jobs),
     list("Dead letters by cause", CAUSES, dead_causes),
   ];
 }

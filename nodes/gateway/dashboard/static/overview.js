@@ -3,9 +3,9 @@
 import { call } from "./api.js";
 import { h } from "./dom.js";
 import { chart, ring, swatch } from "./drawings.js";
-import { bytes, duration, number, plural } from "./format.js";
+import { bytes, duration, escaped, number, plural } from "./format.js";
 import { url } from "./route.js";
-import { badge, card, field, figure, note, table, text, tiles, warning } from "./widgets.js";
+import { badge, card, cardIf, field, figure, link, note, table, text, tiles, warning } from "./widgets.js";
 
 const TONES = { healthy: "good", degraded: "warn", unavailable: "bad" };
 const ROLES = { leader: "good", follower: "", silent: "bad" };
@@ -13,12 +13,26 @@ const ROLES = { leader: "good", follower: "", silent: "bad" };
 /** In the words of `coterie status`. */
 const role = (node) => (node.role !== "unreachable" ? node.role : node.slow ? "slow" : "silent");
 
+const QUEUES_WAIT_MS = 500;
+let queuesRequest = null;
+let lastQueues = null;
+
+/** A partition without a leader delays the list, which must not delay the cluster's verdict. */
+async function troubledQueues() {
+  queuesRequest ??= call("api/queues", { attention: true, sort: "oldest", order: "desc", limit: 10 })
+    .catch(() => null)
+    .then((page) => { lastQueues = page; queuesRequest = null; });
+  await Promise.race([queuesRequest, new Promise((resolve) => setTimeout(resolve, QUEUES_WAIT_MS))]);
+  return lastQueues;
+}
+
 export async function overview() {
-  const cluster = await call("api/cluster");
+  const [cluster, queues] = await Promise.all([call("api/cluster"), troubledQueues()]);
   const { totals, history, nodes, partitions } = cluster;
   const content = [
     verdict(cluster),
     cluster.overloads.map(overload),
+    attention(queues ?? { items: [], total: 0 }),
     tiles(
       ["Locks held", number(totals.lock_held), url("locks", { sort: "age" })],
       ["Lock waiters", number(totals.lock_waits), url("locks")],
@@ -44,6 +58,16 @@ function verdict({ verdict, failures_tolerated, reasons, node }) {
     h("h1", verdict[0].toUpperCase() + verdict.slice(1)),
     h("span", verdict !== "unavailable" && tolerance, h("span.muted", `Seen from ${node}.`)),
     reasons.map((reason) => h("p", h("strong", reason.message), h("br"), `Next: ${reason.next_step}`)));
+}
+
+function attention({ items, total }) {
+  const columns = [
+    text("Queue", (row) => link("queue", row.name)),
+    text("State", ({ diagnosis }) => badge(diagnosis.state, diagnosis.tone)),
+    text("Why", ({ diagnosis }) => h("span.name", escaped(diagnosis.sentence))),
+  ];
+  return cardIf(total, "Queues that need attention", table(columns, items),
+    note(total > items.length && `And ${number(total - items.length)} more.`));
 }
 
 function overload({ node, clients }) {

@@ -96,7 +96,8 @@ export async function queue({ name = "", offset = 0, dead_offset = 0, retry_offs
       ["Delayed", number(stats.delayed)], ["Dead letters", number(stats.dead)],
       ["Size", bytes(stats.bytes)], ["Consumers", number(stats.consumers)]),
     ui.note(`${number(stats.put)} put, ${number(stats.acked)} acknowledged, ` +
-      `${number(stats.redelivered)} redelivered. Visibility timeout ` +
+      `${number(stats.redelivered)} redelivered, ${number(stats.expired)} expired, ` +
+      `${number(stats.dropped)} dropped. Visibility timeout ` +
       `${duration(stats.settings.visibility)}, which workers can extend. ` +
       `Partition ${stats.partition} on ${stats.primary}.` +
       (retention ? ` Dead letters are kept for ${duration(retention)}.` : "")),
