@@ -279,13 +279,14 @@ class Cacher:
             self._observe_response(group, answered)
         if group in self._probes.unanswered and self._probes.on_response(group, answered, now):
             self._scan_at = min(self._scan_at, now + SCAN_PAUSE_S * len(self.flights))
+        round_trip_s = self.response_times.round_trip_s(group)
         for fill in grants.fills:
             flight = self.flights.get(((fill.cache, fill.key), fill.mode))
             # A response to a message from before this fetch may be stale.
             if flight is not None and 0 < flight.first <= fill.number:
                 self.counts["fills"] += 1
                 self.fetches.on_fill(len(fill.value or b""))
-                self.fetches.adapt_window(flight.sent_at, now)
+                self.fetches.adapt_window(flight.sent_at, now, round_trip_s)
                 self._fill(flight, fill, lease if valid else None)
             elif flight is not None and not fill.number:
                 flight.cause = fill.failure

@@ -24,8 +24,8 @@ WINDOW_BYTES = 1 << 20
 """The expected fills in flight from one home, per cache: one cache may wait for its store."""
 
 SLOW_S = LEASE_S / 4
-"""A slower fill halves the values in flight. In a full link they would outlast their lease, and
-delay Raft's messages."""
+"""A fill that queues for longer halves the values in flight. In a full link they would outlast
+their lease, and delay Raft's messages."""
 
 BULK_BYTES = 64 << 10
 FILL_BYTES = 2 << 10
@@ -131,8 +131,8 @@ class FetchTable:
     def on_fill(self, value_bytes: int) -> None:
         self._value_bytes = (3 * self._value_bytes + value_bytes) // 4
 
-    def adapt_window(self, sent_at: float, now: float) -> None:
-        if now - sent_at <= SLOW_S:
+    def adapt_window(self, sent_at: float, now: float, round_trip_s: float = 0.0) -> None:
+        if now - sent_at - round_trip_s <= SLOW_S:
             if self._window_bytes < WINDOW_BYTES:
                 self._window_bytes += self._value_bytes // 16
         elif sent_at >= self._halved_at:  # Earlier fetches say nothing about the present size.

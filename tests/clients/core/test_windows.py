@@ -7,6 +7,7 @@ from coterie.clients.core.core import Call
 from coterie.clients.core.window import Window, WindowSizes
 from coterie.clients.errors import Busy, Indeterminate, Unavailable
 from coterie.protocols.mesi.cacher import Cacher
+from coterie.protocols.mesi.messages import LINEARIZABLE, Fill, LineGrants
 
 from support.partition_harness import PartitionedCluster, TallyClient
 
@@ -129,3 +130,22 @@ def test_a_cacher_fetches_fewer_values_at_once_while_they_are_slow():
     for number in range(100):
         cacher.read(("c", str(number)), object(), 0.0)
     assert [len(request.fetches) for _, request in cacher.flush(0.0)] == [1]
+
+
+def test_distance_alone_does_not_shrink_a_cachers_window():
+    def fetched_at_once(*response_times_s):
+        now = 0.0
+        cacher = Cacher("c", lambda: now, lambda name: 1)
+        cacher.open_lru("c")
+        for turn, response_s in enumerate(response_times_s):
+            cacher.read(("c", f"first {turn}"), object(), now)
+            cacher.flush(now)
+            now += response_s
+            fill = Fill("c", f"first {turn}", LINEARIZABLE, cacher.number, 1, 1, bytes(16_000))
+            cacher.granted(1, LineGrants(1, 1, cacher.number, (fill,)))
+        for number in range(100):
+            cacher.read(("c", str(number)), object(), now)
+        return sum(len(request.fetches) for _, request in cacher.flush(now))
+
+    assert fetched_at_once(*[0.4] * 6) == fetched_at_once(*[0.01] * 6) > 50
+    assert fetched_at_once(0.01, *[0.4] * 5) == fetched_at_once(*[0.9] * 6) == 5
