@@ -413,7 +413,10 @@ class NodeSockets(SocketSet):
         return True
 
     def _on_peer_attempt(self, node: str, _endpoint: str, connected: bool) -> None:
-        if not connected:
+        if connected:
+            self._peers[node].express.open()
+        else:
+            self._peers[node].express.close()
             self._on_peer_lost(node)
 
     def _peer_socket(self, node: str, kind: int, endpoint: str, queue: int) -> RawSocket:

@@ -105,8 +105,10 @@ class Connector:
         retry_max_s: float = RETRY_MAX_S,
         on_attempt: Callable[[str, bool], None] | None = None,
         next_endpoint: Callable[[], str | None] = lambda: None,
+        chooses_keys: bool = True,
     ) -> None:  # fmt: skip
         """`on_attempt` replaces the owner's. `next_endpoint` may name another one after a failure.
+        Unless it `chooses_keys`, it uses those that another connector to the endpoint has found.
 
         Raises `zmq.ZMQError` for an invalid endpoint or when out of file descriptors.
         """
@@ -114,6 +116,7 @@ class Connector:
         self._owner, self.endpoint, self._create = owner, endpoint, create
         self._backoff = _Backoff(owner.loop, retry_max_s)
         self._handshake_failed = False
+        self._chooses_keys = chooses_keys
         self._address = endpoint
         self._connected_at = self._dialed_at = 0.0
         self.is_dialing = False
@@ -124,10 +127,13 @@ class Connector:
 
     def _open(self) -> Monitor:
         monitor = Monitor(self._owner.loop, self._create(), self._on_stuck, self._on_connected)
-        monitor.on_handshake_failed = self._on_handshake_failed
         self._handshake_failed = False
         try:
-            self._owner.credentials.begin(monitor.raw, self.endpoint)
+            if self._chooses_keys:
+                monitor.on_handshake_failed = self._on_handshake_failed
+                self._owner.credentials.begin(monitor.raw, self.endpoint)
+            else:
+                self._owner.credentials.secure(monitor.raw, self.endpoint)
             monitor.raw.set(zmq.RECONNECT_IVL, _NEVER_MS)
             self._connect(monitor.raw)
         except zmq.ZMQError:

@@ -15,7 +15,7 @@ import zmq
 
 from ..connections.loop_socket import SendOnly, SocketSet
 from ..connections.reconnect import Connector, Create
-from .watchdog import SILENCE_S, SMALL_BYTES, Watchdog
+from .watchdog import Watchdog
 
 WANTS_ACKS = b" ack"
 """The end of the routing id of a sender that understands `ACK`."""
@@ -28,36 +28,28 @@ PEER_RETRY_MAX_S = 0.25
 
 
 class ExpressLink:
-    """A second DEALER to a peer, which opens on demand and closes once it is unused or stuck."""
+    """A second DEALER to a peer, which is open for as long as the first.
+
+    It cannot open on demand, because a handshake on a full link takes longer than the peer grace.
+    """
 
     def __init__(self, owner: SocketSet, endpoint: str, create: Create) -> None:
         self._owner, self._endpoint, self._create = owner, endpoint, create
         self._socket: SendOnly | None = None
-        self._timer: asyncio.TimerHandle | None = None
-        self._is_wanted = False
-        """Since the last check."""
-        self._silent_checks: int | None = None
-        """The checks since the first unacknowledged frame, if there is one."""
+        self._watchdog = Watchdog(owner.loop, None, self.open, response_bytes_max=0)
 
-    def prepare(self) -> None:
-        """Connect ahead of the need, because a handshake is slow on a full link."""
-        self._is_wanted = True
-        if self._socket is None:
-            self._open()
-
-    def send(self, frames: Sequence[bytes]) -> bool:
-        """Returns False if the connection is not open yet, or its queue is full."""
-        self.prepare()
-        if self._socket is None or not self._socket.connected:
-            return False
-        self._silent_checks = self._silent_checks or 0
-        return self._socket.send(*frames)
-
-    def _open(self) -> None:
+    def open(self) -> None:
+        """Replaces any earlier connection."""
+        self.close()
         wrap = partial(SendOnly, self._owner, cause="unsolicited")
         try:
             connector = Connector(
-                self._owner, self._endpoint, self._create, wrap, PEER_RETRY_MAX_S, lambda *_: None
+                self._owner,
+                self._endpoint,
+                self._create,
+                wrap,
+                on_attempt=lambda *_: None,
+                chooses_keys=False,
             )
         except zmq.ZMQError:
             self._owner.counters["no_descriptor"] += 1  # The next frame tries again.
@@ -65,25 +57,24 @@ class ExpressLink:
         assert isinstance(connector.socket, SendOnly)
         self._socket = connector.socket
         self._socket.expects = self._on_frame
-        self._silent_checks = None
-        self._timer = self._owner.loop.call_later(SILENCE_S, self._check)
+        self._watchdog.watch(self._socket)
+
+    def send(self, frames: Sequence[bytes]) -> bool:
+        """Returns False if the connection is not open yet, or its queue is full."""
+        if self._socket is None:
+            self.open()
+        if self._socket is None or not self._socket.connected:
+            return False
+        self._watchdog.on_sent(max(map(len, frames), default=0))
+        return self._socket.send(*frames)
 
     def _on_frame(self, frame: bytes) -> bool:
-        self._silent_checks = None
+        self._watchdog.on_received()
         return frame == ACK
 
-    def _check(self) -> None:
-        if self._silent_checks or not self._is_wanted:
-            self.close()
-            return
-        self._is_wanted = False
-        if self._silent_checks is not None:
-            self._silent_checks += 1
-        self._timer = self._owner.loop.call_later(SILENCE_S, self._check)
-
     def close(self) -> None:
-        if self._socket is not None and self._timer is not None:
-            self._timer.cancel()
+        self._watchdog.close()
+        if self._socket is not None:
             self._socket.close()
             self._socket = None
 
@@ -112,12 +103,8 @@ class PeerLink:
 
     def send(self, frames: Sequence[bytes]) -> bool:
         """Returns False if the frames were dropped."""
-        if self._dealer.connected:  # otherwise the frames are dropped
-            size = max(map(len, frames), default=0)
-            if self._acknowledges:
-                self._watchdog.on_sent(size)
-            if size > SMALL_BYTES:
-                self.express.prepare()
+        if self._acknowledges and self._dealer.connected:  # otherwise the frames are dropped
+            self._watchdog.on_sent(max(map(len, frames), default=0))
         return self._dealer.send(*frames)
 
     def _on_frame(self, frame: bytes) -> bool:
@@ -131,7 +118,6 @@ class PeerLink:
     def _on_silent(self) -> None:
         self._owner.counters["silent_connection"] += 1
         self._acknowledges, self._confirmed = self._confirmed, False
-        self.express.close()
         for connector in self._connectors:
             connector.drop()
 

@@ -134,8 +134,9 @@ def unresponsive_peers(node: str, groups: list[int]) -> Reason:
     return Reason(
         Cause.BEHIND,
         f"{node} gets heartbeats but no entries in {describe_groups(groups)}, so its responses do"
-        " not seem to reach the leader",
-        f"check that {node} can connect to its peers: firewall, routes and host names",
+        " not seem to reach the leader, or the link from the leader is full",
+        f"check that {node} can connect to its peers: firewall, routes and host names. If it can,"
+        " write less or give the link more bandwidth",
         tuple(groups),
     )
 

@@ -23,8 +23,6 @@ class Relays:
 
     def __init__(self, round_trip_s: float) -> None:
         self.bytes_per_s, self.carried, self._free_at = math.inf, 0, 0.0
-        self.prompt_bytes = 0
-        """Chunks up to this size wait only for their own connection, as under fair queuing."""
         self._delay_s = round_trip_s / 2
         self._listeners: list[socket.socket] = []
         self._loop = asyncio.new_event_loop()
@@ -80,9 +78,13 @@ class Relays:
     async def _read(self, source: socket.socket, chunks: asyncio.Queue) -> None:
         while True:
             try:
-                data = await self._loop.sock_recv(source, 1 << 16)
+                data = await self._loop.sock_recv(source, 1 << 14)
             except ConnectionError:
                 data = b""
+            self.carried += len(data)
+            if self.bytes_per_s < math.inf:
+                self._free_at = max(self._free_at, self._loop.time()) + len(data) / self.bytes_per_s
+                await self._hold(self._free_at)
             chunks.put_nowait((self._loop.time() + self._delay_s, data))
             if not data:
                 return
@@ -94,11 +96,6 @@ class Relays:
             if not data:
                 target.shutdown(socket.SHUT_WR)
                 return
-            self.carried += len(data)
-            if self.bytes_per_s < math.inf:
-                self._free_at = max(self._free_at, self._loop.time()) + len(data) / self.bytes_per_s
-                if len(data) > self.prompt_bytes:
-                    await self._hold(self._free_at)
             await self._loop.sock_sendall(target, data)
 
 

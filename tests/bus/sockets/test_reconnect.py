@@ -87,6 +87,7 @@ class Rig:
             sockets.listen({self.endpoint: None}, {b"t": None})
         elif role == "peer dealer":
             sockets.connect_peer("other", self.endpoint, silent)
+            sockets._peers["other"].express._endpoint = silent  # The rig accepts one at a time.
         elif role == "peer sub":
             sockets.connect_peer("other", silent, self.endpoint)
         else:

@@ -26,7 +26,6 @@ def short_limits(monkeypatch):
     monkeypatch.setattr(watchdog, "PROBE_S", LIMIT_S / 5)
     monkeypatch.setattr(watchdog, "SILENCE_S", LIMIT_S)
     monkeypatch.setattr(peer_link, "ACK_S", LIMIT_S / 10)
-    monkeypatch.setattr(peer_link, "SILENCE_S", LIMIT_S)
 
 
 class Proxy:
@@ -287,7 +286,7 @@ def test_peers_of_any_release_keep_a_working_connection(monkeypatch, old):
         sender, _ = await rig.peers()
         # At 5 ms each, these take over twice the limit.
         await eventually(lambda: rig.send(b"beat") and rig.requests.count(b"beat") > 160, "beats")
-        assert rig.dealer.connections == 1 and not sender.counters["unsolicited"]
+        assert rig.dealer.connections == 2 and not sender.counters["unsolicited"]
         assert sender._peers["receiver"]._confirmed == (old is None)
 
     with_rig(test)()
@@ -323,13 +322,10 @@ async def test_a_sync_client_recovers_its_direct_and_its_main_connection(rig):
 
 
 @with_rig
-async def test_an_express_connection_opens_with_bulk_and_closes_when_stuck_or_unused(rig):
+async def test_an_express_connection_is_open_before_any_bulk_and_is_replaced_when_stuck(rig):
     sender, _ = await rig.peers()
     express = sender._peers["receiver"].express
-    assert express._socket is None
-    rig.send(bytes(2 * watchdog.SMALL_BYTES))
     await eventually(lambda: express._socket.connected, "a second connection")
     rig.dealer.stick()
     send = partial(sender.send_express, "receiver", b"beat")
     await eventually(lambda: send() and b"beat" in rig.requests, "a new connection")
-    await eventually(lambda: express._socket is None, "its end")
