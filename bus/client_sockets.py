@@ -124,6 +124,13 @@ class ClientSockets(SocketSet):
         raw.set(zmq.ROUTING_ID, named_route(self.name, node))
         return raw
 
+    def on_one_way(self, endpoint: str) -> None:
+        """Replace a connection that brings notifications but no responses, unless a proxy or a
+        relay may still be passing on a large frame."""
+        link = self._links.get(endpoint)
+        if link is not None and not link.watchdog.is_in_transit():
+            self._on_silent(link)
+
     def _on_silent(self, link: NodeLink) -> None:
         """Other connections are likely to go through the same proxy. So drop those that are
         silent too."""
@@ -197,12 +204,14 @@ class ClientSockets(SocketSet):
         """(endpoint, frame) pairs from up to `limit` messages, read round-robin."""
         self._announced = False
         parts = _round_robin(self._links, limit)
-        return [
-            (endpoint, frame)
-            for endpoint, _, part in parts
-            if part != FLOWING
-            for frame in unbundle(part)
-        ]
+        frames = []
+        for endpoint, _, part in parts:
+            if part == FLOWING:
+                self._links[endpoint].watchdog.on_relay_progress()
+            else:
+                for frame in unbundle(part):
+                    frames.append((endpoint, frame))
+        return frames
 
     def listen(self, publishers: Mapping[str, None], topics: Mapping[bytes, None]) -> None:
         """Set the publishers and topic prefixes to subscribe to. Frames published before a

@@ -101,6 +101,13 @@ class Watchdog:
         self._waiting, self._checks, self._has_probed = False, 0, False
         self._stalled_s, self.is_overdue = 0.0, False
 
+    def on_relay_progress(self) -> None:
+        self._in_transit_until = max(self._in_transit_until, monotonic() + PROBE_S)
+
+    def is_in_transit(self) -> bool:
+        """Whether a large frame may still be on its way."""
+        return monotonic() < self._in_transit_until
+
     def on_given_up(self) -> None:
         """The connection is replaced for its silence, which may have been a large response."""
         if not self._bytes_read:
@@ -140,7 +147,7 @@ class Watchdog:
             return
         if not self._waiting:
             return
-        if not self._checks and monotonic() >= self._in_transit_until:
+        if not self._checks and not self.is_in_transit():
             self._extension_s = 0.0
         is_uploading = self._is_uploading(socket)
         self._checks = 0 if self._has_input(socket) or is_uploading else self._checks + 1

@@ -356,8 +356,11 @@ class Core:
             self.links.on_bulk_received(endpoint, now)
         self._sessions.check_expiry(now)
         if type(envelope) is ResponseFrame:
+            if not is_express:
+                self.links.on_response(endpoint)
             self._on_response(endpoint, plugin, envelope, now)
         elif type(envelope) is NotificationFrame:
+            self.links.on_notification(endpoint, now)
             if plugin in self.listeners:
                 self.listeners[plugin](envelope.notifications)
             notify = self._plugins.by_name.get(plugin, self._control).on_notification

@@ -6,6 +6,9 @@ not silent, and the calls in the link do not time out.
 
 A session must not wait behind its client's bulk. While probes do, a copy of each takes an
 *express* connection, which carries no bulk. So do copies of a queue's settlements.
+
+Notifications also move bytes when no request gets through. If a trickle of them is all that arrives
+while a probe waits, the link is not full but *one-way*, and the driver replaces its connection.
 """
 
 from __future__ import annotations
@@ -22,6 +25,9 @@ C = TypeVar("C", bound=Call)
 
 PROBES_MAX = 256
 """Unanswered probes to remember, per link."""
+
+TRICKLE_BYTES = 16_384
+"""A full link moves more than this in `LOST_S`."""
 
 
 class _Link:
@@ -48,6 +54,10 @@ class Links:
     def __init__(self, probe: Callable[[str], None]) -> None:
         self.bytes_moved: Callable[[str], int] = lambda _: 0
         """The driver's count for an endpoint. It changes while a frame is partly transferred."""
+        self.one_way: dict[str, None] = {}
+        """The endpoints whose connection the driver has yet to replace."""
+        self._trickles: dict[str, tuple[float, int]] = {}
+        """The time and byte count at a notification that no response has followed."""
         self._probe = probe
         self._links: defaultdict[str | None, _Link] = defaultdict(_Link)
         self._budget = ResendBudget()
@@ -72,6 +82,20 @@ class Links:
                 link.waiting_since = latest if latest < link.probed_at else NEVER
                 link.sample = None
 
+    def on_response(self, endpoint: str) -> None:
+        self._trickles.pop(endpoint, None)
+
+    def on_notification(self, endpoint: str, now: float) -> None:
+        if self._links[endpoint].waiting_since > now - SUSPECT_S:
+            return
+        start = self._trickles.get(endpoint)
+        if start is None or start[0] <= now - LOST_S:
+            count = self.bytes_moved(endpoint)
+            self._trickles[endpoint] = (now, count)
+            self.watch(endpoint, now)  # The node may have dropped the probe that waits.
+            if start is not None and 0 < count - start[1] < TRICKLE_BYTES:
+                self.one_way[endpoint] = None
+
     def on_bulk_sent(self, endpoint: str, now: float) -> None:
         self._links[endpoint].bulk_sent_at = now
 
@@ -86,9 +110,11 @@ class Links:
     def on_reconnected(self, endpoint: str, now: float) -> None:
         link = self._links[endpoint]
         link.reconnected_at, link.waiting_since, link.sample = now, NEVER, None
+        self._trickles.pop(endpoint, None)
 
     def forget(self, endpoint: str) -> None:
         self._links.pop(endpoint, None)
+        self._trickles.pop(endpoint, None)
 
     def watch(self, endpoint: str, now: float) -> None:
         """Call this regularly while a response is late. Probes slow down while they wait."""

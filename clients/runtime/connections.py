@@ -64,6 +64,8 @@ class Connections:
         at = now()
         for endpoint, frame in sockets.receive(MESSAGES_PER_TURN):
             core.receive(endpoint, frame, at)
+        while core.links.one_way:
+            sockets.on_one_way(core.links.one_way.popitem()[0])
         if sockets.express.sockets:
             for endpoint, frame in sockets.receive_express(MESSAGES_PER_TURN):
                 core.receive_express(endpoint, frame, at)

@@ -480,4 +480,5 @@ async def test_a_full_link_behind_the_relay_is_no_silence_and_delays_no_express_
         return client.bytes_moved(rig.hidden) > before
 
     await eventually(has_progress, "the relay's report")
+    await eventually(client._links[rig.hidden].watchdog.is_in_transit, "its effect")
     assert not rig.received

@@ -329,3 +329,14 @@ async def test_an_express_connection_is_open_before_any_bulk_and_is_replaced_whe
     rig.dealer.stick()
     send = partial(sender.send_express, "receiver", b"beat")
     await eventually(lambda: send() and b"beat" in rig.requests, "a new connection")
+
+
+@with_rig
+async def test_a_one_way_connection_is_replaced_unless_a_large_frame_is_in_transit(rig):
+    client, node = await rig.client_and_node()
+    client.on_one_way(rig.dealer.endpoint)
+    assert not client.connected(rig.dealer.endpoint)
+    await rig.works(node, rig.responses, b"second")
+    rig.send(bytes(500_000))
+    client.on_one_way(rig.dealer.endpoint)
+    assert client.connected(rig.dealer.endpoint)

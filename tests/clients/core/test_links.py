@@ -4,6 +4,7 @@ import pytest
 
 from coterie.bench.verification.simulation.counter import AddHere, GetHere, ValueHere
 from coterie.clients.core.core import Call
+from coterie.clients.core.links import Links
 from coterie.clients.errors import Unavailable
 from coterie.protocols.resends import BUDGET_COST_PER_S, Probes, ResendBudget
 
@@ -41,6 +42,30 @@ def test_the_timeout_counts_from_the_last_byte():
     assert not call.completed
     client.pass_time(1.5)
     assert type(call.result) is Unavailable
+
+
+def test_unusable_frames_do_not_extend_the_timeout():
+    client, call, waiting = behind_a_queue(GetHere(), moves_for_s=20)
+    for _ in range(30):
+        client.pass_time(0.2)
+        client.core.receive(waiting[0][0], b"of another wire version", client.now)
+    assert type(call.result) is Unavailable
+
+
+@pytest.mark.parametrize(
+    ("bytes_per_s", "responds", "is_one_way"),
+    [(200, False, True), (200, True, False), (20_000, False, False), (0, False, False)],
+)
+def test_only_a_trickle_without_responses_is_one_way(bytes_per_s, responds, is_one_way):
+    links = Links(lambda _: None)
+    links.on_probe("node", 1, 0.0)
+    for now in range(1, 5):
+        assert not links.one_way
+        links.bytes_moved = lambda _, now=now: bytes_per_s * now
+        links.on_notification("node", now)
+        if responds:
+            links.on_response("node")
+    assert bool(links.one_way) == is_one_way
 
 
 def test_a_slow_probe_counts_only_after_another_round_trip():
