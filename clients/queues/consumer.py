@@ -34,6 +34,7 @@ from ..runtime.sync_api import blocking
 from ..runtime.threads import report_in_thread, running_loop
 from .acks import UnconfirmedAcks
 from .inbox import Inbox
+from .job_failures import describe_failed_job, report_failed_job
 from .message import HOW_TO_STOP, AsyncMessage, Message
 from .requests import make_receiver
 from .time_limit import HandlerThread, TimeLimit
@@ -266,7 +267,7 @@ class AsyncConsumer:
                 if message._is_interrupt(failure):
                     raise failure
                 hint = f" ({HOW_TO_STOP})" if isinstance(failure, SystemExit) else ""
-                self._report(f"a handler of {message!r} failed{hint}", failure)
+                self._report(describe_failed_job(message) + hint, failure)
             if worker.cancelling():  # The handler has swallowed the cancellation.
                 raise asyncio.CancelledError
             if limit is not None:
@@ -344,7 +345,8 @@ also has the methods that tracing installs later."""
 class Consumer:
     """Runs a handler for each message on worker threads, from `Queue.consume`.
 
-    Handler errors go to `threading.excepthook`. Leaving `with` calls `stop` and `join`.
+    Handler errors go to stderr, or to the program's own `threading.excepthook`. Leaving `with`
+    calls `stop` and `join`.
 
     ```python
     consumer = client.queue("jobs").consume(handle, concurrency=4)
@@ -469,7 +471,7 @@ class Consumer:
             try:
                 self._process(message, thread)
             except Exception as error:
-                report_in_thread(error)
+                report_failed_job(message, error)
                 if thread is not None and thread.is_abandoned:
                     return
 

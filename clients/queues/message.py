@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from types import TracebackType
-from typing import Any
+from typing import Any, Literal
 
 from ...bus.signals import reraise_if_from_signal
 from ...protocols.queue.messages import (
@@ -53,6 +53,7 @@ class BaseMessage:
         "_channel",
         "_lease",
         "_loads",
+        "_nack",
         "_retry_delays",
         "_unacked",
         "_worker",
@@ -79,6 +80,8 @@ class BaseMessage:
         self._worker: object = None
         """The consumer's thread or task, if the message was given to a handler."""
         self._retry_delays: Sequence[float] = ()
+        self._nack: Literal["stored", "stale", "unconfirmed"] | None = None
+        """How the report of a failed block ended."""
         self.id: str = str(delivery.id)
         self.deliveries: int = delivery.deliveries
         self.token: int = delivery.token
@@ -230,8 +233,14 @@ class BaseMessage:
             await cleanup
         finally:
             self._mark_settled()
-            with contextlib.suppress(CoterieError):  # it is stale, or the nack is being retried
+            self._nack = "unconfirmed"
+            try:
                 await self._settle_alone(request, True)
+                self._nack = "stored"
+            except StaleLease:
+                self._nack = "stale"
+            except CoterieError:
+                pass  # the nack is being retried
 
     def _release_nowait(self) -> None:
         request = self._request(RELEASE)
@@ -312,9 +321,13 @@ class AsyncMessage(BaseMessage):
         elif self._is_interrupt(error):
             self._channel.commit(self._release_nowait)
         else:
+            self._nack = "unconfirmed"
             try:
                 await self._settle(NACK, self._retry_delay_us(), describe(error), True)
+                self._nack = "stored"
             except CoterieError as failure:
+                if isinstance(failure, StaleLease):
+                    self._nack = "stale"
                 error.add_note(f"{type(failure).__name__}: {failure}")
 
 
