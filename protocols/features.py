@@ -89,3 +89,5 @@ IDEMPOTENCY_KEYS = 7
 """An operation may carry a key, under which its result is recorded; see `idempotency.py`."""
 ONLY_FAILURE_COUNTS = 7
 """A queue's snapshot has the count of its failed deliveries, and no judgement of them."""
+REPORTED_HEADS = 7
+"""A durable cache write says if it found the head of a large value."""

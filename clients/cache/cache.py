@@ -53,6 +53,7 @@ from ..runtime import forks
 from ..runtime.channel import Channel, on_loop
 from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
+from .heads import note_head
 from .memoize import AsyncMemoizer, Decorator, Memoizer, decorator
 from .requests import (
     AT_ONCE,
@@ -496,6 +497,8 @@ class AsyncCache(Named):
         if self._near and self._near_is_closed():
             await self._open_near()
         result = await self._channel.request(call, True)
+        if type(result) is mesi.Written and result.head is not None:
+            note_head(operation.key, result.head)
         if type(result) is Failure and _is_lost_set(operation, result):
             return await self._write(mesi.Delete(self.name, operation.key), kind)
         if type(result) is Failure and result == mesi.NO_KEY:
@@ -518,6 +521,9 @@ class AsyncCache(Named):
             deletes = [self._write_call(mesi.Delete(self.name, operations[n].key)) for n in lost]
             for n, result in zip(lost, await request_all(self._channel, deletes), strict=True):
                 results[n] = result
+        for operation, result in zip(operations, results, strict=True):
+            if type(result) is mesi.Written and result.head is not None:
+                note_head(operation.key, result.head)
         all_written((operation.key for operation in operations), results)
         return results
 

@@ -87,12 +87,15 @@ def open_connection(endpoints: str | None, options: Mapping[str, Any]) -> Connec
         return _connection(endpoints, **{n: options[n] for n in CLIENT_OPTIONS if n in options})
 
 
-def open_cache(location: str | Iterable[str], options: Mapping[str, Any]) -> GuardedCache:
+def open_cache(
+    location: str | Iterable[str], options: Mapping[str, Any], own_options: tuple[str, ...] = ()
+) -> GuardedCache:
     """Return the process's cache for these settings. Raises ValueError or TypeError.
 
-    `location` has endpoints or `coterie://` URLs. `options` needs a name.
+    `location` has endpoints or `coterie://` URLs. `options` needs a name. `own_options` are those
+    that the caller handles.
     """
-    known = CLIENT_OPTIONS + CACHE_OPTIONS
+    known = CLIENT_OPTIONS + CACHE_OPTIONS + own_options
     for name in options:
         if name not in known:
             raise ValueError(f"unknown option {name.upper()}; use {', '.join(known).upper()}")

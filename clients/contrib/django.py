@@ -12,11 +12,13 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from asgiref.sync import sync_to_async
 from django.conf import settings  # type: ignore[import-untyped]
+from django.core import checks  # type: ignore[import-untyped]
 from django.core.cache.backends import base  # type: ignore[import-untyped]
 from django.core.exceptions import ImproperlyConfigured  # type: ignore[import-untyped]
 
 from ..arguments import check_names
 from ..errors import TRANSIENT_ERRORS
+from .django_sessions import check_sessions, log_once
 from .names import valid_name
 from .objects import ObjectCache, clamp_ttl
 from .patterns import escape
@@ -73,12 +75,14 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
         try:
             if self._ignore_exceptions not in (True, False):
                 raise ValueError("IGNORE_EXCEPTIONS must be True or False")
-            self._cache = ObjectCache("django", location or "", options)
+            self._cache = ObjectCache("django", location or "", options, ("ignore_exceptions",))
         except (TypeError, ValueError) as error:
             raise ImproperlyConfigured(f"CoterieCache: {error}") from error
         self.client = self._cache.connection.client
         reverse_key = params.get("REVERSE_KEY_FUNCTION")
         self._reverse_key = reverse_key and base.get_key_func(reverse_key)
+        if settings.configured:
+            log_once(CoterieCache)
 
     def _ignore(self, error: Exception) -> None:
         if not self._ignore_exceptions:
@@ -313,3 +317,6 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
 
     async def adelete_many(self, *args: Any, **kwargs: Any) -> int:
         return await sync_to_async(self.delete_many)(*args, **kwargs)
+
+
+checks.register(functools.partial(check_sessions, CoterieCache), checks.Tags.caches)

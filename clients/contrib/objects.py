@@ -3,6 +3,7 @@
 It is the only module that unpickles, as those frameworks' own backends do. A stored value is
 decimal text for a 64-bit integer, which nodes can increment, and otherwise a pickle. If a key is
 too long for its name to show it, the key follows the pickle, where `pickle.loads` ignores it.
+`large_values.py` splits a long pickle.
 """
 
 from __future__ import annotations
@@ -12,12 +13,15 @@ import pickle
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import Any
 
+from ...protocols.checking import NAME_BYTES_MAX
+from ..cache.cache import ABSENT
 from ..cache.requests import AT_ONCE, BYTES_AT_ONCE, TTL_MAX_S
 from ..errors import CoterieError, Full, Indeterminate, TooLarge, Unsupported
 from .connection import open_cache
+from .large_values import LargeValues, check_size, is_part
 from .names import key_start, name_prefix, valid_name
 from .patterns import Pattern
 
@@ -26,6 +30,20 @@ REPEATS = 3
 
 _KEY_LENGTH = struct.Struct(">Ix")
 """Ends a value that includes its key. Neither a pickle nor a number ends with a zero byte."""
+
+
+_OLD_MISS = (
+    b"\x80\x02coperator\nmethodcaller\n(Vget\nVdefault\ntR"
+    b"(coperator\nattrgetter\n(Vf_back.f_locals\ntR"
+    b"(cinspect\ncurrentframe\n(tRtRtR."
+)
+"""Starts the head of a large value. Releases up to 0.5 unpickle whatever they find, and must see a
+miss during a deploy. So this is a pickle of the `default` that their `get` was given:
+
+    methodcaller("get", "default")(attrgetter("f_back.f_locals")(inspect.currentframe()))
+
+This release never loads it.
+"""
 
 
 def clamp_ttl(seconds: float | None) -> float | None:
@@ -40,11 +58,19 @@ def _is_int64(value: object) -> bool:
 def _encode(key: str, name: str, value: Any) -> bytes:
     if _is_int64(value):
         return b"%d" % value
-    data = pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
+    return pickle.dumps(value, pickle.HIGHEST_PROTOCOL) + _key_tag(key, name)
+
+
+def _key_tag(key: str, name: str) -> bytes:
     if name == key or key_start(name) == key:
-        return data
+        return b""
     encoded = key.encode(errors="surrogatepass")
-    return data + encoded + _KEY_LENGTH.pack(len(encoded))
+    return encoded + _KEY_LENGTH.pack(len(encoded))
+
+
+def _shortened(name: str) -> str:
+    """A part's name includes that of its value, and so can be too long."""
+    return name if len(name) <= NAME_BYTES_MAX else valid_name(name)
 
 
 def _decode(data: bytes) -> Any:
@@ -78,29 +104,47 @@ class ObjectCache:
     """Volatile, with a near cache, unless `options` say otherwise. Cheap to create."""
 
     def __init__(
-        self, framework: str, location: str | Iterable[str], options: Mapping[str, Any]
+        self,
+        framework: str,
+        location: str | Iterable[str],
+        options: Mapping[str, Any],
+        own_options: tuple[str, ...] = (),
     ) -> None:
         name = f"{framework}-durable" if options.get("durable") else framework
         options = {"name": name, "durable": False, "near": 1_000, **options}
-        self.connection, self._cache, breaker = open_cache(location, options)
+        self.connection, self._cache, breaker = open_cache(location, options, own_options)
         self.name, self._call = self._cache.name, breaker.call
         self._no_room = (TooLarge,) if options["durable"] else (TooLarge, Full)
         self.log = logging.getLogger(f"coterie.{framework}")
+        max_bytes = options.get("max_bytes")
+        remote = self.connection.client.cache(
+            self.name, durable=options["durable"], max_bytes=max_bytes
+        )
+        self._large = LargeValues(self._cache, remote, _shortened, _OLD_MISS, max_bytes=max_bytes)
 
     def get(self, key: str, default: Any = None) -> Any:
-        data = self._call(self._cache.get, valid_name(key))
+        data = self._call(self._cache.get, name := valid_name(key))
+        if data is not None and data.startswith(_OLD_MISS):
+            data = self._join(name, data)
         return default if data is None else _decode(data)
 
     def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         names = {valid_name(key): key for key in keys}
-        return {
-            names[name]: _decode(data)
-            for batch in _batches(names)
-            for name, data in self._call(self._cache.get_many, batch).items()
-        }
+        values = {}
+        for batch in _batches(names):
+            for name, stored in self._call(self._cache.get_many, batch).items():
+                data = self._join(name, stored) if stored.startswith(_OLD_MISS) else stored
+                if data is not None:
+                    values[names[name]] = _decode(data)
+        return values
+
+    def _join(self, name: str, head: bytes) -> bytes | None:
+        if (data := self._call(self._large.join, name, head)) is None:
+            self._write(self._large.discard_if_broken, name)
+        return data
 
     def has(self, key: str) -> bool:
-        return self._call(self._cache.get, valid_name(key)) is not None
+        return bool(self._write(self._large.has, valid_name(key)))
 
     def ttl(self, key: str) -> float | None:
         """Raises KeyError if the key is absent."""
@@ -116,7 +160,7 @@ class ObjectCache:
     def add(self, key: str, value: Any, ttl: float | None) -> bool:
         if ttl == 0:
             return not self.has(key)
-        return bool(self._store(self._cache.add, key, value, ttl))
+        return bool(self._store(self._large.add, key, value, ttl))
 
     def replace(self, key: str, value: Any, ttl: float | None) -> bool:
         if ttl == 0:
@@ -128,7 +172,8 @@ class ObjectCache:
     def _store(self, write: Any, key: str, value: Any, ttl: float | None) -> Any:
         name = valid_name(key)
         try:
-            return self._write(write, name, _encode(key, name, value), ttl=ttl)
+            check_size(len(data := _encode(key, name, value)))
+            return self._write(self._large.store, write, name, data, ttl, _key_tag(key, name))
         except self._no_room as error:
             # Without the key, which may be a session id.
             self.log.warning("A value was not stored in cache %r: %s", self.name, error)
@@ -151,12 +196,16 @@ class ObjectCache:
             return []
         names = {valid_name(key): key for key in values}
         encoded = {name: _encode(key, name, values[key]) for name, key in names.items()}
+        small = {
+            name: data for name, data in encoded.items() if len(data) <= self._large.part_bytes
+        }
+        singly = [key for name, key in names.items() if name not in small]
         try:
-            for batch in _batches(encoded, lambda name: len(encoded[name])):
-                self._call(self._cache.set_many, {name: encoded[name] for name in batch}, ttl=ttl)
+            for batch in _batches(small, lambda name: len(small[name])):
+                self._call(self._large.set_many, {name: small[name] for name in batch}, ttl)
         except self._no_room:
-            return [key for key, value in values.items() if not self.set(key, value, ttl)]
-        return []
+            singly = list(values)
+        return [key for key in singly if not self.set(key, values[key], ttl)]
 
     def touch(self, key: str, ttl: float | None) -> bool:
         """Return False if the key is absent or, as Redis does, if it had no expiry to remove."""
@@ -165,7 +214,7 @@ class ObjectCache:
         with suppress(KeyError, Unsupported):
             if ttl is None and self.ttl(key) is None:
                 return False
-        return bool(self._write(self._cache.touch, valid_name(key), ttl))
+        return bool(self._write(self._large.touch, valid_name(key), ttl))
 
     def incr(self, key: str, delta: Any, *, create: bool, fallback_ttl: float | None = None) -> Any:
         """Add to a number. An absent key raises KeyError, unless `create` is set.
@@ -195,18 +244,19 @@ class ObjectCache:
 
     def _with_ttl(self, key: str, fallback_ttl: float | None) -> tuple[Any, float | None]:
         """Return a value and its TTL, or `fallback_ttl` if the nodes are too old to report it."""
-        value = _decode(self._call(self._cache.__getitem__, valid_name(key)))
+        if (value := self.get(key, ABSENT)) is ABSENT:
+            raise KeyError(key)
         try:
             return value, self.ttl(key)
         except Unsupported:
             return value, fallback_ttl
 
     def delete(self, key: str) -> bool:
-        return self._call(self._cache.delete, valid_name(key))
+        return self._call(self._large.delete, valid_name(key))
 
     def delete_many(self, keys: Iterable[str]) -> int:
         batches = _batches(map(valid_name, keys))
-        return sum(self._call(self._cache.delete_many, batch) for batch in batches)
+        return sum(self._call(self._large.delete_many, batch) for batch in batches)
 
     def clear(self) -> None:
         self._call(self._cache.clear)
@@ -217,14 +267,14 @@ class ObjectCache:
 
     def delete_matching(self, pattern: str) -> int:
         pages = self._matches(Pattern(pattern))
-        return sum(self._call(self._cache.delete_many, page) for page in pages)
+        return sum(self._call(self._large.delete_many, list(page)) for page in pages)
 
     def _matches(self, pattern: Pattern) -> Iterator[dict[str, str | None]]:
         """Yield pages of the matching keys by name. A key is None if only its start is known."""
         names = self._cache.keys(name_prefix(pattern.prefix))
         while page := self._call(list, islice(names, AT_ONCE)):
             found: dict[str, str | None] = {}
-            for name in page:
+            for name in filterfalse(is_part, page):
                 start = key_start(name)
                 key = start if valid_name(start) == name else self._long_key(name)
                 if key is not None and pattern.matches(key):

@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from .. import features
 from ..errors import Code
 from ..idempotency import Shortfall
 from ..plugin import Failure, Moment, Result, StateMachine
@@ -22,6 +23,8 @@ from ..replica import Replica
 from .deadlines import BUCKET_US, Deadlines
 from .messages import (
     CLEARED,
+    HEAD_BYTES,
+    HEAD_MARK,
     INCREMENTED,
     NO_KEY,
     READS_MAX,
@@ -93,6 +96,13 @@ def parse_number(value: bytes) -> int | None:
         return None
     number = int(value)
     return number if -INTEGER_MAX - 1 <= number <= INTEGER_MAX else None
+
+
+def _head_of(row: Row, moment: Moment) -> bytes | None:
+    """See `Written.head`."""
+    if not moment.supports(features.REPORTED_HEADS):
+        return None
+    return row.value[:HEAD_BYTES] if row.value.find(HEAD_MARK, 0, HEAD_BYTES) >= 0 else b""
 
 
 class CacheMachine(StateMachine):
@@ -294,21 +304,25 @@ class CacheMachine(StateMachine):
     # Writes
 
     def _set(self, moment: Moment, operation: Any) -> Result:
-        failure = self._write(moment, operation, moment.real_time_us)
-        return failure or Written(done=True, version=moment.number)
+        name = (operation.cache, operation.key)
+        if (failure := self._no_room(name, operation.value)) is not None:
+            return failure
+        deadline_us = moment.real_time_us + operation.ttl_us if operation.ttl_us else 0
+        old = self._put(name, Row(moment.number, operation.value, deadline_us))
+        if old is not None and (head := _head_of(old, moment)):
+            return Written(done=True, version=moment.number, head=head)
+        return Written(done=True, version=moment.number)
 
     def _add(self, moment: Moment, operation: Add) -> Result:
         row = self.lookup((operation.cache, operation.key))
         if row is not None:
             if operation.return_value:
                 return Taken(found=True, value=row.value, version=row.version)
-            return Written(done=False, version=row.version)
-        failure = self._write(moment, operation, moment.real_time_us)
-        if failure is not None:
-            return failure
-        if operation.return_value:
+            return Written(done=False, version=row.version, head=_head_of(row, moment))
+        result = self._set(moment, operation)
+        if operation.return_value and type(result) is Written:
             return Taken(found=False, value=operation.value, version=moment.number)
-        return Written(done=True, version=moment.number)
+        return result
 
     def _cas(self, moment: Moment, operation: Cas) -> Result:
         row = self.lookup((operation.cache, operation.key))
@@ -319,9 +333,9 @@ class CacheMachine(StateMachine):
 
     def _delete(self, moment: Moment, operation: Delete) -> Result:
         name = (operation.cache, operation.key)
-        if self.lookup(name) is None or self._remove(name) is None:
+        if self.lookup(name) is None or (old := self._remove(name)) is None:
             return Written(done=False, version=0)
-        return Written(done=True, version=moment.number)
+        return Written(done=True, version=moment.number, head=_head_of(old, moment) or None)
 
     def _take(self, moment: Moment, operation: Take) -> Result:
         name = (operation.cache, operation.key)
@@ -358,7 +372,7 @@ class CacheMachine(StateMachine):
             return Written(done=False, version=0)
         deadline_us = moment.real_time_us + operation.ttl_us if operation.ttl_us else 0
         self._put(name, Row(row.version, row.value, deadline_us))
-        return Written(done=True, version=row.version)
+        return Written(done=True, version=row.version, head=_head_of(row, moment))
 
     def _clear(self, moment: Moment, operation: Clear) -> Result:
         table = self.tables.pop(operation.cache, None)
@@ -448,14 +462,6 @@ class CacheMachine(StateMachine):
 
     # Rows
 
-    def _write(self, moment: Moment, operation: Any, time_us: int) -> Failure | None:
-        name = (operation.cache, operation.key)
-        failure = self._no_room(name, operation.value)
-        if failure is None:
-            deadline_us = time_us + operation.ttl_us if operation.ttl_us else 0
-            self._put(name, Row(moment.number, operation.value, deadline_us))
-        return failure
-
     def _no_room(self, name: Name, value: bytes) -> Failure | None:
         share = self.share_of(name[0])
         if share and (needed := memory_needed(name[1], value)) > share:
@@ -470,21 +476,24 @@ class CacheMachine(StateMachine):
         more = len(value) - len(row.value) if row is not None else len(value) + ROW_BYTES
         return FULL if more > 0 and self.bytes + more > BYTES_MAX else None
 
-    def _put(self, name: Name, row: Row) -> None:
+    def _put(self, name: Name, row: Row) -> Row | None:
+        """Return the row that it replaces."""
         cache, key = name
         table, share = self.tables.get(cache), self.share_of(cache)
         if table is None:
             table = self.tables[cache] = Table.empty(self._volatile or share > 0)
-        before = table.rows.get(key)
+        packed = table.rows.get(key)
+        before = None if packed is None else unpack(packed)
         if before is None:
             table.order.add(key)
         else:
-            self._account(table, name, unpack(before), REMOVE)
+            self._account(table, name, before, REMOVE)
             table.mark_used(key)
         table.rows[key] = pack(row)
         self._account(table, name, row, ADD)
         if share:
             self.shrink(cache, share)
+        return before
 
     def _remove(self, name: Name) -> Row | None:
         cache, key = name

@@ -43,6 +43,10 @@ HOME_CHANGED = "home changed"
 VALUES_LOST = "values lost"
 """Follows `HOME_CHANGED` if this home has no value of an earlier one, so a repeat is safe."""
 
+HEAD_MARK, HEAD_BYTES = b"\0chunks ", 384
+"""A value with this mark in its first bytes may be the *head* of a larger one, whose parts a client
+keeps under other keys."""
+
 READS_MAX = 1_000
 """Keys of one `ReadMany`, keys of one `KeyList`."""
 
@@ -199,18 +203,24 @@ class Clear(Operation, frozen=True, tag=11):
     cache: str
 
 
+@since(7, "head")
 class Written(Result, frozen=True, tag=12):
     """`done` says whether the write took effect. `version` is the key's version afterwards, or that
     of the deletion.
 
     The home adds `term` and `session` outside the log. They grant the line to the writer's near
     cache, under a lease that counts from when the write was sent.
+
+    `head` is the start of the head that the write replaced, deleted or touched, or that kept it
+    from adding. Without one, `Touch` and a refused `Add` give b"". A durable cache always gives
+    None with an external store, or below cluster version 7.
     """
 
     done: bool
     version: int
     term: int = 0
     session: int = 0
+    head: bytes | None = None
 
 
 @declare(value_bytes=lambda taken: len(taken.value))

@@ -18,6 +18,7 @@ from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from ....bus.timers import monotonic
 from ...errors import TRANSIENT_ERRORS, TooLarge
+from ..large_values import check_size
 from . import parents
 from .chords import Chord
 from .cluster import cluster_at, stored_name
@@ -30,11 +31,17 @@ INTERVAL_MAX_S = 1.0
 """The Redis backend calls `on_interval` this often, whatever the caller's `interval`."""
 READS_PER_S = 5_000
 """Of one waiting caller. At a fixed interval, its reads would be quadratic in a group's size."""
-RESULT_BYTES_MAX = 2**20
 
 _failing_chain = ContextVar("failing_chain", default=False)
 _awaited: ContextVar[Any] = ContextVar("awaited", default=None)
 """What `get()` waits for. Celery's `wait_for`, which subclasses override, takes an id."""
+
+
+def _check_size(result: bytes) -> None:
+    try:
+        check_size(len(result), "result")
+    except TooLarge as error:
+        raise EncodeError(str(error)) from error  # Celery records this one as the task's failure
 
 
 class Backend(KeyValueStoreBackend):  # type: ignore[misc]
@@ -90,10 +97,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def set(self, key: str | bytes, value: str | bytes, expires: float | None = None) -> None:
         ttl = self.expires if expires is None else expires
-        try:
-            self._store.set(bytes_to_str(key), ensure_bytes(value), ttl)
-        except TooLarge as error:
-            raise EncodeError(str(error)) from error  # Celery records this one as a failure
+        _check_size(data := ensure_bytes(value))
+        self._store.set_large(bytes_to_str(key), data, ttl)
 
     def _set_with_state(self, key: str, value: str | bytes, state: str) -> None:
         self.set(key, value)  # a subclass's `set` may not take `expires`
@@ -247,15 +252,13 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         value = ensure_bytes(self.encode({**meta, "task_id": bytes_to_str(task_id)}))
         # The limit is on the result alone: the list of a task's children may be as long as a group.
         large = len(value) > CHUNK_BYTES
-        if large and (size := len(ensure_bytes(self.encode(result)))) > RESULT_BYTES_MAX:
-            # Celery records this error as the task's failure.
-            raise EncodeError(f"the result has {size} bytes, over 1 MiB; store it elsewhere")
+        if large:
+            _check_size(ensure_bytes(self.encode(result)))
         ttl = self._expires_for(state)
         if large or not self._store.add(key, value, ttl):
             old = self.decode(self._store.get_large(key))
             if old is None or old["status"] != states.SUCCESS:
-                write = self._store.set_large if large else self._store.set
-                write(key, value, ttl)
+                self._store.set_large(key, value, ttl)
 
     def mark_as_failure(self, task_id: str, exc: Any, *args: Any, **options: Any) -> Any:
         if isinstance(exc, WorkerStopping):  # before 5.7, Celery takes it for the task's error

@@ -7,19 +7,17 @@ key exists after storing it.
 from __future__ import annotations
 
 import contextlib
-import hashlib
 from collections.abc import Callable, Iterable
 
 from ....protocols.mesi.validation import VALUE_BYTES_MAX
 from ...cache.cache import Cache
 from ...cache.requests import TTL_MAX_S, Entry
 from ...errors import TRANSIENT_ERRORS
+from ..large_values import LargeValues
 from .cluster import stored_name, update
 from .retries import Retries
 
 CHUNK_BYTES = VALUE_BYTES_MAX
-CHUNKED = b"\0chunks "
-"""Starts a value that stands for a larger one. The digest and the number of chunks follow."""
 
 
 def _ttl(seconds: float | None) -> float | None:
@@ -27,16 +25,9 @@ def _ttl(seconds: float | None) -> float | None:
     return min(seconds, TTL_MAX_S) if seconds else None
 
 
-def _chunk_keys(key: str, value: bytes | None) -> list[str]:
-    if value is None or not value.startswith(CHUNKED):
-        return []
-    digest, count = value.removeprefix(CHUNKED).decode().split()
-    return [f"chunk.{digest}.{number}/{key}" for number in range(int(count))]
-
-
 class Store:
     def __init__(self, cache: Cache, retries: Retries) -> None:
-        self._cache = cache
+        self._cache = self._parts = cache
         self._call = retries.call
 
     def get(self, key: str) -> bytes | None:
@@ -81,40 +72,23 @@ class Store:
     def delete_many(self, keys: Iterable[str]) -> None:
         self._call(self._cache.delete_many, [stored_name(key) for key in keys])
 
+    @property
+    def _large(self) -> LargeValues:
+        return LargeValues(self._cache, self._parts, stored_name, part_bytes=CHUNK_BYTES)
+
     def set_large(self, key: str, value: bytes, ttl: float | None) -> None:
         """Store a value of any size. Readers see the old value until the new one is whole."""
-        old = _chunk_keys(key, self.get(key))
-        starts = range(0, len(value), CHUNK_BYTES)
-        head = value
-        if len(starts) > 1:
-            head = CHUNKED + f"{hashlib.sha256(value).hexdigest()[:32]} {len(starts)}".encode()
-        new = _chunk_keys(key, head)
-        for chunk_key, start in zip(new, starts, strict=False):
-            self.set(chunk_key, value[start : start + CHUNK_BYTES], ttl)
-        self.set(key, head, ttl)
-        self.delete_many(chunk_key for chunk_key in old if chunk_key not in new)
+        self._call(self._large.store, self._cache.set, key, value, _ttl(ttl))
 
     def get_large(self, key: str) -> bytes | None:
-        head = self.get(key)
-        while keys := _chunk_keys(key, head):
-            chunks = [chunk for chunk in map(self.get, keys) if chunk is not None]
-            if len(chunks) == len(keys):
-                return b"".join(chunks)
-            old, head = head, self.get(key)
-            if head == old:  # the chunks expired, rather than being replaced
-                return None
-        return head
+        return self._call(self._large.join, key, self.get(key))
 
     def get_many_large(self, keys: list[str]) -> list[bytes | None]:
-        return [
-            self.get_large(key) if _chunk_keys(key, head) else head
-            for key, head in zip(keys, self.get_many(keys), strict=True)
-        ]
+        join, pairs = self._large.join, zip(keys, self.get_many(keys), strict=True)
+        return [self._call(join, key, stored) for key, stored in pairs]
 
     def touch_large(self, key: str, ttl: float | None) -> bool:
-        for chunk_key in _chunk_keys(key, self.get(key)):
-            self.touch(chunk_key, ttl)
-        return self.touch(key, ttl)
+        return self._call(self._large.touch, key, _ttl(ttl))
 
     def delete_large(self, key: str) -> None:
-        self.delete_many([*_chunk_keys(key, self.get(key)), key])
+        self._call(self._large.delete, key, self.get(key))

@@ -413,7 +413,7 @@ class Home:
             return result
         self.directory.record(holder, write.name, write.operation.number, result.version, now)
         self.invalidations.trim(holder, now)
-        return Written(done=True, version=result.version, term=self.term, session=holder.session)
+        return Written(True, result.version, self.term, holder.session, result.head)
 
     # Called by the backend
 

@@ -192,7 +192,8 @@ class VolatileBackend(Backend):
         self._moment.time_us = int(clock * 1e6)
         result = self._change(operation)
         if kind is Delete and type(result) is Written:
-            result = Written(result.done, self._moment.number)  # even if the key was absent
+            # It has a version even if the key was absent.
+            result = Written(result.done, self._moment.number, head=result.head)
         window.responses[sequence] = result
         if request.keys and sequence in request.keys and not has_failed(operation, result):
             time_us = self._port.log_time_us(self._group)

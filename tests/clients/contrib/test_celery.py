@@ -92,8 +92,9 @@ def test_results_control_and_events_on_each_pool(site, pool):
         failing(site.task("sum")).get(WAIT, follow_parents=False)
     with pytest.raises(TaskRevokedError):
         expired.get(WAIT)
+    assert len(site.task("text", 2**21).delay().get(WAIT)) == 2**21
     with pytest.raises(EncodeError):
-        site.task("text", 2**20).delay().get(WAIT)
+        site.task("text", 2**26).delay().get(WAIT)
     inspect = site.app.control.inspect(["a@test"], timeout=WAIT)
     assert inspect.stats()["a@test"]["broker"]["transport"] == "coterie"
     assert inspect.conf()["a@test"].get("task_acks_late")

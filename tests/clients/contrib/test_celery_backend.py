@@ -300,7 +300,7 @@ def test_an_oversized_result_is_an_encode_error_even_if_it_is_ignored(site):
     site.start(["a"])
     for ignored in (False, True):
         with pytest.raises(EncodeError):
-            site.backend.mark_as_done("a", "x" * 2**20, site.request("a", ignore_result=ignored))
+            site.backend.mark_as_done("a", "x" * 2**26, site.request("a", ignore_result=ignored))
 
 
 def test_added_parts_are_waited_for(sized):

@@ -62,7 +62,9 @@ def test_a_zero_timeout_expires_at_once(cache):
     assert cache.get_many(list("abcde")) == {"d": 1}
 
 
-@pytest.mark.parametrize(("size", "limit"), [(2 << 20, None), (500_000, 400_000)])
+@pytest.mark.parametrize(
+    ("size", "limit"), [(65 << 20, None), (2 << 20, 2_000_000), (500_000, 400_000)]
+)
 def test_an_oversized_value_leaves_a_miss(backend, size, limit, caplog):
     cache, large = backend(MAX_BYTES=limit), bytes(size)
     cache.set_many(dict.fromkeys("abc", "old"))
@@ -134,7 +136,7 @@ def test_set_can_require_an_absent_or_an_existing_key(cache):
     assert [cache.set("k", 1, xx=True), cache.set("k", 2, nx=True)] == [False, True]
     assert cache.set("k", 3, nx=True) is False and cache.get("k") == 2
     assert cache.set("k", 4, 1_000, xx=True) and cache.get("k") == 4 and cache.ttl("k") > 900
-    assert cache.set("k", bytes(2 << 20), xx=True) is False and "k" not in cache
+    assert cache.set("k", bytes(65 << 20), xx=True) is False and "k" not in cache
     assert cache.set("k", 5) is True and cache.set("k", 6, 0, xx=True) and "k" not in cache
     with pytest.raises(ValueError, match="exclude"):
         cache.set("k", 7, nx=True, xx=True)
@@ -292,3 +294,8 @@ def test_a_url_gives_endpoints_namespace_and_keys(secure, backend, location):
 def test_bad_settings_are_named(location, options, text):
     with pytest.raises(ImproperlyConfigured, match=text):
         CoterieCache(location, {"OPTIONS": options})
+
+
+def test_an_unknown_option_is_refused_with_all_valid_ones(backend):
+    with pytest.raises(ImproperlyConfigured, match=r"use .*DURABLE.*IGNORE_EXCEPTIONS"):
+        backend(IGNORE_EXCEPTION=True)

@@ -25,7 +25,7 @@ def make(cluster):
 def test_values_are_stored_counted_and_deleted(make):
     cache = make()
     assert cache.set("a", {"x": 1}) and cache.add("b", 1) and not cache.add("b", 2)
-    assert cache.set_many({"c": None, "é" * 300: 4, "large": bytes(2 << 20)}) == ["c", "é" * 300]
+    assert cache.set_many({"c": None, "é" * 300: 4, "large": bytes(65 << 20)}) == ["c", "é" * 300]
     assert cache.get_many("a", "no", "é" * 300) == [{"x": 1}, None, 4]
     assert cache.has("c") and not cache.has("large")
     assert (cache.cache.inc("b", 2), cache.cache.dec("n")) == (3, -1)
