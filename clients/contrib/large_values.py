@@ -72,7 +72,7 @@ class _SweepTimer:
 
 
 @functools.lru_cache(256)
-def _sweep_timer(channel: object, cache: str) -> _SweepTimer:
+def _sweep_timer(client: int, cache: str) -> _SweepTimer:
     """One for each cache of a client: Django makes a backend for every thread."""
     return _SweepTimer()
 
@@ -256,7 +256,7 @@ class LargeValues:
 
     def _sweep(self) -> None:
         """Delete the abandoned parts of all keys, if this client has not done so lately."""
-        timer = _sweep_timer(self.remote._channel, self.remote.name)
+        timer = _sweep_timer(id(self.remote._channel), self.remote.name)
         if monotonic() < timer.due_at:
             return
         timer.due_at = monotonic() + WRITE_MAX_S

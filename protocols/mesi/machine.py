@@ -98,11 +98,13 @@ def parse_number(value: bytes) -> int | None:
     return number if -INTEGER_MAX - 1 <= number <= INTEGER_MAX else None
 
 
-def _head_of(row: Row, moment: Moment) -> bytes | None:
+def head_in(value: bytes) -> bytes:
     """See `Written.head`."""
-    if not moment.supports(features.REPORTED_HEADS):
-        return None
-    return row.value[:HEAD_BYTES] if row.value.find(HEAD_MARK, 0, HEAD_BYTES) >= 0 else b""
+    return value[:HEAD_BYTES] if value.find(HEAD_MARK, 0, HEAD_BYTES) >= 0 else b""
+
+
+def _head_of(row: Row, moment: Moment) -> bytes | None:
+    return head_in(row.value) if moment.supports(features.REPORTED_HEADS) else None
 
 
 class CacheMachine(StateMachine):
@@ -438,7 +440,7 @@ class CacheMachine(StateMachine):
             return Taken(operation.done, operation.returned, operation.version or version)
         if operation.kind == INCREMENTED:
             return Incremented(operation.amount, version)
-        return Written(operation.done, version)
+        return Written(operation.done, version, head=operation.head)
 
     def _saved(self, moment: Moment, operation: Saved) -> Result:
         count = 0

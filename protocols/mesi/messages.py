@@ -212,8 +212,8 @@ class Written(Result, frozen=True, tag=12):
     cache, under a lease that counts from when the write was sent.
 
     `head` is the start of the head that the write replaced, deleted or touched, or that kept it
-    from adding. Without one, `Touch` and a refused `Add` give b"". A durable cache always gives
-    None with an external store, or below cluster version 7.
+    from adding. Without one, `Touch` and a refused `Add` give b"". A durable cache gives None
+    below cluster version 7, and for a `Set` that does not read its external store.
     """
 
     done: bool
@@ -427,12 +427,13 @@ WRITTEN, TAKEN, INCREMENTED, CLEARED, MISMATCHED = 0, 1, 2, 3, 4
 """Result types of a `Resolve`."""
 
 
+@since(7, "head")
 class Resolve(Internal, frozen=True, tag=31):
     """A client's operation, resolved against the external store.
 
     If `keep`, `value` is saved (None deletes) under the operation number as its version; otherwise
     nothing changes and `version` is reported. `kind` selects the result type, built from `done`,
-    `returned` and `amount`. `left_us` is the remaining TTL when `ttl_us` is `SAME_END`.
+    `returned`, `amount` and `head`. `left_us` is the remaining TTL when `ttl_us` is `SAME_END`.
     """
 
     cache: str
@@ -446,6 +447,7 @@ class Resolve(Internal, frozen=True, tag=31):
     returned: bytes = b""
     amount: int = 0
     left_us: int = 0
+    head: bytes | None = None
 
     def is_refused(self, result: Result) -> bool:
         """Whether this is a failed `Cas`. Every release applies its kind as `WRITTEN`."""

@@ -265,6 +265,8 @@ def extends(new, old):
     """True if `new` equals `old` apart from items appended to its arrays."""
     if isinstance(old, list):
         return len(new) >= len(old) and all(map(extends, new, old))
+    if isinstance(old, dict):
+        return new.keys() == old.keys() and all(extends(new[key], old[key]) for key in old)
     return new == old
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 from ...plugin import Failure
-from ..machine import INTEGER_MAX, NO_NUMBER, parse_number
+from ..machine import INTEGER_MAX, NO_NUMBER, head_in, parse_number
 from ..messages import (
     CLEARED,
     INCREMENTED,
@@ -32,10 +32,13 @@ def cleared(cache: str) -> Resolve:
     return Resolve(cache, key="", keep=True, value=None, ttl_us=0, kind=CLEARED, done=True)
 
 
-def resolve(operation: Any, row: StoredValue | None) -> Resolve | Failure:
-    """`row` is the stored value; a `Set` ignores it."""
+def resolve(
+    operation: Any, row: StoredValue | None, reports_head: bool = True
+) -> Resolve | Failure:
+    """`row` is the stored value; a `Set` does not need it."""
     kind, cache, key = type(operation), operation.cache, operation.key
     version = row.version if row is not None else 0
+    head = head_in(row.value) if row is not None and reports_head else None
 
     def saved(
         value: bytes | None, ttl_us: int = 0, kind: int = WRITTEN, done: bool = True, **more: Any
@@ -44,7 +47,7 @@ def resolve(operation: Any, row: StoredValue | None) -> Resolve | Failure:
             cache, key, keep=True, value=value, ttl_us=ttl_us, kind=kind, done=done, **more
         )
 
-    def unchanged(kind: int = WRITTEN, done: bool = False, returned: bytes = b"") -> Resolve:
+    def unchanged(kind: int = WRITTEN, done: bool = False, **more: Any) -> Resolve:
         return Resolve(
             cache,
             key,
@@ -54,11 +57,11 @@ def resolve(operation: Any, row: StoredValue | None) -> Resolve | Failure:
             kind=kind,
             done=done,
             version=version,
-            returned=returned,
+            **more,
         )
 
     if kind is Set:
-        return saved(operation.value, operation.ttl_us)
+        return saved(operation.value, operation.ttl_us, head=head or None)
     if kind is Add:
         if row is None and operation.return_value:
             # In a `Taken`, `done` says whether the key was found.
@@ -69,18 +72,19 @@ def resolve(operation: Any, row: StoredValue | None) -> Resolve | Failure:
             return saved(operation.value, operation.ttl_us)
         if operation.return_value:
             return unchanged(TAKEN, done=True, returned=row.value)
-        return unchanged()
+        return unchanged(head=head)
     if kind is Cas:
-        matches = operation.matches(version)
-        return saved(operation.value, operation.ttl_us) if matches else unchanged(MISMATCHED)
+        if not operation.matches(version):
+            return unchanged(MISMATCHED)
+        return saved(operation.value, operation.ttl_us, head=head or None)
     if kind is Delete:
-        return saved(None) if row is not None else unchanged()
+        return saved(None, head=head or None) if row is not None else unchanged()
     if kind is Take:
         if row is None:
             return unchanged(TAKEN)
         return saved(None, kind=TAKEN, version=version, returned=row.value)
     if kind is Touch:
-        return saved(row.value, operation.ttl_us) if row is not None else unchanged()
+        return saved(row.value, operation.ttl_us, head=head) if row is not None else unchanged()
     assert kind is Increment
     if row is None and operation.must_exist:
         return NO_KEY

@@ -10,6 +10,7 @@ import pytest
 from coterie.protocols.mesi.home.resolve import resolve
 from coterie.protocols.mesi.machine import CacheMachine
 from coterie.protocols.mesi.messages import (
+    HEAD_MARK,
     Add,
     Cas,
     Delete,
@@ -24,7 +25,7 @@ from coterie.protocols.plugin import Failure, Moment
 
 
 def drawn(source: random.Random, version: int) -> Any:
-    value = source.choice((b"1", b"-7", b"text", b"9223372036854775807", b""))
+    value = source.choice((b"1", b"-7", b"text", b"9223372036854775807", b"", HEAD_MARK))
     kind = source.randrange(8)
     if kind == 0:
         return Set("c", "k", value)
@@ -50,7 +51,7 @@ def test_embedded_and_external_stores_give_the_same_results(seed: int) -> None:
         result = found if isinstance(found, Failure) else outside.apply(moment, found)
         if type(operation) is Touch and isinstance(result, Written) and result.done:
             # What was touched outside is written anew, and so has another version.
-            assert isinstance(expected, Written) and expected.done
+            assert isinstance(expected, Written) and expected.done and expected.head == result.head
             replicated.apply(moment, Set("c", "k", row.value if row is not None else b""))
         else:
             assert result == expected, operation
