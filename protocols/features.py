@@ -91,3 +91,5 @@ ONLY_FAILURE_COUNTS = 7
 """A queue's snapshot has the count of its failed deliveries, and no judgement of them."""
 REPORTED_HEADS = 7
 """A durable cache write says if it found the head of a large value."""
+QUEUE_WATCHES = 7
+"""A leader tells a worker which of its queues have messages."""

@@ -25,7 +25,7 @@ from ..arguments import (
     wait_of,
 )
 from ..callbacks import check_callback
-from ..core.queues.records import Receiver, Subscribe, Subscription, Unsubscribe
+from ..core.queues.records import Receiver, Subscription, Unsubscribe
 from ..errors import CLOSED, CoterieError, Empty
 from ..runtime import uwsgi
 from ..runtime.clock import now
@@ -111,12 +111,6 @@ class AsyncMessages:
         """Raise if the client has been closed since before this iterator was made."""
         if self._inbox.channel.driver.reopenings < self._ends_after:
             raise CoterieError(CLOSED)
-
-    def _subscribe(self) -> None:
-        sub = self._subscription
-        self._inbox.channel.submit_soon(
-            Subscribe(key=sub.name, defaults=sub.defaults, subscription=sub)
-        )
 
     def _end(self) -> None:
         sub = self._subscription

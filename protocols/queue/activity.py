@@ -1,7 +1,7 @@
 """Adds what only a leader knows to a queue's statistics, and lists its workers, jobs and groups.
 
-A client counts as a worker while it has credit, reports a busy subscription, holds a lease or has
-just settled one, unless its connection has closed.
+A client counts as a worker while it has credit, watches the queue, reports a busy subscription,
+holds a lease or has just settled one, unless its connection has closed.
 
 Everything is computed on request. The work grows with the workers, but not with the messages.
 """
@@ -9,6 +9,7 @@ Everything is computed on request. The work grows with the workers, but not with
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import cached_property
 from heapq import nlargest, nsmallest
 from itertools import chain, islice
 from typing import NamedTuple, TypeAlias
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 from .. import features
 from ..plugin import ClientId, Port
 from .delivery.dispatcher import Dispatcher
+from .delivery.watchers import Watcher
 from .messages import Activity, GroupRow, JobRow, QueueStats, WorkerRow
 from .quotas import Quotas
 from .state.queue import BETWEEN_JOBS_US, Queue
@@ -71,6 +73,10 @@ class Inspector:
         if (now := self._port.now()) >= until_s:
             workers = self._workers(queue)
             consumers, idle = sum(workers.consumers.values()), sum(workers.idle.values())
+            if workers is _NOBODY and (watchers := self._watchers_of(queue)):
+                # A hundred workers may each watch a thousand idle queues.
+                states = list(map(self._watcher_states.get, watchers))
+                consumers, idle = len(states) - states.count(None), states.count(True)
             if max(consumers, len(workers.consumers)) > CROWD:
                 queue.crowd = now + RECOUNT_S, consumers, idle
         return replace(
@@ -88,7 +94,7 @@ class Inspector:
             return self._identify(client) or ("", "")
 
         store = queue.store
-        consumers, idle = self._workers(queue)
+        consumers, idle = self._workers(queue, lists_watchers=True)
         leased = {c: store.clients.get(c, 0) for c in consumers}
         clients = [c for c in consumers if consumers[c] or leased[c]]
         workers = [
@@ -114,23 +120,37 @@ class Inspector:
         waiting = store.groups[name].ready
         return GroupRow(name, waiting, head.id, state, age_us, head.deliveries, worker)
 
-    def _workers(self, queue: Queue) -> _Workers:
+    def _watchers_of(self, queue: Queue) -> dict[Watcher, None]:
+        return self._dispatcher.watchers.queues.get(queue.name, {})
+
+    @cached_property
+    def _watcher_states(self) -> dict[Watcher, bool]:
+        """Whether each connected watcher is idle."""
+        watchers = self._dispatcher.watchers.all()
+        return {one: one.is_idle for one in watchers if self._port.is_connected(one.client)}
+
+    def _workers(self, queue: Queue, lists_watchers: bool = False) -> _Workers:
+        """Without `lists_watchers`, a queue that has only watchers gives `_NOBODY`."""
         store, dispatcher = queue.store, self._dispatcher
         busy = [key[1:] for key in dispatcher.busy_consumers(queue.name)]
-        if not (busy or store.clients or queue.finished or dispatcher.consumers(queue.name)):
+        since_us = self._time_us - BETWEEN_JOBS_US
+        recent = [client for client, at_us in queue.finished.items() if at_us > since_us]
+        is_used = busy or store.clients or recent or dispatcher.consumers(queue.name)
+        if not (is_used or lists_watchers):
             return _NOBODY
         waits = dict.fromkeys(chain(store.streams, busy), False)
         for one in dispatcher.registry.queues.get(queue.name, {}).values():
             waits[one.client, one.number] = one.immediate_capacity > 0
         for _, client, number in dispatcher.parked.keys(queue.name):
             waits[client, number] = True
-        since_us = self._time_us - BETWEEN_JOBS_US
-        recent = [client for client, at_us in queue.finished.items() if at_us > since_us]
         consumers = dict.fromkeys(chain(store.clients, recent, [client for client, _ in waits]), 0)
         idle = consumers.copy()
         for (client, _), is_waiting in waits.items():
             consumers[client] += 1
             idle[client] += is_waiting
+        for watcher in self._watchers_of(queue):
+            if watcher.client not in consumers:
+                consumers[watcher.client], idle[watcher.client] = 1, int(watcher.is_idle)
         for client, streams in consumers.items():
             # Each `Take` has its own consumer number, so a client without a stream counts once.
             consumers[client] = streams or 1

@@ -37,6 +37,7 @@ from .messages import (
     Take,
     UpdateCredit,
     WatchCondition,
+    WatchQueues,
 )
 from .quotas import Weight
 from .state.records import MESSAGE_BYTES, RECORD_BYTES, STEP, header_overhead
@@ -201,6 +202,10 @@ def _check_watch(operation: WatchCondition) -> Failure | None:
     return _queue(operation)
 
 
+def _check_watched(operation: WatchQueues) -> Failure | None:
+    return None if all(is_valid_name(name) for name, _ in operation.queues or ()) else BAD_NAME
+
+
 def _peek(operation: Peek) -> Failure | None:
     return _COUNT if min(operation.count, operation.delayed) < 0 else _queue(operation)
 
@@ -228,6 +233,7 @@ CHECKS: Mapping[type[Any], Callable[[Any], Failure | None]] = {
     UpdateCredit: _check_credit,
     ParkConsumers: _check_credit,
     WatchCondition: _check_watch,
+    WatchQueues: _check_watched,
     Peek: _peek,
     GetActivity: _queue,
     ReportBusy: _queue,

@@ -205,6 +205,8 @@ class ConsumerCredit(Message, frozen=True):
     - `waiting`: how many of those are for waiting receivers. They are served before any prefetch.
     - `begun`: its deliveries count when they are leased. Otherwise it reports each with BEGIN.
     - `resend`: it needs another copy of its leases after `known`.
+    - `reserved`: it starts on each message at once. The leader may then act as for `begun`, if the
+      queue would allow a `Take`. Older nodes ignore this.
     """
 
     queue: str
@@ -214,6 +216,7 @@ class ConsumerCredit(Message, frozen=True):
     waiting: int
     begun: bool
     resend: bool = False
+    reserved: bool = False
 
 
 @declare(permission=writes(_queues_of), urgent=True, label="Attend", prevalidated=True)
@@ -414,7 +417,7 @@ class QueueStats(Message, frozen=True):
     - `behind_delay`: the `held` messages whose group starts with a delayed one.
     - `recently_expired`, `recently_dropped`: live messages lost in the last five to ten minutes.
       Older nodes do not know them.
-    - `outcomes_unknown`: the last ack had the reason `OUTCOME_UNKNOWN`.
+    - `outcomes_unknown`: the last ack had the reason `OUTCOME_UNKNOWN`, or credit was `reserved`.
     """
 
     queue: str
@@ -781,6 +784,52 @@ class RecordedLeases(Result, frozen=True, tag=49):
         return self if self.leases else None
 
 
+@since(7)
+@declare(
+    permission=writes(lambda watch: [name for name, _ in watch.queues or ()]),
+    items=lambda watch: len(watch.queues or ()),
+    renewal=lambda watch: watch.renews and watch.queues is None,
+)
+class WatchQueues(Query, frozen=True, tag=50):
+    """Read which of the watched queues have messages, and get `Offered` for `PARKED_TTL_S`.
+
+    `queues` replaces them, as (name, rank), and an empty list ends the watch. A `busy` worker has
+    no room, which only the statistics use. With `renews`, it does not wait for the response.
+    """
+
+    watch: int
+    queues: Annotated[tuple[tuple[str, int], ...], Meta(max_length=4_096)] | None = None
+    busy: bool = False
+    renews: bool = False
+
+
+class Offer(Message, frozen=True):
+    """A queue's next `count` messages have this priority. With `more`, others follow them."""
+
+    queue: str
+    priority: int
+    count: int
+    more: bool = False
+
+    def order(self, rank: int) -> tuple[int, int]:
+        """Lower goes first."""
+        return -self.priority, rank
+
+
+@declare(background=True)
+class Offers(Result, frozen=True, tag=51):
+    """The best offers, or None if the leader does not know the watch."""
+
+    rows: tuple[Offer, ...] | None
+
+
+class Offered(Notification, frozen=True, tag=52):
+    """An offer that is better than all that the watch has had since its last `WatchQueues`."""
+
+    watch: int
+    offer: Offer
+
+
 MESSAGES: tuple[type[Message], ...] = (
     Declare, Configure, Declared, Put, Stored, Settle, Settled, UpdateCredit, CreditUpdated,
     Delivered, WatchCondition, ConditionStatus, ConditionMet, Purge, DeleteQueue, Redrive, Counted,
@@ -789,4 +838,5 @@ MESSAGES: tuple[type[Message], ...] = (
     LostBodies, GiveUpBodies, Started, Take, Taken,
     SettleNamed, Discard, CountCauses, CauseCounts,
     GetActivity, Activity, ReportBusy, EndDelays, StoredRange, RecordLeases, RecordedLeases,
+    WatchQueues, Offers, Offered,
 )  # fmt: skip

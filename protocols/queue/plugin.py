@@ -75,6 +75,7 @@ from .messages import (
     Take,
     UpdateCredit,
     WatchCondition,
+    WatchQueues,
 )
 from .quotas import CACHE_DIVISOR, DISK_IS_BEHIND, Quotas, Weight
 from .state.queue import Queue
@@ -100,6 +101,9 @@ tend to follow."""
 
 SCAN_S = 0.04
 """How often partitions that this node only follows are checked for garbage."""
+
+_SOFT_STATE = (UpdateCredit, ReportBusy, WatchQueues)
+"""The queries that a leader answers without asking a majority."""
 
 
 class _Admitted(msgspec.Struct):
@@ -226,7 +230,7 @@ class QueuePlugin(ValidatingPlugin):
             dispatcher is not None
             and dispatcher.ready
             and request.operations
-            and all(isinstance(one, (UpdateCredit, ReportBusy)) for one in request.operations)
+            and all(isinstance(one, _SOFT_STATE) for one in request.operations)
         ):
             self._respond(dispatcher, request)
         elif _concerns_losses(request) and request.group != CONTROL and self._disk is not None:
@@ -365,6 +369,8 @@ class QueuePlugin(ValidatingPlugin):
             exhausted = tuple(r.consumer for r in query.rows if dispatcher.is_exhausted(client, r))
             last_sent = tuple(row for row in rows if isinstance(row, int))
             return refused or CreditUpdated(last_sent, promised, exhausted, ttl_s)
+        if type(query) is WatchQueues:
+            return dispatcher.watch(client, request.sequences[-1], query)
         if type(query) is ReportBusy:
             if query.queue not in table.queues:
                 return NO_QUEUE
@@ -454,6 +460,8 @@ class QueuePlugin(ValidatingPlugin):
             if dispatcher.ready:
                 dispatcher.dispatch(table, names, backoff=self.port.now() < self._retry_at(group))
             dispatcher.incoming.clear()
+            if dispatcher.watchers.queues:
+                dispatcher.announce(table, names)
 
     def _end_waits(self, dispatcher: Dispatcher, table: QueueTable, names: Iterable[str]) -> None:
         if self._refused_for_room:
@@ -493,12 +501,15 @@ class QueuePlugin(ValidatingPlugin):
         self._disk.markers[group].on_read_failed(records)
 
     def _stop_deliveries(self, allows: Allows) -> None:
-        """Withdraw the credit of the consumers that have lost their rule."""
+        """Withdraw the credit and watches of the consumers that have lost their rule."""
         for dispatcher in self._dispatchers.values():
             for queue, consumers in dispatcher.registry.queues.items():
                 for consumer in consumers.values():
                     if not allows(consumer.client, WRITE, queue):
                         consumer.credit = 0
+            for watcher in list(dispatcher.watchers.all()):
+                if not all(allows(watcher.client, WRITE, queue) for queue in watcher.ranks):
+                    dispatcher.watchers.remove(watcher)
 
     def deadline(self) -> float | None:
         now = self.port.now()
@@ -533,6 +544,8 @@ class QueuePlugin(ValidatingPlugin):
             wanted = min(wanted, dispatcher.registry.sweep_at)
         if dispatcher.parked.queues or dispatcher.parked.wakeups:
             wanted = min(wanted, max(dispatcher.parked.deadline(), self._retry_at(group)))
+        if dispatcher.watchers.queues:
+            wanted = min(wanted, dispatcher.watchers.deadline())
         if group not in self._batches:
             own = next(iter(dispatcher.registry.recalls.values()), FOREVER)
             own = min(own, dispatcher.starts.due_at)
@@ -561,6 +574,8 @@ class QueuePlugin(ValidatingPlugin):
             ):
                 dispatcher.registry.sweep(now)
             dispatcher.dirty.update(dict.fromkeys(dispatcher.parked.expire(now)))
+            if dispatcher.watchers.queues:
+                dispatcher.watchers.on_deadline(now)
             if group not in self._batches and now >= self._retry_at(group):
                 self._propose(self._due(group, dispatcher, now), group)
 

@@ -170,6 +170,7 @@ def about(kind, name):
         lock.AcquireAll: lock.AcquireAll(("open", name)),
         queue.UpdateCredit: receive("open", name),
         queue.ParkConsumers: queue.ParkConsumers(receive("open", name).rows),
+        queue.WatchQueues: queue.WatchQueues(1, (("open", 0), (name, 0))),
         queue.GetStats: queue.GetStats(name, exact=True),
         mesi.NearRequest: fetch("open", name),
         topic.Publish: topic.Publish(((1, "open", b""), (2, name, b""))),

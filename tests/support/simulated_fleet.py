@@ -50,14 +50,16 @@ class Worker(SteppedClient):
 class Fleet(Simulation):
     """Three nodes with the production settings on a good network."""
 
-    def __init__(self, *, users=False, version=3, plugins=list):
+    def __init__(self, *, users=False, version=3, plugins=list, partitions=1):
         with pytest.MonkeyPatch.context() as patch:
             deployment = Deployment(users=users, first_version=version, production=True)
             patch.setattr(scenario, "Deployment", lambda users: deployment)
-            patch.setattr(scenario, "draw_settings", lambda *_: Settings(partitions=1))
+            patch.setattr(scenario, "draw_settings", lambda *_: Settings(partitions=partitions))
             patch.setattr(scenario, "draw_conditions", lambda _: Conditions())
             super().__init__(
-                1, Options(seconds=1_000.0, groups=2, users=users), extra_plugins=plugins
+                1,
+                Options(seconds=1_000.0, groups=partitions + 1, users=users),
+                extra_plugins=plugins,
             )
         self.workers, self.requests = {}, Counter()
         for node in self.nodes.values():

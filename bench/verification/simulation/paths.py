@@ -55,6 +55,7 @@ PATHS = {
     "body_repair": "a node copied a body file from its peers",
     "parked_consumer": "a leader had parked a waiting consumer",
     "consumer_woken": "a parked consumer was told of a message",
+    "offer": "a worker that watches several queues was offered a message",
     "prefetched_job": "a long job began from a prefetch buffer",
     "taken": "a get had its messages in the response to its one request",
     "receiver_split": "some callers of a shared receiver were served before the others",

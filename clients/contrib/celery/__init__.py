@@ -65,9 +65,9 @@ def _enable_eta_commands(sender: Any, **_: object) -> None:
 
 def _enable_batching(sender: Any, **_: object) -> None:
     """Each pool process needs a task to run and one to follow. Further ones can arrive late."""
-    from .delivery import Window
+    from .fetcher import Fetcher
 
-    Window.spare = 1 - 2 / max(2, sender.prefetch_multiplier)
+    Fetcher.spare = 1 - 2 / max(2, sender.prefetch_multiplier)
 
 
 worker_init.connect(_enable_worker_sync)

@@ -30,7 +30,8 @@ from ...runtime import forks
 from .arguments import QueueArguments
 from .clock import Origin, convert_deadlines
 from .cluster import Cluster, cluster_at
-from .delivery import Settlements, Subscription, Wakeup, Window
+from .delivery import Settlements, Wakeup
+from .fetcher import Fetcher
 from .options import PRIORITY_MAX, TransportOptions, require_encryption
 from .outage import JUST_FAILED
 from .outbox import Outgoing
@@ -77,9 +78,11 @@ class Channel(virtual.Channel):
         self._options: TransportOptions = connection.options
         self._guard = connection.guard.calling
         self._pid = os.getpid()
-        self._window = Window()
         self._settlements = Settlements(self._cluster.outage)
-        self._subscriptions: dict[str, tuple[str, Subscription]] = {}
+        parts = self._cluster.client._channel, connection.wakeup, self._settlements
+        self._fetcher = Fetcher(*parts, no_ack=False)
+        self._no_ack_fetcher = Fetcher(*parts, no_ack=True)
+        self._subscriptions: dict[str, tuple[str, Fetcher]] = {}
         self._positions = itertools.count()
         self._unacked: dict[int, Message] = {}
         self._auto_delete: set[str] = set()
@@ -264,33 +267,28 @@ class Channel(virtual.Channel):
     def basic_qos(
         self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False
     ) -> None:
-        self._window.resize(prefetch_count)
+        self._fetcher.set_limit(prefetch_count)
 
     def basic_consume(
         self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **_: Any
     ) -> None:
         def deliver(leased: Message) -> None:
-            if (message := self._accept(leased, no_ack, window)) is not None:
+            if (message := self._accept(leased, no_ack)) is not None:
                 callback(message)
 
-        source, window = self._cluster.queue(queue), Window() if no_ack else self._window
+        source = self._cluster.queue(queue)
+        fetcher = self._no_ack_fetcher if no_ack else self._fetcher
         with self._guard():
             self._cluster.configure(source, self._declared(queue, "max_deliveries"))
             if adoption := self._adoption(queue):
                 adoption.start()
                 self._adoptions[consumer_tag] = adoption
         self.connection.wakeup.reopen_if_inherited()
-        subscription = Subscription(
-            queue=source,
-            window=window,
-            wakeup=self.connection.wakeup,
-            settlements=self._settlements,
-            deliver=deliver,
-            no_ack=no_ack,
-            rank=None if no_ack else self._options.rank(queue, next(self._positions)),
-        )
-        self._subscriptions[consumer_tag] = queue, subscription
-        self.connection.subscriptions.append(subscription)
+        rank = None if no_ack else self._options.rank(queue, next(self._positions))
+        fetcher.add(consumer_tag, source, rank, deliver)
+        self._subscriptions[consumer_tag] = queue, fetcher
+        if fetcher not in self.connection.subscriptions:
+            self.connection.subscriptions.append(fetcher)
 
     def _adoption(self, queue: str) -> Adoption | None:
         adopt = self._options.adopt_unprefixed
@@ -310,9 +308,10 @@ class Channel(virtual.Channel):
     def basic_cancel(self, consumer_tag: str) -> None:
         if consumer_tag not in self._subscriptions:
             return
-        queue, subscription = self._subscriptions.pop(consumer_tag)
-        self.connection.subscriptions.remove(subscription)
-        subscription.close()
+        queue, fetcher = self._subscriptions.pop(consumer_tag)
+        fetcher.remove(consumer_tag)
+        if not fetcher.has_consumers and fetcher in self.connection.subscriptions:
+            self.connection.subscriptions.remove(fetcher)
         if adoption := self._adoptions.pop(consumer_tag, None):
             adoption.close()
         self._settlements.wait()
@@ -328,11 +327,10 @@ class Channel(virtual.Channel):
             while source.qsize():  # a non-blocking receive may give up on a slow commit
                 with contextlib.suppress(Empty):
                     [leased] = messages.get_many(1, timeout=1)
-                    self._window.add(1)
-                    return self._accept(leased, no_ack, self._window)
+                    return self._accept(leased, no_ack)
         return None
 
-    def _accept(self, leased: Message, no_ack: bool, window: Window) -> Any:
+    def _accept(self, leased: Message, no_ack: bool) -> Any:
         """Return the kombu message, or dead-letter a body that is none."""
         tag = next(self._delivery_tags)
         try:
@@ -345,26 +343,29 @@ class Channel(virtual.Channel):
             message = self.Message(payload, channel=self)
         except Exception as error:
             if is_from_signal(error):
-                window.add(-1)
+                self._count_unacked()
                 self._settlements.release([leased])
                 raise
             logger.error("Rejecting %r, which is not a kombu message: %r", leased, error)
-            window.add(-1)
+            self._count_unacked()
             self._settlements.add(leased, REJECTED, "not a kombu message")
             self._settlements.wait()
             return None
         if no_ack:
-            window.add(-1)
             self._settlements.add(leased, ACK, OUTCOME_UNKNOWN)
         else:
             self._unacked[tag] = leased
+            self._count_unacked()
         return message
+
+    def _count_unacked(self) -> None:
+        self._fetcher.set_unacked(len(self._unacked))
 
     def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
         for tag in list(self._unacked) if multiple else [delivery_tag]:
             if tag <= delivery_tag and (leased := self._unacked.pop(tag, None)):
                 self._settlements.add(leased, ACK, OUTCOME_UNKNOWN)
-                self._window.add(-1)
+        self._count_unacked()
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
         if leased := self._unacked.pop(delivery_tag, None):
@@ -373,13 +374,13 @@ class Channel(virtual.Channel):
             else:
                 self._settlements.add(leased, REJECTED, "rejected by the consumer")
             self._settlements.wait()
-            self._window.add(-1)
+            self._count_unacked()
 
     def basic_recover(self, requeue: bool = False) -> None:
         unacked, self._unacked = self._unacked, {}
         self._settlements.release(unacked.values())
         self._settlements.wait()
-        self._window.add(-len(unacked))
+        self._count_unacked()
 
     def close(self) -> None:
         if self._pid == os.getpid():  # a pool process must not end its parent's consumers
@@ -426,7 +427,7 @@ class Transport(virtual.Transport):
         self.guard = RetryGuard(self.client, cluster.outage)
         with self.guard.connecting():
             self.topology.ping()
-        self.subscriptions: deque[Subscription] = deque()
+        self.subscriptions: deque[Fetcher] = deque()
         self.wakeup = Wakeup()
         self._loop: Any = None
         self._pid = os.getpid()

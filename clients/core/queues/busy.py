@@ -25,6 +25,10 @@ REFUSED_S = 60.0
 """The interval while the queue is missing or forbidden, or the cluster version is too low."""
 
 
+def _is_busy(stream: Stream) -> bool:
+    return stream.prefetches and not stream.is_watched and not stream.credit
+
+
 class BusyReports:
     """A stream has at most one report in flight."""
 
@@ -34,7 +38,7 @@ class BusyReports:
         self.due_at = NEVER
 
     def on_no_credit(self, stream: Stream, now: float) -> None:
-        if stream.prefetches:
+        if stream.prefetches and not stream.is_watched:
             self.due_at = min(self.due_at, max(now + FIRST_S, stream.report_at))
 
     def on_closed(self, stream: Stream, now: float) -> None:
@@ -44,7 +48,7 @@ class BusyReports:
 
     def send_due(self, now: float) -> None:
         self.due_at = NEVER
-        for stream in [one for one in self._streams if one.prefetches and not one.credit]:
+        for stream in [one for one in self._streams if _is_busy(one)]:
             if now >= stream.report_at:
                 stream.report_at = NEVER
                 report = ReportBusy(stream.queue.name, stream.number)

@@ -10,7 +10,7 @@ response for `QUIET_S`. `states.py` lists the states.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from ....protocols.plugin import GroupId
@@ -92,7 +92,9 @@ class FlowControl:
         receivers: Receivers,
         timeouts: ReceiverTimeouts,
         automatic: AutomaticSettlements,
+        on_exhausted: Callable[[Stream, bool, float], None],
     ) -> None:
+        self._on_exhausted = on_exhausted
         self._registry = registry
         self._streams = streams
         self._receivers = receivers
@@ -131,6 +133,8 @@ class FlowControl:
         if not wanted:
             self.busy.on_no_credit(stream, now)
         is_short = wanted - allowance > (stream.wanted + stream.prefetch) // SHORTFALL_DIVISOR
+        if stream.is_reserved:  # Its unused credit lasts, as a rule, until the next keepalive.
+            is_short = is_short and allowance <= wanted // SHORTFALL_DIVISOR
         if is_short or stream.deliveries is MISSING or (stream.state is WAKING and not stream.idle):
             self._registry.keepalive_soon(stream.queue)
         elif not wanted and allowance:
@@ -179,6 +183,7 @@ class FlowControl:
             stream.demand,
             begun=False,
             resend=stream.deliveries is MISSING,
+            reserved=stream.is_reserved,
         )
         if row.credit:
             stream.credit_request = keepalive.number
@@ -274,6 +279,8 @@ class FlowControl:
             elif not is_promised:
                 self._timeouts.on_caught_up(stream, sent_at, result.exhausted, now)
                 self._on_caught_up(stream, keepalive)
+                if result.exhausted is None or stream.number in result.exhausted:
+                    self._on_exhausted(stream, result.exhausted is not None, now)
             if stream.state in (PARKING, RENEWING) and stream.credit_request == keepalive.number:
                 sleeps = not is_promised and self._only_waits(stream)
                 self._streams.on_event(stream, Event.PARK_CONFIRMED if sleeps else Event.CHANGE)

@@ -20,6 +20,7 @@ from ....protocols.queue.messages import (
     CreditUpdated,
     Delivered,
     MessagesReady,
+    Offered,
     Put,
     QueueSettings,
     Settle,
@@ -49,16 +50,17 @@ from .records import (
     QueueRequest,
     QueueState,
     Receiver,
+    Select,
     SettleBatch,
     SettleRequest,
     StartRequest,
     Stream,
-    Subscribe,
     Subscription,
     Unsubscribe,
     is_denied,
 )
 from .registry import QueueRegistry
+from .selectors import Selectors
 from .settings_check import SettingsCheck, is_unchecked
 from .settlements import Settlements, operation_alone
 from .starts import PREFETCH_MIN, Start, prepare_start
@@ -85,8 +87,14 @@ class QueueClientPlugin(ClientPlugin):
         self._receivers = Receivers(registry, self._streams, automatic, self._leases)
         self._takes = Takes(registry, self._streams, self._receivers, automatic)
         self._timeouts = ReceiverTimeouts(registry, self._streams, self._receivers)
+        self._selectors = Selectors(registry, self._streams, self._receivers)
         self._flow = FlowControl(
-            registry, self._streams, self._receivers, self._timeouts, automatic
+            registry,
+            self._streams,
+            self._receivers,
+            self._timeouts,
+            automatic,
+            self._selectors.on_exhausted,
         )
         self._closing = False
         # For callers that share a request.
@@ -104,9 +112,12 @@ class QueueClientPlugin(ClientPlugin):
         """Accept a request. Raises `Busy`, or `CoterieError` after `close`."""
         if self._closing:
             raise CoterieError(CLOSED)
+        if type(request) is Select:
+            self._selectors.submit(request, now)
+            return
         assert isinstance(request, QueueRequest) and request.key is not None
         if type(request) is Unsubscribe:
-            self._unsubscribe(request)
+            self._unsubscribe(request, now)
             return
         if type(request) is StartRequest:
             if request.lease.queue.client == self._registry.core.client:
@@ -127,8 +138,6 @@ class QueueClientPlugin(ClientPlugin):
                 self._receive(request, now)
             elif type(request) is SettleBatch:
                 self._settlements.submit_batch(request)
-            elif type(request) is Subscribe:
-                self._subscribe(request, now)
             else:
                 self._join(request)
         except Busy:
@@ -205,7 +214,7 @@ class QueueClientPlugin(ClientPlugin):
         queue.joins.append(request)
         self._waits.wait(queue, DRAINED, 1, 0, lambda result: self._drained(queue, result))
 
-    def _stream_of(self, receiver: Receiver | Subscribe, queue: QueueState) -> Stream:
+    def _stream_of(self, receiver: Receiver, queue: QueueState) -> Stream:
         subscription = receiver.subscription
         if subscription is None:
             if queue.get_stream is None:
@@ -217,16 +226,11 @@ class QueueClientPlugin(ClientPlugin):
             subscription.stream = self._streams.open(queue, subscription)
         return subscription.stream or NO_STREAM
 
-    def _subscribe(self, request: Subscribe, now: float) -> None:
-        if not request.subscription.ended:
-            self._streams.mark_changed(self._stream_of(request, request.queue))
-            self._registry.declare(request, now)
-        self._registry.finish(request, None)
-
-    def _unsubscribe(self, request: Unsubscribe) -> None:
+    def _unsubscribe(self, request: Unsubscribe, now: float) -> None:
         subscription = request.subscription
         subscription.ended = True
         if subscription.stream is not None and subscription.client == self._registry.core.client:
+            self._selectors.remove(subscription.stream, now)
             self._receivers.end(subscription.stream)
         self._registry.finish(request, None)
 
@@ -264,6 +268,7 @@ class QueueClientPlugin(ClientPlugin):
     def flush(self, now: float) -> None:
         self._takes.flush(now)
         self._receivers.flush(now)
+        self._selectors.flush(now)
         self._flow.flush(now)
         self._leases.flush(now)
         self._settlements.flush(now)
@@ -292,12 +297,18 @@ class QueueClientPlugin(ClientPlugin):
                 self._automatic.close(now)
         elif type(notification) is MessagesReady:
             self._flow.on_ready(notification)
+        elif type(notification) is Offered:
+            self._selectors.on_offered(notification, now)
         elif type(notification) is ConditionMet:
             self._waits.on_notification(notification)
 
     def on_leader(self, group: GroupId, term: int, now: float) -> None:
         self._flow.on_leader(group)
         self._waits.on_leader(group)
+        self._selectors.on_leader(group)
+
+    def on_notifications_lost(self, now: float) -> None:
+        self._selectors.on_notifications_lost()
 
     def deadline(self) -> float | None:
         times = (
@@ -306,6 +317,7 @@ class QueueClientPlugin(ClientPlugin):
             self._automatic.deadline(),
             self._waits.deadline(),
             self._puts.deadline(),
+            self._selectors.deadline(),
             None if self._flow.refresh_at == NEVER else self._flow.refresh_at,
             None if self._flow.busy.due_at == NEVER else self._flow.busy.due_at,
         )
@@ -328,6 +340,7 @@ class QueueClientPlugin(ClientPlugin):
         self._closing = True
         self._puts.close(error)
         self._waits.close()
+        self._selectors.close(error, now)
         self._receivers.close(error)
         self._takes.flush(now)
         for queue in self._registry.queues.values():

@@ -164,7 +164,7 @@ class Receivers:
         """Serve a stream's receivers from its buffer, and release what is left too long."""
         taken, stream.taken_directly = stream.taken_directly, 0
         wanted = stream.wanted or min(taken, 1)
-        while stream.buffer and stream.receivers:
+        while stream.buffer and stream.receivers and stream.has_room:
             if leases := self._take(stream, _batch_size(stream), now):
                 taken += len(leases)
                 wanted = max(wanted, len(leases))  # a nonblocking receiver has no credit

@@ -287,16 +287,34 @@ class Subscription(msgspec.Struct, eq=False):
     """Its receivers are worker threads, which may take a message from the buffer themselves."""
 
 
-class Subscribe(QueueRequest, eq=False, kw_only=True):
-    """Opens a subscription's stream, so that it counts as a worker before its first receiver."""
-
-    subscription: Subscription
-
-
 class Unsubscribe(QueueRequest, eq=False, kw_only=True):
     """Ends a subscription and releases its prefetched messages."""
 
     subscription: Subscription
+
+
+class Selector(msgspec.Struct, eq=False):
+    """Receives from several subscriptions, one per queue, within one limit (`selection.py`).
+
+    The core calls `on_result` with a list of `Lease`, or with the error that ends a subscription.
+    Its room is what the owner has `allowed` so far, less what it has `received`.
+    """
+
+    on_result: Callable[[Subscription, object], None]
+    allowed: int = 0
+    received: int = 0
+
+
+class Select(QueueRequest, eq=False, kw_only=True):
+    """Reports a change of `Selector.allowed`, and adds subscriptions. Their ranks count from 1, or
+    are all 0 if they take turns.
+
+    The last one with `ranks` waits for as long as the selector runs, and fails if the core closes.
+    """
+
+    operation: Message = Query()
+    selector: Selector
+    ranks: dict[Subscription, int] = msgspec.field(default_factory=dict)
 
 
 class StartRequest(QueueRequest, eq=False, kw_only=True):
@@ -373,6 +391,8 @@ class Stream(msgspec.Struct, eq=False):
       `has_begun`: one such start has been.
     - `buffer`: the prefetch buffer, with `prefetch` as its target size. A worker thread may remove
       a message at any time, if the queue `accepts_started`.
+    - `selector`: shares its room with other streams. Receivers are served only if it `has_room`.
+      `is_watched`: the leader counts it as a worker even without credit.
 
     Flow control:
 
@@ -398,6 +418,9 @@ class Stream(msgspec.Struct, eq=False):
     overdue: dict[Receiver, None] = {}
     confirming: dict[Receiver, list[Lease]] = {}
     has_begun: bool = False
+    selector: Selector | None = None
+    has_room: bool = True
+    is_watched: bool = False
     buffer: deque[Lease] = msgspec.field(default_factory=deque)
     prefetch: int = 0
     taken_directly: int = 0
@@ -427,6 +450,11 @@ class Stream(msgspec.Struct, eq=False):
         """How many more messages the leader may lease to it."""
         room = max(0, self.wanted + self.prefetch - len(self.buffer))
         return min(room, 1) if self.is_congested else room
+
+    @property
+    def is_reserved(self) -> bool:
+        """Whether a selector has set room aside for all its credit."""
+        return self.selector is not None and self.has_room and not self.prefetch
 
     @property
     def may_get_more(self) -> bool:

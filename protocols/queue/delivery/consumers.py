@@ -47,6 +47,7 @@ class Consumer(msgspec.Struct, gc=False):
     client: ClientId
     number: int
     begun: bool = True
+    reserved: bool = False
     known: int = 0
     sent: int = 0
     credit: int = 0
@@ -61,7 +62,7 @@ class Consumer(msgspec.Struct, gc=False):
 
     def update(self, request: ConsumerCredit, until_s: float) -> None:
         self.credit, self.receivers, self.begun = request.credit, request.waiting, request.begun
-        self.until_s = until_s
+        self.reserved, self.until_s = request.reserved, until_s
         if request.known > self.known:
             self.known = request.known
             self.sent = max(self.sent, request.known)

@@ -16,7 +16,15 @@ from ...errors import Code
 from ...plugin import Failure, GroupId, Internal, Port, Result
 from ...replica import leader_command
 from ..backlog.reader import BodyReader
-from ..messages import PARKED_TTL_S, ConsumerCredit, Lease, Leased, MessagesReady, Recall
+from ..messages import (
+    PARKED_TTL_S,
+    ConsumerCredit,
+    Lease,
+    Leased,
+    MessagesReady,
+    Recall,
+    WatchQueues,
+)
 from ..state.queue import Queue
 from ..state.records import CONSUMERS_MAX, STEP, Record
 from ..state.table import QueueTable
@@ -24,6 +32,7 @@ from .consumers import CONSUMER_TTL_S, RECALL_S, Consumer, ConsumerRegistry, Key
 from .deliveries import DeliverySender
 from .parking import ParkedConsumers
 from .starts import UnloggedStarts
+from .watchers import Watchers
 
 DISPATCH_MAX = 4_096
 """Approximate limit on messages leased per entry. The rest wait for the next turn."""
@@ -70,6 +79,7 @@ class Dispatcher:
         self.parked = ParkedConsumers(port.is_connected)
         self._busy = ParkedConsumers(port.is_connected)
         """Subscribers without credit. Only the statistics need them, so they have no timer."""
+        self.watchers = Watchers(port, group)
         self.starts = UnloggedStarts()
         self.ready = False
         """Entries of earlier terms are applied, so the table shows every lease."""
@@ -169,6 +179,8 @@ class Dispatcher:
             if consumer is None:
                 return _MANY_CONSUMERS
         consumer.update(request, self._port.now() + CONSUMER_TTL_S)
+        if request.reserved:  # Its messages count as running while they wait in its pool.
+            queue.outcomes.are_unknown = True
         if request.resend or (new and (key in self._inherited or not self.ready)):
             self._inherited.discard(key)
             self.sender.resend(queue, consumer)
@@ -176,6 +188,35 @@ class Dispatcher:
             self.sender.resume(queue, consumer)
         self.dirty[request.queue] = None
         return self._last_sent(queue, consumer)
+
+    def watch(self, client: int, sequence: int, request: WatchQueues) -> Result:
+        is_newest = self.registry.note_sequence(("", client, request.watch), sequence)
+        if request.queues is not None and is_newest:
+            if refused := self.watchers.register(client, request.watch, dict(request.queues)):
+                return refused
+            queues = self._table().queues
+            for name, _ in request.queues:
+                if len(self.watchers.queues[name]) == 1:
+                    self._update_offer(name, queues.get(name))
+        return self.watchers.poll(client, request)
+
+    def _update_offer(self, name: str, queue: Queue | None) -> int | None:
+        """Offer the committed messages that no proposed lease will take. Return how many are new,
+        or None if there is no offer."""
+        if queue is not None and not queue.paused and queue.leases_left > 0:
+            supply = min(queue.store.available, self._supply(queue) - self.incoming.get(name, 0))
+            if supply > 0 or queue.store.suspects:
+                return self.watchers.offer(name, queue.store, supply)
+        self.watchers.withdraw(name)
+        return None
+
+    def announce(self, table: QueueTable, names: Iterable[str]) -> None:
+        """Tell watchers what this turn's leases have left in these queues."""
+        for name in names:
+            if name in self.watchers.queues:
+                new = self._update_offer(name, table.queues.get(name))
+                if new is not None:
+                    self.watchers.announce(name, new)
 
     def _last_sent(self, queue: Queue, consumer: Consumer) -> int:
         """A delivery that waits for the disk counts as in transit."""
@@ -266,7 +307,7 @@ class Dispatcher:
         """Whether a changed queue has both consumers and messages to lease."""
         for name in (*self.dirty, *table.dirty):
             queue = table.queues.get(name)
-            if queue is None or not self.consumers(name):
+            if queue is None or not (self.consumers(name) or name in self.watchers.queues):
                 continue
             if self._supply(queue) > 0 or queue.store.suspects:
                 return True
@@ -314,13 +355,13 @@ class Dispatcher:
             )
             for share in found:
                 consumer, count = share.consumer, share.count
-                leases.append(
-                    Lease(name, consumer.client, consumer.number, count, consumer.begun, no_fresh)
-                )
+                begun = consumer.begun or (consumer.reserved and queue.allows_take)
+                leases.append(Lease(name, consumer.client, consumer.number, count, begun, no_fresh))
                 consumer.proposed += count
                 self._proposed[consumer.key] = self._proposed.get(consumer.key, 0) + count
                 total += count
             if found:
+                self.watchers.on_served(name)
                 shares += found
                 change = incoming - sum(share.count for share in found)
                 expected[name] = change

@@ -74,7 +74,8 @@ class RecentCount(msgspec.Struct, gc=False):
 
 
 class Outcomes:
-    """`expired` and `dropped` leave out dead letters. `are_unknown` describes the last ack."""
+    """`expired` and `dropped` leave out dead letters. `are_unknown` describes the last ack, or
+    reserved credit since."""
 
     __slots__ = ("_replicates_only_count", "are_unknown", "dropped", "expired", "failures")
 

@@ -29,7 +29,12 @@ TRANSITIONS = (
     Transition([ABSENT], "put", [READY, DELAYED]),
     Transition([DELAYED], "deadline", [READY], "The delay ended"),
     Transition([DELAYED], "end delay", [READY], "For a revoked Celery task"),
-    Transition([READY], "lease", [LEASED, PREFETCHED], "LEASED for a `Take`, or an older client"),
+    Transition(
+        [READY],
+        "lease",
+        [LEASED, PREFETCHED],
+        "LEASED for a `Take`, reserved room or an older client",
+    ),
     Transition([PREFETCHED, READY], "begin", [LEASED], _LATE),
     Transition([PREFETCHED], "recall", [READY], "The leader takes it back from the buffer"),
     Transition([PREFETCHED, LEASED, READY], "ack", [ABSENT], _LATE),

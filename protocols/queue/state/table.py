@@ -67,6 +67,7 @@ from ..messages import (
     Taken,
     UpdateCredit,
     WatchCondition,
+    WatchQueues,
     clip,
 )
 from . import invariants, snapshot
@@ -135,7 +136,9 @@ class QueueTable(StateMachine):
     def query(self, moment: Moment, query: Any) -> Result:
         if type(query) is GetStats:
             return QueueStatsList(tuple(self.stats(query, moment.real_time_us)))
-        if isinstance(query, UpdateCredit | ListLostBodies | Started | GetActivity | ReportBusy):
+        if isinstance(
+            query, UpdateCredit | ListLostBodies | Started | GetActivity | ReportBusy | WatchQueues
+        ):
             return _NOT_READ
         queue = self.queues.get(query.queue)
         if queue is None:

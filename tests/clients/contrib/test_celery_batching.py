@@ -1,41 +1,39 @@
 """A busy Celery worker refills its prefetch window, and acknowledges, in batches."""
 
 import uuid
-from types import SimpleNamespace
 
-from coterie.clients.contrib.celery import delivery
-from coterie.protocols.queue.messages import ACK
+from kombu import Connection, Queue
+
+from coterie.clients.contrib.celery import fetcher
 
 from support.processes import until
 
 
 def test_a_full_window_holds_acks_until_its_spare_share_is_free(cluster, monkeypatch):
-    monkeypatch.setattr(delivery, "BATCH_S", 600)
-    window, wakeup, held = delivery.Window(), delivery.Wakeup(), []
-    window.limit, window.spare = 4, 0.5
-    settlements = delivery.Settlements(SimpleNamespace(ongoing=False))
+    monkeypatch.setattr(fetcher, "BATCH_S", 600)
+    monkeypatch.setattr(fetcher.Fetcher, "spare", 0.5)
+    url, held = cluster.endpoints[0].replace("tcp", "coterie"), []
 
-    def ack():
-        settlements.add(held.pop(), ACK)
-        window.add(-1)
+    def fill():
+        while len(held) < 4:
+            connection.drain_events(timeout=30)
 
-    def holds(count):
-        subscription.deliver_one()
-        return len(held) == count
-
-    with cluster.client() as client:
-        queue = client.queue(uuid.uuid4().hex)
-        queue.put_many([b""] * 6)
-        subscription = delivery.Subscription(queue, window, wakeup, settlements, held.append, False)
-        try:
-            until(lambda: holds(4) and settlements._batches, "the window is full")
-            ack()
-            assert len(settlements._unsent) == 1 and window.used == 3
-            ack()
-            until(lambda: holds(4) and settlements._batches, "the window is full again")
-            ack()
+    with Connection(f"{url}/{uuid.uuid4().hex}") as connection:
+        for number in range(8):
+            connection.Producer().publish(number, routing_key="q")
+        queue = connection.transport.cluster.queue("q")
+        with connection.Consumer([Queue("q")], on_message=held.append, prefetch_count=4) as one:
+            settlements = one.channel._settlements
+            fill()
+            held.pop().ack()
+            assert len(settlements._unsent) == 1
+            held.pop().ack()
+            fill()
+            held.pop().ack()
             settlements.wait()
-            until(lambda: queue.stats()["leased"] == 3, "waiting has sent the last ack")
-        finally:
-            subscription.close()
-            wakeup.close()
+            assert queue.stats()["acked"] == 3
+            monkeypatch.setattr(fetcher, "BATCH_S", 0.05)
+            held.pop().ack()
+            fill()
+            held.pop().ack()
+            until(lambda: queue.stats()["acked"] == 5, "the timer has sent the last ack")

@@ -1418,7 +1418,7 @@ def test_a_busy_subscription_reports_rarely_until_it_ends(cluster, is_deleted) -
 
     user, subscription = QueueClient(cluster), Subscription("jobs", PLAIN)
     user.core.nodes.supported = Upgraded()
-    user.submit(records.Subscribe(key="jobs", subscription=subscription))
+    user.submit(records.Select(selector=records.Selector(None), ranks={subscription: 0}))
     assert reports(12) == [True] * 3
     if is_deleted:
         user.core.submit(Call("queue", DeleteQueue("jobs"), key="jobs"), user.now)
@@ -1432,7 +1432,9 @@ def test_a_busy_report_needs_a_stream_without_credit_or_an_open_report(cluster) 
     user = QueueClient(cluster)
     user.core.nodes.supported = Upgraded()
     user.take(Subscription("waiting", PLAIN))
-    user.submit(records.Subscribe(key="jobs", subscription=Subscription("jobs", PLAIN)))
+    user.submit(
+        records.Select(selector=records.Selector(None), ranks={Subscription("jobs", PLAIN): 0})
+    )
     user.now += 1
     user.queues.flush(user.now)
     user.queues.flush(user.now)

@@ -9,6 +9,7 @@ from contextlib import closing
 import pytest
 
 from coterie.clients.contrib.celery import delivery
+from coterie.clients.contrib.celery.fetcher import Fetcher
 from coterie.protocols.queue.messages import Activity, GetActivity
 
 from support.clusters import new_cluster
@@ -74,13 +75,15 @@ def test_a_handler_that_acks_first_counts_while_it_works(client, watcher):
 
 
 def test_a_celery_worker_counts_on_a_queue_that_it_never_had_room_for(client):
-    queue, window = client.queue("activity-no-room"), delivery.Window()
+    queue = client.queue("activity-no-room")
     queue.put(b"a")
-    window.limit = window.used = 1
-    with closing(
-        delivery.Subscription(queue, window, None, delivery.Settlements(None), None, False)
-    ):
+    with closing(delivery.Wakeup()) as wakeup:
+        fetcher = Fetcher(client._channel, wakeup, delivery.Settlements(None), no_ack=False)
+        fetcher.set_limit(1), fetcher.set_unacked(1)
+        fetcher.add("tag", queue, None, None)
+        assert not fetcher.deliver_one()
         until(lambda: queue.stats()["consumers"] == 1, "it reports")
+        fetcher.remove("tag")
     until(lambda: not queue.stats()["consumers"], "it has left")
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from functools import partial
 from typing import Any
 
@@ -44,6 +44,10 @@ class Jobs:
             self._note(message)
             self._process.spawn(self._work(message, extended))
 
+    def run_selected(self, message: AsyncMessage) -> Awaitable[None]:
+        self._note(message, is_selected=True)
+        return self._work(message, extended=True)
+
     async def consume(self) -> None:
         process, choice = self._process, self._process.random.choice
         limit_s = None if process.scenario.options.strict else choice((None, 0.1, 0.1, 1.0))
@@ -53,9 +57,9 @@ class Jobs:
         ):
             await process.linger(process.random.random() * CONSUMER_MAX_S)
 
-    def _note(self, message: AsyncMessage) -> None:
+    def _note(self, message: AsyncMessage, is_selected: bool = False) -> None:
         is_begun = message._lease.delivery.begun
-        if is_begun and message._lease.certain_until != NEVER:
+        if is_begun and not is_selected and message._lease.certain_until != NEVER:
             self._process.reach("taken")
         if message.deliveries > 1:
             self._process.checkers.strict.forbid(f"{message} is redelivered")

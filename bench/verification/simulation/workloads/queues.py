@@ -1,4 +1,4 @@
-"""Producers, and consumers that get, iterate or `consume`.
+"""Producers, and consumers that get, iterate, select or `consume`.
 
 Every body is unique, so each message can be traced. Once the faults stop, the consumers drain
 everything except dead letters. Where leases outlast the run, that also shows that no message stays
@@ -15,11 +15,12 @@ from typing import Any
 from .....clients.core.queues.plugin import QueueClientPlugin
 from .....clients.core.queues.records import StartRequest
 from .....clients.queues.consumer import AsyncMessages
-from .....protocols.queue.messages import MessagesReady
+from .....protocols.queue.messages import MessagesReady, Offered
 from ..mix import LONG_LEASE_US
 from .jobs import Jobs
 from .process import Process
 from .queue_operator import QueueOperator
+from .selector import SelectingWorker
 
 BACKLOG, FAST_S, FAST_BATCH = 80, 0.002, 4
 """A consumer starts to prefetch only if it takes messages this fast, and for this many."""
@@ -53,7 +54,11 @@ class QueueUser:
 
     def start(self) -> None:
         process, scenario = self._process, self._process.scenario
-        process.spawn(self._get_until_drained())
+        # Where all select, the queues are drained only if no offer stays lost.
+        if process.chance(scenario.stream("selectors").choice((0.0, 0.5, 1.0))):
+            process.spawn(SelectingWorker(process, self._jobs).run(self._has_work))
+        else:
+            process.spawn(self._get_until_drained())
         if self._is_fast or process.chance(0.67):
             process.repeat(self._put, cancels=0.05)
         if self._is_fast or process.chance(0.5):
@@ -69,6 +74,11 @@ class QueueUser:
     def _on_notifications(self, notifications: Sequence[object]) -> None:
         if MessagesReady in map(type, notifications):
             self._process.reach("consumer_woken")
+        if Offered in map(type, notifications):
+            self._process.reach("offer")
+
+    def _has_work(self) -> bool:
+        return bool(not self._process.finishing or self._checker.left() or self._checker.coming())
 
     async def _put(self) -> None:
         process, source = self._process, self._process.random
@@ -101,7 +111,7 @@ class QueueUser:
 
     async def _get_until_drained(self) -> None:
         process, checker = self._process, self._checker
-        while not process.finishing or checker.left() or checker.coming():
+        while self._has_work():
             # Waiting on empty queues too would not drain a long one in time.
             if names := checker.left() if process.finishing else checker.names:
                 await process.attempt(self._get(self._jobs[process.random.choice(names)]), 0.2)
