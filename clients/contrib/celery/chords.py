@@ -79,6 +79,11 @@ def _leaves(result: Any) -> Iterator[str]:
         yield str(result.id)
 
 
+def _ignores_results(body: Any) -> bool:
+    """Whether a chord's body is one immutable task."""
+    return bool(body and body.get("immutable")) and not body.get("subtask_type")
+
+
 class Chord:
     """One operation's view of the chord that waits for a group."""
 
@@ -126,6 +131,8 @@ class Chord:
 
     def part_returned(self, request: Any, state: str, result: Any) -> None:
         log, task_id = self._log, str(request.id)
+        if state == states.SUCCESS and _ignores_results(request.chord):
+            result = None  # It may be too large for a record.
         encoded = self._backend.encode_result(result, state)
         slot = self._append([RETURNED, task_id, request.group_index, state, encoded])
         if self._is_early(slot):

@@ -93,8 +93,8 @@ def test_results_control_and_events_on_each_pool(site, pool):
     with pytest.raises(TaskRevokedError):
         expired.get(WAIT)
     assert len(site.task("text", 2**21).delay().get(WAIT)) == 2**21
-    with pytest.raises(EncodeError):
-        site.task("text", 2**26).delay().get(WAIT)
+    with pytest.raises(ChordError, match=EncodeError.__name__):  # too large for an argument
+        chord([site.task("text", n) for n in (1, 2**21)], app=site.app)(site.task("sum")).get(WAIT)
     inspect = site.app.control.inspect(["a@test"], timeout=WAIT)
     assert inspect.stats()["a@test"]["broker"]["transport"] == "coterie"
     assert inspect.conf()["a@test"].get("task_acks_late")

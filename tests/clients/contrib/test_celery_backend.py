@@ -300,7 +300,21 @@ def test_an_oversized_result_is_an_encode_error_even_if_it_is_ignored(site):
     site.start(["a"])
     for ignored in (False, True):
         with pytest.raises(EncodeError):
-            site.backend.mark_as_done("a", "x" * 2**26, site.request("a", ignore_result=ignored))
+            site.backend.mark_as_done("a", "x" * 2**20, site.request("a", ignore_result=ignored))
+
+
+def test_a_part_may_have_a_large_result_if_the_body_is_immutable(site):
+    site.start(["a"])
+    site.body.set(immutable=True)
+    site.app.send_task = lambda name, args, *_, **__: site.sent.append(list(args))
+    site.backend.mark_as_done("a", "x" * 2**21, site.request("a"))
+    assert site.sent == [[]] and site.backend.get_result("a") == "x" * 2**21
+
+
+def test_a_result_over_the_limit_is_an_encode_error(site):
+    with pytest.raises(EncodeError, match="over 64 MiB"):
+        site.backend.mark_as_done("a", "x" * 2**26)
+    assert not len(site.cache)
 
 
 def test_added_parts_are_waited_for(sized):
