@@ -12,6 +12,14 @@ T = TypeVar("T")
 ON_FULL = {"drop-head": "drop_oldest", "reject-publish": "reject"}
 SETTINGS = ("max_length", "on_full", "max_deliveries")
 UNLIMITED_DELIVERIES = 1_000_000_000
+NAMES = {
+    "ttl": "x-message-ttl",
+    "expires": "x-expires",
+    "max_length": "x-max-length",
+    "max_deliveries": "x-delivery-limit",
+    "max_priority": "x-max-priority",
+}
+"""RabbitMQ's name for each stored TTL and limit."""
 
 MEANINGLESS = frozenset(
     {

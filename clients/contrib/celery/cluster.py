@@ -52,6 +52,8 @@ class Cluster:
         endpoints, self.prefix, options = parse_url(url, ("keys", "lease", "max_deliveries"))
         self.lease = _whole_number(options, "lease", "seconds", 3600) or 10
         self._max_deliveries = _whole_number(options, "max_deliveries", "deliveries", 1_000_000)
+        self.max_deliveries = self._max_deliveries or MAX_DELIVERIES
+        self.url = url
         self.client = Client(endpoints or None, keys=options.get("keys"), session_ttl=self.lease)
         self.encrypted = self.client._channel.driver.settings.keys is not None
         topology = self.cache("topology")
@@ -73,18 +75,22 @@ class Cluster:
         queue = self.client.queue(
             stored_name(name, self.prefix),
             visibility=self.lease,
-            max_deliveries=self._max_deliveries or MAX_DELIVERIES,
+            max_deliveries=self.max_deliveries,
         )
         queue._check_settings(())  # `configure` applies the URL, and an operator may override it
         return queue
 
-    def configure(self, queue: Queue, declared_limit: int | None = None) -> None:
+    def configure(self, queue: Queue, declared_limit: int | None = None) -> dict[str, Any]:
         """Apply the URL to a queue that may exist. Its delivery limit is the declared one, or else
-        the URL's, an operator's or the default."""
+        the URL's, an operator's or the default. Return its settings."""
+        stored: dict[str, Any] = queue.stats()["settings"]
         limit = declared_limit or self._max_deliveries
-        if limit is None and queue.stats()["settings"]["max_deliveries"] == RELEASED_MAX_DELIVERIES:
+        if limit is None and stored["max_deliveries"] == RELEASED_MAX_DELIVERIES:
             limit = MAX_DELIVERIES
-        queue.configure(visibility=self.lease, **{"max_deliveries": limit} if limit else {})
+        wanted = {"visibility": self.lease} | ({"max_deliveries": limit} if limit else {})
+        if not wanted.items() <= stored.items():  # Each worker does this for each of its queues.
+            queue.configure(**wanted)
+        return stored | wanted
 
     def cache(self, name: str, **options: Any) -> Cache:
         return self.client.cache(stored_name(f"celery.{name}", self.prefix), **options)

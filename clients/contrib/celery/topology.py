@@ -1,59 +1,46 @@
-"""Exchanges, bindings and queue lifetimes, shared through a durable cache.
-
-Publishers route from a near cache, so routing costs no request. Each value is a JSON object:
-
-    exchanges          exchange -> type
-    bindings/EXCHANGE  queue -> routing keys
-    queues             queue -> {"ttl": of its messages, "expires": of a temporary queue}, its
-                       other declared arguments, and "deleted" while it only waits for the sweep
-    owners/QUEUE       connection id -> true; expires unless an owner renews it
+"""One connection's declarations, and the upkeep of its temporary queues. catalog.py stores them.
 
 A declaration changes only what it names, because Celery declares a queue without arguments, and a
 direct exchange, whenever it sends to a name that it does not know.
 
-The cache also holds `stopwatch` (clock.py) and `adopted/QUEUE` (unprefixed.py).
+Upkeep runs in *rounds*, at least three per `lease`. Most rounds only renew the leases that are due.
 """
 
 from __future__ import annotations
 
 import contextlib
-import functools
-import json
 import logging
+import math
 import threading
-import uuid
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, NamedTuple
 
+from ....bus.timers import monotonic
+from ...core.policy import next_keepalive
 from ...errors import CoterieError
 from ...runtime import forks
-from .cluster import Cluster, stored_name, update
+from .catalog import ALL_NAMED, HEAD_ROWS, PLAIN, UPGRADED, Catalog, arguments_of
+from .cluster import Cluster
+from .owners import RENEWALS, Lease, Owners
+from .sweeper import Sweeper, sample
 
 logger = logging.getLogger("coterie.celery")
 
-PLAIN = {"ttl": None, "expires": None}
-"""Every entry of `queues` has these fields."""
 OWNERS_MAX = 500
-"""A sender stays listed after it exits. Further owners renew the list without joining it."""
+"""A sender stays listed after it exits. Further owners renew the queue without joining its list."""
+HEAD_QUEUES = 4
+"""A connection shows so many temporary queues to earlier releases, which costs a lease for each.
+That covers a worker's commands, events and replies."""
+CHECKS_AFTER_LAPSE = 2
+"""A sweeper may still be deleting the queue during the first."""
 
 
-@functools.lru_cache(64)
-def _parse(raw: bytes | None) -> Mapping[str, Any]:
-    return dict(json.loads(raw or b"{}"))
+class _Owned(NamedTuple):
+    """What this connection itself gave to a temporary queue."""
 
-
-def _bindings_key(exchange: str) -> str:
-    return stored_name(f"bindings/{exchange}")
-
-
-def _owners_key(queue: str) -> str:
-    return stored_name(f"owners/{queue}")
-
-
-def _arguments(entry: Mapping[str, Any] | None) -> dict[str, Any]:
-    if entry is None or entry.get("deleted"):
-        return {}
-    return {name: value for name, value in entry.items() if value is not None}
+    settings: dict[str, Any]
+    bindings: set[tuple[str, str]]
+    auto_delete: bool
 
 
 class Topology:
@@ -61,7 +48,7 @@ class Topology:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._cache = cluster.cache("topology", near=1_000)
+        self._catalog = Catalog(cluster)
         self._owners = cluster.cache("topology")
         self._driver = cluster.client._channel.driver
         self._own_types: dict[str, str] = {}
@@ -70,83 +57,110 @@ class Topology:
 
     def after_fork(self) -> None:
         """The parent's temporary queues stay the parent's."""
-        self._id = uuid.uuid4().hex
-        self._owned: dict[str, tuple[dict[str, Any], set[tuple[str, str]]]] = {}
-        """The arguments and bindings that this connection itself gave to temporary queues."""
+        self._ownership = Owners(self._owners, self._catalog.near, OWNERS_MAX)
+        self._sweeper = Sweeper(
+            self._catalog, self._ownership, self._delete, self._cluster.lease / RENEWALS
+        )
+        self._owned: dict[str, _Owned] = {}
+        self._leases: dict[str, Lease] = {}
+        self._renew_at: dict[Lease, float] = {}
+        self._checks: dict[str, int] = {}
+        """In how many rounds each queue is still to be restored, in case it was being deleted."""
         self._lock = threading.RLock()
         self._closed = threading.Event()
         self._thread: threading.Thread | None = None
 
     def ping(self) -> None:
         """Raise if the cluster is unreachable, which the near cache may not know yet."""
-        self._owners.get("exchanges")
+        self._owners.get(UPGRADED)
 
     def exchanges(self) -> Mapping[str, str]:
-        return _parse(self._cache.get("exchanges"))
+        return self._catalog.exchanges.all()
+
+    def has_exchange(self, exchange: str) -> bool:
+        return self._catalog.exchanges.get(exchange) is not None
 
     def queues(self) -> Mapping[str, Any]:
-        return _parse(self._cache.get("queues"))
+        return self._catalog.queues.all()
+
+    def queue(self, queue: str) -> Mapping[str, Any]:
+        """Return a queue's arguments, which are empty only if it was never declared."""
+        return self._catalog.queues.get(queue) or {}
 
     def bindings(self, exchange: str) -> Mapping[str, list[str]]:
-        return _parse(self._cache.get(_bindings_key(exchange)))
+        return self._catalog.bindings(exchange).all()
+
+    def own_bindings(self, queue: str) -> list[tuple[str, str]]:
+        """Return the exchanges and keys to which this connection has bound a temporary queue."""
+        owned = self._owned.get(queue)
+        return list(owned.bindings) if owned else []
 
     def type_of(self, exchange: str) -> str | None:
         """As on Redis, a connection routes by the type that it has declared itself."""
-        return self._own_types.get(exchange) or self.exchanges().get(exchange)
+        return self._own_types.get(exchange) or self._catalog.exchanges.get(exchange)
 
     def declare_exchange(self, exchange: str, kind: str) -> None:
-        self._edit("exchanges", exchange, lambda old: old if old and kind == "direct" else kind)
+        self._catalog.declare_exchange(exchange, kind)
         self._own_types[exchange] = kind
 
     def delete_exchange(self, exchange: str) -> None:
         self._own_types.pop(exchange, None)
-        self._cache.delete(_bindings_key(exchange))
-        self._edit("exchanges", exchange, lambda _: None)
+        self._catalog.delete_exchange(exchange)
 
     def declare_queue(self, queue: str, given: Mapping[str, Any], auto_delete: bool) -> None:
         """Whoever declares a temporary queue owns it, so that it is not swept while in use."""
         forks.check()
 
         def merged(old: Any) -> dict[str, Any]:
-            new = {**PLAIN, **_arguments(old), **given}
+            new = {**PLAIN, **arguments_of(old), **given}
             if auto_delete or new["expires"] is not None:
                 new["expires"] = max(self._cluster.lease, new["expires"] or 0)
             return new
 
         with self._lock:
-            if queue not in self._owned and self._is_abandoned(queue):
+            if queue not in self._owned and self._sweeper.is_abandoned(queue):
                 if merged(None)["expires"]:  # a new worker must not obey old commands
                     self.delete_queue(queue)
                 self._mark_deleted(queue)
-            stored = self.queues().get(queue)
-            if (settings := merged(stored))["expires"]:
-                self._own(queue, _arguments(merged(None)))
-            if settings != stored:
-                self._edit("queues", queue, merged)
+            if merged(self.queue(queue))["expires"]:
+                self._own(queue, arguments_of(merged(None)), auto_delete)
+                self._catalog.queues.change(queue, merged)
+            else:
+                self._catalog.change_queue(queue, merged)
 
-    def _own(self, queue: str, given: dict[str, Any]) -> None:
-        old, bindings = self._owned.get(queue, ({}, set()))
-        if (settings := PLAIN | old | given) != old:
-            self._renew(queue, settings)
-            self._owned[queue] = settings, bindings
+    def _own(self, queue: str, given: dict[str, Any], auto_delete: bool) -> None:
         if self._thread is None:
             self._thread = threading.Thread(
                 target=self._maintain, name="coterie-topology", daemon=True
             )
             self._thread.start()
             self._driver.before_close[self.close] = None
+        old = self._owned.get(queue, _Owned({}, set(), False))
+        new = _Owned(PLAIN | old.settings | given, old.bindings, auto_delete or old.auto_delete)
+        if new != old or not arguments_of(self.queue(queue)).get("expires"):
+            self._renew(queue, new.settings, new.auto_delete)
+            self._owned[queue] = new
+            self._checks.setdefault(queue, 1)
 
     def delete_queue(self, queue: str) -> None:
         with self._lock:
             self._owned.pop(queue, None)
-        for exchange in self.exchanges():
-            self._edit(_bindings_key(exchange), queue, lambda _: None)
+        self._delete(queue)
+
+    def _delete(self, queue: str) -> None:
+        self._catalog.unbind_all(queue)
         self._cluster.queue(queue).delete()
-        self._mark_deleted(queue)
+        if self.queue(queue).get("expires"):
+            self._mark_deleted(queue)
+            self._ownership.dismiss(queue, self._cluster.lease)
+        else:
+            self._catalog.forget_queue(queue)
 
     def _mark_deleted(self, queue: str) -> None:
         """A temporary queue stays listed until it is swept, as a late reply would recreate it."""
-        self._edit("queues", queue, lambda old: old and old["expires"] and old | {"deleted": True})
+        self._catalog.queues.change(
+            queue, lambda old: old and old["expires"] and old | {"deleted": True}
+        )
 
     def disown(self, queue: str) -> None:
         """Give up a temporary queue, and delete it unless another connection owns it.
@@ -157,70 +171,118 @@ class Topology:
         if self._owned.pop(queue, None) is None or outage.ongoing:
             return
         with self._lock, contextlib.suppress(CoterieError), outage.watch():
-            if not outage.ongoing:  # a renewal that held the lock may have timed out
-                if not self._edit(_owners_key(queue), self._id, lambda _: None):
-                    self.delete_queue(queue)
-                self._cache.touch(_owners_key(queue), self._cluster.lease)
+            # A renewal that held the lock may have timed out.
+            if not outage.ongoing and not self._ownership.leave(queue, self._cluster.lease):
+                self.delete_queue(queue)
 
     def bind(self, queue: str, exchange: str, key: str) -> None:
         with self._lock:
-            self._edit(_bindings_key(exchange), queue, lambda keys: sorted({*(keys or ()), key}))
+            is_shown = queue in self._leases and self._leases[queue].is_list
+            self._catalog.bind(queue, exchange, key, math.inf if is_shown else HEAD_ROWS)
             if owned := self._owned.get(queue):
-                owned[1].add((exchange, key))
+                owned.bindings.add((exchange, key))
 
     def unbind(self, queue: str, exchange: str, key: str) -> None:
         with self._lock:
-            self._edit(_bindings_key(exchange), queue, lambda keys: sorted({*(keys or ())} - {key}))
+            self._catalog.unbind(queue, exchange, key)
             if owned := self._owned.get(queue):
-                owned[1].discard((exchange, key))
+                owned.bindings.discard((exchange, key))
 
     def close(self) -> None:
         self._driver.before_close.pop(self.close, None)
         self._closed.set()
 
-    def _edit(self, key: str, field: str, change: Callable[[Any], Any]) -> Mapping[str, Any]:
-        """Atomically change one field of an object. A false value removes the field."""
+    def _renew(self, queue: str, settings: dict[str, Any], auto_delete: bool = False) -> None:
+        """Join a queue's owners, and then store whichever of `settings` it lacks."""
+        catalog, row, lease_s = self._catalog, self.queue(queue), self._cluster.lease
 
-        def apply(raw: bytes) -> bytes:
-            fields = dict(_parse(raw))
-            if value := change(fields.pop(field, None)):
-                fields[field] = value
-            return json.dumps(fields, sort_keys=True).encode() if fields else b""
+        def restored(old: Any) -> dict[str, Any]:
+            return settings | arguments_of(old)
 
-        return _parse(update(self._cache, key, apply))
+        expires = max(settings["expires"] or 0, arguments_of(row).get("expires", 0))
+        if not expires:  # Only others had made it temporary.
+            if self._leases.pop(queue, None):
+                self._ownership.leave(queue, lease_s)
+            catalog.change_queue(queue, restored)
+            return
+        lifetime_s = float(max(expires, lease_s))
+        head = catalog.queues.head()
+        if queue in head or (not row.get("expires") and len(head) < self._room(auto_delete)):
+            # An earlier release that cancels its consumer leaves the other owners only `lease`.
+            earlier_ttl_s = lease_s if auto_delete else lifetime_s
+            lease = self._ownership.join_list(queue, lifetime_s, earlier_ttl_s)
+        else:
+            lease = self._ownership.join(queue, lifetime_s)
+            catalog.temporary.change(queue, lambda _: True)
+        self._leases[queue] = lease
+        catalog.queues.change(queue, restored, math.inf if lease.is_list else 0)
+        if not row:
+            catalog.note_exchange(queue, ALL_NAMED)
 
-    def _renew(self, queue: str, settings: dict[str, Any]) -> None:
-        key, stored = _owners_key(queue), _arguments(self.queues().get(queue))
-        if expires := max(settings["expires"] or 0, stored.get("expires", 0)):
-            if len(_parse(self._owners.get(key))) < OWNERS_MAX:
-                self._edit(key, self._id, lambda _: True)
-            self._cache.touch(key, max(expires, self._cluster.lease))
-        self._edit("queues", queue, lambda old: settings | _arguments(old))
-
-    def _is_abandoned(self, queue: str) -> bool:
-        temporary = self.queues().get(queue, {}).get("expires")
-        return bool(temporary) and _owners_key(queue) not in self._owners
+    def _room(self, auto_delete: bool) -> float:
+        if len(self._owned) >= HEAD_QUEUES:
+            return self._catalog.room(0)
+        return self._catalog.room(math.inf if auto_delete else HEAD_ROWS)
 
     def _maintain(self) -> None:
-        suspects: set[str] = set()
-        while not self._closed.wait(self._cluster.lease / 3):
+        while not self._closed.wait(max(0.0, self._next_round_at() - monotonic())):
             try:
-                # This also restores what was swept while this process was cut off.
-                with self._lock, self._cluster.outage.watch():
-                    for queue, (settings, bindings) in list(self._owned.items()):
-                        self._renew(queue, settings)
-                        for exchange, key in list(bindings):
-                            self.bind(queue, exchange, key)
-                suspects = self._sweep(suspects) if self._owned else set()
+                self._run_round()
             except CoterieError as error:
-                suspects = set()
+                self._sweeper.start_over()
                 logger.warning("Could not renew temporary queues; will retry: %s", error)
 
-    def _sweep(self, suspects: set[str]) -> set[str]:
-        """Delete queues found abandoned twice: after an outage, owners need time to renew."""
-        keys = {_owners_key(name): name for name, q in self.queues().items() if q["expires"]}
-        abandoned = {keys[key] for key in keys.keys() - self._owners.get_many(keys)}
-        for queue in filter(self._is_abandoned, abandoned & suspects):
-            self.delete_queue(queue)
-            self._edit("queues", queue, lambda _: None)
-        return abandoned
+    def _next_round_at(self) -> float:
+        """With the client's keepalives, so that a host's processes share their commits."""
+        return next_keepalive(monotonic(), self._cluster.lease / RENEWALS)
+
+    def _run_round(self) -> None:
+        """Whatever would delay the next round's renewals waits for a later one."""
+        deadline = self._next_round_at()
+        with self._lock, self._cluster.outage.watch():
+            self._renew_leases(deadline)
+            doubtful = sorted(self._checks, key=self._checks.__getitem__, reverse=True)
+        for queue in doubtful:
+            with self._lock, self._cluster.outage.watch():
+                self._restore(queue)
+                if left := self._checks.pop(queue, 1) - 1:
+                    self._checks[queue] = left
+            if monotonic() >= deadline or self._closed.is_set():
+                return
+        if not self._owned:
+            self._sweeper.start_over()
+        elif self._sweeper.on_round(deadline):
+            with self._lock:  # Not every deletion by another connection ends a lease.
+                for queue in sample(list(self._owned), HEAD_QUEUES):
+                    self._checks.setdefault(queue, 1)
+
+    def _renew_leases(self, deadline: float) -> None:
+        self._leases = {queue: one for queue, one in self._leases.items() if queue in self._owned}
+        queues: dict[Lease, list[str]] = {}
+        for queue, lease in self._leases.items():
+            queues.setdefault(lease, []).append(queue)
+        self._renew_at = {lease: at for lease, at in self._renew_at.items() if lease in queues}
+        now, round_s = monotonic(), self._cluster.lease / RENEWALS
+        due = [lease for lease in queues if self._renew_at.get(lease, 0.0) <= now + round_s]
+        due.sort(key=lambda one: self._renew_at.get(one, now) + one.shortest_ttl_s)
+        for lease in due:
+            is_intact = False
+            try:
+                is_intact = self._ownership.renew(lease)
+            finally:
+                if not is_intact:
+                    self._checks |= dict.fromkeys(queues[lease], CHECKS_AFTER_LAPSE)
+            self._renew_at[lease] = now + lease.shortest_ttl_s / RENEWALS
+            if monotonic() >= deadline:
+                break
+        if sharing := {queue for queue, lease in self._leases.items() if not lease.is_list}:
+            # An earlier release that has declared such a queue knows only of its list.
+            shown = sharing.intersection(self._catalog.queues.head())
+            self._checks |= dict.fromkeys(shown, CHECKS_AFTER_LAPSE)
+
+    def _restore(self, queue: str) -> None:
+        """Declare again what was deleted, for example while this process was cut off."""
+        if owned := self._owned.get(queue):
+            self._renew(queue, owned.settings, owned.auto_delete)
+            for exchange, key in list(owned.bindings):
+                self.bind(queue, exchange, key)

@@ -27,16 +27,19 @@ from ...queues.message import Message
 from ...queues.queue import Queue
 from ...queues.requests import make_row
 from ...runtime import forks
+from . import leftovers
 from .arguments import QueueArguments
 from .clock import Origin, convert_deadlines
 from .cluster import Cluster, cluster_at
 from .delivery import Settlements, Wakeup
 from .fetcher import Fetcher
+from .heartbeats import HEARTBEAT, SUBSCRIBED, Heartbeats, reroute
 from .options import PRIORITY_MAX, TransportOptions, require_encryption
 from .outage import JUST_FAILED
 from .outbox import Outgoing
 from .retries import in_worker, put_in_all
 from .retry_guard import RetryGuard
+from .tables import Rows, memo
 from .topology import Topology
 from .unprefixed import MARK, Adoption
 
@@ -75,6 +78,7 @@ class Channel(virtual.Channel):
         super().__init__(connection, **options)
         self._cluster: Cluster = connection.cluster
         self._topology: Topology = connection.topology
+        self._heartbeats: Heartbeats = connection.heartbeats
         self._options: TransportOptions = connection.options
         self._guard = connection.guard.calling
         self._pid = os.getpid()
@@ -86,6 +90,8 @@ class Channel(virtual.Channel):
         self._positions = itertools.count()
         self._unacked: dict[int, Message] = {}
         self._auto_delete: set[str] = set()
+        self._named: dict[str, set[str]] = {}
+        """The arguments that a worker has declared for each queue."""
         self._transient_exchanges: set[str] = set()
         self._adoptions: dict[str, Adoption] = {}
         self._used_outbox = False
@@ -102,7 +108,7 @@ class Channel(virtual.Channel):
     ) -> None:
         kind = type or "direct"
         if passive:
-            if exchange not in self._topology.exchanges():
+            if not self._topology.has_exchange(exchange):
                 super().exchange_declare(exchange, passive=True)  # raises NOT_FOUND
         elif kind not in self.exchange_types:
             raise ValueError(f"the exchange type must be direct, topic or fanout, not {kind!r}")
@@ -126,8 +132,18 @@ class Channel(virtual.Channel):
         return self.exchange_types[self._topology.type_of(exchange) or default]
 
     def get_table(self, exchange: str) -> list[Any]:
-        row, bindings = self.typeof(exchange).prepare_bind, self._topology.bindings(exchange)
-        return [row(queue, exchange, key, None) for queue in bindings for key in bindings[queue]]
+        kind = self.typeof(exchange)
+
+        def rows(bindings: Rows) -> list[Any]:
+            return [
+                kind.prepare_bind(queue, exchange, key, None)
+                for queue, keys in bindings.items()
+                for key in keys
+                if key != SUBSCRIBED
+            ]
+
+        table = memo("routes", self._cluster.prefix, exchange, kind.type)
+        return list(table.get(self._topology.bindings(exchange), rows))
 
     def get_exchanges(self) -> list[str]:
         return list(self._topology.exchanges())
@@ -148,6 +164,7 @@ class Channel(virtual.Channel):
     ) -> None:
         with self._guard():
             self._topology.unbind(queue, exchange or "amq.direct", routing_key or "")
+        self._heartbeats.stop(queue)
 
     def prepare_queue_arguments(self, arguments: Any, **options: Any) -> Any:
         return base.to_rabbitmq_queue_arguments(arguments, **options)
@@ -159,6 +176,8 @@ class Channel(virtual.Channel):
         if options.get("auto_delete") or options.get("exclusive"):
             self._auto_delete.add(queue)
         self._topology.declare_queue(queue, arguments.declared, queue in self._auto_delete)
+        if in_worker() and queue not in self._auto_delete:
+            self._named.setdefault(queue, set()).update(arguments.declared)
         if settings := arguments.settings(self._declared(queue, "on_full")):
             stored = self._cluster.queue(queue)
             # Read first: kombu declares a temporary queue at each publish.
@@ -166,7 +185,7 @@ class Channel(virtual.Channel):
                 stored.configure(**settings)
 
     def _declared(self, queue: str, setting: str) -> Any:
-        return self._topology.queues().get(queue, {}).get(setting)
+        return self._topology.queue(queue).get(setting)
 
     def _flushed(self, queue: str) -> Queue:
         """Return the queue once it has what this process has published to it."""
@@ -187,10 +206,11 @@ class Channel(virtual.Channel):
             self._flushed(queue)
             with self._guard():
                 self._topology.delete_queue(queue)
+            self._heartbeats.stop(queue)
             self._auto_delete.discard(queue)
 
     def _has_queue(self, queue: str, **_: Any) -> bool:
-        return queue in self._topology.queues() or self._size(queue) > 0
+        return bool(self._topology.queue(queue)) or self._size(queue) > 0
 
     def _size(self, queue: str) -> int:
         stored = self._flushed(queue)
@@ -207,7 +227,7 @@ class Channel(virtual.Channel):
             self._publish(message, exchange, routing_key)
         except TRANSIENT_ERRORS:
             # Celery would retry a heartbeat without limit, and ignore SIGTERM meanwhile.
-            if routing_key != "worker.heartbeat" or not _is_transient(message):
+            if routing_key != HEARTBEAT or not _is_transient(message):
                 raise
 
     def _publish(self, message: Any, exchange: str, routing_key: str) -> None:
@@ -228,9 +248,16 @@ class Channel(virtual.Channel):
             message["properties"]["clock_origin"] = self._cluster.stopwatch.origin()
         if "task" not in headers and exchange in self._transient_exchanges:
             transient = True
-        with self._guard(transient=transient):
+
+        def route() -> list[str]:
             # kombu gives None if there is no exchange and no routing key.
-            queues = [queue for queue in self._lookup(exchange, routing_key) if queue is not None]
+            return [queue for queue in self._lookup(exchange, routing_key) if queue is not None]
+
+        with self._guard(transient=transient):
+            if exchange and routing_key == HEARTBEAT and _is_expendable(message):
+                queues = self._heartbeats.publish(exchange, route, json.dumps(message).encode())
+            else:
+                queues = route()
             put_in_all(queues, put, message)
 
     def _put(self, queue: str, message: Any, **_: Any) -> None:
@@ -246,7 +273,7 @@ class Channel(virtual.Channel):
 
     def _put_arguments(self, queue: str, message: Any) -> dict[str, Any]:
         headers, limits = message["headers"], []
-        declared = self._topology.queues().get(queue, {})
+        declared = self._topology.queue(queue)
         delay = _delay(headers) if "task" in headers else 0.0
         if (ttl := declared.get("ttl")) is not None:
             limits.append(delay + ttl)
@@ -273,22 +300,54 @@ class Channel(virtual.Channel):
         self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **_: Any
     ) -> None:
         def deliver(leased: Message) -> None:
+            if no_ack:
+                reroute()
             if (message := self._accept(leased, no_ack)) is not None:
                 callback(message)
 
         source = self._cluster.queue(queue)
         fetcher = self._no_ack_fetcher if no_ack else self._fetcher
         with self._guard():
-            self._cluster.configure(source, self._declared(queue, "max_deliveries"))
+            self._configure(queue, source)
             if adoption := self._adoption(queue):
                 adoption.start()
                 self._adoptions[consumer_tag] = adoption
         self.connection.wakeup.reopen_if_inherited()
+        if no_ack:
+            self._listen_to_heartbeats(queue, callback)
         rank = None if no_ack else self._options.rank(queue, next(self._positions))
         fetcher.add(consumer_tag, source, rank, deliver)
         self._subscriptions[consumer_tag] = queue, fetcher
         if fetcher not in self.connection.subscriptions:
             self.connection.subscriptions.append(fetcher)
+
+    def _configure(self, queue: str, source: Queue) -> None:
+        declared = self._topology.queue(queue)
+        settings = self._cluster.configure(source, declared.get("max_deliveries"))
+        if (named := self._named.pop(queue, None)) is not None:
+            arguments = leftovers.in_force(declared, settings)
+            leftovers.warn(queue, arguments, named, self._cluster.url, self._options.keyprefix)
+
+    def _listen_to_heartbeats(self, queue: str, callback: Callable[[Any], None]) -> None:
+        def deliver(body: bytes) -> None:
+            try:
+                payload = json.loads(body)
+                payload["properties"]["delivery_tag"] = next(self._delivery_tags)
+                payload["properties"]["delivery_info"]["redelivered"] = False
+                message = self.Message(payload, channel=self)
+            except Exception as error:
+                if is_from_signal(error):
+                    raise
+                logger.error("Dropping a heartbeat that is not a kombu message: %r", error)
+            else:
+                callback(message)
+
+        with self._guard():
+            for exchange, key in self._topology.own_bindings(queue):
+                kind = self.typeof(exchange)
+                table = [kind.prepare_bind(queue, exchange, key, None)]
+                if kind.type == "topic" and kind.lookup(table, exchange, HEARTBEAT, None):
+                    self._heartbeats.listen(queue, exchange, deliver)
 
     def _adoption(self, queue: str) -> Adoption | None:
         adopt = self._options.adopt_unprefixed
@@ -318,6 +377,7 @@ class Channel(virtual.Channel):
         if queue in self._auto_delete and queue not in dict(self._subscriptions.values()):
             self._auto_delete.remove(queue)
             self._topology.disown(queue)
+        self._heartbeats.stop(queue)
 
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
         source = self._flushed(queue)
@@ -429,6 +489,7 @@ class Transport(virtual.Transport):
             self.topology.ping()
         self.subscriptions: deque[Fetcher] = deque()
         self.wakeup = Wakeup()
+        self.heartbeats = Heartbeats(self.cluster, self.topology, self.wakeup.set)
         self._loop: Any = None
         self._pid = os.getpid()
         self._open = True
@@ -454,6 +515,7 @@ class Transport(virtual.Transport):
         super().close_connection(connection)
         if self._pid == os.getpid():
             self.topology.close()
+            self.heartbeats.close()
             if self._loop is not None:
                 self.unregister_from_event_loop(connection, self._loop)
         self.wakeup.close()
@@ -491,8 +553,10 @@ class Transport(virtual.Transport):
                 return
 
     def _deliver_one(self) -> bool:
+        if self.heartbeats.deliver_ahead():
+            return True
         for _ in range(len(self.subscriptions)):
             self.subscriptions.rotate()
             if self.subscriptions[0].deliver_one():
                 return True
-        return False
+        return self.heartbeats.deliver_one()

@@ -1,0 +1,132 @@
+"""Celery processes of the last release and of this checkout share a site."""
+
+import json
+import uuid
+
+import pytest
+from celery import Celery
+from kombu import Exchange, Queue
+
+from coterie.clients.contrib.celery import catalog, topology
+
+from support.processes import until
+from support.releases import PROGRAMS, Installation, export_release
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def release(tmp_path_factory):
+    source = tmp_path_factory.mktemp("source")
+    if not export_release(source, "cee929fc"):
+        pytest.skip("needs the git history")
+    return Installation(tmp_path_factory.mktemp("old"), source)
+
+
+@pytest.fixture
+def app(cluster):
+    url = f"{cluster.endpoints[0].replace('tcp', 'coterie')}/{uuid.uuid4().hex}?lease=3"
+    with Celery(broker=url, set_as_current=False) as app:
+        yield app
+
+
+@pytest.fixture
+def connection(app):
+    with app.connection() as connection:
+        connection.connect()
+        yield connection
+
+
+@pytest.fixture
+def old(release, app):
+    def evaluate(expression):
+        print(expression, file=process.stdin, flush=True)
+        line = process.stdout.readline()
+        assert line, process.stderr.read()
+        return json.loads(line)
+
+    with release.start(PROGRAMS / "kombu_shell.py", app.conf.broker_url) as process:
+        yield evaluate
+        process.kill()
+
+
+@pytest.fixture
+def short_heads(monkeypatch):
+    monkeypatch.setattr(catalog, "HEAD_DEFAULT_ROWS", 0)
+    monkeypatch.setattr(topology, "HEAD_ROWS", 0)
+    monkeypatch.setattr(catalog, "HEAD_ROWS", 0)
+
+
+def test_each_side_gets_each_heartbeat_once(app, connection, old):
+    got, queue = [], app.events.Receiver(connection, queue_ttl=60).queue
+    with connection.Consumer([queue], no_ack=True, on_message=got.append):
+        old("(queue := app.events.Receiver(connection, queue_ttl=60).queue)")
+        old("connection.Consumer([queue], no_ack=True, on_message=got.append).consume()")
+        app.events.Dispatcher(connection, "new").send("worker-heartbeat")
+        connection.transport.cluster.outbox.flush()
+        old("app.events.Dispatcher(connection, 'old').send('worker-heartbeat')")
+        for _ in range(2):
+            connection.drain_events(timeout=30)
+            old("connection.drain_events(timeout=30)")
+        assert [message.payload["hostname"] for message in got] == ["new", "old"]
+        assert old("[message.payload['hostname'] for message in got]") == ["new", "old"]
+        assert connection.transport.cluster.queue(queue.name).stats()["put"] == 1
+
+
+def test_an_old_command_reaches_a_new_worker_on_a_large_new_site(short_heads, app, connection, old):
+    app.send_task("t", queue="tenant")
+    node = app.control.mailbox(connection).Node("new", channel=connection.default_channel)
+    got = []
+    node.listen(callback=lambda body, _: got.append(body["method"]))
+    old("app.control.ping(timeout=0.1)")
+    connection.drain_events(timeout=30)
+    assert got == ["ping"]
+
+
+def test_an_upgraded_site_shows_all_routes_and_limits_to_old_senders(short_heads, connection, old):
+    old("kombu.Queue('old', kombu.Exchange('x', 'topic'), 'a.*')(connection).declare()")
+    for exchange in "xy":
+        Queue("new", Exchange(exchange, "topic"), "a.*", max_priority=2)(connection).declare()
+        old(f"connection.Producer().publish(1, 'a.b', exchange={exchange!r}, priority=9)")
+    connection.Producer().publish(1, "a.b", exchange="x", priority=9)
+    stored = connection.transport.cluster.queue
+    assert [message.priority for message in stored("new").peek(9)] == [2, 2, 2]
+    assert stored("old").qsize() == 2
+    Queue("old")(connection).delete()
+    assert list(connection.transport.topology.bindings("x")) == ["new"]
+
+
+def test_an_old_senders_plain_declaration_hides_no_argument(short_heads, connection, old):
+    Queue("q", Exchange("q", "topic"), "a.*", message_ttl=60)(connection).declare()
+    old("app.send_task('t', queue='q')")
+    view = connection.transport.topology
+    assert view.queue("q")["ttl"] == 60 and view.exchanges() == {"q": "topic"}
+    assert view.bindings("q") == {"q": ["a.*", "q"]}
+
+
+def test_an_old_sweeper_takes_only_abandoned_queues(connection, old):
+    names = [f"q{n}" for n in range(topology.HEAD_QUEUES + 2)]
+    for name in names:
+        connection.Producer().publish(1, name, declare=[Queue(name, auto_delete=True)])
+    # This one was under the connection's lease, until an old sender gave its list an expiry.
+    old(f"kombu.Queue({names[-1]!r}, auto_delete=True)(sender := connection.clone()).declare()")
+    old("sender.close()")
+    old("kombu.Queue('old', auto_delete=True)(connection).declare()")
+    view = connection.transport.topology
+    view._sweeper._pause_rounds = 1_000
+    with connection.clone() as gone:
+        Queue("gone", expires=5)(gone).declare()
+    until(lambda: not view.queue("gone"), "it is swept", 60)
+    assert all(connection.transport.cluster.queue(name).qsize() for name in names)
+
+
+def test_a_new_sweeper_notes_an_old_worker_and_cleans_up_after_it(connection, old):
+    Queue("new", auto_delete=True)(connection).declare()
+    view, cache = connection.transport.topology, connection.transport.cluster.cache("topology")
+    assert catalog.MIXED not in cache
+    old("kombu.Queue('old', kombu.Exchange('x'), auto_delete=True)(connection).declare()")
+    until(lambda: catalog.MIXED in cache, "it is noted", 60)
+    assert view.bindings("x")
+    old("connection.close()")
+    until(lambda: not view.queue("old"), "it is swept", 60)
+    assert not view.bindings("x")
