@@ -41,7 +41,7 @@ from .retries import in_worker, put_in_all
 from .retry_guard import RetryGuard
 from .tables import Rows, memo
 from .topology import Topology
-from .unprefixed import MARK, Adoption
+from .unprefixed import MARK, Adoption, Mover
 
 logger = logging.getLogger("coterie.celery")
 
@@ -94,6 +94,7 @@ class Channel(virtual.Channel):
         """The arguments that a worker has declared for each queue."""
         self._transient_exchanges: set[str] = set()
         self._adoptions: dict[str, Adoption] = {}
+        self._mover = Mover(self._cluster.lease)
         self._used_outbox = False
 
     def exchange_declare(
@@ -310,7 +311,7 @@ class Channel(virtual.Channel):
         with self._guard():
             self._configure(queue, source)
             if adoption := self._adoption(queue):
-                adoption.start()
+                adoption.start(self._mover)
                 self._adoptions[consumer_tag] = adoption
         self.connection.wakeup.reopen_if_inherited()
         if no_ack:
@@ -372,7 +373,7 @@ class Channel(virtual.Channel):
         if not fetcher.has_consumers and fetcher in self.connection.subscriptions:
             self.connection.subscriptions.remove(fetcher)
         if adoption := self._adoptions.pop(consumer_tag, None):
-            adoption.close()
+            self._mover.remove(adoption)
         self._settlements.wait()
         if queue in self._auto_delete and queue not in dict(self._subscriptions.values()):
             self._auto_delete.remove(queue)

@@ -23,6 +23,7 @@ from typing import Any
 
 from kombu.utils import json
 
+from ....bus.timers import monotonic
 from ....protocols.queue.messages import ACK
 from ...errors import CoterieError, Empty, Full
 from ...queues.message import Message
@@ -61,24 +62,27 @@ class Adoption:
         self._site = site
         self._queue = queue
         self._last_id = math.inf if later_too else self._read_last_id()
-        self._closed = threading.Event()
         self._warned = False
-        self._waiting = False
+        self.has_waiting = True
 
-    def start(self) -> None:
+    def start(self, mover: Mover) -> None:
         """Keep moving in the background, since a task with an ETA can be taken only when due."""
         if self._source.stats()["put"] or self._last_id == math.inf:
-            threading.Thread(target=self._run, name="coterie-unprefixed", daemon=True).start()
+            mover.add(self)
 
-    def close(self) -> None:
-        self._closed.set()
+    def try_batch(self) -> bool:
+        try:
+            return self.move_batch()
+        except CoterieError as error:
+            logger.warning("Could not move tasks from %r: %s", self._source.name, error)
+            return False
 
     def move_batch(self) -> bool:
         """Return whether any message was moved."""
         if self._last_id is None:
             self._last_id = self._read_last_id()
         stats = self._source.stats()
-        self._waiting = any(stats[state] for state in WAITING)
+        self.has_waiting = any(stats[state] for state in WAITING)
         # `consumers` can include this client, for its previous batch.
         waiting = stats["consumers"] if stats["idle"] is None else stats["idle"]
         if not stats["ready"] or waiting or stats["leased"]:
@@ -140,11 +144,48 @@ class Adoption:
                 self._source.name,
             )
 
+
+class Mover:
+    """Runs a channel's adoptions on one thread, which ends with the last of them.
+
+    Each turn serves those whose queues hold messages, and one of the others, so idle queues add no
+    requests.
+    """
+
+    def __init__(self, lease_s: float) -> None:
+        self._lease_s = lease_s
+        self._served_at: dict[Adoption, float] = {}
+        self._changed = threading.Condition()
+        self._is_running = False
+
+    def add(self, adoption: Adoption) -> None:
+        with self._changed:
+            self._served_at[adoption] = -math.inf
+            if not self._is_running:
+                self._is_running = True
+                threading.Thread(target=self._run, name="coterie-unprefixed", daemon=True).start()
+
+    def remove(self, adoption: Adoption) -> None:
+        with self._changed:
+            self._served_at.pop(adoption, None)
+            if not self._served_at:
+                self._changed.notify()
+
     def _run(self) -> None:
-        while not self._closed.is_set():
-            try:
-                if self.move_batch():
-                    continue
-            except CoterieError as error:
-                logger.warning("Could not move tasks from %r: %s", self._source.name, error)
-            self._closed.wait(self._site.lease / (10 if self._waiting else 1))
+        while (due := self._take_due()) is not None:
+            moved = [one.try_batch() for one in due if one in self._served_at]
+            if not any(moved):
+                with self._changed:
+                    self._changed.wait_for(lambda: not self._served_at, self._lease_s / 10)
+
+    def _take_due(self) -> list[Adoption] | None:
+        with self._changed:
+            if not self._served_at:
+                self._is_running = False
+                return None
+            now, due = monotonic(), [one for one in self._served_at if one.has_waiting]
+            oldest = min(self._served_at, key=self._served_at.__getitem__)
+            if not oldest.has_waiting and self._served_at[oldest] + self._lease_s <= now:
+                due.append(oldest)
+            self._served_at |= dict.fromkeys(due, now)
+            return due

@@ -3,6 +3,7 @@
 import contextlib
 import subprocess
 import sys
+import threading
 import uuid
 from types import SimpleNamespace
 
@@ -92,6 +93,21 @@ def test_each_site_elects_a_beat_that_continues_the_unprefixed_schedule(sites):
         assert (take(app), scheduler.schedule["x"].total_run_count) == ("daily", 8)
     for scheduler in schedulers:
         scheduler.close()
+
+
+def test_one_thread_moves_the_tasks_of_all_queues(sites):
+    def movers():
+        return sum(thread.name == "coterie-unprefixed" for thread in threading.enumerate())
+
+    for name in "abcd":
+        send_as_released(sites, name, queue=name)
+    live, got = sites.open("live:"), []
+    until(lambda: not movers(), "those of other tests have ended")
+    with live.link.Consumer(list(map(Queue, "abcd")), on_message=got.append, no_ack=True):
+        while len(got) < 4:
+            live.link.drain_events(timeout=30)
+        assert movers() == 1
+    until(lambda: not movers(), "it ends with its consumers")
 
 
 def test_a_worker_gets_the_tasks_of_an_earlier_release_with_their_etas(sites):
