@@ -34,22 +34,30 @@ def soonest_first(queue: Queue, scan_bytes: int) -> Iterator[PeekedRow]:
 
     Below cluster version 7 the nodes cannot sort, so it yields only the last `scan_bytes`.
     """
-    # The pages start small, because a worker with many queues needs little of each.
+    if (stats := queue._get_stats()) is None or not stats.delayed:
+        return
+    # An older leader omits this count. The client would wait a second for its upgrade.
+    if stats.recently_expired is not None:
+        with contextlib.suppress(Unsupported):
+            yield from _sorted_by_nodes(queue)
+            return
+    rows: list[PeekedRow] = []
+    for messages, _ in delayed_pages(queue):
+        rows += messages
+        if sum(len(row.body) for row in rows) > scan_bytes:
+            break
+    yield from sorted(rows, key=eta_of)
+
+
+def _sorted_by_nodes(queue: Queue) -> Iterator[PeekedRow]:
+    """The pages start small, because a worker with many queues needs little of each."""
     after, count = 0, 1
-    try:
-        while True:
-            page = queue._peek_soonest(after, count)
-            yield from page.messages
-            if not page.next_delayed:
-                return
-            after, count = page.next_delayed, count * 4
-    except Unsupported:
-        rows: list[PeekedRow] = []
-        for messages, _ in delayed_pages(queue):
-            rows += messages
-            if sum(len(row.body) for row in rows) > scan_bytes:
-                break
-        yield from sorted(rows, key=eta_of)
+    while True:
+        page = queue._peek_soonest(after, count)
+        yield from page.messages
+        if not page.next_delayed:
+            return
+        after, count = page.next_delayed, count * 4
 
 
 def eta_of(row: PeekedRow) -> float:

@@ -185,3 +185,12 @@ def test_a_search_is_requested_once_a_queue_has_been_added():
     step.obj = sweeper
     worker.add_task_queue("more")
     assert early == [False, False] and sweeper.requested.is_set()
+
+
+def test_an_older_leader_is_not_asked_to_sort():
+    row = SimpleNamespace(body=b"")
+    old = SimpleNamespace(
+        _get_stats=lambda: SimpleNamespace(delayed=1, idle=0, consumers=1, recently_expired=None),
+        _peek_delayed=lambda _: Peeked((row,)),
+    )
+    assert list(eta.soonest_first(old, 999)) == [row]

@@ -1,6 +1,6 @@
 // The overview: health, load, nodes and partitions.
 
-import { call } from "./api.js";
+import { call, token } from "./api.js";
 import { h } from "./dom.js";
 import { chart, ring, swatch } from "./drawings.js";
 import { bytes, duration, escaped, number, plural } from "./format.js";
@@ -19,11 +19,12 @@ let lastQueues = null;
 
 /** A partition without a leader delays the list, which must not delay the cluster's verdict. */
 async function troubledQueues() {
+  const reader = token();
   queuesRequest ??= call("api/queues", { attention: true, sort: "oldest", order: "desc", limit: 10 })
     .catch(() => null)
-    .then((page) => { lastQueues = page; queuesRequest = null; });
+    .then((page) => { lastQueues = { reader, page }; queuesRequest = null; });
   await Promise.race([queuesRequest, new Promise((resolve) => setTimeout(resolve, QUEUES_WAIT_MS))]);
-  return lastQueues;
+  return lastQueues?.reader === reader ? lastQueues.page : null;
 }
 
 export async function overview() {
