@@ -36,6 +36,8 @@ UNHEARD_MAX = 10
 PROBE_S = 0.5
 """Nobody waits for most results, and announcing one costs half as much as storing it. So after
 `UNHEARD_MAX` announcements without a listener, a kind of task gets only one in this time."""
+DOUBLINGS_MAX = 4
+"""That time doubles with each further one, or a lightly loaded process would announce them all."""
 KINDS_MAX = 1_000
 
 
@@ -57,7 +59,8 @@ class Announcements:
 
     def announce(self, topic: str, task_name: str | None) -> None:
         audience, now = self._audience_of(task_name), monotonic()
-        is_wanted = audience.unheard < UNHEARD_MAX or now >= audience.announced_at + PROBE_S
+        pause_s = PROBE_S * 2 ** min(audience.unheard - UNHEARD_MAX, DOUBLINGS_MAX)
+        is_wanted = audience.unheard < UNHEARD_MAX or now >= audience.announced_at + pause_s
         if is_wanted and now >= self._refused_until:
             audience.announced_at = now
             on_sent = partial(self._on_sent, audience)

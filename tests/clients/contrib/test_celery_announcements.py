@@ -2,6 +2,7 @@
 
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 from celery import Celery
@@ -121,3 +122,18 @@ def test_a_user_needs_no_rule_for_the_topic(tmp_path, monkeypatch, caplog, reque
             assert result_after_reads(app, 3) == "SUCCESS"
             assert not {PublishRequest, SubscribeRequest} & set(requests)
         cluster.client.close()
+
+
+def test_probes_become_rare_in_a_process_with_a_task_a_second(monkeypatch):
+    sent = []
+
+    def submit_soon(request):
+        sent.append(announcements.monotonic())
+        request.result = 0
+        request.done(request)
+
+    announcer = announcements.Announcements(SimpleNamespace(submit_soon=submit_soon))
+    for now in range(40):
+        monkeypatch.setattr(announcements, "monotonic", lambda now=now: now)
+        announcer.announce("topic", "bulk")
+    assert sent == [*range(12), 13, 17, 25, 33]
