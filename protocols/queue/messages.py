@@ -207,6 +207,7 @@ class ConsumerCredit(Message, frozen=True):
     - `resend`: it needs another copy of its leases after `known`.
     - `reserved`: it starts on each message at once. The leader may then act as for `begun`, if the
       queue would allow a `Take`. Older nodes ignore this.
+    - `spare`: it is a watcher's credit that answers no offer, and so comes after idle watchers.
     """
 
     queue: str
@@ -217,6 +218,7 @@ class ConsumerCredit(Message, frozen=True):
     begun: bool
     resend: bool = False
     reserved: bool = False
+    spare: bool = False
 
 
 @declare(permission=writes(_queues_of), urgent=True, label="Attend", prevalidated=True)

@@ -89,6 +89,7 @@ def test_full_queues_take_turns_and_only_the_room_is_delivered(version):
     assert (site.total("delivered"), site.total("leased"), len(worker.held)) == (22, 2, 2)
 
 
+@pytest.mark.slow
 def test_more_full_queues_than_a_response_lists_all_get_their_turn():
     site = Site()
     site.put(*NAMES, count=10)
@@ -185,20 +186,36 @@ def test_the_loser_of_a_race_soon_turns_to_another_queue():
 @pytest.mark.parametrize("names", [[A], [A, B, C]])
 def test_a_steady_flow_needs_two_commits_and_less_than_one_more_request(names):
     site = Site()
-    worker = Picker(site, names, room=4)
+    workers = [Picker(site, names, room=4) for _ in range(2)]
 
     def flow(count):
         site.requests.clear()
         entries = site.entries()
         for _ in range(count):
             site.put(A)
-            worker.finish(each_s=0.05)
-            site.wait(0.05)
+            site.until(lambda: any(worker.held for worker in workers), 1)
+            next(worker for worker in workers if worker.held).finish(each_s=0.02)
+            site.wait(0.02)
         return site.entries() - entries
 
-    flow(5)
+    flow(8)
     assert flow(20) == 40 and site.requests["Settle"] == 20
     assert site.requests["UpdateCredit"] + site.requests["WatchQueues"] < 20
+
+
+@pytest.mark.parametrize("others", [1, 3])
+def test_a_hot_worker_does_not_hoard_while_others_are_idle(others):
+    site = Site()
+    hot = Picker(site, [A, B], room=4)
+    for _ in range(3):
+        site.put(A)
+        hot.finish(each_s=0.2)
+    workers = [hot, *(Picker(site, [A, B], room=4) for _ in range(others))]
+    site.wait(SOON_S)
+    for _ in workers:
+        site.put(A)
+        site.wait(0.03)
+    assert [len(worker.held) for worker in workers] == [1] * len(workers)
 
 
 def test_spare_room_leaves_a_hot_queue_for_an_offer_and_when_it_cools():

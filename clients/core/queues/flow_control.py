@@ -184,6 +184,7 @@ class FlowControl:
             begun=False,
             resend=stream.deliveries is MISSING,
             reserved=stream.is_reserved,
+            spare=stream.is_spare,
         )
         if row.credit:
             stream.credit_request = keepalive.number

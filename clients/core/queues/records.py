@@ -393,6 +393,7 @@ class Stream(msgspec.Struct, eq=False):
       a message at any time, if the queue `accepts_started`.
     - `selector`: shares its room with other streams. Receivers are served only if it `has_room`.
       `is_watched`: the leader counts it as a worker even without credit.
+      `is_spare`: see `ConsumerCredit`.
 
     Flow control:
 
@@ -421,6 +422,7 @@ class Stream(msgspec.Struct, eq=False):
     selector: Selector | None = None
     has_room: bool = True
     is_watched: bool = False
+    is_spare: bool = False
     buffer: deque[Lease] = msgspec.field(default_factory=deque)
     prefetch: int = 0
     taken_directly: int = 0

@@ -62,6 +62,7 @@ class Reservation:
     def set(self, role: Role, count: int, now: float) -> None:
         self.role, self.count = role, count
         self.stream.has_room = role is not PROBE
+        self.stream.is_spare = role is STANDING and self.stream.is_watched
         receiver = self._receiver
         if receiver is None:
             if count:

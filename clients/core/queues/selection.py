@@ -316,9 +316,9 @@ class Selection:
         if not earlier or queue.served_at >= queue.claimed_at:
             queue.claimed_at = now
             queue.check_at = now + POLL_S + min(queue.stream.queue.response_s, POLL_S)
-        queue.order = choice.order
+        queue.order, was_spare = choice.order, queue.stream.is_spare
         self._set(queue, CLAIM, earlier + count, now)
-        if queue.stream.demand > queue.stream.allowance:
+        if was_spare or queue.stream.demand > queue.stream.allowance:
             self._registry.keepalive_soon(queue.stream.queue)
 
     def _spread(self, room: int, now: float) -> None:

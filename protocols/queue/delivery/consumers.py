@@ -48,6 +48,7 @@ class Consumer(msgspec.Struct, gc=False):
     number: int
     begun: bool = True
     reserved: bool = False
+    spare: bool = False
     known: int = 0
     sent: int = 0
     credit: int = 0
@@ -62,7 +63,7 @@ class Consumer(msgspec.Struct, gc=False):
 
     def update(self, request: ConsumerCredit, until_s: float) -> None:
         self.credit, self.receivers, self.begun = request.credit, request.waiting, request.begun
-        self.reserved, self.until_s = request.reserved, until_s
+        self.reserved, self.spare, self.until_s = request.reserved, request.spare, until_s
         if request.known > self.known:
             self.known = request.known
             self.sent = max(self.sent, request.known)
@@ -182,15 +183,20 @@ class ConsumerRegistry:
             if not waits:
                 del self.waits[key]
 
-    def share(self, queue: str, supply: int, now: float, most: int) -> list[Share]:
+    def share(
+        self, queue: str, supply: int, now: float, most: int, to_spare: bool = True
+    ) -> list[Share]:
         """Divide up to `supply` messages evenly, at most `most` each: first among waiting
-        receivers, then among prefetch buffers. Remainders go round-robin."""
+        receivers, then among prefetch buffers and spare credit. Remainders go round-robin."""
         consumers = self.queues.get(queue)
         if not consumers or supply <= 0:
             return []
         present = self._candidates(consumers.values(), supply, now)
+        if not to_spare:
+            present = [consumer for consumer in present if not consumer.spare]
+        waiting = [0 if c.spare else min(c.immediate_capacity, most) for c in present]
         given: dict[Key, int] = {}
-        supply = _divide(present, [min(c.immediate_capacity, most) for c in present], given, supply)
+        supply = _divide(present, waiting, given, supply)
         _divide(present, [min(c.capacity, most) for c in present], given, supply)
         shares = [Share(c, given[c.key]) for c in present if c.key in given]
         for share in shares:
@@ -203,7 +209,7 @@ class ConsumerRegistry:
         for consumer in consumers:
             if self.can_take(consumer, now):
                 found.append(consumer)
-                if consumer.immediate_capacity > 0:
+                if consumer.immediate_capacity > 0 and not consumer.spare:
                     supply -= 1
                     if not supply:
                         break

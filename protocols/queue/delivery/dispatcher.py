@@ -346,7 +346,7 @@ class Dispatcher:
             if wakes:
                 found = self._share_or_wake(name, supply, now)
             else:
-                found = self.registry.share(name, supply, now, STEP)
+                found = self.registry.share(name, supply, now, STEP, self._may_use_spare(name))
             if queue.store.suspects and not found and supply <= 0:
                 found = self._share_suspects(queue, now)
             # Without that feature, a fresh message of a better rank is leased in place of a record.
@@ -370,6 +370,17 @@ class Dispatcher:
         if leases:
             command = leader_command("queue", leases)
             self._port.propose(self.group, command, LeaseProposal(self, shares, expected))
+
+    def _may_use_spare(self, name: str) -> bool:
+        """Not while a watcher without credit is idle, or one worker would hoard the messages."""
+        watchers = self.watchers.queues.get(name)
+        if not watchers:
+            return True
+        served = {consumer.client for consumer in self.registry.queues[name].values()}
+        return not any(
+            one.best is None and one.client not in served and self._port.is_connected(one.client)
+            for one in watchers
+        )
 
     def _share_or_wake(self, name: str, supply: int, now: float) -> list[Share]:
         """Wake a parked consumer for each message, and share the messages once all respond."""
