@@ -84,6 +84,8 @@ def test_full_queues_take_turns_and_only_the_room_is_delivered(version):
     site, names = Site(version), NAMES[:20]
     site.put(*names, count=3)
     worker = Picker(site, names, room=2)
+    site.wait(1)
+    assert len(worker.held) == site.total("delivered") == 2
     assert len(set(worker.finish(20, each_s=0.4))) >= 19
     site.wait(2)
     assert (site.total("delivered"), site.total("leased"), len(worker.held)) == (22, 2, 2)
@@ -329,3 +331,21 @@ def test_a_removed_user_gets_an_error_for_each_queue():
     user = fleet.leader(0).engine.access.users.by_key[APP.key].user
     admin.request(PLUGIN, 0, RemoveUser(user.name, user.id), lambda _: None)
     fleet.until(lambda: errors == [Code.PERMISSION_DENIED] * 2, 1)
+
+
+def test_an_offer_that_overtakes_an_older_response_is_not_lost(monkeypatch):
+    site, frames = Site(), []
+    worker = Picker(site, [A, A2], room=0)
+    site.settle()
+    with monkeypatch.context() as patch:
+        patch.setattr(worker.client, "receive", lambda *frame: frames.append(frame))
+        worker.client.queues.on_notifications_lost(worker.client.now())
+        worker.client.turn()
+        site.wait(0.02)
+        site.put(A)
+        site.wait(0.02)
+    for frame in reversed(frames):
+        worker.client.receive(*frame)
+    site.wait(0.02)
+    worker.add_room(1)
+    assert worker.finish(within_s=SOON_S) == [A]
