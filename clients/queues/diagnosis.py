@@ -145,8 +145,7 @@ def _without_backlog(stats: QueueStats, activity: Activity | None) -> Diagnosis:
     if not (stats.ready or stats.leased or stats.consumers):
         text = f"No message is ready, {stats.delayed:,} delayed, and no worker is waiting.{lost}"
         return Diagnosis("idle", "neutral", text)
-    # An older node would not say if every job failed, or if the losses still go on.
-    if stats.idle is None or (lost and stats.recently_expired is None):
+    if stats.idle is None:  # An older node would not say if every job failed.
         return Diagnosis("active", "neutral", f"The workers take the messages.{lost}")
     if stats.dead:
         text = f"The workers take the messages, but {_count(stats.dead, 'job')} failed for good."
@@ -159,6 +158,9 @@ def _without_backlog(stats: QueueStats, activity: Activity | None) -> Diagnosis:
             f"Celery also acks those that fail or hang.{notes}"
         )
         return Diagnosis("outcome unknown", "neutral", text, _ASK_CELERY)
+    # A node that is older, or has just restarted, may not know what became of recent messages.
+    if stats.outcomes_unknown is None or (lost and stats.recently_expired is None):
+        return Diagnosis("active", "neutral", f"The workers take the messages.{notes}")
     return Diagnosis("healthy", "good", f"The workers keep up.{notes}")
 
 

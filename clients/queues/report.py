@@ -87,7 +87,7 @@ async def read_report(queue: AsyncQueue, stats: QueueStats) -> QueueReport:
             for g in activity.groups
         ],
         dead_causes=[DeadCause(*pair) for pair in causes.items()],
-        outcomes_unknown=activity.stats.outcomes_unknown,
+        outcomes_unknown=bool(activity.stats.outcomes_unknown),
     )
 
 

@@ -84,8 +84,8 @@ class Inspector:
             consumers=consumers,
             idle=idle if self._is_supported else None,
             full=self._limit_reached(queue),
-            recently_expired=queue.outcomes.expired.at(self._time_us),
-            recently_dropped=queue.outcomes.dropped.at(self._time_us),
+            recently_expired=queue.outcomes.recent(queue.outcomes.expired, self._time_us),
+            recently_dropped=queue.outcomes.recent(queue.outcomes.dropped, self._time_us),
             outcomes_unknown=queue.outcomes.are_unknown,
         )
 

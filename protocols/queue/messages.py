@@ -418,8 +418,9 @@ class QueueStats(Message, frozen=True):
     - `full`: the name of the setting that leaves no room for a put, or "".
     - `behind_delay`: the `held` messages whose group starts with a delayed one.
     - `recently_expired`, `recently_dropped`: live messages lost in the last five to ten minutes.
-      Older nodes do not know them.
+      None from an older node, or from one that has not seen enough since its snapshot.
     - `outcomes_unknown`: the last ack had the reason `OUTCOME_UNKNOWN`, or credit was `reserved`.
+      None if the node has seen no ack since its snapshot.
     """
 
     queue: str
@@ -452,7 +453,7 @@ class QueueStats(Message, frozen=True):
     behind_delay: int = 0
     recently_expired: int | None = None
     recently_dropped: int | None = None
-    outcomes_unknown: bool = False
+    outcomes_unknown: bool | None = False
 
 
 @declare(background=True, label="Looked")

@@ -58,8 +58,8 @@ def summarize(partitions: Sequence[Inspector]) -> dict[str, Any]:
                 "longest_seconds": stats.longest_us / 1e6,
                 "failing": stats.failing,
                 "full": bool(stats.full),
-                "recently_expired": stats.recently_expired,
-                "recently_dropped": stats.recently_dropped,
+                "recently_expired": stats.recently_expired or 0,
+                "recently_dropped": stats.recently_dropped or 0,
             }
             for stats in _listed(queues)
         },

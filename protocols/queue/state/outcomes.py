@@ -1,16 +1,20 @@
 """What has become of a queue's messages lately.
 
 Only the count of failures is replicated. Each replica derives the rest from the entries that it
-applies, so a new leader knows it too, but one that starts from a snapshot begins anew.
+applies, so a new leader knows it too. One that starts from a snapshot reports None until it knows.
 """
 
 from __future__ import annotations
+
+import math
 
 import msgspec
 from msgspec.structs import replace
 
 from ... import features
 from ...plugin import Moment
+from ..messages import OUTCOME_UNKNOWN, Row
+from .records import SealedRow
 
 RECENT_US = 300_000_000
 """How long a failure or a loss is recent."""
@@ -20,6 +24,9 @@ FAILING_EXCESS = 3
 
 EXCESS_MAX = 20
 """Bounds the acks that a recovery takes."""
+
+KOMBU_MARK, KOMBU_TAIL_BYTES = b'"body_encoding": "base64", "delivery_tag": ', 256
+"""Near the end of each Celery message. Workers up to 0.5 give no `OUTCOME_UNKNOWN`."""
 
 
 class Failures(msgspec.Struct, array_like=True, gc=False):
@@ -77,14 +84,39 @@ class Outcomes:
     """`expired` and `dropped` leave out dead letters. `are_unknown` describes the last ack, or
     reserved credit since."""
 
-    __slots__ = ("_replicates_only_count", "are_unknown", "dropped", "expired", "failures")
+    __slots__ = (
+        "_knows_losses_at_us",
+        "_replicates_only_count",
+        "are_unknown",
+        "dropped",
+        "expired",
+        "failures",
+    )
 
     def __init__(self) -> None:
         self.failures = Failures()
         self.expired = RecentCount()
         self.dropped = RecentCount()
-        self.are_unknown = False
+        self.are_unknown: bool | None = False
+        self._knows_losses_at_us: float = 0
         self._replicates_only_count = False
+
+    def on_restore(self, acked: int, lost: int) -> None:
+        if acked:
+            self.are_unknown = None
+        if lost:
+            self._knows_losses_at_us = math.inf  # The next ack tells the time.
+
+    def on_ack(self, time_us: int, reason: str, row: Row) -> None:
+        self._knows_losses_at_us = min(self._knows_losses_at_us, time_us + RECENT_US)
+        if reason == OUTCOME_UNKNOWN or KOMBU_MARK in row.body[-KOMBU_TAIL_BYTES:]:
+            self.are_unknown = True
+        elif type(row) is not SealedRow:  # whose body is on disk
+            self.are_unknown = False
+
+    def recent(self, losses: RecentCount, time_us: int) -> int | None:
+        count = losses.at(time_us)
+        return count if count or time_us >= self._knows_losses_at_us else None
 
     def on_failure(self, moment: Moment, message: int, acked: int) -> None:
         if moment.supports(features.QUEUE_ACTIVITY):

@@ -45,7 +45,6 @@ from ..messages import (
     EXTEND,
     IDS_PER_OPERATION,
     NACK,
-    OUTCOME_UNKNOWN,
     REJECTED,
     RELEASE,
     STALE,
@@ -425,9 +424,10 @@ class Queue:
                 continue
             if row.verb == ACK:
                 store.take_leased(record)
+                if not acked:  # The others are from the same worker.
+                    self.outcomes.on_ack(time_us, row.reason, record.row)
                 acked.append(record)
                 self.acked += 1
-                self.outcomes.are_unknown = row.reason == OUTCOME_UNKNOWN
             elif row.verb != BEGIN:
                 self._keep_cause(moment, row, worker)
                 self._settle(moment, record, row)
@@ -507,6 +507,7 @@ class Queue:
         (take if lives else store.take_dead)(record)
         self._keep_cause(moment, row, worker)
         if verb == ACK:
+            self.outcomes.on_ack(moment.real_time_us, row.reason, record.row)
             self._drop_acked([record])
             self.acked += 1
         elif verb == NACK:

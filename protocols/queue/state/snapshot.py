@@ -330,6 +330,7 @@ def restore(queues: dict[str, Queue], shared: Shared, chunk: bytes) -> None:
                 queue.put_count, queue.delivered, queue.redelivered, queue.acked, queue.dropped,
                 queue.expired, queue.duplicates,
             ) = part.counts  # fmt: skip
+            queue.outcomes.on_restore(queue.acked, queue.expired + queue.dropped)
             queues[queue.name] = queue
         elif type(part) is UnreadablePart:
             shared.unreadable[part.file] = part.blocks

@@ -11,15 +11,15 @@ from coterie.clients.queues.diagnosis import diagnose
 from support.processes import until
 
 
-@pytest.mark.parametrize("no_ack", [False, True])
-def test_acks_do_not_make_a_queue_healthy(cluster, no_ack):
+@pytest.mark.parametrize(("no_ack", "is_old"), [(False, False), (True, False), (False, True)])
+def test_acks_do_not_make_a_queue_healthy(cluster, no_ack, is_old):
     url = f"{cluster.endpoints[0].replace('tcp', 'coterie')}/{uuid.uuid4().hex}"
     with kombu.Connection(url) as connection, connection.SimpleQueue("mail", no_ack) as simple:
         simple.put("task")
-        message = simple.get(timeout=30)
+        queue = connection.transport.cluster.queue("mail")
+        message = (queue if is_old else simple).get(timeout=30)  # An old ack has no reason.
         if not no_ack:
             message.ack()
-        queue = connection.transport.cluster.queue("mail")
         until(lambda: queue.stats()["acked"], "the ack is stored")
         found = diagnose(queue._get_stats())
     assert (found.state, found.tone) == ("outcome unknown", "neutral")

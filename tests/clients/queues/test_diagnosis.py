@@ -51,6 +51,7 @@ OLD = {"ready": 9, "oldest_us": MINUTE}
         ("no workers", "bad", OLD | {"recently_expired": 1}),
         ("healthy", "good", WAITING | {"expired": 9, "recently_expired": 0}),
         ("active", "neutral", WAITING | {"expired": 9, "recently_expired": None}),
+        ("active", "neutral", WAITING | {"outcomes_unknown": None}),
         ("outcome unknown", "neutral", WAITING | {"outcomes_unknown": True}),
         ("held by workers", "warn", BUSY | {"outcomes_unknown": True, "longest_us": MINUTE}),
     ],

@@ -384,6 +384,21 @@ def test_the_last_ack_says_whether_outcomes_are_known():
         assert env.stats().outcomes_unknown == bool(reason)
 
 
+def test_a_replica_from_a_snapshot_does_not_claim_to_know_what_came_before():
+    partition, copy, env = Partition(), QueueTable(), Leader()
+    partition.declare()
+    partition.table.queues["q"].acked = partition.table.queues["q"].expired = 1
+    for chunk in partition.table.snapshot():
+        copy.restore(chunk)
+    env.table.queues["q"].outcomes = copy.queues["q"].outcomes
+    assert (env.stats().outcomes_unknown, env.stats().recently_expired) == (None, None)
+    env.request(put(b"a"))
+    env.settle(env.take(), ACK)
+    assert (env.stats().outcomes_unknown, env.stats().recently_expired) == (False, None)
+    env.pass_time(301)
+    assert env.stats().recently_expired == env.stats().recently_dropped == 0
+
+
 @pytest.mark.parametrize("version", [6, 7])
 def test_from_version_7_a_snapshot_has_only_the_count_of_failures(version):
     partition, copy = Partition(), QueueTable()
