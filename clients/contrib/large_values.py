@@ -138,6 +138,7 @@ class LargeValues:
             return result is not False
         self._sweep()
         old = self.remote.get(name)  # in case the nodes cannot tell
+        began_at = time.time()  # Unlike the monotonic clock, it counts a host's suspension.
         head = self._store_parts(key, value, ttl)
         stored = self.preamble + HEAD_MARK + f"{head.write} {head.parts}\n".encode() + tag
         try:
@@ -147,6 +148,9 @@ class LargeValues:
                 self._abandon(head)
             raise
         self._free(head if result is False else self._parse(key, found.get(name, old)))
+        may_be_swept = time.time() - began_at > WRITE_MAX_S / 2
+        if may_be_swept and self.discard_if_broken(key):
+            raise Indeterminate("the write took so long that its parts are gone; write it again")
         return result is not False
 
     def add(self, name: str, stored: bytes, ttl: float | None) -> bool:

@@ -9,6 +9,7 @@ from typing import TypeAlias
 import msgspec
 
 from ...protocols.errors import Code
+from ...protocols.mesi.machine import head_in
 from ...protocols.mesi.messages import Name
 from ...protocols.mesi.store import (
     LOADED_BYTES,
@@ -107,13 +108,19 @@ class MemoryStore:
             found = _scan(run, rows, Scan(task.cache, task.after, STEP_KEYS), now)
             keeps = tuple(RowToSave(task.cache, key, task.up_to, None) for key in found.keys)
             count = sum(rows[task.cache, key].version <= task.up_to for key in found.keys)
-            return self._write(group, keeps, task, now) or Wiped(run, count, found.after)
+            return self._write(group, keeps, task, now, {}) or Wiped(run, count, found.after)
         assert type(task) is Save
-        failure = self._write(group, task.rows, task, now)
-        return failure or Stored(run, self.refusal, _prune_in_us(rows.values(), now))
+        heads: dict[int, bytes] = {}
+        failure = self._write(group, task.rows, task, now, heads)
+        return failure or Stored(run, self.refusal, _prune_in_us(rows.values(), now), heads)
 
     def _write(
-        self, group: GroupId, keeps: Iterable[RowToSave], task: Save | Wipe, now: float
+        self,
+        group: GroupId,
+        keeps: Iterable[RowToSave],
+        task: Save | Wipe,
+        now: float,
+        heads: dict[int, bytes],
     ) -> Failure | None:
         rows, failure = self._rows[group], None
         for keep in keeps:
@@ -123,6 +130,8 @@ class MemoryStore:
             self._highest[group] = max(self._highest.get(group, 0), old, keep.version)
             if old < keep.version or (old == keep.version and type(task) is Wipe):
                 _save(rows, keep, found, now)
+                if found is not None and (head := head_in(found.value or b"")):
+                    heads[keep.version] = head
             elif old > max(keep.version, task.assigned):
                 failure = NEWER
         return failure

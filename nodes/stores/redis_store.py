@@ -268,8 +268,9 @@ class RedisStore:
         for row in save.rows:
             keys += [at.value(row.cache, row.key), *at.sets(row.cache)]
             arguments += save_arguments(row)
-        run, _, (wait_ms,) = await self._run(at, _SAVE, keys, arguments)
-        return Stored(run, at.refusal, _to_us(wait_ms))
+        run, _, (wait_ms, found) = await self._run(at, _SAVE, keys, arguments)
+        heads = {int(version): head for version, head in found}
+        return Stored(run, at.refusal, _to_us(wait_ms), heads)
 
     async def _scan(self, at: _Partition, token: str, scan: Scan) -> Scanned:
         begin = f"({scan.after}" if scan.after else "-"

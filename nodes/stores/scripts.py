@@ -30,6 +30,7 @@ acknowledged write, and its own if it writes. The last key is the stored stamp.
 
 from __future__ import annotations
 
+from ...protocols.mesi.messages import HEAD_BYTES, HEAD_MARK
 from ...protocols.mesi.store import LOADED_BYTES, STEP_KEYS
 
 LAYOUT_VERSION = 1
@@ -181,17 +182,23 @@ return answer
 """
 )
 
+_HEADS = f"""
+local head_mark = string.char({", ".join(map(str, HEAD_MARK))})
+local head_end = '{VERSION_DIGITS + HEAD_BYTES}'
+"""
+
 SAVE = (
     _RUN
     + _FENCE
     + _VERSIONS
     + _EXPIRY
+    + _HEADS
     + """
 -- KEYS: fence, state, prune, and for each row value, keys, ends; ARGV: token, assigned, and
 -- for each row cache, key, version, "=" or "-", the bytes, and the ms to live (0: for ever; -1: as
 -- the stored value, if there is one)
 begin_write()
-local scheduled = {}
+local scheduled, heads = {}, {}
 local function schedule(cache, due)
     scheduled[cache] = scheduled[cache] or redis.call('ZSCORE', KEYS[3], cache)
     if not scheduled[cache] or due < tonumber(scheduled[cache]) then
@@ -202,7 +209,8 @@ end
 for i = 1, #KEYS / 3 - 1 do
     local value, keys, ends = unpack(KEYS, 3 * i + 1, 3 * i + 3)
     local cache, key, version, kind, bytes, life = unpack(ARGV, 6 * i - 3, 6 * i + 2)
-    local old = redis.call('GETRANGE', value, '0', '19')
+    local start = redis.call('GETRANGE', value, '0', head_end)
+    local old = string.sub(start, 1, 20)
     -- An equal version that was never recorded may belong to another write, in a lost log.
     local replaces = old < version or (old == version and version > highest)
     note_versions(old, version)
@@ -210,6 +218,9 @@ for i = 1, #KEYS / 3 - 1 do
     if replaces and life < 0 then
         local left = redis.call('PTTL', value)
         replaces, life = left ~= -2, left == -1 and 0 or math.max(left, 1)
+    end
+    if old < version and string.find(start, head_mark, 22, true) then
+        heads[#heads + 1] = {version, string.sub(start, 22)}
     end
     if replaces then
         -- The value comes last, so that a retry completes a row that failed halfway.
@@ -232,6 +243,7 @@ for i = 1, #KEYS / 3 - 1 do
     end
 end
 answer[4] = next(scheduled) and ms_until_prune(KEYS[3]) or -1
+answer[5] = heads
 return finish()
 """
 )

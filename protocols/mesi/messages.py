@@ -212,8 +212,8 @@ class Written(Result, frozen=True, tag=12):
     cache, under a lease that counts from when the write was sent.
 
     `head` is the start of the head that the write replaced, deleted or touched, or that kept it
-    from adding. Without one, `Touch` and a refused `Add` give b"". A durable cache gives None
-    below cluster version 7, and for a `Set` that does not read its external store.
+    from adding. Without one, `Touch` and a refused `Add` give b"". A durable cache may give None
+    below cluster version 7, and for a repeated `Set` on an external store.
     """
 
     done: bool

@@ -113,9 +113,12 @@ class Save(msgspec.Struct, frozen=True):
 
 
 class Stored(msgspec.Struct, frozen=True):
+    """`heads` has the head that a row replaced (see `Written.head`), by that row's version."""
+
     run: str
     refusal: Failure | None = None
     prune_in_us: int = -1
+    heads: dict[int, bytes] = msgspec.field(default_factory=dict)
 
 
 class CountKeys(msgspec.Struct, frozen=True):

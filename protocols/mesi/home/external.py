@@ -30,6 +30,7 @@ from ..messages import (
     Size,
     Sized,
     Touch,
+    Written,
 )
 from ..store import (
     SAME_END,
@@ -238,7 +239,7 @@ class ExternalBackend(Backend):
         if type(outcome) is Stored:
             for name, (write, result, keep) in saves.items():
                 self._store.saved[name] = keep.version
-                self._home.written([write], [result])
+                self._home.written([write], [_with_head(write, result, outcome)])
         else:  # The writes are committed, so retry until they are saved.
             self._to_save.update(saves)
             self._store.back_off()
@@ -337,6 +338,13 @@ class ExternalBackend(Backend):
             command = internal_command(Saved(tuple(rows[start : start + ROWS_MAX])))
             self._port.propose(self._group, command, Callback(self._home, _ignore))
         store.saved = {name: version for name, version in store.saved.items() if name in unsaved}
+
+
+def _with_head(write: Write, result: Result, stored: Stored) -> Result:
+    """A `Set` need not read the store, so only its save finds the head that it replaces."""
+    if type(write.operation) is Set and type(result) is Written and result.version in stored.heads:
+        return msgspec.structs.replace(result, head=stored.heads[result.version])
+    return result
 
 
 def _needs_room(write: Write, resolved: Resolve | Failure) -> bool:

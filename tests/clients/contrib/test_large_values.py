@@ -15,7 +15,9 @@ from coterie.clients.contrib import django, flask, large_values
 
 from support.clusters import new_cluster
 from support.processes import side_by_side, until
+from support.redis_server import NEEDED, redis_server
 from support.releases import Installation, export_release
+from support.users import User
 
 pytestmark = pytest.mark.filterwarnings("ignore::django.core.cache.CacheKeyWarning")
 
@@ -36,9 +38,17 @@ def results(cluster, namespace):
     return Celery(backend=url, set_as_current=False).backend
 
 
-@pytest.fixture(params=[False, True], ids=["volatile", "durable"])
-def cache(cluster, request):
-    return backend(cluster, DURABLE=request.param)
+@pytest.fixture(scope="module")
+def on_redis():
+    with redis_server() as server, new_cluster(1, store=server.url) as cluster:
+        yield cluster
+        backend(cluster).client.close()
+
+
+@pytest.fixture(params=["volatile", "durable", pytest.param("redis", marks=NEEDED)])
+def cache(request):
+    cluster = request.getfixturevalue("on_redis" if request.param == "redis" else "cluster")
+    return backend(cluster, DURABLE=request.param != "volatile")
 
 
 def parts(cache):
@@ -169,6 +179,31 @@ def test_a_crashed_writers_parts_are_swept_once_it_cannot_be_running(cache, monk
     assert len(parts(cache)) == 2 * len(live)
     sweep(cache, monkeypatch, large_values.WRITE_MAX_S + 2)
     assert parts(cache) == live and cache.get(key) == A
+
+
+def test_a_writer_that_was_paused_past_a_sweep_does_not_succeed(cache, monkeypatch):
+    def after_a_pause(*args, **kwargs):
+        sweep(cache, monkeypatch, large_values.WRITE_MAX_S + 2)
+        cache.raw.set(*args, **kwargs)
+
+    with pytest.raises(coterie.Indeterminate, match="write it again"):
+        cache._cache._store(after_a_pause, ":1:k", A, None)
+    assert cache.add("k", B) and cache.get("k") == B
+
+
+@pytest.mark.slow
+def test_the_permission_for_the_cache_is_enough():
+    with new_cluster(1, keys=True) as cluster:
+        writer, reader = (
+            backend(cluster, "pages", KEYS=str(User(cluster, f"cache:pages:{right}").key))
+            for right in ("write", "read")
+        )
+        with writer.client, reader.client:
+            assert writer.set("k", A) and writer.set("k", B) and reader.get("k") == B
+            with pytest.raises(coterie.PermissionDenied):
+                reader.set("k", A)
+            del writer.raw[parts(writer)[0]]
+            assert reader.get("k") is None and len(parts(writer)) == 2
 
 
 def test_a_head_that_may_be_stored_keeps_its_parts(cache):

@@ -23,6 +23,7 @@ from coterie.nodes.stores import redis_store, scripts
 from coterie.nodes.stores.memory import MemoryStore
 from coterie.nodes.stores.redis_store import RedisStore
 from coterie.protocols.errors import Code
+from coterie.protocols.mesi.messages import HEAD_BYTES, HEAD_MARK
 from coterie.protocols.mesi.store import (
     NEWER,
     SAME_END,
@@ -123,12 +124,13 @@ def drawn_task(source: random.Random, version: int) -> Task:
         return Wipe(token, cache, max(1, version - source.randrange(20)), after, assigned)
     if kind < 6:
         return Load(token, names)
+    head = bytes(HEAD_BYTES - source.choice((7, 8, HEAD_BYTES))) + HEAD_MARK + b"rest"
     rows = [
         RowToSave(
             cache,
             key,
             max(1, version - source.choice((0, 0, 0, 1, 30))),
-            source.choice((None, b"", b"=-", source.randbytes(source.choice((3, 5000))))),
+            source.choice((None, b"", b"=-", head, source.randbytes(source.choice((3, 5000))))),
             source.choice((0, 0, 3_600_000_000, SAME_END)),
         )
         for _, key in names
