@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 import time
 from collections.abc import Iterable, Iterator
@@ -42,6 +43,16 @@ def _check_size(result: bytes) -> None:
         check_size(len(result), "result")
     except TooLarge as error:
         raise EncodeError(str(error)) from error  # Celery records this one as the task's failure
+
+
+def _nested_steps(steps: Iterable[Any]) -> Iterator[Any]:
+    """Yield the members of these groups and chains, and the bodies of these chords."""
+    for step in steps:
+        if step.get("subtask_type"):
+            body = step["kwargs"].get("body")
+            members = [body] if body else step["kwargs"].get("tasks", ())
+            yield from members
+            yield from _nested_steps(members)
 
 
 class Backend(KeyValueStoreBackend):  # type: ignore[misc]
@@ -263,6 +274,12 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def mark_as_failure(self, task_id: str, exc: Any, *args: Any, **options: Any) -> Any:
         if isinstance(exc, WorkerStopping):  # before 5.7, Celery takes it for the task's error
             raise exc
+        request = options.get("request")
+        if isinstance(exc, TooLarge) and (chain := getattr(request, "chain", None)):
+            # The result fits no message. Celery fails the chain's later steps, but not the tasks
+            # within a group, for which `get()` would wait for ever.
+            options["request"] = copy.copy(request)
+            options["request"].chain = [*chain, *_nested_steps(chain)]
         return super().mark_as_failure(task_id, exc, *args, **options)
 
     def store_group(self, group_id: str, group: Any, ttl: float | None) -> None:
@@ -303,7 +320,10 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             try:
                 chord.part_returned(request, state, result)
             except TooLarge as error:
-                raise EncodeError(str(error)) from error
+                raise EncodeError(
+                    "a result over 1 MiB cannot be passed to a chord's body; return a reference "
+                    "to it, or make the body immutable"
+                ) from error
 
     def on_chord_part_lost(self, request: Any) -> None:
         """Record that a part's process died before it stored a result."""

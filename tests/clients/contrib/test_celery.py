@@ -22,7 +22,7 @@ from celery.schedules import crontab
 from kombu import Exchange, Queue
 from kombu.exceptions import EncodeError
 
-from coterie import Empty
+from coterie import Empty, TooLarge
 from coterie.clients.contrib.celery import _optional_hello
 from coterie.clients.contrib.celery.beat import Scheduler
 from coterie.clients.contrib.celery.clock import LIFETIME_S
@@ -405,3 +405,25 @@ def test_an_eta_task_is_listed_until_it_is_revoked(site, pool):
     revoked.revoke()
     until(lambda: site.queue.stats()["acked"] == 1, "the worker has discarded it")
     assert (scheduled(), revoked.state, site.runs()) == ({kept.id}, "REVOKED", {})
+
+
+@pytest.mark.slow
+def test_a_result_that_is_too_large_to_pass_on_fails_whatever_waits_for_it(site):
+    site.start("worker -P solo -n a@test --without-mingle --without-gossip")
+    step, app = partial(site.task, "sum"), site.app
+    for length in (900_000, 2**21):  # The first fits a chord's log, but no message.
+        text = partial(site.task, "text", length)
+        for canvas in (
+            text() | step() | step(),
+            text() | group(step(), step(), app=app),
+            text() | step() | group(step() | step(), step(), app=app),
+            text() | chord([step(), step()], group(step(), step(), app=app), app=app),
+            chord([text() | group(step(), step(), app=app), step([1])], step(), app=app),
+            text() | chord([step(), step()], step(), app=app),
+            chord([text() | step(), step([1])], step(), app=app),
+            chord([text(), text()], step() | step(), app=app),
+            chord([text(), text()], group(step(), step(), app=app), app=app),
+        ):
+            with pytest.raises((TooLarge, EncodeError, ChordError), match="a reference"):
+                canvas.delay().get(timeout=WAIT)
+        assert (text() | step([1]).set(immutable=True)).delay().get(WAIT) == 1
