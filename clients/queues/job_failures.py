@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import threading
 import traceback
+from contextlib import suppress
 
 from ..runtime.threads import report_in_thread
 from .message import BaseMessage
@@ -42,4 +43,5 @@ def report_failed_job(message: BaseMessage, error: BaseException) -> None:
         report_in_thread(error)
     elif sys.stderr is not None:
         details = "".join(traceback.format_exception(error))
-        print(f"coterie: {text}\n{details}", end="", file=sys.stderr, flush=True)
+        with suppress(OSError):  # A full disk or a dead log reader must not end the consumer.
+            print(f"coterie: {text}\n{details}", end="", file=sys.stderr, flush=True)

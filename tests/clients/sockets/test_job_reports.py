@@ -1,6 +1,8 @@
 """A failed job's report names its message, and says what becomes of that."""
 
 import asyncio
+import contextlib
+import io
 import queue
 import threading
 
@@ -27,6 +29,18 @@ def test_the_default_report_does_not_look_like_a_dead_thread(client, name, monke
     assert f"{start} 1; the message will be retried in 0.01 s\nTraceback" in text
     assert f"{start} 2; that was the last, so the message becomes a dead letter\n" in text
     assert "ZeroDivisionError" in text and "Exception in thread" not in text
+
+
+def test_a_consumer_outlasts_a_full_log(client, name, monkeypatch):
+    monkeypatch.setattr(threading, "excepthook", threading.__excepthook__)
+    jobs = client.queue(name, max_deliveries=2)
+    jobs.put(b"")
+    with (
+        io.TextIOWrapper(io.FileIO("/dev/full", "w"), write_through=True) as log,
+        contextlib.redirect_stderr(log),
+        jobs.consume(lambda _: 1 / 0, retry_delay=0.01),
+    ):
+        until(lambda: jobs.stats()["dead"], "both attempts have run")
 
 
 @pytest.mark.parametrize(
