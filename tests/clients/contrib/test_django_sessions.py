@@ -1,5 +1,7 @@
 """The warning about sessions in a volatile cache. Django's settings need a process of their own."""
 
+import pytest
+
 from support.processes import ended, user_program
 
 SITE = """
@@ -42,3 +44,26 @@ def test_only_volatile_sessions_fail_the_check_and_are_logged_once(cluster):
 def test_silencing_the_check_silences_the_log(cluster):
     code, _, log = ended(user_program(cluster.endpoints, SITE % ["coterie.W001"]))
     assert (code, log) == (0, "")
+
+
+ONLY_CACHES = """
+from django.conf import settings
+from django.core.management import execute_from_command_line
+from django.core.management.commands import runserver
+
+settings.configure(
+    CACHES={"default": {"BACKEND": "coterie.clients.contrib.django.CoterieCache"}},
+    SESSION_ENGINE="django.contrib.sessions.backends.cache",
+    DEBUG=True,
+)
+runserver.run = lambda *args, **options: None
+execute_from_command_line(["manage.py", *%r.split()])
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["check", "check --deploy", "runserver --noreload"])
+def test_djangos_commands_warn_a_site_that_changed_only_its_caches(cluster, command):
+    """Django lists its checks before one of them imports the backend, so this is the log line."""
+    code, _, log = ended(user_program(cluster.endpoints, ONLY_CACHES % command))
+    assert (code, log.count("coterie.W001")) == (0, 1), log
