@@ -69,6 +69,7 @@ PATHS = {
     "settings_repaired": "a cache with different settings in its partitions became durable",
     "near_hit": "a near cache served a read",
     "near_bypass": "a busy client read a cold key past its near cache",
+    "head_reported": "a cache write reported the head of a large value",
     "paced_writes": "a busy client held writes back",
     "local_write": "a write-back cache took a write locally",
     "dirty_recall": "a home recalled a line, and its owner wrote it back",

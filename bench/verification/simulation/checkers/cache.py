@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from .....nodes.engine.engine import Engine
-from .....protocols.mesi.messages import Entry, Name
+from .....protocols.mesi.messages import Cas, Entry, Name, Touch, Written
 from .....protocols.mesi.plugin import MesiPlugin
 from .....protocols.mesi.settings import loses_keys
 from .....protocols.placement.ring import partition_of
@@ -59,6 +59,10 @@ class CacheChecker(Checker):
         """The highest version any client saw, plus 0.5 once the key was seen absent."""
         self.history: dict[Name, deque[tuple[float, float]]] = {}
         self.values: dict[tuple[Name, int], bytes] = {}
+        self.heads: dict[bytes, str] = {}
+        """The key of each value that looks like the head of a large one."""
+        self._replaced_at: dict[bytes, int] = {}
+        """By head, the version of the write that reported to have replaced it."""
         self.deleting: set[Name] = set()
         """Keys that some client tried to delete."""
         self.write_back_keys: list[str] = []
@@ -116,6 +120,21 @@ class CacheChecker(Checker):
         for listener in self.on_written:
             listener(name)
 
+    def check_head(self, operation: Any, result: Written) -> None:
+        """An adapter deletes the parts of a replaced head, so that head must be gone for good."""
+        self._check_store()
+        name, head = (self.mode.name, operation.key), result.head
+        if head and self.heads.get(head) != operation.key:
+            raise Violation(f"a write of {name} reports the foreign head {head!r}")
+        if not result.done or type(operation) is Touch or self._lost[0]:
+            return
+        if head and self._replaced_at.setdefault(head, result.version) != result.version:
+            raise Violation(f"two writes of {name} have replaced the head {head!r}")
+        old = self.values.get((name, operation.version)) if type(operation) is Cas else None
+        must_report = old in self.heads and not self.mode.durable  # at any cluster version
+        if old is not None and head != old and (head or must_report):
+            raise Violation(f"a write of {name} replaced {old!r}, but reports {head!r}")
+
     def cleared(self, group: int, version: int) -> None:
         """Record a completed clear of the group's keys."""
         self._check_store()
@@ -160,6 +179,9 @@ class CacheChecker(Checker):
         self._matches(who, name, entry)
 
     def _matches(self, who: str, name: Name, entry: Entry) -> None:
+        replaced_at = self._replaced_at.get(entry.value)
+        if replaced_at is not None and entry.version >= replaced_at and not self._lost[0]:
+            raise Violation(f"{who} reads the head {entry.value!r} of {name} after its replacement")
         value = self.values.setdefault((name, entry.version), entry.value)
         if value != entry.value:
             raise Violation(

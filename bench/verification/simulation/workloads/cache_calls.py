@@ -7,7 +7,16 @@ from collections.abc import Awaitable
 from typing import Any
 
 from .....clients.cache.cache import AsyncCache
-from .....protocols.mesi.messages import Cleared, Entries, Entry, Incremented, Name, Touch, Written
+from .....protocols.mesi.messages import (
+    HEAD_MARK,
+    Cleared,
+    Entries,
+    Entry,
+    Incremented,
+    Name,
+    Touch,
+    Written,
+)
 from ..checkers.cache import EXPIRING, KEYS
 from ..mix import CacheMode
 from ..violation import Violation
@@ -82,7 +91,11 @@ class CacheCalls:
         floor, calls = checker.floor(name), tap_calls()
         await self._draw_write(key)
         for call in calls:
-            if type(result := call.result) is Cleared:
+            if type(result := call.result) is Written:
+                checker.check_head(call.operation, result)
+                if result.head:
+                    self._process.reach("head_reported")
+            if type(result) is Cleared:
                 checker.cleared(call.group, result.version)
             elif type(result) is Incremented:
                 self._wrote(name, floor, result.version, b"%d" % result.value)
@@ -94,6 +107,9 @@ class CacheCalls:
         process, cache, checker = self._process, self._cache, self._checker
         draw, unique = process.random.random(), process.random.getrandbits(40)
         value = b"v%x" % unique
+        if unique % 3 == 0:
+            value = HEAD_MARK + unique.to_bytes(5)
+            checker.heads[value] = key
         if key == EXPIRING:
             ttl = process.random.uniform(1e-6, 2)
             if draw > 0.8:
