@@ -64,6 +64,8 @@ class Fetcher:
         self._sources: dict[str, _Source] = {}
         self._tags: dict[str, _Source] = {}
         self._has_new_sources = False
+        self._awaits_poll = False
+        """Ranked queues get no room until the next poll, because a better one may yet be added."""
         self._buffer: deque[Message] = deque()
         self._received = 0
         self._errors: dict[str, BaseException] = {}
@@ -75,7 +77,7 @@ class Fetcher:
         return bool(self._tags)
 
     def add(self, tag: str, queue: Queue, rank: Any, deliver: Callable[[Message], None]) -> None:
-        """Fetching starts at the next poll, by when kombu's consumer has added all its queues.
+        """It takes effect at `subscribe`, or else at the next poll.
         Among messages of one priority, the queue with the lowest `rank` goes first."""
         if queue.name not in self._sources:
             subscription = Subscription(queue.name, queue._impl._defaults, auto_extend=True)
@@ -83,6 +85,7 @@ class Fetcher:
         source = self._tags[tag] = self._sources[queue.name]
         source.consumers[tag] = deliver
         self._has_new_sources = True
+        self._awaits_poll = rank is not None
         self._wakeup.set()
 
     def remove(self, tag: str) -> None:
@@ -114,8 +117,9 @@ class Fetcher:
         self._report_room()
 
     def deliver_one(self) -> bool:
+        self._awaits_poll = False
         if self._has_new_sources and self._sources:
-            self._select()
+            self.subscribe()
         with self._lock:
             for error in self._errors.values():
                 raise error
@@ -135,7 +139,8 @@ class Fetcher:
         for _ in range(0 if self._no_ack else len(self._buffer)):
             self.deliver_one()
 
-    def _select(self) -> None:
+    def subscribe(self) -> None:
+        """Name all queues to their leaders, which then count this consumer."""
         sources = list(self._sources.values())
         order = sorted(source.rank for source in sources if source.rank is not None)
         positions = {rank: position for position, rank in enumerate(order, 1)}
@@ -145,6 +150,8 @@ class Fetcher:
         self._has_new_sources = False
 
     def _room(self) -> int:
+        if self._awaits_poll:
+            return 0
         most = min(BUFFER_MAX, self._limit - self._unacked) if self._limit else BUFFER_MAX
         return most - len(self._buffer)
 

@@ -298,7 +298,7 @@ class Channel(virtual.Channel):
         self._fetcher.set_limit(prefetch_count)
 
     def basic_consume(
-        self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **_: Any
+        self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **options: Any
     ) -> None:
         def deliver(leased: Message) -> None:
             if no_ack:
@@ -321,6 +321,8 @@ class Channel(virtual.Channel):
         self._subscriptions[consumer_tag] = queue, fetcher
         if fetcher not in self.connection.subscriptions:
             self.connection.subscriptions.append(fetcher)
+        if not options.get("nowait"):  # kombu sets it for all but a consumer's last queue
+            fetcher.subscribe()
 
     def _configure(self, queue: str, source: Queue) -> None:
         declared = self._topology.queue(queue)

@@ -71,6 +71,26 @@ def test_many_queues_need_no_thread_and_deliver_the_urgent_message_first(connect
     assert total(connection, "acked") == len(NAMES) + 1
 
 
+@pytest.mark.parametrize("strategy", ["round_robin", "sorted"])
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_consumer_counts_before_its_first_poll(cluster, strategy, count):
+    with (
+        connect(cluster.endpoints[0], queue_order_strategy=strategy) as connection,
+        consumer(connection, NAMES[:count], []),
+    ):
+        until(lambda: total(connection, "consumers") == count, "each queue has its consumer")
+
+
+def test_the_order_of_queues_includes_a_later_consumer(cluster):
+    got = []
+    with connect(cluster.endpoints[0], queue_order_strategy="sorted") as connection:
+        send(connection, "ba")
+        with consumer(connection, "b", got, prefetch_count=1):
+            until(lambda: connection.transport.cluster.queue("b").stats()["consumers"], "it counts")
+            with consumer(connection, "a", got):
+                assert work(connection, got, 2) == ["a", "b"]
+
+
 def test_queues_and_the_limit_change_while_it_consumes(connection):
     got = []
     with consumer(connection, "a", got, prefetch_count=1) as running:
