@@ -424,9 +424,9 @@ class Queue:
                 continue
             if row.verb == ACK:
                 store.take_leased(record)
-                if not acked:  # The others are from the same worker.
-                    self.outcomes.on_ack(time_us, row.reason, record.row)
                 acked.append(record)
+                if len(acked) == 1:  # The others are from the same worker.
+                    self.outcomes.on_ack(time_us, row.reason, record.row)
                 self.acked += 1
             elif row.verb != BEGIN:
                 self._keep_cause(moment, row, worker)
