@@ -25,7 +25,7 @@ from kombu.utils import json
 
 from ....bus.timers import monotonic
 from ....protocols.queue.messages import ACK
-from ...errors import CoterieError, Empty, Full
+from ...errors import Empty, Full
 from ...queues.message import Message
 from ...queues.requests import make_row
 from ...queues.views import PeekedMessage
@@ -73,7 +73,7 @@ class Adoption:
     def try_batch(self) -> bool:
         try:
             return self.move_batch()
-        except CoterieError as error:
+        except Exception as error:  # A malformed message must not end the thread of all queues.
             logger.warning("Could not move tasks from %r: %s", self._source.name, error)
             return False
 

@@ -110,6 +110,18 @@ def test_one_thread_moves_the_tasks_of_all_queues(sites):
     until(lambda: not movers(), "it ends with its consumers")
 
 
+@pytest.mark.parametrize("trouble", ["full", "malformed"])
+def test_one_queue_does_not_stop_the_moves_of_the_others(sites, trouble):
+    if trouble == "malformed":
+        sites.unprefixed.put(b'{"properties": null, "headers": null}')
+    for name in ["celery"] * 4 + ["other"]:
+        send_as_released(sites, name, queue=name)
+    link = sites.open("live:").link
+    first = Queue("celery", max_length=1, queue_arguments={"x-overflow": "reject-publish"})
+    with link.Consumer([first, Queue("other")], prefetch_count=1):
+        until(lambda: link.transport.cluster.queue("other").stats()["put"], "it is moved", 20)
+
+
 def test_a_worker_gets_the_tasks_of_an_earlier_release_with_their_etas(sites):
     send_as_released(sites, "later", countdown=1)
     send_as_released(sites, "now")
