@@ -130,3 +130,37 @@ def test_a_new_sweeper_notes_an_old_worker_and_cleans_up_after_it(connection, ol
     old("connection.close()")
     until(lambda: not view.queue("old"), "it is swept", 60)
     assert not view.bindings("x")
+
+
+def test_a_large_new_site_shows_all_routes_to_old_senders(connection, old):
+    for n in range(catalog.HEAD_ROWS + 2):
+        Exchange(f"x{n}", "topic")(connection).declare()
+        Queue(f"q{n}")(connection).bind_to("shared", f"a.{n}")
+    Queue(f"q{n}")(connection).bind_to(f"x{n}", "a.*")
+    for exchange in ("shared", f"x{n}"):
+        old(f"connection.Producer().publish(1, 'a.{n}', exchange={exchange!r})")
+    assert connection.transport.cluster.queue(f"q{n}").qsize() == 2
+
+
+def test_an_old_senders_task_outlives_an_expiry_that_it_cannot_see(short_heads, connection, old):
+    with connection.clone() as gone:
+        Queue("q", expires=3)(gone).declare()
+    view = connection.transport.topology
+    until(lambda: view._sweeper.is_abandoned("q"), "its lease has ended")
+    old("app.send_task('t', queue='q')")
+    assert Queue("q", expires=3)(connection).queue_declare().message_count == 1
+
+
+def test_an_old_consumer_that_leaves_does_not_end_a_long_lease(connection, old):
+    old("kombu.Queue('old', auto_delete=True)(connection).declare()")
+    view = connection.transport.topology
+    view._sweeper._pause_rounds = 1_000
+    Queue("q", auto_delete=True, expires=600)(connection).declare()
+    until(lambda: not view._checks, "the owner has only its lease to renew")
+    old("(c := connection.Consumer([kombu.Queue('q', auto_delete=True, expires=600)])).consume()")
+    old("c.cancel()")
+    connection.Producer().publish(1, "q")
+    with connection.clone() as gone:
+        Queue("gone", expires=5)(gone).declare()
+    until(lambda: not view.queue("gone"), "it is swept", 60)
+    assert connection.transport.cluster.queue("q").qsize() == 1

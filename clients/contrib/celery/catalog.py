@@ -11,8 +11,9 @@ Publishers route from a near cache, so routing costs no request. These are table
 `bound/QUEUE` names the exchanges of a queue, other than its namesake. The cache also holds the keys
 below, and those of owners.py, clock.py and unprefixed.py.
 
-Earlier releases see only the heads. While they may be in use, every row that changes how they
-route or store a message goes there.
+Earlier releases see only the heads. Their senders give no sign of life, and silently drop a message
+that has no route, so routes go to the head until it is full. A queue's arguments go there while an
+earlier release seems to be in use.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ PLAIN = {"ttl": None, "expires": None}
 """Every row of `queues` has these fields."""
 
 HEAD_ROWS = 128
+"""The room for queues with arguments. Each control command rewrites their head."""
 HEAD_DEFAULT_ROWS = 32
 """The room for plain queues and direct exchanges, which an earlier release assumes anyway."""
 
@@ -52,7 +54,8 @@ def arguments_of(row: Mapping[str, Any] | None) -> dict[str, Any]:
 def _merge_queues(in_head: Any, in_shard: Any) -> Any:
     if in_head.get("deleted"):
         return in_head
-    return PLAIN | arguments_of(in_shard) | arguments_of(in_head)
+    # An earlier release does not renew an expiry that it cannot see. A live owner restores it.
+    return PLAIN | arguments_of(in_shard) | arguments_of(in_head) | {"expires": in_head["expires"]}
 
 
 def _merge_types(new: str, old: str | None) -> str:
@@ -78,16 +81,22 @@ class Catalog:
     def bindings(self, exchange: str) -> Table:
         return Table(self.near, f"bindings/{exchange}", _merge_keys, [])
 
-    def room(self, rows: float, *, is_default: bool = False) -> float:
-        """Return the size of a head that takes no further row. Call it before adding one."""
+    def is_mixed(self) -> bool:
+        """Whether an earlier release seems to be in use."""
+        self._note_upgrade()
+        return MIXED in self.near
+
+    def _note_upgrade(self) -> None:
+        """Call this before adding an exchange or queue, or it passes for an earlier release's."""
         if UPGRADED not in self.near:
             # Look again, because those rows may be from a process that has just passed here.
             if (self.exchanges.head() or self.queues.head()) and UPGRADED not in self.near:
                 self.note_earlier_release()
             self._cache.add(UPGRADED, b"")
-        if is_default:
-            return HEAD_DEFAULT_ROWS
-        return math.inf if MIXED in self.near else rows
+
+    def room(self, rows: float) -> float:
+        """Return the size at which the head of `queues` takes no further row with arguments."""
+        return math.inf if self.is_mixed() else rows
 
     def note_earlier_release(self) -> None:
         self._cache.set(MIXED, b"", ttl=MIXED_S)
@@ -96,13 +105,14 @@ class Catalog:
         """Each control command rewrites the head of `queues`, where earlier releases listed all."""
         head = self.queues.head()
         plain = [name for name, row in head.items() if row == PLAIN and name != HAS_SHARDS]
-        if len(plain) > HEAD_ROWS and self.room(0) < math.inf:
+        if len(plain) > HEAD_ROWS and not self.is_mixed():
             self.queues.move_blanks(plain[HEAD_DEFAULT_ROWS:])
 
     def declare_exchange(self, exchange: str, kind: str) -> None:
         stored = self.exchanges.get(exchange)
         if _merge_types(kind, stored) != stored:
-            room = self.room(HEAD_ROWS, is_default=kind == "direct")
+            self._note_upgrade()
+            room = HEAD_DEFAULT_ROWS if kind == "direct" else math.inf
             self.exchanges.change(exchange, lambda old: _merge_types(kind, old), room)
 
     def delete_exchange(self, exchange: str) -> None:
@@ -112,14 +122,16 @@ class Catalog:
     def change_queue(self, queue: str, change: Callable[[Any], Any]) -> None:
         stored = self.queues.get(queue)
         if (row := change(stored)) != stored:
-            self.queues.change(queue, change, self.room(HEAD_ROWS, is_default=row == PLAIN))
+            self._note_upgrade()
+            room = HEAD_DEFAULT_ROWS if row == PLAIN else self.room(HEAD_ROWS)
+            self.queues.change(queue, change, room)
 
-    def bind(self, queue: str, exchange: str, key: str, rows: float) -> None:
+    def bind(self, queue: str, exchange: str, key: str) -> None:
         table = self.bindings(exchange)
         if key not in (table.get(queue) or ()):
             if exchange != queue:
                 self.note_exchange(queue, exchange)
-            table.change(queue, lambda keys: _merge_keys([key], keys), self.room(rows))
+            table.change(queue, lambda keys: _merge_keys([key], keys), math.inf)
 
     def unbind(self, queue: str, exchange: str, key: str) -> None:
         self.bindings(exchange).change(queue, lambda keys: sorted({*(keys or ())} - {key}))

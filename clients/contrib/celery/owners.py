@@ -62,8 +62,13 @@ class Owners:
         self._id = uuid.uuid4().hex
         self._renewed_at: dict[str, float] = {}
 
-    def join_list(self, queue: str, lifetime_s: float, earlier_ttl_s: float) -> Lease:
-        """Own a queue by renewing its list, to which an earlier release gives `earlier_ttl_s`."""
+    def join_list(
+        self, queue: str, lifetime_s: float, earlier_ttl_s: float, is_mixed: bool
+    ) -> Lease:
+        """Own a queue by renewing its list, to which an earlier release gives `earlier_ttl_s`.
+
+        On a site that `is_mixed`, one may join and leave between two renewals.
+        """
 
         def joined(owners: Rows) -> Rows:
             has_room = len(owners) < self._owners_max
@@ -71,7 +76,7 @@ class Owners:
 
         owners = edit(self._cache, _key(queue), joined)
         ttls = [lifetime_s, *_lifetimes(owners)]
-        if any(map(is_earlier_release, owners)):
+        if is_mixed or any(map(is_earlier_release, owners)):
             ttls.append(earlier_ttl_s)
         lease = Lease(_key(queue), max(ttls), min(ttls))
         self.renew(lease)

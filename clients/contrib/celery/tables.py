@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ...cache.cache import Cache
+from ...codecs import VALUE_BYTES_MAX
 from ...core.policy import RetryPolicy
 from .cluster import stored_name
 
@@ -27,6 +28,8 @@ SHARDS = 128
 """Part of the stored format."""
 HAS_SHARDS = ""
 """A row of the head, so that a small table costs one read. No queue or exchange has this name."""
+HEAD_BYTES_MAX = VALUE_BYTES_MAX * 15 // 16
+"""The rest is for rows that grow, and for those of earlier releases."""
 CACHED_MAX = 2_000
 CONFLICT = RetryPolicy(0.01, max_s=0.5, jitter_from_s=0.0)
 JITTER = random.SystemRandom()
@@ -117,18 +120,22 @@ class Table:
         )
         return rows
 
-    def change(self, name: str, change: Callable[[Any], Any], room: float = 0) -> None:
-        """Replace a row, or None, with `change(row)`. A false result removes the row.
+    def belongs_in_head(self, name: str, room: float) -> bool:
+        """Whether a row is in the head, or the head has fewer than `room` rows and is not full."""
+        head = self.head()
+        if name in head:
+            return True
+        return len(head) < room and len(self._cache.get(self.key, b"")) < HEAD_BYTES_MAX
 
-        It goes to the head if it is there already, or if the head has fewer than `room` rows.
-        """
+    def change(self, name: str, change: Callable[[Any], Any], room: float = 0) -> None:
+        """Replace a row, or None, with `change(row)`. A false result removes the row."""
         head, shard = self.head(), self._shard_of(name)
         in_shard = read(self._cache, shard).get(name) if HAS_SHARDS in head else None
 
         def changed(in_head: Any) -> Any:
             return change(self._merged(in_head, in_shard)) or None
 
-        if name in head or len(head) < room:
+        if self.belongs_in_head(name, room):
             if changed(head.get(name)) != head.get(name):
                 edit(self._cache, self.key, lambda rows: {name: changed(rows.get(name))})
             if in_shard is not None:

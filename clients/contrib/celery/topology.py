@@ -177,8 +177,7 @@ class Topology:
 
     def bind(self, queue: str, exchange: str, key: str) -> None:
         with self._lock:
-            is_shown = queue in self._leases and self._leases[queue].is_list
-            self._catalog.bind(queue, exchange, key, math.inf if is_shown else HEAD_ROWS)
+            self._catalog.bind(queue, exchange, key)
             if owned := self._owned.get(queue):
                 owned.bindings.add((exchange, key))
 
@@ -206,11 +205,11 @@ class Topology:
             catalog.change_queue(queue, restored)
             return
         lifetime_s = float(max(expires, lease_s))
-        head = catalog.queues.head()
-        if queue in head or (not row.get("expires") and len(head) < self._room(auto_delete)):
+        room = 0 if row.get("expires") else self._room(auto_delete)
+        if catalog.queues.belongs_in_head(queue, room):
             # An earlier release that cancels its consumer leaves the other owners only `lease`.
             earlier_ttl_s = lease_s if auto_delete else lifetime_s
-            lease = self._ownership.join_list(queue, lifetime_s, earlier_ttl_s)
+            lease = self._ownership.join_list(queue, lifetime_s, earlier_ttl_s, catalog.is_mixed())
         else:
             lease = self._ownership.join(queue, lifetime_s)
             catalog.temporary.change(queue, lambda _: True)

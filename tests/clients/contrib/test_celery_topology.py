@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from kombu import Connection, Exchange, Queue
 
 from coterie.clients.cache.cache import Cache
-from coterie.clients.contrib.celery import catalog, leftovers, owners, topology, transport
+from coterie.clients.contrib.celery import catalog, leftovers, owners, tables, topology, transport
 from coterie.clients.contrib.celery.__main__ import main
 from coterie.clients.queues.queue import Queue as StoredQueue
 
@@ -70,6 +70,11 @@ def either_lease(request, monkeypatch):
     monkeypatch.setattr(topology, "HEAD_QUEUES", request.param)
 
 
+@pytest.fixture
+def small_values(monkeypatch):
+    monkeypatch.setattr(tables, "HEAD_BYTES_MAX", 50)
+
+
 def sweep(view):
     view._sweeper.start_over()
     view._sweeper._pause_rounds = view._sweeper._grace_s = 0
@@ -91,7 +96,8 @@ TENANTS = {
 
 
 @pytest.mark.parametrize("kind", TENANTS)
-def test_no_value_lists_all_that_workers_declare_together(connection, view, cache, kind):
+@pytest.mark.usefixtures("small_values")
+def test_full_heads_spill_what_workers_declare_together(connection, view, cache, kind):
     queues = [TENANTS[kind](f"tenant-{n}") for n in range(20)]
 
     def declare(queues):
@@ -110,12 +116,20 @@ def test_no_value_lists_all_that_workers_declare_together(connection, view, cach
     assert len(list(connection.default_channel.list_bindings())) == 16
 
 
+@pytest.mark.usefixtures("small_values")
 def test_a_deleted_exchange_keeps_no_binding_in_a_shard(connection, view):
     for prefix in "ab":
         Exchange("x")(connection).delete()
         for n in range(6):
             Queue(f"{prefix}{n}", Exchange("x"))(connection).declare()
     assert sorted(view.bindings("x")) == [f"b{n}" for n in range(6)]
+
+
+@pytest.mark.parametrize("arguments", [{}, {"message_ttl": 600}, {"expires": 600}])
+def test_no_value_lists_all_queues_of_a_new_site(connection, cache, arguments):
+    for name in "abcdefghij":
+        Queue(name, Exchange(name), name, **arguments)(connection).declare()
+    assert max(len(json.loads(value or b"{}")) for value in cache.values()) <= 5
 
 
 def test_a_further_worker_writes_no_declaration(connection, calls, monkeypatch):
