@@ -28,10 +28,23 @@ def paths_of(workload, is_wanted, runs, groups=2):
     return paths
 
 
+def only_consumers(process):
+    """Other kinds of worker would take most jobs, and leave few to meet a freeze."""
+    user = queues.QueueUser(process)
+
+    async def consume_then_drain():
+        while not process.finishing:
+            await process.attempt(user._any().consume())
+        await user._get_until_drained()
+
+    process.spawn(consume_then_drain())
+    for _ in range(3):
+        process.repeat(user._put, cancels=0.0)
+
+
 def test_a_job_gets_its_whole_time_limit(monkeypatch):
     monkeypatch.setattr(pool, "HICCUPS", (0.05,))
-    monkeypatch.setattr(queues, "FAST_SHARE", 0.0)
-    assert "time_limit" in paths_of(queues.start, lambda one: len(one.queues) == 1, runs=8)
+    assert "time_limit" in paths_of(only_consumers, lambda one: len(one.queues) == 1, runs=8)
 
 
 def test_a_victim_keeps_the_locks_of_its_blocks():
