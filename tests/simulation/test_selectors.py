@@ -1,5 +1,7 @@
 """Workers that serve many queues: what they take, in which order, and what that costs."""
 
+import random
+
 import pytest
 
 from coterie.bench.verification.simulation.users import APP, GUEST
@@ -15,7 +17,15 @@ from coterie.clients.core.queues.watches import PATIENCE_S
 from coterie.protocols.errors import Code
 from coterie.protocols.placement.ring import partition_of
 from coterie.protocols.queue.delivery.parking import WAKE_S
-from coterie.protocols.queue.messages import ACK, PARKED_TTL_S, QueueSettings, Row, Settlement
+from coterie.protocols.queue.messages import (
+    ACK,
+    PARKED_TTL_S,
+    Configure,
+    DeleteQueue,
+    QueueSettings,
+    Row,
+    Settlement,
+)
 from coterie.protocols.users.messages import PLUGIN, AddUser, RemoveUser
 
 from support.simulated_fleet import Fleet
@@ -25,7 +35,8 @@ SOON_S = 0.1
 SETTINGS = QueueSettings(visibility_us=10_000_000)
 NAMES = [f"q{number}" for number in range(150)]
 A, B, C = (next(n for n in NAMES if partition_of(n, PARTITIONS) == group) for group in (1, 2, 3))
-A2 = [name for name in NAMES if partition_of(name, PARTITIONS) == 1][1]
+NEIGHBOURS = [name for name in NAMES if partition_of(name, PARTITIONS) == 1]
+A2 = NEIGHBOURS[1]
 
 any_cluster = pytest.mark.parametrize("version", [2, 6, 7])
 
@@ -42,6 +53,12 @@ class Site(Fleet):
         for put in puts:
             self.sender._request(put)
         self.until(lambda: all(put.completed for put in puts), 5)
+
+    def administer(self, operation):
+        group = partition_of(operation.queue, PARTITIONS)
+        call = self.sender.submit("queue", operation, None, group=group, waits=True)
+        self.sender.turn()
+        self.until(lambda: call.completed, 5)
 
     def total(self, field):
         return sum(node.engine._plugins["queue"].status()[field] for node in self.nodes.values())
@@ -164,6 +181,76 @@ def test_a_message_wakes_one_worker_and_a_burst_is_shared():
     site.put(A2, count=19)
     site.wait(SOON_S)
     assert [len(worker.held) for worker in workers] == [1] * 20
+
+
+def test_workers_do_not_race_for_a_burst_in_many_queues():
+    site, names = Site(), NEIGHBOURS[:30]
+    workers = [Picker(site, names, room=4) for _ in range(10)]
+    site.wait(1)
+    site.requests.clear()
+    site.put(*names)
+    site.until(lambda: sum(len(worker.held) for worker in workers) == len(names), SOON_S)
+    site.wait(SOON_S)
+    assert site.requests["UpdateCredit"] < 1.5 * len(names)
+
+
+def test_a_claim_is_not_repeated_while_its_response_is_due(monkeypatch):
+    site = Site()
+    worker = Picker(site, [A, B], room=0)
+    site.settle()
+    site.put(A)
+    site.wait(0.02)
+    monkeypatch.setattr(worker.client, "receive", lambda *frame: None)
+    site.requests.clear()
+    worker.add_room(1)
+    site.wait(0.3)
+    assert 1 <= site.requests["UpdateCredit"] <= 2
+
+
+@pytest.mark.parametrize(("count", "each_s"), [(30, 0.01), (5, 0.2)])
+def test_the_shares_of_full_and_dead_workers_do_not_starve(count, each_s):
+    site, names = Site(), [*NEIGHBOURS[:6], B, C]
+    worker, dead, *_ = [Picker(site, names, room=0) for _ in range(6)]
+    site.wait(0.5)
+    dead.client.crashed = True
+    site.put(*names, count=count)
+    site.wait(1)
+    worker.add_room(1)
+    assert set(worker.finish(2 * len(names), each_s, within_s=SOON_S)) == set(names)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(6))
+def test_no_message_waits_beside_a_worker_with_room(seed):
+    site, source, names = Site(), random.Random(seed), [*NEIGHBOURS[:4], B, C]
+    workers = [Picker(site, names, source.choice((1, 4)), ranked=seed % 2) for _ in range(4)]
+    for _ in range(12):
+        name, change = source.choice(names), source.choice(("pause", "delete", "limit", "leader"))
+        for _ in range(3):
+            count, priority = source.choice((1, 1, 4)), source.choice((0, 0, 1))
+            site.put(*source.sample(names, 2), count=count, priority=priority)
+        if change == "pause":
+            site.administer(Configure(name, paused=True))
+            site.wait(source.random())
+            site.administer(Configure(name, paused=False))
+        elif change == "delete":
+            site.administer(DeleteQueue(name))
+            site.put(name)
+        elif change == "limit":
+            workers[0].add_room(-4)
+            site.wait(source.random())
+            workers[0].add_room(4)
+        else:
+            site.leader(1).pause(site.scheduler.now + 1.5)
+            site.wait(2.5)
+        running = source.sample(workers, source.randint(1, 4))
+        while site.total("ready"):
+            site.until(lambda some=running: any(w.held for w in some) or not site.total("ready"), 1)
+            for worker in running:
+                worker.finish(len(worker.held))
+        for worker in workers:
+            worker.finish(len(worker.held))
+        site.wait(source.choice((0, 0.1, 1.5)))
 
 
 def test_a_message_finds_the_only_worker_with_room():
@@ -349,3 +436,40 @@ def test_an_offer_that_overtakes_an_older_response_is_not_lost(monkeypatch):
     site.wait(0.02)
     worker.add_room(1)
     assert worker.finish(within_s=SOON_S) == [A]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ranked", [False, True])
+def test_a_worker_changes_from_probes_to_watches_in_an_upgrade(ranked, monkeypatch):
+    monkeypatch.setattr("coterie.clients.core.queues.watches.REFUSED_S", 10)
+    site, names = Site(version=6), [A, A2, B]
+    worker = Picker(site, names, room=1, ranked=ranked)
+    site.cluster.installed_version = 7
+    for step in (*[node.leave for node in site.nodes.values()], site.upgrade.finish):
+        site.put(*names)
+        step()
+        site.wait(4)
+        assert sorted(worker.finish(3)) == sorted(names)
+    site.put(A, A2)
+    site.wait(10)
+    site.put(B)
+    assert sorted(worker.finish(3, within_s=SOON_S)) == sorted(names)
+    site.wait(3)
+    site.requests.clear()
+    site.wait(7)
+    assert site.requests["WatchQueues"] and not site.requests["ParkConsumers"]
+
+
+@pytest.mark.slow
+def test_a_poison_message_takes_none_of_other_queues_with_it():
+    site, names = Site(), [A, A2, B, C]
+    site.put(*names)
+    for _ in range(SETTINGS.max_deliveries):
+        worker = Picker(site, names, room=4)
+        while not worker.client.crashed:
+            site.until(lambda held=worker.held: held, 30)
+            site.wait(SOON_S)
+            worker.client.crashed = any(lease.queue.name == A for lease in worker.held)
+            worker.finish(0 if worker.client.crashed else len(worker.held))
+    site.wait(15)
+    assert (site.total("acked"), site.total("dead")) == (3, 1)

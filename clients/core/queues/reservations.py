@@ -46,7 +46,7 @@ class Reservation:
         """The `Offer.order` of its last claim."""
         self.shuffle = (0, 0)
         """Decides between equal queues that were served at the same time, or never."""
-        self.claimed_at = self.served_at = LONG_AGO
+        self.claimed_at = self.asked_at = self.served_at = LONG_AGO
         self.check_at = NEVER
         """When to ask the leader whether a claim's messages are still there."""
 

@@ -250,8 +250,12 @@ class Selection:
                 continue
             if waited_s >= PATIENCE_S:
                 self._give_up(queue, now)
-            else:
-                self._registry.keepalive_soon(queue.stream.queue)
+            elif queue.stream.heard_at >= queue.asked_at:  # More would only slow a slow leader.
+                self._ask(queue, now)
+
+    def _ask(self, claim: Reservation, now: float) -> None:
+        claim.asked_at = now
+        self._registry.keepalive_soon(claim.stream.queue)
 
     def _give_up(self, claim: Reservation, now: float) -> None:
         """Free a claim's room. Its queue is passed over until the leader has responded."""
@@ -319,7 +323,7 @@ class Selection:
         queue.order, was_spare = choice.order, queue.stream.is_spare
         self._set(queue, CLAIM, earlier + count, now)
         if was_spare or queue.stream.demand > queue.stream.allowance:
-            self._registry.keepalive_soon(queue.stream.queue)
+            self._ask(queue, now)
 
     def _spread(self, room: int, now: float) -> None:
         """Make the standing credit add up to `room`. It stays where it is, which saves requests."""

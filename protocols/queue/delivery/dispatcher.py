@@ -79,7 +79,7 @@ class Dispatcher:
         self.parked = ParkedConsumers(port.is_connected)
         self._busy = ParkedConsumers(port.is_connected)
         """Subscribers without credit. Only the statistics need them, so they have no timer."""
-        self.watchers = Watchers(port, group)
+        self.watchers = Watchers(port, group, self.sender.stalled)
         self.starts = UnloggedStarts()
         self.ready = False
         """Entries of earlier terms are applied, so the table shows every lease."""

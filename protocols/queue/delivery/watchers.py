@@ -8,6 +8,9 @@ A new message is offered to one watcher. That one may be busy or frozen, so twic
 after each `WAKE_S`, until the message has gone. A watcher that already has an offer is told only of
 a better one, and polls once it has used what it has. So a backlog causes no notifications.
 
+If all watchers got the same offers, all would race for the same messages. So a poll returns only
+its share of the best short queues, and first those that no other watcher is about to claim.
+
 This is soft state of one leader.
 """
 
@@ -17,7 +20,8 @@ from collections import OrderedDict
 from collections.abc import Container, Iterable
 from heapq import nsmallest
 from itertools import chain, islice, takewhile
-from operator import attrgetter
+from math import ceil
+from operator import attrgetter, itemgetter
 from zlib import crc32
 
 import msgspec
@@ -28,6 +32,7 @@ from ...plugin import FOREVER, ClientId, Failure, GroupId, Port
 from ..messages import PARKED_TTL_S, Offer, Offered, Offers, WatchQueues
 from ..state.records import CONSUMERS_MAX, FIRST_PRIORITY
 from ..state.store import ID_MASK, MessageStore
+from .consumers import CONSUMER_TTL_S
 from .parking import WAKE_S
 
 OFFERS_MAX, COUNT_MAX = 32, 100
@@ -57,18 +62,28 @@ class Watcher(msgspec.Struct, eq=False):
 
 
 class _Ready(msgspec.Struct):
-    """A watched queue with messages. The `excluded` clients cannot have them."""
+    """A watched queue with messages. The `excluded` clients cannot have them. `claimant` is
+    the last watcher that got this offer, and may have had room."""
 
     offer: Offer
     excluded: Container[ClientId]
+    claimant: Watcher | None = None
+    offered_at: float = 0.0
+
+    def contested_for_s(self, watcher: Watcher, now: float) -> float:
+        """How much longer another watcher's credit is expected."""
+        if self.claimant is None or self.claimant is watcher:
+            return 0.0
+        return max(0.0, self.offered_at + CONSUMER_TTL_S - now)
 
 
 class Watchers:
-    """The watchers of one partition."""
+    """The watchers of one partition. The `stalled` queues wait for the disk."""
 
-    def __init__(self, port: Port, group: GroupId) -> None:
+    def __init__(self, port: Port, group: GroupId, stalled: Container[str]) -> None:
         self._port = port
         self._group = group
+        self._stalled = stalled
         self.queues: dict[str, dict[Watcher, None]] = {}
         self._watchers: OrderedDict[tuple[ClientId, int], Watcher] = OrderedDict()
         """Ordered by `until_s`."""
@@ -114,17 +129,37 @@ class Watchers:
             return Offers(None)
         watcher.until_s, watcher.is_busy = self._port.now() + PARKED_TTL_S, request.busy
         self._watchers.move_to_end((client, request.watch))
-        ranks = watcher.ranks
-        offers = [
-            ready.offer
-            for name, ready in self._ready.items()
-            if name in ranks and client not in ready.excluded
-        ]
-        offers.sort(key=lambda offer: offer.order(ranks[offer.queue]))
-        if len(offers) > OFFERS_MAX:
-            offers[OFFERS_MAX - 1 :] = [replace(offers[OFFERS_MAX - 1], more=True)]
-        watcher.best = offers[0].order(ranks[offers[0].queue]) if offers else None
+        offers = self._share(watcher)
+        watcher.best = offers[0].order(watcher.ranks[offers[0].queue]) if offers else None
         return Offers(tuple(offers))
+
+    def _share(self, watcher: Watcher) -> list[Offer]:
+        ranks, now = watcher.ranks, self._port.now()
+        rows = [
+            (ready.offer.order(ranks[name]), ready.contested_for_s(watcher, now), ready)
+            for name, ready in self._ready.items()
+            if name in ranks and watcher.client not in ready.excluded
+        ]
+        if not rows:
+            return []
+        rows.sort(key=itemgetter(0, 1))
+        best = [ready for order, _, ready in rows if order == rows[0][0]]
+        rivals = len(self.queues[best[0].offer.queue])
+        # A backlog has enough for all, and a stalled queue would leave its watcher with nothing.
+        scarce = [
+            position
+            for position, ready in enumerate(best)
+            if ready.offer.count < min(rivals, COUNT_MAX) and ready.offer.queue not in self._stalled
+        ]
+        share = ceil(len(scarce) / rivals)
+        count = min(OFFERS_MAX, scarce[share] if share < len(scarce) else len(rows))
+        if not watcher.is_busy:
+            for ready in best[:count]:
+                ready.claimant, ready.offered_at = watcher, now
+        offers = [ready.offer for _, _, ready in rows[:count]]
+        if count < len(rows):
+            offers[-1] = replace(offers[-1], more=True)
+        return offers
 
     def offer(self, name: str, store: MessageStore, supply: int) -> int:
         """Record that `supply` messages are left, besides suspects. Return how many are new."""
@@ -154,7 +189,8 @@ class Watchers:
             self._ready[name] = self._ready.pop(name)
 
     def _wake(self, name: str, count: int) -> None:
-        offer, excluded = self._ready[name].offer, self._ready[name].excluded
+        ready = self._ready[name]
+        offer, excluded = ready.offer, ready.excluded
         unaware = [
             watcher
             for watcher in self.queues[name]
@@ -164,6 +200,7 @@ class Watchers:
         ]
         woken = nsmallest(count, unaware, attrgetter("turn"))
         for watcher in woken:
+            ready.claimant, ready.offered_at = watcher, self._port.now()
             self._turn += 1
             watcher.turn, watcher.best = self._turn, offer.order(watcher.ranks[name])
             # Each gets its share, or the first to respond would take all.

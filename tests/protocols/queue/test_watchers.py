@@ -64,6 +64,17 @@ def test_what_cannot_be_leased_is_not_offered(env, change):
     assert after(env, Declare("q", QueueSettings()), Configure("q", paused=False), put(b""))
 
 
+def test_watchers_get_different_queues_and_a_stalled_one_hides_no_other(env):
+    for client in (7, 8):
+        poll(env, (("q", 0), ("r", 0)), client=client)
+    after(env, put(b""), put(b"", name="r"))
+    (first,), (second,) = poll(env), poll(env, client=8)
+    assert {first.queue, second.queue} == {"q", "r"} and first.more and poll(env) == (first,)
+    (dispatcher,) = env.plugin._dispatchers.values()
+    dispatcher.sender.stalled[first.queue] = 1
+    assert len(poll(env)) == 2
+
+
 def test_an_overtaken_list_of_queues_is_ignored(env):
     env.sequence += 1
     poll(env, QUEUES)
