@@ -89,6 +89,10 @@ IDEMPOTENCY_KEYS = 7
 """An operation may carry a key, under which its result is recorded; see `idempotency.py`."""
 ONLY_FAILURE_COUNTS = 7
 """A queue's snapshot has the count of its failed deliveries, and no judgement of them."""
+DELETED_SETTINGS = 7
+"""A cache's settings can be deleted, so even final ones may be out of date."""
+RESERVES = 7
+"""Tables of names have a reserve, and a node reports a lack of memory for caches."""
 REPORTED_HEADS = 7
 """A durable cache write says if it found the head of a large value."""
 QUEUE_WATCHES = 7

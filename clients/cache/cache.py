@@ -68,7 +68,7 @@ from .requests import (
     request_all,
     ttl_us,
 )
-from .settings import DECLARED_MAX, RequestedSettings, declare, wanted
+from .settings import DECLARED_MAX, RequestedSettings, declare, delete_settings, wanted
 from .stats import cluster_stats, line_states
 from .write_backs import WriteBacks
 
@@ -379,6 +379,20 @@ class AsyncCache(Named):
         if failure is not None:
             raise failure
         return sum(cleared.count for cleared in results)
+
+    async def delete_settings(self) -> bool:
+        """Delete the stored `durable` and `max_bytes`. Return False if there were none.
+
+        Durable keys stay, and volatile ones are lost. Stop the cache's other users first, because
+        a running client does not declare its settings again. Needs cluster version 7.
+        """
+        declared = await self._declared()
+        try:
+            return await delete_settings(self._channel, self.name)
+        finally:
+            for requested in list(declared):
+                if isinstance(requested, RequestedSettings) and requested.cache == self.name:
+                    declared.pop(requested, None)
 
     @on_loop()
     async def stats(self) -> dict[str, Any]:
@@ -742,6 +756,7 @@ class Cache(Named, MutableMapping[str, Any]):
     delete_many = blocking(AsyncCache.delete_many)
     delete_prefix = blocking(AsyncCache.delete_prefix)
     size = blocking(AsyncCache.size)
+    delete_settings = blocking(AsyncCache.delete_settings)
     clear = blocking(AsyncCache.clear)  # type: ignore[arg-type]
     stats = blocking(AsyncCache.stats)
     _states = blocking(AsyncCache._states)

@@ -11,6 +11,7 @@ from ..arguments import check_name
 from ..core.cache.plugin import PLUGIN, Declared
 from ..core.core import Call
 from ..errors import (
+    Full,
     Indeterminate,
     PermissionDenied,
     SettingsDiffer,
@@ -87,6 +88,11 @@ async def declare(channel: Channel, requested: RequestedSettings) -> Declared:
     except PermissionDenied:  # a user who may only read leaves this to the first writer
         _compare(requested, found)
         return Declared(now() + RECHECK_S, writes=False)
+    except Full:
+        if not requested.is_default:
+            raise
+        _compare(requested, found)  # A cache without settings is durable too.
+        return Declared(now() + RECHECK_S, writes=True)
     _compare(requested, found)
     if not _is_complete(found):
         raise _split(requested.cache)
@@ -178,6 +184,11 @@ async def _create(channel: Channel, requested: RequestedSettings, count: int) ->
             "open it without settings and clear() it, or use another name"
         )
     return expect(result, mesi.Settings)
+
+
+async def delete_settings(channel: Channel, cache: str) -> bool:
+    call = Call(PLUGIN, mesi.DeleteSettings(cache), group=1)
+    return expect(await channel.request(call, True), mesi.Settings).stored
 
 
 async def list_caches(channel: Channel, after: str, limit: int) -> list[CacheInfo]:

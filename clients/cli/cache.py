@@ -112,6 +112,16 @@ def clear(name: str) -> None:
         _note_empty(name)
 
 
+@cache.command("delete-settings")
+@endpoints_option
+@click.argument("name")
+def delete_settings(name: str) -> None:
+    """Delete the settings and volatile keys of the cache NAME. Stop its users first."""
+    with connected() as client:
+        if not client.cache(name).delete_settings():
+            raise Failed(f"the cache {name!r} has no settings; 'coterie cache ls' lists the caches")
+
+
 def _note_empty(name: str) -> None:
     """Point out a likely typo. It is no error, because a cache need not be created."""
     note(f"the cache {name!r} has no keys; 'coterie cache ls' lists the caches")

@@ -152,6 +152,16 @@ def release(name: str) -> None:
     click.echo(f"{name} was taken from its holders")
 
 
+@locks.command("delete-fence")
+@endpoints_option
+@click.argument("name")
+@click.option("--prefix", is_flag=True, help="Delete all whose names begin with NAME.")
+def delete_fence(name: str, prefix: bool) -> None:
+    """Delete the fence NAME and print the count. Stale tokens stay stale."""
+    with connected() as client:
+        click.echo(client.fence(name).delete(prefix=prefix))
+
+
 @locks.command()
 @endpoints_option
 @json_option("Print a JSON list.")

@@ -4,8 +4,14 @@ from __future__ import annotations
 
 import threading
 
-from ...protocols.coordination.messages import CheckFence, FencePassed
-from ..arguments import WrongType, check_integer, check_name
+from ...protocols.coordination.messages import (
+    CheckFence,
+    DeleteFence,
+    DeleteFences,
+    FencePassed,
+    FencesDeleted,
+)
+from ..arguments import WrongType, check_flag, check_integer, check_name
 from ..core.records import Call
 from ..errors import StaleToken, expect
 from ..runtime.channel import Channel
@@ -74,6 +80,20 @@ class AsyncClusterFence(Named):
         call = Call("coordination", CheckFence(self.name, check_integer("a token", token)))
         expect(await self._channel.request(call), FencePassed)
 
+    async def delete(self, *, prefix: bool = False) -> int:
+        """Free this fence's place in the cluster, and return the number of fences deleted.
+
+        Its stale tokens stay stale. With `prefix`, delete every fence whose name begins with this
+        one's, which needs the rule `lock:*:write`. Needs cluster version 7.
+        """
+        operation = (DeleteFences if check_flag("prefix", prefix) else DeleteFence)(self.name)
+        count, more = 0, True
+        while more:
+            response = await self._channel.request(Call("coordination", operation))
+            deleted = expect(response, FencesDeleted)
+            count, more = count + deleted.count, deleted.more
+        return count
+
 
 class ClusterFence:
     """Protects a shared resource from stale lock holders. From `Client.fence`.
@@ -90,3 +110,4 @@ class ClusterFence:
         self._impl = impl
 
     check = blocking(AsyncClusterFence.check)
+    delete = blocking(AsyncClusterFence.delete)

@@ -89,14 +89,6 @@ tests:
       - {series: 'coterie_queues_full{queue="quick"}', values: '0x17 1x2'}
       - {series: 'coterie_queues_dead{queue="poison"}', values: '1x20'}
       - {series: 'coterie_queues_dead{queue="quick"}', values: '0x20'}
-      - {series: 'coterie_queue_memory_bytes{node="a"}', values: '90x20'}
-      - {series: 'coterie_queue_memory_bytes_max{node="a"}', values: '100x20'}
-      - {series: 'coterie_queue_memory_bytes{node="b"}', values: '70x20'}
-      - {series: 'coterie_queue_memory_bytes_max{node="b"}', values: '100x20'}
-      - {series: 'coterie_queue_disk_bytes{node="a"}', values: '70x20'}
-      - {series: 'coterie_queue_disk_bytes_max{node="a"}', values: '100x20'}
-      - {series: 'coterie_queue_disk_bytes{node="b"}', values: '90x20'}
-      - {series: 'coterie_queue_disk_bytes_max{node="b"}', values: '100x20'}
     promql_expr_test:
       - expr: sum without (alertstate, severity) (ALERTS{alertstate="firing"})
         eval_time: 20m
@@ -107,8 +99,26 @@ tests:
           - {labels: '{alertname="CoterieQueueDropping",queue="feed"}', value: 1}
           - {labels: '{alertname="CoterieQueueFull",queue="feed"}', value: 1}
           - {labels: '{alertname="CoterieDeadLetters",queue="poison"}', value: 1}
-          - {labels: '{alertname="CoterieQueueMemoryHigh",node="a"}', value: 1}
-          - {labels: '{alertname="CoterieQueueDiskHigh",node="b"}', value: 1}
+
+  - name: limits
+    interval: 1m
+    input_series:
+      - {series: 'coterie_limit_used_ratio{node="a",limit="fences"}', values: '0.75x20'}
+      - {series: 'coterie_limit_used_ratio{node="a",limit="queues"}', values: '0.74x20'}
+      - {series: 'coterie_limit_info{node="a",limit="fences",largest="carts/",step="delete some"}', values: '1x17 stale'}
+      - {series: 'coterie_limit_info{node="a",limit="fences",largest="orders/",step="delete some"}', values: '_x18 1x2'}
+    alert_rule_test:
+      - alertname: CoterieLimitNear
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, node: a, limit: fences}
+            exp_annotations:
+              summary: "a uses 75% of its limit fences. Largest user: orders/. Next: delete some."
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing",node="a"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="CoterieLimitNear"}', value: 1}
 
   - name: body files
     interval: 1m
@@ -140,12 +150,6 @@ tests:
     interval: 1m
     input_series:
       - {series: 'up{job="coterie"}', values: '1x40'}
-      - {series: 'coterie_cache_memory_bytes{node="a",mode="durable"}', values: '90x20'}
-      - {series: 'coterie_cache_memory_limit_bytes{node="a"}', values: '100x20'}
-      - {series: 'coterie_cache_memory_bytes{node="evicting",mode="volatile"}', values: '90x20'}
-      - {series: 'coterie_cache_memory_limit_bytes{node="evicting"}', values: '100x20'}
-      - {series: 'coterie_cache_memory_bytes{node="unlimited",mode="durable"}', values: '90x20'}
-      - {series: 'coterie_cache_memory_limit_bytes{node="unlimited"}', values: '0x20'}
       - {series: 'coterie_store_up{node="a"}', values: '0x20'}
       - {series: 'coterie_store_full{node="b"}', values: '1x20'}
       - {series: 'coterie_store_up{node="c"}', values: '1x20'}
@@ -154,7 +158,6 @@ tests:
       - expr: sum without (alertstate, severity) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples:
-          - {labels: '{alertname="CoterieCacheMemoryHigh",node="a"}', value: 1}
           - {labels: '{alertname="CoterieStoreFailing",node="a"}', value: 1}
           - {labels: '{alertname="CoterieStoreFailing",node="b"}', value: 1}
 

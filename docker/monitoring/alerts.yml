@@ -105,12 +105,15 @@ groups:
         annotations:
           summary: "{{ $labels.queue }} has dead letters. Read their reasons, then redrive them."
 
-      - alert: CoterieQueueMemoryHigh
-        expr: coterie_queue_memory_bytes / (coterie_queue_memory_bytes_max > 0) > 0.8
+      - alert: CoterieLimitNear
+        expr: coterie_limit_used_ratio >= 0.75
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} will soon refuse puts to long queues. Delayed, prioritized, grouped, leased and dead messages use memory even with their bodies on disk: consume or purge them, or raise --queue-memory-bytes."
+          summary: >-
+            {{ $labels.node }} uses {{ $value | humanizePercentage }} of its limit {{ $labels.limit }}.
+            {{ range printf "coterie_limit_info{job=%q,node=%q,limit=%q}" $labels.job $labels.node $labels.limit | query -}}
+            Largest user: {{ or .Labels.largest "see 'coterie status'" }}. Next: {{ .Labels.step }}.{{ end }}
 
       - alert: CoterieOverloaded
         expr: rate(coterie_overload_seconds_total[5m]) > 0.5
@@ -119,26 +122,12 @@ groups:
         annotations:
           summary: "{{ $labels.node }} gets more requests than it can serve. The dashboard names their senders. Slow those down, or add CPU or nodes."
 
-      - alert: CoterieQueueDiskHigh
-        expr: coterie_queue_disk_bytes / (coterie_queue_disk_bytes_max > 0) > 0.8
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.node }} will soon refuse puts to long queues. Drain the queue that 'coterie status' names, add disk space, or raise --queue-disk-bytes."
-
       - alert: CoterieBodyFilesMissing
         expr: sum without (group) (coterie_raft_missing_body_bytes) > 0
         for: 30m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} still lacks message bodies. Keep the other nodes running, and run 'coterie status'."
-
-      - alert: CoterieCacheMemoryHigh
-        expr: sum without (mode) (coterie_cache_memory_bytes{mode="durable"}) / (coterie_cache_memory_limit_bytes > 0) > 0.8
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "Durable caches are filling {{ $labels.node }}. Delete keys or raise --cache-memory-bytes."
 
       # The time is 0 if no backup was made. A node forgets it when it restarts, hence the range.
       - alert: CoterieBackupTooOld

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from ...protocols.access import AccessPolicy, Status, policy_of
 from ...protocols.errors import Code
+from ...protocols.limits.catalog import Use
 from ...protocols.lock.messages import AbortNotification, GraphEdges, LockEvents
 from ...protocols.plugin import Cancelled, Failure, Plugin
 from ...protocols.session.messages import ClientList, Described, KeepAliveResponse
@@ -40,7 +41,14 @@ def redact_status(
     shown[LOCK] = {**status[LOCK], "victims": victims}
     if overload := status.get("process", {}).get("overload"):
         shown["process"] = {**status["process"], "overload": {**overload, "clients": {}}}
+    if limits := status.get("process", {}).get("limits"):
+        uses = [redact_use(rights, use) for use in msgspec.convert(limits, list[Use])]
+        shown["process"] = {**shown["process"], "limits": msgspec.to_builtins(uses)}
     return shown
+
+
+def redact_use(rights: Rights, use: Use) -> Use:
+    return use.shown_to(partial(rights.allows, use.rule, READ))
 
 
 def _section(rights: Rights, policy: AccessPolicy, section: Status) -> Status:

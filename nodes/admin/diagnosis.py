@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from ...protocols.idempotency import KEPT_US
 from ...protocols.plugin import CONTROL, GroupId
-from ...protocols.queue.quotas import DISK, MEMORY, RESIDENT_DIVISOR, reserve_of
 from ...protocols.raft.joining.bootstrap import UPDATE_PEERS
 from ...protocols.records import VOTERS_MAX
 from ..monitoring.reasons import (
@@ -31,11 +30,10 @@ from ..monitoring.reasons import (
     full_majority,
     group_reasons,
     no_room_for_bodies,
-    queue_limit,
     short_key_window,
     store_problem,
 )
-from . import loaded_keys
+from . import limits, loaded_keys
 
 Report = dict[str, Any]
 
@@ -148,7 +146,7 @@ def diagnose(
     )
     problems += _short_key_windows(reports)
     return Diagnosis(
-        problems + _missing_bodies(reports) + _queue_limits(reports) + _store_problems(reports),
+        problems + _missing_bodies(reports) + limits.warnings(reports) + _store_problems(reports),
         0 if down or not partitions else max(0, min(g.ready() - g.majority for g in groups)),
         sum(group.ready() for group in groups),
         sum(len(group.expected) for group in groups),
@@ -230,28 +228,6 @@ def _missing_bodies(reports: Mapping[str, Report]) -> list[Reason]:
             missing = {n: size for n, size in missing.items() if n not in shortage.groups}
         if missing:
             reasons.append(bodies_missing(name, missing))
-    return reasons
-
-
-def _queue_limits(reports: Mapping[str, Report]) -> list[Reason]:
-    """Warn half a reserve early: a put is refused before it would reach the reserve."""
-    reasons = []
-    for setting, key in ((MEMORY, "memory_bytes"), (DISK, "disk_bytes")):
-        limits = {}
-        for name, report in reports.items():
-            queue = report.get("queue", {})
-            # A full disk has a reason of its own, and no higher limit would help.
-            if (limit := queue.get(f"{key}_max")) and not report["process"]["disk_full"]:
-                used = queue[key]
-                if setting == DISK:  # Bodies that are still in memory count against it too.
-                    used += min(
-                        queue["memory_bytes"], queue["memory_bytes_max"] // RESIDENT_DIVISOR
-                    )
-                if used > limit - 1.5 * reserve_of(limit):
-                    limits[name] = limit
-        if limits:
-            least = min(limits.values())
-            reasons.append(queue_limit(list(limits), setting, least, least - reserve_of(least)))
     return reasons
 
 

@@ -53,6 +53,7 @@ LASTING = (
     Cause.DISK_FULL,
     Cause.FOREIGN_CLUSTER,
     Cause.QUEUE_LIMIT,
+    Cause.LIMIT,
     Cause.OVERRIDDEN,
     Cause.KEYS,
     Cause.SETTINGS,

@@ -37,6 +37,7 @@ class NodeConfiguration:
     - `parent_pipe`: an inherited descriptor; the node exits when its other end closes.
     - `keys`: None turns encryption and authentication off.
     - `store`: URLs of the cache's backing store; empty if values are replicated.
+    - `has_queue_memory`: `queue_memory_bytes` was given. Otherwise it is only the least limit.
     - `deaf`: drop all published frames, to test that their loss only costs time.
     """
 
@@ -114,7 +115,9 @@ class NodeConfiguration:
         parsers.segment_bytes, str(parsers.SEGMENT_BYTES), "Size of one log segment file [16MiB]."
     )
     queue_memory_bytes: int = setting(
-        parsers.memory_bytes, str(MEMORY_BYTES), "Memory for queues. A backlog goes to disk."
+        parsers.memory_bytes,
+        str(MEMORY_BYTES),
+        "Memory for queues. A backlog goes to disk [an eighth of the memory, at least 256MiB].",
     )
     queue_disk_bytes: int | None = setting(
         parsers.disk_limit,
@@ -179,7 +182,7 @@ class NodeConfiguration:
     cache_memory_bytes: int = setting(
         parsers.memory_limit,
         "",
-        "Memory for all cached values [256MiB for volatile caches; durable ones unlimited].",
+        "Memory for all cached values [what the node can spare; 256MiB for volatile ones].",
     )
     cache_eviction: Eviction = setting(
         one_of(Eviction, "is neither lru nor sieve"),
@@ -188,6 +191,7 @@ class NodeConfiguration:
     )
     deaf: bool = setting(parsing.boolean, "no")
     parent_pipe: int | None = setting(parsers.descriptor, "")
+    has_queue_memory: bool = True
 
     @property
     def members(self) -> tuple[Member, ...]:
@@ -259,6 +263,7 @@ class NodeConfiguration:
         exposed = values["keys"] and not values["http_tls_cert"] and not is_loopback(bind.client)
         node = cls(
             **values,
+            has_queue_memory=bool(sources.given("queue_memory_bytes")),
             peers=peers,
             join=sources.join,
             data_dir=sources.data_dir(name),

@@ -68,7 +68,9 @@ def setting(
 
 def settings_of(kind: type[Any]) -> dict[str, Setting]:
     """The settings of a dataclass, by the names of their fields."""
-    found: dict[str, Setting] = {each.name: each.metadata["setting"] for each in fields(kind)}
+    found: dict[str, Setting] = {
+        each.name: each.metadata["setting"] for each in fields(kind) if each.metadata
+    }
     return {name: each._replace(key=each.key or name) for name, each in found.items()}
 
 

@@ -53,6 +53,7 @@ from ...protocols.records import Identity, Member, Record, Retained, Snapshot
 from ...protocols.replica import SESSIONS, Replicas
 from ...protocols.users.messages import PLUGIN as USERS
 from .guard import FaultLog, Guard, checked_notification
+from .limits import SharedLimits
 from .scheduler import Scheduler
 from .version_gate import VersionGate
 
@@ -117,6 +118,7 @@ class Engine:
         seed: int,
     ) -> None:
         self.identity = identity
+        self.limits = SharedLimits(plugins)
         self.log = log
         self.bodies = bodies
         self.replicas = replicas
@@ -431,7 +433,10 @@ class EnginePort:
         self._engine._effects.published.append((self._plugin, topic, message))
 
     def reply(self, request: Request, results: Sequence[Result]) -> None:
-        self._engine._effects.responses.append((request, results))
+        engine = self._engine
+        if Failure in map(type, results):
+            results = [engine.limits.explain(request, result, engine.now) for result in results]
+        engine._effects.responses.append((request, results))
 
     def notify(self, client: ClientId, notification: Notification) -> None:
         self._engine._notify(client, notification)

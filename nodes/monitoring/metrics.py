@@ -11,6 +11,7 @@ from functools import partial
 from itertools import accumulate, chain
 from typing import Any
 
+import msgspec
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import (
     CounterMetricFamily,
@@ -21,6 +22,7 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from ...protocols.idempotency import KEPT_US
+from ...protocols.limits.catalog import Use
 from ...protocols.metrics import numbers
 from ...protocols.plugin import Plugin
 from . import logs
@@ -65,6 +67,7 @@ def document(status: Mapping[str, Any]) -> dict[str, Any]:
             "durability": process["durability"],
         },
         "overload": {**process["overload"], "wait": _times(process["overload"]["wait"])},
+        "limits": process.get("limits", []),
         "bus": process["bus"],
         "connections": {
             **process["connections"],
@@ -223,9 +226,19 @@ def _of_process(process: Mapping[str, Any]) -> Iterator[Metric]:
     yield _counter("operations", "Operations received from clients.", process["operations"])
     yield _histogram("turn_seconds", "Turns of the node's loop.", process["turn"])
     yield from _of_overload(process["overload"])
+    yield from _of_limits(msgspec.convert(process.get("limits", []), list[Use]))
     yield from _of_bus(process)
     if process.get("store"):
         yield from _of_store(process["store"])
+
+
+def _of_limits(uses: Sequence[Use]) -> Iterator[Metric]:
+    ratios = {use.limit: use.ratio for use in uses}
+    yield _gauge("limit_used_ratio", "The used part of a shared limit.", ratios, "limit")
+    # As a label of the ratio, a new largest user would restart a pending alert.
+    info = {(use.limit, use.largest or "", use.step): 1 for use in uses}
+    text = "Always 1; the labels show the next step and, from 75 %, the largest user."
+    yield _gauge("limit_info", text, info, "limit", "largest", "step")
 
 
 def _of_overload(overload: Mapping[str, Any]) -> Iterator[Metric]:

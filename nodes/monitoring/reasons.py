@@ -8,6 +8,7 @@ from enum import StrEnum
 import msgspec
 
 from ...clients.config.parsing import describe_bytes
+from ...protocols.limits.catalog import CACHE_MEMORY, QUEUE_DISK, QUEUE_MEMORY, Use, reserve_of
 
 
 class Cause(StrEnum):
@@ -34,6 +35,7 @@ class Cause(StrEnum):
     # The node stays healthy: everything else works, and restarting it would not help.
     STORE = "store"
     QUEUE_LIMIT = "queue_limit"
+    LIMIT = "limit"
     IDEMPOTENCY = "idempotency"
     OVERRIDDEN = "overridden"
     KEYS = "keys"
@@ -51,6 +53,7 @@ ADVISORY = frozenset(
         Cause.NOT_MEMBER,
         Cause.STORE,
         Cause.QUEUE_LIMIT,
+        Cause.LIMIT,
         Cause.OVERRIDDEN,
         Cause.KEYS,
         Cause.SETTINGS,
@@ -197,15 +200,20 @@ def store_problem(nodes: list[str], text: str) -> Reason:
     return Reason(Cause.STORE, f"{', '.join(nodes)}: {text}", step)
 
 
-def queue_limit(nodes: list[str], setting: str, limit: int, threshold: int) -> Reason:
-    """It names no queue, because the dashboard shows it to every user."""
-    step = f"consume or purge the largest queue, or raise --{setting.replace('_', '-')}"
-    return Reason(
-        Cause.QUEUE_LIMIT,
-        f"queues on {', '.join(nodes)} are at or near their {setting.split('_')[1]} limit of"
-        f" {describe_bytes(limit)}; long ones refuse puts from {describe_bytes(threshold)}",
-        step,
-    )
+def near_limit(nodes: list[str], use: Use) -> Reason:
+    is_for_queues = use.limit in (QUEUE_MEMORY.name, QUEUE_DISK.name)
+    limit = f"limit of {use.most}"
+    if use.resource:
+        limit = f"{use.resource} limit of {describe_bytes(use.most)}"
+    parts = [f"{use.subject} on {', '.join(nodes)} are at {use.ratio:.0%} of their {limit}"]
+    threshold = describe_bytes(use.most - reserve_of(use.most))
+    if is_for_queues:
+        parts.append(f"long ones refuse puts from {threshold}")
+    elif use.limit == CACHE_MEMORY.name:
+        parts.append(f"large ones refuse writes from {threshold}")
+    if use.share:
+        parts.append(use.describe_largest(describe_bytes))
+    return Reason(Cause.QUEUE_LIMIT if is_for_queues else Cause.LIMIT, "; ".join(parts), use.step)
 
 
 def short_key_window(groups: list[int], window_s: float) -> Reason:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
+from collections.abc import Callable
 
 from ...protocols.bodies.service import BodyService
 from ...protocols.bodies.store import Bodies
-from ...protocols.queue.quotas import ALLOWANCE_BYTES, ALLOWANCE_DIVISOR, RESIDENT_DIVISOR
+from ...protocols.limits.catalog import ALLOWANCE_BYTES, ALLOWANCE_DIVISOR
+from ...protocols.queue.quotas import RESIDENT_DIVISOR
 from ...protocols.room import Room
 from ..config.configuration import NodeConfiguration
 from ..storage.log import SEGMENTS_MAX
@@ -58,6 +60,7 @@ class Housekeeping:
         self._budget = budget_of(configuration)
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
+        self.on_period: Callable[[], object] = lambda: None
 
     def begin(self) -> None:
         if self._budget.limit_bytes is not None:  # the disk may not tell its size
@@ -94,6 +97,7 @@ class Housekeeping:
             self._timer = self._loop.call_later(PERIOD_S, self._submit)
 
     def _submit(self) -> None:
+        self.on_period()
         try:
             self._execute(self._work, self._on_done)
         except BufferError:  # The disk thread has enough to do; skip this turn.

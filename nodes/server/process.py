@@ -57,6 +57,7 @@ from . import bootstrap_files
 from .gc_policy import Collector
 from .housekeeping import Housekeeping
 from .key_watcher import KeyWatcher
+from .memory_budget import MemoryBudget
 from .overrides import overrides
 from .peers import RETRY_S, PeerLinks
 from .permissions import enforce
@@ -185,6 +186,8 @@ class NodeProcess:
             self.engine.bodies.store,
             self._space,
         )
+        self._memory_budget = MemoryBudget(configuration, plugins, self.engine.called)
+        self._housekeeping.on_period = self._divide_memory
         self._maintenance = DiskMaintenance(
             storage.snapshots,
             storage.bodies,
@@ -285,6 +288,7 @@ class NodeProcess:
         self._housekeeping.begin()
         try:
             self._turns.start(monotonic_s())
+            self._divide_memory()
             self._schedule()
             logs.log(
                 logs.warning if self.configuration.insecure else logs.info,
@@ -479,6 +483,11 @@ class NodeProcess:
         self.engine.log.on_disconnected(node)
         self._schedule()
 
+    def _divide_memory(self) -> None:
+        control = self.engine.log.configuration()
+        with contextlib.suppress(OSError):  # Without a free descriptor, the limits stay.
+            self._memory_budget.update(len(control.members) if control else 0)
+
     def _retry_peers(self) -> None:
         if not self._stopped.done():
             self._peers.retry()
@@ -516,6 +525,7 @@ class NodeProcess:
                 "health": msgspec.to_builtins(self._check_health()),
                 "overrides": msgspec.to_builtins(self._overrides()),
                 "risks": msgspec.to_builtins(self._risks()),
+                "limits": msgspec.to_builtins(self.engine.limits.uses()),
                 "up_s": round(monotonic_s() - self._began_s, 3),
                 "memory_bytes": resident_bytes(),
                 "cpu_s": round(processor_s(), 3),

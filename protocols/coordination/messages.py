@@ -274,7 +274,7 @@ class ElectionState(Result, frozen=True, tag=31):
 @declare(permission=writes("name"))
 class CheckFence(Operation, frozen=True, tag=32):
     """Record a token. Returns `FencePassed`, or STALE_TOKEN with the highest token seen in
-    `detail`. Fences are never deleted."""
+    `detail`."""
 
     name: str
     token: int
@@ -293,11 +293,32 @@ class ResumeWaking(Internal, frozen=True, tag=34):
     name: str
 
 
+@since(7)
+@declare(permission=writes("name"))
+class DeleteFence(Operation, frozen=True, tag=35):
+    """Free a fence's place; returns `FencesDeleted`. Its stale tokens stay stale."""
+
+    name: str
+
+
+@since(7)
+@declare(permission=writes(lambda _: None))
+class DeleteFences(Operation, frozen=True, tag=36):
+    """Delete up to 1,000 fences whose names begin with `name`; returns `FencesDeleted`."""
+
+    name: str
+
+
+class FencesDeleted(Result, frozen=True, tag=37):
+    count: int
+    more: bool = False
+
+
 MESSAGES: tuple[type[Message], ...] = (
     Waiting, WakeNotification, FailureNotification, Leave, Left, AcquirePermit, PermitAcquired,
     ReleasePermits, PermitsReleased, InspectSemaphore, SemaphoreState, SetEvent, ClearEvent,
     WaitEvent, InspectEvent, EventState, WaitBarrier, BarrierPassed, BreakBarrier, ResetBarrier,
     InspectBarrier, BarrierState, WaitCondition, NotifyCondition, Notified, InspectCondition,
     ConditionState, Campaign, Elected, Resign, InspectElection, ElectionState, CheckFence,
-    FencePassed, ResumeWaking,
+    FencePassed, ResumeWaking, DeleteFence, DeleteFences, FencesDeleted,
 )  # fmt: skip

@@ -25,7 +25,7 @@ _TOO_MANY_USED = Failure(
     Code.NO_ROOM,
     f"the session uses {PRIMITIVES_PER_SESSION_MAX} names until it ends; use another client",
 )
-_PRIMITIVES_FULL = Failure(Code.NO_ROOM, f"{PRIMITIVES_MAX} names are in use; retry later")
+PRIMITIVES_FULL = Failure(Code.NO_ROOM, f"{PRIMITIVES_MAX} names are in use; retry later")
 
 _EXPECTED_FAILURES = (Code.WOULD_BLOCK, Code.BROKEN_BARRIER)
 """These failures report a primitive's state. The operation was not refused, so it is a use."""
@@ -61,7 +61,7 @@ class Names:
             if len(self._store.primitives) >= PRIMITIVES_MAX:
                 idle = self._idle_primitives() if forgets else []
                 if not idle:
-                    return _PRIMITIVES_FULL
+                    return PRIMITIVES_FULL
                 to_forget += idle
             primitive = new
         elif (primitive.size, primitive.bounded) != (new.size, new.bounded):

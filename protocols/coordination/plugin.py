@@ -3,12 +3,14 @@ election queries at the leader."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, ClassVar
 
 from ..access import AccessPolicy
 from ..checking import Checks, ValidatingPlugin, is_valid_name, refuse_name
 from ..errors import Code
+from ..limits import catalog
+from ..limits.catalog import Use
 from ..long_polls import LongPolls
 from ..plugin import CONTROL, Failure, GroupId, Message
 from .messages import (
@@ -18,6 +20,8 @@ from .messages import (
     Campaign,
     CheckFence,
     ClearEvent,
+    DeleteFence,
+    DeleteFences,
     ElectionState,
     InspectElection,
     NotifyCondition,
@@ -30,7 +34,9 @@ from .messages import (
     WaitCondition,
     WaitEvent,
 )
-from .table import CoordinationTable
+from .names import PRIMITIVES_FULL
+from .primitives import DURABLE_EVENTS_FULL
+from .table import FENCES_FULL, CoordinationTable
 
 VALUE_MAX = 2**31 - 1
 """Permits of a semaphore."""
@@ -85,6 +91,11 @@ class CoordinationPlugin(ValidatingPlugin):
     version = 1
     access_policy = AccessPolicy("lock")
     messages: Sequence[type[Message]] = MESSAGES
+    refusals = (
+        (FENCES_FULL, catalog.FENCES),
+        (DURABLE_EVENTS_FULL, catalog.DURABLE_EVENTS),
+        (PRIMITIVES_FULL, catalog.PRIMITIVES),
+    )
     checks: ClassVar[Checks] = {
         AcquirePermit: _check_value,
         ReleasePermits: _check_release,
@@ -98,6 +109,8 @@ class CoordinationPlugin(ValidatingPlugin):
         NotifyCondition: _within("count", least=0, most=VALUE_MAX, failure=_BAD_NUMBER),
         Campaign: _check_campaign,
         Resign: refuse_name,
+        DeleteFence: refuse_name,
+        DeleteFences: refuse_name,
         CheckFence: _within("token", least=1, most=TOKEN_MAX, failure=_BAD_TOKEN),
     }
 
@@ -136,9 +149,12 @@ class CoordinationPlugin(ValidatingPlugin):
         pending = list(self._table().store.pending)[:STEPS_MAX]
         self._propose([ResumeWaking(kind, name) for kind, name in pending])
 
+    def shared_limits(self) -> Iterator[Use]:
+        return self._table().uses()
+
     def status(self) -> dict[str, Any]:
         table = self._table()
-        return {"names": len(table.store.primitives), "fences": len(table.store.fences)}
+        return {"names": len(table.store.primitives), "fences": len(table.store.fences.tokens)}
 
     def _check_election(
         self, query: InspectElection

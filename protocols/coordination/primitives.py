@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from .. import features
 from ..errors import Code
 from ..plugin import Failure, Moment, Result
 from .messages import (
@@ -43,6 +44,9 @@ from .store import (
 from .waiters import WAITS_PER_PRIMITIVE_MAX, WOULD_BLOCK, Waiters, row_of, settings_differ
 
 DURABLE_EVENTS_MAX = 100_000
+DURABLE_EVENTS_FULL = Failure(
+    Code.NO_ROOM, f"the limit of {DURABLE_EVENTS_MAX} set durable events is reached; clear some"
+)
 
 BROKEN = -1
 """The token of a wait at a barrier that broke."""
@@ -147,16 +151,26 @@ class Signals:
 
     def set_event(self, moment: Moment, operation: SetEvent) -> Result:
         name, durable = operation.name, self._store.durable_events
-        if operation.durable and name not in durable and len(durable) >= DURABLE_EVENTS_MAX:
-            text = f"the limit of {DURABLE_EVENTS_MAX} set durable events is reached; clear some"
-            return Failure(Code.NO_ROOM, text)
+        if operation.durable and name not in durable:
+            prefixes, has_reserve = self._store.durable_prefixes, moment.supports(features.RESERVES)
+            if not prefixes.admits(name, len(durable), DURABLE_EVENTS_MAX, has_reserve):
+                return DURABLE_EVENTS_FULL
         result = self._flag_event(moment, name, flag=True)
         if operation.durable and not isinstance(result, Failure):
-            durable[name] = None
+            self._store.set_durable(name)
         return result
 
     def clear_event(self, moment: Moment, operation: ClearEvent) -> Result:
-        return self._flag_event(moment, operation.name, flag=False)
+        result = self._flag_event(moment, operation.name, flag=False)
+        is_at_limit = isinstance(result, Failure) and result.code is Code.NO_ROOM
+        if not (is_at_limit and moment.supports(features.RESERVES)):
+            return result
+        # Clearing makes room, so it goes ahead without making the session a user.
+        key, primitives = (EVENT, operation.name), self._store.primitives
+        if key in primitives:
+            primitives[key] = replace(primitives[key], flag=False)
+        self._store.clear_durable(operation.name)
+        return self.event_state(key)
 
     def _join_event(self, moment: Moment, name: str) -> Primitive | Failure:
         new = Primitive(EVENT, name, flag=name in self._store.durable_events)
@@ -172,7 +186,7 @@ class Signals:
             if flag:
                 self._due(moment, key, moment.number)
             else:
-                self._store.durable_events.pop(name, None)
+                self._store.clear_durable(name)
         return self.event_state(key)
 
     def wait_event(self, moment: Moment, operation: WaitEvent) -> Result:

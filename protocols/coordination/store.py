@@ -11,15 +11,17 @@ from typing import Any, TypeAlias
 
 import msgspec
 
+from ..limits.names import Prefixes
 from ..plugin import ClientId, SessionId
 from ..snapshot import cut
+from .fences import Fences
 
 SEMAPHORE, EVENT, BARRIER, CONDITION, ELECTION = range(5)
 """Kinds of primitive. Each has its own namespace."""
 
 KINDS = ("semaphore", "event", "barrier", "condition", "election")
 
-_PRIMITIVES, _USES, _ROWS, _FENCES, _DURABLE_EVENTS = range(5)
+_PRIMITIVES, _USES, _ROWS, _FENCES, _DURABLE_EVENTS, _DELETED_FENCES, _FLOORS = range(7)
 """The parts of a snapshot, in order."""
 
 Key: TypeAlias = tuple[int, str]
@@ -69,10 +71,10 @@ class PrimitiveStore:
         """By session, in order of number."""
         self.uses: dict[SessionId, dict[Key, int]] = {}
         """By session: the primitives it uses, with its number of rows in each."""
-        self.fences: dict[str, int] = {}
-        """The highest token seen."""
+        self.fences = Fences()
         self.durable_events: dict[str, None] = {}
         """Events that stay set without a user."""
+        self.durable_prefixes = Prefixes()
         self.users: dict[Key, dict[SessionId, None]] = {}
         self.queues: dict[Key, dict[int, Row]] = {}
         """Waits in arrival order."""
@@ -85,8 +87,18 @@ class PrimitiveStore:
     def release(self) -> list[Any]:
         return [
             self.primitives, self.rows, self.uses, self.users, self.queues, self.held, self.pending,
-            self.fences, self.durable_events,
+            self.fences.tokens, self.durable_events,
         ]  # fmt: skip
+
+    def set_durable(self, event: str) -> None:
+        if event not in self.durable_events:
+            self.durable_events[event] = None
+            self.durable_prefixes.add(event)
+
+    def clear_durable(self, event: str) -> None:
+        if event in self.durable_events:
+            del self.durable_events[event]
+            self.durable_prefixes.remove(event)
 
     def waiting(self, key: Key) -> int:
         return len(self.queues.get(key, ()))
@@ -172,13 +184,15 @@ class PrimitiveStore:
     # Snapshots
 
     def parts(self) -> list[Sequence[object]]:
-        """A shallow copy of the state: primitives, uses, rows, fences, durable events."""
+        """A shallow copy of the state: primitives, uses, rows and so on."""
         return [
             list(self.primitives.values()),
             [(session, *key) for session, keys in self.uses.items() for key in keys],
             [row for rows in self.rows.values() for row in rows.values()],
-            list(self.fences.items()),
+            list(self.fences.tokens.items()),
             list(self.durable_events.items()),
+            list(self.fences.deleted.items()),
+            list(self.fences.floors.items()),
         ]
 
     def restore(self, chunk: bytes) -> None:
@@ -195,9 +209,13 @@ class PrimitiveStore:
                 number, session = row[:2]
                 self.rows.setdefault(session, {})[number] = Row(*row)
             elif part == _FENCES:
-                self.fences[row[0]] = row[1]
+                self.fences.record(*row)
+            elif part == _DELETED_FENCES:
+                self.fences.deleted[row[0]] = row[1]
+            elif part == _FLOORS:
+                self.fences.floors[row[0]] = row[1]
             else:
-                self.durable_events[row[0]] = None
+                self.set_durable(row[0])
 
     def finish_restore(self) -> None:
         """Build the indexes after the last chunk."""

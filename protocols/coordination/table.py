@@ -3,7 +3,7 @@
 Waits are served in FIFO order. When a session ends, its permits, leaderships and waits are
 released, and any barrier it waited at breaks. Until that cleanup, its waits are not overtaken. A
 primitive is deleted with its last user (see `names.py`); a condition or election with its last wait
-or leader; a fence never. A durable event's flag outlives its primitive.
+or leader; a fence on request. A durable event's flag outlives its primitive.
 
 One command wakes at most `STEP` waits, and the leader proposes `ResumeWaking` for the rest. Failure
 texts returned by `apply` are replicated state and must not be reworded.
@@ -11,13 +11,16 @@ texts returned by `apply` are replicated state and must not be reworded.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any
 
 from msgspec.structs import replace
 
+from .. import features
 from ..errors import Code
+from ..limits import catalog
+from ..limits.catalog import Use
 from ..plugin import Failure, Moment, Result, SessionId
 from ..replica import Replica
 from ..session.machine import SessionTable
@@ -28,9 +31,12 @@ from .messages import (
     CheckFence,
     ClearEvent,
     ConditionState,
+    DeleteFence,
+    DeleteFences,
     Elected,
     ElectionState,
     FencePassed,
+    FencesDeleted,
     InspectBarrier,
     InspectCondition,
     InspectElection,
@@ -49,8 +55,16 @@ from .messages import (
     WaitEvent,
     Waiting,
 )
-from .names import Names
-from .primitives import BROKEN, BROKEN_BARRIER, Barriers, Elections, Semaphores, Signals
+from .names import PRIMITIVES_MAX, Names
+from .primitives import (
+    BROKEN,
+    BROKEN_BARRIER,
+    DURABLE_EVENTS_MAX,
+    Barriers,
+    Elections,
+    Semaphores,
+    Signals,
+)
 from .store import (
     BARRIER,
     CONDITION,
@@ -65,8 +79,9 @@ from .store import (
 from .waiters import Waiters
 
 FENCES_MAX = 100_000
+DELETE_STEP = 1_000
 
-_FENCES_FULL = Failure(Code.NO_ROOM, f"there are {FENCES_MAX} fences, and none is ever forgotten")
+FENCES_FULL = Failure(Code.NO_ROOM, f"there are {FENCES_MAX} fences, and none is ever forgotten")
 _NOT_LEADING = Failure(Code.NOT_HELD, "this session does not lead (any more)")
 _LEFT = Left()
 
@@ -96,6 +111,8 @@ class CoordinationTable:
             Campaign: self.elections.campaign,
             Resign: self._resign,
             CheckFence: self._check_fence,
+            DeleteFence: self._delete_fence,
+            DeleteFences: self._delete_fences,
             Leave: self._leave,
             ResumeWaking: self._resume,
         }
@@ -182,7 +199,18 @@ class CoordinationTable:
         """Records in the state."""
         store = self.store
         rows = sum(map(len, store.rows.values())) + sum(map(len, store.uses.values()))
-        return len(store.primitives) + rows + len(store.fences) + len(store.durable_events)
+        fences = len(store.fences.tokens) + len(store.fences.deleted) + len(store.fences.floors)
+        return len(store.primitives) + rows + fences + len(store.durable_events)
+
+    def uses(self) -> Iterator[Use]:
+        store, fences = self.store, self.store.fences
+        yield catalog.FENCES.use(len(fences.tokens), FENCES_MAX, fences.prefixes.largest)
+        yield catalog.DURABLE_EVENTS.use(
+            len(store.durable_events), DURABLE_EVENTS_MAX, store.durable_prefixes.largest
+        )
+        yield catalog.PRIMITIVES.use(
+            len(store.primitives), PRIMITIVES_MAX, lambda: self._sessions.largest_holder(store.uses)
+        )
 
     def election_state(self, name: str) -> ElectionState:
         waiting = self.store.waiting((ELECTION, name))
@@ -201,14 +229,24 @@ class CoordinationTable:
 
     def _check_fence(self, moment: Moment, operation: CheckFence) -> Result:
         name, token = operation.name, operation.token
-        highest = self.store.fences.get(name)
-        if highest is None and len(self.store.fences) >= FENCES_MAX:
-            return _FENCES_FULL
-        if highest is not None and token < highest:
+        fences, has_reserve = self.store.fences, moment.supports(features.RESERVES)
+        if token < (highest := fences.highest(name)):
             text = f"the fence {name!r} has seen token {highest}; {token} is of an earlier holder"
             return Failure(Code.STALE_TOKEN, text, (str(highest),))
-        self.store.fences[name] = token
+        is_new = name not in fences.tokens
+        if is_new and not fences.prefixes.admits(name, len(fences.tokens), FENCES_MAX, has_reserve):
+            return FENCES_FULL
+        fences.record(name, token)
         return FencePassed()
+
+    def _delete_fence(self, moment: Moment, operation: DeleteFence) -> Result:
+        return FencesDeleted(int(self.store.fences.delete(operation.name)))
+
+    def _delete_fences(self, moment: Moment, operation: DeleteFences) -> Result:
+        fences = self.store.fences
+        matching = (name for name in fences.tokens if name.startswith(operation.name))
+        count = sum(map(fences.delete, list(islice(matching, DELETE_STEP))))
+        return FencesDeleted(count, more=count == DELETE_STEP)
 
     def _leave(self, moment: Moment, operation: Leave) -> Result:
         row = self.store.rows.get(moment.session, {}).get(operation.wait)
@@ -256,8 +294,11 @@ class CoordinationTable:
         for chunk in self.snapshot():
             fresh.restore(chunk)
         fresh.finish_restore()
-        for name in ("primitives", "rows", "uses", "fences", "users", "queues", "held"):
+        for name in ("primitives", "rows", "uses", "users", "queues", "held"):
             assert getattr(self.store, name) == getattr(fresh, name), name
+        assert store.parts() == fresh.parts()
+        assert store.fences.prefixes.counts == fresh.fences.prefixes.counts
+        assert store.durable_prefixes.counts == fresh.durable_prefixes.counts
         assert store.durable_events == fresh.durable_events
         assert all(self.signals.event_state((EVENT, name)).is_set for name in store.durable_events)
         assert all(list(queue) == sorted(queue) for queue in store.queues.values())

@@ -6,12 +6,14 @@ checks again when the entry is applied.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any, ClassVar
 
 from ..checking import BAD_NAME, Checks, ValidatingPlugin, is_valid_name, refuse_name
 from ..errors import Code
+from ..limits import catalog
+from ..limits.catalog import Use
 from ..long_polls import LongPolls
 from ..plugin import CONTROL, Failure, GroupId, Internal, Message, NodeId, run_queries
 from .messages import (
@@ -30,7 +32,7 @@ from .messages import (
 )
 from .resolver import ENQUEUE
 from .sweep import Sweep
-from .table import LockTable
+from .table import LOCKS_MAX, TABLE_FULL, LockTable
 
 DETECTIONS = ("both", "enqueue", "sweep")
 """Names of the deadlock detection modes, indexed by mode number."""
@@ -76,6 +78,7 @@ class LockPlugin(ValidatingPlugin):
     name = "lock"
     version = 1
     messages: Sequence[type[Message]] = MESSAGES
+    refusals = ((TABLE_FULL, catalog.LOCKS),)
     checks: ClassVar[Checks] = {
         Acquire: _check_acquire,
         AcquireAll: _check_acquire_all,
@@ -170,6 +173,11 @@ class LockPlugin(ValidatingPlugin):
                 for note in notes:
                     self.port.note(note)
             notes.clear()
+
+    def shared_limits(self) -> Iterator[Use]:
+        table = self._table()
+        used = len(table.index.holders) + len(table.deferrals.until)
+        yield catalog.LOCKS.use(used, LOCKS_MAX, table.largest_holder)
 
     def status(self) -> dict[str, Any]:
         table = self._table()

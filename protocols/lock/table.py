@@ -26,6 +26,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from ..errors import Code
+from ..limits.catalog import Largest
 from ..plugin import Failure, Moment, Result, SessionId
 from ..replica import Replica
 from ..session.machine import SessionTable
@@ -105,7 +106,7 @@ _HELD_ALREADY = Failure(Code.MALFORMED, "one of the locks is held or waited for 
 _LOCK_FULL = Failure(
     Code.NO_ROOM, f"{WAITS_PER_LOCK_MAX} wait for this lock or hold it already; retry later"
 )
-_TABLE_FULL = Failure(Code.NO_ROOM, f"{LOCKS_MAX} locks are held; release some and retry")
+TABLE_FULL = Failure(Code.NO_ROOM, f"{LOCKS_MAX} locks are held; release some and retry")
 
 
 class LockTable:
@@ -259,7 +260,7 @@ class LockTable:
             return self._wait(moment, operation, claims)
         if holders is None:
             if len(index.holders) + len(self.deferrals.until) >= LOCKS_MAX:
-                return _TABLE_FULL
+                return TABLE_FULL
             token = number
             holders = index.holders[name] = {}
         elif shared and (first := next(iter(holders.values()))).shared:
@@ -360,7 +361,7 @@ class LockTable:
         if not free and not operation.wait:
             return WOULD_BLOCK
         if free and len(index.holders) + len(self.deferrals.until) + len(names) > LOCKS_MAX:
-            return _TABLE_FULL
+            return TABLE_FULL
         if not free and any(len(index.waits.get(n, ())) >= WAITS_PER_LOCK_MAX for n in names):
             return _LOCK_FULL
         moment.number += len(names) - 1  # each grant has a number of its own
@@ -631,6 +632,9 @@ class LockTable:
     def restored(self) -> None:
         self.index.finish_restore()
         self.deferrals.rebuild()
+
+    def largest_holder(self) -> Largest:
+        return self._sessions.largest_holder(self.index.claims)
 
     def size(self) -> int:
         """Records in the state."""

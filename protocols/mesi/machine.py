@@ -18,6 +18,7 @@ import msgspec
 from .. import features
 from ..errors import Code
 from ..idempotency import Shortfall
+from ..limits.catalog import allowance_of, reserve_of
 from ..plugin import Failure, Moment, Result, StateMachine
 from ..replica import Replica
 from .deadlines import BUCKET_US, Deadlines
@@ -30,12 +31,15 @@ from .messages import (
     READS_MAX,
     TAKEN,
     Add,
+    Attempt,
     Cas,
     Clear,
     Cleared,
     Configure,
     DecideSettings,
     Delete,
+    DeleteSettings,
+    DropSettings,
     Expire,
     Increment,
     Incremented,
@@ -57,7 +61,7 @@ from .messages import (
     Touch,
     Written,
 )
-from .settings import NO_SETTINGS, Decision, SettingsTable
+from .settings import NEVER, NO_SETTINGS, Decision, SettingsTable
 from .store import RowToSave
 from .table import (
     DEADLINE_BYTES,
@@ -86,7 +90,7 @@ NO_NUMBER = Failure(Code.MALFORMED, "the value is no decimal number of at most 6
 NOW_VOLATILE = Failure(Code.STALE_REQUEST, "the cache became volatile; send the write again")
 PREPARED = Failure(Code.STALE_REQUEST, "the cache's settings were changing; send the write again")
 
-_STEPS = (PrepareSettings, DecideSettings)
+_STEPS = (PrepareSettings, DecideSettings, DeleteSettings, DropSettings)
 _NUMBER = re.compile(rb"-?[0-9]{1,19}")
 
 
@@ -130,6 +134,8 @@ class CacheMachine(StateMachine):
         self.settings = self.declarations.stored
         self.reserved = 0
         """The last version offset given to a home."""
+        self.skipped = 0
+        """The offsets up to here are part of the operation number by now, and are used up."""
         self.failover_epoch = 0
         """The Sentinel epoch of the external store's primary."""
         self.evictions: dict[str, int] = {}
@@ -152,6 +158,8 @@ class CacheMachine(StateMachine):
             Configure: self._configure,
             PrepareSettings: self._prepare,
             DecideSettings: self._decide,
+            DeleteSettings: self._begin_deletion,
+            DropSettings: self._drop,
             Reserve: self._reserve,
             RecordFailover: self._record_failover,
         }
@@ -254,11 +262,18 @@ class CacheMachine(StateMachine):
         head = _settings_chunks(list(self.settings.items()), self.reserved)
         decisions = _decision_chunks(list(self.declarations.decisions()))
         tail = [_encode_failover(self.failover_epoch)] if self.failover_epoch else []
+        table = self.declarations
+        if table.deleting or table.dropped != NEVER or self.skipped:
+            deletions = table.dropped, list(table.deleting), self.skipped
+            tail.append(msgspec.msgpack.encode(((), (), {}, self.reserved, 0, (), deletions)))
         return chain(head, decisions, _chunks(tables, list(self.unsaved.values())), tail)
 
     def restore(self, chunk: bytes) -> None:
         decoded = _decode(chunk)
         self.declarations.restore(decoded.settings, decoded.decisions)
+        if decoded.deletions is not None:
+            self.declarations.dropped, deleting, self.skipped = decoded.deletions
+            self.declarations.deleting = dict.fromkeys(deleting)
         self.reserved = max(self.reserved, decoded.reserved)
         self.failover_epoch = self.failover_epoch or decoded.failover_epoch
         for cache, rows in decoded.tables:
@@ -396,20 +411,38 @@ class CacheMachine(StateMachine):
         return Processed(count)
 
     def _configure(self, moment: Moment, operation: Configure) -> Result:
-        return self.declarations.configure(operation, operation.cache in self.tables)
+        has_reserve = moment.supports(features.RESERVES)
+        return self.declarations.configure(operation, operation.cache in self.tables, has_reserve)
 
     def _prepare(self, moment: Moment, operation: PrepareSettings) -> Result:
-        return self.declarations.prepare(operation, operation.cache in self.tables)
+        has_reserve = moment.supports(features.RESERVES)
+        return self.declarations.prepare(operation, operation.cache in self.tables, has_reserve)
 
     def _decide(self, moment: Moment, operation: DecideSettings) -> Result:
-        cache = operation.cache
-        before = self.settings_of(cache)
-        result = self.declarations.decide(operation)
+        before = self.settings_of(operation.cache)
+        result = self.declarations.decide(operation, is_commit=moment.client != 0)
+        self._follow_settings(moment, operation.cache, before)
+        return result
+
+    def _begin_deletion(self, moment: Moment, operation: DeleteSettings) -> Result:
+        return self.declarations.begin_deletion(operation.cache)
+
+    def _drop(self, moment: Moment, operation: DropSettings) -> Result:
+        before = self.settings_of(operation.cache)
+        result = self.declarations.drop(operation)
+        self._follow_settings(moment, operation.cache, before)
+        if not result.stored:
+            self.evictions.pop(operation.cache, None)
+            if not before.durable:  # Skipping all offsets each time would exhaust the numbers.
+                self.skipped = self.reserved
+        return result
+
+    def _follow_settings(self, moment: Moment, cache: str, before: Settings) -> None:
         if not before.durable and not self.is_volatile(cache):
-            moment.number += self.reserved  # Skips the volatile versions, so that versions rise.
+            # Skips the volatile versions, so that versions rise.
+            moment.number += self.reserved - self.skipped
         if before.share_bytes and not self.share_of(cache) and cache in self.tables:
             self.memory -= self.tables[cache].stop_evicting()
-        return result
 
     def _reserve(self, moment: Moment, operation: Reserve) -> Result:
         self.reserved += operation.count
@@ -476,7 +509,11 @@ class CacheMachine(StateMachine):
             return None
         row = self._stored(name)
         more = len(value) - len(row.value) if row is not None else len(value) + ROW_BYTES
-        return FULL if more > 0 and self.bytes + more > BYTES_MAX else None
+        most, size = BYTES_MAX, self.size_of(name[0])
+        is_small = size.bytes + ROW_BYTES * size.count + more <= allowance_of(BYTES_MAX)
+        if is_small and self._moment.supports(features.RESERVES):
+            most += reserve_of(BYTES_MAX)
+        return FULL if more > 0 and self.bytes + more > most else None
 
     def _put(self, name: Name, row: Row) -> Row | None:
         """Return the row that it replaces."""
@@ -568,7 +605,13 @@ class _Chunk(msgspec.Struct, array_like=True):
     decisions: list[Decision] = []
 
 
-_decode = msgspec.msgpack.Decoder(_Chunk).decode
+class _AnyChunk(_Chunk):
+    """Only a partition that has deleted settings writes the last field."""
+
+    deletions: tuple[Attempt, list[str], int] | None = None
+
+
+_decode = msgspec.msgpack.Decoder(_AnyChunk).decode
 
 
 def _settings_chunks(settings: list[tuple[str, Settings]], reserved: int) -> Iterator[bytes]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from ..limits.catalog import allowance_of
 from .machine import CacheMachine
 
 VOLATILE_BYTES = 256 << 20
@@ -16,16 +17,26 @@ STEP_BYTES = 2 << 20
 """Evicted at once. It exceeds the largest row, so eviction keeps up with writes."""
 
 
-def volatile_room(limit: int, durable: int) -> int:
-    """The bytes that volatile values may take on a node with this limit (0: none)."""
-    return max(0, limit - durable) if limit else VOLATILE_BYTES
+TABLE_BYTES = 600
+"""The overhead of a durable cache in one partition."""
+
+
+def volatile_room(limit: int, durable: int, default_limit: int = 0) -> int:
+    """The bytes that volatile values may take. Small caches keep theirs at any durable size."""
+    total = limit or default_limit
+    room = max(total - durable, allowance_of(total)) if total else VOLATILE_BYTES
+    return room if limit else min(room, VOLATILE_BYTES)
 
 
 class Memory:
-    """Durable values may take up to `limit` (0: no limit), and volatile ones get the rest."""
+    """Durable values may take up to a limit, and volatile ones get the rest.
+
+    `limit` is the operator's. Without it, `default_limit` follows the machine. 0 means none.
+    """
 
     def __init__(self, limit: int = 0, measure_durable: Callable[[], int] = int) -> None:
         self.limit = limit
+        self.default_limit = 0
         self.measure_durable = measure_durable
         self.durable = 0
         """As of the last `refresh`."""
@@ -45,17 +56,21 @@ class Memory:
             machine.discard((cache, ""))
         machine.close()
 
+    @property
+    def durable_limit(self) -> int:
+        return self.limit or self.default_limit
+
     def refresh(self) -> None:
-        if self.limit:
+        if self.durable_limit:
             self.durable = self.measure_durable()
 
-    def fits(self, more: int) -> bool:
-        if self.durable + self.proposed + more > self.limit:
-            self.refresh()  # Deletions may have made room.
-        return self.durable + self.proposed + more <= self.limit
+    def free(self) -> int:
+        return self.durable_limit - self.durable - self.proposed
 
     def excess(self) -> int:
-        return self.volatile - volatile_room(self.limit, self.durable)
+        if not self.volatile:
+            return 0
+        return self.volatile - volatile_room(self.limit, self.durable, self.default_limit)
 
     def evict(self) -> None:
         """Shrink the largest volatile cache of the fullest home, least recently used first."""

@@ -622,6 +622,28 @@ class DecideSettings(Internal, frozen=True, tag=48):
     outcome: Settings | Failure
 
 
+@since(7)
+@declare(permission=writes("cache"))
+class DeleteSettings(Operation, frozen=True, tag=61):
+    """To partition 1: delete a cache's settings in all partitions, and with them its volatile
+    values. Returns the `Settings` that it had."""
+
+    cache: str
+
+
+@since(7)
+class DropSettings(Internal, frozen=True, tag=62):
+    """One partition's part of a deletion. Returns the `Settings` that it has afterwards.
+    With `only_prepared`, it leaves stored settings alone."""
+
+    cache: str
+    attempt: Attempt
+    only_prepared: bool = False
+
+
+Step: TypeAlias = PrepareSettings | DecideSettings | DropSettings
+
+
 class RunStep(Message, frozen=True, tag=49):
     """From the home of partition 1 to the home of `group`, which logs the step.
 
@@ -629,13 +651,13 @@ class RunStep(Message, frozen=True, tag=49):
     """
 
     group: int
-    step: PrepareSettings | DecideSettings
+    step: Step
     forward_to: str = ""
 
 
 class StepDone(Message, frozen=True, tag=50):
     group: int
-    step: PrepareSettings | DecideSettings
+    step: Step
     result: Settings | Failure
     forward_to: str = ""
 
@@ -764,6 +786,15 @@ class HandoverDone(Message, frozen=True, tag=59):
     keyed: tuple[tuple[bytes, int, bytes], ...] = ()
 
 
+class ReportShortage(Message, frozen=True, tag=60):
+    """Tells a leader that a replica of these partitions has only `free` bytes left of its `limit`
+    for caches (cluster version 7). It is repeated while it holds. Empty `groups` end it."""
+
+    groups: tuple[int, ...]
+    limit: int
+    free: int
+
+
 MESSAGES: tuple[type[Message], ...] = (
     Read, Entry, ReadMany, Entries, Set, Add, Cas, Delete, Take, Increment, Touch, Clear, Written,
     Taken, Incremented, Cleared, Size, Sized, ListKeys, KeyList, NearRequest, NearResponse,
@@ -772,4 +803,5 @@ MESSAGES: tuple[type[Message], ...] = (
     GetSettings, Settings, Reserve, Reserved, ListCaches, CacheList, RecordFailover,
     PrepareSettings, DecideSettings, RunStep, StepDone, RequestDecision, GetTtl, Ttl,
     RenewLeases, LeasesRenewed, NodeRenewal, HandoverChunk, HandoverAck, HandoverDone,
+    ReportShortage, DeleteSettings, DropSettings,
 )  # fmt: skip

@@ -6,7 +6,7 @@ cacher and local homes exchange messages by direct calls within the turn.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any, Literal
 
@@ -15,6 +15,8 @@ import msgspec
 from .. import features
 from ..access import AccessPolicy
 from ..errors import Code
+from ..limits import catalog
+from ..limits.catalog import Use
 from ..load import value_bytes
 from ..placement.ring import partition_of
 from ..plugin import (
@@ -40,14 +42,15 @@ from .home.embedded import EmbeddedBackend
 from .home.external import ExternalBackend
 from .home.home import LOST, Home, ReadRound
 from .home.limits import DirectoryLimits
-from .machine import CacheMachine
-from .memory import Memory
+from .machine import FULL, CacheMachine
+from .memory import TABLE_BYTES, Memory
 from .messages import (
     EMBEDDED,
     EXTERNAL,
     MESSAGES,
     CacheStats,
     Configure,
+    DeleteSettings,
     Get,
     GetCacheStats,
     GetMany,
@@ -75,20 +78,26 @@ from .messages import (
     ReadMany,
     Redirect,
     RenewLeases,
+    ReportShortage,
     Set,
     Size,
     topic,
 )
+from .quotas import Quotas
 from .reads import CacherReads, HomeReads
 from .renewals import Renewals
 from .replies import Replies, part
 from .routes import Routes
+from .settings import TOO_MANY_SETTINGS
 from .settings_coordinator import SettingsCoordinator, SettingsMessage
 from .status import metrics_of, retire, summary
 from .validation import validate
 
 READ_TIMEOUT_S = 2.0
 """A read that no home answers in this time is refused, and the client retries."""
+
+MEASURE_S = 0.1
+"""How often a busy node measures its caches, which also grow where it only follows."""
 
 ROUNDS_MAX = 8
 """Exchanges between the cacher and local homes per turn."""
@@ -104,6 +113,7 @@ class MesiPlugin:
     name = "mesi"
     version: int
     messages: Sequence[type[Message]] = MESSAGES
+    refusals = ((FULL, catalog.CACHE_PARTITION), (TOO_MANY_SETTINGS, catalog.CACHE_SETTINGS))
     placement: Literal["control", "partitioned"] = "partitioned"
     metrics_of = staticmethod(metrics_of)
 
@@ -138,6 +148,7 @@ class MesiPlugin:
         self._partly_flushed = False
         """The last flush skipped homes, and `_deadline` still holds."""
         self._flushed_reads = 0
+        self._measure_at = FOREVER
         self._deadline: float | None = None
         self.memory = Memory(memory_bytes, self._durable_memory)
         self._cleared = self.memory.cleared
@@ -167,6 +178,7 @@ class MesiPlugin:
         self._reads = CacherReads(self.cacher, self.lru, self._replies)
         self._home_reads = HomeReads(port, {} if self._external else self.homes, self._reads)
         self._routes = Routes(port)
+        self._quotas = Quotas(port, self.memory)
         self._renewals = Renewals(port, self.homes)
         self._settings = SettingsCoordinator(port, self.homes, self._replies)
 
@@ -175,7 +187,9 @@ class MesiPlugin:
 
     def _durable_memory(self) -> int:
         machines: list[Any] = [self.port.machine(g) for g in self.port.groups() if g != CONTROL]
-        return sum([machine.memory + machine.unsaved_bytes for machine in machines])
+        # The operator's limit counts only values. The machine's must also stop a cache per key.
+        table_bytes = 0 if self.memory.limit else TABLE_BYTES
+        return sum([m.memory + m.unsaved_bytes + table_bytes * len(m.tables) for m in machines])
 
     def _group_of(self, name: Name) -> GroupId:
         partitions = self.port.partitions()
@@ -291,6 +305,9 @@ class MesiPlugin:
             home.query(request, position)
         elif kind in _QUERIES:
             self._replies.add(request, position, _WRONG_GROUP)
+        elif kind is DeleteSettings:
+            self._changed = True
+            self._settings.delete(home, request, position)
         elif kind is Configure and self._settings.coordinates(home):
             self._changed = True
             self._settings.configure(home, request, position)
@@ -347,6 +364,8 @@ class MesiPlugin:
                 self.cacher.led(message.group)
         elif isinstance(message, SettingsMessage):
             self._settings.on_message(message)
+        elif isinstance(message, ReportShortage):
+            self._quotas.shortages.on_report(sender, now, message.groups, message)
         elif isinstance(message, NodeRenewal):
             if isinstance(message.body, RenewLeases):
                 respond = partial(self._send_renewal, sender, message.cacher)
@@ -425,6 +444,7 @@ class MesiPlugin:
                 self._publish,
                 backend,
                 self.memory,
+                self._quotas,
             )
             home.invalidations.private = self.private
             home.directory.on_recorded = self._limits.on_recorded
@@ -508,7 +528,7 @@ class MesiPlugin:
         if self._partly_flushed and not self._changed and not self.handovers.outgoing:
             return self._deadline
         found = self.cacher.deadline()
-        others = (self._settings.deadline(), self.handovers.deadline())
+        others = (self._settings.deadline(), self.handovers.deadline(), self._quotas.deadline())
         for due in [*others, *[home.deadline() for home in self.homes.values()]]:
             if due is not None and (found is None or due < found):
                 found = due
@@ -536,6 +556,7 @@ class MesiPlugin:
         if self._closed and self._closed[-1].free():
             self._closed.pop()
         self._changed |= self._limits.enforce(self.port.now())
+        self._changed |= self.port.now() >= self._measure_at
         reads = self._home_reads.count + self._renewals.count
         reads += self._quick_writes + self._applied_writes
         addressed, self._addressed = self._addressed, {}
@@ -556,7 +577,10 @@ class MesiPlugin:
             if self.memory.evictions == self._flushed_evictions:  # They may concern any home.
                 return
         self._partly_flushed, self._flushed_evictions = False, self.memory.evictions
-        self.memory.refresh()
+        if self.memory.durable_limit:
+            self._measure_at = self.port.now() + MEASURE_S
+            self.memory.refresh()
+        self._quotas.report()
         self.memory.evict()
         for home in self.homes.values():
             home.flush()
@@ -575,6 +599,9 @@ class MesiPlugin:
         assert self.memory.volatile == sum(machine.memory for machine in self.memory.machines)
         for home in self.homes.values():
             home.check()
+
+    def shared_limits(self) -> Iterator[Use]:
+        return self._quotas.uses()
 
     def status(self) -> dict[str, Any]:
         return summary(

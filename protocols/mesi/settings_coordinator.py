@@ -5,6 +5,9 @@ that is left prepared asks for the outcome, which is an abort unless that log ha
 
 A partition also asks about settings that were stored without this protocol. If the partitions then
 disagree, the cache is *split*, and becomes durable with no limit, so that it loses no more keys.
+
+A deletion commits when partition 1 marks the cache. The others then drop its settings, and
+partition 1 does so last. Until then it repeats the deletion, and the cache gets no new settings.
 """
 
 from __future__ import annotations
@@ -19,15 +22,17 @@ from msgspec.structs import replace
 from .. import features
 from ..errors import Code
 from ..plugin import Failure, GroupId, NodeId, Port, Request, Result
-from .home.backend import Write
+from .home.backend import Callback, Write, client_command
 from .home.home import Home
 from .messages import (
     Attempt,
     DecideSettings,
+    DropSettings,
     PrepareSettings,
     RequestDecision,
     RunStep,
     Settings,
+    Step,
     StepDone,
 )
 from .replies import Replies
@@ -52,6 +57,8 @@ TRANSACTIONS_MAX = 2_000
 UNDECIDED = Failure(
     Code.BUSY, "the partitions have not agreed on the cache's settings yet; retry later"
 )
+UNFINISHED = Failure(Code.LEADER_LOST, "some partitions have yet to delete the settings; retry")
+MISDIRECTED = Failure(Code.MALFORMED, "delete a cache's settings at partition 1")
 
 
 @dataclass(slots=True)
@@ -62,12 +69,14 @@ class Transaction:
     attempt: Attempt
     wanted: Settings
     write: Write | None
-    """The client's `Configure`, unless a partition asked."""
-    step: PrepareSettings | DecideSettings | None = None
+    """The client's request, unless a partition asked."""
+    step: Step | None = None
     waiting: list[GroupId] = field(default_factory=list)
     votes: list[Settings | Failure] = field(default_factory=list)
     ends_at: float = 0.0
     result: Result = UNDECIDED
+    deleted: Result | None = None
+    """The response to a `DeleteSettings`, for when the deletion is complete."""
 
 
 def outcome_of(wanted: Settings, votes: Sequence[Settings | Failure]) -> Settings | Failure:
@@ -106,10 +115,27 @@ class SettingsCoordinator:
         running = self._transactions.get(cache)
         if running is not None and running.write and running.write.identity == write.identity:
             running.write = write
+        elif cache in home.machine.declarations.deleting:
+            self._replies.add(request, position, UNDECIDED)
         elif known is not None:
             self._replies.add(request, position, known)
         elif not self._begin(home, cache, requested(write.operation), write):
             self._replies.add(request, position, UNDECIDED)
+
+    def delete(self, home: Home, request: Request, position: int) -> None:
+        """Accept a client's `DeleteSettings`."""
+        write = Write(request, position, self._port.now())
+        running = self._transactions.get(write.name[0])
+        if home.group != COORDINATOR:
+            self._replies.add(request, position, MISDIRECTED)
+        elif running is not None and running.write and running.write.identity == write.identity:
+            running.write = write
+        elif (transaction := self._open(home, write.name[0], NO_SETTINGS, write)) is None:
+            self._replies.add(request, position, UNDECIDED)
+        else:
+            token = Callback(home, partial(self._on_marked, home, transaction))
+            command = client_command([write], request, [write.operation])
+            self._port.propose(COORDINATOR, command, token)
 
     def on_message(self, message: SettingsMessage) -> None:
         if message.forward_to:
@@ -134,24 +160,75 @@ class SettingsCoordinator:
 
     # The phases
 
-    def _begin(self, home: Home, cache: str, wanted: Settings, write: Write | None) -> bool:
+    def _open(
+        self, home: Home, cache: str, wanted: Settings, write: Write | None
+    ) -> Transaction | None:
         if cache in self._transactions or len(self._transactions) >= TRANSACTIONS_MAX:
-            return False
+            return None
         self._started += 1
-        attempt = (home.term, self._started)
-        transaction = self._transactions[cache] = Transaction(cache, attempt, wanted, write)
-        if (final := home.machine.declarations.final_of(cache)) is not None:
-            self._start_phase(transaction, DecideSettings(cache, attempt, final))
-        else:
-            self._start_phase(transaction, PrepareSettings(cache, attempt, wanted))
+        self._transactions[cache] = Transaction(cache, (home.term, self._started), wanted, write)
+        return self._transactions[cache]
+
+    def _begin(self, home: Home, cache: str, wanted: Settings, write: Write | None) -> bool:
+        transaction = self._open(home, cache, wanted, write)
+        if transaction is None:
+            return False
+        # A new leader may not have applied a deletion yet, and would spread what was deleted.
+        home.read_barrier(partial(self._on_current, home, transaction))
         return True
 
-    def _start_phase(
-        self, transaction: Transaction, step: PrepareSettings | DecideSettings
+    def _on_current(self, home: Home, transaction: Transaction, is_confirmed: bool) -> None:
+        if home.closed:
+            return
+        table, cache, attempt = home.machine.declarations, transaction.cache, transaction.attempt
+        if not is_confirmed:
+            self._end(transaction)
+        elif cache in table.deleting:
+            self._start_drop(home, transaction)
+        elif (final := table.final_of(cache)) is not None:
+            self._start_phase(transaction, DecideSettings(cache, attempt, final))
+        else:
+            self._start_phase(transaction, PrepareSettings(cache, attempt, transaction.wanted))
+
+    def _on_marked(
+        self, home: Home, transaction: Transaction, results: Sequence[Result] | Failure
     ) -> None:
+        result = results if isinstance(results, Failure) else results[0]
+        if isinstance(result, Settings) and transaction.cache in home.machine.declarations.deleting:
+            transaction.result, transaction.deleted = UNFINISHED, result
+            self._start_drop(home, transaction)
+        else:
+            transaction.result = result
+            self._end(transaction)
+
+    def _start_drop(self, home: Home, transaction: Transaction) -> None:
+        step = DropSettings(transaction.cache, transaction.attempt)
+        count = self._port.partitions()
+        if count > 1:
+            self._start_phase(transaction, step, first=COORDINATOR + 1)
+        elif count == 1:
+            self._drop_last(home, transaction, step)
+        else:  # This node has yet to learn it.
+            self._end(transaction)
+
+    def _drop_last(self, home: Home, transaction: Transaction, step: DropSettings) -> None:
+        """This has no timeout: a later attempt's drops could hit the cache's next settings."""
+        if transaction.waiting or any(vote != NO_SETTINGS for vote in transaction.votes):
+            self._end(transaction)
+        else:
+            transaction.step = None
+            home.backend.participant.run(step, partial(self._on_dropped, home, transaction))
+
+    def _on_dropped(self, home: Home, transaction: Transaction, result: Result | None) -> None:
+        if not home.closed:
+            if result == NO_SETTINGS and transaction.deleted is not None:
+                transaction.result = transaction.deleted
+            self._end(transaction)
+
+    def _start_phase(self, transaction: Transaction, step: Step, first: GroupId = 1) -> None:
         now = self._port.now()
         transaction.step, transaction.ends_at = step, now + PHASE_S
-        transaction.waiting = list(range(1, max(1, self._port.partitions()) + 1))
+        transaction.waiting = list(range(first, max(1, self._port.partitions()) + 1))
         if len(self._transactions) == 1:
             self._resend_at = now + RESEND_S
         self._send_step(transaction)
@@ -165,6 +242,9 @@ class SettingsCoordinator:
                 self._end_phase(home, transaction)
 
     def _end_phase(self, home: Home, transaction: Transaction) -> None:
+        if isinstance(transaction.step, DropSettings):
+            self._drop_last(home, transaction, transaction.step)
+            return
         if isinstance(transaction.step, DecideSettings):
             self._end(transaction)
             return
@@ -266,6 +346,8 @@ class SettingsCoordinator:
             for home in self._undecided():
                 table = home.machine.declarations
                 # Prepared caches come first, because their writes are waiting.
-                caches = islice(chain(table.prepared, table.unverified), REQUESTS_MAX)
+                caches = islice(
+                    chain(table.prepared, table.deleting, table.unverified), REQUESTS_MAX
+                )
                 request = RequestDecision(tuple((one, table.proposal(one)) for one in caches))
                 self._send_to_home(COORDINATOR, request)

@@ -45,6 +45,7 @@ def summary(
         "cacher": {**held, "hit_rate": round(held["hits"] / reads, 4) if reads else 0.0},
         "memory": {
             "limit_bytes": memory.limit,
+            "default_limit_bytes": memory.default_limit,
             "durable_bytes": memory.measure_durable(),
             "volatile_bytes": memory.volatile,
             "evictions": memory.evictions,

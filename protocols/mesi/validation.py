@@ -11,6 +11,7 @@ from .messages import (
     READS_MAX,
     Clear,
     Configure,
+    DeleteSettings,
     GetMany,
     GetSettings,
     ListCaches,
@@ -43,7 +44,7 @@ def validate(operation: Any) -> Failure | None:
     if not is_valid_name(operation.cache):
         return BAD_NAME
     kind = type(operation)
-    if kind in (Clear, Size, ListKeys, GetSettings):
+    if kind in (Clear, Size, ListKeys, GetSettings, DeleteSettings):
         return None
     if kind is Configure:
         good = 0 < operation.partitions <= (operation.max_bytes or operation.partitions)

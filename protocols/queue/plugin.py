@@ -7,7 +7,7 @@ again when the entry is applied.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice
 from typing import Any, ClassVar, Literal
@@ -19,6 +19,8 @@ from ..access import AccessPolicy, Allows, listing
 from ..body_files import BodySource, RepairSource
 from ..checking import RETRY_S, Checks, ValidatingPlugin
 from ..errors import Code
+from ..limits import catalog
+from ..limits.catalog import Use
 from ..plugin import (
     CONTROL,
     FOREVER,
@@ -80,11 +82,11 @@ from .messages import (
 from .quotas import CACHE_DIVISOR, DISK_IS_BEHIND, Quotas, Weight
 from .state.queue import Queue
 from .state.records import Record
-from .state.table import NO_QUEUE, QueueTable, is_satisfied
+from .state.table import NO_QUEUE, TABLE_FULL, QueueTable, is_satisfied
 from .stats import metrics_of, summarize
 
 MEMORY_BYTES = 256 * 1024 * 1024
-"""Default of `queue_memory_bytes`."""
+"""The least default of `queue_memory_bytes`."""
 
 EXPIRIES_MAX = 256
 """Deadlines proposed in one entry."""
@@ -140,6 +142,7 @@ class QueuePlugin(ValidatingPlugin):
     version = 1
     placement: Literal["control", "partitioned"] = "partitioned"
     messages: Sequence[type[Message]] = MESSAGES
+    refusals = ((TABLE_FULL, catalog.QUEUES),)
     checks: ClassVar[Checks] = admission.CHECKS
     metrics_of = staticmethod(metrics_of)
 
@@ -515,7 +518,7 @@ class QueuePlugin(ValidatingPlugin):
         now = self.port.now()
         if self._garbage:
             return now
-        wanted = self.quotas.report_at
+        wanted = self.quotas.shortages.report_at
         if self._disk is not None:
             wanted = min(wanted, max(now, self._disk.cache_deadline))
         for lingering in self._lingering.values():
@@ -563,7 +566,7 @@ class QueuePlugin(ValidatingPlugin):
         now = self.port.now()
         for group in list(self._lingering):  # even if not due, so that no expiry overtakes them
             self._end_lingering(group)
-        if now >= self.quotas.report_at:
+        if now >= self.quotas.shortages.report_at:
             self._scan_at = now
         if self._disk is not None:
             self._disk.on_deadline(now, self.quotas.resident_max)
@@ -601,6 +604,9 @@ class QueuePlugin(ValidatingPlugin):
         return due
 
     # --- inspection -----------------------------------------------------------------------------
+
+    def shared_limits(self) -> Iterator[Use]:
+        return self.quotas.uses()
 
     def status(self) -> dict[str, Any]:
         """Report the space that all replicas here use, and the queues that this node leads."""

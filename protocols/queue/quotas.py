@@ -1,45 +1,34 @@
 """Decides whether a put fits within the memory and disk limits of its partition's nodes.
 
-- A put must leave the *reserve*, the last part of each limit, free on every replica.
-- Otherwise its queue must stay within a fixed *allowance*, so that a backlog blocks nobody else.
-- Allowances have a hard cap, which counts only if a majority of the replicas has reached it.
+It follows the rule in `limits/`, with two additions:
 
-A follower that reaches a reserve tells its leaders. The checks run before a put is proposed, so a
-node can exceed a limit by the puts in flight at other leaders.
+- Allowances have a hard cap, which counts only if a majority of the replicas has reached it.
+- *Plain* messages have no delay, TTL or group, and leave only a small index in memory. They have
+  room of their own, so that delayed and dead messages do not keep them out.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, NamedTuple
-
-import msgspec
 
 from .. import features
 from ..body_files import UNLIMITED
 from ..errors import NOT_REMEMBERED, Code
+from ..limits import catalog
+from ..limits.catalog import Largest, Use, allowance_of, reserve_of
+from ..limits.space import Shortages, Survey, Surveys, capped_allowance_of, small_share_of
 from ..plugin import Failure, GroupId, NodeId, Port
 from ..room import Room
 from .messages import Put, ReportShortage, Shortage
 from .state.queue import Queue
-from .state.records import MESSAGE_BYTES, RECORD_BYTES, ROW_BYTES, size
+from .state.records import MESSAGE_BYTES, QUEUES_MAX, RECORD_BYTES, ROW_BYTES, size
 from .state.table import QueueTable
 from .state.usage import Usage
 
-MEMORY = "queue_memory_bytes"
-DISK = "queue_disk_bytes"
-
-RESERVE_DIVISOR = 8
-RESERVE_MAX = 256 << 20
-
-ALLOWANCE_BYTES = 2 << 20
-"""What a queue's messages may use of each limit, however much the other queues use."""
-
-ALLOWANCE_DIVISOR = 32
-"""A tiny limit has a smaller allowance."""
-
-CAPPED_BYTES = 4 << 10
-"""What is left of the allowance at the hard cap. The number of queues bounds its total."""
+MEMORY, DISK = catalog.QUEUE_MEMORY.name, catalog.QUEUE_DISK.name
+_LIMITS = {MEMORY: catalog.QUEUE_MEMORY, DISK: catalog.QUEUE_DISK}
 
 RESIDENT_DIVISOR = 4
 """Of the memory, for bodies. The partitions share it equally."""
@@ -50,10 +39,7 @@ CACHE_DIVISOR = 16
 UNWRITTEN_DIVISOR = 8
 """Of the memory, for bodies on their way to disk."""
 
-SURVEY_S = 0.25
-"""How long the result of visiting every queue is used."""
-
-REPORT_S, REPORT_TTL_S = 1.0, 2.5
+PURGE_DEAD = "redrive the dead letters, or discard them with 'coterie queue purge --dead'"
 
 DISK_IS_BEHIND = Failure(Code.BUSY, "message bodies are waiting for the leader's disk; retry later")
 
@@ -65,12 +51,11 @@ class Weight(NamedTuple):
     fixed: int
 
 
-class _Survey(msgspec.Struct):
-    """What short queues use of a resource together, and the largest queue."""
+class _Survey(Survey):
+    """`plain_bytes` is the memory that plain messages keep after their bodies have gone to disk."""
 
-    short_bytes: int = 0
-    queue: str = ""
-    bytes: int = 0
+    setting: str = ""
+    plain_bytes: int = 0
 
 
 class Quotas:
@@ -80,6 +65,8 @@ class Quotas:
 
     def __init__(self, memory_bytes: int) -> None:
         self.memory_bytes = memory_bytes
+        """It may grow with the machine. The parts for bodies do not, as they enter snapshots."""
+        self._unwritten_max = memory_bytes // UNWRITTEN_DIVISOR
         self.disk_bytes = self._disk_ceiling = UNLIMITED
         self.spills = False
         self.resident_bytes = self.resident_max = memory_bytes // RESIDENT_DIVISOR
@@ -87,14 +74,13 @@ class Quotas:
         self.proposed = 0
         """The resident bytes of the puts in flight."""
         self.proposed_fixed = 0
-        self.report_at = float("inf")
+        self.shortages = Shortages[tuple[Shortage, ...]]()
         self._used: dict[str, int] | None = None
-        self._surveys: dict[tuple[str, int], _Survey] = {}
-        self._surveys_until = 0.0
+        self._surveys = Surveys[_Survey]()
         self._in_flight: dict[str, int] = {}
         """`proposed`, by queue."""
-        self._reported: dict[NodeId, tuple[float, ReportShortage]] = {}
-        self._told: dict[NodeId, None] = {}
+        self._refused_plain: dict[str, None] = {}
+        """The queues whose last refused put was plain. A producer that waits names no options."""
 
     def set_room(self, room: Room) -> None:
         self.disk_bytes = room.limit
@@ -151,6 +137,16 @@ class Quotas:
         headroom = reserve_of(self.disk_bytes) // 2
         return any(one.setting == DISK for _, one in self._shortages(group, headroom, 0))
 
+    def uses(self) -> Iterator[Use]:
+        used = self.used()
+        self.forget_usage()
+        disk_bytes = max(1, min(self.disk_bytes, self._disk_ceiling))
+        for setting, most in ((MEMORY, self.memory_bytes), (DISK, disk_bytes)):
+            yield _LIMITS[setting].use(used[setting], most, partial(self._largest, setting, most))
+        if tables := [table for _, table in self.tables()]:
+            fullest = max(tables, key=lambda table: len(table.queues))
+            yield catalog.QUEUES.use(len(fullest.queues), QUEUES_MAX, fullest.prefixes.largest)
+
     def _share(self, setting: str, group: GroupId, usage: Usage) -> int:
         """What one queue uses of a limit."""
         if setting == DISK:
@@ -158,23 +154,29 @@ class Quotas:
         spills = usage.resident > self.resident_max and self._spills(group)
         return usage.fixed + (self.resident_max if spills else usage.resident)
 
+    def _largest(self, setting: str, limit: int) -> Largest:
+        return self._with_cause(setting, self._survey(setting, limit).largest)
+
     def _survey(self, setting: str, limit: int) -> _Survey:
         """`limit`, which may be another node's, decides which queues are short."""
-        if (now := self.port.now()) >= self._surveys_until:
-            self._surveys, self._surveys_until = {}, now + SURVEY_S
-        survey = self._surveys.get((setting, limit))
-        if survey is None:
-            survey = self._surveys[setting, limit] = _Survey()
-            # A put may weigh more than its estimate, and must still count towards the cap.
-            short = 2 * allowance_of(limit)
-            for group, table in self.tables():
-                for name, queue in table.queues.items():
-                    share = self._share(setting, group, queue.store.usage)
-                    if share - _dedup_bytes(setting, queue) <= short:
-                        survey.short_bytes += share
-                    if share > survey.bytes:
-                        survey.queue, survey.bytes = name, share
-        return survey
+        key = setting, small_share_of(limit)
+        return self._surveys.get(key, self.port.now(), partial(self._take_survey, *key))
+
+    def _take_survey(self, setting: str, short: int) -> tuple[_Survey, int]:
+        survey, names = _Survey(setting=setting), 0
+        for group, table in self.tables():
+            names += len(table.queues)
+            for name, queue in table.queues.items():
+                if share := self._share(setting, group, queue.store.usage):
+                    dedup_bytes = _dedup_bytes(setting, queue)
+                    if share - dedup_bytes <= short:
+                        survey.small_bytes += share
+                    if share > survey.largest.share:
+                        survey.largest = Largest(name, share)
+                    survey.plain_bytes += dedup_bytes
+                    if queue.store.usage.sealed:
+                        survey.plain_bytes += queue.store.fresh.index_bytes()
+        return survey, names
 
     def _reached(self, memory: int, disk: int) -> list[tuple[str, int, int]]:
         """(setting, limit, free) of each reserve that this node reaches with more bytes in use."""
@@ -186,8 +188,8 @@ class Quotas:
         return [(name, limit, free) for name, limit, free in limits if free < reserve_of(limit)]
 
     def _shortage(self, setting: str, limit: int, free: int) -> Shortage:
-        survey = self._survey(setting, limit)
-        return Shortage(setting, limit, free, survey.queue, survey.bytes)
+        largest = self._survey(setting, limit).largest
+        return Shortage(setting, limit, free, largest.name, largest.share)
 
     # --- admission ---
 
@@ -204,30 +206,40 @@ class Quotas:
         if self._shortages(group, weight.resident, weight.fixed):
             count = len(put.rows)
             total = sum(map(size, put.rows))
-            if obstacle := self._obstacle(group, table, put.queue, count, total):
+            is_plain = not any(row.delay_us or row.ttl_us or row.group for row in put.rows)
+            if obstacle := self._obstacle(group, table, put.queue, count, total, is_plain):
                 if (queue := table.queues.get(put.queue)) is not None:
                     queue.refused = (self.port.real_time_us(group), count, total)
+                    self._note_refusal(put.queue, is_plain)
                 return self._full(*obstacle, readable)
-            for (setting, _), survey in self._surveys.items():
-                survey.short_bytes += _estimate(setting, count, total)
+            for survey in self._surveys.kept.values():
+                survey.small_bytes += _estimate(survey.setting, count, total)
         self.reserve(put.queue, weight)
         return None
+
+    def _note_refusal(self, name: str, is_plain: bool) -> None:
+        refused = self._refused_plain
+        refused.pop(name, None)
+        if is_plain:
+            refused[name] = None
+        if len(refused) > QUEUES_MAX:
+            del refused[next(iter(refused))]
 
     def has_room(
         self, group: GroupId, table: QueueTable, name: str, count: int, total: int
     ) -> bool:
-        """Whether `count` rows of `total` bytes would be admitted, whatever their options."""
-        return self._obstacle(group, table, name, count, total) is None
+        """Whether `count` rows of `total` bytes would be admitted, if like the last refused."""
+        return not self.limit_reached(group, table, name, count, total)
 
     def limit_reached(
         self, group: GroupId, table: QueueTable, name: str, count: int, total: int
     ) -> str:
         """The setting that leaves no room for these rows, or ""."""
-        obstacle = self._obstacle(group, table, name, count, total)
+        obstacle = self._obstacle(group, table, name, count, total, name in self._refused_plain)
         return obstacle[1].setting if obstacle else ""
 
     def _obstacle(
-        self, group: GroupId, table: QueueTable, name: str, count: int, total: int
+        self, group: GroupId, table: QueueTable, name: str, count: int, total: int, is_plain: bool
     ) -> tuple[NodeId, Shortage] | None:
         """The shortage that refuses these rows."""
         queue = table.queues.get(name)
@@ -238,20 +250,38 @@ class Quotas:
             more = _estimate(setting, count, total)
             share = more + self._in_flight.get(name, 0)
             if queue is not None:
+                if is_plain and self._has_plain_room(group, queue, shortage, share):
+                    continue
                 share += self._share(setting, group, queue.store.usage)
             if share - _dedup_bytes(setting, queue) > allowance:
                 return node, shortage
-            if share > min(CAPPED_BYTES, allowance // 4) and self._is_capped(shortage, more):
+            if share > capped_allowance_of(shortage.limit) and self._is_capped(shortage, more):
                 capped[node] = shortage
         if len(capped) > 1 or (capped and len(self.port.members()) < 3):
             return next(iter(capped.items()))
         return None
 
+    def _has_plain_room(self, group: GroupId, queue: Queue, shortage: Shortage, more: int) -> bool:
+        """Whether plain messages fit, leaving aside those that no consumer can take now."""
+        if not self._spills(group):
+            return False
+        limit, stats = shortage.limit, queue.stats(self.port.real_time_us(group))
+        is_memory = shortage.setting == MEMORY
+        if is_memory:
+            # Plain messages may become dead or delayed, which must end somewhere.
+            if shortage.free < -limit // 2 and (stats.dead or stats.retrying):
+                return False
+            if self._survey(MEMORY, limit).plain_bytes < reserve_of(limit):
+                return True
+        has_room = shortage.free > (-limit // 2 if is_memory else reserve_of(limit) // 2)
+        is_short = not queue.store.fresh.exceeds(allowance_of(limit) - more)
+        return bool(stats.delayed or stats.dead) and has_room and is_short
+
     def _is_capped(self, shortage: Shortage, more: int) -> bool:
         """Whether the limit is used up, and short queues hold their whole part of it."""
         limit = shortage.limit
         cap = limit // 2 if shortage.setting == MEMORY else reserve_of(limit)
-        return shortage.free < 0 and self._survey(shortage.setting, limit).short_bytes + more > cap
+        return shortage.free < 0 and self._survey(shortage.setting, limit).small_bytes + more > cap
 
     def _shortages(
         self, group: GroupId, resident: int, fixed: int
@@ -261,29 +291,26 @@ class Quotas:
         fixed += self.proposed_fixed
         own = self._reached(fixed if self._spills(group) else fixed + resident, resident)
         shortages = [(self.port.node, self._shortage(*one)) for one in own]
-        for node, (until_s, report) in self._reported.items():
-            if group in report.groups and self.port.now() < until_s:
-                shortages += [(node, shortage) for shortage in report.shortages]
+        if self.shortages.reported:
+            for node, reported in self.shortages.of(group, self.port.now()):
+                shortages += [(node, shortage) for shortage in reported]
         return shortages
 
     def _full(
         self, node: NodeId, shortage: Shortage, readable: Callable[[str], bool] | None
     ) -> Failure:
-        name = shortage.queue
-        what = "memory" if shortage.setting == MEMORY else "disk space"
-        text = f"{node} has too little {what} left for queues ({shortage.setting}={shortage.limit})"
-        if not name:
-            advice = "put less at once"
-        elif readable is not None and not readable(name):
-            advice = "another user's queue holds the most: have messages taken out of it"
-        elif dead := self._dominant_dead_letters(name, shortage.setting):
-            advice = (
-                f"queue {name!r} holds {shortage.bytes} bytes, mostly in {dead} dead letters:"
-                " redrive them, discard them with 'coterie queue purge --dead'"
-            )
-        else:
-            advice = f"queue {name!r} holds {shortage.bytes} bytes: take messages out of it"
-        return Failure(Code.FULL, f"{text}; {advice}, or raise the setting", (NOT_REMEMBERED,))
+        setting, limit = shortage.setting, shortage.limit
+        what = "memory" if setting == MEMORY else "disk space"
+        text = f"{node} has too little {what} left for queues ({setting}={limit})"
+        largest = self._with_cause(setting, Largest(shortage.queue, shortage.bytes))
+        use = _LIMITS[setting].use_by(largest, limit - shortage.free, limit).shown_to(readable)
+        advice = use.advice() if use.share else "put less at once, or raise the setting"
+        return Failure(Code.FULL, f"{text}; {advice}", (NOT_REMEMBERED,))
+
+    def _with_cause(self, setting: str, largest: Largest) -> Largest:
+        if dead := self._dominant_dead_letters(largest.name, setting):
+            return largest._replace(detail=f", mostly in {dead} dead letters", step=PURGE_DEAD)
+        return largest
 
     def _dominant_dead_letters(self, name: str, setting: str) -> int:
         """The number of a queue's dead letters if they are most of what it uses, otherwise 0."""
@@ -303,7 +330,7 @@ class Quotas:
     def is_behind(self, group: GroupId, table: QueueTable, name: str, unwritten: int) -> bool:
         """Whether puts come faster than their bodies reach the disk. The longest queues wait
         first."""
-        waiting, limit = unwritten + self.proposed, self.memory_bytes // UNWRITTEN_DIVISOR
+        waiting, limit = unwritten + self.proposed, self._unwritten_max
         if waiting + table.shared.resident <= limit or not self._spills(group):
             return False
         queue = table.queues.get(name)
@@ -313,34 +340,17 @@ class Quotas:
     # --- other nodes ---
 
     def on_report(self, sender: NodeId, report: ReportShortage) -> None:
-        if report.shortages:
-            self._reported[sender] = self.port.now() + REPORT_TTL_S, report
-        else:
-            self._reported.pop(sender, None)
+        groups = report.groups if report.shortages else ()
+        self.shortages.on_report(sender, self.port.now(), groups, report.shortages)
 
     def report(self) -> None:
         """Tell the leaders of this node's partitions when it has reached a reserve, or left it."""
-        full, now = self._reached(0, 0), self.port.now()
-        if full and self._told and now < self.report_at:
-            return
-        told, self._told = self._told, {}
-        self.report_at = now + REPORT_S if full else float("inf")
-        groups = tuple(group for group, _ in self.tables() if self._spills(group)) if full else ()
-        for group in groups:
-            leader = self.port.leader(group)[0]
-            if leader is not None and leader != self.port.node:
-                self._told[leader] = None
-        for node in {**told, **self._told}:
-            shortages = tuple(self._shortage(*one) for one in full) if node in self._told else ()
-            self.port.send(node, ReportShortage(groups, shortages))
+        full = self._reached(0, 0)
 
+        def message(groups: tuple[GroupId, ...]) -> ReportShortage:
+            return ReportShortage(groups, tuple(self._shortage(*one) for one in full if groups))
 
-def reserve_of(limit: int) -> int:
-    return min(limit // RESERVE_DIVISOR, RESERVE_MAX)
-
-
-def allowance_of(limit: int) -> int:
-    return min(limit // ALLOWANCE_DIVISOR, ALLOWANCE_BYTES)
+        self.shortages.report(self.port, bool(full) and self.spills, features.BODY_FILES, message)
 
 
 def _estimate(setting: str, count: int, total: int) -> int:

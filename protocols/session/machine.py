@@ -9,7 +9,7 @@ are released in bounded steps.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping, Sized
 from typing import Any
 
 import msgspec
@@ -18,6 +18,8 @@ from .. import features
 from ..commands import Window
 from ..errors import Code
 from ..faults import blaming
+from ..limits.catalog import Largest
+from ..limits.names import commonest_prefix, sample
 from ..plugin import ClientId, Failure, Moment, Result, SessionId, StateMachine
 from ..replica import NO_PRINCIPAL, Replica
 from ..scopes import user_of
@@ -54,7 +56,7 @@ LIST_BYTES_MAX = 512 * 1024
 """Approximate size limit of a `SessionList`, which must fit in a frame."""
 
 _CHUNK = 1_000
-_BUSY = Failure(Code.BUSY, f"the cluster has {SESSIONS_MAX} sessions; close some and retry")
+TABLE_FULL = Failure(Code.BUSY, f"the cluster has {SESSIONS_MAX} sessions; close some and retry")
 _MISDIRECTED = Failure(Code.PERMISSION_DENIED, "the session belongs to another client")
 _EXPIRED = Failure(Code.SESSION_EXPIRED, "the session has ended; open a new one")
 _ENDED = SessionEnded()
@@ -125,6 +127,14 @@ class SessionTable(StateMachine):
     def name_of(self, session: SessionId) -> str:
         found = self.sessions.get(session)
         return found.name if found is not None else ""
+
+    def largest_holder(self, held: Mapping[SessionId, Sized]) -> Largest:
+        count, session = max(zip(map(len, held.values()), held, strict=True), default=(0, 0))
+        return Largest(self.name_of(session), count)
+
+    def commonest_client(self) -> Largest:
+        names = [session.name for session in sample(self.sessions.values(), len(self.sessions))]
+        return commonest_prefix(names, len(self.sessions))
 
     def of_user(self, user: int) -> list[SessionId]:
         return [number for number, one in self.sessions.items() if user_of(one.client) == user]
@@ -215,7 +225,7 @@ class SessionTable(StateMachine):
                 return Failure(Code.STALE_REQUEST, "this client has opened a newer session since")
             self._end(moment, older, expired=True, limit=STEP)  # its client has lost it
         if len(self.sessions) + len(self.ending) >= SESSIONS_MAX:
-            return _BUSY
+            return TABLE_FULL
         number, deadline_us = moment.number, moment.time_us + operation.ttl_us
         self.sessions[number] = Session(
             number, client, operation.attempt, operation.ttl_us, deadline_us, operation.name

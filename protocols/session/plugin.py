@@ -14,6 +14,8 @@ import msgspec
 from .. import faults
 from ..checking import ValidatingPlugin
 from ..errors import Code
+from ..limits import catalog
+from ..limits.catalog import Use
 from ..metrics import Metric, numbers
 from ..placement.machine import PlacementTable
 from ..plugin import (
@@ -33,7 +35,7 @@ from ..round_trip import encode
 from ..term_stamp import stamped
 from ..versions import Versions
 from .batching import KeepaliveBatch
-from .machine import SessionTable
+from .machine import SESSIONS_MAX, TABLE_FULL, SessionTable
 from .messages import (
     FAILED,
     GONE,
@@ -84,6 +86,7 @@ class SessionPlugin(ValidatingPlugin):
     name = "session"
     version = 1
     messages: Sequence[type[Message]] = MESSAGES
+    refusals = ((TABLE_FULL, catalog.SESSIONS),)
 
     def __init__(self) -> None:
         super().__init__()
@@ -206,6 +209,11 @@ class SessionPlugin(ValidatingPlugin):
             self._watchers.request_poll(table.sessions[expiry.session].client)
             proposals.append(expiry)
         self._propose(proposals)
+
+    def shared_limits(self) -> Iterator[Use]:
+        table = self._table()
+        used = len(table.sessions) + len(table.ending)
+        yield catalog.SESSIONS.use(used, SESSIONS_MAX, table.commonest_client)
 
     def status(self) -> dict[str, Any]:
         table = self._table()

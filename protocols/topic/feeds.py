@@ -10,6 +10,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ..errors import Code
+from ..limits.catalog import SUBSCRIPTIONS, Largest, Use, allowance_of, reserve_of
+from ..limits.names import commonest_prefix, sample
 from ..plugin import ClientId, Failure, GroupId
 from .messages import (
     FEED_S,
@@ -37,10 +39,9 @@ FEEDS_PER_COST = 32
 
 ENDED = FeedState(0)
 NO_ROOM = Failure(
-    Code.NO_ROOM,
-    f"a client may subscribe to {FEED_TOPICS_MAX} topics per partition, and a node holds "
-    f"{SUBSCRIPTIONS_MAX} subscriptions; close some",
+    Code.NO_ROOM, f"a client may subscribe to {FEED_TOPICS_MAX} topics per partition; close some"
 )
+NODE_FULL = Failure(Code.NO_ROOM, f"a node holds {SUBSCRIPTIONS_MAX} subscriptions; close some")
 
 
 class Batch(NamedTuple):
@@ -109,8 +110,8 @@ class Feeds:
                 feed.denied.pop(name, None)
             if failure := next(iter(feed.denied.values()), None):
                 return failure
-        if not self._has_room(feed, update):
-            return NO_ROOM
+        if refusal := self._refusal(feed, update):
+            return refusal
         feed = feed or self._open(group, term, client)
         feed.version = update.version
         feed.acknowledged = min(update.acknowledged, feed.position)
@@ -126,11 +127,24 @@ class Feeds:
         if feed is not None and name in feed.topics and name not in feed.denied:
             feed.denied[name] = why()
 
-    def _has_room(self, feed: Feed | None, update: UpdateFeed) -> bool:
+    def _refusal(self, feed: Feed | None, update: UpdateFeed) -> Failure | None:
         topics = {} if feed is None else feed.topics
         added = sum([name not in topics for name in update.add])
         total = self._subscriptions + len(self._feeds) + added + (feed is None)
-        return len(topics) + added <= FEED_TOPICS_MAX and total <= SUBSCRIPTIONS_MAX
+        if len(topics) + added > FEED_TOPICS_MAX:
+            return NO_ROOM
+        is_small = len(topics) + added <= allowance_of(FEED_TOPICS_MAX)
+        most = SUBSCRIPTIONS_MAX + (reserve_of(SUBSCRIPTIONS_MAX) if is_small else 0)
+        grows = added or feed is None
+        return NODE_FULL if grows and total > most else None
+
+    def use(self) -> Use:
+        used = self._subscriptions + len(self._feeds)
+        return SUBSCRIPTIONS.use(used, SUBSCRIPTIONS_MAX, self._commonest_topic)
+
+    def _commonest_topic(self) -> Largest:
+        names = chain.from_iterable(feed.topics for feed in self._feeds.values())
+        return commonest_prefix(sample(names, self._subscriptions), self._subscriptions)
 
     def _open(self, group: GroupId, term: int, client: ClientId) -> Feed:
         self._opened += 1

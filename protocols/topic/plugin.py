@@ -16,9 +16,11 @@ from msgspec.structs import replace
 from ..access import AccessPolicy, Deny, listing
 from ..checking import BAD_NAME, is_valid_name
 from ..errors import Code
+from ..limits import catalog
+from ..limits.catalog import Use
 from ..metrics import Metric, counter, gauge
 from ..plugin import ClientId, Failure, GroupId, Message, NodeId, Port, Replicated, Request
-from .feeds import Feeds
+from .feeds import NODE_FULL, Feeds
 from .messages import (
     BATCH_BYTES_MAX,
     BODY_BYTES_MAX,
@@ -50,6 +52,7 @@ class TopicPlugin(Replicated):
     name = PLUGIN
     follows_cluster_version = True
     messages: Sequence[type[Message]] = MESSAGES
+    refusals = ((NODE_FULL, catalog.SUBSCRIPTIONS),)
     placement: Literal["control", "partitioned"] = "partitioned"
 
     def __init__(self) -> None:
@@ -119,6 +122,9 @@ class TopicPlugin(Replicated):
     def check(self) -> None:
         self.feeds.check()
         self._relay.check()
+
+    def shared_limits(self) -> Iterator[Use]:
+        yield self.feeds.use()
 
     def status(self) -> dict[str, Any]:
         return self.feeds.status()

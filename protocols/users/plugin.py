@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from ..checking import ValidatingPlugin
 from ..errors import Code
+from ..limits import catalog
+from ..limits.catalog import Use
 from ..plugin import CONTROL, Cancel, Failure, GroupId, Message, Request
 from .messages import MESSAGES, PLUGIN, AddUser, AppliedRevision, GrantRules, UpdateUser, User
 from .rules import BACKUP, INITIAL_ADMIN, NODE
-from .table import UserTable
+from .table import TABLE_FULL, UserTable
 
 _NAME = re.compile(r"\w[\w.@-]{0,63}")
 
@@ -21,6 +23,7 @@ class UsersPlugin(ValidatingPlugin):
     version = 1
     follows_cluster_version = True
     messages: Sequence[type[Message]] = MESSAGES
+    refusals = ((TABLE_FULL, catalog.USERS),)
 
     def __init__(self) -> None:
         super().__init__()
@@ -29,6 +32,10 @@ class UsersPlugin(ValidatingPlugin):
 
     def machine(self, group: GroupId) -> UserTable | None:
         return UserTable() if group == CONTROL else None
+
+    def shared_limits(self) -> Iterator[Use]:
+        table: Any = self.port.machine(CONTROL)
+        yield table.use()
 
     def on_request(self, request: Request) -> None:
         if all(type(operation) is AppliedRevision for operation in request.operations):

@@ -10,6 +10,8 @@ from msgspec.structs import replace
 
 from ..coordination.table import CoordinationTable
 from ..errors import Code
+from ..limits.catalog import USERS, Use
+from ..limits.names import Prefixes
 from ..lock.table import LockTable
 from ..plugin import Failure, Moment, Result, SessionId, StateMachine
 from ..replica import SESSIONS, Replica
@@ -33,6 +35,7 @@ PAGE = 25
 """Users per response and snapshot chunk. Each can take 30 KB."""
 
 _CHANGED = Failure(Code.STALE_REQUEST, "the users changed meanwhile; try again")
+TABLE_FULL = Failure(Code.NO_ROOM, f"the cluster has {USERS_MAX} users; remove some")
 _TAKEN = Failure(Code.SETTINGS_DIFFER, "another user has this key or token")
 
 _decode = msgspec.msgpack.Decoder(tuple[int, int, int, list[User]]).decode
@@ -76,7 +79,7 @@ class UserTable(StateMachine):
         if user.key in self.by_key or user.token_hash in self.by_token:
             return _TAKEN
         if len(self._users) >= USERS_MAX:
-            return Failure(Code.NO_ROOM, f"the cluster has {USERS_MAX} users; remove some")
+            return TABLE_FULL
         return self._change(replace(user, id=0))
 
     def _next_id(self) -> int:
@@ -176,6 +179,9 @@ class UserTable(StateMachine):
         self.revision, self.removed_at, self._last_id, users = _decode(chunk)
         for user in users:
             self._store(user)
+
+    def use(self) -> Use:
+        return USERS.use(len(self._users), USERS_MAX, lambda: Prefixes(self._users).largest())
 
     def size(self) -> int:
         return len(self._users)

@@ -27,6 +27,7 @@ LABELS = {
         BreakBarrier ResetBarrier InspectBarrier BarrierState WaitCondition NotifyCondition
         Notified InspectCondition ConditionState Campaign Elected Resign InspectElection
         ElectionState CheckFence FencePassed GoOn
+        DeleteFence DeleteFences FencesDeleted
     """,
     "placement": """
         AddMember RemoveMember Changed HandOver HandingOver ListMembers MemberList DescribeRing
@@ -46,6 +47,7 @@ LABELS = {
         Inspected Expire Stepped Resolve Saved Report Reported Get GetMany WriteBack Owned
         Configure GetSettings Settings Reserve Reserved ListCaches CacheList RecordFailover
         PrepareSettings DecideSettings - - - GetTtl Ttl RenewLeases LeasesRenewed - - - -
+        - DeleteSettings DropSettings
     """,
     "_topic": "Publish Published UpdateFeed FeedState -",
     "_users": """

@@ -41,9 +41,10 @@ LIMITS = {
 
 NEVER_REFUSED = {
     "lock": {"Abort", "ForceRelease", "Withdraw"},
-    "coordination": {"Leave", "NotifyCondition"},
+    "coordination": {"Leave", "NotifyCondition", "ClearEvent", "DeleteFence", "DeleteFences"},
     "_users": {"RemoveUser"},
     "queue": {"RecordLeases"},
+    "mesi": {"DeleteSettings"},
 }
 """These succeed whatever the state. `Withdraw` also reports a deadlock."""
 

@@ -40,6 +40,9 @@ class Port(FakePort):
     def partitions(self):
         return len(GROUPS)
 
+    def groups(self):
+        return GROUPS
+
     def members(self):
         return [SimpleNamespace(node=node) for node in self.cluster.plugins]
 

@@ -158,8 +158,8 @@ class CacheSetup:
         self.external = self.enabled and source.random() < 0.25
         self.publication_loss = source.choice((0.0, 0.0, 0.2, 1.0))
         self.eviction: Eviction = source.choice(("lru", "sieve"))
-        # 700 bytes hold two values.
-        self.memory_bytes = source.choice((0, 0, 0, 0, 700, 3_000))
+        # 800 bytes hold two values.
+        self.memory_bytes = source.choice((0, 0, 0, 0, 800, 3_000))
         optional = (
             (CacheMode("pages", durable=False), 0.8),
             # An external store cannot bound a durable cache.
@@ -170,6 +170,10 @@ class CacheSetup:
         modes = [CacheMode("users"), *(mode for mode, share in optional if source.random() < share)]
         self.modes = modes if self.enabled else []
         self._random = source
+
+    def draw_node_memory(self) -> int:
+        """Nodes differ in size, so that a follower must stop its leaders."""
+        return self.memory_bytes and self.memory_bytes * self._random.choice((1, 1, 4))
 
     def delivers(self) -> bool:
         """Draw whether the next subscriber receives a publication."""

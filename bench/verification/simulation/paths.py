@@ -67,6 +67,8 @@ PATHS = {
     "eviction": "a home evicted a value",
     "settings_refused": "a cache's settings were refused because a partition had its keys",
     "settings_repaired": "a cache with different settings in its partitions became durable",
+    "settings_deleted": "a cache's settings were deleted in all partitions",
+    "fence_deleted": "a fence was deleted",
     "near_hit": "a near cache served a read",
     "near_bypass": "a busy client read a cold key past its near cache",
     "head_reported": "a cache write reported the head of a large value",

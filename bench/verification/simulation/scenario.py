@@ -202,7 +202,7 @@ class Scenario:
         detection, caches = self.drawn.detection or "both", self.caches
         plugins = builtin(
             detection,
-            cache_memory_bytes=caches.memory_bytes,
+            cache_memory_bytes=caches.draw_node_memory(),
             cache_lines=caches.lines,
             cache_eviction=caches.eviction,
             external=caches.external,

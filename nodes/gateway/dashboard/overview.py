@@ -15,6 +15,8 @@ from ....clients.config.key_files import KeyPath
 from ....clients.errors import PermissionDenied
 from ....protocols.mesi.memory import volatile_room
 from ....protocols.users.rules import Rights
+from ...access.redaction import redact_use
+from ...admin import limits
 from ...admin.diagnosis import Report
 from ...admin.status import PATIENCE_S, SETTLE_S, Observer, Status, commit_indexes, lag
 from ...monitoring.history import PERIOD_S, SAMPLES
@@ -143,11 +145,14 @@ class Overview:
         if (responding := await self._cluster.responding()) != self._responding:
             self._responding = responding
             self._shared.expire()
-        overview, _ = await self._shared.get()
+        overview, status = await self._shared.get()
         if rights.user.admin:
             return overview
         overloads = [NodeOverload(overload.node, {}) for overload in overview.overloads]
-        return msgspec.structs.replace(overview, overloads=overloads)
+        reports = {name: report for name, _, report in status.nodes if report}
+        problems = [p for p in overview.reasons if p.code not in (Cause.QUEUE_LIMIT, Cause.LIMIT)]
+        problems += limits.warnings(reports, partial(redact_use, rights))
+        return msgspec.structs.replace(overview, overloads=overloads, reasons=problems)
 
     async def status(self) -> Status:
         """The nodes' reports. The caller must hide the names that its user may not read."""
@@ -279,7 +284,9 @@ def _node(
             store=msgspec.convert(process.get("store"), StoreHealth | None),
             reads_with_value=cacher.get("reads_with_value"),
             volatile_bytes=memory["volatile_bytes"],
-            volatile_limit_bytes=volatile_room(memory["limit_bytes"], memory["durable_bytes"]),
+            volatile_limit_bytes=volatile_room(
+                memory["limit_bytes"], memory["durable_bytes"], memory.get("default_limit_bytes", 0)
+            ),
         )
     return NodeRow(
         name,

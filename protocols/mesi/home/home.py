@@ -28,6 +28,7 @@ from ..messages import (
     Add,
     Cas,
     DecideSettings,
+    DropSettings,
     Entry,
     Fill,
     GetTtl,
@@ -43,6 +44,7 @@ from ..messages import (
     Ttl,
     Written,
 )
+from ..quotas import Quotas
 from ..replies import Replies
 from ..timing import HOME_LEASE_S, ROUND_S, TAKEOVER_S, TTL_SHARE
 from .backend import Backend, Fetch, Host, Write, retry_later
@@ -106,6 +108,7 @@ class Home:
         publish: Publish,
         backend: Callable[[Host], Backend],
         memory: Memory | None = None,
+        quotas: Quotas | None = None,
     ) -> None:
         machine = port.machine(group)
         assert isinstance(machine, CacheMachine)
@@ -136,7 +139,7 @@ class Home:
         self.outbox = Outbox(group, term, self.directory, replies, send, publish)
         self.invalidations = InvalidationTracker(self.directory, self.outbox)
         self._memory = memory or Memory()
-        self.backend = Router(self, backend(self), self._memory)
+        self.backend = Router(self, backend(self), quotas or Quotas(port, self._memory))
         machine.on_evicted = self.evicted
         self.writes = WriteScheduler(
             port, group, term, self.directory, self.backend, self.invalidations, self._respond
@@ -371,7 +374,7 @@ class Home:
 
     def _respond(self, write: Write, result: Result) -> None:
         operation = write.operation
-        if type(operation) is DecideSettings:
+        if type(operation) in (DecideSettings, DropSettings):
             self.backend.participant.finished(
                 operation, None if type(result) is Failure else result
             )

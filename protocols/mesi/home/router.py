@@ -7,9 +7,8 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from ...errors import NOT_REMEMBERED, Code
+from ...errors import Code
 from ...plugin import Failure, Request, Result
-from ..memory import Memory
 from ..messages import (
     READS_MAX,
     Add,
@@ -18,6 +17,7 @@ from ..messages import (
     Cas,
     Configure,
     DecideSettings,
+    DropSettings,
     GetSettings,
     Increment,
     ListCaches,
@@ -25,25 +25,21 @@ from ..messages import (
     Set,
     Settings,
 )
+from ..quotas import Quotas
 from ..table import Row, memory_needed
 from .backend import Backend, Callback, Fetch, Host, Write, client_command
 from .embedded import QUERIES_S
 from .settings_participant import SettingsParticipant
 from .volatile import VolatileBackend
 
-NODE_FULL = Failure(
-    Code.FULL,
-    "durable caches have reached the node's --cache-memory-bytes; delete keys, raise the limit, "
-    "or use a cache with max_bytes= or durable=False",
-    (NOT_REMEMBERED,),
-)
 STORE_CANNOT_EVICT = Failure(
     Code.MALFORMED, "with a Redis store, max_bytes needs durable=False; or give the keys a ttl"
 )
 
 
 class Router(Backend):
-    def __init__(self, home: Host, durable: Backend, memory: Memory) -> None:
+    def __init__(self, home: Host, durable: Backend, quotas: Quotas) -> None:
+        memory = quotas.memory
         self.durable = durable
         self.volatile = VolatileBackend(home, memory)
         self.participant = SettingsParticipant(home, durable, self.volatile)
@@ -51,7 +47,8 @@ class Router(Backend):
         self._home = home
         self._machine = home.machine
         self._memory = memory
-        self._admitted: dict[tuple[int, int], int] = {}
+        self._quotas = quotas
+        self._admitted: dict[tuple[int, int], tuple[str, int]] = {}
         self._held: dict[str, list[Write]] = {}
         """By cache, the writes that wait for the decision on its settings."""
 
@@ -64,12 +61,14 @@ class Router(Backend):
 
         It is the only source of `as_of` and floors, so these compare with the cache's versions.
         """
-        number = self._home.port.moment(self._home.group).number
-        return number + self.volatile.offset if self._machine.is_volatile(cache) else number
+        if self._machine.is_volatile(cache):
+            return self.volatile.latest_version()
+        return self._home.port.moment(self._home.group).number
 
     def close(self) -> None:
         self.volatile.close()
-        self._memory.proposed -= sum(self._admitted.values())
+        for cache, more in self._admitted.values():
+            self._quotas.reserve(cache, -more)
         self._admitted.clear()
 
     def fault(self, cache: str) -> Failure | None:
@@ -119,7 +118,7 @@ class Router(Backend):
     # Writes
 
     def write(self, write: Write) -> None:
-        if type(write.operation) is DecideSettings:
+        if type(write.operation) in (DecideSettings, DropSettings):
             self.participant.write(write)
         elif write.name[0] in self._machine.declarations.prepared:
             self._held.setdefault(write.name[0], []).append(write)
@@ -127,12 +126,12 @@ class Router(Backend):
             self._configure(write)
         elif self._machine.is_volatile(write.name[0]):
             self.volatile.write(write)
-        elif write.name[0] in self.volatile.taken and (done := self.volatile.earlier_result(write)):
+        elif self.volatile.taken and (done := self.volatile.earlier_result(write)):
             self._home.written([write], [done])
-        elif self.remote or not self._memory.limit or self._admit(write):
+        elif self.remote or (refusal := self._admit(write)) is None:
             self.durable.write(write)
         else:
-            self._home.written([write], [NODE_FULL])
+            self._home.written([write], [refusal])
 
     def refusal(self, operation: Configure) -> Failure | None:
         """Why the backends cannot provide these settings."""
@@ -154,27 +153,27 @@ class Router(Backend):
         self.participant.configuring.discard(write.name[0])
         self._home.written([write], [results] if isinstance(results, Failure) else results)
 
-    def _admit(self, write: Write) -> bool:
-        """Set aside the memory that a durable write may add. False if there is none."""
+    def _admit(self, write: Write) -> Failure | None:
+        """Set aside the memory that a durable write may add, or return why it is refused."""
         if type(write.operation) not in (Set, Add, Cas, Increment):
-            return True
+            return None
         (cache, key), value = write.name, getattr(write.operation, "value", b"")
         row = self._machine.lookup(write.name)
         more = memory_needed(key, value) if row is None else len(value) - len(row.value)
         share, table = self._machine.share_of(cache), self._machine.tables.get(cache)
         if more <= 0 or (table is not None and 0 < share < table.memory + more):
-            return True  # It replaces or evicts as much as it adds.
-        if not self._memory.fits(more):
-            return False
-        self._admitted[write.identity] = more
-        self._memory.proposed += more
-        return True
+            return None  # It replaces or evicts as much as it adds.
+        refusal = self._quotas.admit(write.request, cache, more)
+        if refusal is None:
+            self._admitted[write.identity] = cache, more
+        return refusal
 
     def written(self, writes: Sequence[Write]) -> None:
-        if self._admitted:
-            applied = sum(self._admitted.pop(write.identity, 0) for write in writes)
-            self._memory.proposed -= applied
-            self._memory.durable += applied  # until it is measured again
+        for write in writes if self._admitted else ():
+            if write.identity in self._admitted:
+                cache, more = self._admitted.pop(write.identity)
+                self._quotas.reserve(cache, -more)
+                self._memory.durable += more  # until it is measured again
 
     def propose_writes(self) -> None:
         if self._held:

@@ -2,6 +2,7 @@
 
 A decision that makes a volatile cache durable runs as a write of the whole cache. That holds back
 its reads and writes until the volatile values have been copied to the durable backend.
+Dropping the settings is such a write too, and discards them.
 """
 
 from __future__ import annotations
@@ -10,8 +11,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeAlias
 
+from ... import features
 from ...plugin import Failure, Request, Result
-from ..messages import DecideSettings, PrepareSettings, Set, Settings
+from ..messages import DecideSettings, DropSettings, PrepareSettings, Set, Settings, Step
 from ..settings import HAS_KEYS
 from ..store import CountKeys, KeyCount
 from ..table import unpack
@@ -21,7 +23,6 @@ from .volatile import VolatileBackend
 COPY_ROWS, COPY_BYTES = 256, 512 << 10
 """Volatile values that are copied at a time, for one cache."""
 
-Step: TypeAlias = PrepareSettings | DecideSettings
 Done: TypeAlias = Callable[[Result | None], None]
 """Gets a step's result, or None if it is unknown."""
 
@@ -53,9 +54,15 @@ class SettingsParticipant:
     def run(self, step: Step, done: Done, client: Write | None = None) -> None:
         """Log a step, under the number of the `client`'s write if there is one."""
         home = self._home
+        if isinstance(step, DropSettings):
+            self._drop(step, done)
+            return
         if step in self._running:
             return
-        if (final := home.machine.declarations.final_of(step.cache)) is not None:
+        # A new or deposed home may have missed a deletion, so a vote must come from the log.
+        may_be_deleted = self._port.moment(home.group).supports(features.DELETED_SETTINGS)
+        needs_log = may_be_deleted and isinstance(step, PrepareSettings)
+        if not needs_log and (final := home.machine.declarations.final_of(step.cache)):
             done(final)
             return
         if step.cache in self.configuring:
@@ -71,6 +78,16 @@ class SettingsParticipant:
         if client is not None:
             command = client_command([client], client.request, [step])
         self._port.propose(home.group, command, Callback(home, partial(self._on_applied, step)))
+
+    def _drop(self, step: DropSettings, done: Done) -> None:
+        home = self._home
+        if step.cache in home.machine.declarations.prepared:
+            # It missed the decision. The drop would wait for the writes that wait for that.
+            release = internal_command(DropSettings(step.cache, step.attempt, only_prepared=True))
+            self._port.propose(home.group, release, Callback(home, lambda _: None))
+        if step not in self._running:
+            self._running[step] = done
+            home.write(self._request([step]), 0)
 
     def _on_applied(self, step: Step, results: Sequence[Result] | Failure) -> None:
         home, machine = self._home, self._home.machine
@@ -107,6 +124,12 @@ class SettingsParticipant:
         cache = write.name[0]
         if isinstance(results, Failure):
             self._home.written([write], [results])
+            return
+        is_ignored = self._home.machine.is_volatile(cache)
+        if is_ignored or type(write.operation) is DropSettings:
+            if not is_ignored:
+                self._volatile.discard(cache)
+            self._home.written([write], results)
             return
         self._port.note(f"cache {cache!r} was volatile in only some partitions; it is now durable")
         copy = self._copies[cache] = Copy(write, results[0], self._volatile.take(cache))

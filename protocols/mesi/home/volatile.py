@@ -67,7 +67,7 @@ class VolatileBackend(Backend):
         self.machine.on_evicted = home.evicted
         self.offset = 0
         self.taken: set[str] = set()
-        """The caches that have become durable since `first_term`."""
+        """The caches that have become durable since `first_term`. "" stands for deleted ones."""
         self.first_term = home.term
         """`windows` knows of every write that was applied from this term on."""
         self.windows: OrderedDict[int, Window] = OrderedDict()
@@ -108,6 +108,12 @@ class VolatileBackend(Backend):
         self._change(Clear(cache))
         self.taken.add(cache)
         return rows
+
+    def discard(self, cache: str) -> None:
+        """Remove a cache whose settings were deleted."""
+        self._change(Clear(cache))
+        self.machine.evictions.pop(cache, None)
+        self.taken.add("")
 
     def earlier_result(self, write: Write) -> Result | None:
         """The result of a write that was applied here before its cache was taken."""
@@ -169,7 +175,7 @@ class VolatileBackend(Backend):
     ) -> Result | None:
         """Apply a write once. None if it must wait for versions or a read round."""
         clock = self._port.clock()
-        if (arrived_at or clock) >= self._home.until or self.offset >= self._block_end:
+        if (arrived_at or clock) >= self._home.until or not self._has_versions():
             return None
         window = self._window(request)
         if isinstance(window, Failure):
@@ -188,7 +194,7 @@ class VolatileBackend(Backend):
         if len(window.responses) >= WINDOW_MAX:
             return CROWDED
         self.offset += 1
-        self._moment.number = self._port.moment(self._group).number + self.offset
+        self._moment.number = self.latest_version()
         self._moment.time_us = int(clock * 1e6)
         result = self._change(operation)
         if kind is Delete and type(result) is Written:
@@ -200,6 +206,13 @@ class VolatileBackend(Backend):
             self.keyed.add(request.keys[sequence], msgspec.msgpack.encode(result), time_us)
         self._memory.evict()
         return result
+
+    def latest_version(self) -> int:
+        ahead = self.offset - self._home.machine.skipped
+        return self._port.moment(self._group).number + max(0, ahead)
+
+    def _has_versions(self) -> bool:
+        return self._home.machine.skipped <= self.offset < self._block_end
 
     def _knows_term_of(self, request: Request) -> bool:
         stamp, term = request.not_after_us, self._home.term
@@ -223,7 +236,7 @@ class VolatileBackend(Backend):
         if self._preparing:
             return
         self._preparing = True
-        if self.offset < self._block_end:
+        if self._has_versions():
             self._home.read_barrier(self._on_round)
         else:
             token = Callback(self._home, self._on_reserved)

@@ -14,11 +14,13 @@ from typing import NamedTuple
 
 from ..messages import Row
 from .files import FileBuilder
-from .records import FIRST_PRIORITY, Batch, rank, size
+from .records import FIRST_PRIORITY, MESSAGE_BYTES, SEALED_BATCH_BYTES, Batch, rank, size
 from .sealed import SealedBatch
 from .usage import Usage
 
 UNLIMITED = 1 << 64
+
+INDEX_ROW_BYTES = 8
 
 TAKEN_BYTES_MAX = 64 * 1024
 """Trim a batch once this much of it is consumed. Otherwise the consumed rows would stay in memory,
@@ -93,6 +95,21 @@ class Fresh:
         self.count = 0
         self.lanes: dict[int, Lane] = {}
         self.levels: list[int] = []
+
+    def index_bytes(self) -> int:
+        """About the memory that sealing does not free, without a visit to each batch."""
+        batches = sum([len(lane.sealed) for lane in self.lanes.values()])
+        return batches * SEALED_BATCH_BYTES + self.count * INDEX_ROW_BYTES
+
+    def exceeds(self, total: int) -> bool:
+        """Whether the messages take more bytes, apart from the bodies that are yet to be sealed."""
+        total -= self.count * MESSAGE_BYTES
+        for lane in self.lanes.values():
+            for batch in lane.sealed:
+                total -= batch.total
+                if total < 0:
+                    return True
+        return total < 0
 
     def put(self, priority: int, batch: Batch) -> None:
         """Append a batch. Consecutive ids are merged, so equal contents give equal batches."""

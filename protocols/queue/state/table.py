@@ -14,8 +14,10 @@ from itertools import chain, islice
 from operator import attrgetter, itemgetter
 from typing import Any
 
+from ... import features
 from ...body_files import Blocks, BodyFile
 from ...errors import Code
+from ...limits.names import Prefixes
 from ...plugin import Failure, Moment, Result, StateMachine
 from ...replica import Replica
 from ..messages import (
@@ -87,7 +89,7 @@ PEEK_SCAN_MAX = 20 * STEP
 STATS_MAX = 1_000
 
 NO_QUEUE = Failure(Code.NO_QUEUE, "there is no such queue; declare it first")
-_TABLE_FULL = Failure(
+TABLE_FULL = Failure(
     Code.NO_ROOM, f"the partition has {QUEUES_MAX} queues; delete some or use another name"
 )
 _NOT_READ = Failure(Code.MALFORMED, "only the leader's plugin answers this")
@@ -101,6 +103,7 @@ class QueueTable(StateMachine):
         self.shared = Shared()
         self.queues: dict[str, Queue] = {}
         self.names: list[str] = []
+        self.prefixes = Prefixes()
         self.dirty: dict[str, None] = {}
         self._garbage: deque[Iterator[None]] = deque()
         self._apply: dict[type[Any], Callable[[Moment, Any], Result]] = {
@@ -161,8 +164,10 @@ class QueueTable(StateMachine):
         queue = self.queues.get(operation.queue)
         if queue is not None:
             return Declared(queue.settings, queue.paused)
-        if len(self.queues) >= QUEUES_MAX:
-            return _TABLE_FULL
+        has_reserve = moment.supports(features.RESERVES)
+        if not self.prefixes.admits(operation.queue, len(self.queues), QUEUES_MAX, has_reserve):
+            return TABLE_FULL
+        self.prefixes.add(operation.queue)
         queue = Queue(operation.queue, self.shared, operation.settings)
         queue.store.set_dead_retention(operation.dead_retention_us)
         self.queues[queue.name] = queue
@@ -186,6 +191,7 @@ class QueueTable(StateMachine):
         queue = self.queues.pop(operation.queue, None)
         if queue is None:
             return Counted(0, found=False)
+        self.prefixes.remove(queue.name)
         del self.names[bisect_left(self.names, queue.name)]
         count = queue.store.count
         for client, consumer in islice(queue.store.holders, CONSUMERS_MAX):
@@ -413,6 +419,7 @@ class QueueTable(StateMachine):
 
     def restored(self) -> None:
         self.names = sorted(self.queues)
+        self.prefixes = Prefixes(self.names)
         self.shared.files.restored()
 
     def footprint(self) -> int:

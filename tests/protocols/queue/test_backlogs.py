@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from coterie.protocols.errors import Code
+from coterie.protocols.limits.space import REPORT_TTL_S, SURVEY_S
 from coterie.protocols.plugin import Failure
 from coterie.protocols.queue.delivery import dispatcher
 from coterie.protocols.queue.delivery.deliveries import RETRY_S
@@ -24,7 +25,7 @@ from coterie.protocols.queue.messages import (
     Shortage,
     WatchCondition,
 )
-from coterie.protocols.queue.quotas import DISK, MEMORY, REPORT_TTL_S, SURVEY_S
+from coterie.protocols.queue.quotas import DISK, MEMORY
 
 from support.backlog_leader import BODIES, KIB, Leader
 from support.control_group import code

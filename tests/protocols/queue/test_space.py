@@ -3,6 +3,7 @@
 import pytest
 
 from coterie.protocols.errors import Code
+from coterie.protocols.limits.space import SURVEY_S
 from coterie.protocols.plugin import Failure
 from coterie.protocols.queue.backlog.spilling import SpillSettings
 from coterie.protocols.queue.delivery.deliveries import RETRY_S
@@ -19,7 +20,7 @@ from coterie.protocols.queue.messages import (
     Shortage,
     WatchCondition,
 )
-from coterie.protocols.queue.quotas import DISK, MEMORY, SURVEY_S, allowance_of
+from coterie.protocols.queue.quotas import DISK, MEMORY, allowance_of
 from coterie.protocols.records import Member
 
 from support.backlog_leader import BODIES, KIB, Leader
@@ -186,3 +187,42 @@ def test_a_row_that_was_damaged_after_its_block_was_read_is_not_delivered():
     env.damaged = set()
     env.wait(2 * RETRY_S)
     assert env.received() == BODIES[1:2]
+
+
+@pytest.mark.parametrize("name", ["q", "short"])
+def test_delayed_messages_leave_plain_ones_a_bounded_part_of_the_memory(name):
+    env = Leader(memory_bytes=128 * KIB)
+    env.fill(**LATER)
+    accepted = 0
+    while not isinstance(env.put(*BODIES[:8], name=name), Failure):
+        accepted += 8_000
+        env.wait(SURVEY_S)
+        assert env.plugin.quotas.used()[MEMORY] < 144 * KIB
+    assert accepted > 20 * allowance_of(128 * KIB)
+    wait = WatchCondition(name, ROOM, 8, 8_000)
+    assert not env.request(wait)[0].met
+    consume(env, 60, queue=name)
+    env.wait(SURVEY_S)
+    assert env.request(wait)[0].met
+
+
+def test_delayed_messages_on_a_full_disk_leave_their_queue_its_allowance():
+    env = Leader()
+    env.plugin.quotas.disk_bytes = 128 * KIB
+    env.fill(**LATER)
+    for _ in range(10):
+        assert env.put(BODIES[0]).ids
+        assert consume(env, 1) == BODIES[:1]
+    env.fill()
+    assert env.put(BODIES[0], name="short").ids
+
+
+def test_dead_letters_let_plain_messages_in_until_far_beyond_the_limit():
+    env = Leader(memory_bytes=64 * KIB)
+    quotas = env.plugin.quotas
+    while not isinstance(env.put(*[b"x"] * 20), Failure):
+        consume(env, 20, REJECTED)
+        env.wait(SURVEY_S)
+        assert quotas.used()[MEMORY] < 128 * KIB
+    assert quotas.used()[MEMORY] > 90 * KIB
+    assert "dead letters" in next(quotas.uses()).advice()

@@ -50,6 +50,9 @@ class Checkers:
             self.cache_keys = CacheKeysChecker(listed, scheduler, store if listed.durable else None)
         self.settings: dict[tuple[str, int], Settings] = {}
         """The first settings that a client saw, by cache and group (0: any)."""
+        self.fence_tokens: Counter[str] = Counter()
+        self.written_versions: Counter[tuple[str, str]] = Counter()
+        """The highest that a client was told of, for the fences and caches that get deleted."""
         self.revisions: Counter[str] = Counter()
         self.invalidated: Counter[str] = Counter()
         """Each memoized record's revision, and the highest whose `invalidate` has returned."""

@@ -16,6 +16,7 @@ from . import (
     cache_keys,
     cache_settings,
     counter,
+    deletions,
     idle_reader,
     locks,
     memoize,
@@ -38,6 +39,7 @@ WORKLOADS: tuple[Workload, ...] = (
     cache_settings.start,
     memoize.start,
     topics.start,
+    deletions.start,
 )
 """The order affects the random draws, so changing it changes what every seed does."""
 

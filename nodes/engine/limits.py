@@ -1,0 +1,47 @@
+"""Collects the use of the plugins' shared limits, and explains their refusals.
+
+A state machine's refusal is replicated state, so its text can neither change nor depend on who
+reads it. A plugin lists those in `refusals`, and the response gets the limit's current words.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from ...protocols.faults import is_third_party
+from ...protocols.limits.catalog import Limit, Use
+from ...protocols.limits.space import Surveys
+from ...protocols.plugin import Failure, Plugin, Request, Result
+
+
+class SharedLimits:
+    def __init__(self, plugins: Sequence[Plugin]) -> None:
+        self._plugins: list[Any] = [
+            one
+            for one in plugins
+            if not is_third_party(type(one)) and hasattr(one, "shared_limits")
+        ]
+        self._refusals: dict[tuple[str, str], tuple[Any, Limit]] = {
+            (plugin.name, failure.text): (plugin, limit)
+            for plugin in self._plugins
+            for failure, limit in plugin.refusals
+        }
+        self._recent = Surveys[Use]()
+
+    def uses(self) -> list[Use]:
+        return [use for plugin in self._plugins for use in plugin.shared_limits()]
+
+    def explain(self, request: Request, result: Result, now: float) -> Result:
+        if type(result) is not Failure or (request.plugin, result.text) not in self._refusals:
+            return result
+        plugin, limit = self._refusals[request.plugin, result.text]
+
+        def measure() -> tuple[Use, int]:
+            return next(use for use in plugin.shared_limits() if use.limit == limit.name), 0
+
+        use = self._recent.get(limit, now, measure).shown_to(request.readable)
+        most = f"{use.most} bytes" if use.resource else use.most
+        return replace(result, text=f"{use.subject} are at their limit of {most}; {use.advice()}")

@@ -1,0 +1,67 @@
+"""Derives the limits of queues and caches that have no setting from the memory of the machine.
+
+Both draw on one pool, so a site that uses only one of them can use nearly all of it. It counts
+their own estimates, and not the resident size, which stays high after a deletion.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from ...protocols.mesi.plugin import MesiPlugin
+from ...protocols.plugin import Plugin
+from ...protocols.queue.plugin import MEMORY_BYTES, QueuePlugin
+from ...protocols.queue.quotas import MEMORY, RESIDENT_DIVISOR
+from ..config.configuration import NodeConfiguration
+from ..machine_memory import available_bytes
+
+POOL_SHARE = 0.85
+"""The rest is for snapshots in progress, and for what the estimates miss."""
+
+PROCESS_BYTES = 96 << 20
+"""The interpreter, the logs in memory and the buffers of connections."""
+
+QUEUES_DIVISOR = 8
+CACHES_MIN_DIVISOR = 8
+
+
+class Limits(NamedTuple):
+    queues: int
+    caches: int
+
+
+def divide(available: int, queues_use: int, caches_use: int) -> Limits:
+    pool = int(available * POOL_SHARE) - PROCESS_BYTES
+    # A burst of puts fills the queues' part for bodies at once, so that is always kept free.
+    for_queues = max(queues_use, min(MEMORY_BYTES // RESIDENT_DIVISOR, available // 16))
+    return Limits(
+        queues=max(MEMORY_BYTES, min(available // QUEUES_DIVISOR, pool - caches_use)),
+        caches=max(available // CACHES_MIN_DIVISOR, pool - for_queues),
+    )
+
+
+class MemoryBudget:
+    """`wake` gives the named plugin a turn."""
+
+    def __init__(
+        self, node: NodeConfiguration, plugins: Sequence[Plugin], wake: Callable[[str], object]
+    ) -> None:
+        self._node = node
+        self._wake = wake
+        self._queues = next(one for one in plugins if isinstance(one, QueuePlugin)).quotas
+        self._caches = next(one for one in plugins if isinstance(one, MesiPlugin)).memory
+
+    def update(self, members: int) -> None:
+        """Call it every few seconds: use changes, and a container can be resized."""
+        node, queues, caches = self._node, self._queues, self._caches
+        is_local_cluster = node.parent_pipe is not None
+        available = available_bytes(max(members, len(node.peers)) if is_local_cluster else 1)
+        limits = divide(available, queues.used()[MEMORY], caches.durable + caches.volatile)
+        queues.forget_usage()
+        if not node.has_queue_memory and queues.memory_bytes != limits.queues:
+            queues.memory_bytes = limits.queues
+            self._wake(QueuePlugin.name)
+        if not node.cache_memory_bytes and caches.default_limit != limits.caches:
+            caches.default_limit = limits.caches
+            self._wake(MesiPlugin.name)

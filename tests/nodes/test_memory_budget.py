@@ -1,0 +1,63 @@
+"""The limits that follow the memory of the machine or container."""
+
+import resource
+
+import pytest
+
+from coterie.nodes.config.configuration import NodeConfiguration
+from coterie.nodes.machine_memory import available_bytes
+from coterie.nodes.server import memory_budget
+from coterie.nodes.server.memory_budget import MemoryBudget, divide
+from coterie.protocols.mesi.plugin import MesiPlugin
+
+from support.queue_leader import Harness
+
+MIB, GIB = 1 << 20, 1 << 30
+
+
+@pytest.mark.parametrize(
+    ("cgroup", "files"),
+    [
+        ("0::/", {"memory.max": 600}),
+        ("0::/a/b", {"a/b/memory.max": "max", "a/memory.max": 600}),
+        ("0::/a", {"a/memory.max": 900, "a/memory.high": 600}),
+        ("5:cpu:/x\n4:memory:/docker/id\n0::/", {"memory/memory.limit_in_bytes": 600}),
+    ],
+)
+def test_the_lowest_limit_of_a_cgroup_counts(tmp_path, cgroup, files):
+    files = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
+    for name, text in (files | {"proc/self/cgroup": cgroup}).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    assert available_bytes(3, tmp_path) == 200
+
+
+def test_a_resource_limit_is_not_shared(tmp_path, monkeypatch):
+    assert available_bytes(1, tmp_path) > 64 * MIB
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (600, 600))
+    assert available_bytes(3, tmp_path) == 600
+
+
+def test_queues_and_caches_draw_on_one_pool():
+    assert divide(24 * GIB, 0, 0).queues == 3 * GIB
+    assert divide(24 * GIB, 0, 0).caches > 20 * GIB > divide(24 * GIB, GIB, 0).caches
+    assert divide(24 * GIB, 0, 19 * GIB).queues < 2 * GIB
+    assert divide(128 * MIB, GIB, GIB) == (256 * MIB, 16 * MIB)
+
+
+@pytest.mark.parametrize(
+    ("flags", "queues", "caches"),
+    [
+        ({}, 3 * GIB, divide(24 * GIB, 0, 0).caches),
+        ({"parent_pipe": "0"}, GIB, divide(8 * GIB, 0, 0).caches),
+        ({"queue_memory_bytes": "256MiB", "cache_memory_bytes": "99GiB"}, 256 * MIB, 99 * GIB),
+    ],
+)
+def test_only_defaults_follow_the_machine(monkeypatch, flags, queues, caches):
+    monkeypatch.setattr(memory_budget, "available_bytes", lambda sharers: 24 * GIB // sharers)
+    node = NodeConfiguration.from_options({}, **flags)
+    queue = Harness(memory_bytes=node.queue_memory_bytes).plugin
+    cache = MesiPlugin(memory_bytes=node.cache_memory_bytes)
+    MemoryBudget(node, [queue, cache], str).update(members=3)
+    assert (queue.quotas.memory_bytes, cache.memory.durable_limit) == (queues, caches)
+    assert queue.quotas.resident_bytes == 64 * MIB
