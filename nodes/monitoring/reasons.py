@@ -205,7 +205,7 @@ def near_limit(nodes: list[str], use: Use) -> Reason:
     limit = f"limit of {use.most}"
     if use.resource:
         limit = f"{use.resource} limit of {describe_bytes(use.most)}"
-    parts = [f"{use.subject} on {', '.join(nodes)} are at {use.ratio:.0%} of their {limit}"]
+    parts = [f"{use.subject} on {', '.join(nodes)} are at or near their {limit}"]
     threshold = describe_bytes(use.most - reserve_of(use.most))
     if is_for_queues:
         parts.append(f"long ones refuse puts from {threshold}")
