@@ -537,7 +537,7 @@ class QueuePlugin(ValidatingPlugin):
             if wanted <= now:
                 return now
         shared, resident_max = table.shared, self.quotas.resident_max
-        if (shared.resident > resident_max or shared.files.sparse) and self._disk is not None:
+        if (shared.must_seal(resident_max) or shared.files.sparse) and self._disk is not None:
             wanted = min(wanted, max(now, self._disk.spillers[group].deadline(resident_max)))
         if shared.unreadable and self._disk is not None:
             wanted = min(wanted, max(now, self._disk.markers[group].deadline()))

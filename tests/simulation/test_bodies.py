@@ -46,6 +46,11 @@ def test_damaged_bodies_are_repaired_and_never_delivered():
     assert any(["body_repair" in sim.run().paths for sim in runs])  # noqa: C419 (run them all)
 
 
+@pytest.mark.parametrize("fault", ["bit_flip", "replace_disk"])
+def test_packed_records_go_through_disk_faults(fault):
+    assert any("packed_record" in sim.run().paths for sim in islice(runs_with_bodies(fault), 5))
+
+
 def test_a_damaged_body_is_delivered_without_checksums(monkeypatch):
     monkeypatch.setattr(BodyFile, "is_intact", lambda *_: True)
     with pytest.raises(Failed, match=r"x\d+"):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from typing import Any
+from unittest.mock import patch
 
 from coterie.protocols.body_files import Blocks, BodyFile, OnBlocks, Survey
 from coterie.protocols.plugin import Failure, Message
@@ -107,7 +108,13 @@ class Leader(Harness):
         return result
 
     def fill(self, **row: Any) -> Failure:
-        """Put until not even one byte fits."""
+        """Put until not even one byte fits. That takes too many turns to check after each."""
+        with patch.object(self.table, "check", lambda: None):
+            refusal = self._fill(row)
+        self.table.check()
+        return refusal
+
+    def _fill(self, row: dict[str, Any]) -> Failure:
         bodies = BODIES[:8]
         for _ in range(1_000):
             if isinstance(result := self.put(*bodies, **row), Failure):

@@ -51,6 +51,7 @@ PATHS = {
     "dead_letter": "a message was dead-lettered",
     "suspect": "a message whose leases kept expiring was set apart",
     "sealed_body": "a leader read message bodies from its disk",
+    "packed_record": "a node had packed the records of waiting or dead messages",
     "body_compaction": "a sparse body file was rewritten",
     "body_repair": "a node copied a body file from its peers",
     "parked_consumer": "a leader had parked a waiting consumer",
@@ -144,6 +145,9 @@ class NodePaths:
                     yield "dead_letter"
                 if queue.store.suspects or queue.store.suspects_held:
                     yield "suspect"
+                store = queue.store
+                if store.waiting._pages or store.delayed._pages or store.dead._pages:
+                    yield "packed_record"
             uses = table.shared.files.uses if table is not None else {}
             if any(use.file.number != number for number, use in uses.items()):
                 yield "body_compaction"

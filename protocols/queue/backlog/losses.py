@@ -6,7 +6,6 @@ earlier leader may have replaced the file with an intact one.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
@@ -14,7 +13,6 @@ from ...body_files import BodyFile, RepairSource, Survey, lacking_blocks
 from ...errors import Code
 from ...plugin import Failure, GroupId, Port, Request, Result
 from ..messages import Counted, GiveUpBodies, ListLostBodies, LostBodies, LostFile
-from ..state.records import SealedRow
 from ..state.table import QueueTable
 from .spilling import Spiller
 
@@ -107,21 +105,11 @@ class Losses:
             self._reply(LostBodies(self._count_messages(), last=number if wanted else 0))
 
     def _count_messages(self) -> tuple[LostFile, ...]:
-        """Visits every record of the partition, because no index leads from a file to them."""
-        lost = self._lost
-        counts: dict[int, Counter[str]] = {number: Counter() for number in lost}
-        for name, queue in self._table().queues.items():
-            for batch in queue.store.sealed_batches():
-                if batch.file in lost and batch.block in lost[batch.file][1]:
-                    counts[batch.file][name] += batch.count
-            for record in queue.store.records():
-                row = record.row
-                if type(row) is SealedRow and row.file in lost and row.block in lost[row.file][1]:
-                    counts[row.file][name] += 1
-        return tuple(
-            LostFile(file.number, file.size, blocks, tuple(sorted(counts[number].items())))
-            for number, (file, blocks) in lost.items()
-        )
+        uses, files = self._table().shared.files.uses, []
+        for number, (file, blocks) in self._lost.items():
+            counts = uses[number].count_by_queue(blocks) if number in uses else {}
+            files.append(LostFile(file.number, file.size, blocks, tuple(sorted(counts.items()))))
+        return tuple(files)
 
     # --- giving up ---
 

@@ -93,7 +93,7 @@ class Spiller:
 
     def _must_seal(self, table: QueueTable, resident_max: int) -> bool:
         return (
-            table.shared.resident > resident_max
+            table.shared.must_seal(resident_max)
             and not table.has_garbage  # it counts as resident, but cannot be sealed
             and self._port.moment(self._group).supports(features.BODY_FILES)
         )

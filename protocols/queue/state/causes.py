@@ -6,13 +6,17 @@ are replicated state, including their order and the wording of a type.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
-from itertools import islice
+from collections.abc import Container, Iterable, Iterator
+from itertools import chain, islice
+from operator import attrgetter
 
 import msgspec
 
 from ...sorted_keys import SortedKeys
 from ..messages import CAUSE_BYTES_MAX, REJECTED, Settlement, clip
+from .packed.names import PackedNames
+from .packed.pages import Packing, PagedMap
+from .packed.records import DEAD
 from .records import STEP, text_memory
 from .usage import Usage
 
@@ -23,7 +27,7 @@ NAME_BYTES_MAX = 120
 """Of a type, a worker or a label."""
 
 CAUSE_BYTES, LABEL_BYTES = 350, 200
-"""Memory overhead of a cause, and of a distinct label."""
+"""Memory overhead of a cause, and of a label that several dead letters have."""
 
 LABELS_LISTED = 20
 
@@ -62,19 +66,66 @@ class Cause(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return CAUSE_BYTES + sum(map(text_memory, (self.type, self.text, self.worker)))
 
 
+_PACKING = Packing(msgspec.msgpack.Decoder(Cause).decode, attrgetter("memory"), DEAD.page_entries)
+
+
+class Labels:
+    """Counts dead letters by label. Each can have its own, which would be too many to sort in a
+    query, or to keep as objects."""
+
+    __slots__ = ("_counts", "_ranking", "_single", "_usage")
+
+    def __init__(self, usage: Usage) -> None:
+        self._usage = usage
+        self._single = PackedNames(usage)
+        self._counts: dict[str, int] = {}
+        """Of the other labels."""
+        self._ranking: SortedKeys[str] = SortedKeys()
+
+    def __iter__(self) -> Iterator[tuple[str, int]]:
+        """Yield each label and its count, the commonest first."""
+        for key in self._ranking:
+            label = key.partition(" ")[2]
+            yield label, self._counts[label]
+        for label in self._single:
+            yield label, 1
+
+    def count(self, label: str, change: int) -> None:
+        if count := self._counts.pop(label, 0):
+            self._ranking.remove(_rank(label, count))
+            self._usage.add_fixed(-label_memory(label))
+        elif self._single.pop(label) is not None:
+            count = 1
+        count += change
+        if count == 1:
+            self._single.add(label)
+        elif count:
+            self._counts[label] = count
+            self._ranking.add(_rank(label, count))
+            self._usage.add_fixed(label_memory(label))
+
+    def free(self) -> Iterator[None]:
+        while self._single.clear_step(STEP) or self._counts:
+            for _ in range(min(STEP, len(self._counts))):
+                self._usage.add_fixed(-label_memory(self._counts.popitem()[0]))
+            yield
+
+    def recount(self, usage: Usage) -> None:
+        """Charge `usage` what the labels should have charged their own."""
+        usage.add_fixed(sum(map(label_memory, self._counts)))
+        self._single.recount(usage)
+
+
 class Causes:
     """One queue's causes by message id, the latest last."""
 
-    __slots__ = ("_ranking", "_usage", "counts", "dead", "live")
+    __slots__ = ("_usage", "dead", "labels", "live")
 
     def __init__(self, usage: Usage) -> None:
         self._usage = usage
         self.live: dict[int, Cause] = {}
-        self.dead: dict[int, Cause] = {}
-        self.counts: dict[str, int] = {}
-        """Dead letters by label."""
-        self._ranking: SortedKeys[str] = SortedKeys()
-        """Every dead letter can have its own label, which would be too many to sort in a query."""
+        self.dead = PagedMap(_PACKING, usage)
+        self.labels = Labels(usage)
 
     def get(self, message: int) -> Cause | None:
         return self.live.get(message) or self.dead.get(message)
@@ -86,14 +137,20 @@ class Causes:
         if len(self.live) > LIVE_MAX:
             self.drop(next(iter(self.live)))
 
+    def drop_live(self, message: int) -> None:
+        """As `drop`, without a search of the dead letters."""
+        if message in self.live:
+            self.drop(message)
+
     def mark_dead(self, message: int) -> None:
         if (cause := self.live.pop(message, None)) is not None:
-            self.dead[message] = cause
-            self._count(cause.label, 1)
+            self.dead.add(message, cause)
+            self.labels.count(cause.label, 1)
 
     def drop(self, message: int) -> None:
-        if (cause := self.dead.pop(message, None)) is not None:
-            self._count(cause.label, -1)
+        if self.dead.count and (cause := self.dead.get(message)) is not None:
+            self.dead.remove(message, cause)
+            self.labels.count(cause.label, -1)
         elif (cause := self.live.pop(message, None)) is None:
             return
         self._usage.add_fixed(-cause.memory)
@@ -101,36 +158,24 @@ class Causes:
             self.live.clear()  # an emptied dict keeps its table
 
     def commonest(self) -> tuple[tuple[str, int], ...]:
-        labels = (key.partition(" ")[2] for key in islice(self._ranking, LABELS_LISTED))
-        return tuple((label, self.counts[label]) for label in labels)
-
-    def _count(self, label: str, change: int) -> None:
-        if count := self.counts.pop(label, 0):
-            self._ranking.remove(_rank(label, count))
-            self._usage.add_fixed(-label_memory(label))
-        if count := count + change:
-            self.counts[label] = count
-            self._ranking.add(_rank(label, count))
-            self._usage.add_fixed(label_memory(label))
+        return tuple(islice(self.labels, LABELS_LISTED))
 
     def free_live(self, keep: Container[int] = ()) -> Iterator[None]:
         """Detach the live causes now, except `keep`, and return the steps that free them."""
         old = self.live
         self.live = {message: old.pop(message) for message in list(old) if message in keep}
-        return self._free(old, {})
+        return self._free(old.values())
 
     def free_dead(self) -> Iterator[None]:
-        steps = self._free(self.dead, self.counts)
-        self.dead, self.counts, self._ranking = {}, {}, SortedKeys()
+        steps = chain(self._free(self.dead.drain()), self.labels.free())
+        self.dead, self.labels = PagedMap(_PACKING, self._usage), Labels(self._usage)
         return steps
 
-    def _free(self, causes: dict[int, Cause], counts: dict[str, int]) -> Iterator[None]:
-        while causes:
-            for _ in range(min(STEP, len(causes))):
-                self._usage.add_fixed(-causes.popitem()[1].memory)
-                if counts:
-                    self._usage.add_fixed(-label_memory(counts.popitem()[0]))
-            yield
+    def _free(self, causes: Iterable[Cause]) -> Iterator[None]:
+        for count, cause in enumerate(causes, 1):
+            self._usage.add_fixed(-cause.memory)
+            if count % STEP == 0:
+                yield
 
 
 def label_memory(label: str) -> int:

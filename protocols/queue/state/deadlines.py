@@ -9,7 +9,7 @@ its internal order is not replicated state.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Generic, TypeVar
 
 TICK_BITS, SPAN_BITS = 14, 10
@@ -103,10 +103,6 @@ class Deadlines(Generic[T]):
                     return found
                 found.append(item)
         return found
-
-    def by_tick(self) -> Iterator[Collection[int]]:
-        """Yield the numbers of each tick, earliest tick first."""
-        return map(self._ticks.__getitem__, self._ordered())
 
     def _ordered(self) -> Iterator[int]:
         for era in sorted(self._eras):

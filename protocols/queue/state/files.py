@@ -12,14 +12,16 @@ from __future__ import annotations
 
 import zlib
 from array import array
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import accumulate
+from operator import itemgetter
 
 import msgspec
 
 from ...body_files import BodyFile, Ledger
 from ..messages import Row
-from .records import ROW_BYTES
+from .records import ROW_BYTES, SealedRow
+from .sealed import SealedBatch
 
 BLOCK_ROWS = 256
 
@@ -51,17 +53,30 @@ class RowIndex:
 class FileUse(msgspec.Struct, gc=False):
     """`masks[block]` has a bit for each position in use, and `bytes` estimates their size. `peak`
     is that size when the file was written. `indexes` has the blocks in use that this node has read.
+    A queue's rows are consecutive, and `starts` has the block and position of its first.
     """
 
     file: BodyFile
     masks: list[int]
     bytes: int
     peak: int
+    starts: dict[str, tuple[int, int]] = {}
     indexes: dict[int, RowIndex] = {}
 
     @property
     def is_sparse(self) -> bool:
         return SPARSE_DIVISOR * (self.peak - self.bytes) >= self.peak
+
+    def count_by_queue(self, blocks: Iterable[int]) -> dict[str, int]:
+        """How many rows of these blocks each queue uses."""
+        used = sum(self.masks[block] << block * BLOCK_ROWS for block in blocks)
+        counts = {}
+        for name, (block, position) in sorted(self.starts.items(), key=itemgetter(1), reverse=True):
+            start = block * BLOCK_ROWS + position
+            if count := (used >> start).bit_count():
+                counts[name] = count
+                used &= mask(0, start)
+        return counts
 
 
 class Files:
@@ -108,9 +123,11 @@ class Files:
         self.ledger.add(file)
         self.uses[number] = FileUse(file, [0] * file.count, 0, peak)
 
-    def claim(self, number: int, block: int, position: int, count: int, total: int) -> None:
-        use = self.uses[number]
-        use.masks[block] |= mask(position, count)
+    def claim(self, queue: str, first: SealedRow | SealedBatch, count: int, total: int) -> None:
+        use, start = self.uses[first.file], (first.block, first.position)
+        if start < use.starts.setdefault(queue, start):
+            use.starts[queue] = start
+        use.masks[first.block] |= mask(first.position, count)
         use.bytes += total + count * ROW_BYTES
 
     def restored(self) -> None:
@@ -129,6 +146,7 @@ class FileBuilder:
         self._masks: list[int] = []
         self._rows: list[Row] = []
         self._used = self._total = 0
+        self._queues: dict[tuple[int, int], str] = {}
 
     @property
     def block(self) -> int:
@@ -147,6 +165,10 @@ class FileBuilder:
         """The rows and bytes that the current block still takes. Both are positive."""
         return BLOCK_ROWS - len(self._rows), self._block_bytes - self._used
 
+    def begin_queue(self, name: str) -> None:
+        """The next rows are this queue's. It replaces a queue that added none."""
+        self._queues[self.block, self.position] = name
+
     def add(self, rows: Sequence[Row], total: int) -> None:
         """Append rows to the current block, and end it if it is full."""
         self._rows += rows
@@ -160,6 +182,7 @@ class FileBuilder:
             self._end_block()
         if self._blocks:
             files.add(self.number, self._masks, self._total, self._blocks)
+            files.uses[self.number].starts = {name: at for at, name in self._queues.items()}
 
     def _end_block(self) -> None:
         self._blocks.append(_encode(self._rows))

@@ -5,14 +5,14 @@ Garbage is invisible to operations and snapshots, so each node frees it at its o
 
 from __future__ import annotations
 
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Iterator
 
 from ...sorted_keys import SortedKeys
 from .aside import Aside
-from .deadlines import Deadlines
 from .fresh import UNLIMITED, Fresh
-from .records import GROUP_BYTES, STEP, Record, text_memory
-from .store import Group, MessageStore
+from .packed.pages import PagedMap
+from .records import STEP, Record, text_memory
+from .store import MessageStore
 from .usage import Usage
 
 
@@ -21,14 +21,14 @@ def free_ready(store: MessageStore) -> Iterator[None]:
     steps = (
         _fresh(store.fresh, store.usage),
         _aside(store.aside, store.usage),
-        _records(store, store.waiting, store.shared.ttl),
-        _records(store, store.delayed, store.shared.delays),
-        _keys(store.ready_times),
-        _keys(store.order),
+        _records(store.waiting, store.usage),
+        _records(store.delayed, store.usage),
         _keys(store.suspects),
-        _groups(store.groups, store.usage),
+        store.groups.free(),
         store.causes.free_live(keep=store.leased),
     )
+    store.delays.stop_timer()
+    store.ttls.stop_timer()
     store.clear()
     store.bytes = 0
     return _chain(steps)
@@ -36,7 +36,7 @@ def free_ready(store: MessageStore) -> Iterator[None]:
 
 def free_dead(store: MessageStore) -> Iterator[None]:
     """Detach the dead letters now, and return the steps that free them."""
-    steps = (_records(store, store.dead, None), _keys(store.dead_order), store.causes.free_dead())
+    steps = (_records(store.dead, store.usage, are_dead=True), store.causes.free_dead())
     store.clear_dead()
     return _chain(steps)
 
@@ -46,7 +46,7 @@ def free_all(store: MessageStore) -> Iterator[None]:
     return _chain((
         store.causes.free_live(),
         free_ready(store),
-        _records(store, store.leased, store.shared.due),
+        _leases(store),
         free_dead(store),
     ))  # fmt: skip
 
@@ -84,34 +84,24 @@ def _aside(aside: Aside, usage: Usage) -> Iterator[None]:
         yield
 
 
-def _records(
-    store: MessageStore,
-    messages: MutableMapping[int, Record],
-    index: Deadlines[MessageStore] | None,
-) -> Iterator[None]:
-    while messages:
-        for _ in range(min(STEP, len(messages))):
-            _, record = messages.popitem()
-            if index is None:  # a dead letter
-                store.usage.add_fixed(-text_memory(record.reason))
-            elif index is not store.shared.ttl:
-                index.drop(record.due_us, record.id)
-            elif record.row.ttl_us:
-                index.drop(record.expires_us, record.id)
+def _records(records: PagedMap[Record], usage: Usage, *, are_dead: bool = False) -> Iterator[None]:
+    for count, record in enumerate(records.drain(), 1):
+        if are_dead:
+            usage.add_fixed(-text_memory(record.reason))
+        usage.drop_record(record)
+        if count % STEP == 0:
+            yield
+
+
+def _leases(store: MessageStore) -> Iterator[None]:
+    while store.leased:
+        for _ in range(min(STEP, len(store.leased))):
+            _, record = store.leased.popitem()
+            store.shared.due.drop(record.due_us, record.id)
             store.usage.drop_record(record)
         yield
 
 
 def _keys(keys: SortedKeys[int]) -> Iterator[None]:
     while keys.clear_step():
-        yield
-
-
-def _groups(groups: dict[str, Group], usage: Usage) -> Iterator[None]:
-    while groups:
-        for _ in range(min(STEP, len(groups))):
-            _, group = groups.popitem()
-            usage.add_fixed(-GROUP_BYTES)
-            if group.ids.clear_step():
-                yield from _keys(group.ids)
         yield

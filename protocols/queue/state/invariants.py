@@ -6,16 +6,18 @@ from collections import Counter
 from collections.abc import Collection
 from itertools import chain
 
-from .causes import label_memory
+from .deadlines import TICK_BITS, Deadlines
 from .files import Files
 from .queue import Queue
-from .records import GROUP_BYTES, SealedRow, size, text_memory
+from .records import SealedRow, size, text_memory
+from .schedule import Schedule
 from .store import MessageStore, Shared, suspect_key
 from .usage import Totals, Usage
 
 
 def check_store(store: MessageStore) -> None:
-    containers = (store.waiting, store.delayed, store.leased, store.dead)
+    ready, later, dead = (dict(one.capture()) for one in (store.waiting, store.delayed, store.dead))
+    containers = (ready, later, store.leased, dead)
     fresh = [message for message, _ in store.fresh_rows()]
     assert len(fresh) == store.fresh.count + store.aside.fresh_count
     ids = [*fresh, *(message for container in containers for message in container)]
@@ -23,36 +25,36 @@ def check_store(store: MessageStore) -> None:
     assert all(
         message == record.id for container in containers for message, record in container.items()
     )
-    waiting = [
-        record for container in (store.waiting, store.delayed) for record in container.values()
-    ]
+    waiting = [record for container in (ready, later) for record in container.values()]
     rows = [row for _, row in store.fresh_rows()] + [record.row for record in waiting]
     assert store.bytes == sum(map(size, rows))
     in_flight = {h.row.group: h.id for h in store.leased.values() if h.row.group}
     assert in_flight == store.in_flight, f"{store.name}: more than one of a group is under way"
-    pinned = [size(h.row) for h in store.waiting.values() if h.row.group in in_flight]
+    pinned = [size(h.row) for h in ready.values() if h.row.group in in_flight]
     assert (store.pinned, store.pinned_bytes) == (len(pinned), sum(pinned))
     firsts: dict[str, int] = {}
     for record in waiting:
         if record.row.group:
             first = firsts.get(record.row.group, record.id)
             firsts[record.row.group] = min(first, record.id)
-    delayed = {name for name in firsts if firsts[name] in store.delayed and name not in in_flight}
-    assert store.behind_delay == sum(h.row.group in delayed for h in store.waiting.values())
-    offered = [h for h in store.waiting.values() if not h.row.group]
+    assert sorted(store.groups) == sorted(firsts)
+    delayed = {name for name in firsts if firsts[name] in later and name not in in_flight}
+    assert store.behind_delay == sum(h.row.group in delayed for h in ready.values())
+    offered = [h for h in ready.values() if not h.row.group]
     for name, first in firsts.items():
-        if name not in in_flight and first in store.waiting:
-            offered.append(store.waiting[first])
+        if name not in in_flight and first in ready:
+            offered.append(ready[first])
     aside = {message for block in store.aside.blocks() for message in block.ids}
     assert aside <= {record.id for record in offered}
     for file, blocks in store.aside.files.items():
         assert blocks and blocks.keys() <= set(store.shared.unreadable[file])
     offered = [record for record in offered if record.id not in aside]
-    assert list(store.order) == sorted(record.rank for record in offered if not record.reason)
+    ranks = [level << 64 | message for level, message in store.order]
+    assert ranks == sorted(record.rank for record in offered if not record.reason)
     assert list(store.suspects) == sorted(suspect_key(h) for h in offered if h.reason)
     assert store.suspects_held == Counter(h.client for h in store.leased.values() if h.reason)
     assert store.retrying == sum(record.deliveries > 0 for record in waiting)
-    assert list(store.dead_order) == sorted(store.dead)
+    assert [message for message, _ in store.dead_order] == sorted(dead)
     leases = {token: i for holder in store.holders.values() for token, i in holder.items()}
     assert leases == {record.token: record.id for record in store.leased.values()}
     assert all(store.holders.values())
@@ -60,26 +62,29 @@ def check_store(store: MessageStore) -> None:
     assert store.streams.keys() <= store.holders.keys()
     assert store.running.keys() <= store.leased.keys()
     assert all(store.leased[message].begun for message in store.running)
-    assert list(store.ready_times) == sorted(r.due_us or r.at_us for r in store.waiting.values())
+    ready_times = [time_us for time_us, _ in store.ready_times]
+    assert ready_times == sorted(r.due_us or r.at_us for r in ready.values())
     assert list(store.aside.put_times) == sorted(one.at_us for _, one in store.aside.batches())
     assert store.aside.count == store.aside.fresh_count + len(aside)
     causes = store.causes
-    assert causes.live.keys() <= {*store.waiting, *store.delayed, *store.leased}
-    assert causes.dead.keys() <= store.dead.keys()
-    assert causes.counts == Counter(cause.label for cause in causes.dead.values())
+    assert causes.live.keys() <= {*ready, *later, *store.leased}
+    assert causes.dead.keys() <= dead.keys()
+    assert dict(causes.labels) == Counter(cause.label for cause in causes.dead.values())
 
 
 def check_deadlines(queues: Collection[Queue], shared: Shared, garbage: bool) -> None:
     """Assert that the indexes hold every deadline, and otherwise only garbage."""
     due: dict[int, MessageStore] = dict(shared.due.due(1 << 62, 1 << 62))
-    due.update(shared.delays.due(1 << 62, 1 << 62))
-    ttl: dict[int, MessageStore] = dict(shared.ttl.due(1 << 62, 1 << 62))
-    for queue in queues:
-        for record in (*queue.store.leased.values(), *queue.store.delayed.values()):
-            assert due.pop(record.id) is queue.store
-        for record in queue.store.waiting.values():
-            if record.row.ttl_us:
-                assert ttl.pop(record.id) is queue.store
+    for store in (queue.store for queue in queues):
+        for message in store.leased:
+            assert due.pop(message) is store
+        assert list(store.delays.entries) == sorted(
+            (r.due_us, r.id) for r in store.delayed.values()
+        )
+        expiring = [(r.expires_us, r.id) for r in store.waiting.values() if r.row.ttl_us]
+        assert list(store.ttls.entries) == sorted(expiring)
+    _check_schedules([queue.store.delays for queue in queues], shared.delays)
+    _check_schedules([queue.store.ttls for queue in queues], shared.ttl)
     retained = [q.store for q in queues if q.store.dead and q.store.dead_retention_us]
     timers = dict(shared.retention.due(1 << 62, 1 << 62))
     assert timers == {next(iter(store.dead)): store for store in retained}
@@ -87,7 +92,15 @@ def check_deadlines(queues: Collection[Queue], shared: Shared, garbage: bool) ->
     assert len(names) == len(dict.fromkeys(names)) or garbage
     assert all(queue.name in names for queue in queues if queue.dedup.entries)
     if not garbage:
-        assert not due and not ttl
+        assert not due
+
+
+def _check_schedules(schedules: list[Schedule], index: Deadlines[Schedule]) -> None:
+    indexed = [schedule for _, schedule in index.due(1 << 62, 1 << 62)]
+    assert Counter(indexed) == Counter(schedule for schedule in schedules if schedule.entries)
+    ticks = [schedule.entries.first[0] >> TICK_BITS for schedule in indexed]
+    assert ticks == sorted(ticks)
+    assert not ticks or index.next_us() == (ticks[0] + 1) << TICK_BITS
 
 
 def check_usage(queues: Collection[Queue], shared: Shared) -> None:
@@ -103,17 +116,21 @@ def check_usage(queues: Collection[Queue], shared: Shared) -> None:
         for row in chain((r.row for r in store.records()), (row for _, row in store.fresh_rows())):
             if type(row) is SealedRow:
                 assert not files.is_used(row.file, row.block, row.position)
-                files.claim(row.file, row.block, row.position, 1, row.size)
+                files.claim(queue.name, row, 1, row.size)
     assert (totals.bytes, totals.resident) == (shared.bytes, shared.resident)
+    assert totals.packed == shared.packed
     assert files.ledger.live == shared.files.ledger.live
     for number, use in shared.files.uses.items():
         counted = files.uses[number]
         assert use.bytes and (use.masks, use.bytes) == (counted.masks, counted.bytes), number
+        blocks = range(len(use.masks))
+        assert use.count_by_queue(blocks) == counted.count_by_queue(blocks), number
 
 
 def _recount(store: MessageStore, totals: Totals) -> Usage:
     usage = Usage(totals)
-    usage.add_fixed(GROUP_BYTES * len(store.groups))
+    for container in (store.waiting, store.delayed, store.dead, store.groups):
+        container.recount(usage)
     for record in store.records():
         usage.add_record(record)
     usage.add_fixed(sum(batch.memory for batch in store.sealed_batches()))
@@ -124,6 +141,9 @@ def _recount(store: MessageStore, totals: Totals) -> Usage:
             usage.add_rows((row,), size(row))
     usage.add_fixed(sum(text_memory(record.reason) for record in store.dead.values()))
     causes = store.causes
-    usage.add_fixed(sum(cause.memory for cause in (causes.live | causes.dead).values()))
-    usage.add_fixed(sum(map(label_memory, causes.counts)))
+    usage.add_fixed(
+        sum(cause.memory for cause in chain(causes.live.values(), causes.dead.values()))
+    )
+    causes.dead.recount(usage)
+    causes.labels.recount(usage)
     return usage

@@ -27,7 +27,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
-from itertools import chain
+from itertools import chain, islice
 
 import msgspec
 from msgspec.structs import replace
@@ -349,15 +349,15 @@ class Queue:
         while given < count and left > 0 and not self.paused and skipped < STEP:
             fresh = self.store.fresh
             has_fresh = fresh.count and not lease.no_fresh
-            first = self.store.next_waiting(lease.client) if self.store.waiting else None
+            first = self.store.next_waiting(lease.client) if self.store.waiting.count else None
             if first is not None and (not has_fresh or first[0] < fresh.first_rank):
                 record = first[1]
                 if shared.unreadable and shared.is_unreadable(record.row):
                     self.store.set_aside(record)
                     skipped += 1
                     continue
-                self.store.take_waiting(record)
                 if record.is_overdue(moment):
+                    self.store.take_waiting(record)
                     self._expire_ttl(record, moment)
                     skipped += 1
                 else:
@@ -389,11 +389,12 @@ class Queue:
                     store.running[holder[token]] = time_us
 
     def _lease_one(self, record: Record, lease: Lease, token: int, due_us: int) -> int:
-        """Lease a record and return its size."""
+        """Lease a waiting record and return its size."""
         deliveries, begun = record.deliveries, lease.begun
         if begun and deliveries:
             self.redelivered += 1
-        self.store.put_leased(
+        self.store.lease_waiting(
+            record,
             Record(
                 record.id,
                 record.row,
@@ -405,7 +406,7 @@ class Queue:
                 begun,
                 due_us,
                 SUSPECT if record.reason else "",
-            )
+            ),
         )
         return size(record.row)
 
@@ -598,7 +599,7 @@ class Queue:
         self.store.usage.drop_records(records)
         if self.store.causes.live:
             for record in records:
-                self.store.causes.drop(record.id)
+                self.store.causes.drop_live(record.id)
 
     def _expire_ttl(self, record: Record, moment: Moment) -> None:
         self.expired += 1
@@ -666,7 +667,7 @@ class Queue:
         died_us = moment.real_time_us if moment.supports(features.DEAD_LETTER_TIMES) else 0
         store.put_dead(replace(record, token=token, begun=False, due_us=died_us, reason=reason))
         if len(store.dead) > DEAD_MAX:
-            oldest = store.dead[store.dead_order.first]
+            oldest = store.dead[store.dead_order.first[0]]
             store.take_dead(oldest)
             store.forget(oldest)
             self.dropped += 1
@@ -684,20 +685,20 @@ class Queue:
     def discard(self, ids: Sequence[int]) -> int:
         """Delete these dead letters, and return how many there were."""
         store = self.store
-        found = [store.dead[message] for message in dict.fromkeys(ids) if message in store.dead]
-        for record in found:
+        before = store.dead.count
+        for record in filter(None, map(store.dead.get, ids)):
             store.take_dead(record)
             store.forget(record)
-        return len(found)
+        return before - store.dead.count
 
     def end_delays(self, moment: Moment, ids: Sequence[int]) -> int:
         """Make these delayed messages ready, and return how many there were."""
         delayed = self.store.delayed
-        found = [delayed[message] for message in dict.fromkeys(ids) if message in delayed]
-        for record in found:
+        before = delayed.count
+        for record in filter(None, map(delayed.get, ids)):
             self.store.take_delayed(record)
             self._requeue(record, moment, ready_us=moment.real_time_us)
-        return len(found)
+        return before - delayed.count
 
     def delete(self) -> Iterator[None]:
         """Drop everything and return the steps that free it."""
@@ -710,11 +711,9 @@ class Queue:
             ids = [i for i in dict.fromkeys(redrive.ids[:STEP]) if i in store.dead]
             following = None
         else:
-            ids = []
-            following = store.dead_order.first_from(redrive.above + 1)
-            while following is not None and len(ids) < STEP:
-                ids.append(following)
-                following = store.dead_order.first_from(following + 1)
+            above = store.dead_order.starting_at(redrive.above + 1)
+            ids = [message for message, _ in islice(above, STEP)]
+            following = next(above, None)
         for message in ids:
             record = store.dead[message]
             store.take_dead(record)

@@ -2,12 +2,14 @@
 
 Records are immutable, so a snapshot needs only a shallow copy. A plain message stays in its
 `Batch`, with no record of its own, until it is leased. A message whose body has moved to a body
-file is *sealed*: it has a `SealedRow`, or is part of a `SealedBatch`.
+file is *sealed*: it has a `SealedRow`, or is part of a `SealedBatch`. Unless it is leased, a sealed
+record is soon packed (`packed/pages.py`).
 """
 
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import astuple
 
 from ...plugin import Moment
 from ..messages import Row
@@ -40,7 +42,7 @@ GROUP_BYTES, SEALED_BATCH_BYTES = 500, 450
 """The same for a message group, and for a `SealedBatch` besides its index."""
 
 HEADER_BYTES, TICK_BYTES = 180, 300
-"""The same for a header, and for each distinct tick at which a delay or ttl ends."""
+"""The same for a header, and for each distinct tick at which a queue's first delay or ttl ends."""
 
 ROW_BYTES = 20
 """Approximate size of a row in a body file, without body and headers."""
@@ -107,6 +109,15 @@ class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
     def is_overdue(self, moment: Moment) -> bool:
         """Whether its ttl has ended. After an outage, `Expire` takes a while to reach them all."""
         return self.row.ttl_us > 0 and moment.is_overdue(self.expires_us)
+
+
+class SealedRecord(Record, frozen=True):
+    """A `Record`, for decoding its row."""
+
+    row: SealedRow
+
+    def plain(self) -> Record:
+        return Record(*astuple(self))
 
 
 class DedupEntry(msgspec.Struct, array_like=True, frozen=True, gc=False):

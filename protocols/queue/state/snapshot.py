@@ -9,17 +9,18 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import groupby
+from operator import itemgetter
 from typing import Any, TypeAlias
 
 import msgspec
-from msgspec.structs import astuple
 
 from ...body_files import BodyFile
 from ..messages import QueueSettings, Row
 from .causes import Cause
 from .outcomes import Failures
+from .packed.pages import PagedMap
 from .queue import Queue
-from .records import FIRST_PRIORITY, Batch, DedupEntry, Record, SealedRow, size
+from .records import FIRST_PRIORITY, Batch, DedupEntry, Record, SealedRecord, SealedRow, size
 from .sealed import SealedBatch
 from .store import MessageStore, Shared
 
@@ -64,12 +65,6 @@ class FilePart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4):
 class SealedFreshPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
     priority: int
     batches: list[SealedBatch]
-
-
-class SealedRecord(Record, frozen=True):
-    """A `Record`, for decoding its row."""
-
-    row: SealedRow
 
 
 class SealedRecordPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
@@ -141,12 +136,12 @@ class Copy(msgspec.Struct, gc=False):
 
     head: QueuePart
     fresh: list[tuple[int, list[SealedBatch], int, list[Batch]]]
-    records: tuple[list[Record], ...]
+    records: tuple[Iterable[Record], ...]
     dedup: list[DedupEntry]
     aside: list[AsidePart]
     failures: Failures
     running: dict[int, int]
-    causes: tuple[dict[int, Cause], ...]
+    causes: tuple[Iterable[tuple[int, Cause]], ...]
     dead_retention_us: int
 
 
@@ -163,8 +158,9 @@ def _copy(queue: Queue) -> Copy:
         queue.expired, queue.duplicates,
     )  # fmt: skip
     head = QueuePart(queue.name, queue.settings, queue.paused, counts)
-    containers = (queue.store.waiting, queue.store.delayed, queue.store.leased, queue.store.dead)
-    records = tuple(list(container.values()) for container in containers)
+    store = queue.store
+    leased = list(store.leased.values())
+    records = (_values(store.waiting), _values(store.delayed), leased, _values(store.dead))
     return Copy(
         head=head,
         fresh=queue.store.fresh.copy(),
@@ -172,11 +168,15 @@ def _copy(queue: Queue) -> Copy:
         failures=queue.outcomes.for_snapshot(),
         running=queue.store.running.copy(),
         # The dead first: each is restored as a live cause, which could displace another.
-        causes=(queue.store.causes.dead.copy(), queue.store.causes.live.copy()),
+        causes=(store.causes.dead.capture(), store.causes.live.copy().items()),
         aside=[AsidePart(list(one.batches), list(one.ids)) for one in queue.store.aside.blocks()],
         dedup=list(queue.dedup.entries),
         dead_retention_us=queue.store.dead_retention_us,
     )
+
+
+def _values(records: PagedMap[Record]) -> Iterable[Record]:
+    return map(itemgetter(1), records.capture()) if records.count else ()
 
 
 class _Chunks:
@@ -237,7 +237,7 @@ def _encode(marks: list[UnreadablePart], copies: list[Copy], chunks: _Chunks) ->
         for place, records in enumerate(copy.records):
             yield from _records(chunks, place, records)
         for causes in copy.causes:
-            for message, cause in causes.items():
+            for message, cause in causes:
                 yield from chunks.add_whole(CausePart(message, cause), cause.memory)
         if copy.failures.count:
             chunks.add(OutcomesPart(copy.failures))
@@ -280,7 +280,7 @@ def _sealed(chunks: _Chunks, priority: int, batches: list[SealedBatch]) -> Itera
         add(batches[start:])
 
 
-def _records(chunks: _Chunks, place: int, records: list[Record]) -> Iterator[bytes]:
+def _records(chunks: _Chunks, place: int, records: Iterable[Record]) -> Iterator[bytes]:
     def add(records: list[Record]) -> None:
         for sealed, run in groupby(records, lambda record: type(record.row) is SealedRow):
             alike: list[Any] = list(run)
@@ -288,13 +288,17 @@ def _records(chunks: _Chunks, place: int, records: list[Record]) -> Iterator[byt
                 chunks.describe(record.row.file)
             chunks.add((SealedRecordPart if sealed else RecordPart)(place, alike))
 
-    start = 0
-    for stop in chunks.cut(_resident_size(one.row) + len(one.reason) for one in records):
-        add(records[start:stop])
+    def sizes() -> Iterator[int]:
+        for record in records:
+            pending.append(record)
+            yield _resident_size(record.row) + len(record.reason)
+
+    pending: list[Record] = []  # only one chunk's records are unpacked at a time
+    for _ in chunks.cut(sizes()):
+        add(pending)
+        pending.clear()
         yield from chunks.take()
-        start = stop
-    if start < len(records):
-        add(records[start:])
+    add(pending)
 
 
 def _aside(chunks: _Chunks, parts: list[AsidePart]) -> Iterator[bytes]:
@@ -324,6 +328,7 @@ def restore(queues: dict[str, Queue], shared: Shared, chunk: bytes) -> None:
     """Load the next chunk into `queues`."""
     for part in _decode(chunk):
         if type(part) is QueuePart:
+            end_queue(queues)
             queue = Queue(part.name, shared, part.settings)
             queue.paused = part.paused
             (
@@ -340,6 +345,12 @@ def restore(queues: dict[str, Queue], shared: Shared, chunk: bytes) -> None:
             _restore_messages(queues[next(reversed(queues))], part)
 
 
+def end_queue(queues: dict[str, Queue]) -> None:
+    """Finish the queue that was restored last."""
+    if queues:
+        queues[next(reversed(queues))].store.pack()
+
+
 def _restore_messages(queue: Queue, part: Part) -> None:
     store, files = queue.store, queue.store.shared.files
     if type(part) is FreshPart:
@@ -347,17 +358,17 @@ def _restore_messages(queue: Queue, part: Part) -> None:
             store.put_fresh(batch, sum(map(size, batch.rows)))
     elif type(part) is SealedFreshPart:
         for sealed in part.batches:
-            files.claim(sealed.file, sealed.block, sealed.position, sealed.count, sealed.total)
+            files.claim(queue.name, sealed, sealed.count, sealed.total)
             store.put_sealed(part.priority, sealed)
     elif type(part) is RecordPart:
         _restore_records(store, part.place, part.records)
     elif type(part) is SealedRecordPart:
         for row in (record.row for record in part.records):
-            files.claim(row.file, row.block, row.position, 1, row.size)
-        _restore_records(store, part.place, [Record(*astuple(record)) for record in part.records])
+            files.claim(queue.name, row, 1, row.size)
+        _restore_records(store, part.place, [record.plain() for record in part.records])
     elif type(part) is AsidePart:
         for priority, sealed in part.batches:
-            files.claim(sealed.file, sealed.block, sealed.position, sealed.count, sealed.total)
+            files.claim(queue.name, sealed, sealed.count, sealed.total)
             store.put_sealed(priority, sealed, aside=True)
         for message in part.ids:
             store.set_aside(store.waiting[message])

@@ -7,16 +7,15 @@ group is leased, so groups are delivered in order, one at a time. A suspect (see
 ranked in `suspects` instead. Ready messages whose bodies cannot be read wait in `aside`.
 
 `fresh`, `waiting`, `aside`, `delayed`, `leased`, `dead` and `causes` are replicated state,
-including their order. Everything else is derived.
+including their order. Everything else is derived. So is which records are packed: replicas may
+differ in that, and no outcome depends on it.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from typing import cast
 
-import msgspec
 from msgspec.structs import replace
 
 from ...idempotency import KeyedResults
@@ -27,8 +26,12 @@ from .causes import Causes
 from .deadlines import TICK_BITS, Deadlines
 from .files import FileBuilder
 from .fresh import UNLIMITED, Fresh, Taken
+from .groups import Group, Groups
+from .packed.pages import PagedMap
+from .packed.pairs import SortedPairs
+from .packed.records import DEAD, DELAYED, WAITING
 from .records import (
-    GROUP_BYTES,
+    FIRST_PRIORITY,
     MESSAGE_BYTES,
     RECORD_BYTES,
     TICK_BYTES,
@@ -39,6 +42,7 @@ from .records import (
     size,
     text_memory,
 )
+from .schedule import Schedule
 from .sealed import SealedBatch
 from .usage import Totals, Usage
 
@@ -56,15 +60,15 @@ class Shared(Totals):
     """The deadline indexes and totals that the queues of a partition share.
 
     In log time, `due` indexes leases and `dedup` the queues that have `dedup_id`s to expire. In
-    real time, `delays` indexes delayed messages, `ttl` waiting ones, and `retention` the first dead
+    real time, `delays` and `ttl` index the queues' schedules, and `retention` the first dead
     letter of each queue that has a retention.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.due: Deadlines[MessageStore] = Deadlines()
-        self.delays: Deadlines[MessageStore] = Deadlines()
-        self.ttl: Deadlines[MessageStore] = Deadlines()
+        self.delays: Deadlines[Schedule] = Deadlines()
+        self.ttl: Deadlines[Schedule] = Deadlines()
         self.retention: Deadlines[MessageStore] = Deadlines()
         self.dedup: Deadlines[str] = Deadlines()
         self.keyed = KeyedResults()
@@ -83,17 +87,6 @@ class Shared(Totals):
         return self.bytes + (self.delays.ticks + self.ttl.ticks) * TICK_BYTES
 
 
-class Group(msgspec.Struct, gc=False):
-    """A group's waiting and delayed messages. `offered` is the one that may be leased, or 0.
-    `ready` and `ready_bytes` measure the waiting ones. `is_delayed`: they wait for a delay."""
-
-    ids: SortedKeys[int]
-    offered: int = 0
-    ready: int = 0
-    ready_bytes: int = 0
-    is_delayed: bool = False
-
-
 class MessageStore:
     """One queue's messages. `bytes` counts bodies and headers of the ready and delayed ones."""
 
@@ -104,8 +97,9 @@ class MessageStore:
         self.causes = Causes(self.usage)
         self.bytes = 0
         self.leased: dict[int, Record] = {}
-        self.dead: OrderedDict[int, Record] = OrderedDict()
-        self.dead_order: SortedKeys[int] = SortedKeys()
+        self.dead = PagedMap(DEAD, self.usage)
+        self.dead_order = SortedPairs("QB")
+        """The id of each dead letter. As in `ready_times`, the second number is unused."""
         self.dead_retention_us = 0
         self.dead_timer: tuple[int, int] | None = None
         """The (deadline, id) in `Shared.retention`."""
@@ -127,15 +121,18 @@ class MessageStore:
         """Detach the ready and delayed messages."""
         self.fresh = Fresh()
         self.aside = Aside()
-        self.waiting: dict[int, Record] = {}
-        self.ready_times: SortedKeys[int] = SortedKeys()
+        self.waiting = PagedMap(WAITING, self.usage)
+        self.ttls = Schedule(self.name, self.shared.ttl)
+        self.ready_times = SortedPairs("QB")
         """When each waiting record was put or came due. `order` need not start with the oldest."""
-        self.order: SortedKeys[int] = SortedKeys()
+        self.order = SortedPairs("BQ")
+        """The two halves of each rank: level and id."""
         self.suspects: SortedKeys[int] = SortedKeys()
-        self.delayed: OrderedDict[int, Record] = OrderedDict()
+        self.delayed = PagedMap(DELAYED, self.usage)
+        self.delays = Schedule(self.name, self.shared.delays)
         self.retrying = 0
         """Waiting and delayed messages that have been delivered before."""
-        self.groups: dict[str, Group] = {}
+        self.groups = Groups(self.usage)
         self.pinned = self.pinned_bytes = 0
         """Ready messages behind a leased message of their group. They are never dropped."""
         self.behind_delay = 0
@@ -143,7 +140,7 @@ class MessageStore:
 
     @property
     def ready(self) -> int:
-        return self.fresh.count + self.aside.fresh_count + len(self.waiting)
+        return self.fresh.count + self.aside.fresh_count + self.waiting.count
 
     @property
     def blocked(self) -> int:
@@ -153,7 +150,7 @@ class MessageStore:
     @property
     def available(self) -> int:
         """Ready messages that may be leased to any consumer now."""
-        return self.fresh.count + len(self.order)
+        return self.fresh.count + self.order.count
 
     @property
     def excess_suspects(self) -> int:
@@ -162,12 +159,12 @@ class MessageStore:
     @property
     def length(self) -> int:
         """What `max_length` bounds."""
-        return self.ready + len(self.delayed)
+        return self.ready + self.delayed.count
 
     @property
     def count(self) -> int:
         """All messages."""
-        return self.length + len(self.leased) + len(self.dead)
+        return self.length + len(self.leased) + self.dead.count
 
     # --- ready ----------------------------------------------------------------------------------
 
@@ -188,40 +185,41 @@ class MessageStore:
         self.usage.add_sealed(batch.count, batch.total)
 
     def put_waiting(self, record: Record) -> None:
-        self.waiting[record.id] = record
+        self.waiting.add(record.id, record)
         self.ready_times.add(record.due_us or record.at_us)
         self.retrying += record.deliveries > 0
         row = record.row
         self.bytes += (total := size(row))
         if row.ttl_us:
-            self.shared.ttl.add(record.expires_us, record.id, self)
+            self.ttls.add(record.expires_us, record.id)
         if row.group:
-            self._join_group(record)
-            self._count_ready(row, 1, total)
+            self._join_group(record, 1, total)
         else:
             self._rank(record)
 
     def take_waiting(self, record: Record) -> None:
-        del self.waiting[record.id]
+        self.waiting.remove(record.id, record)
         self.ready_times.remove(record.due_us or record.at_us)
         self.retrying -= record.deliveries > 0
         row = record.row
         self.bytes -= (total := size(row))
         if row.ttl_us:
-            self.shared.ttl.drop(record.expires_us, record.id)
+            self.ttls.drop(record.expires_us, record.id)
         if row.group:
-            self._count_ready(row, -1, -total)
-            self._leave_group(record)
+            self._leave_group(record, 1, total)
         else:
             self._unrank(record)
-        if not self.waiting:
-            self.waiting.clear()  # an emptied dict keeps its table
+
+    def lease_waiting(self, record: Record, leased: Record) -> None:
+        """In this order, the next of its group is not unpacked and offered in between."""
+        self.put_leased(leased)
+        self.take_waiting(record)
 
     def _rank(self, record: Record) -> None:
         if record.reason:
             self.suspects.add(suspect_key(record))
         else:
-            self.order.add(record.rank)
+            self.order.add(FIRST_PRIORITY - record.row.priority, record.id)
 
     def _unrank(self, record: Record) -> None:
         if self.aside.files and self.aside.discard_record(record):
@@ -229,11 +227,14 @@ class MessageStore:
         if record.reason:
             self.suspects.remove(suspect_key(record))
         else:
-            self.order.remove(record.rank)
+            self.order.remove(FIRST_PRIORITY - record.row.priority, record.id)
 
     def next_waiting(self, client: int) -> tuple[int, Record] | None:
         """The first record that may be leased to this client, and its rank."""
-        first = self.order.first if self.order else None
+        first = None
+        if self.order.count:
+            level, message = self.order.first
+            first = level << 64 | message
         if self.suspects and client not in self.suspects_held:
             key = self.suspects.first
             position = FRONT if self.excess_suspects else key >> 64
@@ -270,22 +271,20 @@ class MessageStore:
     # --- delayed --------------------------------------------------------------------------------
 
     def put_delayed(self, record: Record) -> None:
-        self.delayed[record.id] = record
+        self.delayed.add(record.id, record)
         self.retrying += record.deliveries > 0
         self.bytes += size(record.row)
-        self.shared.delays.add(record.due_us, record.id, self)
+        self.delays.add(record.due_us, record.id)
         if record.row.group:
             self._join_group(record)
 
     def take_delayed(self, record: Record) -> None:
-        del self.delayed[record.id]
+        self.delayed.remove(record.id, record)
         self.retrying -= record.deliveries > 0
         self.bytes -= size(record.row)
-        self.shared.delays.drop(record.due_us, record.id)
+        self.delays.drop(record.due_us, record.id)
         if record.row.group:
             self._leave_group(record)
-        if not self.delayed:
-            self.delayed.clear()
 
     # --- leased ---------------------------------------------------------------------------------
 
@@ -324,7 +323,7 @@ class MessageStore:
             self.suspects_held[record.client] = self.suspects_held.get(record.client, 0) + 1
         if record.row.group:
             self.in_flight[record.row.group] = record.id
-            self._pin(record.row.group, 1)
+            self._pin(record.row, 1)
 
     def renew_leased(self, record: Record, renewed: Record) -> None:
         """Replace a lease by one with the same holder and token."""
@@ -358,7 +357,7 @@ class MessageStore:
         group = record.row.group
         if group and self.in_flight.get(group) == record.id:
             del self.in_flight[group]
-            self._pin(group, -1)
+            self._pin(record.row, -1)
 
     def _holder(self, client: int, consumer: int) -> dict[int, int]:
         key = (client, consumer)
@@ -370,14 +369,14 @@ class MessageStore:
     # --- dead -----------------------------------------------------------------------------------
 
     def put_dead(self, record: Record) -> None:
-        self.dead[record.id] = record
+        self.dead.add(record.id, record)
         self.dead_order.add(record.id)
         self.causes.mark_dead(record.id)
         self.usage.add_fixed(text_memory(record.reason))
         self._reset_dead_timer()
 
     def take_dead(self, record: Record) -> None:
-        del self.dead[record.id]
+        self.dead.remove(record.id, record)
         self.dead_order.remove(record.id)
         self.causes.drop(record.id)
         self.usage.add_fixed(-text_memory(record.reason))
@@ -385,8 +384,8 @@ class MessageStore:
 
     def clear_dead(self) -> None:
         """Detach the dead letters."""
-        self.dead = OrderedDict()
-        self.dead_order = SortedKeys()
+        self.dead = PagedMap(DEAD, self.usage)
+        self.dead_order = SortedPairs("QB")
         self._reset_dead_timer()
 
     def set_dead_retention(self, retention_us: int) -> None:
@@ -398,7 +397,7 @@ class MessageStore:
         if self.dead_timer is not None:
             self.shared.retention.drop(*self.dead_timer)
             self.dead_timer = None
-        if self.dead and self.dead_retention_us:
+        if self.dead_retention_us and self.dead:
             first = next(iter(self.dead.values()))
             died_us = first.due_us or first.at_us
             self.dead_timer = (died_us + self.dead_retention_us, first.id)
@@ -406,12 +405,13 @@ class MessageStore:
 
     # --- sealing --------------------------------------------------------------------------------
 
-    def seal(self, builder: FileBuilder, ids: Iterable[int]) -> None:
+    def seal(self, builder: FileBuilder, ids: Sequence[int]) -> None:
         """Move the rows of these records, and then fresh ones, into the file until it is full."""
         usage = self.usage
+        builder.begin_queue(self.name)
         for message in ids:
             if builder.full:
-                return
+                break
             container = self.container_of(message)
             if container is None or type((record := container[message]).row) is SealedRow:
                 continue
@@ -422,11 +422,22 @@ class MessageStore:
             )  # fmt: skip
             builder.add((row,), total)
             usage.drop_record(record)
-            container[message] = replace(record, row=sealed)
-            usage.add_record(container[message])
+            container[message] = record = replace(record, row=sealed)
+            usage.add_record(record)
+            if row.group:
+                self.groups.pack(row.group)
         self.fresh.seal(builder, usage)
+        self.pack(len(ids))
 
-    def container_of(self, message: int) -> dict[int, Record] | None:
+    def pack(self, sealed: int = 0) -> None:
+        """Pack the records that were just `sealed`, and those too few to have filled a page."""
+        for container in (self.waiting, self.delayed, self.dead, self.causes.dead):
+            container.pack(sealed)
+        for table in (self.usage.unsealed, self.leased, self.running):
+            if not table:
+                table.clear()  # an emptied dict keeps its table
+
+    def container_of(self, message: int) -> dict[int, Record] | PagedMap[Record] | None:
         for container in (self.leased, self.waiting, self.delayed, self.dead):
             if message in container:
                 return container
@@ -438,7 +449,7 @@ class MessageStore:
         """Remove a record for good, after its `take_*`."""
         self.usage.drop_record(record)
         if self.causes.live:
-            self.causes.drop(record.id)
+            self.causes.drop_live(record.id)
 
     def drop_oldest_ready(self, count: int, bytes_max: int) -> int:
         """Drop some of the oldest messages that could be leased: at most `count`, stopping once
@@ -481,32 +492,23 @@ class MessageStore:
 
     # --- groups ---------------------------------------------------------------------------------
 
-    def _join_group(self, record: Record) -> None:
-        name = record.row.group
-        group = self.groups.get(name)
-        if group is None:
-            group = self.groups[name] = Group(SortedKeys())
-            self.usage.add_fixed(GROUP_BYTES)
-        group.ids.add(record.id)
-        self._offer(name)
+    def _join_group(self, record: Record, ready: int = 0, ready_bytes: int = 0) -> None:
+        row = record.row
+        group = self.groups.join(row.group, record.id)
+        self._count_ready(group, row, ready, ready_bytes)
+        self._on_group_changed(group, row)
 
-    def _leave_group(self, record: Record) -> None:
-        name = record.row.group
-        group = self.groups[name]
-        group.ids.remove(record.id)
+    def _leave_group(self, record: Record, ready: int = 0, ready_bytes: int = 0) -> None:
+        row = record.row
+        group = self.groups.leave(row.group, record.id)
+        self._count_ready(group, row, -ready, -ready_bytes)
         if group.offered == record.id:
             self._unrank(record)
             group.offered = 0
-        if group.ids:
-            self._offer(name)
-        else:
-            del self.groups[name]
-            self.usage.add_fixed(-GROUP_BYTES)
-            if not self.groups:
-                self.groups.clear()
+        if group.count:
+            self._on_group_changed(group, row)
 
-    def _count_ready(self, row: Row, count: int, total: int) -> None:
-        group = self.groups[row.group]
+    def _count_ready(self, group: Group, row: Row, count: int, total: int) -> None:
         group.ready += count
         group.ready_bytes += total
         if group.is_delayed:
@@ -515,23 +517,26 @@ class MessageStore:
             self.pinned += count
             self.pinned_bytes += total
 
-    def _pin(self, name: str, sign: int) -> None:
-        if (group := self.groups.get(name)) is not None:
+    def _pin(self, row: Row, sign: int) -> None:
+        if (group := self.groups.open(row.group)) is not None:
             self.pinned += sign * group.ready
             self.pinned_bytes += sign * group.ready_bytes
-            self._offer(name)
+            self._on_group_changed(group, row)
 
-    def _offer(self, name: str) -> None:
+    def _on_group_changed(self, group: Group, row: Row) -> None:
+        self._offer(group, row.group)
+        if self.usage.sealed and row.group not in self.in_flight:
+            self.groups.pack(row.group)
+
+    def _offer(self, group: Group, name: str) -> None:
         """Offer the first of the group, if it may be leased, and no other."""
-        group = self.groups.get(name)
-        if group is None:
-            return
         first = group.ids.first
-        is_delayed = first in self.delayed and name not in self.in_flight
+        is_free = name not in self.in_flight
+        is_delayed = is_free and group.ready < group.count and first in self.delayed
         if is_delayed != group.is_delayed:
             group.is_delayed = is_delayed
             self.behind_delay += group.ready if is_delayed else -group.ready
-        wanted = first if name not in self.in_flight and first in self.waiting else 0
+        wanted = first if is_free and not is_delayed else 0
         if wanted == group.offered:
             return
         if group.offered:
@@ -544,7 +549,9 @@ class MessageStore:
 
     def oldest_ready_us(self) -> int | None:
         """The real time at which the oldest ready message was put, redriven or came due."""
-        found = [times.first for times in (self.ready_times, self.aside.put_times) if times]
+        found = [self.ready_times.first[0]] if self.ready_times.count else []
+        if self.aside.put_times:
+            found.append(self.aside.put_times.first)
         if self.fresh.count:
             found.append(self.fresh.oldest()[1])
         return min(found) if found else None
@@ -555,10 +562,10 @@ class MessageStore:
         found = self.waiting[self.suspects.first & ID_MASK] if self.suspects else None
         key = self.order.first if self.order else None
         while key is not None:
-            level, message = key >> 64, key & ID_MASK
+            level, message = key
             if found is None or message < found.id:
                 found = self.waiting[message]
-            key = self.order.first_from((level + 1) << 64)
+            key = next(self.order.starting_at(level + 1), None)
         return found
 
     def sealed_batches(self) -> Iterator[SealedBatch]:

@@ -11,7 +11,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain, islice
-from operator import attrgetter, itemgetter
+from operator import itemgetter
 from typing import Any
 
 from ... import features
@@ -84,7 +84,7 @@ PEEK_BYTES = 1 << 20
 """Limit on bodies, headers and causes per peek. The first message is always returned."""
 
 PEEK_SCAN_MAX = 20 * STEP
-"""Messages that a peek looks at, including the unreadable ones that it leaves out."""
+"""Messages that a peek looks at, including the unreadable and expired ones that it leaves out."""
 
 STATS_MAX = 1_000
 
@@ -351,14 +351,6 @@ class QueueTable(StateMachine):
             record = store.leased.get(message)
             if record is not None and self._is_live(store):
                 found.append((store.name, message, record.due_us))
-        for message, store in self.shared.delays.due(time_us + outage_us, limit - len(found)):
-            record = store.delayed.get(message)
-            if record is not None and self._is_live(store):
-                found.append((store.name, message, record.due_us))
-        for message, store in self.shared.ttl.due(time_us + outage_us, limit - len(found)):
-            record = store.waiting.get(message)
-            if record is not None and self._is_live(store):
-                found.append((store.name, message, record.expires_us))
         for key, name in self.shared.dedup.due(time_us, limit - len(found)):
             timer = self.queues[name].dedup.timer if name in self.queues else None
             if timer is not None and timer[1] == key:  # not that of a deleted namesake
@@ -367,7 +359,19 @@ class QueueTable(StateMachine):
         for message, store in self.shared.retention.due(time_us + outage_us, 1):
             if store.dead_timer is not None and len(found) < limit:
                 found.append((store.name, message, store.dead_timer[0]))
+        found += self._passed_in_turn(time_us + outage_us, limit - len(found))
         return tuple(found)
+
+    def _passed_in_turn(self, real_us: int, limit: int) -> Iterator[tuple[str, int, int]]:
+        """Take delays and ttls from each queue in turn, so that none waits for another's flood."""
+        due = self.shared.delays.due(real_us, limit) + self.shared.ttl.due(real_us, limit)
+        turns = deque(schedule.passed(real_us) for _, schedule in due)
+        while turns and limit > 0:
+            rows = turns.popleft()
+            if (row := next(rows, None)) is not None:
+                yield row
+                turns.append(rows)
+                limit -= 1
 
     def _is_live(self, store: MessageStore) -> bool:
         queue = self.queues.get(store.name)
@@ -421,6 +425,7 @@ class QueueTable(StateMachine):
         self.names = sorted(self.queues)
         self.prefixes = Prefixes(self.names)
         self.shared.files.restored()
+        snapshot.end_queue(self.queues)
 
     def footprint(self) -> int:
         return self.shared.bytes
@@ -476,7 +481,8 @@ def peek(queue: Queue, query: Peek, moment: Moment) -> tuple[list[Record], int]:
     total = scanned = 0
     count = min(query.count, STEP)
     soonest: list[Record] = []
-    live: Iterator[Record] = (record for record in _next(queue) if not record.is_overdue(moment))
+    ready = islice(_next(queue), PEEK_SCAN_MAX)
+    live: Iterator[Record] = (record for record in ready if not record.is_overdue(moment))
     if query.retrying:
         live = _retrying(queue.store)
     elif query.soonest:
@@ -551,27 +557,15 @@ def _retrying(store: MessageStore) -> Iterator[Record]:
 
 
 def _delayed(store: MessageStore, position: int) -> Iterator[Record]:
-    # Nothing reorders `delayed`, and a plain dict's iterator skips 15 times faster.
-    latest_first = reversed(dict.values(store.delayed))
-    return islice(latest_first, max(0, len(store.delayed) - position), None)
+    return store.delayed.latest_first(skip=max(0, store.delayed.count - position))
 
 
 def _soonest(store: MessageStore, after: int, count: int) -> list[Record]:
     """The delayed messages that come due next after the message `after`."""
-    delayed, order = store.delayed, attrgetter("due_us", "id")
-    start = order(delayed[after]) if after in delayed else (0, 0)
-    found: list[Record] = []
-    visited = 0
-    for ids in store.shared.delays.by_tick():
-        visited += len(ids)
-        # The index also has the other queues' messages, so a scan of this queue may be shorter.
-        if visited > len(delayed):
-            found = [record for record in delayed.values() if order(record) > start]
-            break
-        found += [delayed[one] for one in ids if one in delayed and order(delayed[one]) > start]
-        if len(found) >= count:
-            break
-    return heapq.nsmallest(count, found, order)
+    last = store.delayed.get(after)
+    start = (0, 0) if last is None else (last.due_us, last.id + 1)
+    entries = islice(store.delays.entries.starting_at(*start), count)
+    return [store.delayed[message] for _, message in entries]
 
 
 def _leased(store: MessageStore, leases: Iterable[tuple[int, int]]) -> Iterator[Record]:
@@ -582,7 +576,7 @@ def _leased(store: MessageStore, leases: Iterable[tuple[int, int]]) -> Iterator[
 
 
 def _dead(queue: Queue) -> Iterator[Record]:
-    return (queue.store.dead[message] for message in queue.store.dead_order)
+    return (queue.store.dead[message] for message, _ in queue.store.dead_order)
 
 
 def _next(queue: Queue) -> Iterator[Record]:
@@ -592,7 +586,7 @@ def _next(queue: Queue) -> Iterator[Record]:
     suspects = (store.waiting[key & ID_MASK] for key in store.suspects)
     ranked = heapq.merge(
         ((record.rank, record) for record in fresh),
-        ((key, store.waiting[key & ID_MASK]) for key in store.order),
+        ((level << 64 | message, store.waiting[message]) for level, message in store.order),
         zip(store.suspect_ranks(), suspects, strict=True),
         key=itemgetter(0),
     )

@@ -23,11 +23,15 @@ from .sealed import SealedBatch
 
 class Totals:
     """The files of a partition, and its estimated memory in `bytes`. Of those, `resident` are rows
-    that could be sealed."""
+    that could be sealed, and `packed` are in packed containers."""
 
     def __init__(self) -> None:
         self.files = Files()
-        self.bytes = self.resident = 0
+        self.bytes = self.resident = self.packed = 0
+
+    def must_seal(self, resident_max: int) -> bool:
+        """Packed records cannot leave the memory, so rows give up most of their part to them."""
+        return self.resident > resident_max // 4 and self.resident + self.packed > resident_max
 
 
 class Usage:
@@ -47,6 +51,12 @@ class Usage:
     def add_fixed(self, total: int) -> None:
         self.fixed += total
         self.totals.bytes += total
+
+    def add_packed(self, total: int, saved: int = 0) -> None:
+        """Count fixed memory of a packed container, which replaces `saved` bytes of objects."""
+        self.fixed += total - saved
+        self.totals.bytes += total - saved
+        self.totals.packed += total
 
     def add_rows(self, rows: Sequence[Row], total: int, sign: int = 1) -> None:
         """Count rows in memory, with `total` bytes of bodies and headers. `sign` -1 removes."""

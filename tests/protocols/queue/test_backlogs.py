@@ -232,7 +232,7 @@ def test_nacks_with_a_delay_do_not_move_a_backlog_into_memory(
 
     delivered: list[Delivery] = []
     while refuse_some():
-        assert env.table.shared.memory < 40 * KIB
+        assert env.table.shared.memory < (32 + 9) * KIB  # the limit, and ten failed messages
     assert store.fresh.count > 200
     env.wait(61)
     assert refuse_some() == 10

@@ -47,15 +47,17 @@ def test_plain_messages(messages, size, batch, count):
     assert largest_backlog(size, batch, count) == pytest.approx(millions * 1e6, rel=0.05)
 
 
-def test_messages_that_each_need_a_record():
-    kinds = [
-        {"row": lambda number: {"group": "one"}},
-        {"row": lambda number: {"group": f"group {number}"}},
-        {"row": lambda number: {"delay_us": 3_600 * SECOND}},
-        {"row": lambda number: {"ttl_us": 3_600 * SECOND}},
-        {"dead": True},
-    ]
-    counts = [largest_backlog(1_000, 1, 500, **kind) for kind in kinds]
-    text = stated("With a group, a delay or a TTL, or dead letters")
-    bounds = [int(number.replace(",", "")) for number in text.split(" to ")]
-    assert [min(counts), max(counts)] == pytest.approx(bounds, rel=0.05)
+@pytest.mark.parametrize(
+    ("messages", "kind"),
+    [
+        ("Delayed", {"row": lambda number: {"delay_us": (number**3 % 86_400 + 60) * SECOND}}),
+        ("With a TTL", {"row": lambda number: {"ttl_us": 3_600 * SECOND}}),
+        ("Dead letters with a short reason", {"dead": True}),
+        ("In groups of 20", {"row": lambda number: {"group": f"group {number % 50}"}}),
+        ("Each in its own group", {"row": lambda number: {"group": f"group {number}"}}),
+    ],
+)
+def test_messages_that_each_need_a_record(messages, kind):
+    millions = float(stated(messages).split()[0])
+    # The size of a page depends a little on the build of zlib.
+    assert largest_backlog(1_000, 1, 1_000, **kind) == pytest.approx(millions * 1e6, rel=0.15)

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from coterie.protocols.queue.messages import (
     DROP_OLDEST,
@@ -38,6 +39,11 @@ from coterie.protocols.queue.state import queue as queue_module
 from support.queue_partition import SECOND, VERBS, Partition
 
 NAMES = ("p", "q")
+
+
+def replicated_stats(partition: Partition) -> list[Any]:
+    """A replica that starts from a snapshot judges anew whether a queue is failing."""
+    return [replace(one, failing=False) for one in partition.query(GetStats()).queues]
 
 
 class Replicas:
@@ -155,7 +161,7 @@ class Replicas:
         self.random.choice(steps)(name)
         assert list(self.leader.table.snapshot()) == list(self.follower.table.snapshot())
         self.leader.table.check()
-        assert self.leader.query(GetStats()) == self.resident.query(GetStats())
+        assert replicated_stats(self.leader) == replicated_stats(self.resident)
         for query in (Peek(name, 1_000), Peek(name, 1_000, dead=True)):
             assert self.leader.peek(query) == self.resident.query(query)
 

@@ -1,5 +1,7 @@
 """Allowances, the reclaiming of dead bytes, and how much of a backlog is read."""
 
+import random
+
 import pytest
 
 from coterie.protocols.errors import Code
@@ -30,14 +32,17 @@ from support.queue_partition import SECOND
 LATER = {"delay_us": 900 * SECOND}
 
 
-def consume(env, count, verb=ACK, queue="q"):
-    """Settle up to `count` messages, and return their bodies."""
+def consume(env, count, verb=ACK, queue="q", reason_bytes=0):
+    """Settle up to `count` messages, and return their bodies. Reasons are random, so that they
+    take memory even when packed."""
     come(env, queue=queue, credit=count, waiting=count)
     env.finish_reads()
     got = [one for _, frame in env.notifications() for one in frame.deliveries]
     come(env, queue=queue, credit=0, waiting=0)
     if got:
-        env.request(Settle(queue, tuple(Settlement(one.id, one.token, verb) for one in got)))
+        draw = random.Random(1).randbytes
+        rows = (Settlement(one.id, one.token, verb, 0, draw(reason_bytes).hex()) for one in got)
+        env.request(Settle(queue, tuple(rows)))
     return [one.body for one in got]
 
 
@@ -52,6 +57,7 @@ def fill_short_queues(env, count, **row):
 
 def test_dedup_ids_do_not_use_up_an_allowance():
     env = Leader(memory_bytes=128 * KIB)
+    env.table.check = lambda: None  # too slow for each turn of such a backlog
     env.fill(**LATER)
     for number in range(100):
         assert env.put(b"order", name="short", dedup_id=str(number)).ids
@@ -63,7 +69,7 @@ def test_dedup_ids_do_not_use_up_an_allowance():
 def test_other_workers_do_not_use_up_an_allowance():
     env = Leader(memory_bytes=128 * KIB)
     env.put(*[b"x"] * 1_000)
-    consume(env, 1_000, REJECTED)
+    consume(env, 1_000, REJECTED, reason_bytes=200)
     assert env.plugin.quotas.used()[MEMORY] > 4 * 128 * KIB
     assert env.put(*BODIES[:2], name="short").ids
 
@@ -73,6 +79,7 @@ def test_allowances_have_a_hard_cap_that_spares_an_empty_queue(setting, row):
     env = Leader(memory_bytes=128 * KIB)
     env.plugin.quotas.disk_bytes = 128 * KIB if setting == DISK else 1 << 30
     env.fill(**row)
+    env.table.check = lambda: None  # too slow for each turn of such a backlog
     fill_short_queues(env, 100, **row)
     assert env.plugin.quotas.used()[setting] <= (128 if setting == DISK else 192) * KIB
     assert env.put(b"hello", name="short").ids
@@ -102,8 +109,9 @@ def test_puts_in_flight_count_towards_an_allowance():
 @pytest.mark.parametrize("row", [LATER, {"group": "g"}, {"headers": (("", ""),) * 9, **LATER}])
 def test_a_waiting_producer_is_told_of_room_only_if_its_put_fits(row):
     env = Leader(memory_bytes=32 * KIB)
+    env.table.check = lambda: None  # too slow for each turn of such a backlog
     outcomes = set()
-    for _ in range(40):
+    for _ in range(160):
         (status,) = env.request(WatchCondition("q", ROOM, 4, 4))
         outcomes.add((status.met, not isinstance(env.put(*[b"x"] * 4, **row), Failure)))
     assert outcomes == {(True, True), (False, False)}
@@ -115,7 +123,7 @@ def test_full_says_when_dead_letters_hold_the_space(setting):
     env.plugin.quotas.disk_bytes = 256 * KIB
     assert "dead" not in env.fill().text
     env.plugin.quotas.disk_bytes = 128 * KIB if setting == DISK else 1 << 30
-    consume(env, 200, REJECTED)
+    consume(env, 200, REJECTED, reason_bytes=200)
     env.wait(SURVEY_S)
     text = env.put(b"x").text
     assert setting in text and "200 dead letters" in text and "purge --dead" in text
@@ -193,6 +201,7 @@ def test_a_row_that_was_damaged_after_its_block_was_read_is_not_delivered():
 def test_delayed_messages_leave_plain_ones_a_bounded_part_of_the_memory(name):
     env = Leader(memory_bytes=128 * KIB)
     env.fill(**LATER)
+    env.table.check = lambda: None  # too slow for each turn of such a backlog
     accepted = 0
     while not isinstance(env.put(*BODIES[:8], name=name), Failure):
         accepted += 8_000
@@ -221,7 +230,7 @@ def test_dead_letters_let_plain_messages_in_until_far_beyond_the_limit():
     env = Leader(memory_bytes=64 * KIB)
     quotas = env.plugin.quotas
     while not isinstance(env.put(*[b"x"] * 20), Failure):
-        consume(env, 20, REJECTED)
+        consume(env, 20, REJECTED, reason_bytes=100)
         env.wait(SURVEY_S)
         assert quotas.used()[MEMORY] < 128 * KIB
     assert quotas.used()[MEMORY] > 90 * KIB

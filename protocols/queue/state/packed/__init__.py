@@ -1,0 +1,1 @@
+"""Containers that need no Python object for each item. Their layout is never replicated state."""

@@ -1,0 +1,108 @@
+"""The packed containers against lists and dicts. Each grows, and then shrinks to nothing."""
+
+import random
+from bisect import insort
+
+import msgspec
+import pytest
+
+from coterie.protocols.queue.state.packed import names, pages, pairs
+from coterie.protocols.queue.state.usage import Totals, Usage
+
+PACKING = pages.Packing(msgspec.msgpack.decode, lambda value: 500 * (value[0] != "!"), 8)
+"""A text that starts with "!" must stay an object."""
+
+
+def steps(source, model):
+    """Yield whether to add an item."""
+    for _ in range(300):
+        yield not model or source.random() < 0.75
+    while model:
+        yield source.random() < 0.2
+
+
+def assert_charged(container, usage):
+    container.recount(expected := Usage(Totals()))
+    assert (usage.fixed, usage.totals.packed) == (expected.fixed, expected.totals.packed)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_pairs_are_a_sorted_list(seed, monkeypatch):
+    monkeypatch.setattr(pairs, "CHUNK", 4)
+    source, model, packed = random.Random(seed), [], pairs.SortedPairs("BQ")
+    for adds in steps(source, model):
+        pair = source.randrange(3 + 30 * seed), source.choice([0, 1, 2, 2**64 - 1])
+        assert list(packed.starting_at(*pair)) == [one for one in model if one >= pair]
+        assert packed.find(pair[0]) == dict(reversed(model)).get(pair[0])
+        if adds:
+            insort(model, pair)
+            packed.add(*pair)
+        else:
+            packed.remove(*model.pop(source.randrange(len(model))))
+        assert (list(packed), len(packed)) == (model, len(model))
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_names_are_a_sorted_dict(seed, monkeypatch):
+    monkeypatch.setattr(names, "CHUNK", 4)
+    source, model, usage = random.Random(seed), {}, Usage(Totals())
+    packed = names.PackedNames(usage)
+    for adds in steps(source, model):
+        name = "".join(source.choices("a\0é\uffff\N{SNAKE}", k=source.randrange(5)))
+        assert packed.get(name) == model.get(name)
+        if adds:
+            model[name] = [source.getrandbits(64)] * source.randrange(3)
+            packed.add(name, model[name])
+        else:
+            name = source.choice([name, *model])
+            assert packed.pop(name) == model.pop(name, None)
+        assert list(packed) == sorted(model)
+        assert_charged(packed, usage)
+    assert usage.fixed == 0
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_pages_are_a_dict(seed, monkeypatch):
+    monkeypatch.setattr(pages, "PAGE_BYTES", 200)
+    source, model, usage = random.Random(seed), {}, Usage(Totals())
+    packed = pages.PagedMap(PACKING, usage)
+    for adds in steps(source, model):
+        captured, before = packed.capture(), list(model.items())
+        key = source.randrange(200) if adds else source.choice(list(model))
+        assert (packed.get(key), key in packed) == (model.get(key), key in model)
+        if not adds:
+            packed.remove(key, model.pop(key))
+        elif key not in model:
+            model[key] = source.choice(["!", "a", "b" * 70]) + str(source.random())
+            packed.add(key, model[key])
+        elif model[key][0] == "!":
+            packed[key] = model[key] = model[key][1:]
+        else:
+            packed.pack()
+        assert list(captured) == before
+        skip = source.randint(0, len(model))
+        assert list(packed.latest_first(skip)) == list(reversed(model.values()))[skip:]
+        assert_charged(packed, usage)
+    assert usage.fixed == 0
+
+
+def test_a_few_survivors_do_not_keep_their_pages():
+    usage = Usage(Totals())
+    packed = pages.PagedMap(PACKING, usage)
+    for key in range(800):
+        packed.add(key, "a")
+    full = usage.totals.packed
+    for key in random.Random(1).sample(range(800), 720):
+        packed.remove(key, "a")
+    assert usage.totals.packed < full / 5
+
+
+def test_values_that_were_passed_over_are_packed_later():
+    usage = Usage(Totals())
+    packed = pages.PagedMap(PACKING, usage)
+    for key in range(160):
+        packed.add(key, "!a"[key % 2])
+    for key in range(0, 160, 2):
+        packed[key] = "a"
+    packed.pack(80)
+    assert usage.fixed == usage.totals.packed - 160 * 500
