@@ -49,7 +49,7 @@ function nodeLimit({ limit_bytes, volatile_limit_bytes }) {
 
 function cacheLimit({ max_bytes, durable }, nodes) {
   if (max_bytes) return bytes(max_bytes);
-  return durable && !nodes.some((node) => node.limit_bytes) ? "none" : "the nodes' limit";
+  return durable && nodes.some((node) => node.store) ? "none" : "the nodes' limit";
 }
 
 const cacheColumns = (nodes) => [
