@@ -112,8 +112,9 @@ groups:
         annotations:
           summary: >-
             {{ $labels.node }} uses {{ $value | humanizePercentage }} of its limit {{ $labels.limit }}.
-            {{ range printf "coterie_limit_info{job=%q,node=%q,limit=%q}" $labels.job $labels.node $labels.limit | query -}}
-            Largest user: {{ or .Labels.largest "see 'coterie status'" }}. Next: {{ .Labels.step }}.{{ end }}
+            {{- range printf "coterie_limit_info{job=%q,node=%q,limit=%q}" $labels.job $labels.node $labels.limit | query }}
+            {{- printf " Largest user: %s. Next: %s." (or .Labels.largest "see 'coterie status'") .Labels.step }}
+            {{- end }}
 
       - alert: CoterieOverloaded
         expr: rate(coterie_overload_seconds_total[5m]) > 0.5
