@@ -97,3 +97,5 @@ REPORTED_HEADS = 7
 """A durable cache write says if it found the head of a large value."""
 QUEUE_WATCHES = 7
 """A leader tells a worker which of its queues have messages."""
+SMALL_DEADLINES = 7
+"""A TTL counts 20 bytes towards a durable cache's `max_bytes`, and no longer 350."""

@@ -1,55 +1,85 @@
-"""An index of values by expiry time.
+"""An index of names by expiry time: the keys of a cache, or the caches of a partition.
 
-It is derived from the rows and is not replicated. Entries are removed eagerly with their rows.
+It is derived from the rows and is not replicated. It has the design of `SortedKeys`, but keeps
+deadlines and names in separate columns. So an entry takes 16 bytes and no object of its own.
 """
 
 from __future__ import annotations
 
-import heapq
-from itertools import islice
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
 
-Timed = tuple[str, str, int]
-"""(cache, key, version)"""
-
-BUCKET_US = 100_000
-"""Values expire a bucket at a time, so up to this late."""
-
-SPARE = 1_000
+CHUNK = 256
+"""A chunk is split when it has twice this many entries."""
 
 
 class Deadlines:
+    """(deadline, name) pairs in ascending order."""
+
+    __slots__ = ("_bounds", "chunks", "count", "first_us")
+
     def __init__(self) -> None:
-        self.buckets: dict[int, dict[Timed, int]] = {}
-        # Bucket numbers, including some of removed buckets.
-        self._heap: list[int] = []
+        self.count = 0
+        self.first_us = 0
+        """The earliest deadline, or 0."""
+        self.chunks: list[tuple[array[int], list[str]]] = []
+        self._bounds: list[tuple[int, str]] = []
+        """The highest pair that belongs in each chunk but the last."""
 
-    def add(self, row: Timed, deadline_us: int) -> None:
-        number = deadline_us // BUCKET_US
-        bucket = self.buckets.get(number)
-        if bucket is None:
-            bucket = self.buckets[number] = {}
-            heapq.heappush(self._heap, number)
-            if len(self._heap) > 2 * len(self.buckets) + SPARE:
-                self._heap = list(self.buckets)
-                heapq.heapify(self._heap)
-        bucket[row] = deadline_us
+    def __iter__(self) -> Iterator[tuple[int, str]]:
+        for times, names in self.chunks:
+            yield from zip(times, names, strict=True)
 
-    def remove(self, row: Timed, deadline_us: int) -> None:
-        number = deadline_us // BUCKET_US
-        bucket = self.buckets.get(number)
-        if bucket is not None and bucket.pop(row, None) is not None and not bucket:
-            del self.buckets[number]
+    def add(self, deadline_us: int, name: str) -> None:
+        if not self.chunks:
+            self.chunks.append((array("q"), []))
+        times, names = self.chunks[-1]
+        if times and deadline_us > times[-1]:  # as in a cache with one TTL
+            number, place = len(self._bounds), len(times)
+        else:
+            number, place = self._find(deadline_us, name)
+            times, names = self.chunks[number]
+        times.insert(place, deadline_us)
+        names.insert(place, name)
+        if len(names) >= 2 * CHUNK:
+            halves = (times[:CHUNK], names[:CHUNK]), (times[CHUNK:], names[CHUNK:])
+            self.chunks[number : number + 1] = halves
+            self._bounds.insert(number, (times[CHUNK - 1], names[CHUNK - 1]))
+        self.count += 1
+        if number == place == 0:
+            self.first_us = deadline_us
 
-    def next_us(self) -> int | None:
-        """When the earliest bucket is due; None if there is none."""
-        heap, buckets = self._heap, self.buckets
-        while heap and heap[0] not in buckets:
-            heapq.heappop(heap)
-        return (heap[0] + 1) * BUCKET_US if heap else None
+    def remove(self, deadline_us: int, name: str) -> str:
+        """Remove a pair, which must exist. Return the string object that it had."""
+        number, place = self._find(deadline_us, name)
+        times, names = self.chunks[number]
+        found_us, found = times.pop(place), names.pop(place)
+        assert found_us == deadline_us and found == name, name
+        if not names:
+            del self.chunks[number]
+            if self._bounds:
+                del self._bounds[min(number, len(self._bounds) - 1)]
+        elif len(names) in (CHUNK // 4, CHUNK // 16):
+            self.chunks[number] = times[:], names  # An array does not shrink by itself.
+        self.count -= 1
+        if number == place == 0:
+            self.first_us = self.chunks[0][0][0] if self.chunks else 0
+        return found
 
-    def due(self, time_us: int, limit: int) -> list[tuple[Timed, int]]:
-        """Return up to `limit` (row, deadline) pairs of the earliest bucket, if it is due."""
-        next_us = self.next_us()
-        if next_us is None or next_us > time_us:
-            return []
-        return list(islice(self.buckets[self._heap[0]].items(), limit))
+    def _find(self, deadline_us: int, name: str) -> tuple[int, int]:
+        """The chunk in which a pair belongs, and its place there."""
+        number = bisect_left(self._bounds, (deadline_us, name))
+        times, names = self.chunks[number]
+        start = bisect_left(times, deadline_us)
+        return number, bisect_left(names, name, start, bisect_right(times, deadline_us, start))
+
+    def due(self, time_us: int) -> Iterator[tuple[int, str]]:
+        for deadline_us, name in self:
+            if deadline_us > time_us:
+                return
+            yield deadline_us, name
+
+    def next_us(self, period_us: int) -> int | None:
+        """The end of the period with the earliest deadline. Waiting for it gathers expiries."""
+        return (self.first_us // period_us + 1) * period_us if self.count else None

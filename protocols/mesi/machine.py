@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain
+from itertools import chain, islice
 from typing import Any
 
 import msgspec
@@ -21,7 +21,8 @@ from ..idempotency import Shortfall
 from ..limits.catalog import allowance_of, reserve_of
 from ..plugin import Failure, Moment, Result, StateMachine
 from ..replica import Replica
-from .deadlines import BUCKET_US, Deadlines
+from ..sorted_keys import SortedKeys
+from .deadlines import Deadlines
 from .messages import (
     CLEARED,
     HEAD_BYTES,
@@ -65,6 +66,7 @@ from .settings import NEVER, NO_SETTINGS, Decision, SettingsTable
 from .store import RowToSave
 from .table import (
     DEADLINE_BYTES,
+    OLD_DEADLINE_BYTES,
     ROW_BYTES,
     SHARED_BYTES,
     Row,
@@ -127,7 +129,11 @@ class CacheMachine(StateMachine):
         self.tables: dict[str, Table] = {}
         self.unsaved: dict[Name, RowToSave] = {}
         self.unsaved_bytes = 0
+        self.names: SortedKeys[str] = SortedKeys()
+        """Those of `tables`."""
         self.deadlines = Deadlines()
+        """The caches, by their earliest deadline."""
+        self._row_count = 0
         self.bytes = 0
         self.memory = 0
         self.declarations = SettingsTable()
@@ -142,7 +148,7 @@ class CacheMachine(StateMachine):
         """By cache. A statistic, not state."""
         self.on_evicted: Callable[[Name], None] | None = None
         # Cleared tables. They are no longer state, and are freed incrementally.
-        self._garbage: list[tuple[str, Table]] = []
+        self._garbage: list[Table] = []
         self._apply: dict[type[Any], Callable[[Moment, Any], Result]] = {
             Set: self._set,
             Add: self._add,
@@ -217,14 +223,12 @@ class CacheMachine(StateMachine):
 
     def due(self, time_us: int, limit: int) -> list[tuple[str, str, int]]:
         """Return up to `limit` expired rows as (cache, key, deadline)."""
-        found = []
-        for (cache, key, version), deadline_us in self.deadlines.due(time_us, limit):
-            row = self._stored((cache, key))
-            if row is not None and (row.version, row.deadline_us) == (version, deadline_us):
-                found.append((cache, key, deadline_us))
-            else:  # Its cache was cleared.
-                self.deadlines.remove((cache, key, version), deadline_us)
-        return found
+        rows = (
+            (cache, key, deadline_us)
+            for _, cache in self.deadlines.due(time_us)
+            for deadline_us, key in self.tables[cache].deadlines.due(time_us)
+        )
+        return list(islice(rows, limit))
 
     # StateMachine
 
@@ -242,7 +246,7 @@ class CacheMachine(StateMachine):
         return self._apply[kind](moment, operation)
 
     def deadlines_pending(self) -> bool:
-        return bool(self.deadlines.buckets)
+        return bool(self.deadlines.count)
 
     def close(self) -> None:
         """Break the reference cycles of a machine that will apply nothing more."""
@@ -251,10 +255,9 @@ class CacheMachine(StateMachine):
 
     def release(self) -> list[Any]:
         self.close()
-        buckets = list(self.deadlines.buckets.values())
-        rows = [table.rows for table in self.tables.values()]
-        rows += [table.rows for _, table in self._garbage]
-        return [*rows, *buckets, self.unsaved, self.deadlines.buckets]
+        tables = [*self.tables.values(), *self._garbage]
+        indexes = [table.deadlines.chunks for table in tables]
+        return [*indexes, *(table.rows for table in tables), self.unsaved]
 
     def snapshot(self) -> Iterable[bytes]:
         tables = [(cache, dict(table.rows)) for cache, table in self.tables.items()]
@@ -278,7 +281,7 @@ class CacheMachine(StateMachine):
         self.failover_epoch = self.failover_epoch or decoded.failover_epoch
         for cache, rows in decoded.tables:
             for key, row in rows:
-                self._put((cache, key), row)
+                self._store((cache, key), row)
         for keep in decoded.unsaved:
             self._add_unsaved(RowToSave(*keep))
 
@@ -290,11 +293,11 @@ class CacheMachine(StateMachine):
         return self.bytes + self.unsaved_bytes
 
     def size(self) -> int:
-        return sum(len(table.rows) for table in self.tables.values()) + len(self.unsaved)
+        return self._row_count + len(self.unsaved)
 
     def check(self) -> None:
         total = 0
-        timed = 0
+        firsts = []
         for cache, table in self.tables.items():
             assert table.rows, "a cache without keys leaves nothing"
             assert list(table.order) == sorted(table.rows)
@@ -304,15 +307,15 @@ class CacheMachine(StateMachine):
             rows = {key: unpack(packed) for key, packed in table.rows.items()}
             assert table.bytes == sum(len(k.encode()) + len(r.value) for k, r in rows.items())
             total += table.bytes + ROW_BYTES * len(table.rows)
-            for key, row in rows.items():
-                if row.deadline_us:
-                    timed += 1
-                    bucket = self.deadlines.buckets[row.deadline_us // BUCKET_US]
-                    assert bucket[cache, key, row.version] == row.deadline_us
+            timed = sorted((row.deadline_us, key) for key, row in rows.items() if row.deadline_us)
+            assert list(table.deadlines) == timed and table.deadlines.count == len(timed)
+            if timed:
+                firsts.append((timed[0][0], cache))
         assert total == self.bytes
         assert self.memory == sum(table.memory for table in self.tables.values())
-        left = sum(len(bucket) for bucket in self.deadlines.buckets.values())
-        assert timed == left or self._garbage
+        assert list(self.deadlines) == sorted(firsts)
+        assert list(self.names) == sorted(self.tables)
+        assert self._row_count == sum(len(table.rows) for table in self.tables.values())
         for name, keep in self.unsaved.items():
             assert name == (keep.cache, keep.key)
         held = sum(ROW_BYTES + len(keep.value or b"") for keep in self.unsaved.values())
@@ -397,7 +400,11 @@ class CacheMachine(StateMachine):
             return Cleared(0, moment.number)
         self.bytes -= table.bytes + ROW_BYTES * len(table.rows)
         self.memory -= table.memory
-        self._garbage.append((operation.cache, table))
+        self._row_count -= len(table.rows)
+        self.names.remove(operation.cache)
+        if table.deadlines.count:
+            self.deadlines.remove(table.deadlines.first_us, operation.cache)
+        self._garbage.append(table)
         self._cleared.append(self)
         return Cleared(len(table.rows), moment.number)
 
@@ -516,22 +523,31 @@ class CacheMachine(StateMachine):
         return FULL if more > 0 and self.bytes + more > most else None
 
     def _put(self, name: Name, row: Row) -> Row | None:
-        """Return the row that it replaces."""
+        """Store a row, evict others if necessary, and return the row that it replaces."""
+        before = self._store(name, row)
+        if share := self.share_of(name[0]):
+            is_exact = self._volatile or self._moment.supports(features.SMALL_DEADLINES)
+            self.shrink(name[0], share, 0 if is_exact else OLD_DEADLINE_BYTES - DEADLINE_BYTES)
+        return before
+
+    def _store(self, name: Name, row: Row) -> Row | None:
         cache, key = name
-        table, share = self.tables.get(cache), self.share_of(cache)
+        table = self.tables.get(cache)
         if table is None:
-            table = self.tables[cache] = Table.empty(self._volatile or share > 0)
+            table = self.tables[cache] = Table.empty(self._volatile or self.share_of(cache) > 0)
+            self.names.add(cache)
         packed = table.rows.get(key)
         before = None if packed is None else unpack(packed)
         if before is None:
             table.order.add(key)
+            self._row_count += 1
         else:
             self._account(table, name, before, REMOVE)
             table.mark_used(key)
         table.rows[key] = pack(row)
         self._account(table, name, row, ADD)
-        if share:
-            self.shrink(cache, share)
+        if row.deadline_us != (0 if before is None else before.deadline_us):
+            self._move_deadline(table, name, before, row.deadline_us)
         return before
 
     def _remove(self, name: Name) -> Row | None:
@@ -542,18 +558,36 @@ class CacheMachine(StateMachine):
         row = unpack(table.rows.pop(key))
         table.order.remove(key)
         self._account(table, name, row, REMOVE)
+        self._row_count -= 1
+        if row.deadline_us:
+            self._move_deadline(table, name, row, 0)
         if not table.rows:
             del self.tables[cache]
+            self.names.remove(cache)
         return row
 
+    def _move_deadline(self, table: Table, name: Name, before: Row | None, to_us: int) -> None:
+        cache, key = name
+        index, first_us = table.deadlines, table.deadlines.first_us
+        # The index shares the table's string. That of the request would be a second copy.
+        if before is not None and before.deadline_us:
+            key = index.remove(before.deadline_us, key)
+        elif before is not None:
+            key = table.order.first_from(key) or key
+        if to_us:
+            index.add(to_us, key)
+        if index.first_us != first_us:
+            if index.count:
+                self.deadlines.add(index.first_us, cache)
+            if first_us:
+                self.deadlines.remove(first_us, cache)
+
     def _account(self, table: Table, name: Name, row: Row, sign: int) -> None:
-        """Add a row to the sizes and the deadline index (ADD), or take it out (REMOVE)."""
+        """Add a row to the sizes (ADD), or take it out (REMOVE)."""
         size = len(name[1].encode()) + len(row.value)
         memory = size + table.row_bytes
         if row.deadline_us:
             memory += DEADLINE_BYTES
-            index = self.deadlines.add if sign > 0 else self.deadlines.remove
-            index((*name, row.version), row.deadline_us)
         table.bytes += sign * size
         table.memory += sign * memory
         self.bytes += sign * (size + ROW_BYTES)
@@ -570,10 +604,11 @@ class CacheMachine(StateMachine):
         else:
             self._clear(self._moment, Clear(name[0]))
 
-    def shrink(self, cache: str, memory: int) -> None:
-        """Evict a cache's oldest rows until it takes at most `memory`."""
+    def shrink(self, cache: str, memory: int, surcharge: int = 0) -> None:
+        """Evict a cache's oldest rows until it takes at most `memory`, counting a `surcharge`
+        for each deadline."""
         table = self.tables[cache]
-        while table.memory > memory and table.rows:
+        while table.memory + surcharge * table.deadlines.count > memory and table.rows:
             name = (cache, next(iter(table.rows)))
             self._remove(name)
             self.evictions[cache] = self.evictions.get(cache, 0) + 1
@@ -584,13 +619,7 @@ class CacheMachine(StateMachine):
         """Free part of a cleared table. True when that table is gone."""
         if not self._garbage:
             return True
-        cache, table = self._garbage[-1]
-        for _ in range(min(STEP, len(table.rows))):
-            key, packed = table.rows.popitem()
-            row = unpack(packed)
-            if row.deadline_us:
-                self.deadlines.remove((cache, key, row.version), row.deadline_us)
-        more = table.order.clear_step() or bool(table.rows)
+        more = self._garbage[-1].free_step()
         if not more:
             self._garbage.pop()
         return not more

@@ -510,6 +510,7 @@ class MesiPlugin:
                     self._send_line_requests(group, line_requests)
             for home in addressed.values():
                 home.flush()
+                self._wake_by(home.deadline())  # A fetch may wait for an expiry.
         else:
             self._needs_flush = True
             self._reads.respond(now)

@@ -7,10 +7,16 @@ from collections import OrderedDict
 import msgspec
 
 from ..sorted_keys import SortedKeys
+from .deadlines import Deadlines
 
-ROW_BYTES, QUEUE_BYTES, DEADLINE_BYTES = 200, 100, 350
+ROW_BYTES, QUEUE_BYTES, DEADLINE_BYTES = 200, 100, 20
 """Overhead of a row, of its place in an eviction queue and of its place in `Deadlines`. They decide
 what replicas refuse and evict, so a change needs a new cluster version."""
+
+OLD_DEADLINE_BYTES = 350
+"""What replicas charge for a deadline when they evict, before `features.SMALL_DEADLINES`."""
+
+STEP = 1_000
 
 
 class Row(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -57,6 +63,7 @@ class Table(msgspec.Struct):
     rows: dict[str, bytes]
     order: SortedKeys[str]
     row_bytes: int
+    deadlines: Deadlines = msgspec.field(default_factory=Deadlines)
     bytes: int = 0
     memory: int = 0
 
@@ -73,6 +80,13 @@ class Table(msgspec.Struct):
         self.memory -= freed
         return freed
 
+    def free_step(self) -> bool:
+        """Free part of a table that is no longer used. Return whether more remains."""
+        for _ in range(min(STEP, len(self.rows))):
+            self.rows.popitem()
+        del self.deadlines.chunks[-4:]
+        return self.order.clear_step() or bool(self.rows or self.deadlines.chunks)
+
     def mark_used(self, key: str) -> None:
         if type(self.rows) is OrderedDict:
             self.rows.move_to_end(key)
@@ -83,5 +97,5 @@ class Table(msgspec.Struct):
 
 
 def memory_needed(key: str, value: bytes) -> int:
-    """The most that a row can add to `Table.memory`."""
-    return len(key.encode()) + len(value) + ROW_BYTES + QUEUE_BYTES + DEADLINE_BYTES
+    """The most that a row can be charged, in any cluster version."""
+    return len(key.encode()) + len(value) + ROW_BYTES + QUEUE_BYTES + OLD_DEADLINE_BYTES

@@ -73,10 +73,10 @@ def a_prepared_cache_takes_no_write(patch: Patch) -> None:
 @safeguard(test="protocols/mesi/test_keys.py::test_a_ttl_read_recalls_a_dirty_line")
 def ttl_reads_wait_for_writes(patch: Patch) -> None:
     """A TTL is read from the backend at once, even if its line is dirty."""
-    start = Home._start_fetch
+    start = Home.start_fetch
     patch.setattr(
         Home,
-        "_start_fetch",
+        "start_fetch",
         lambda self, fetch: self.backend.read(fetch) if fetch.reply_to else start(self, fetch),
     )
 

@@ -93,6 +93,7 @@ class Host(Protocol):
         ttl_us: int = -1,
         failure: Failure | None = None,
     ) -> None: ...
+    def start_fetch(self, fetch: Fetch) -> None: ...
     def write(self, request: Request, position: int) -> None: ...
     def query(self, request: Request, position: int) -> None: ...
     def written(self, writes: Sequence[Write], results: Sequence[Result]) -> None: ...
@@ -152,6 +153,9 @@ class Backend(ABC):
 
     def propose_writes(self) -> None:  # noqa: B027
         """Propose the writes that `write` has batched."""
+
+    def fail_reads(self, failure: Failure) -> None:  # noqa: B027
+        """The home closes: answer the requests that are held back."""
 
     # Only remote backends need the rest.
 

@@ -6,22 +6,10 @@ from collections.abc import Sequence
 from functools import partial
 
 from ...plugin import Failure, Request, Result
-from ..messages import Expire, Name
+from ..messages import Name
 from ..table import Row
-from .backend import (
-    RETRY_S,
-    Backend,
-    Callback,
-    Fetch,
-    Host,
-    Write,
-    client_command,
-    internal_command,
-    query_machine,
-)
-
-EXPIRIES_MAX = 256
-"""Values expired by one log entry."""
+from .backend import Backend, Callback, Fetch, Host, Write, client_command
+from .expiry import Expiry
 
 QUERIES_S = 0.01
 """After this much of a turn, the remaining queries wait for the next."""
@@ -34,8 +22,7 @@ class EmbeddedBackend(Backend):
         self._group = home.group
         self._machine = home.machine
         self._unproposed: dict[Request, list[Write]] = {}
-        self._expiring = False
-        self._expire_at = 0.0
+        self._expiry = Expiry(home)
 
     def read(self, fetch: Fetch) -> None:
         row = self._machine.lookup(fetch.name)
@@ -45,13 +32,16 @@ class EmbeddedBackend(Backend):
         ttl_us = -1
         if row.deadline_us:
             ttl_us = max(0, row.deadline_us - self._port.real_time_us(self._group))
-        self._home.fill(fetch, row.version, row.value, ttl_us)
+        if ttl_us == 0:
+            self._expiry.hold_fetch(fetch)
+        else:
+            self._home.fill(fetch, row.version, row.value, ttl_us)
 
     def query(self, queries: list[tuple[Request, int]], began_at: float) -> int:
         for index, (request, position) in enumerate(queries):
             if index and self._port.clock() > began_at + QUERIES_S:
                 return index
-            query_machine(self._home, self._machine, request, position)
+            self._expiry.query(request, position)
         return len(queries)
 
     def peek(self, name: Name) -> Row | None:
@@ -74,26 +64,11 @@ class EmbeddedBackend(Backend):
             self._home.committed(writes[0].began_at)
         self._home.written(writes, results)
 
-    # Expiry
-
     def deadline(self) -> float | None:
-        next_us = self._machine.deadlines.next_us()
-        if next_us is None or self._expiring:
-            return None
-        # Log time may run slower than the clock, so this may be early.
-        left_us = max(0, next_us - self._port.real_time_us(self._group))
-        return max(self._expire_at, self._port.now() + left_us / 1e6)
+        return self._expiry.deadline()
 
     def on_deadline(self) -> None:
-        if self._expiring or self._port.now() < self._expire_at:
-            return
-        rows = self._machine.due(self._port.real_time_us(self._group), EXPIRIES_MAX)
-        if rows:
-            self._expiring = True
-            token = Callback(self._home, self._on_expired)
-            self._port.propose(self._group, internal_command(Expire(tuple(rows))), token)
+        self._expiry.on_deadline()
 
-    def _on_expired(self, results: Sequence[Result] | Failure) -> None:
-        self._expiring = False
-        if isinstance(results, Failure):
-            self._expire_at = self._port.now() + RETRY_S
+    def fail_reads(self, failure: Failure) -> None:
+        self._expiry.fail_all(failure)

@@ -190,6 +190,8 @@ class Home:
             row = self.backend.volatile.lookup((cache, key), clock)
         else:
             row = self.machine.lookup((cache, key))
+            if row is not None and 0 < row.deadline_us <= self.port.real_time_us(self.group):
+                return None  # It waits for `Expiry`.
         if row is not None and row.deadline_us and not self.port.real_time_known(self.group):
             return None
         return ABSENT if row is None else Entry(row.version, row.value)
@@ -274,7 +276,7 @@ class Home:
             for (name, mode), number in pending.fetches.items():
                 fetch = Fetch(cacher, route, capacity, name, mode, number)
                 if self._round_bytes < ROUND_BYTES:
-                    self._start_fetch(fetch)
+                    self.start_fetch(fetch)
                 else:
                     self._postpone(fetch)
         first = next(iter(read.line_requests), None)
@@ -301,7 +303,7 @@ class Home:
             self._unconfirmed_fetches += 1
         pending.fetches[key] = max(pending.fetches.get(key, 0), fetch.number)
 
-    def _start_fetch(self, fetch: Fetch) -> None:
+    def start_fetch(self, fetch: Fetch) -> None:
         name = fetch.name
         fault = self.backend.fault(name[0]) if self.backend.remote else None
         if fault and (self.is_writing(name) or self.is_writing((name[0], ""))):
@@ -319,7 +321,7 @@ class Home:
         fetch = Fetch(
             reader, request.client, capacity=0, name=name, mode=SAMPLE, number=0, reply_to=reply_to
         )
-        self._start_fetch(fetch)
+        self.start_fetch(fetch)
 
     # Granting leases and lines
 
@@ -568,6 +570,7 @@ class Home:
         self.closed = True
         self.machine.on_evicted = None
         self.backend.close()
+        self.backend.durable.fail_reads(LOST)
         self.writes.fail_all(LOST)
         self._listings.fail_all(LOST)
         requests = [one for pending in self._line_requests.values() for one in pending.requests]

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import heapq
 from collections.abc import Sequence
 from functools import partial
+from itertools import islice
 from typing import Any
 
 from ...errors import Code
@@ -100,11 +100,11 @@ class Router(Backend):
         return len(queries)
 
     def _list(self, request: Request, query: ListCaches) -> CacheList:
-        later = (
-            name for name in self._machine.tables | self._machine.settings if name > query.after
-        )
         count = max(1, min(query.count, READS_MAX))
-        names = heapq.nsmallest(count, filter(request.readable, later))
+        stored = islice(filter(request.readable, self._machine.names.after(query.after)), count)
+        later = sorted([name for name in self._machine.settings if name > query.after])
+        configured = islice(filter(request.readable, later), count)
+        names = sorted(dict.fromkeys([*stored, *configured]))[:count]
         return CacheList(tuple(map(self._usage, names)))
 
     def _usage(self, cache: str) -> CacheUsage:

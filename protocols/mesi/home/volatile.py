@@ -47,6 +47,7 @@ BLOCK = 1 << 20
 """Versions reserved by one log entry."""
 
 EXPIRIES_MAX = 1_000
+EXPIRY_PERIOD_US = 100_000
 
 OTHER_TERM = Failure(
     Code.STALE_REQUEST,
@@ -293,10 +294,11 @@ class VolatileBackend(Backend):
     # Expiry
 
     def deadline(self) -> float | None:
-        next_us = self.machine.deadlines.next_us()
+        next_us = self.machine.deadlines.next_us(EXPIRY_PERIOD_US)
         return None if next_us is None else (next_us + 1) / 1e6
 
     def on_deadline(self) -> None:
-        if self.machine.deadlines.buckets:
+        due_at = self.deadline()
+        if due_at is not None and due_at <= self._port.clock():
             self._moment.time_us = int(self._port.clock() * 1e6)
             self._change(Expire(tuple(self.machine.due(self._moment.time_us, EXPIRIES_MAX))))
