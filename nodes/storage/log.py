@@ -12,7 +12,7 @@ small segment and lets all earlier ones go in the same way.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Literal, NamedTuple, TypeAlias
 
@@ -41,11 +41,19 @@ Mode: TypeAlias = Literal["fsync", "relaxed"]
 
 
 SEGMENTS_MAX = 4
-"""Compaction starts above this many segments, counting the preallocated one."""
+"""Obsolete segments are deleted above this many, counting the preallocated one."""
+
+GROWTH = 1.5
+"""Freeing a segment may rewrite every snapshot. So it is not forced until the log has this many
+times their size, which makes the cost proportional to the writes."""
+
+RECORD_BYTES = 1024
+"""The least that a record counts for there. A restart reads even obsolete records, and takes about
+as long for one as for this much of a snapshot."""
 
 RETAINED_SEGMENTS = 16
-"""For followers, the log may grow to this many full segments plus twice its snapshots. A link that
-is faster than the writes carries the snapshots before the log has grown by their size."""
+"""For followers, the log may grow further by this many full segments plus its snapshots. A link
+that is faster than the writes carries the snapshots before the log has grown by their size."""
 
 SPARE_SEGMENTS = 3
 """It keeps nothing for them unless the disk has room for this many more, and for new snapshots."""
@@ -94,6 +102,8 @@ class Log:
         """How many bytes of a torn write `open` cut off."""
         self.short_of_room = False
         """While it is set, the log keeps only its current segment. Any thread may set it."""
+        self.has_room_to_grow = True
+        """Whether `GROWTH` applies. Any thread may set it."""
         self.stalled = False
         """True from a write that found no space until `resume` completes it."""
         self._unwritten: deque[tuple[Batch, bool, int]] = deque()
@@ -107,6 +117,9 @@ class Log:
         self._segments = Segments(disk, segment_bytes, first_segment_bytes)
         self._states: dict[GroupId, StateRecord] = {}
         self._snapshots: dict[GroupId, SnapshotRecord] = {}
+        self._snapshot_bytes = 0
+        self._record_counts: Counter[int] = Counter()
+        """By segment."""
         self._terms = Terms()
         self._index = LogIndex()
         self._segment: wal.Segment | None = None
@@ -172,7 +185,7 @@ class Log:
         for number, (seed, end) in found.extents.items():
             self._index.extent(number, seed, end)
         self._segments.begin(sizes, found.segment)
-        self._segments.release(found.released)
+        self._release_before(found.released)
         self.remove_released()
         self.unclean = found.segment.relaxed
         return groups
@@ -304,9 +317,15 @@ class Log:
     def pinning(self) -> list[GroupId]:
         """The groups that keep an overlong log from dropping its oldest segment. Each must take a
         snapshot or rewrite its live entries in one batch."""
-        if self._segments.first >= self._first_wanted():
+        if self._segments.first >= self._first_wanted() or self._is_within_growth():
             return []
         return self._index.needing(self._segments.first)
+
+    def _is_within_growth(self) -> bool:
+        if self.short_of_room or self.shrinking or not self.has_room_to_grow:
+            return False
+        size = max(self._segments.bytes, RECORD_BYTES * self._record_counts.total())
+        return size <= GROWTH * self._snapshot_bytes
 
     def _first_wanted(self) -> int:
         if self.short_of_room and self._segment is not None:
@@ -325,10 +344,7 @@ class Log:
             return False
         if self._shrunk_twice and self.written_bytes < self._unchanged_until:
             return False
-        return size > 2 * self._snapshot_bytes()
-
-    def _snapshot_bytes(self) -> int:
-        return sum(record.snapshot.size for record in self._snapshots.values())
+        return size > 2 * self._snapshot_bytes
 
     def shrink(self) -> None:
         """Start a segment of the first size, unless there is no room for it. Runs in the writer
@@ -355,14 +371,21 @@ class Log:
         segments, segment = self._segments, self._segment
         if segment is not None and segments.first < self._first_wanted():
             needed = self._index.oldest() or segment.header.number
-            first = min(needed, self._first_wanted(), *self._retained_segments())
+            first = min(needed, self._first_wanted())
+            if first > segments.released:
+                first = min([first, *self._retained_segments()])
             if first > segments.released:
                 record = wal.Released(first)
                 self._append(self.encode([record]), sync=True)
                 if segments.released < self._shrunk_to:
                     self._unchanged_until = self.written_bytes + self._oversized_bytes // OVERSIZED
-                segments.release(first)
+                self._release_before(first)
         return segments.first < segments.released
+
+    def _release_before(self, first: int) -> None:
+        for number in range(self._segments.first, first):
+            del self._record_counts[number]
+        self._segments.release(first)
 
     def _retained_segments(self) -> Iterator[int]:
         if self.retained and self._may_grow():
@@ -371,8 +394,8 @@ class Log:
                     yield segment
 
     def _may_grow(self) -> bool:
-        snapshot_bytes = self._snapshot_bytes()
-        if self._segments.bytes > self._retained_bytes + 2 * snapshot_bytes:
+        snapshot_bytes = self._snapshot_bytes
+        if self._segments.bytes > self._retained_bytes + (GROWTH + 1) * snapshot_bytes:
             return False
         return self._disk.has_room(self._spare_bytes + snapshot_bytes)
 
@@ -459,6 +482,7 @@ class Log:
         return False
 
     def _track(self, batch: wal.Batch) -> None:
+        self._record_counts[batch.segment] += len(batch.records)
         for record in batch.records:
             if isinstance(record, StateRecord):
                 self._states[record.group] = record
@@ -466,13 +490,18 @@ class Log:
                 if self._snapshots.get(record.group) != record:
                     self._unchanged_until = 0
                 self._snapshots[record.group] = record
+                self._sum_snapshots()
             elif isinstance(record, DropRecord):
                 self._unchanged_until = 0
                 self._snapshots.pop(record.group, None)
+                self._sum_snapshots()
                 state = self._states.get(record.group)
                 if state is not None:
                     self._states[record.group] = msgspec.structs.replace(state, commit=0)
         self._index.note(batch)
+
+    def _sum_snapshots(self) -> None:
+        self._snapshot_bytes = sum(record.snapshot.size for record in self._snapshots.values())
 
 
 def _ballot(record: StateRecord) -> tuple[int, NodeId, int]:

@@ -56,6 +56,7 @@ class LogIndex:
         self._lock = threading.Lock()
         self._groups: dict[GroupId, _Points] = {}
         self._segments: dict[int, tuple[int, int]] = {}
+        self._oldest_group: GroupId = 0
 
     def note(self, batch: Batch) -> None:
         """Index a written batch."""
@@ -76,8 +77,15 @@ class LogIndex:
     def oldest(self) -> int | None:
         """The oldest segment that any group needs."""
         with self._lock:
-            needed = [points.needs() for points in self._groups.values()]
-        return min((segment for segment in needed if segment is not None), default=None)
+            # A long log asks after every write, and the same group usually still needs all of it.
+            first, points = next(iter(self._segments), None), self._groups.get(self._oldest_group)
+            if points is not None and first is not None and points.needs() == first:
+                return first
+            needed = [(segment, g) for g, one in self._groups.items() if (segment := one.needs())]
+        if not needed:
+            return None
+        oldest, self._oldest_group = min(needed)
+        return oldest
 
     def needing(self, segment: int) -> list[GroupId]:
         """The groups that need this segment and none before it, in order."""

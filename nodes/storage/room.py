@@ -56,6 +56,12 @@ def divide(budget: Budget, usage: Usage) -> Room:
     return Room(limit, ceiling, capacity=available - LOG_ROOM_BYTES, free=usage.free)
 
 
+def log_may_grow(budget: Budget, usage: Usage) -> bool:
+    """A long log only saves work, so it gives its room back long before `divide` has none left.
+    That takes new snapshots, which must still fit."""
+    return usage.free > budget.log_bytes + 2 * usage.snapshots
+
+
 def require_room(disk: Disk, size: int, written: int = 0) -> None:
     """Raise OSError unless a file that has `written` bytes may take `size` more."""
     kept = min(LOG_ROOM_BYTES, LOG_ROOM_FACTOR * (written + size))

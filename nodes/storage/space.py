@@ -18,7 +18,7 @@ from ...protocols.plugin import Failure
 from ...protocols.room import Room
 from .disk import RETRY_FULL_S, DiskError, DiskFull, disk_error
 from .log import Log
-from .room import Budget, Usage, divide
+from .room import Budget, Usage, divide, log_may_grow
 from .snapshot_tasks import Execute
 from .snapshots import SnapshotStore
 
@@ -80,6 +80,7 @@ class SpaceMonitor:
         if self.failure is None and (short or not usage.reserve):
             self.on_full(_no_room())
         self._log.short_of_room = self.failure is not None or usage.free < budget.log_bytes // 2
+        self._log.has_room_to_grow = log_may_grow(budget, usage)
         return divide(budget, usage._replace(bodies=body_bytes))
 
     def on_full(self, error: DiskFull) -> None:

@@ -7,6 +7,7 @@ raises `CorruptLog`.
 from __future__ import annotations
 
 import itertools
+import struct
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
@@ -35,6 +36,7 @@ from .wal import (
 )
 
 _decoder = msgspec.msgpack.Decoder(list[LogRecord])
+_SECTORS = struct.Struct(f"{len(MARK)}x{ROOM}s" * 128)
 
 
 class Recovered(NamedTuple):
@@ -182,10 +184,12 @@ class _Reader:
         """True if every sector starting in this range has its mark. Only the mark reveals a missing
         sector whose data is all zeros."""
         data, first = self.data, -(-position(at) // SECTOR) * SECTOR
-        return all(
-            data[sector : sector + len(MARK)] == MARK
-            for sector in range(first, position(stop - 1) + 1, SECTOR)
-        )
+        sectors = range(first, position(stop - 1) + 1, SECTOR)
+        if len(sectors) <= len(MARK):
+            return all(data.startswith(MARK, sector) for sector in sectors)
+        # Each slice takes one byte of every mark.
+        columns = (data[first + n : sectors[-1] + n + 1 : SECTOR] for n in range(len(MARK)))
+        return all(c.count(byte) == len(sectors) for c, byte in zip(columns, MARK, strict=True))
 
     def _is_torn(self) -> bool:
         """True if the damage at the segment's offset is what a crash leaves of one last write."""
@@ -250,7 +254,9 @@ def _records(number: int, offset: int, payload: bytes, count: int) -> list[LogRe
 
 def _unmarked(data: bytes) -> bytes:
     """Strip the marks from whole sectors."""
-    return b"".join([data[at + len(MARK) : at + SECTOR] for at in range(0, len(data), SECTOR)])
+    bulk = len(data) - len(data) % _SECTORS.size
+    rest = [data[at + len(MARK) : at + SECTOR] for at in range(bulk, len(data), SECTOR)]
+    return b"".join([*map(b"".join, _SECTORS.iter_unpack(memoryview(data)[:bulk])), *rest])
 
 
 def _chunks(start: int, stop: int) -> list[tuple[int, int]]:

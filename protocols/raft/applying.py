@@ -36,10 +36,11 @@ def apply_committed(group: Group, left: int, snapshots: Snapshots, digests: Dige
         log, settings = group.log, group.settings
         changed: dict[str | None, None] = {}
         for entry in log.between(replica.applied + 1, min(group.commit, replica.applied + left)):
-            left -= _apply(group, entry, digests, changed)
+            operations = _apply(group, entry, digests, changed)
+            left -= operations
             group.turn.application.data.on_applied(group)
             size = ENTRY_BYTES + len(entry.payload)
-            group.growth.on_applied(size)
+            group.growth.on_applied(size, operations)
             group.turn.on_applied(size)
             if replica.needs_snapshot or compaction.is_due(group):
                 replica.needs_snapshot = False

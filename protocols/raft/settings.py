@@ -50,6 +50,7 @@ class Settings(msgspec.Struct, frozen=True):
       about three times their size in memory.
     - `snapshot_bytes`, `snapshot_operations`: growth that triggers a snapshot, provided that
       the log grew by more than the size of the last one.
+    - `replay_bytes`: the entries after all groups' snapshots may always take this much.
     - `save_pause_s`: delay before the next snapshot after a failed one.
     - `reclaim_s`, `reclaim_bytes`: how often a changed group is checked for a state that has
       shrunk, and the least that is worth a snapshot (`reclaim.py`).
@@ -98,6 +99,7 @@ class Settings(msgspec.Struct, frozen=True):
     replicated_tail_bytes: int = MIB // 8
     snapshot_bytes: int = 64 * MIB
     snapshot_operations: int = 250_000
+    replay_bytes: int = 48 * MIB
     save_pause_s: float = 5.0
     reclaim_s: float = 2.0
     reclaim_bytes: int = MIB

@@ -297,7 +297,7 @@ def draw_snapshots(source: random.Random) -> dict[str, Any]:
     """Most runs compact logs, take snapshots and compare digests very often."""
     if source.random() < 0.2:
         return {}
-    return {
+    drawn = {
         "tail_bytes": source.choice((0, 300, 5_000)),
         "snapshot_bytes": source.choice((300, 2_000)),
         "snapshot_operations": source.choice((5, 50, 250_000)),
@@ -309,3 +309,6 @@ def draw_snapshots(source: random.Random) -> dict[str, Any]:
         "fetches": source.choice((1, 8)),
         "digest_operations": source.choice((20, 200)),
     }
+    if drawn["snapshot_operations"] == 50:
+        drawn["replay_bytes"] = 4 * drawn["snapshot_bytes"]
+    return drawn

@@ -7,6 +7,9 @@ from collections.abc import Iterable, Iterator
 from ...records import Snapshot
 from ..consensus.state.group import Group
 
+LARGE_DIVISOR = 8
+"""A snapshot is large above this part of `replay_bytes`."""
+
 
 def trim(group: Group) -> None:
     """Evict applied, durable entries from memory. Lagging peers get them from disk."""
@@ -51,7 +54,11 @@ def is_due(group: Group) -> bool:
     if last is not None and grown <= last.size:
         return False
     operations = group.replica.moment.number - group.growth.saved_number
-    return grown > settings.snapshot_bytes or operations > settings.snapshot_operations
+    if operations > settings.snapshot_operations:
+        return True
+    # A large one waits for `ReplayBudget`, so that a busy group can use the idle ones' share.
+    is_large = last is not None and last.size > settings.replay_bytes // LARGE_DIVISOR
+    return grown > settings.snapshot_bytes and not is_large
 
 
 def is_newer(group: Group, snapshot: Snapshot) -> bool:

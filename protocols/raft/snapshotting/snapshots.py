@@ -24,6 +24,7 @@ from ..consensus.state.turn import Turn
 from . import compaction
 from .digests import Digests
 from .reclaim import Reclaimer
+from .replay_budget import ReplayBudget
 from .rewriting import Rewriter
 
 DAMAGED_MAX = 3
@@ -87,6 +88,7 @@ class Snapshots:
     ) -> None:
         self.reclaimer = Reclaimer(turn, groups, self.request)
         self.rewriter = Rewriter(turn, groups, self.schedule, self._is_saving)
+        self.replay_budget = ReplayBudget(turn, groups)
         self._captures: dict[GroupId, Capture] = {}
         self._unrecorded: dict[GroupId, Snapshot] = {}
         """Saved snapshots that wait for `ExternalData.needs_entries`."""
@@ -150,6 +152,9 @@ class Snapshots:
             self.released.popleft()
         if self.rewriter.waiting:
             self.rewriter.advance()
+        may_check = self.saving is None and not self.wanted
+        if may_check and (longest := self.replay_budget.check(self._is_recorded)) is not None:
+            self.schedule(longest)
         if not self.wanted or not self._may_save():
             return
         for number in self.wanted:
@@ -194,6 +199,7 @@ class Snapshots:
             return  # only the log has the entries that it skipped
         self.saving = number
         self._captures[number] = Capture.of(group.replica)
+        group.growth.on_saving()
         term = group.log.term_at(applied)
         assert term is not None, (number, applied)
         self.turn.port.save(number, applied, term, compaction.stream(group))

@@ -600,6 +600,7 @@ class Group:
         self.commit = snapshot.index
         self.time.on_snapshot(replica.time_us)
         self.growth.on_snapshot_taken(replica.number)
+        self.growth.on_saving()
         later = [entry for entry in self.configurations if snapshot.index < entry.at]
         self.configurations = []
         self.remember_configuration(replica.header)

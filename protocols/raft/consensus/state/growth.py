@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from ....records import WriteNumber
 
 
@@ -16,9 +18,26 @@ class Growth:
         """What has been copied to later WAL segments since."""
         self.rewritten_at = 0
         """`Turn.applied_bytes` at the last such copy."""
+        self.replay_bytes = self.replay_operations = 0
+        """What a restart would apply. Unlike `bytes`, which all replicas count alike, these also
+        start anew at a snapshot that only this node takes."""
+        self.saved_records: int | None = None
+        """About how many records the snapshot has, once someone has counted them."""
 
-    def on_applied(self, size: int) -> None:
+    def on_applied(self, size: int, operations: int) -> None:
         self.bytes += size
+        self.replay_bytes += size
+        self.replay_operations += operations
+
+    def on_saving(self) -> None:
+        self.replay_bytes = self.replay_operations = 0
+        self.saved_records = None
+
+    def count_records(self, count: Callable[[], int]) -> int:
+        """Counting may visit every name, so it is done once for each snapshot."""
+        if self.saved_records is None:
+            self.saved_records = count()
+        return self.saved_records
 
     def on_rewritten(self, size: int, applied_bytes: int) -> None:
         self.rewritten_bytes += size

@@ -1,0 +1,70 @@
+"""Bounds the time and the memory of a restart, however long the WAL is.
+
+A restart holds all entries after the snapshots in memory, and applies them. They share one budget,
+which grows with the snapshots. Beyond it, the group with the most takes a snapshot. Equally busy
+groups thus take turns, and each gets to twice its share before it pays for one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from ...plugin import FOREVER
+from ...records import GroupId
+from ..consensus.state.group import Group
+from ..consensus.state.turn import Turn
+
+BYTES_SHARE = 0.5
+"""The entries may take this part of the snapshots' size."""
+
+OPERATIONS_SHARE = 0.25
+"""Operations for each record in the snapshots. One takes up to four times as long as a record."""
+
+RECORD_BYTES = 2048
+"""Restoring this much of a large value takes as long as one more record."""
+
+OPERATION_BYTES = 100
+"""The memory of the objects around a small entry, which counts as two operations."""
+
+CHECKS = 32
+"""How often the groups are visited while the node applies `replay_bytes`."""
+
+
+class ReplayBudget:
+    def __init__(self, turn: Turn[Group], groups: Mapping[GroupId, Group]) -> None:
+        self.spare_memory_bytes = FOREVER
+        """What the machine has left for a replay. The server keeps it current."""
+        self._turn = turn
+        self._groups = groups
+        self._check_at_bytes = 0
+
+    def check(self, can_save: Callable[[Group], bool]) -> Group | None:
+        """The group that should take a snapshot now, if any."""
+        turn = self._turn
+        if turn.applied_bytes <= self._check_at_bytes:
+            return None
+        # Without one of its plugins, a replica takes no snapshots.
+        groups = [group for group in self._groups.values() if not group.replica.absent]
+        if not self._is_exceeded(groups):
+            self._check_at_bytes = turn.applied_bytes + turn.settings.replay_bytes // CHECKS
+            return None
+        longest = max(groups, key=_memory)
+        return longest if can_save(longest) else None
+
+    def _is_exceeded(self, groups: list[Group]) -> bool:
+        size = sum(group.growth.replay_bytes for group in groups)
+        if size <= self._turn.settings.replay_bytes:
+            return False
+        operations = sum(group.growth.replay_operations for group in groups)
+        saved_bytes = sum(group.snapshot.size for group in groups if group.snapshot)
+        records = sum(group.growth.count_records(group.replica.size) for group in groups)
+        records += saved_bytes // RECORD_BYTES
+        return (
+            size > BYTES_SHARE * saved_bytes
+            or sum(map(_memory, groups)) > self.spare_memory_bytes
+            or operations > OPERATIONS_SHARE * records
+        )
+
+
+def _memory(group: Group) -> int:
+    return group.growth.replay_bytes + OPERATION_BYTES * group.growth.replay_operations
