@@ -18,7 +18,7 @@ from ...protocols.session.messages import Describe
 from ...protocols.versions import CLUSTER, is_removable
 from ..monitoring.reasons import OUTAGES, Cause, Reason, version_mismatch
 from . import loaded_keys
-from .diagnosis import Diagnosis, Node, diagnose
+from .diagnosis import Diagnosis, Node, Report, diagnose
 from .probe import NodeProbe, await_leader, reads, reports
 
 if TYPE_CHECKING:
@@ -121,6 +121,9 @@ class Observer:
         unreached = [e for node, e in advertised.items() if node not in reached]
         targets = [*self._given, *located_by, *unreached]
         responses = reports(probe.request(targets, Describe(), timeout_s=wait_s))
+        if read and (counting := _counting(responses)):
+            self._await_counts(counting, wait_s)
+            responses = reports(probe.request(targets, Describe(), timeout_s=wait_s))
         slow = frozenset(probe.slow)
         relay_of = dict(probe.relay_of)
         # Two clusters may use the same names.
@@ -154,6 +157,13 @@ class Observer:
             self._baseline = [node for node in nodes if node[2]]
         return Status(nodes, leader, leader != "", diagnosis, slow, relays)
 
+    def _await_counts(self, endpoints: list[str], wait_s: float) -> None:
+        deadline = time.monotonic() + SETTLE_S
+        while endpoints and time.monotonic() < deadline:
+            time.sleep(0.1)
+            responses = self._probe.request(endpoints, Describe(), timeout_s=wait_s)
+            endpoints = _counting(reports(responses))
+
     def _serving(self, nodes: Sequence[Node], claimed: str, wait_s: float) -> str:
         """The node that serves a read of group 0, or ""."""
         # Ask directly first: a search begins with timeouts that are too short for a slow link.
@@ -183,6 +193,11 @@ def collect(endpoints: Sequence[str], keys: KeyPath | None = None) -> Status:
                 return status
             wait_s = RESPONSE_WAIT_S if status.available else PATIENCE_S
             time.sleep(0.05)
+
+
+def _counting(responses: dict[str, Report]) -> list[str]:
+    """The endpoints of the nodes that are still counting their many queues."""
+    return [e for e, report in responses.items() if report.get("queue", {}).get("outdated")]
 
 
 def _claimed(nodes: Sequence[Node]) -> str:

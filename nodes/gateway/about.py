@@ -83,6 +83,10 @@ class About:
         plugins: Sequence[Plugin] = (),
     ) -> None:
         self._status = status
+        self.health_status = status
+        """The node replaces it with a part of the status that costs nothing per name."""
+        self.refresh_status: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
+        """Waits for the figures that take several turns."""
         self._responding = responding
         self._plugins = plugins
         self.document: Callable[[], dict[str, Any]] = dict
@@ -94,7 +98,7 @@ class About:
     @route("GET /health", {200: Health, 503: Health})
     async def health(self, request: Request) -> Response:
         """200 if the node is a caught-up voter in all its groups."""
-        status = self._status()
+        status = self.health_status()
         process, group = status["process"], _control(status)
         leader = group.get("leader") or None
         responding = await self._responding()
@@ -135,6 +139,7 @@ class About:
         if wanted == "prometheus":
             text = await self._render_prometheus(request) + _prometheus(self.figures())
             return Response(text, headers={"Content-Type": metrics.CONTENT_TYPE, "Vary": "Accept"})
+        await self.refresh_status()
         status = redact_status(request.rights, self._status(), self._plugins)
         return Response(
             {**metrics.document(status), "http": self.figures()}, 200, {"Vary": "Accept"}
@@ -146,6 +151,7 @@ class About:
         if deprecated not in ("true", "false"):
             raise HttpError(400, "BadRequest", "deprecated must be true or false")
         async with self._rendering:
+            await self.refresh_status()
             status = msgspec.to_builtins(
                 redact_status(request.rights, self._status(), self._plugins)
             )

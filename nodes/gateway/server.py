@@ -10,7 +10,7 @@ import asyncio
 import logging
 import socket
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing
 from typing import Any
 
@@ -85,6 +85,9 @@ async def serve(
     access: AccessControl | None,
     engine: Engine,
     plugins: Sequence[Plugin],
+    *,
+    health_status: Callable[[], dict[str, Any]],
+    refresh_status: Callable[[], Awaitable[None]],
 ) -> int:
     """Serve HTTP until the node stops, and return its exit code."""
     own = client_endpoint.replace("//0.0.0.0:", "//127.0.0.1:").replace("//[::]:", "//[::1]:")
@@ -99,6 +102,7 @@ async def serve(
     # Or the first request would build it, and stall Raft and the cache leases on this loop.
     await asyncio.to_thread(codec_for, _third_party(plugins))
     gateway = with_descriptors(Gateway, options, status, access, engine, plugins)
+    gateway.about.health_status, gateway.about.refresh_status = health_status, refresh_status
     certificate, key = configuration.http_tls_cert, configuration.http_tls_key
     tls = with_descriptors(Certificate, certificate, key) if certificate else None
     try:
@@ -146,7 +150,7 @@ class Gateway:
         self._streams = asyncio.Semaphore(STREAMS_MAX)
         proxied = self._routes_through(self._cluster, options.token)
         self._proxied = {route.path for route in proxied}
-        about = About(status, self._cluster.responding, plugins)
+        about = self.about = About(status, self._cluster.responding, plugins)
         listings = (
             ClientViews(options.endpoints, options.keys),
             CoordinationViews(self._replica),

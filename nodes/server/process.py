@@ -28,6 +28,7 @@ from ...bus.zeromq import descriptors
 from ...protocols.faults import PluginError, UnsupportedVersion
 from ...protocols.load import with_values
 from ...protocols.plugin import Failure, Plugin
+from ...protocols.queue.plugin import QueuePlugin
 from ...protocols.raft.joining.bootstrap import SECOND_CLUSTER
 from ...protocols.raft.plugin import Raft
 from ...protocols.session.plugin import SessionPlugin
@@ -61,6 +62,7 @@ from .memory_budget import MemoryBudget
 from .overrides import overrides
 from .peers import RETRY_S, PeerLinks
 from .permissions import enforce
+from .queue_census import QueueCensus
 from .receiver import Receiver
 from .risks import risks
 from .sender import Sender
@@ -140,6 +142,9 @@ class NodeProcess:
         clients: ClientTracker = ClientTracker(self._sockets, monotonic_s, identify, on_connection)
         cast(SessionPlugin, self.engine.called(SessionPlugin.name)).connected = clients.rows
         attach_client_names(plugins, lambda client: clients.describe(self.engine.route_of(client)))
+        queues = cast(QueuePlugin, self.engine.called(QueuePlugin.name))
+        self._census = QueueCensus(queues.census, monotonic_s)
+        queues.summarize = self._census.summary
         self.engine.is_open = self._sockets.is_open
         self._receiver = Receiver(
             self._codec,
@@ -315,6 +320,8 @@ class NodeProcess:
                 self._access,
                 self.engine,
                 self._plugins,
+                health_status=self._health_status,
+                refresh_status=self._census.refresh,
             )
             return int(await serving)
         finally:
@@ -522,16 +529,13 @@ class NodeProcess:
                 "build": self._build,
                 "history": list(self._history.samples),
                 "incarnation": f"{self.engine.identity.incarnation:016x}",
-                "health": msgspec.to_builtins(self._check_health()),
+                **self._condition(),
                 "overrides": msgspec.to_builtins(self._overrides()),
                 "risks": msgspec.to_builtins(self._risks()),
                 "limits": msgspec.to_builtins(self.engine.limits.uses()),
                 "up_s": round(monotonic_s() - self._began_s, 3),
                 "memory_bytes": resident_bytes(),
                 "cpu_s": round(processor_s(), 3),
-                "durability": self.configuration.durability,
-                "disk_full": self._space.failure is not None,
-                "insecure": self.configuration.insecure,
                 "keys": self._key_watcher.status(),
                 "client_endpoint": self._sockets.clients_endpoint,
                 **self._counters.status(),
@@ -539,13 +543,30 @@ class NodeProcess:
                 "log_write_ms_p99": round(p99_s * 1000, 3),
                 "log_backlog": self._writer.backlog,
                 "overload": self._requests.meter.status(monotonic_s(), self._sockets.client_name),
-                "store": self._storing.status(),
                 "bus": self._sockets.traffic(),
                 "connections": self._sockets.connections(),
                 "descriptor_limit": descriptors.limit(),
                 "refusing_connections": self._sockets.connection_limit.full,
                 "dropped": self._dropped(),
             },
+        }
+
+    def _health_status(self) -> dict[str, Any]:
+        """The parts of `status` that /health needs. They ask no plugin, and visit no name."""
+        return {
+            "node": self._node,
+            "cluster": self.engine.identity.cluster,
+            "raft": self.engine.log.status(),
+            "process": self._condition(),
+        }
+
+    def _condition(self) -> dict[str, Any]:
+        return {
+            "health": msgspec.to_builtins(self._check_health()),
+            "durability": self.configuration.durability,
+            "disk_full": self._space.failure is not None,
+            "insecure": self.configuration.insecure,
+            "store": self._storing.status(),
         }
 
     def _overrides(self) -> list[Reason]:

@@ -83,7 +83,7 @@ from .quotas import CACHE_DIVISOR, DISK_IS_BEHIND, Quotas, Weight
 from .state.queue import Queue
 from .state.records import Record
 from .state.table import NO_QUEUE, TABLE_FULL, QueueTable, is_satisfied
-from .stats import metrics_of, summarize
+from .stats import Census, metrics_of
 
 MEMORY_BYTES = 256 * 1024 * 1024
 """The least default of `queue_memory_bytes`."""
@@ -156,6 +156,8 @@ class QueuePlugin(ValidatingPlugin):
         self.identify: Identify = lambda client: (f"client {client}", "")
         """A client's name and address, even if it has gone. None if this node has not heard from
         it. The server replaces this."""
+        self.summarize: Callable[[], dict[str, Any]] = lambda: self.census().finish()
+        """The server replaces this too, to count many queues between turns."""
         self.quotas = Quotas(memory_bytes)
         self.spill_settings = SpillSettings()
         self.cache_bytes = memory_bytes // CACHE_DIVISOR
@@ -618,8 +620,11 @@ class QueuePlugin(ValidatingPlugin):
             "memory_bytes_max": quotas.memory_bytes,
             "disk_bytes": sum(shared.files.ledger.bytes for shared in held),
             "disk_bytes_max": quotas.disk_bytes,
-            **summarize([self._inspector(one) for one in self._dispatchers.values()]),
+            **self.summarize(),
         }
+
+    def census(self) -> Census:
+        return Census(lambda: {n: self._inspector(one) for n, one in self._dispatchers.items()})
 
     def _inspector(self, dispatcher: Dispatcher) -> Inspector:
         table = self._table(dispatcher.group)

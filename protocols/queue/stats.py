@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from heapq import nlargest
+from collections.abc import Callable, Iterator, Mapping
 from itertools import chain, zip_longest
-from operator import attrgetter
-from typing import Any
+from operator import attrgetter, itemgetter
+from typing import Any, NamedTuple
 
 from ..metrics import Metric, counter, gauge, numbers
+from ..plugin import GroupId
 from .activity import Inspector
 from .messages import QueueStats
 
 LISTED_MAX = 200
 """Queues listed by name."""
+
+STEP = 200
+"""Queues visited at once, which takes about 5 ms."""
 
 SUMS = (
     "ready", "delayed", "leased", "dead", "put", "delivered", "redelivered", "acked", "dropped",
@@ -37,42 +40,102 @@ RANKINGS: tuple[Callable[[QueueStats], int], ...] = (
 )
 """What makes a queue worth listing; higher comes first."""
 
+_score = itemgetter(0)
 
-def summarize(partitions: Sequence[Inspector]) -> dict[str, Any]:
-    """Return totals for all queues and details for at most `LISTED_MAX`."""
-    queues = [one.stats(queue) for one in partitions for queue in one.table.queues.values()]
-    tables = [one.table for one in partitions]
-    usages = {name: queue.store.usage for table in tables for name, queue in table.queues.items()}
+
+class _Row(NamedTuple):
+    stats: QueueStats
+    memory_bytes: int
+    disk_bytes: int
+
+
+class Census:
+    """Sums the queues that a node leads, and keeps the details of at most `LISTED_MAX`.
+
+    Queues and leaderships may change between its steps. `led` inspects the partitions as they are.
+    """
+
+    def __init__(self, led: Callable[[], Mapping[GroupId, Inspector]]) -> None:
+        self._led = led
+        self._begin(led())
+
+    def _begin(self, partitions: Mapping[GroupId, Inspector]) -> None:
+        self.groups = sorted(partitions)
+        self.count = self._oldest_us = 0
+        self._unvisited = {group: list(one.table.queues) for group, one in partitions.items()}
+        self._sums = dict.fromkeys(SUMS, 0)
+        self._first: list[_Row] = []
+        self._rankings: list[list[tuple[int, _Row]]] = [[] for _ in RANKINGS]
+
+    @property
+    def left(self) -> int:
+        return sum(map(len, self._unvisited.values()))
+
+    def step(self) -> bool:
+        """Visit up to `STEP` queues. Return whether more remain."""
+        partitions = self._led()
+        if sorted(partitions) != self.groups:
+            self._begin(partitions)
+        rows: list[_Row] = []
+        for group, names in self._unvisited.items():
+            inspector, room = partitions[group], STEP - len(rows)
+            for name in names[:room]:
+                if (queue := inspector.table.queues.get(name)) is not None:
+                    usage = queue.store.usage
+                    memory = usage.resident + usage.fixed
+                    rows.append(_Row(inspector.stats(queue), memory, usage.sealed))
+            del names[:room]
+        self._add(rows)
+        return self.left > 0
+
+    def _add(self, rows: list[_Row]) -> None:
+        queues = [row.stats for row in rows]
+        self.count += len(rows)
+        for field in SUMS:
+            self._sums[field] += sum(map(attrgetter(field), queues))
+        self._oldest_us = max([self._oldest_us, *(stats.oldest_us for stats in queues)])
+        self._first += rows[: LISTED_MAX - len(self._first)]
+        for key, ranking in zip(RANKINGS, self._rankings, strict=True):
+            ranking.extend(filter(_score, zip(map(key, queues), rows, strict=True)))
+            ranking.sort(key=_score, reverse=True)
+            del ranking[LISTED_MAX:]
+
+    def finish(self) -> dict[str, Any]:
+        while self.step():
+            pass
+        return self.summary()
+
+    def summary(self) -> dict[str, Any]:
+        """That of the queues visited so far."""
+        return {
+            "count": self.count,
+            **self._sums,
+            "oldest_s": self._oldest_us / 1e6,
+            "queues": {row.stats.queue: _details(*row) for row in self._listed()},
+        }
+
+    def _listed(self) -> list[_Row]:
+        """Take from each ranking in turn, so that one kind of trouble cannot hide another."""
+        if self.count <= LISTED_MAX:
+            return self._first
+        ranked = [row for _, row in filter(None, chain(*zip_longest(*self._rankings)))]
+        return list({row.stats.queue: row for row in ranked + self._first}.values())[:LISTED_MAX]
+
+
+def _details(stats: QueueStats, memory_bytes: int, disk_bytes: int) -> dict[str, Any]:
     return {
-        "count": len(queues),
-        **{field: sum(map(attrgetter(field), queues)) for field in SUMS},
-        "oldest_s": max((stats.oldest_us for stats in queues), default=0) / 1e6,
-        "queues": {
-            stats.queue: {
-                **{field: getattr(stats, field) for field in SUMS},
-                "bytes": stats.bytes,
-                "memory_bytes": usages[stats.queue].resident + usages[stats.queue].fixed,
-                "disk_bytes": usages[stats.queue].sealed,
-                "oldest_s": stats.oldest_us / 1e6,
-                "paused": stats.paused,
-                "longest_seconds": stats.longest_us / 1e6,
-                "failing": stats.failing,
-                "full": bool(stats.full),
-                "recently_expired": stats.recently_expired or 0,
-                "recently_dropped": stats.recently_dropped or 0,
-            }
-            for stats in _listed(queues)
-        },
+        **{field: getattr(stats, field) for field in SUMS},
+        "bytes": stats.bytes,
+        "memory_bytes": memory_bytes,
+        "disk_bytes": disk_bytes,
+        "oldest_s": stats.oldest_us / 1e6,
+        "paused": stats.paused,
+        "longest_seconds": stats.longest_us / 1e6,
+        "failing": stats.failing,
+        "full": bool(stats.full),
+        "recently_expired": stats.recently_expired,
+        "recently_dropped": stats.recently_dropped,
     }
-
-
-def _listed(queues: list[QueueStats]) -> list[QueueStats]:
-    """Take from each ranking in turn, so that one kind of trouble cannot hide another."""
-    if len(queues) <= LISTED_MAX:
-        return queues
-    rankings = [nlargest(LISTED_MAX, filter(key, queues), key) for key in RANKINGS]
-    ranked = chain(*zip_longest(*rankings), queues[:LISTED_MAX])
-    return list({stats.queue: stats for stats in ranked if stats is not None}.values())[:LISTED_MAX]
 
 
 def metrics_of(report: Mapping[str, Any]) -> Iterator[Metric]:

@@ -3,20 +3,30 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from itertools import zip_longest
 from typing import Literal
 
 import msgspec
 
 from ....clients.cache.requests import partitions
-from ....clients.cache.settings import CacheInfo, list_caches
+from ....clients.cache.settings import CacheInfo
 from ....clients.cache.stats import query_nodes
 from ....clients.core.core import Call
 from ....clients.errors import CoterieError, expect
-from ....protocols.mesi.messages import READS_MAX, GetTtl, Inspect, Inspected, Ttl
+from ....protocols.mesi.messages import (
+    READS_MAX,
+    CacheList,
+    CacheUsage,
+    GetTtl,
+    Inspect,
+    Inspected,
+    ListCaches,
+    Ttl,
+)
 from ....protocols.users.rules import CACHE, Rights
 from ..cluster import Cluster
-from .listing import Listing, Shared, select
+from .listing import Listing, Pages, Shared, select
 from .locks import LocalReplica
 from .previews import PREVIEW_BYTES, preview
 from .queries import Named, view
@@ -86,11 +96,27 @@ class LineStates(msgspec.Struct):
 
 async def read_caches(cluster: Cluster) -> tuple[dict[str, CacheInfo], int]:
     caches: dict[str, CacheInfo] = {}
-    while True:
-        found = await list_caches(cluster.driver, next(reversed(caches), ""), READS_MAX)
-        caches |= {cache.name: cache for cache in found}
-        if len(found) < READS_MAX:
-            return caches, len(caches) * len(await partitions(cluster.driver))
+    driver, pages = cluster.driver, Pages()
+
+    async def read_partition(group: int) -> None:
+        after = ""
+        while True:
+            call = Call("mesi", ListCaches(after, READS_MAX), group=group)
+            found = expect(await pages.read(partial(driver.request, call, True)), CacheList).caches
+            for usage in found:
+                caches[usage.cache] = _add(caches.get(usage.cache), usage)
+            if len(found) < READS_MAX:
+                return
+            after = found[-1].cache
+
+    groups = await partitions(driver)
+    await asyncio.gather(*map(read_partition, groups))
+    return caches, len(caches) * len(groups)
+
+
+def _add(total: CacheInfo | None, part: CacheUsage) -> CacheInfo:
+    sums = [getattr(part, field) + getattr(total, field, 0) for field in CacheInfo._fields[3:]]
+    return CacheInfo(part.cache, part.durable, part.max_bytes or None, *sums)
 
 
 class CacheViews:

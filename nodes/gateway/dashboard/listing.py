@@ -15,6 +15,7 @@ from ....protocols.users.rules import READ, Rights
 from .queries import Count, Limit
 
 SLICE = 2_000
+PAGE_S = 0.1
 T = TypeVar("T")
 
 
@@ -55,6 +56,21 @@ async def select(
         list(islice(merged, min(left, SLICE)))
         await asyncio.sleep(0)
     return [name for _, name in islice(merged, query.limit)], total
+
+
+class Pages:
+    """Requests one page at a time, because a leader serves all that it has in one turn. A dead
+    partition delays the others by only `PAGE_S`."""
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+
+    async def read(self, request: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        async with self._lock:
+            task = asyncio.create_task(request())
+            task.add_done_callback(lambda task: task.cancelled() or task.exception())
+            await asyncio.wait([task], timeout=PAGE_S)
+        return await task
 
 
 class Shared(Generic[T]):

@@ -262,7 +262,8 @@ def _totals(reports: list[Report], partitions: int) -> dict[str, int]:
     groups = (group for report in reports for group in report["raft"]["groups"].items())
     led = [number for number, state in groups if number != "0" and state["role"] == "leader"]
     if len(led) == len(set(led)) == partitions:
-        for key in ("count", "ready", "dead"):
+        is_outdated = any(report.get("queue", {}).get("outdated") for report in reports)
+        for key in ("count",) if is_outdated else ("count", "ready", "dead"):
             totals[f"queue_{key}"] = sum(report.get("queue", {}).get(key, 0) for report in reports)
     return totals
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from time import monotonic
 from typing import Annotated, Literal, NamedTuple
 
@@ -29,7 +30,7 @@ from ..idempotency import IdempotencyCache
 from ..locks import operation_number
 from ..queues import QueueStats as QueueStatsBody
 from ..routing import Request, Response, route
-from .listing import SLICE, Listing, Shared, select
+from .listing import SLICE, Listing, Pages, Shared, select
 from .previews import PREVIEW_BYTES, preview
 from .queries import NAME, Affected, Limit, Named, name_in_query, view
 
@@ -176,16 +177,13 @@ class QueueReader:
         self._cluster = cluster
         self._last: dict[str, QueueStats] = {}
         self._at = 0.0
+        self._pages = Pages()
 
     async def read(self) -> tuple[Reading, int]:
         queues: dict[str, QueueStats] = {}
-        tasks = {}
         groups, now = await partitions(self._cluster.driver), monotonic()
-        for group in groups:
-            tasks[group] = asyncio.create_task(self._read(group, queues))
-            # One at a time keeps the leaders' turns short, but a dead partition delays no other.
-            await asyncio.wait([tasks[group]], timeout=0.02)
-        unavailable = [group for group, task in tasks.items() if not await task]
+        complete = await asyncio.gather(*(self._read(group, queues) for group in groups))
+        unavailable = [group for group, done in zip(groups, complete, strict=True) if not done]
         before = self._last if now - self._at < RATE_WINDOW_MAX_S else {}
         reading = Reading(queues, before, now - self._at, unavailable, await _troubled(queues))
         self._last, self._at = queues, now
@@ -194,17 +192,20 @@ class QueueReader:
     async def _read(self, group: int, into: dict[str, QueueStats]) -> bool:
         after = ""
         while True:
-            request = self._cluster.driver.request(
-                Call("queue", GetStats("", after), group=group), True
-            )
             try:
-                found = expect(await asyncio.wait_for(request, PARTITION_S), QueueStatsList).queues
+                found = await self._pages.read(partial(self._page, group, after))
             except (CoterieError, TimeoutError):
                 return False
             into.update({queue.queue: queue for queue in found})
             if len(found) < LISTED_MAX:
                 return True
             after = found[-1].queue
+
+    async def _page(self, group: int, after: str) -> Sequence[QueueStats]:
+        request = self._cluster.driver.request(
+            Call("queue", GetStats("", after), group=group), True
+        )
+        return expect(await asyncio.wait_for(request, PARTITION_S), QueueStatsList).queues
 
 
 class QueueViews:

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from coterie.nodes.gateway.dashboard.listing import Listing, Shared, select
+from coterie.nodes.gateway.dashboard.listing import Listing, Pages, Shared, select
 from coterie.protocols.users.rules import NODE
 
 NAMES = [f"N{number * 7919 % 9001}" for number in range(9001)]
@@ -32,3 +32,21 @@ def test_a_reading_is_shared_until_it_expires():
         assert await shared.get() == 1
 
     asyncio.run(view())
+
+
+def test_pages_are_requested_one_at_a_time_and_pass_a_dead_partition():
+    events = []
+
+    async def page():
+        events.append("request")
+        await asyncio.sleep(0)
+        events.append("response")
+
+    async def read():
+        pages = Pages()
+        dead = asyncio.create_task(pages.read(asyncio.Event().wait))
+        await asyncio.gather(pages.read(page), pages.read(page))
+        assert dead.cancel()
+
+    asyncio.run(read())
+    assert events == ["request", "response"] * 2
