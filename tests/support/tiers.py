@@ -33,6 +33,7 @@ SLOW = {
         "simulation/test_safeguards.py",
     ),
     "adapters": ("clients/contrib/", "examples/"),
+    "aged": ("nodes/sockets/test_aged_cluster.py",),
     "bench": ("bench/",),
     "chaos": ("chaos/",),
     "clients": ("clients/", "project/test_examples.py", "project/test_tiers.py"),
