@@ -29,6 +29,8 @@ CACHES_MIN_DIVISOR = 8
 class Limits(NamedTuple):
     queues: int
     caches: int
+    replay: int
+    """For the entries that a restart holds beside the state. Applying them may add as much."""
 
 
 def divide(available: int, queues_use: int, caches_use: int) -> Limits:
@@ -38,6 +40,7 @@ def divide(available: int, queues_use: int, caches_use: int) -> Limits:
     return Limits(
         queues=max(MEMORY_BYTES, min(available // QUEUES_DIVISOR, pool - caches_use)),
         caches=max(available // CACHES_MIN_DIVISOR, pool - for_queues),
+        replay=max(0, pool - queues_use - caches_use) // 2,
     )
 
 
@@ -52,7 +55,7 @@ class MemoryBudget:
         self._queues = next(one for one in plugins if isinstance(one, QueuePlugin)).quotas
         self._caches = next(one for one in plugins if isinstance(one, MesiPlugin)).memory
 
-    def update(self, members: int) -> None:
+    def update(self, members: int) -> Limits:
         """Call it every few seconds: use changes, and a container can be resized."""
         node, queues, caches = self._node, self._queues, self._caches
         is_local_cluster = node.parent_pipe is not None
@@ -65,3 +68,4 @@ class MemoryBudget:
         if not node.cache_memory_bytes and caches.default_limit != limits.caches:
             caches.default_limit = limits.caches
             self._wake(MesiPlugin.name)
+        return limits

@@ -493,7 +493,8 @@ class NodeProcess:
     def _divide_memory(self) -> None:
         control = self.engine.log.configuration()
         with contextlib.suppress(OSError):  # Without a free descriptor, the limits stay.
-            self._memory_budget.update(len(control.members) if control else 0)
+            limits = self._memory_budget.update(len(control.members) if control else 0)
+            cast(Raft, self.engine.log).snapshots.replay_budget.spare_memory_bytes = limits.replay
 
     def _retry_peers(self) -> None:
         if not self._stopped.done():

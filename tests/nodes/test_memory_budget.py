@@ -42,7 +42,7 @@ def test_queues_and_caches_draw_on_one_pool():
     assert divide(24 * GIB, 0, 0).queues == 3 * GIB
     assert divide(24 * GIB, 0, 0).caches > 20 * GIB > divide(24 * GIB, GIB, 0).caches
     assert divide(24 * GIB, 0, 19 * GIB).queues < 2 * GIB
-    assert divide(128 * MIB, GIB, GIB) == (256 * MIB, 16 * MIB)
+    assert divide(128 * MIB, GIB, GIB) == (256 * MIB, 16 * MIB, 0)
 
 
 @pytest.mark.parametrize(
@@ -61,3 +61,9 @@ def test_only_defaults_follow_the_machine(monkeypatch, flags, queues, caches):
     MemoryBudget(node, [queue, cache], str).update(members=3)
     assert (queue.quotas.memory_bytes, cache.memory.durable_limit) == (queues, caches)
     assert queue.quotas.resident_bytes == 64 * MIB
+
+
+def test_a_replay_gets_only_memory_that_the_data_leaves():
+    empty = divide(GIB, 0, 0)
+    assert empty.replay > GIB // 4
+    assert divide(GIB, 64 * MIB, empty.caches).replay == 0
