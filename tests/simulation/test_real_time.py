@@ -60,7 +60,7 @@ def begin_transfer_to_a_dead_node(sim):
 
 
 def test_reads_wait_for_a_short_stall_that_a_transfer_keeps_out_of_the_log(sim):
-    sim.request("mesi", mesi.Set("c", "k", b"v", SECOND // 5))
+    sim.request("mesi", mesi.Set("c", "k", b"v", 350_000))
     begin_transfer_to_a_dead_node(sim)
     sim.outage("pause", 0.35)
     sim.wait(0.05)

@@ -62,8 +62,8 @@ def a_prepared_cache_takes_no_write(patch: Patch) -> None:
     """A partition votes for new settings and goes on taking durable writes."""
     prepare = SettingsTable.prepare
 
-    def unlocked(self, operation, has_keys):
-        vote = prepare(self, operation, has_keys)
+    def unlocked(self, *arguments):
+        vote = prepare(self, *arguments)
         self.prepared.clear()
         return vote
 
