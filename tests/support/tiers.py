@@ -32,6 +32,7 @@ SLOW = {
         "nodes/sockets/test_slow_nodes.py",
         "simulation/test_safeguards.py",
     ),
+    "site": ("clients/contrib/test_celery_site.py",),
     "adapters": ("clients/contrib/", "examples/"),
     "aged": ("nodes/sockets/test_aged_cluster.py",),
     "bench": ("bench/",),
