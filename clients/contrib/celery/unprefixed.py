@@ -64,6 +64,7 @@ class Adoption:
         self._last_id = math.inf if later_too else self._read_last_id()
         self._warned = False
         self.has_waiting = True
+        self.expects_more = later_too
 
     def start(self, mover: Mover) -> None:
         """Keep moving in the background, since a task with an ETA can be taken only when due."""
@@ -149,7 +150,7 @@ class Mover:
     """Runs a channel's adoptions on one thread, which ends with the last of them.
 
     Each turn serves those whose queues hold messages, and one of the others, so idle queues add no
-    requests.
+    requests. Only where old senders are expected does it check each queue once per lease.
     """
 
     def __init__(self, lease_s: float) -> None:
@@ -183,9 +184,11 @@ class Mover:
             if not self._served_at:
                 self._is_running = False
                 return None
-            now, due = monotonic(), [one for one in self._served_at if one.has_waiting]
+            now, due = monotonic(), []
             oldest = min(self._served_at, key=self._served_at.__getitem__)
-            if not oldest.has_waiting and self._served_at[oldest] + self._lease_s <= now:
-                due.append(oldest)
+            for one, served_at in self._served_at.items():
+                has_turn = one.expects_more or one is oldest
+                if one.has_waiting or (has_turn and served_at + self._lease_s <= now):
+                    due.append(one)
             self._served_at |= dict.fromkeys(due, now)
             return due

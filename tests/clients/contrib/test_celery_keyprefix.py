@@ -6,6 +6,7 @@ import sys
 import threading
 import uuid
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from celery import Celery
@@ -15,6 +16,7 @@ from kombu import Exchange, Queue
 from coterie.clients.contrib.celery import transport
 from coterie.clients.contrib.celery.beat import Scheduler
 from coterie.clients.contrib.celery.cluster import cluster_at
+from coterie.clients.contrib.celery.unprefixed import Mover
 
 from support.clusters import new_cluster
 from support.processes import until
@@ -200,3 +202,11 @@ def test_a_user_needs_rules_only_for_its_own_prefix(tmp_path):
             with app.connection() as app.link:
                 app.send_task("charge")
                 assert take(app) == "charge"
+
+
+@pytest.mark.parametrize(("expects_more", "checked"), [(True, 100), (False, 1)])
+def test_idle_queues_take_turns_unless_old_senders_are_expected(expects_more, checked):
+    mover = Mover(lease_s=10)
+    for _ in range(100):
+        mover._served_at[Mock(has_waiting=False, expects_more=expects_more)] = -10
+    assert len(mover._take_due()) == checked
