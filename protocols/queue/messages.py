@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import Annotated, TypeAlias
 
 from msgspec import Meta
+from msgspec.structs import astuple
 
 from ..plugin import Failure, Internal, Message, Notification, Operation, Query, Result
 from ..traits import ADMIN, declare, reads, writes
@@ -227,6 +228,11 @@ class UpdateCredit(Query, frozen=True, tag=7):
     responds immediately and keeps them in memory for a second."""
 
     rows: Annotated[tuple[ConsumerCredit, ...], Meta(max_length=1_000)]
+
+    def __trimmed__(self) -> list[object]:
+        """Encode a row as the releases do, unless it uses a later field; see `since`."""
+        rows = [row if row.reserved or row.spare else astuple(row)[:-2] for row in self.rows]
+        return [type(self).__struct_config__.tag, rows]
 
 
 @declare(background=True, label="Attended")

@@ -5,6 +5,7 @@ import pytest
 from coterie.bench.verification.simulation.node import SimulatedNode
 from coterie.bench.verification.simulation.scenario import Options, Scenario
 from coterie.bench.verification.simulation.simulator import Simulation
+from coterie.clients.runtime.wire_codec import codec_for
 
 from support.cycles import no_cycles
 
@@ -25,6 +26,7 @@ def test_running_nodes_leave_no_cycles(external, monkeypatch):
     scenarios = (Scenario(seed, OPTIONS) for seed in range(1_000))
     seed = next(one.seed for one in scenarios if one.queues and one.caches.external == external)
     simulation = Simulation(seed, OPTIONS)
+    codec_for(simulation.scenario.added_plugins())  # A client builds and drops plugins, once.
     with no_cycles("coterie.protocols", "coterie.nodes"):
         summary = simulation.run()
     assert summary.elections > OPTIONS.groups
