@@ -14,16 +14,15 @@ from msgspec.structs import replace
 from ...protocols.faults import is_third_party
 from ...protocols.limits.catalog import Limit, Use
 from ...protocols.limits.space import Surveys
+from ...protocols.limits.subscriptions import SubscriptionLimit
 from ...protocols.plugin import Failure, Plugin, Request, Result
 
 
 class SharedLimits:
     def __init__(self, plugins: Sequence[Plugin]) -> None:
-        self._plugins: list[Any] = [
-            one
-            for one in plugins
-            if not is_third_party(type(one)) and hasattr(one, "shared_limits")
-        ]
+        own = [one for one in plugins if not is_third_party(type(one))]
+        self._plugins: list[Any] = [one for one in own if hasattr(one, "shared_limits")]
+        self._plugins += [SubscriptionLimit(p) for p in own if p.name == SubscriptionLimit.name]
         self._refusals: dict[tuple[str, str], tuple[Any, Limit]] = {
             (plugin.name, failure.text): (plugin, limit)
             for plugin in self._plugins

@@ -10,8 +10,6 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ..errors import Code
-from ..limits.catalog import SUBSCRIPTIONS, Largest, Use, allowance_of, reserve_of
-from ..limits.names import commonest_prefix, sample
 from ..plugin import ClientId, Failure, GroupId
 from .messages import (
     FEED_S,
@@ -28,6 +26,9 @@ from .messages import (
 FEED_TOPICS_MAX = 20_000
 SUBSCRIPTIONS_MAX = 500_000
 """On one node. Each feed counts as one more."""
+
+RESERVE_DIVISOR, ALLOWANCE_DIVISOR = 8, 32
+"""A full node keeps a reserve for small feeds, as for every shared limit."""
 
 LISTED_MAX = 200
 """Topics that the status lists by name."""
@@ -133,18 +134,19 @@ class Feeds:
         total = self._subscriptions + len(self._feeds) + added + (feed is None)
         if len(topics) + added > FEED_TOPICS_MAX:
             return NO_ROOM
-        is_small = len(topics) + added <= allowance_of(FEED_TOPICS_MAX)
-        most = SUBSCRIPTIONS_MAX + (reserve_of(SUBSCRIPTIONS_MAX) if is_small else 0)
+        is_small = len(topics) + added <= FEED_TOPICS_MAX // ALLOWANCE_DIVISOR
+        most = SUBSCRIPTIONS_MAX + (SUBSCRIPTIONS_MAX // RESERVE_DIVISOR if is_small else 0)
         grows = added or feed is None
         return NODE_FULL if grows and total > most else None
 
-    def use(self) -> Use:
-        used = self._subscriptions + len(self._feeds)
-        return SUBSCRIPTIONS.use(used, SUBSCRIPTIONS_MAX, self._commonest_topic)
+    def usage(self) -> tuple[int, int]:
+        """What counts towards the node's limit, and that limit."""
+        return self._subscriptions + len(self._feeds), SUBSCRIPTIONS_MAX
 
-    def _commonest_topic(self) -> Largest:
+    def subscribed_names(self) -> tuple[Iterator[str], int]:
+        """The topic of each subscription, and their number."""
         names = chain.from_iterable(feed.topics for feed in self._feeds.values())
-        return commonest_prefix(sample(names, self._subscriptions), self._subscriptions)
+        return names, self._subscriptions
 
     def _open(self, group: GroupId, term: int, client: ClientId) -> Feed:
         self._opened += 1

@@ -16,8 +16,6 @@ from msgspec.structs import replace
 from ..access import AccessPolicy, Deny, listing
 from ..checking import BAD_NAME, is_valid_name
 from ..errors import Code
-from ..limits import catalog
-from ..limits.catalog import Use
 from ..metrics import Metric, counter, gauge
 from ..plugin import ClientId, Failure, GroupId, Message, NodeId, Port, Replicated, Request
 from .feeds import NODE_FULL, Feeds
@@ -52,7 +50,7 @@ class TopicPlugin(Replicated):
     name = PLUGIN
     follows_cluster_version = True
     messages: Sequence[type[Message]] = MESSAGES
-    refusals = ((NODE_FULL, catalog.SUBSCRIPTIONS),)
+    node_full = NODE_FULL
     placement: Literal["control", "partitioned"] = "partitioned"
 
     def __init__(self) -> None:
@@ -122,9 +120,6 @@ class TopicPlugin(Replicated):
     def check(self) -> None:
         self.feeds.check()
         self._relay.check()
-
-    def shared_limits(self) -> Iterator[Use]:
-        yield self.feeds.use()
 
     def status(self) -> dict[str, Any]:
         return self.feeds.status()
