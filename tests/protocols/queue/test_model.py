@@ -327,6 +327,9 @@ SETTINGS = st.builds(
 
 
 class Twins(RuleBasedStateMachine):
+    unseen_results = (0, 0)
+    """For each replica: a snapshot has only counts, so it judges by the later results."""
+
     @initialize(given=SETTINGS)
     def begin(self, given: QueueSettings) -> None:
         self.one = Partition()
@@ -471,10 +474,12 @@ class Twins(RuleBasedStateMachine):
     def restore(self) -> None:
         """The other replica is restored from a snapshot, now."""
         self.two = self.one.twin()
+        self.unseen_results = self.unseen_results[0], len(self.naive.results)
 
     @rule()
     def exchange(self) -> None:
         self.one, self.two = self.two, self.one
+        self.unseen_results = self.unseen_results[::-1]
 
     @rule()
     def free(self) -> None:
@@ -505,7 +510,7 @@ class Twins(RuleBasedStateMachine):
         assert (found.running, found.longest_us) == (len(running), max(running, default=0))
         assert found.failed == sum(map(bool, naive.results))
         excess = last = 0
-        for failed in naive.results:
+        for failed in naive.results[self.unseen_results[0] :]:
             excess = min(20, excess + (failed != last)) if failed else max(0, excess - 1)
             last = failed or last
         assert found.failing == (excess >= 3 and any((found.retrying, found.leased, found.dead)))
