@@ -379,6 +379,7 @@ def vars_of(machine: CacheMachine) -> dict[str, Any]:
         name: getattr(machine, name)
         for name in (
             "tables",
+            "names",
             "bytes",
             "unsaved",
             "unsaved_bytes",
