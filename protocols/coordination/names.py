@@ -11,6 +11,7 @@ from itertools import islice
 
 from .. import features
 from ..errors import Code
+from ..limits.names import limit_for_session
 from ..plugin import Failure, Moment, Result, SessionId
 from .store import EVENT, SEMAPHORE, Key, Primitive, PrimitiveStore
 
@@ -60,7 +61,9 @@ class Names:
         if primitive is None:
             if len(self._store.primitives) >= PRIMITIVES_MAX:
                 idle = self._idle_primitives() if forgets else []
-                if not idle:
+                has_reserve = moment.supports(features.RESERVES)
+                most = limit_for_session(len(uses) + 1, PRIMITIVES_MAX, has_reserve)
+                if not idle and len(self._store.primitives) >= most:
                     return PRIMITIVES_FULL
                 to_forget += idle
             primitive = new

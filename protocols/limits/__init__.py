@@ -1,7 +1,7 @@
 """The limits that all users of a cluster share, and the one rule for them.
 
-- Whoever fills a limit is refused first. Its last part, the *reserve*, is only for those who stay
-  within a small *allowance*. Where names belong to sessions, a cap per session does that job.
+- Whoever fills a limit is refused first. A *reserve* is only for those who stay within a small
+  *allowance*. Queues keep it within their settings, and all other limits have it on top.
 - From `WARNING_SHARE`, a node reports the limit's largest user and the step. So does a refusal.
 - Nothing that frees room is ever refused.
 

@@ -22,6 +22,9 @@ T = TypeVar("T")
 
 SAMPLES = 1_000
 
+SESSION_ALLOWANCE = 100
+"""Where names belong to sessions, the reserve is for those with at most this many."""
+
 _ID = re.compile(r"[0-9a-fA-F]{8}|[0-9]{3}|[0-9]+$")
 _SEGMENTS = re.compile(r"(.?[^-/.:_@ ]*.?)[^-/.:_@ ]*.?")
 
@@ -35,6 +38,12 @@ def _prefix_and_series(name: str) -> tuple[str, str]:
 
 def prefix_of(name: str) -> str:
     return _prefix_and_series(name)[0]
+
+
+def limit_for_session(held: int, limit: int, has_reserve: bool) -> int:
+    """The size to which a session may fill a table, if it then holds `held` names."""
+    is_small = held <= min(SESSION_ALLOWANCE, allowance_of(limit))
+    return limit + reserve_of(limit) if has_reserve and is_small else limit
 
 
 class Prefixes:

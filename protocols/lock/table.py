@@ -25,8 +25,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from .. import features
 from ..errors import Code
 from ..limits.catalog import Largest
+from ..limits.names import limit_for_session
 from ..plugin import Failure, Moment, Result, SessionId
 from ..replica import Replica
 from ..session.machine import SessionTable
@@ -259,7 +261,8 @@ class LockTable:
         ) and not (shared and self._granter.may_pass(name)):
             return self._wait(moment, operation, claims)
         if holders is None:
-            if len(index.holders) + len(self.deferrals.until) >= LOCKS_MAX:
+            used = len(index.holders) + len(self.deferrals.until)
+            if used >= LOCKS_MAX and not self._has_room(moment, 1):
                 return TABLE_FULL
             token = number
             holders = index.holders[name] = {}
@@ -360,7 +363,7 @@ class LockTable:
         free = all(self._granter.is_free(name, operation.shared) for name in names)
         if not free and not operation.wait:
             return WOULD_BLOCK
-        if free and len(index.holders) + len(self.deferrals.until) + len(names) > LOCKS_MAX:
+        if free and not self._has_room(moment, len(names)):
             return TABLE_FULL
         if not free and any(len(index.waits.get(n, ())) >= WAITS_PER_LOCK_MAX for n in names):
             return _LOCK_FULL
@@ -632,6 +635,11 @@ class LockTable:
     def restored(self) -> None:
         self.index.finish_restore()
         self.deferrals.rebuild()
+
+    def _has_room(self, moment: Moment, more: int) -> bool:
+        held = len(self.index.claims.get(moment.session, ())) + more
+        most = limit_for_session(held, LOCKS_MAX, moment.supports(features.RESERVES))
+        return len(self.index.holders) + len(self.deferrals.until) + more <= most
 
     def largest_holder(self) -> Largest:
         return self._sessions.largest_holder(self.index.claims)

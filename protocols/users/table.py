@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from .. import features
 from ..coordination.table import CoordinationTable
 from ..errors import Code
 from ..limits.catalog import USERS, Use
@@ -58,7 +59,7 @@ class UserTable(StateMachine):
     def apply(self, moment: Moment, operation: Any) -> Result:
         failure = None
         if type(operation) is AddUser:
-            failure = self._add(operation.user, operation.revision)
+            failure = self._add(moment, operation.user, operation.revision)
         elif type(operation) is GrantRules:
             failure = self._grant(operation)
         elif type(operation) is UpdateUser:
@@ -67,7 +68,7 @@ class UserTable(StateMachine):
             self._remove(moment, operation)
         return failure or Revision(self.revision)
 
-    def _add(self, user: User, seen: int) -> Failure | None:
+    def _add(self, moment: Moment, user: User, seen: int) -> Failure | None:
         existing = self._users.get(user.name)
         if existing is not None:
             if existing == replace(user, id=existing.id):
@@ -79,7 +80,9 @@ class UserTable(StateMachine):
         if user.key in self.by_key or user.token_hash in self.by_token:
             return _TAKEN
         if len(self._users) >= USERS_MAX:
-            return TABLE_FULL
+            prefixes, has_reserve = Prefixes(self._users), moment.supports(features.RESERVES)
+            if not prefixes.admits(user.name, len(self._users), USERS_MAX, has_reserve):
+                return TABLE_FULL
         return self._change(replace(user, id=0))
 
     def _next_id(self) -> int:

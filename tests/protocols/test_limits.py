@@ -7,6 +7,7 @@ import pytest
 
 from coterie.protocols.coordination import fences, names, primitives, table
 from coterie.protocols.coordination.messages import (
+    AcquirePermit,
     CheckFence,
     ClearEvent,
     DeleteFence,
@@ -19,12 +20,17 @@ from coterie.protocols.errors import Code
 from coterie.protocols.limits.catalog import FENCES, LOCKS, Largest
 from coterie.protocols.limits.names import Prefixes, prefix_of
 from coterie.protocols.limits.space import Surveys
-from coterie.protocols.lock.messages import Acquire
+from coterie.protocols.lock import table as locks
+from coterie.protocols.lock.messages import Acquire, AcquireAll
 from coterie.protocols.mesi import settings
 from coterie.protocols.mesi.messages import Configure, DropSettings
-from coterie.protocols.plugin import Failure
+from coterie.protocols.plugin import Failure, Moment
 from coterie.protocols.queue.messages import Declare, DeleteQueue, QueueSettings
 from coterie.protocols.queue.state import table as queues
+from coterie.protocols.session import machine as sessions
+from coterie.protocols.session.messages import OpenSession
+from coterie.protocols.users import table as users
+from coterie.protocols.users.messages import AddUser, User
 
 from support.control_group import ControlGroup, code
 
@@ -67,6 +73,55 @@ def test_whoever_fills_a_table_is_refused_first(monkeypatch, limit, version):
     assert created("shop.worker{}@host") == 2, "half of the reserve"
     assert created("blog.{}") == 1, "an allowance"
     assert created("site{}.jobs") == 1, "the rest"
+
+
+@pytest.mark.parametrize("version", [6, 7])
+@pytest.mark.parametrize(
+    ("new_table", "create"),
+    [
+        (lambda: ControlGroup().sessions, lambda name: OpenSession(1, 10_000_000, name)),
+        (users.UserTable, lambda name: AddUser(User(name, key=name), 0)),
+    ],
+)
+def test_sessions_and_users_have_a_reserve(monkeypatch, new_table, create, version):
+    monkeypatch.setattr(sessions, "SESSIONS_MAX", 32)
+    monkeypatch.setattr(users, "USERS_MAX", 32)
+    machine, restored = new_table(), new_table()
+
+    def is_created(table, number, name):
+        moment = Moment(number, client=number, cluster_version=version)
+        return type(table.apply(moment, create(name))) is not Failure
+
+    assert sum(is_created(machine, n, f"web-{n}") for n in range(1, 40)) == 32
+    for chunk in machine.snapshot():
+        restored.restore(chunk)
+    for one in (machine, restored):
+        assert not is_created(one, 40, "web-40")
+        assert is_created(one, 41, "worker-1") == (version == 7)
+
+
+@pytest.mark.parametrize("version", [6, 7])
+@pytest.mark.parametrize(
+    ("plugin", "take"),
+    [
+        ("lock", Acquire),
+        ("lock", lambda name: AcquireAll((name,))),
+        ("coordination", lambda name: AcquirePermit(name, 1)),
+    ],
+)
+def test_sessions_that_hold_little_have_a_reserve(monkeypatch, plugin, take, version):
+    monkeypatch.setattr(locks, "LOCKS_MAX", 32)
+    monkeypatch.setattr(names, "PRIMITIVES_MAX", 32)
+    group = ControlGroup()
+    group.replica.moment.cluster_version = version
+
+    def taken(client, count):
+        session = group.open(client)
+        results = [group.request(session, take(f"{client}/{n}"), plugin) for n in range(count)]
+        return sum(type(result) is not Failure for result in results)
+
+    assert taken(1, 40) == 32
+    assert [taken(client, 2) for client in range(2, 7)] == [version == 7] * 4 + [0]
 
 
 @pytest.mark.parametrize(
