@@ -140,11 +140,13 @@ class NodeProcess:
         identify = self._access.identify if self._access else lambda _, client: (client, None)
         on_connection = self._access.on_connection if self._access else lambda _: None
         clients: ClientTracker = ClientTracker(self._sockets, monotonic_s, identify, on_connection)
-        cast(SessionPlugin, self.engine.called(SessionPlugin.name)).connected = clients.rows
+        sessions = cast(SessionPlugin, self.engine.called(SessionPlugin.name))
+        sessions.connected = clients.rows
         attach_client_names(plugins, lambda client: clients.describe(self.engine.route_of(client)))
         queues = cast(QueuePlugin, self.engine.called(QueuePlugin.name))
         self._census = QueueCensus(queues.census, monotonic_s)
         queues.summarize = self._census.summary
+        sessions.when_counted = lambda respond: self._census.when_counted(respond, self._schedule)
         self.engine.is_open = self._sockets.is_open
         self._receiver = Receiver(
             self._codec,

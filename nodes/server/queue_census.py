@@ -1,7 +1,7 @@
 """Counts many queues between turns, and only when someone asks for the status.
 
-A node that delayed its status would look dead. So it responds at once with its last figures, and
-marks them as `outdated` while it counts. Whoever needs current ones waits, or asks again.
+A node that delayed its status for long would look dead. So after `WAIT_S` it responds with its last
+figures, and marks them as `outdated`. Whoever needs current ones asks again.
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ from ...protocols.queue.stats import Census
 AT_ONCE_MAX = 500
 """So few queues are counted for each status."""
 
-REUSE_S, REUSE_S_PER_QUEUE = 2.0, 0.000_2
+WAIT_S, WAITING_MAX = 0.15, 8
+
+REUSE_S_PER_QUEUE = 0.000_3
 """How long figures count as current. It keeps a polling tool to about a tenth of a core."""
 
 
@@ -26,6 +28,7 @@ class QueueCensus:
         self._last: Census | None = None
         self._current_until = 0.0
         self._task: asyncio.Task[None] | None = None
+        self._waiting: set[asyncio.Task[Any]] = set()
 
     def summary(self) -> dict[str, Any]:
         census, last = self._begin(), self._last
@@ -38,6 +41,23 @@ class QueueCensus:
             return last.summary()
         self._start()
         return {**last.summary(), "count": census.left, "outdated": True}
+
+    def when_counted(self, respond: Callable[[], None], wake: Callable[[], None]) -> None:
+        """Call `respond` now, or else between turns and followed by `wake`."""
+        census, last = self._begin(), self._last
+        is_current = last and last.groups == census.groups and self._clock() < self._current_until
+        if census.left <= AT_ONCE_MAX or is_current or len(self._waiting) >= WAITING_MAX:
+            respond()
+            return
+
+        async def respond_later() -> None:
+            await asyncio.wait([self._start()], timeout=WAIT_S)
+            respond()
+            wake()
+
+        task = asyncio.create_task(respond_later())
+        self._waiting.add(task)
+        task.add_done_callback(self._waiting.discard)
 
     async def refresh(self) -> None:
         """Return when `summary` has new figures. Concurrent callers share the work."""
@@ -55,4 +75,4 @@ class QueueCensus:
             census.step()
             await asyncio.sleep(0)
         self._last = census
-        self._current_until = self._clock() + REUSE_S + REUSE_S_PER_QUEUE * census.count
+        self._current_until = self._clock() + REUSE_S_PER_QUEUE * census.count

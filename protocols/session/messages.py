@@ -165,7 +165,7 @@ class SessionList(Result, frozen=True, tag=13):
 
 @declare(permission=ANY_USER, urgent=True)
 class Describe(Query, frozen=True, tag=14):
-    """Read a node's status. Any node responds immediately."""
+    """Read a node's status. Any node responds, without asking another."""
 
 
 class Described(Result, frozen=True, tag=15):

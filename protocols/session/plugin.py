@@ -93,6 +93,8 @@ class SessionPlugin(ValidatingPlugin):
         self.supported: Versions = ()
         self.disk_full: Callable[[], bool] = lambda: False
         self.connected: Callable[[], Sequence[ConnectedClient]] = tuple
+        self.when_counted: Callable[[Callable[[], None]], None] = lambda respond: respond()
+        """The server replaces it, to delay a status while it counts many queues."""
         self._led_at = -1.0
         self._led_here: tuple[tuple[int, int, int], ...] = ()
         self._keepalives = KeepaliveBatch()
@@ -112,7 +114,7 @@ class SessionPlugin(ValidatingPlugin):
         elif all(type(one) is Locate for one in operations):
             self.port.reply(request, [self._located()] * len(operations))
         elif type(operations[0]) is Describe and len(operations) == 1:
-            self.port.reply(request, [Described(msgspec.json.encode(self.port.describe()))])
+            self.when_counted(lambda: self._describe(request))
         elif type(operations[0]) is WatchLeaders and len(operations) == 1:
             added = self._watchers.add(request.client, self.port.now())
             self.port.reply(request, [self._located() if added else _MANY_WATCHERS])
@@ -209,6 +211,9 @@ class SessionPlugin(ValidatingPlugin):
             self._watchers.request_poll(table.sessions[expiry.session].client)
             proposals.append(expiry)
         self._propose(proposals)
+
+    def _describe(self, request: Request) -> None:
+        self.port.reply(request, [Described(msgspec.json.encode(self.port.describe()))])
 
     def shared_limits(self) -> Iterator[Use]:
         table = self._table()

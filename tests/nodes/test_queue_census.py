@@ -56,6 +56,22 @@ def test_old_figures_are_marked_until_a_refresh(env):
     asyncio.run(run())
 
 
+@pytest.mark.parametrize(("wait_s", "current"), [(60, queue_census.WAITING_MAX), (0, 0)])
+def test_a_few_statuses_wait_briefly_for_the_count(env, monkeypatch, wait_s, current):
+    """Older tools do not know `outdated`, and ask only once."""
+    monkeypatch.setattr(queue_census, "WAIT_S", wait_s)
+    responses = []
+
+    async def run():
+        woken = asyncio.Event()
+        for _ in range(20):
+            env.census.when_counted(lambda: responses.append(env.census.summary()), woken.set)
+        await woken.wait()
+
+    asyncio.run(run())
+    assert len(responses) == 20 and responses.count(env.whole) == current
+
+
 def test_a_queue_may_go_between_steps(env):
     census = env.plugin.census()
     census.step()
