@@ -1,4 +1,4 @@
-"""Removes a partition's expired values, with one log entry for all of a second.
+"""Removes a partition's expired values, with about one log entry a second.
 
 Only a committed entry can hide a value, because the next leader's time may be behind ours. A write
 is such an entry. A read that finds an expired value asks for one at once, and waits for it.
@@ -17,7 +17,8 @@ from .backend import RETRY_S, Callback, Fetch, FetchKey, Host, internal_command,
 PERIOD_US = 1_000_000
 
 SHORT_PERIOD_US = 100_000
-"""For cluster versions in which writes see a value until it is removed."""
+"""For the first expiry after a pause, and for cluster versions in which writes see a value until
+it is removed."""
 
 EXPIRIES_MAX = 256
 """Values expired by one log entry."""
@@ -38,6 +39,7 @@ class Expiry:
         """Each with its position and its time of arrival."""
         self._is_proposed = False
         self._retry_at = 0.0
+        self._gather_until_us = 0
 
     def _time_us(self) -> int:
         return self._port.real_time_us(self._home.group)
@@ -81,8 +83,10 @@ class Expiry:
 
     def _left_us(self) -> int:
         hides = self._port.moment(self._home.group).supports(features.REAL_TIME)
-        next_us = self._machine.deadlines.next_us(PERIOD_US if hides else SHORT_PERIOD_US)
-        return max(0, (next_us or 0) - self._time_us())
+        next_us = self._machine.deadlines.next_us(SHORT_PERIOD_US) or 0
+        if hides:
+            next_us = max(next_us, self._gather_until_us)
+        return max(0, next_us - self._time_us())
 
     def on_deadline(self) -> None:
         due_at = self.deadline()
@@ -90,6 +94,7 @@ class Expiry:
             return
         if rows := self._machine.due(self._time_us(), EXPIRIES_MAX):
             self._is_proposed = True
+            self._gather_until_us = self._time_us() + PERIOD_US if len(rows) < EXPIRIES_MAX else 0
             token = Callback(self._home, self._on_expired)
             self._port.propose(self._home.group, internal_command(Expire(tuple(rows))), token)
         else:

@@ -316,7 +316,7 @@ def test_a_writer_keeps_no_line_whose_value_was_given_less_time_meanwhile() -> N
     harness.write_near("7", Set(CACHE, "k", b"v"), 1)
     harness.request(Touch(CACHE, "k", 1_000_000), 2)
     harness.run()
-    for _ in range(21):
+    for _ in range(15):
         harness.tick(0.1)
         harness.run()
     assert harness.log.machine.lookup(K) is None, "it has ended"
