@@ -514,7 +514,10 @@ class AsyncCache(Named):
         if type(result) is mesi.Written and result.head is not None:
             note_head(operation.key, result.head)
         if type(result) is Failure and _is_lost_set(operation, result):
-            return await self._write(mesi.Delete(self.name, operation.key), kind)
+            deleted = await self._write(mesi.Delete(self.name, operation.key), mesi.Written)
+            if not deleted.version:  # A durable cache gives an absent key none.
+                raise Indeterminate("the cache became durable during this write; set the key again")
+            return expect(deleted, kind)
         if type(result) is Failure and result == mesi.NO_KEY:
             raise KeyError(operation.key)
         if type(result) is Failure and mesi.VALUES_LOST in result.detail:

@@ -7,6 +7,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 import coterie
+from coterie.protocols.mesi.home.volatile import LOST_WITH_HOME
 from coterie.protocols.placement.ring import partition_of
 
 from support.clusters import new_cluster
@@ -155,6 +156,16 @@ def test_durable_values_displace_volatile_ones_and_then_raise_full(node, c):
     hard["0"] = values["0"]
     del hard["1"]
     hard["new"] = values["0"]
+
+
+def test_a_lost_set_never_returns_version_0(c, monkeypatch):
+    async def lose_once(*_):
+        monkeypatch.undo()
+        return LOST_WITH_HOME
+
+    monkeypatch.setattr(c._channel, "request", lose_once)
+    with pytest.raises(coterie.Indeterminate, match="became durable"):
+        c.cache("was-volatile").set("k", b"v")
 
 
 @pytest.mark.slow

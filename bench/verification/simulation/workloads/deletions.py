@@ -66,6 +66,6 @@ async def _use_cache(process: Process) -> None:
         key = source.choice("klm")
         floor = written[cache.name, key]
         version = await cache.set(key, b"", ttl=0.3)
-        if 0 < version <= floor:  # 0: the write was lost with its home
+        if version <= floor:
             raise Violation(f"{key!r} of {cache.name!r} gets version {version} after {floor}")
         written[cache.name, key] = max(version, written[cache.name, key])
