@@ -52,8 +52,9 @@ RECORD_BYTES = 1024
 as long for one as for this much of a snapshot."""
 
 RETAINED_SEGMENTS = 16
-"""For followers, the log may grow further by this many full segments plus its snapshots. A link
-that is faster than the writes carries the snapshots before the log has grown by their size."""
+"""For followers, the log may grow to this many full segments plus twice its snapshots. A link that
+is faster than the writes carries the snapshots before the log has grown by their size. If those
+were already old, the follower may need the next ones too."""
 
 SPARE_SEGMENTS = 3
 """It keeps nothing for them unless the disk has room for this many more, and for new snapshots."""
@@ -395,7 +396,7 @@ class Log:
 
     def _may_grow(self) -> bool:
         snapshot_bytes = self._snapshot_bytes
-        if self._segments.bytes > self._retained_bytes + (GROWTH + 1) * snapshot_bytes:
+        if self._segments.bytes > self._retained_bytes + 2 * snapshot_bytes:
             return False
         return self._disk.has_room(self._spare_bytes + snapshot_bytes)
 

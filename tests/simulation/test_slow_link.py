@@ -124,7 +124,7 @@ def test_the_log_is_bounded_if_the_link_is_slower_than_the_writes():
     link = SlowLink(0.2 * VALUE_BYTES / WRITE_S)
     for _ in range(130):
         link.write()
-        assert link.segments() <= RETAINED_SEGMENTS + 2.5 * KEYS * VALUE_BYTES / SEGMENT_BYTES + 3
+        assert link.segments() <= RETAINED_SEGMENTS + 2 * KEYS * VALUE_BYTES / SEGMENT_BYTES + 3
 
 
 def test_a_dead_follower_retains_nothing():
