@@ -8,7 +8,7 @@ from enum import StrEnum
 import msgspec
 
 from ...clients.config.parsing import describe_bytes
-from ...protocols.limits.catalog import CACHE_MEMORY, QUEUE_DISK, QUEUE_MEMORY, Use, reserve_of
+from ...protocols.limits.catalog import QUEUE_DISK, QUEUE_MEMORY, Use, reserve_of
 
 
 class Cause(StrEnum):
@@ -209,8 +209,6 @@ def near_limit(nodes: list[str], use: Use) -> Reason:
     threshold = describe_bytes(use.most - reserve_of(use.most))
     if is_for_queues:
         parts.append(f"long ones refuse puts from {threshold}")
-    elif use.limit == CACHE_MEMORY.name:
-        parts.append(f"large ones refuse writes from {threshold}")
     if use.share:
         parts.append(use.describe_largest(describe_bytes))
     return Reason(Cause.QUEUE_LIMIT if is_for_queues else Cause.LIMIT, "; ".join(parts), use.step)

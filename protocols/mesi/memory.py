@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ..limits.catalog import allowance_of
+from ..limits.catalog import allowance_of, reserve_of
 from .machine import CacheMachine
 
 VOLATILE_BYTES = 256 << 20
@@ -32,6 +32,7 @@ class Memory:
     """Durable values may take up to a limit, and volatile ones get the rest.
 
     `limit` is the operator's. Without it, `default_limit` follows the machine. 0 means none.
+    The reserve for small caches comes on top.
     """
 
     def __init__(self, limit: int = 0, measure_durable: Callable[[], int] = int) -> None:
@@ -47,10 +48,12 @@ class Memory:
         """Those with volatile values."""
         self.cleared: list[CacheMachine] = []
         self.evictions = 0
+        self._volatile_before = self._added_at_limit = 0
 
     def release(self, machine: CacheMachine) -> None:
         """Discard a machine with volatile values."""
         self.volatile -= machine.memory
+        self._volatile_before = self.volatile
         self.machines.remove(machine)
         for cache in list(machine.tables):
             machine.discard((cache, ""))
@@ -65,18 +68,30 @@ class Memory:
             self.durable = self.measure_durable()
 
     def free(self) -> int:
-        return self.durable_limit - self.durable - self.proposed
+        """It includes the reserve."""
+        limit = self.durable_limit
+        return limit + reserve_of(limit) - self.durable - self.proposed
 
     def excess(self) -> int:
         if not self.volatile:
             return 0
-        return self.volatile - volatile_room(self.limit, self.durable, self.default_limit)
+        room = volatile_room(self.limit, self.durable, self.default_limit)
+        if self.limit:  # Only a write at the operator's limit may exceed it.
+            room = min(room, max(self.limit - self.durable, self._added_at_limit))
+        return self.volatile - room
 
     def evict(self) -> None:
+        """Call it after each change of the volatile values."""
+        if self.limit and self.limit - self.durable < allowance_of(self.limit):
+            self._added_at_limit += max(0, self.volatile - self._volatile_before)
+        else:
+            self._added_at_limit = 0
+        if (excess := self.excess()) > 0:
+            self._shrink(excess)
+        self._volatile_before = self.volatile
+
+    def _shrink(self, excess: int) -> None:
         """Shrink the largest volatile cache of the fullest home, least recently used first."""
-        excess = self.excess()
-        if excess <= 0:
-            return
         batch = min(BATCH_BYTES, self.volatile >> 8)
         target = max(0, self.volatile - min(STEP_BYTES, excess + batch))
         while self.volatile > target:

@@ -788,7 +788,7 @@ class HandoverDone(Message, frozen=True, tag=59):
 
 class ReportShortage(Message, frozen=True, tag=60):
     """Tells a leader that a replica of these partitions has only `free` bytes left of its `limit`
-    for caches (cluster version 7). It is repeated while it holds. Empty `groups` end it."""
+    and reserve for caches (cluster version 7). It is repeated until empty `groups` end it."""
 
     groups: tuple[int, ...]
     limit: int

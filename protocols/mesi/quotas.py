@@ -71,7 +71,8 @@ class Quotas:
         return free >= kept_free or self._survey(limit).small_bytes + more <= cap
 
     def _full(self, request: Request, node: NodeId, limit: int, free: int) -> Failure:
-        use = catalog.CACHE_MEMORY.use_by(self._survey(limit).largest, limit - free, limit)
+        used = limit + reserve_of(limit) - free
+        use = catalog.CACHE_MEMORY.use_by(self._survey(limit).largest, used, limit)
         text = f"{node} has too little memory left for durable caches ({use.limit}={limit})"
         advice = use.shown_to(request.readable).advice()
         return Failure(Code.FULL, f"{text}; {advice}", (NOT_REMEMBERED,))

@@ -40,9 +40,9 @@ def test_a_resource_limit_is_not_shared(tmp_path, monkeypatch):
 
 def test_queues_and_caches_draw_on_one_pool():
     assert divide(24 * GIB, 0, 0).queues == 3 * GIB
-    assert divide(24 * GIB, 0, 0).caches > 20 * GIB > divide(24 * GIB, GIB, 0).caches
+    assert divide(24 * GIB, 0, 0).caches > 19.9 * GIB > divide(24 * GIB, GIB, 0).caches
     assert divide(24 * GIB, 0, 19 * GIB).queues < 2 * GIB
-    assert divide(128 * MIB, GIB, GIB) == (256 * MIB, 16 * MIB, 0)
+    assert divide(128 * MIB, GIB, GIB) == (256 * MIB, 14 * MIB, 0)
 
 
 @pytest.mark.parametrize(
@@ -58,6 +58,8 @@ def test_only_defaults_follow_the_machine(monkeypatch, flags, queues, caches):
     node = NodeConfiguration.from_options({}, **flags)
     queue = Harness(memory_bytes=node.queue_memory_bytes).plugin
     cache = MesiPlugin(memory_bytes=node.cache_memory_bytes)
+    cache.memory.measure_durable = int
+    monkeypatch.setattr(memory_budget, "resident_bytes", int)
     MemoryBudget(node, [queue, cache], str).update(members=3)
     assert (queue.quotas.memory_bytes, cache.memory.durable_limit) == (queues, caches)
     assert queue.quotas.resident_bytes == 64 * MIB
@@ -66,4 +68,19 @@ def test_only_defaults_follow_the_machine(monkeypatch, flags, queues, caches):
 def test_a_replay_gets_only_memory_that_the_data_leaves():
     empty = divide(GIB, 0, 0)
     assert empty.replay > GIB // 4
-    assert divide(GIB, 64 * MIB, empty.caches).replay == 0
+    assert divide(GIB, 64 * MIB, empty.caches * 8 // 7).replay == 0
+
+
+def test_other_resident_memory_lowers_the_limit_but_freed_memory_does_not(monkeypatch):
+    monkeypatch.setattr(memory_budget, "available_bytes", lambda _: GIB)
+    cache = MesiPlugin()
+    budget = MemoryBudget(NodeConfiguration.from_options({}), [Harness().plugin, cache], str)
+
+    def limit(cached_mib, resident_mib):
+        cache.memory.measure_durable = lambda: cached_mib * MIB
+        monkeypatch.setattr(memory_budget, "resident_bytes", lambda: resident_mib * MIB)
+        return budget.update(members=1).caches // MIB
+
+    assert limit(0, 60) == limit(500, 600) == limit(0, 600) == 621
+    assert limit(500, 900) < 500
+    assert limit(500, 600) == 621

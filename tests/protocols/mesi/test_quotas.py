@@ -34,7 +34,7 @@ def test_whoever_fills_the_memory_is_refused_first(node, kind):
     use = next(cluster.plugins[node].shared_limits())
     assert refusal.code is Code.FULL and refusal.text.startswith(node)
     assert use.largest == "results" and refusal.text.endswith(use.advice())
-    assert 0.85 < use.ratio < 0.9
+    assert 0.98 < use.ratio < 1.02
     assert cluster.call(1, Set("logins", "k", bytes(5_000))).done
     assert cluster.call(1, Set("results", "0", bytes(4_000))).done, "it does not grow"
     assert cluster.call(1, Delete("results", "1")).done
@@ -56,12 +56,12 @@ def test_writes_in_flight_count_towards_an_allowance():
     assert cluster.call(1, Size("logins")).count == 2
 
 
-def test_small_caches_stay_within_the_limit_and_leave_room_for_an_empty_one():
+def test_small_caches_stay_within_the_reserve_and_leave_room_for_an_empty_one():
     cluster, memory = limited()
     assert fill(cluster, "tenant{}".format)
     assert all(cluster.call(1, Set(name, "k", bytes(1_300))).done for name in "abcd")
     assert fill(cluster, "tiny{}".format, 100)
-    assert memory.measure_durable() <= LIMIT
+    assert memory.measure_durable() <= LIMIT + LIMIT // 8
 
 
 def test_small_caches_work_beside_stored_data_above_the_limit():
