@@ -401,14 +401,16 @@ class Peeked(Result, frozen=True, tag=18):
     next_delayed: int = 0
 
 
+@since(7, "limit")
 @declare(permission=reads(lambda query: (query.prefix,) if query.exact else ()), label="Look")
 class GetStats(Query, frozen=True, tag=19):
     """Read statistics of up to 1,000 of this partition's queues that start with `prefix`, in name
-    order after `after`. With `exact`, `prefix` is the whole name."""
+    order after `after`. With `exact`, `prefix` is the whole name. A `limit` asks for fewer."""
 
     prefix: str = ""
     after: str = ""
     exact: bool = False
+    limit: int = 0
 
 
 class QueueStats(Message, frozen=True):

@@ -1,13 +1,16 @@
 """Many queues are counted in short steps, with the result of a single pass."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
+from coterie.nodes.gateway.dashboard import queues
 from coterie.nodes.server import queue_census
 from coterie.protocols.queue import stats
 from coterie.protocols.queue.activity import Inspector
-from coterie.protocols.queue.messages import Declare, QueueSettings
+from coterie.protocols.queue.messages import Declare, QueueSettings, QueueStatsList
+from coterie.protocols.versions import CLUSTER, unsupported
 
 from support.queue_leader import Harness, put
 
@@ -84,3 +87,19 @@ def test_a_lost_partition_is_not_reported(env):
     census.step()
     env.plugin.on_leader(1, "node2", 8)
     assert census.finish()["count"] == 0
+
+
+@pytest.mark.parametrize(("version", "longest"), [(6, QUEUES), (7, STEP)])
+def test_the_dashboard_reads_short_pages(env, monkeypatch, version, longest):
+    monkeypatch.setattr(queues, "PAGE", STEP)
+    pages, found = [], {}
+
+    async def request(call, _):
+        if failure := unsupported("queue", call.operation, {CLUSTER: version}):
+            return failure
+        pages.append(env.table.stats(call.operation, 0))
+        return QueueStatsList(tuple(pages[-1]))
+
+    reader = queues.QueueReader(SimpleNamespace(driver=SimpleNamespace(request=request)))
+    assert asyncio.run(reader._read(1, found))
+    assert len(found) == QUEUES and max(map(len, pages)) == longest

@@ -15,12 +15,12 @@ from msgspec import UNSET, Meta, UnsetType
 from ....clients.arguments import LEASE_MAX_S, LEASE_MIN_S, SECONDS_MAX
 from ....clients.cache.requests import partitions
 from ....clients.core.core import Call
-from ....clients.errors import CoterieError, expect
+from ....clients.errors import CoterieError, Unsupported, expect
 from ....clients.queues.diagnosis import Diagnosis, diagnose
 from ....clients.queues.queue import AsyncQueue
 from ....clients.queues.report import QueueReport, read_report
 from ....clients.queues.requests import OnFull
-from ....clients.queues.views import LISTED_MAX, PeekedMessage
+from ....clients.queues.views import PeekedMessage
 from ....protocols.queue.admission import COUNT_MAX
 from ....protocols.queue.messages import GetStats, QueueStats, QueueStatsList
 from ....protocols.users.rules import Rights
@@ -33,6 +33,9 @@ from ..routing import Request, Response, route
 from .listing import SLICE, Listing, Pages, Shared, select
 from .previews import PREVIEW_BYTES, preview
 from .queries import NAME, Affected, Limit, Named, name_in_query, view
+
+PAGE = 250
+"""Queues for one turn of their leader."""
 
 PARTITION_S = 2.0
 RATE_WINDOW_MAX_S = 60.0
@@ -190,20 +193,23 @@ class QueueReader:
         return reading, len(queues)
 
     async def _read(self, group: int, into: dict[str, QueueStats]) -> bool:
-        after = ""
+        after, limit = "", PAGE
         while True:
             try:
-                found = await self._pages.read(partial(self._page, group, after))
-            except (CoterieError, TimeoutError):
+                found = await self._pages.read(partial(self._page, group, after, limit))
+            except (CoterieError, TimeoutError) as error:
+                if limit and isinstance(error, Unsupported):
+                    limit = 0
+                    continue
                 return False
             into.update({queue.queue: queue for queue in found})
-            if len(found) < LISTED_MAX:
+            if len(found) < PAGE:
                 return True
             after = found[-1].queue
 
-    async def _page(self, group: int, after: str) -> Sequence[QueueStats]:
+    async def _page(self, group: int, after: str, limit: int) -> Sequence[QueueStats]:
         request = self._cluster.driver.request(
-            Call("queue", GetStats("", after), group=group), True
+            Call("queue", GetStats("", after, limit=limit), group=group), True
         )
         return expect(await asyncio.wait_for(request, PARTITION_S), QueueStatsList).queues
 

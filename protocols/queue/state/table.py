@@ -458,7 +458,8 @@ class QueueTable(StateMachine):
                 bisect_left(self.names, query.prefix), bisect_right(self.names, query.after)
             )
             names = []
-            for name in islice(filter(readable, islice(self.names, start, None)), STATS_MAX):
+            most = query.limit if 0 < query.limit < STATS_MAX else STATS_MAX
+            for name in islice(filter(readable, islice(self.names, start, None)), most):
                 if not name.startswith(query.prefix):
                     break
                 names.append(name)
