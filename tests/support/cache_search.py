@@ -380,6 +380,7 @@ def vars_of(machine: CacheMachine) -> dict[str, Any]:
         for name in (
             "tables",
             "names",
+            "_row_count",
             "bytes",
             "unsaved",
             "unsaved_bytes",
