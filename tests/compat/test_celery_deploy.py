@@ -151,16 +151,40 @@ def test_an_old_senders_task_outlives_an_expiry_that_it_cannot_see(short_heads, 
     assert Queue("q", expires=3)(connection).queue_declare().message_count == 1
 
 
-def test_an_old_consumer_that_leaves_does_not_end_a_long_lease(connection, old):
-    old("kombu.Queue('old', auto_delete=True)(connection).declare()")
+@pytest.mark.parametrize(
+    ("auto_delete", "others", "old_arguments"),
+    [
+        (True, topology.HEAD_QUEUES, "auto_delete=True, expires=600"),
+        (False, 0, "auto_delete=True, expires=600"),
+        (False, topology.HEAD_QUEUES, "expires=3"),
+    ],
+)
+def test_an_old_consumer_that_leaves_does_not_end_a_long_lease(
+    connection, old, auto_delete, others, old_arguments
+):
     view = connection.transport.topology
     view._sweeper._pause_rounds = 1_000
-    Queue("q", auto_delete=True, expires=600)(connection).declare()
-    until(lambda: not view._checks, "the owner has only its lease to renew")
-    old("(c := connection.Consumer([kombu.Queue('q', auto_delete=True, expires=600)])).consume()")
+    with view._lock:
+        for name in ["q", *map(str, range(others))]:
+            Queue(name, auto_delete=auto_delete, expires=600)(connection).declare()
+    until(lambda: not view._checks, "the owner knows of all its queues")
+    until(lambda: view._leases["q"] in view._renew_at, "it has only its lease to renew")
+    old("kombu.Queue('old', auto_delete=True)(connection).declare()")
+    old(f"(c := (o := connection.clone()).Consumer([kombu.Queue('q', {old_arguments})])).consume()")
     old("c.cancel()")
+    old("(t := o.transport.topology, [t._renew(q, owned[0]) for q, owned in t._owned.items()])")
+    old("o.close()")
     connection.Producer().publish(1, "q")
     with connection.clone() as gone:
         Queue("gone", expires=5)(gone).declare()
     until(lambda: not view.queue("gone"), "it is swept", 60)
     assert connection.transport.cluster.queue("q").qsize() == 1
+
+
+def test_an_old_sender_applies_the_arguments_of_a_large_new_site(short_heads, connection, old):
+    Queue("capped", max_priority=2)(connection).declare()
+    Queue("brief", message_ttl=0.01)(connection).declare()
+    old("[app.send_task('t', queue=name, priority=9) for name in ('capped', 'brief')]")
+    stored = connection.transport.cluster.queue
+    assert [message.priority for message in stored("capped").peek(9)] == [2]
+    until(lambda: stored("brief").stats()["expired"], "the task expires")

@@ -12,8 +12,9 @@ Publishers route from a near cache, so routing costs no request. These are table
 below, and those of owners.py, clock.py and unprefixed.py.
 
 Earlier releases see only the heads. Their senders give no sign of life, and silently drop a message
-that has no route, so routes go to the head until it is full. A queue's arguments go there while an
-earlier release seems to be in use.
+that has no route. They also apply its queue's TTL and maximum priority. So routes and arguments go
+to the head until it is full. A temporary queue costs a lease there, so topology.py admits only a
+few of those, unless an earlier release seems to be in use.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ PLAIN = {"ttl": None, "expires": None}
 """Every row of `queues` has these fields."""
 
 HEAD_ROWS = 128
-"""The room for queues with arguments. Each control command rewrites their head."""
+"""A longer head of `queues` is too costly for each control command to rewrite."""
 HEAD_DEFAULT_ROWS = 32
 """The room for plain queues and direct exchanges, which an earlier release assumes anyway."""
 
@@ -95,7 +96,7 @@ class Catalog:
             self._cache.add(UPGRADED, b"")
 
     def room(self, rows: float) -> float:
-        """Return the size at which the head of `queues` takes no further row with arguments."""
+        """Return the size at which the head of `queues` takes no further temporary queue."""
         return math.inf if self.is_mixed() else rows
 
     def note_earlier_release(self) -> None:
@@ -123,7 +124,7 @@ class Catalog:
         stored = self.queues.get(queue)
         if (row := change(stored)) != stored:
             self._note_upgrade()
-            room = HEAD_DEFAULT_ROWS if row == PLAIN else self.room(HEAD_ROWS)
+            room = HEAD_DEFAULT_ROWS if row == PLAIN else math.inf
             self.queues.change(queue, change, room)
 
     def bind(self, queue: str, exchange: str, key: str) -> None:

@@ -62,22 +62,16 @@ class Owners:
         self._id = uuid.uuid4().hex
         self._renewed_at: dict[str, float] = {}
 
-    def join_list(
-        self, queue: str, lifetime_s: float, earlier_ttl_s: float, is_mixed: bool
-    ) -> Lease:
-        """Own a queue by renewing its list, to which an earlier release gives `earlier_ttl_s`.
-
-        On a site that `is_mixed`, one may join and leave between two renewals.
-        """
+    def join_list(self, queue: str, lifetime_s: float, earlier_ttl_s: float) -> Lease:
+        """Own a queue by renewing its list. An earlier release may join at any time, and give that
+        only `earlier_ttl_s`."""
 
         def joined(owners: Rows) -> Rows:
             has_room = len(owners) < self._owners_max
             return {f"list/{self._id}/{lifetime_s}": True} if has_room else {}
 
         owners = edit(self._cache, _key(queue), joined)
-        ttls = [lifetime_s, *_lifetimes(owners)]
-        if is_mixed or any(map(is_earlier_release, owners)):
-            ttls.append(earlier_ttl_s)
+        ttls = [lifetime_s, earlier_ttl_s, *_lifetimes(owners)]
         lease = Lease(_key(queue), max(ttls), min(ttls))
         self.renew(lease)
         return lease

@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+import re
 import threading
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -31,6 +32,8 @@ OWNERS_MAX = 500
 HEAD_QUEUES = 4
 """A connection shows so many temporary queues to earlier releases, which costs a lease for each.
 That covers a worker's commands, events and replies."""
+REPLY_QUEUE = re.compile(r".+\.reply\..+\.pidbox")
+"""Each control command makes one. Only workers send to it, and the sweep notices earlier ones."""
 CHECKS_AFTER_LAPSE = 2
 """A sweeper may still be deleting the queue during the first."""
 
@@ -205,11 +208,13 @@ class Topology:
             catalog.change_queue(queue, restored)
             return
         lifetime_s = float(max(expires, lease_s))
-        room = 0 if row.get("expires") else self._room(auto_delete)
+        room = 0 if row.get("expires") else self._room(queue, auto_delete)
         if catalog.queues.belongs_in_head(queue, room):
-            # An earlier release that cancels its consumer leaves the other owners only `lease`.
-            earlier_ttl_s = lease_s if auto_delete else lifetime_s
-            lease = self._ownership.join_list(queue, lifetime_s, earlier_ttl_s, catalog.is_mixed())
+            # An earlier release that cancels an auto-delete consumer leaves the others only
+            # `lease`. Its settings may differ from ours, so expect that wherever it costs little.
+            expects_cancel = auto_delete or len(self._owned) <= HEAD_QUEUES
+            earlier_ttl_s = lease_s if expects_cancel else self._stored_lifetime_s(restored(row))
+            lease = self._ownership.join_list(queue, lifetime_s, earlier_ttl_s)
         else:
             lease = self._ownership.join(queue, lifetime_s)
             catalog.temporary.change(queue, lambda _: True)
@@ -218,10 +223,14 @@ class Topology:
         if not row:
             catalog.note_exchange(queue, ALL_NAMED)
 
-    def _room(self, auto_delete: bool) -> float:
+    def _stored_lifetime_s(self, row: Mapping[str, Any]) -> float:
+        return float(max(self._cluster.lease, arguments_of(row).get("expires", 0)))
+
+    def _room(self, queue: str, auto_delete: bool) -> float:
         if len(self._owned) >= HEAD_QUEUES:
             return self._catalog.room(0)
-        return self._catalog.room(math.inf if auto_delete else HEAD_ROWS)
+        is_always_shown = auto_delete and not REPLY_QUEUE.fullmatch(queue)
+        return self._catalog.room(math.inf if is_always_shown else HEAD_ROWS)
 
     def _maintain(self) -> None:
         while not self._closed.wait(max(0.0, self._next_round_at() - monotonic())):
@@ -274,10 +283,16 @@ class Topology:
             self._renew_at[lease] = now + lease.shortest_ttl_s / RENEWALS
             if monotonic() >= deadline:
                 break
-        if sharing := {queue for queue, lease in self._leases.items() if not lease.is_list}:
-            # An earlier release that has declared such a queue knows only of its list.
-            shown = sharing.intersection(self._catalog.queues.head())
-            self._checks |= dict.fromkeys(shown, CHECKS_AFTER_LAPSE)
+        head = self._catalog.queues.head() if self._leases else {}
+        for queue, lease in self._leases.items():
+            if queue in head and not self._protects(lease, head[queue]):
+                self._checks[queue] = CHECKS_AFTER_LAPSE
+
+    def _protects(self, lease: Lease, row: Mapping[str, Any]) -> bool:
+        """Whether a lease still suits a row of the head, which others may have declared or deleted.
+        An earlier release knows only of the queue's list, and gives it the stored lifetime."""
+        is_shortened = row["expires"] and self._stored_lifetime_s(row) < lease.shortest_ttl_s
+        return lease.is_list and not is_shortened
 
     def _restore(self, queue: str) -> None:
         """Declare again what was deleted, for example while this process was cut off."""

@@ -125,7 +125,7 @@ def test_a_deleted_exchange_keeps_no_binding_in_a_shard(connection, view):
     assert sorted(view.bindings("x")) == [f"b{n}" for n in range(6)]
 
 
-@pytest.mark.parametrize("arguments", [{}, {"message_ttl": 600}, {"expires": 600}])
+@pytest.mark.parametrize("arguments", [{}, {"expires": 600}])
 def test_no_value_lists_all_queues_of_a_new_site(connection, cache, arguments):
     for name in "abcdefghij":
         Queue(name, Exchange(name), name, **arguments)(connection).declare()
@@ -162,6 +162,30 @@ def test_a_ping_reads_no_other_exchange_and_leaves_nothing(url, view, cache, cal
     assert reply_queue not in repr(dict(cache))
 
 
+def test_a_ping_does_not_rewrite_the_arguments_of_many_queues(url, connection, calls):
+    for name in "abcde":
+        Queue(name, message_ttl=600)(connection).declare()
+    with Celery(broker=url, set_as_current=False) as app:
+        for _ in range(2):  # The first opens the shards.
+            calls.clear()
+            assert app.control.ping(timeout=0.01) == []
+    assert calls and ("cas", "queues") not in calls
+
+
+def test_a_deleted_queue_does_not_wait_for_a_rare_renewal(connection, view):
+    for name in "abcde":
+        Queue(name, Exchange("x"), expires=60_000)(connection).declare()
+    view._sweeper._pause_rounds = 9
+    for _ in range(2):
+        view._run_round()
+    with connection.clone() as other:
+        Queue("a")(other).delete()
+        other.Producer().publish(1, "a")
+    view._run_round()
+    sweep(view)
+    assert connection.transport.cluster.queue("a").qsize() == 1
+
+
 def test_a_stored_list_of_all_queues_is_split_once_the_deploy_is_over(view, cache):
     store_as_released(cache, 20)
     sweep(view)
@@ -173,11 +197,12 @@ def test_a_stored_list_of_all_queues_is_split_once_the_deploy_is_over(view, cach
 
 def test_renewals_do_not_grow_with_a_connections_queues(connection, view, calls):
     for n in range(20):
-        Queue(f"q{n}", Exchange("x"), auto_delete=True, expires=6000 * (n < 2))(
+        Queue(f"q{n}", Exchange("x"), auto_delete=n >= 2, expires=6000 * (n < 2))(
             connection
         ).declare()
     view._sweeper._pause_rounds = 9
-    view._run_round()
+    for _ in range(2):
+        view._run_round()
     calls.clear()
     view._run_round()  # The first two have a longer lifetime, and are not due.
     assert sorted(method for method, _ in calls) == ["get"] * 2 + ["touch"] * 3
