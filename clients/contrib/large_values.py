@@ -83,14 +83,14 @@ class LargeValues:
 
     - `remote`: the same cache as `cache`, but linearizable and without a near cache.
     - `name_of`: makes a valid name of any text, and keeps its start.
-    - `preamble`: precedes each head.
+    - `preambles`: what may precede a head. Writes use the first.
     - `max_bytes`: the cache's limit, if it has one.
     """
 
     cache: Cache
     remote: Cache
     name_of: Callable[[str], str]
-    preamble: bytes = b""
+    preambles: tuple[bytes, ...] = (b"",)
     part_bytes: int = VALUE_BYTES_MAX
     max_bytes: int | None = None
 
@@ -140,7 +140,7 @@ class LargeValues:
         old = self.remote.get(name)  # in case the nodes cannot tell
         began_at = time.time()  # Unlike the monotonic clock, it counts a host's suspension.
         head = self._store_parts(key, value, ttl)
-        stored = self.preamble + HEAD_MARK + f"{head.write} {head.parts}\n".encode() + tag
+        stored = self.preambles[0] + HEAD_MARK + f"{head.write} {head.parts}\n".encode() + tag
         try:
             result, found = with_heads(write, name, stored, ttl=ttl)
         except CoterieError as error:
@@ -220,10 +220,11 @@ class LargeValues:
     # Names
 
     def _parse(self, key: str, stored: bytes | None) -> _Head | None:
-        if stored is None or not stored.startswith(self.preamble):
-            return None
-        match = _HEAD.match(stored, len(self.preamble))
-        return _Head(key, match[1].decode(), int(match[2])) if match else None
+        if stored is not None:
+            for preamble in self.preambles:
+                if stored.startswith(preamble) and (match := _HEAD.match(stored, len(preamble))):
+                    return _Head(key, match[1].decode(), int(match[2]))
+        return None
 
     def _head_found(self, key: str, found: Mapping[str, bytes]) -> _Head | None:
         name = self.name_of(key)

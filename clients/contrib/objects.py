@@ -17,6 +17,7 @@ from itertools import filterfalse, islice
 from typing import Any
 
 from ...protocols.checking import NAME_BYTES_MAX
+from ...protocols.mesi.messages import HEAD_MARK
 from ..cache.cache import ABSENT
 from ..cache.requests import AT_ONCE, BYTES_AT_ONCE, TTL_MAX_S
 from ..errors import CoterieError, Full, Indeterminate, TooLarge, Unsupported
@@ -31,19 +32,16 @@ REPEATS = 3
 _KEY_LENGTH = struct.Struct(">Ix")
 """Ends a value that includes its key. Neither a pickle nor a number ends with a zero byte."""
 
+_PREAMBLES = {
+    "flask": pickle.dumps(None, 2),
+    "django": b"this cached value is over 1 MiB; upgrade coterie, or delete the key",
+}
+"""What starts the head of a large value, for releases up to 0.5, which decode whatever they find.
 
-_OLD_MISS = (
-    b"\x80\x02coperator\nmethodcaller\n(Vget\nVdefault\ntR"
-    b"(coperator\nattrgetter\n(Vf_back.f_locals\ntR"
-    b"(cinspect\ncurrentframe\n(tRtRtR."
-)
-"""Starts the head of a large value. Releases up to 0.5 unpickle whatever they find, and must see a
-miss during a deploy. So this is a pickle of the `default` that their `get` was given:
-
-    methodcaller("get", "default")(attrgetter("f_back.f_locals")(inspect.currentframe()))
-
-This release never loads it.
+To Flask, None is a miss. To Django it is a value, which `get_or_set` would return. So there the
+head is neither a pickle nor a number, and they raise a ValueError that quotes it.
 """
+_HEAD_STARTS = tuple(preamble + HEAD_MARK for preamble in _PREAMBLES.values())
 
 
 def clamp_ttl(seconds: float | None) -> float | None:
@@ -120,11 +118,12 @@ class ObjectCache:
         remote = self.connection.client.cache(
             self.name, durable=options["durable"], max_bytes=max_bytes
         )
-        self._large = LargeValues(self._cache, remote, _shortened, _OLD_MISS, max_bytes=max_bytes)
+        preambles = (_PREAMBLES[framework], *_PREAMBLES.values())
+        self._large = LargeValues(self._cache, remote, _shortened, preambles, max_bytes=max_bytes)
 
     def get(self, key: str, default: Any = None) -> Any:
         data = self._call(self._cache.get, name := valid_name(key))
-        if data is not None and data.startswith(_OLD_MISS):
+        if data is not None and data.startswith(_HEAD_STARTS):
             data = self._join(name, data)
         return default if data is None else _decode(data)
 
@@ -133,7 +132,7 @@ class ObjectCache:
         values = {}
         for batch in _batches(names):
             for name, stored in self._call(self._cache.get_many, batch).items():
-                data = self._join(name, stored) if stored.startswith(_OLD_MISS) else stored
+                data = self._join(name, stored) if stored.startswith(_HEAD_STARTS) else stored
                 if data is not None:
                     values[names[name]] = _decode(data)
         return values

@@ -244,13 +244,17 @@ def test_a_crash_leaves_a_volatile_value_missing_and_a_durable_one_whole():
 
 
 OLD_PROCESS = """
-import sys, celery, coterie.clients.contrib.celery
+import sys, celery, pytest, coterie.clients.contrib.celery
+from coterie.clients.contrib import flask
 from coterie.clients.contrib.django import CoterieCache
 
 endpoint, name = sys.argv[1:]
 cache = CoterieCache(endpoint, {"OPTIONS": {"NAME": name}})
-assert cache.get("k") is None and cache.get("k", 7) == 7 and "k" not in cache
-assert cache.get_or_set("k", lambda: "computed") == "computed"
+for read in (cache.get, lambda key: cache.get_or_set(key, 7), lambda key: cache.get_many([key])):
+    with pytest.raises(ValueError, match="over 1 MiB; upgrade coterie"):
+        read("k")
+pages = flask.CoterieCache(endpoint, name=name)
+assert pages.get("page") is None and pages.get_many("page") == [None]
 assert cache.delete("k")
 backend = celery.Celery(backend=endpoint.replace("tcp", "coterie") + "/" + name).backend
 assert backend.get_result("new") == "n" * 2**21
@@ -268,6 +272,8 @@ def test_a_released_process_runs_beside_this_one(cluster, tmp_path, release):
     name = uuid.uuid4().hex
     cache, store = backend(cluster, name), results(cluster, name)
     cache.set("k", A)
+    pages = flask.CoterieCache(cluster.endpoints, name=name)
+    assert pages.set("page", bytes(2**21)) and pages.get(":1:k") == A
     store.mark_as_done("new", "n" * 2**21)
     Installation(tmp_path / "old", source).run("-c", OLD_PROCESS, cluster.endpoints[0], name)
     assert cache.get("k") is None and store.get("old") == bytes(2**21)
