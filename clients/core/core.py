@@ -105,7 +105,7 @@ class Core:
         self.links = outbox.links
         self.express: Sequence[tuple[str, bytes]] = ()
         """Frames of the last `flush` that the driver also sends on express connections."""
-        self._discovery = discovery = Discovery(outbox.locate, source, self.links.is_any_full)
+        self._discovery = discovery = Discovery(outbox, source)
         self.watch = LeaderWatch(outbox)
         self._deadlines = Deadlines(DEADLINES_MIN, nodes.allow_for_latency)
         self._completions = completions = Completions()
@@ -346,6 +346,7 @@ class Core:
             elif error.reason == "cluster" and unpack(frame).cluster:
                 self.replacement.on_foreign_response(endpoint, now)
             self.links.on_unusable_frame(endpoint)
+            self._discovery.stop_waiting(endpoint)
             self.dropped += 1
             return
         self.nodes.responded_at[endpoint] = now
@@ -378,6 +379,7 @@ class Core:
             self._control.on_reconnected(endpoint, now)
             self._partitions.on_reconnected(endpoint, now)
         self.nodes.wrong_ports.pop(endpoint, None)
+        self._discovery.stop_waiting(endpoint)
         self.watch.on_connected(endpoint, now)
 
     def on_disconnected(self, endpoint: str) -> None:

@@ -30,6 +30,11 @@ TRICKLE_BYTES = 16_384
 """A full link moves more than this in `LOST_S`."""
 
 
+def probe_pause_s(waited_s: float) -> float:
+    """The least time between probes to a node that has owed a response for `waited_s`."""
+    return min(waited_s / 2, RESEND_S)
+
+
 class _Link:
     def __init__(self) -> None:
         self.probes = Probes()
@@ -119,7 +124,7 @@ class Links:
     def watch(self, endpoint: str, now: float) -> None:
         """Call this regularly while a response is late. Probes slow down while they wait."""
         link = self._sample(endpoint, now)
-        if now - link.probed_at >= min(max(SUSPECT_S, (now - link.waiting_since) / 2), RESEND_S):
+        if now - link.probed_at >= max(SUSPECT_S, probe_pause_s(now - link.waiting_since)):
             link.probed_at = now
             self._probe(endpoint)
 

@@ -214,13 +214,13 @@ class Outbox:
         """Send queries to one node, leader or not."""
         self._emit(endpoint, Header(plugin), sequences, queries)
 
-    def locate(self) -> int:
-        """Send `Locate` to every node, of whichever cluster. Return its sequence number."""
+    def locate(self, endpoints: Sequence[str]) -> int:
+        """Send `Locate` to these nodes, of whichever cluster. Return its sequence number."""
         sequence = self.new_sequence()
         for frame in self.codec.encode_request(
             "session", 0, self.client, 0, 0, 0, 0, [sequence], [Locate()]
         ):
-            for endpoint in self.nodes.endpoints:
+            for endpoint in endpoints:
                 self.frames.append((endpoint, frame))
                 self.probes.append((endpoint, sequence, frame))
         return sequence

@@ -164,7 +164,7 @@ class ControlChannel:
     def _on_sessionless(self, endpoint: str, sequence: int, result: Message, now: float) -> None:
         if isinstance(result, Located):
             self._nodes.supported[endpoint] = (sequence, dict(result.supported))
-            if (sent_at := self._discovery.sent_at(sequence)) is not None:
+            if (sent_at := self._discovery.on_response(endpoint, sequence)) is not None:
                 self._nodes.observe_response(sent_at, now)
                 self._on_located(endpoint, result, now)
             elif self._watch.on_accepted(endpoint, sequence, now):
