@@ -39,13 +39,14 @@ del workloads.KEYS[1_000:]
 def test_every_workload_runs_on_all_its_systems(tmp_path):
     page = tmp_path / "report.html"
     arguments = ["--seconds", "0.1", "--pairs", "1", "--json", "--report", page]
+    # A killed command could not stop its servers.
+    interrupted = ["timeout", "--foreground", "--signal", "INT", "600"]
     run = subprocess.run(
-        command_line("bench", "compare", *arguments, changes=SMALL),
+        [*interrupted, *command_line("bench", "compare", *arguments, changes=SMALL)],
         cwd="/",
         env={**os.environ, "TMPDIR": str(tmp_path)},
         capture_output=True,
         text=True,
-        timeout=600,
     )
     assert run.returncode == 0 and "Traceback" not in run.stderr, run.stderr
     found = json.loads(run.stdout)
