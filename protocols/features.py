@@ -95,6 +95,8 @@ RESERVES = 7
 """Tables of names have a reserve, and a node reports a lack of memory for caches."""
 REPORTED_HEADS = 7
 """A durable cache write says if it found the head of a large value."""
+MASS_EXPIRY = 7
+"""A lease removes only a few expired messages if there are very many."""
 QUEUE_WATCHES = 7
 """A leader tells a worker which of its queues have messages."""
 SMALL_DEADLINES = 7

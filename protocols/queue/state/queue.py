@@ -81,6 +81,10 @@ from .store import MessageStore, Shared
 LEASE_COUNT_MAX = STEP
 """Messages leased by one `Lease`."""
 
+MASS_EXPIRY_SKIPS = 8
+"""An entry can have a `Lease` for every worker. If each removed `STEP` expired messages, it would
+take seconds. So during a mass expiry, each removes only this many more than it asks for."""
+
 TAKE_VISIBILITY_MIN_US = 1_000_000
 """A shorter lease could often end before the response to its `Take` arrives."""
 
@@ -360,6 +364,8 @@ class Queue:
                     self.store.take_waiting(record)
                     self._expire_ttl(record, moment)
                     skipped += 1
+                    if skipped == count + MASS_EXPIRY_SKIPS and self._is_mass_expiry(moment):
+                        break
                 else:
                     left -= self._lease_one(record, lease, token + given, due_us)
                     given += 1
@@ -376,6 +382,10 @@ class Queue:
         if given:
             self._on_leased(moment, lease, range(token, token + given))
         return given
+
+    def _is_mass_expiry(self, moment: Moment) -> bool:
+        is_supported = moment.supports(features.MASS_EXPIRY)
+        return is_supported and self.store.ttls.has_more_due_than(STEP, moment.real_time_us)
 
     def _on_leased(self, moment: Moment, lease: Lease, tokens: range) -> None:
         store, key = self.store, (lease.client, lease.consumer)

@@ -7,6 +7,7 @@ and a queue in which a million have passed does not hide those of the others.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 
 from .deadlines import TICK_BITS, Deadlines
 from .packed.pairs import SortedPairs
@@ -42,6 +43,10 @@ class Schedule:
             if deadline_us >> TICK_BITS >= time_us >> TICK_BITS:
                 return
             yield self.queue, message, deadline_us
+
+    def has_more_due_than(self, count: int, time_us: int) -> bool:
+        entry = next(islice(self.entries, count, None), None)
+        return entry is not None and entry[0] <= time_us
 
     def stop_timer(self) -> None:
         if self._timer is not None:

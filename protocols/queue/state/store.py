@@ -27,11 +27,11 @@ from .deadlines import TICK_BITS, Deadlines
 from .files import FileBuilder
 from .fresh import UNLIMITED, Fresh, Taken
 from .groups import Group, Groups
+from .order import Order
 from .packed.pages import PagedMap
 from .packed.pairs import SortedPairs
 from .packed.records import DEAD, DELAYED, WAITING
 from .records import (
-    FIRST_PRIORITY,
     MESSAGE_BYTES,
     RECORD_BYTES,
     TICK_BYTES,
@@ -125,8 +125,7 @@ class MessageStore:
         self.ttls = Schedule(self.name, self.shared.ttl)
         self.ready_times = SortedPairs("QB")
         """When each waiting record was put or came due. `order` need not start with the oldest."""
-        self.order = SortedPairs("BQ")
-        """The two halves of each rank: level and id."""
+        self.order = Order()
         self.suspects: SortedKeys[int] = SortedKeys()
         self.delayed = PagedMap(DELAYED, self.usage)
         self.delays = Schedule(self.name, self.shared.delays)
@@ -219,7 +218,7 @@ class MessageStore:
         if record.reason:
             self.suspects.add(suspect_key(record))
         else:
-            self.order.add(FIRST_PRIORITY - record.row.priority, record.id)
+            self.order.add(record)
 
     def _unrank(self, record: Record) -> None:
         if self.aside.files and self.aside.discard_record(record):
@@ -227,7 +226,7 @@ class MessageStore:
         if record.reason:
             self.suspects.remove(suspect_key(record))
         else:
-            self.order.remove(FIRST_PRIORITY - record.row.priority, record.id)
+            self.order.remove(record)
 
     def next_waiting(self, client: int) -> tuple[int, Record] | None:
         """The first record that may be leased to this client, and its rank."""
@@ -559,14 +558,10 @@ class MessageStore:
     def oldest_offered(self) -> Record | None:
         """The record in `order` with the lowest id, or the next suspect if that is older. Only
         each priority's first can be it."""
-        found = self.waiting[self.suspects.first & ID_MASK] if self.suspects else None
-        key = self.order.first if self.order else None
-        while key is not None:
-            level, message = key
-            if found is None or message < found.id:
-                found = self.waiting[message]
-            key = next(self.order.starting_at(level + 1), None)
-        return found
+        heads = self.order.heads()
+        if self.suspects:
+            heads.append(self.suspects.first & ID_MASK)
+        return self.waiting[min(heads)] if heads else None
 
     def sealed_batches(self) -> Iterator[SealedBatch]:
         for lane in self.fresh.lanes.values():

@@ -84,7 +84,7 @@ PEEK_BYTES = 1 << 20
 """Limit on bodies, headers and causes per peek. The first message is always returned."""
 
 PEEK_SCAN_MAX = 20 * STEP
-"""Messages that a peek looks at, including the unreadable and expired ones that it leaves out."""
+"""Messages that a peek looks at, including the unreadable ones that it leaves out."""
 
 STATS_MAX = 1_000
 
@@ -482,8 +482,7 @@ def peek(queue: Queue, query: Peek, moment: Moment) -> tuple[list[Record], int]:
     total = scanned = 0
     count = min(query.count, STEP)
     soonest: list[Record] = []
-    ready = islice(_next(queue), PEEK_SCAN_MAX)
-    live: Iterator[Record] = (record for record in ready if not record.is_overdue(moment))
+    live = _next(queue, moment)
     if query.retrying:
         live = _retrying(queue.store)
     elif query.soonest:
@@ -580,15 +579,16 @@ def _dead(queue: Queue) -> Iterator[Record]:
     return (queue.store.dead[message] for message, _ in queue.store.dead_order)
 
 
-def _next(queue: Queue) -> Iterator[Record]:
+def _next(queue: Queue, moment: Moment) -> Iterator[Record]:
     """Yield the available messages in delivery order."""
     store = queue.store
     fresh = (Record(message, row, at_us) for message, at_us, row in store.fresh)
     suspects = (store.waiting[key & ID_MASK] for key in store.suspects)
+    order = store.order.live_at(moment.real_time_us if moment.supports(features.REAL_TIME) else 0)
     ranked = heapq.merge(
         ((record.rank, record) for record in fresh),
-        ((level << 64 | message, store.waiting[message]) for level, message in store.order),
+        ((level << 64 | message, store.waiting[message]) for level, message in order),
         zip(store.suspect_ranks(), suspects, strict=True),
         key=itemgetter(0),
     )
-    return map(itemgetter(1), ranked)
+    return (record for _, record in ranked if not record.is_overdue(moment))

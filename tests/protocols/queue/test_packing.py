@@ -9,7 +9,6 @@ import pytest
 from coterie.protocols.queue.messages import REJECTED, Peek, Purge, Put, Row, Settlement
 from coterie.protocols.queue.state import table
 from coterie.protocols.queue.state.packed import pages, pairs
-from coterie.protocols.queue.state.records import Record
 from coterie.protocols.versions import CLUSTER_VERSION
 
 from support.backlog_leader import Leader
@@ -53,7 +52,7 @@ def test_a_replica_that_never_packs_agrees(seed, monkeypatch):
 KINDS = {
     "delayed": (75, lambda n, source: {"delay_us": source.randrange(30 * DAY)}),
     "due": (90, lambda n, source: {"delay_us": source.randrange(30 * DAY)}),
-    "ttl": (85, lambda n, source: {"ttl_us": source.randrange(30 * DAY)}),
+    "ttl": (90, lambda n, source: {"ttl_us": source.randrange(30 * DAY)}),
     "dead": (100, lambda n, source: {}),
     "one group": (120, lambda n, source: {"group": "all"}),
     "groups of ten": (170, lambda n, source: {"group": f"customer-{n % 300}"}),
@@ -122,14 +121,36 @@ def test_a_flood_of_due_messages_holds_up_no_other_queue():
     assert tuple(message for name, message, _ in rows if name == "q") == flood[:8]
 
 
-def test_a_peek_does_not_read_a_whole_flood_of_expired_messages(monkeypatch):
-    partition, read = Partition(), []
-    partition.declare()
-    partition.put(*[b""] * 100, ttl_us=SECOND)
+@pytest.mark.parametrize("live", [{}, {"ttl_us": DAY}, {"group": "g", "priority": -1}])
+def test_a_peek_passes_over_expired_messages_without_unpacking_them(monkeypatch, live):
     monkeypatch.setattr(table, "PEEK_SCAN_MAX", 10)
-    monkeypatch.setattr(Record, "is_overdue", lambda record, _: not read.append(record))
-    assert not partition.peek(Peek("q")).messages
-    assert len(read) == 10
+    monkeypatch.setattr(pairs, "CHUNK", 16)
+    partition = Partition()
+    partition.declare()
+    expected = partition.put(b"first", ttl_us=SECOND + 1).ids
+    partition.put(*[b""] * 500, ttl_us=SECOND)
+    expected += partition.put(b"last", **live).ids
+    partition.apply(partition.sealing())
+    partition.pass_time(1, expire=False)
+    pages._unpack.cache_clear()
+    assert tuple(row.id for row in partition.peek(Peek("q", 5)).messages) == expected
+    assert pages._unpack.cache_info().misses <= 2
+
+
+@pytest.mark.parametrize(
+    ("version", "flood", "removed"), [(7, 3_000, 180), (7, 999, 999), (6, 3_000, 3_000)]
+)
+def test_the_leases_of_many_workers_do_not_each_work_through_a_mass_expiry(version, flood, removed):
+    partition = Partition()
+    partition.moment.cluster_version = version
+    partition.declare()
+    partition.put(*[b""] * flood, ttl_us=SECOND)
+    partition.put(b"live")
+    partition.pass_time(2, expire=False)
+    got = [body for client in range(20) for body in partition.bodies(1, client=client)]
+    assert partition.queue().expired == removed
+    partition.pass_time(0)
+    assert got + partition.bodies() == [b"live"]
 
 
 def test_the_soonest_messages_are_listed_in_order_across_pages():

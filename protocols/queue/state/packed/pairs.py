@@ -5,6 +5,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
+from itertools import compress
 
 CHUNK = 512
 """Chunks have between a quarter of this length and twice this length, unless there is only one."""
@@ -55,6 +56,12 @@ class SortedPairs:
                 majors, minors = self._chunks[place]
                 yield from zip(majors[slot:], minors[slot:], strict=True)
                 slot = 0
+
+    def with_minor_above(self, bound: int) -> Iterator[int]:
+        """Yield the majors of those pairs."""
+        for majors, minors in self._chunks:
+            if max(minors) > bound:
+                yield from compress(majors, [minor > bound for minor in minors])
 
     def add(self, major: int, minor: int = 0) -> None:
         self.count += 1

@@ -11,8 +11,8 @@ from ..records import MESSAGE_BYTES, RECORD_BYTES, Record, SealedRecord, SealedR
 from .pages import Packing
 
 KEY_BYTES, DEADLINE_BYTES, SUSPECT_BYTES = 10, 18, 56
-"""Measured memory of an entry in `order`, `ready_times` or `dead_order`; in a `Schedule`; and in
-`suspects`."""
+"""Measured memory of an entry in `ready_times` or `dead_order`; in `order` or a `Schedule`; and
+in `suspects`."""
 
 _decode_sealed = msgspec.msgpack.Decoder(SealedRecord).decode
 
@@ -25,7 +25,7 @@ def _waiting_saving(record: Record) -> int:
     row = record.row
     if type(row) is not SealedRow:
         return 0
-    indexes = KEY_BYTES + (SUSPECT_BYTES if record.reason else KEY_BYTES)
+    indexes = KEY_BYTES + (SUSPECT_BYTES if record.reason else DEADLINE_BYTES)
     if row.ttl_us:
         indexes += DEADLINE_BYTES
     return RECORD_BYTES + MESSAGE_BYTES + len(row.group) - indexes
