@@ -97,6 +97,8 @@ REPORTED_HEADS = 7
 """A durable cache write says if it found the head of a large value."""
 MASS_EXPIRY = 7
 """A lease removes only a few expired messages if there are very many."""
+DEAD_LETTER_NOTES = 7
+"""The long reason of a dead letter can go to a body file."""
 QUEUE_WATCHES = 7
 """A leader tells a worker which of its queues have messages."""
 SMALL_DEADLINES = 7

@@ -48,7 +48,8 @@ def test_damaged_bodies_are_repaired_and_never_delivered():
 
 @pytest.mark.parametrize("fault", ["bit_flip", "replace_disk"])
 def test_packed_records_go_through_disk_faults(fault):
-    assert any("packed_record" in sim.run().paths for sim in islice(runs_with_bodies(fault), 5))
+    runs = islice(runs_with_bodies(fault), 5)
+    assert any({"packed_record", "sealed_note"} <= set(sim.run().paths) for sim in runs)
 
 
 def test_a_damaged_body_is_delivered_without_checksums(monkeypatch):

@@ -72,8 +72,9 @@ class History:
     def settle(self, name):
         pick, draw = self.random.choice, self.random.randrange
         verbs = [*VERBS.values(), m.REJECTED, m.NACK]
+        text = "no" * pick([1, 50, 600]) if self.partition.moment.cluster_version > 6 else "no"
         rows = [
-            m.Settlement(one.id, one.token, pick(verbs), draw(3) * SECOND, f"E{draw(40)}: no")
+            m.Settlement(one.id, one.token, pick(verbs), draw(3) * SECOND, f"E{draw(40)}: {text}")
             for one in self.leases[name][-40:]
             if draw(2)
         ]

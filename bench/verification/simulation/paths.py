@@ -52,6 +52,7 @@ PATHS = {
     "suspect": "a message whose leases kept expiring was set apart",
     "sealed_body": "a leader read message bodies from its disk",
     "packed_record": "a node had packed the records of waiting or dead messages",
+    "sealed_note": "a dead letter's reason had gone to disk",
     "body_compaction": "a sparse body file was rewritten",
     "body_repair": "a node copied a body file from its peers",
     "parked_consumer": "a leader had parked a waiting consumer",
@@ -148,6 +149,8 @@ class NodePaths:
                 store = queue.store
                 if store.waiting._pages or store.delayed._pages or store.dead._pages:
                     yield "packed_record"
+                if store.notes._pages:
+                    yield "sealed_note"
             uses = table.shared.files.uses if table is not None else {}
             if any(use.file.number != number for number, use in uses.items()):
                 yield "body_compaction"

@@ -61,6 +61,12 @@ class Cause(msgspec.Struct, array_like=True, frozen=True, gc=False):
             return self.type
         return clip(f"{REJECTION}: {self.text.partition(': ')[0]}", NAME_BYTES_MAX)
 
+    def shortened(self) -> Cause:
+        """The same cause, with only the text that its label needs."""
+        head, colon, _ = self.text.partition(": ")
+        text = (head + colon)[:NAME_BYTES_MAX] if self.type == REJECTION else ""
+        return Cause(self.type, text, self.worker, self.at_us)
+
     @property
     def memory(self) -> int:
         return CAUSE_BYTES + sum(map(text_memory, (self.type, self.text, self.worker)))

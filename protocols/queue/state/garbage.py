@@ -36,7 +36,11 @@ def free_ready(store: MessageStore) -> Iterator[None]:
 
 def free_dead(store: MessageStore) -> Iterator[None]:
     """Detach the dead letters now, and return the steps that free them."""
-    steps = (_records(store.dead, store.usage, are_dead=True), store.causes.free_dead())
+    steps = (
+        _records(store.dead, store.usage, are_dead=True),
+        _records(store.notes, store.usage),
+        store.causes.free_dead(),
+    )
     store.clear_dead()
     return _chain(steps)
 

@@ -8,6 +8,7 @@ from itertools import chain
 
 from .deadlines import TICK_BITS, Deadlines
 from .files import Files
+from .notes import NOTE_BIT
 from .queue import Queue
 from .records import SealedRow, size, text_memory
 from .schedule import Schedule
@@ -69,6 +70,7 @@ def check_store(store: MessageStore) -> None:
     causes = store.causes
     assert causes.live.keys() <= {*ready, *later, *store.leased}
     assert causes.dead.keys() <= dead.keys()
+    assert all(note ^ NOTE_BIT in causes.dead for note in store.notes)
     assert dict(causes.labels) == Counter(cause.label for cause in causes.dead.values())
 
 
@@ -129,7 +131,7 @@ def check_usage(queues: Collection[Queue], shared: Shared) -> None:
 
 def _recount(store: MessageStore, totals: Totals) -> Usage:
     usage = Usage(totals)
-    for container in (store.waiting, store.delayed, store.dead, store.groups):
+    for container in (store.waiting, store.delayed, store.dead, store.notes, store.groups):
         container.recount(usage)
     for record in store.records():
         usage.add_record(record)

@@ -675,7 +675,10 @@ class Queue:
         store = self.store
         reason = reason[:REASON_MAX]
         died_us = moment.real_time_us if moment.supports(features.DEAD_LETTER_TIMES) else 0
-        store.put_dead(replace(record, token=token, begun=False, due_us=died_us, reason=reason))
+        record = replace(record, token=token, begun=False, due_us=died_us, reason=reason)
+        if moment.supports(features.DEAD_LETTER_NOTES):
+            record = store.split_off_note(record)
+        store.put_dead(record)
         if len(store.dead) > DEAD_MAX:
             oldest = store.dead[store.dead_order.first[0]]
             store.take_dead(oldest)

@@ -30,7 +30,7 @@ CHUNK_RECORDS, CHUNK_BYTES = 1_000, 64 * 1024
 ENCODED_BYTES = 40
 """Approximate encoded size of a record without body and headers."""
 
-WAITING, DELAYED, LEASED, DEAD = 0, 1, 2, 3
+WAITING, DELAYED, LEASED, DEAD, NOTES = 0, 1, 2, 3, 4
 
 
 class QueuePart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
@@ -160,7 +160,13 @@ def _copy(queue: Queue) -> Copy:
     head = QueuePart(queue.name, queue.settings, queue.paused, counts)
     store = queue.store
     leased = list(store.leased.values())
-    records = (_values(store.waiting), _values(store.delayed), leased, _values(store.dead))
+    records = (
+        _values(store.waiting),
+        _values(store.delayed),
+        leased,
+        _values(store.dead),
+        _values(store.notes),
+    )
     return Copy(
         head=head,
         fresh=queue.store.fresh.copy(),
@@ -389,7 +395,7 @@ def _restore_messages(queue: Queue, part: Part) -> None:
 
 
 def _restore_records(store: MessageStore, place: int, records: list[Record]) -> None:
-    put = (store.put_waiting, store.put_delayed, store.put_leased, store.put_dead)[place]
+    puts = (store.put_waiting, store.put_delayed, store.put_leased, store.put_dead, store.put_note)
     for record in records:
         store.usage.add_record(record)
-        put(record)
+        puts[place](record)

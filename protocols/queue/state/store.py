@@ -6,9 +6,9 @@ that may be leased now. A message group offers only its first message, and only 
 group is leased, so groups are delivered in order, one at a time. A suspect (see `queue.py`) is
 ranked in `suspects` instead. Ready messages whose bodies cannot be read wait in `aside`.
 
-`fresh`, `waiting`, `aside`, `delayed`, `leased`, `dead` and `causes` are replicated state,
-including their order. Everything else is derived. So is which records are packed: replicas may
-differ in that, and no outcome depends on it.
+`fresh`, `waiting`, `aside`, `delayed`, `leased`, `dead`, `notes` and `causes` are replicated
+state, including their order. Everything else is derived. So is which records are packed: replicas
+may differ in that, and no outcome depends on it.
 """
 
 from __future__ import annotations
@@ -27,10 +27,11 @@ from .deadlines import TICK_BITS, Deadlines
 from .files import FileBuilder
 from .fresh import UNLIMITED, Fresh, Taken
 from .groups import Group, Groups
+from .notes import NOTE_BIT, split
 from .order import Order
 from .packed.pages import PagedMap
 from .packed.pairs import SortedPairs
-from .packed.records import DEAD, DELAYED, WAITING
+from .packed.records import DEAD, DELAYED, NOTES, WAITING
 from .records import (
     MESSAGE_BYTES,
     RECORD_BYTES,
@@ -98,6 +99,7 @@ class MessageStore:
         self.bytes = 0
         self.leased: dict[int, Record] = {}
         self.dead = PagedMap(DEAD, self.usage)
+        self.notes = PagedMap(NOTES, self.usage)
         self.dead_order = SortedPairs("QB")
         """The id of each dead letter. As in `ready_times`, the second number is unused."""
         self.dead_retention_us = 0
@@ -374,7 +376,26 @@ class MessageStore:
         self.usage.add_fixed(text_memory(record.reason))
         self._reset_dead_timer()
 
+    def split_off_note(self, record: Record) -> Record:
+        """Move the long text of a record that is about to die into a note, and return the rest."""
+        if (cause := self.causes.live.get(record.id)) is not None:
+            record, cause, note = split(record, cause)
+            if note is not None:
+                self.causes.set(record.id, cause)
+                self.usage.add_record(note)
+                self.put_note(note)
+        return record
+
+    def put_note(self, note: Record) -> None:
+        self.notes.add(note.id, note)
+
+    def note_of(self, record: Record) -> Record | None:
+        return self.notes.get(record.id | NOTE_BIT)
+
     def take_dead(self, record: Record) -> None:
+        if (note := self.note_of(record)) is not None:
+            self.notes.remove(note.id, note)
+            self.usage.drop_record(note)
         self.dead.remove(record.id, record)
         self.dead_order.remove(record.id)
         self.causes.drop(record.id)
@@ -384,6 +405,7 @@ class MessageStore:
     def clear_dead(self) -> None:
         """Detach the dead letters."""
         self.dead = PagedMap(DEAD, self.usage)
+        self.notes = PagedMap(NOTES, self.usage)
         self.dead_order = SortedPairs("QB")
         self._reset_dead_timer()
 
@@ -430,14 +452,14 @@ class MessageStore:
 
     def pack(self, sealed: int = 0) -> None:
         """Pack the records that were just `sealed`, and those too few to have filled a page."""
-        for container in (self.waiting, self.delayed, self.dead, self.causes.dead):
+        for container in (self.waiting, self.delayed, self.dead, self.notes, self.causes.dead):
             container.pack(sealed)
         for table in (self.usage.unsealed, self.leased, self.running):
             if not table:
                 table.clear()  # an emptied dict keeps its table
 
     def container_of(self, message: int) -> dict[int, Record] | PagedMap[Record] | None:
-        for container in (self.leased, self.waiting, self.delayed, self.dead):
+        for container in (self.leased, self.waiting, self.delayed, self.dead, self.notes):
             if message in container:
                 return container
         return None
@@ -578,7 +600,7 @@ class MessageStore:
                 yield from enumerate(batch.rows, batch.first)
 
     def records(self) -> Iterator[Record]:
-        for container in (self.waiting, self.delayed, self.leased, self.dead):
+        for container in (self.waiting, self.delayed, self.leased, self.dead, self.notes):
             yield from container.values()
 
 

@@ -21,6 +21,7 @@ from ...limits.names import Prefixes
 from ...plugin import Failure, Moment, Result, StateMachine
 from ...replica import Replica
 from ..messages import (
+    CAUSE_BYTES_MAX,
     IDS_PER_OPERATION,
     ROOM,
     STALE,
@@ -72,7 +73,7 @@ from ..messages import (
     WatchQueues,
     clip,
 )
-from . import invariants, snapshot
+from . import invariants, notes, snapshot
 from .causes import EXPIRED, NAME_BYTES_MAX, REFUSED, REJECTION
 from .dedup import find_recorded
 from .files import FileBuilder, compact_block
@@ -477,7 +478,7 @@ def is_satisfied(queue: Queue, condition: int, count: int, total: int) -> bool:
 
 
 def peek(queue: Queue, query: Peek, moment: Moment) -> tuple[list[Record], int]:
-    """Return the messages, and `Peeked.next_delayed`."""
+    """Return the messages followed by their notes, and `Peeked.next_delayed`."""
     records: list[Record] = []
     total = scanned = 0
     count = min(query.count, STEP)
@@ -496,16 +497,25 @@ def peek(queue: Queue, query: Peek, moment: Moment) -> tuple[list[Record], int]:
         if len(records) >= count:
             break
         if not queue.store.shared.is_unreadable(record.row):
-            total += size(record.row)
-            if cause := queue.store.causes.get(record.id):
-                total += len(f"{cause.type}{cause.text}{cause.worker}".encode())
+            total += size(record.row) + _cause_bytes(queue.store, record)
             if total > PEEK_BYTES and records:
                 break
             records.append(record)
         scanned += 1
+    if query.dead:
+        found = filter(None, map(queue.store.note_of, records))
+        records += [note for note in found if not queue.store.shared.is_unreadable(note.row)]
     if query.soonest:
         return records, soonest[scanned - 1].id if 0 < scanned < len(soonest) else 0
     return records, max(0, min(query.delayed, len(queue.store.delayed)) - scanned)
+
+
+def _cause_bytes(store: MessageStore, record: Record) -> int:
+    if (cause := store.causes.get(record.id)) is None:
+        return 0
+    note = store.note_of(record)
+    text_bytes = len(cause.text.encode()) if note is None else min(size(note.row), CAUSE_BYTES_MAX)
+    return len(f"{cause.type}{cause.worker}".encode()) + text_bytes
 
 
 def failures_of(
@@ -530,9 +540,14 @@ def peeked(
 ) -> Peeked:
     """`rows` are the records' whole rows. Without one, only a dead letter is shown, and empty."""
     messages = []
-    for record, found in zip(records, rows, strict=True):
-        if found is not None or query.dead:
+    read = list(zip(records, rows, strict=True))
+    note_rows = {record.id: row for record, row in read if record.id & notes.NOTE_BIT}
+    for record, found in read:
+        if record.id not in note_rows and (found is not None or query.dead):
             row, failure = found or record.row, failures.get(record.id)
+            if query.dead and failure is not None:
+                note = note_rows.get(record.id | notes.NOTE_BIT)
+                record, failure = notes.join(record, failure, note)
             reason = _full_reason(record, failure) if query.dead else ""
             messages.append(
                 PeekedRow(

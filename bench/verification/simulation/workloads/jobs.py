@@ -115,7 +115,8 @@ class Jobs:
         process = self._process
         options: dict[str, Any] = {}
         if verb in ("nack", "reject"):
-            options["reason"] = f"Error{message.token % 3}: {message.id}"
+            padding = " " * (message.token % 5 * 30)  # A long reason goes to a body file.
+            options["reason"] = f"Error{message.token % 3}: {message.id}{padding}"
         if verb == "nack":
             options["delay"] = process.random.random()
         while True:

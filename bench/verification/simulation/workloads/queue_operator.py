@@ -43,7 +43,11 @@ class QueueOperator:
     async def _read_failures(self, queue: AsyncQueue) -> None:
         for message in await self._random.choice((queue.retrying, queue.dead_letters))(10):
             last = message.failure
-            if last and last.type.startswith("Error") and last.text != message.id:
+            if last is None or not (last.type.startswith("Error") or last.text.startswith("Error")):
+                continue
+            named = last.text.rpartition(": ")[2].rstrip()
+            may_be_lost = last.state == "dead" and not named  # with a mislaid file
+            if named != message.id and not may_be_lost:
                 raise Violation(f"{queue.name}: message {message.id} has another's failure, {last}")
         await queue.dead_causes()
 

@@ -94,9 +94,8 @@ class QueueUser:
         if process.chance(0.2):
             options["priority"] = source.randint(-1, 1)
         if options.get("priority") == -1:
-            options["ttl"] = (
-                300 * 86_400
-            )  # It never ends, because the checker expects every message.
+            # It never ends, because the checker expects every message.
+            options["ttl"] = 300 * 86_400
         if count == 1 and process.chance(0.3):
             options["dedup_id"] = bodies[0].decode()
         # A crashed worker's long lease would block its group for good.

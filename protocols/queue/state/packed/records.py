@@ -44,6 +44,11 @@ def _dead_saving(record: Record) -> int:
     return RECORD_BYTES + MESSAGE_BYTES + texts - KEY_BYTES
 
 
+def _note_saving(record: Record) -> int:
+    return RECORD_BYTES + MESSAGE_BYTES if type(record.row) is SealedRow else 0
+
+
 WAITING = Packing(_decode, _waiting_saving, page_entries=32)
 DELAYED = Packing(_decode, _delayed_saving, page_entries=32)
 DEAD = Packing(_decode, _dead_saving, page_entries=64)  # they are seldom read
+NOTES = Packing(_decode, _note_saving, page_entries=128)
