@@ -89,7 +89,7 @@ MEMORY_BYTES = 256 * 1024 * 1024
 """The least default of `queue_memory_bytes`."""
 
 EXPIRIES_MAX = 256
-"""Deadlines proposed in one entry."""
+"""Deadlines proposed in one turn. The partitions share them, as one turn applies their entries."""
 
 RECALLS_MAX = 16
 """Recalls proposed in one entry."""
@@ -572,6 +572,7 @@ class QueuePlugin(ValidatingPlugin):
             self._scan_at = now
         if self._disk is not None:
             self._disk.on_deadline(now, self.quotas.resident_max)
+        expiring = list(filter(self._has_passed_deadline, self._dispatchers))
         for group, dispatcher in self._dispatchers.items():
             dispatcher.sender.retry(now)
             if now >= dispatcher.registry.sweep_at and (
@@ -582,17 +583,22 @@ class QueuePlugin(ValidatingPlugin):
             if dispatcher.watchers.queues:
                 dispatcher.watchers.on_deadline(now)
             if group not in self._batches and now >= self._retry_at(group):
-                self._propose(self._due(group, dispatcher, now), group)
+                self._propose(self._due(group, dispatcher, now, expiring), group)
 
-    def _due(self, group: GroupId, dispatcher: Dispatcher, now: float) -> list[Any]:
+    def _has_passed_deadline(self, group: GroupId) -> bool:
+        next_us = self._table(group).next_deadline_us(self.port.moment(group).outage_us)
+        return next_us is not None and next_us <= self.port.log_time_us(group)
+
+    def _due(
+        self, group: GroupId, dispatcher: Dispatcher, now: float, expiring: list[GroupId]
+    ) -> list[Any]:
         """Return the starts, expiries and recalls to propose now."""
         due: list[Internal] = []
         table = self._table(group)
-        outage_us = self.port.moment(group).outage_us
-        time_us = self.port.log_time_us(group)
-        next_us = table.next_deadline_us(outage_us)
-        if next_us is not None and next_us <= time_us:
-            rows = table.passed(time_us, EXPIRIES_MAX, outage_us)
+        if group in expiring:
+            share = max(1, EXPIRIES_MAX // len(expiring))
+            outage_us = self.port.moment(group).outage_us
+            rows = table.passed(self.port.log_time_us(group), share, outage_us)
             if rows:
                 dispatcher.sender.release_unsent(rows)
                 due.append(self._named_expiry(group, rows))

@@ -24,6 +24,9 @@ from ..state.table import QueueTable
 QUEUES_MAX = 256
 """Queues in one `Seal`."""
 
+RECORDS_MAX = 1_000
+"""Records in one `Seal`, because packing them is slow. It takes more only to keep up with puts."""
+
 
 class SpillSettings(NamedTuple):
     """A file is compacted once half of it is dead and nothing has left it for `quiet_s`, so that
@@ -76,7 +79,7 @@ class Spiller:
     def on_deadline(self, resident_max: int) -> None:
         table, now = self._table(), self._port.now()
         if now >= self._seal_at and self._must_seal(table, resident_max):
-            self._seal(table)
+            self._seal(table, is_behind=table.shared.resident > 2 * resident_max)
         if not self._compacting and now >= self._review_at:
             self._review(table, now)
         files = table.shared.files
@@ -98,10 +101,11 @@ class Spiller:
             and self._port.moment(self._group).supports(features.BODY_FILES)
         )
 
-    def _seal(self, table: QueueTable) -> None:
+    def _seal(self, table: QueueTable, is_behind: bool) -> None:
         """Seal the queues that use the most memory, so that short ones stay there."""
         parts, settings = [], self._settings
-        bytes_left, records_left = settings.file_bytes, WORK_MAX // OBJECT_WORK
+        bytes_left = settings.file_bytes
+        records_left = WORK_MAX // OBJECT_WORK if is_behind else RECORDS_MAX
         queues = nlargest(QUEUES_MAX, table.queues.values(), lambda q: q.store.usage.resident)
         for queue in queues:
             usage = queue.store.usage

@@ -6,7 +6,9 @@ import tracemalloc
 
 import pytest
 
+from coterie.protocols.queue.backlog import spilling
 from coterie.protocols.queue.messages import REJECTED, Peek, Purge, Put, Row, Settlement
+from coterie.protocols.queue.plugin import EXPIRIES_MAX
 from coterie.protocols.queue.state import table
 from coterie.protocols.queue.state.packed import pages, pairs
 from coterie.protocols.versions import CLUSTER_VERSION
@@ -151,6 +153,25 @@ def test_the_leases_of_many_workers_do_not_each_work_through_a_mass_expiry(versi
     assert partition.queue().expired == removed
     partition.pass_time(0)
     assert got + partition.bodies() == [b"live"]
+
+
+def test_partitions_share_the_expiries_of_a_turn():
+    env, proposed = Leader(), []
+    env.put(*[b""] * 300, delay_us=SECOND)
+    for group in (2, 3, 4):  # The port gives each the same table.
+        env.plugin.on_leader(group, "node1", 7)
+    env.port.propose = lambda group, command, token: proposed.extend(command.operations)
+    env.pass_time(2)
+    env.plugin.on_deadline()
+    assert [len(expire.rows) for expire in proposed] == [EXPIRIES_MAX // 4] * 4
+
+
+@pytest.mark.parametrize(("count", "left"), [(30, 20), (100, 0)])
+def test_a_seal_takes_few_records_unless_it_is_behind(monkeypatch, count, left):
+    monkeypatch.setattr(spilling, "RECORDS_MAX", 10)
+    env = Leader()
+    env.put(*[b""] * count, delay_us=DAY)
+    assert len(env.table.queues["q"].store.usage.unsealed) == left
 
 
 def test_the_soonest_messages_are_listed_in_order_across_pages():
