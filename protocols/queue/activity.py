@@ -171,7 +171,7 @@ class Inspector:
 
 
 def _blocking_heads(store: MessageStore) -> Iterator[Record]:
-    """Search the groups that have been leased, delayed or in existence for the longest."""
+    """Search the groups that have been leased or delayed for the longest, and some others."""
     running = (store.leased[message] for message in islice(store.running, STEP))
     records = chain(running, islice(store.delayed.values(), STEP))
     names = chain((record.row.group for record in records), islice(store.groups, STEP))

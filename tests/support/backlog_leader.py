@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Iterable
 from typing import Any
-from unittest.mock import patch
 
 from coterie.protocols.body_files import Blocks, BodyFile, OnBlocks, Survey
 from coterie.protocols.plugin import Failure, Message
@@ -12,7 +12,9 @@ from coterie.protocols.queue.backlog.spilling import SpillSettings
 from coterie.protocols.queue.messages import (
     ACK,
     Declare,
+    Put,
     QueueSettings,
+    Row,
     Settle,
     Settlement,
 )
@@ -22,6 +24,8 @@ from support.queue_leader import Harness, put
 KIB = 1024
 BODIES = [b"%04d" % number * 250 for number in range(40)]
 """Four to a block."""
+
+_WIDE = [chr(code) for code in range(0x100, 0x200)]
 
 
 class Leader(Harness):
@@ -108,16 +112,16 @@ class Leader(Harness):
         return result
 
     def fill(self, **row: Any) -> Failure:
-        """Put until not even one byte fits. That takes too many turns to check after each."""
-        with patch.object(self.table, "check", lambda: None):
-            refusal = self._fill(row)
-        self.table.check()
-        return refusal
-
-    def _fill(self, row: dict[str, Any]) -> Failure:
-        bodies = BODIES[:8]
+        """Put until not even one byte fits. Delayed messages get long random groups, or so many
+        would fit that checking the table after each turn took minutes."""
+        bodies, source = BODIES[:8], random.Random(1)
+        length = 255 if "delay_us" in row else 0
         for _ in range(1_000):
-            if isinstance(result := self.put(*bodies, **row), Failure):
+            groups = ("".join(source.choices(_WIDE, k=length)) for _ in bodies)
+            rows = (Row(body, group=next(groups), **row) for body in bodies)
+            (result,) = self.request(Put("q", tuple(rows)))
+            self.rest()
+            if isinstance(result, Failure):
                 if len(bodies) == 1:
                     return result
                 bodies = [b"x"]

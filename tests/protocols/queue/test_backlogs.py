@@ -231,8 +231,11 @@ def test_nacks_with_a_delay_do_not_move_a_backlog_into_memory(
         return len(fresh)
 
     delivered: list[Delivery] = []
+    memory, backlog = 0, store.fresh.count
     while refuse_some():
-        assert env.table.shared.memory < (32 + 9) * KIB  # the limit, and ten failed messages
+        assert memory <= 32 * KIB or store.fresh.count == backlog
+        memory, backlog = env.table.shared.memory, store.fresh.count
+        assert memory < (32 + 9) * KIB  # the limit, and ten failed messages
     assert store.fresh.count > 200
     env.wait(61)
     assert refuse_some() == 10

@@ -154,8 +154,7 @@ def test_the_estimate_covers_the_memory_of_causes(partition):
             fail(each, one, f"bad order {one.id}", REJECTED, worker="host-1234")
         sizes.append(tracemalloc.get_traced_memory()[0])
         tracemalloc.stop()
-    key_cache = 512 * 81  # msgspec keeps this many short keys for the whole process
-    assert sizes[1] - sizes[0] - key_cache <= twin.table.footprint() - partition.table.footprint()
+    assert sizes[1] - sizes[0] <= twin.table.footprint() - partition.table.footprint()
 
 
 @pytest.mark.parametrize("seed", range(5))

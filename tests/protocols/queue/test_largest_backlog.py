@@ -1,5 +1,6 @@
 """The largest backlogs in the manual follow from the nodes' own accounting."""
 
+import random
 import re
 
 import pytest
@@ -15,18 +16,26 @@ INDEX_BYTES = MEMORY_BYTES - MEMORY_BYTES // RESIDENT_DIVISOR - reserve_of(MEMOR
 MANUAL = (ROOT / "docs" / "sizing.md").read_text()
 
 
-def largest_backlog(size, batch, count, row=lambda number: {}, dead=False):
+def largest_backlog(size, batch, count, row=lambda number: {}, reason=None):
     partition = Partition()
     partition.declare()
     for number in range(count // batch):
         partition.pass_time(0.001)
         partition.put(*[bytes(size)] * batch, **row(number))
-        if dead:
+        if reason:
             leased = partition.lease(batch)
-            partition.settle_all([Settlement(r.id, r.token, REJECTED, 0, "no") for r in leased])
+            partition.settle_all(
+                [Settlement(r.id, r.token, REJECTED, 0, reason(r.id)) for r in leased]
+            )
     while partition.table.shared.resident:
         partition.apply(partition.sealing())
     return INDEX_BYTES * count / partition.table.shared.memory
+
+
+def traceback(message):
+    frames = '  File "/app/orders.py", line 12, in charge\n    return bank.pay(order)\n' * 8
+    order = random.Random(message).randbytes(32).hex()
+    return f"Traceback (most recent call last):\n{frames}KeyError: {order}"
 
 
 def stated(messages):
@@ -52,12 +61,12 @@ def test_plain_messages(messages, size, batch, count):
     [
         ("Delayed", {"row": lambda number: {"delay_us": (number**3 % 86_400 + 60) * SECOND}}),
         ("With a TTL", {"row": lambda number: {"ttl_us": 3_600 * SECOND}}),
-        ("Dead letters with a short reason", {"dead": True}),
+        ("Dead letters with a short reason", {"reason": lambda _: "no"}),
+        ("Dead letters with a traceback", {"reason": traceback}),
         ("In groups of 20", {"row": lambda number: {"group": f"group {number % 50}"}}),
         ("Each in its own group", {"row": lambda number: {"group": f"group {number}"}}),
     ],
 )
 def test_messages_that_each_need_a_record(messages, kind):
     millions = float(stated(messages).split()[0])
-    # The size of a page depends a little on the build of zlib.
-    assert largest_backlog(1_000, 1, 1_000, **kind) == pytest.approx(millions * 1e6, rel=0.15)
+    assert largest_backlog(1_000, 1, 1_000, **kind) == pytest.approx(millions * 1e6, rel=0.05)

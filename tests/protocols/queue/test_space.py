@@ -33,16 +33,17 @@ LATER = {"delay_us": 900 * SECOND}
 
 
 def consume(env, count, verb=ACK, queue="q", reason_bytes=0):
-    """Settle up to `count` messages, and return their bodies. Reasons are random, so that they
-    take memory even when packed."""
+    """Settle up to `count` messages, and return their bodies. Reasons are random and have no
+    colon, so that their labels take memory."""
     come(env, queue=queue, credit=count, waiting=count)
     env.finish_reads()
     got = [one for _, frame in env.notifications() for one in frame.deliveries]
     come(env, queue=queue, credit=0, waiting=0)
     if got:
-        draw = random.Random(1).randbytes
+        draw = random.Random(got[0].id).randbytes
         rows = (Settlement(one.id, one.token, verb, 0, draw(reason_bytes).hex()) for one in got)
         env.request(Settle(queue, tuple(rows)))
+        env.rest()
     return [one.body for one in got]
 
 
@@ -55,9 +56,9 @@ def fill_short_queues(env, count, **row):
     env.wait(SURVEY_S)
 
 
+@pytest.mark.slow
 def test_dedup_ids_do_not_use_up_an_allowance():
     env = Leader(memory_bytes=128 * KIB)
-    env.table.check = lambda: None  # too slow for each turn of such a backlog
     env.fill(**LATER)
     for number in range(100):
         assert env.put(b"order", name="short", dedup_id=str(number)).ids
@@ -68,18 +69,19 @@ def test_dedup_ids_do_not_use_up_an_allowance():
 
 def test_other_workers_do_not_use_up_an_allowance():
     env = Leader(memory_bytes=128 * KIB)
-    env.put(*[b"x"] * 1_000)
-    consume(env, 1_000, REJECTED, reason_bytes=200)
+    env.put(*[b"x"] * 2_000)
+    for _ in range(2):
+        consume(env, 1_000, REJECTED, reason_bytes=200)
     assert env.plugin.quotas.used()[MEMORY] > 4 * 128 * KIB
     assert env.put(*BODIES[:2], name="short").ids
 
 
 @pytest.mark.parametrize(("setting", "row"), [(DISK, {}), (MEMORY, LATER)])
+@pytest.mark.slow
 def test_allowances_have_a_hard_cap_that_spares_an_empty_queue(setting, row):
     env = Leader(memory_bytes=128 * KIB)
     env.plugin.quotas.disk_bytes = 128 * KIB if setting == DISK else 1 << 30
     env.fill(**row)
-    env.table.check = lambda: None  # too slow for each turn of such a backlog
     fill_short_queues(env, 100, **row)
     assert env.plugin.quotas.used()[setting] <= (128 if setting == DISK else 192) * KIB
     assert env.put(b"hello", name="short").ids
@@ -107,9 +109,9 @@ def test_puts_in_flight_count_towards_an_allowance():
 
 
 @pytest.mark.parametrize("row", [LATER, {"group": "g"}, {"headers": (("", ""),) * 9, **LATER}])
+@pytest.mark.slow
 def test_a_waiting_producer_is_told_of_room_only_if_its_put_fits(row):
     env = Leader(memory_bytes=32 * KIB)
-    env.table.check = lambda: None  # too slow for each turn of such a backlog
     outcomes = set()
     for _ in range(160):
         (status,) = env.request(WatchCondition("q", ROOM, 4, 4))
@@ -119,7 +121,7 @@ def test_a_waiting_producer_is_told_of_room_only_if_its_put_fits(row):
 
 @pytest.mark.parametrize("setting", [DISK, MEMORY])
 def test_full_says_when_dead_letters_hold_the_space(setting):
-    env = Leader(memory_bytes=64 * KIB if setting == MEMORY else 1 << 20)
+    env = Leader(memory_bytes=32 * KIB if setting == MEMORY else 1 << 20)
     env.plugin.quotas.disk_bytes = 256 * KIB
     assert "dead" not in env.fill().text
     env.plugin.quotas.disk_bytes = 128 * KIB if setting == DISK else 1 << 30
@@ -201,7 +203,6 @@ def test_a_row_that_was_damaged_after_its_block_was_read_is_not_delivered():
 def test_delayed_messages_leave_plain_ones_a_bounded_part_of_the_memory(name):
     env = Leader(memory_bytes=128 * KIB)
     env.fill(**LATER)
-    env.table.check = lambda: None  # too slow for each turn of such a backlog
     accepted = 0
     while not isinstance(env.put(*BODIES[:8], name=name), Failure):
         accepted += 8_000

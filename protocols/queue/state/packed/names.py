@@ -17,12 +17,12 @@ CHUNK_OVERHEAD_BYTES = 110
 """Measured memory of a chunk and its bound, besides their lengths."""
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode_chunk = msgspec.msgpack.Decoder(dict[str, Raw]).decode
+_decode_chunk = msgspec.msgpack.Decoder(dict[bytes, Raw]).decode
 _decode_value = msgspec.msgpack.Decoder(list[int]).decode
 
 
 class PackedNames:
-    """Charges its memory to `usage`."""
+    """Charges its memory to `usage`. Keys are the names in UTF-8, which sorts as they do."""
 
     __slots__ = ("_bounds", "_chunks", "_usage")
 
@@ -30,29 +30,32 @@ class PackedNames:
         self._usage = usage
         self._chunks: list[bytes] = []
         self._bounds: list[bytes] = []
-        """A lower bound on the names of each chunk, in UTF-8, which sorts as they do."""
+        """A lower bound on the keys of each chunk."""
 
     def __iter__(self) -> Iterator[str]:
         for chunk in self._chunks:
-            yield from sorted(_decode_chunk(chunk))
+            yield from map(bytes.decode, sorted(_decode_chunk(chunk)))
 
     def get(self, name: str) -> list[int] | None:
-        value = self._search(name)[1].get(name)
+        key = name.encode()
+        value = self._search(key)[1].get(key)
         return None if value is None else _decode_value(value)
 
     def add(self, name: str, value: Sequence[int] = ()) -> None:
         if not self._chunks:
             self._insert(0, b"", {})
-        place = bisect_right(self._bounds, name.encode()) - 1
+        key = name.encode()
+        place = bisect_right(self._bounds, key) - 1
         entries = _decode_chunk(self._chunks[place])
-        entries[name] = Raw(_encode(value))
+        entries[key] = Raw(_encode(value))
         self._write(place, entries)
 
     def pop(self, name: str) -> list[int] | None:
         if not self._chunks:
             return None
-        place, entries = self._search(name)
-        if (value := entries.pop(name, None)) is None:
+        key = name.encode()
+        place, entries = self._search(key)
+        if (value := entries.pop(key, None)) is None:
             return None
         if 4 * len(entries) <= CHUNK and len(self._chunks) > 1:
             entries |= _decode_chunk(self._chunks[place - 1 if place else 1])
@@ -75,23 +78,22 @@ class PackedNames:
         lengths = sum(map(len, self._chunks + self._bounds))
         usage.add_packed(lengths + CHUNK_OVERHEAD_BYTES * len(self._chunks))
 
-    def _search(self, name: str) -> tuple[int, dict[str, Raw]]:
+    def _search(self, key: bytes) -> tuple[int, dict[bytes, Raw]]:
         """The place of a name's chunk, and its entries unless the name cannot be among them."""
-        encoded = name.encode()
-        place = bisect_right(self._bounds, encoded) - 1
-        is_possible = place >= 0 and encoded in self._chunks[place]
+        place = bisect_right(self._bounds, key) - 1
+        is_possible = place >= 0 and key in self._chunks[place]
         return place, _decode_chunk(self._chunks[place]) if is_possible else {}
 
-    def _write(self, place: int, entries: dict[str, Raw]) -> None:
+    def _write(self, place: int, entries: dict[bytes, Raw]) -> None:
         if len(entries) > 2 * CHUNK:
             upper = sorted(entries)[CHUNK:]
-            self._insert(place + 1, upper[0].encode(), {name: entries.pop(name) for name in upper})
+            self._insert(place + 1, upper[0], {key: entries.pop(key) for key in upper})
         # The copy frees the spare capacity of the encoder's buffer.
         chunk = bytes(memoryview(_encode(entries)))
         self._usage.add_packed(len(chunk) - len(self._chunks[place]))
         self._chunks[place] = chunk
 
-    def _insert(self, place: int, bound: bytes, entries: dict[str, Raw]) -> None:
+    def _insert(self, place: int, bound: bytes, entries: dict[bytes, Raw]) -> None:
         self._chunks.insert(place, b"")
         self._bounds.insert(place, bound)
         self._usage.add_packed(CHUNK_OVERHEAD_BYTES + len(bound))
