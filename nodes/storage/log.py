@@ -43,7 +43,7 @@ Mode: TypeAlias = Literal["fsync", "relaxed"]
 SEGMENTS_MAX = 4
 """Obsolete segments are deleted above this many, counting the preallocated one."""
 
-GROWTH = 1.5
+GROWTH = 1.75
 """Freeing a segment may rewrite every snapshot. So it is not forced until the log has this many
 times their size, which makes the cost proportional to the writes."""
 
