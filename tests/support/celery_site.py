@@ -19,8 +19,9 @@ SHARDS = 50
 """Each worker serves one shard of the tenants, except for the first, which serves all."""
 STARTING = 10
 """So many start at a time, since all share one machine."""
-GOSSIPING = 20
-"""All workers send heartbeats. If all also read them, they would use two cores for that alone."""
+GOSSIPING = 10
+"""All workers send heartbeats, but only the last ones read them and greet the others at their
+start. Both cost the square of the workers' count, which is more than two cores."""
 
 
 def make_app(url):
@@ -41,7 +42,8 @@ def arguments_of(worker):
     tenants = range(QUEUES) if worker == 0 else range(worker % SHARDS, QUEUES, SHARDS)
     arguments = ["--quiet", "worker", "-c", "1", "-n", f"w{worker}@site"]
     arguments += ["-Q", ",".join(map(queue_of, tenants))]
-    return arguments if worker < GOSSIPING else [*arguments, "--without-gossip"]
+    gossips = worker >= WORKERS - GOSSIPING
+    return arguments if gossips else [*arguments, "--without-gossip", "--without-mingle"]
 
 
 def main(url):
