@@ -101,7 +101,8 @@ class Jobs:
             checker, finish = process.checkers.queues, partial(process.host.call_soon, done.set)
             RunningJob(process, checker, self.queue.name, delivery, work_s, finish).watch()
             await done.wait()
-        elif self._misbehaves(0.05):
+        elif self._misbehaves(0.05 if message.deliveries == 1 else 0.3):
+            # A late ack can do harm only while the next worker still has the message.
             await process.linger(LATE_S)
         else:
             await process.rest()
