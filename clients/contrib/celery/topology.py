@@ -283,8 +283,17 @@ class Topology:
             self._renew_at[lease] = now + lease.shortest_ttl_s / RENEWALS
             if monotonic() >= deadline:
                 break
-        head = self._catalog.queues.head() if self._leases else {}
-        for queue, lease in self._leases.items():
+        self._check_head()
+
+    def _check_head(self) -> None:
+        """A list that every round renews suits any row, so most workers need not read the head."""
+        exposed = {
+            queue: lease
+            for queue, lease in self._leases.items()
+            if not lease.is_list or lease.shortest_ttl_s > self._cluster.lease
+        }
+        head = self._catalog.queues.head() if exposed else {}
+        for queue, lease in exposed.items():
             if queue in head and not self._protects(lease, head[queue]):
                 self._checks[queue] = CHECKS_AFTER_LAPSE
 
