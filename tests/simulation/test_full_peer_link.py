@@ -104,6 +104,7 @@ def test_a_full_link_changes_no_leader():
         assert links.network.counts["bypassed"] == bypassed > 0
 
 
+@pytest.mark.slow
 def test_a_session_outlasts_a_long_backlog():
     with full_links() as links:
         links.write(1_000_000, count=2)

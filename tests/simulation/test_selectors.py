@@ -156,6 +156,7 @@ def test_an_urgent_message_that_another_took_lends_no_priority_to_its_queue():
 
 
 @pytest.mark.parametrize("backlog", [False, True])
+@pytest.mark.slow
 def test_idle_and_full_workers_only_renew_each_partition(backlog):
     site = Site()
     for _ in range(5):

@@ -110,6 +110,7 @@ def size(message):
     ],
     ids=["short messages", "slow pieces", "an append outlasts the grace", "a full window"],
 )
+@pytest.mark.slow
 def test_one_snapshot_suffices_if_the_link_is_faster_than_the_writes(settings):
     link = SlowLink(1.5 * VALUE_BYTES / WRITE_S, **settings)
     link.write_until(lambda: link.follower.engine.log.snapshots.incoming)

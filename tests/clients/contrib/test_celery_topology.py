@@ -97,6 +97,7 @@ TENANTS = {
 
 @pytest.mark.parametrize("kind", TENANTS)
 @pytest.mark.usefixtures("small_values")
+@pytest.mark.slow
 def test_full_heads_spill_what_workers_declare_together(connection, view, cache, kind):
     queues = [TENANTS[kind](f"tenant-{n}") for n in range(20)]
 

@@ -155,6 +155,7 @@ def test_discarding_a_broken_value_spares_a_newer_one(cache, monkeypatch):
     assert not cache.add("k", 2) and cache.get("k") == 1
 
 
+@pytest.mark.slow
 def test_concurrent_writers_mix_nothing_and_leave_nothing(cache):
     def run(seed):
         rng = random.Random(seed)

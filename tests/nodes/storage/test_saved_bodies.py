@@ -169,6 +169,7 @@ def test_restore_checks_the_files_against_the_state(backlog, tmp_path, fault):
     assert not any((tmp_path / "data").iterdir())
 
 
+@pytest.mark.slow
 def test_the_tools_do_not_hold_a_backlog_in_memory(tmp_path):
     path = Backlog([f"queue {n}" for n in range(96)], 64 << 10).save(tmp_path / "backup")
     tracemalloc.start()
