@@ -645,7 +645,7 @@ class Raft:
         if self.beating:
             self.beating = False
             self.as_follower.respond(self.as_leader.send(idle))
-        self.more = bool(turn.touched)
+        self.more = bool(turn.touched or self.snapshots.released)
         if self.turn.unsettled:
             self.turn.unsettled = False
             self.clocks.forget_deposed()

@@ -305,8 +305,8 @@ class Snapshots:
             )
             if found.replica is not None or theirs <= ours:
                 return None
-        elif len(self.incoming) >= self.turn.settings.incoming_snapshots:
-            return None
+        elif len(self.incoming) + len(self.released) >= self.turn.settings.incoming_snapshots:
+            return None  # A replaced replica takes as much memory until it is freed.
         self._drop(number)
         incoming = self.incoming[number] = IncomingSnapshot(message, self.replicas.make(number))
         return incoming

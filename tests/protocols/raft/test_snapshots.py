@@ -673,6 +673,29 @@ def test_incoming_snapshots_are_limited() -> None:
     assert all(cluster.texts("n3", group) == cluster.texts("n1", group) for group in range(3))
 
 
+def test_a_replaced_replica_is_freed_without_further_input(cluster: RaftCluster) -> None:
+    caches = [{"key": b"value"} for _ in range(80)]
+    for machine in cluster.group("n3").replica.machines.values():
+        machine.release = lambda: caches
+    cluster.compact("n1")
+    heal(cluster)
+    while not cluster.nodes["n3"].snapshots.installed:
+        cluster.beat("n1")
+        cluster.settle()
+    assert not any(caches)
+
+
+def test_a_transfer_waits_until_replaced_replicas_are_freed(cluster: RaftCluster) -> None:
+    snapshots, group = cluster.nodes["n3"].snapshots, cluster.group("n3")
+    offer = InstallSnapshot(0, group.term, 0, cluster.compact("n1"), 0, b"")
+    snapshots.released.extend(iter([None]) for _ in range(SMALL.incoming_snapshots))
+    snapshots.on_install(group, "n1", offer)
+    assert not snapshots.incoming
+    cluster.flush("n3")
+    snapshots.on_install(group, "n1", offer)
+    assert snapshots.incoming
+
+
 def test_a_diverging_snapshot_is_refused_and_the_third_time_the_node_stops(
     cluster: RaftCluster,
 ) -> None:
