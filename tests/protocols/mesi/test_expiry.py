@@ -155,3 +155,15 @@ def test_waiting_queries_are_bounded(expired):
     for sequence in range(expiry.QUERIES_MAX + 1):
         expired.send(Size(CACHE), sequence)
     assert expired.result() == expiry.BUSY
+
+
+def test_a_burst_of_expiries_does_not_pause_between_entries(monkeypatch):
+    monkeypatch.setattr(expiry, "EXPIRIES_MAX", 2)
+    harness = CacheHarness(())
+    for n in range(1, 8):
+        harness.request(Set(CACHE, str(n), b"", 1_000), n)
+    harness.run()
+    for _ in range(10):
+        harness.tick(0.05)
+        harness.run()
+    assert harness.log.machine.size() == 0

@@ -81,3 +81,11 @@ def test_a_full_partition_has_a_reserve_from_version_7(monkeypatch, version):
     cluster.logs[1].machine._moment = cluster.logs[1].moment
     assert fill(cluster) == machine.FULL
     assert (cluster.call(1, Set("logins", "k", bytes(5_000))) == machine.FULL) == (version == 6)
+
+
+def test_older_volatile_values_never_exceed_a_given_limit():
+    _, memory = limited()
+    memory.volatile = 1_000
+    memory.evict()
+    memory.durable = LIMIT
+    assert memory.excess() == 1_000
