@@ -53,8 +53,9 @@ def test_a_restarted_node_with_keys_sends_only_what_older_nodes_decode(monkeypat
     seeds = (
         n for n in range(1, 200) if Simulation(n, options).scenario.deployment.first_version < 3
     )
-    seed = next(seeds)
+    # Not in every run does a node restart before the upgrade.
+    with monkeypatch.context() as patch, pytest.raises(Failed, match="too old to decode"):
+        patch.setattr(features, "INCOMPLETE_REPLICAS", 1)
+        for seed in seeds:
+            simulate(seed, options)
     simulate(seed, options)
-    monkeypatch.setattr(features, "INCOMPLETE_REPLICAS", 1)
-    with pytest.raises(Failed, match="too old to decode"):
-        simulate(seed, options)
