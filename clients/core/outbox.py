@@ -226,7 +226,8 @@ class Outbox:
         return sequence
 
     def _locate_at(self, endpoint: str) -> None:
-        self.query_node(endpoint, "session", [self.new_sequence()], [Locate()])
+        """A node of another cluster responds too, which shows that ours was replaced."""
+        self.locate([endpoint])
 
     def keepalive(
         self, session: Session, renews: bool, linger_s: float, now: float

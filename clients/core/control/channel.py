@@ -164,6 +164,8 @@ class ControlChannel:
     def _on_sessionless(self, endpoint: str, sequence: int, result: Message, now: float) -> None:
         if isinstance(result, Located):
             self._nodes.supported[endpoint] = (sequence, dict(result.supported))
+            if result.leader == result.node:  # It may respond to a link's probe.
+                self._nodes.foreign.clear()
             if (sent_at := self._discovery.on_response(endpoint, sequence)) is not None:
                 self._nodes.observe_response(sent_at, now)
                 self._on_located(endpoint, result, now)
