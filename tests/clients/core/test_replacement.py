@@ -57,8 +57,8 @@ def test_the_first_node_to_be_counted_after_a_long_outage_is_not_a_minority():
 def test_foreign_nodes_respond_to_the_probes_for_a_late_read_and_our_leader_overrules_them():
     client = client_beside_foreign_nodes(2)
     for _ in range(10):
+        client.pass_time(1.1)
         for endpoint in ENDPOINTS:
             client.core.links.watch(endpoint, client.now)
         client.exchange()
-        client.pass_time(1.1)
     assert client.core.dropped >= 20 and not client.core.replacement.endpoints
