@@ -29,7 +29,7 @@ from .threads import OsThread
 FORK_HOOKS = "py-call-uwsgi-fork-hooks"
 ADVICE = f"so a worker could hang when it is forked. Start uWSGI with --{FORK_HOOKS} or --lazy-apps"
 
-CONSUMER_THREADS = ("coterie-worker-", "coterie-delivery")
+CONSUMER_THREADS = "coterie-worker-"
 """The names of the threads that receive messages. Our other threads end with their client."""
 
 STOPPING_S = 1.0
@@ -42,6 +42,9 @@ POLL_S = 0.01
 
 _connected: set[Closer] = set()
 """The clients of the load in progress."""
+
+consumers: weakref.WeakSet[object] = weakref.WeakSet()
+"""The running consumers that have no thread of their own."""
 
 
 def on_connect(client: Closer) -> None:
@@ -97,7 +100,7 @@ def _refuse_profiler() -> None:
 
 def _disconnect_all() -> None:
     """End uWSGI if the application needs its clients to go on running here."""
-    if not _wait(lambda: not _runs_thread(CONSUMER_THREADS), STOPPING_S) or any(
+    if not _wait(lambda: not (consumers or _runs_thread(CONSUMER_THREADS)), STOPPING_S) or any(
         client.holds_anything() for client in list(_connected)
     ):
         raise SystemExit(
@@ -112,7 +115,7 @@ def _disconnect_all() -> None:
     forks.reset()
 
 
-def _runs_thread(prefix: str | tuple[str, ...]) -> bool:
+def _runs_thread(prefix: str) -> bool:
     return any(thread.name.startswith(prefix) for thread in threading.enumerate())
 
 

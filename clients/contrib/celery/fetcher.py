@@ -19,7 +19,7 @@ from ...core.queues.records import Select, Selector, Subscription, Unsubscribe
 from ...errors import CoterieError, unexpected
 from ...queues.message import Message
 from ...queues.queue import Queue
-from ...runtime import forks
+from ...runtime import forks, uwsgi
 from ...runtime.channel import Channel, on_loop
 from ...runtime.sync_api import blocking
 from .delivery import Settlements, Wakeup
@@ -84,6 +84,7 @@ class Fetcher:
             self._sources[queue.name] = _Source(subscription, rank)
         source = self._tags[tag] = self._sources[queue.name]
         source.consumers[tag] = deliver
+        uwsgi.consumers.add(self)
         self._has_new_sources = True
         self._awaits_poll = rank is not None
         self._wakeup.set()
@@ -93,6 +94,8 @@ class Fetcher:
         if (source := self._tags.pop(tag, None)) is None:
             return
         del source.consumers[tag]
+        if not self._tags:
+            uwsgi.consumers.discard(self)
         if source.consumers:
             return
         name = source.subscription.name
