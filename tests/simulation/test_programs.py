@@ -44,9 +44,9 @@ def only_consumers(process):
 
 def test_a_job_gets_its_whole_time_limit(monkeypatch):
     monkeypatch.setattr(pool, "HICCUPS", (0.05,))
-    assert "time_limit" in paths_of(only_consumers, lambda one: len(one.queues) == 1, runs=8)
+    assert "time_limit" in paths_of(only_consumers, lambda one: len(one.queues) == 1, runs=40)
 
 
 def test_a_victim_keeps_the_locks_of_its_blocks():
-    paths = paths_of(locks.start, lambda one: one.drawn.detection, runs=8, groups=1)
+    paths = paths_of(locks.start, lambda one: one.drawn.detection, runs=40, groups=1)
     assert "deadlock_in_block" in paths
