@@ -8,6 +8,7 @@ code and other checksums stops the plugin (`absent.py`), and keeps the log for t
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, TypeAlias
 from zlib import crc32
@@ -98,3 +99,32 @@ class History:
             if is_edited and any(ours[field] != theirs[field] for field in ours if field in theirs):
                 return index
         return None
+
+
+class Histories(dict[str, History]):
+    """A replica's `History` for each installed plugin that is checked."""
+
+    def __init__(self, plugins: Mapping[str, object]) -> None:
+        super().__init__()
+        self.logged_code: dict[str, bytes] = {}
+        """The fingerprint in each plugin's last `Checksums`. Replicated."""
+        for name, plugin in plugins.items():
+            if fingerprint := getattr(plugin, "__fingerprint__", None):
+                self[name] = History(fingerprint)
+
+    def is_own(self, plugin: str) -> bool:
+        """Whether the installed code computed the last checksums."""
+        return plugin in self and self.logged_code.get(plugin) == self[plugin].fingerprint
+
+    def is_edited(self, plugin: str) -> bool:
+        return plugin in self and plugin in self.logged_code and not self.is_own(plugin)
+
+    def has_unchecked_edit(self) -> bool:
+        """Whether the next checksums may still show that the replica's state is wrong."""
+        edited = (history for plugin, history in self.items() if self.is_edited(plugin))
+        return any(checksums for history in edited for _, checksums in history.unchecked)
+
+    def reset(self, plugin: str) -> None:
+        self.logged_code.pop(plugin, None)
+        if plugin in self:
+            self[plugin] = History(self[plugin].fingerprint)

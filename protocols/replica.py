@@ -20,7 +20,7 @@ from typing import Any, TypeAlias
 from . import features
 from .absent import DROPPED, AbsentMachine
 from .body_files import Ledger
-from .checksums import CHECKSUMS, Checksums, History
+from .checksums import CHECKSUMS, Checksums, Histories
 from .commands import CommandCodec, Window
 from .errors import Code
 from .faults import HistoryChanged, PluginError, UnsupportedVersion, is_third_party
@@ -129,12 +129,7 @@ class Replica:
         """Those of them that are enabled; see `absent.py`."""
         self.stopped: dict[str, PluginError] = {}
         """Why each absent plugin is so, if it is installed. Not replicated."""
-        self.histories: dict[str, History] = {}
-        for name, plugin in migrations.third_party.items() if migrations else ():
-            if fingerprint := getattr(plugin, "__fingerprint__", None):
-                self.histories[name] = History(fingerprint)
-        self.fingerprints: dict[str, bytes] = {}
-        """The code that computed each plugin's last `Checksums`. Replicated."""
+        self.histories = Histories(migrations.third_party if migrations else {})
         self.unsavable: dict[str, str] = {}
         """The error of each plugin whose last `snapshot` failed. Not replicated."""
         self.discarded: list[Iterator[None]] = []
@@ -219,7 +214,8 @@ class Replica:
         for name, history in self.histories.items():
             is_logged = name in self.machines or self.group == CONTROL
             if (history.current or is_boundary) and is_logged and name not in self.disabled:
-                if name in self.machines and (is_boundary or is_own or self.is_edited(name)):
+                is_compared = is_boundary or is_own or self.histories.is_edited(name)
+                if name in self.machines and is_compared:
                     rows = self._ask(name, "size")
                     history.add_state(entry.index, self.machines[name], rows, is_boundary)
                 history.end_entry(entry.index)
@@ -262,19 +258,12 @@ class Replica:
     def _compare(self, logged: Checksums) -> Reply:
         plugin = logged.plugin
         if plugin in dict(self.versions):
-            self.fingerprints[plugin] = logged.fingerprint
+            self.histories.logged_code[plugin] = logged.fingerprint
         is_checked = plugin in self.histories and plugin not in self.disabled
         if is_checked and (index := self.histories[plugin].first_difference(logged)):
             cause = HistoryChanged("the previous code computed other results or another state")
             self.stop(PluginError(plugin, f"entry {index} of group {self.group}", cause))
         return []
-
-    def is_edited(self, plugin: str) -> bool:
-        return self.fingerprints.get(plugin) not in (None, self.histories[plugin].fingerprint)
-
-    def has_unchecked_edit(self) -> bool:
-        """Whether the next checksums may still show that this state is wrong."""
-        return any(one.unchecked and self.is_edited(name) for name, one in self.histories.items())
 
     def set_clock_mark(self, mark: ClockMark) -> None:
         self.clock_mark, self.moment.outage_us = mark, mark.outage_us
@@ -349,9 +338,7 @@ class Replica:
         self.needs_snapshot = True
         self.unsavable.pop(plugin, None)
         self.stopped.pop(plugin, None)
-        self.fingerprints.pop(plugin, None)
-        if plugin in self.histories:
-            self.histories[plugin] = History(self.histories[plugin].fingerprint)
+        self.histories.reset(plugin)
         self._drop_responses(self.windows.values(), [plugin])
         self.keyed.tables.pop(plugin, None)
         self.digest_at = self.number + self._digest_operations
@@ -398,7 +385,7 @@ class Replica:
             configuration_index=configuration_index,
             configuration=configuration,
             clock_mark=self.clock_mark,
-            fingerprints=tuple(self.fingerprints.items()),
+            fingerprints=tuple(self.histories.logged_code.items()),
         )
         windows = [
             (key, Window(w.client, w.done_below, w.last_not_after_us, w.responses.copy()))

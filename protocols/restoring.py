@@ -76,13 +76,13 @@ class Restoring:
         header, replica = self._reader.header, self.replica
         if header is None or not self._reader.complete:
             raise DamagedSnapshot("its end is missing")
-        replica.fingerprints = dict(header.fingerprints)
+        replica.histories.logged_code = dict(header.fingerprints)
         with _as_damage():
             for name, machine in replica.machines.items():
                 with self._stopping(name, "restored"):
                     machine.restored()
-                    is_checked = name in replica.histories and name not in replica.disabled
-                    if is_checked and replica.is_edited(name):  # No later entry may show a loss.
+                    # No later entry may show that edited code has lost a part of the snapshot.
+                    if replica.histories.is_edited(name) and name not in replica.disabled:
                         stored = b"".join(self._chunks.get(name, ()))
                         if b"".join(machine.snapshot()) != stored:
                             raise HistoryChanged("the previous code wrote another snapshot")

@@ -49,9 +49,9 @@ class PluginCode:
             return True
         if group.transfer.target is not None:  # No checksums can be appended.
             return False
-        if control.fingerprints.get(plugin) == control.histories[plugin].fingerprint:
+        if control.histories.is_own(plugin):
             return True
-        gives_way = control.is_edited(plugin) and self._has_complete_peer(number)
+        gives_way = control.histories.is_edited(plugin) and self._has_complete_peer(number)
         return not gives_way and all(map(self._has_replayed, self._groups.values()))
 
     def _has_replayed(self, group: Group) -> bool:
@@ -75,7 +75,11 @@ class PluginCode:
         control, port = self._groups[CONTROL].replica, self._groups[CONTROL].turn.port
         faults = [fault for one in self._groups.values() for fault in one.replica.stopped.values()]
         stopped = {fault.plugin: fault for fault in faults}
-        edited = [one for one in control.histories if control.is_edited(one) and one not in stopped]
+        edited = [
+            one
+            for one in control.histories
+            if control.histories.is_edited(one) and one not in stopped
+        ]
         for plugin, fault in stopped.items():
             if plugin not in self.stopped:
                 port.warn(PLUGIN_STOPPED, str(fault))

@@ -6,8 +6,8 @@ import sys
 import pytest
 
 from coterie.nodes.engine.assembly import replicas_of
+from coterie.nodes.fingerprint import fingerprint
 from coterie.nodes.monitoring.health import HealthMonitor
-from coterie.nodes.plugins import fingerprint
 from coterie.protocols.checksums import Checksums, History
 from coterie.protocols.errors import Code
 from coterie.protocols.faults import PluginError
@@ -348,7 +348,7 @@ def test_a_fingerprint_covers_the_whole_package(tmp_path, monkeypatch, main, edi
 @pytest.mark.parametrize("line", ["from rules import most", "def f(): import os, gone, rules as r"])
 def test_a_fingerprint_follows_imports_within_the_distribution(tmp_path, monkeypatch, line):
     owners = {"shop": ["shop"], "rules": ["shop"], "library": ["library"]}
-    monkeypatch.setattr("coterie.nodes.plugins.packages_distributions", lambda: owners)
+    monkeypatch.setattr("coterie.nodes.fingerprint.packages_distributions", lambda: owners)
     (tmp_path / "shop").mkdir()
     (tmp_path / "shop/.#lock.py").symlink_to("an editor's lock")
     sources = {"shop/__init__": line, "rules": "import shop, loose, library", "loose": "("}

@@ -40,7 +40,9 @@ class Digests:
     def begin(self, group: Group) -> None:
         """Start hashing a group whose operation number has reached `Replica.digest_at`."""
         group.replica.schedule_digest()
-        is_comparable = not group.replica.absent and not group.replica.has_unchecked_edit()
+        is_comparable = (
+            not group.replica.absent and not group.replica.histories.has_unchecked_edit()
+        )
         if self.busy is None and is_comparable:
             self.busy = group.group
             stream = compaction.stream(group, to_compare=True)

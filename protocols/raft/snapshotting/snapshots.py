@@ -197,7 +197,7 @@ class Snapshots:
             return  # scheduled for an incoming snapshot that was abandoned
         if group.replica.absent:
             return  # only the log has the entries that it skipped
-        if group.replica.has_unchecked_edit():
+        if group.replica.histories.has_unchecked_edit():
             self.schedule(group)
             return
         self.saving = number

@@ -293,7 +293,7 @@ class RaftChecker:
         assert node.engine is not None
         replica = node.engine.replicas[group]
         found = state_digest(replica)
-        if replica.absent or replica.has_unchecked_edit():
+        if replica.absent or replica.histories.has_unchecked_edit():
             return found
         if self._states.setdefault((group, replica.applied), found) != found:
             raise Violation(f"{node.name}: another state at {replica.applied} of group {group}")
