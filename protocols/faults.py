@@ -34,6 +34,9 @@ class HistoryChanged(Exception):
 class PluginError(UnsupportedVersion):
     """The replicated state needs a fixed version of a plugin."""
 
+    is_in_foreign_entry = False
+    """It arose at an entry that other code of the plugin has served."""
+
     def __init__(self, plugin: str, where: str, error: Exception) -> None:
         self.plugin, self.failure = plugin, failure(plugin, where, error)
         self.summary = f"{type(error).__name__} in {where}"

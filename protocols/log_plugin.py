@@ -95,8 +95,7 @@ class LogPort(Port, Protocol):
 
 
 class InstalledCode(Protocol):
-    stopped: dict[str, PluginError]
-
+    def fault(self, plugin: str, number: GroupId) -> PluginError | None: ...
     def may_serve(self, plugin: str, number: GroupId) -> bool: ...
 
 

@@ -235,6 +235,7 @@ class Replica:
         if not may_stop or not moment.supports(features.REMOVABLE_PLUGINS):
             raise error
         error.__cause__ = error.__context__ = error.__traceback__ = None  # They hold the state.
+        error.is_in_foreign_entry = self.applied > 0 and self.histories.is_edited(plugin)
         self.stopped[plugin] = error
         self.machines[plugin] = AbsentMachine(chunks)
         self.absent, self.disabled = [*self.absent, plugin], [*self.disabled, plugin]

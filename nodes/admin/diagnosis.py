@@ -34,6 +34,7 @@ from ..monitoring.reasons import (
     group_reasons,
     no_room_for_bodies,
     plugin_differs,
+    plugin_resync,
     plugin_stopped,
     short_key_window,
     slow_disk,
@@ -286,6 +287,7 @@ def _plugin_problems(reports: Mapping[str, Report]) -> list[Reason]:
         for fault in report["raft"].get("stopped_plugins", ()):
             stopped.setdefault(tuple(fault), []).append(name)
         edited += [plugin_differs(name, one) for one in report["raft"].get("edited_plugins", ())]
+        edited += [plugin_resync(name, one) for one in report["raft"].get("resyncing_plugins", ())]
     return [plugin_stopped(nodes, *fault) for fault, nodes in stopped.items()] + edited
 
 

@@ -113,7 +113,11 @@ def assemble(
     timeout_s = 2 * settings.election_timeout_max_s
     store = Bodies(body_settings or BodySettings(repair_timeout_s=timeout_s), body_files)
     application = _application(
-        plugins, store, configured, lambda n: engine.can_serve() and not raft.code.declines(n)
+        plugins,
+        store,
+        configured,
+        lambda n: engine.can_serve() and not raft.code.declines(n),
+        lambda n: raft.code.wants_snapshot(n),
     )
     raft: Raft = Raft(
         identity,
@@ -179,6 +183,7 @@ def _application(
     store: Bodies,
     configured: Sequence[Member],
     can_serve: Callable[[GroupId], bool],
+    wants_snapshot: Callable[[GroupId], bool],
 ) -> Application:
     """Without the placement plugin, the configured nodes are the voters."""
     names = [member.node for member in configured]
@@ -191,6 +196,7 @@ def _application(
         next(steps, None),
         can_serve,
         next(jointly, lambda _: False),
+        wants_snapshot,
     )
 
 

@@ -36,7 +36,7 @@ class VersionGate:
         must_wait = False
         if plugin in replica.codec.third_party:
             must_wait = self._awaits_removal(plugin, replica)
-            fault = self._log.code.stopped.get(plugin)
+            fault = self._log.code.fault(plugin, group)
             if fault and not must_wait and self._is_last_resort(group):
                 # An operation may be a repeat of one that a fixed version will find in the log.
                 unsure = faults.indeterminate(f"{fault.failure.text}. That has stopped this call")
@@ -84,7 +84,7 @@ class VersionGate:
         in_force = dict(configuration.plugins)
         if message is None and plugin not in in_force:
             return not_enabled(plugin)
-        if fault := self._log.code.stopped.get(plugin):
+        if fault := self._log.code.fault(plugin, group):
             return Failure(Code.BUSY, fault.failure.text)  # A peer will take over.
         if plugin in self._replicas[group].absent:
             text = f"{self._node} lacks the plugin {plugin}; install it there"

@@ -34,6 +34,7 @@ class Cause(StrEnum):
     UNREACHABLE = "unreachable"
     NOT_MEMBER = "not_member"
     SPREADING = "spreading"
+    PLUGIN_RESYNC = "plugin_resync"
     # The node stays healthy: everything else works, and restarting it would not help.
     STORE = "store"
     PLUGIN_STOPPED = "plugin_stopped"
@@ -237,6 +238,15 @@ def plugin_stopped(nodes: list[str], plugin: str, cause: str, step: str) -> Reas
 def plugin_differs(node: str, plugin: str) -> Reason:
     message = f"{node} has other code for the plugin {plugin} than its peers, so it avoids leading"
     return Reason(Cause.PLUGIN_DIFFERS, message, "restart every node with the same packages")
+
+
+def plugin_resync(node: str, plugin: str) -> Reason:
+    return Reason(
+        Cause.PLUGIN_RESYNC,
+        f"{node} cannot replay what other code of the plugin {plugin} has served, and copies the"
+        " result from a peer",
+        "wait before you restart another node. If it lasts, restart this one with the other code",
+    )
 
 
 def store_problem(nodes: list[str], text: str) -> Reason:

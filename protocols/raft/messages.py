@@ -19,6 +19,7 @@ from .consensus.messages import (
     RequestPreVote,
     RequestVote,
     SnapshotReceived,
+    SnapshotWanted,
     TimeoutNow,
     VoteResponse,
 )
@@ -128,5 +129,5 @@ MESSAGES: tuple[type[Message], ...] = (
     RequestPreVote, PreVoteResponse, RequestVote, VoteResponse, AppendEntries, AppendAccepted,
     AppendRejected, Heartbeat, HeartbeatResponse, TimeoutNow, Introduce, Introduced,
     InstallSnapshot, SnapshotReceived, Digested, ReadClock, ClockReading, NodeHeartbeat,
-    NodeHeartbeatResponse, IncompleteResponse,
+    NodeHeartbeatResponse, IncompleteResponse, SnapshotWanted,
 )  # fmt: skip

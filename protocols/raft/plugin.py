@@ -27,7 +27,7 @@ from ..records import (
 from ..replica import Replicas
 from ..versions import Versions, check_support, cluster_version
 from . import applying, inspection
-from .consensus import election, membership, replication, rollback, standby, transfer
+from .consensus import election, membership, replication, resync, rollback, standby, transfer
 from .consensus.application import Application
 from .consensus.catch_up import Fetches
 from .consensus.messages import (
@@ -42,6 +42,7 @@ from .consensus.messages import (
     RequestPreVote,
     RequestVote,
     SnapshotReceived,
+    SnapshotWanted,
     TimeoutNow,
     VoteResponse,
 )
@@ -84,6 +85,7 @@ _HANDLERS: dict[type[Message], Callable[[Group, NodeId, Any], None]] = {
     Heartbeat: replication.on_heartbeat,
     HeartbeatResponse: replication.on_heartbeat_response,
     IncompleteResponse: replication.on_heartbeat_response,
+    SnapshotWanted: replication.on_heartbeat_response,
     RequestPreVote: election.on_request_pre_vote,
     PreVoteResponse: election.on_pre_vote_response,
     RequestVote: election.on_request_vote,
@@ -133,8 +135,8 @@ class Raft:
         self.reclaimer = self.snapshots.reclaimer
         self.fetches = Fetches(self.turn, self.groups, self.snapshots.request)
         self.supported = tuple(plugins)
-        self.code = PluginCode(self.groups, self.has_complete_peer)
         self.upgrades = Upgrades(self.groups, self.supported, self._poll_versions, self._offered)
+        self.code = PluginCode(self.groups, self.has_complete_peer, self.upgrades.is_offered_by_all)
         self.hosted = HostedGroups(
             self.turn, self.groups, replicas, self.snapshots, self.digests, self.upgrades, self.code
         )
@@ -545,7 +547,9 @@ class Raft:
                 group.guard.on_leader()  # It has ignored any leader, so the logs may have grown.
 
     def has_complete_peer(self, group: GroupId) -> bool:
-        peers = [peer for peer in self.groups[group].voting_peers if not peer.incomplete]
+        """A peer counts as soon as its resync has begun."""
+        voters = self.groups[group].voting_peers
+        peers = [peer for peer in voters if not peer.incomplete or peer.resync_index]
         return any(self.turn.is_recent(peer.last_contact_beat) for peer in peers)
 
     def is_transferring(self) -> bool:
@@ -603,6 +607,8 @@ class Raft:
             group.touch()
             group.clock()  # before `rest_end_us` hides a stall
             replication.beat(group)
+            if group.role is Role.LEADER:
+                resync.on_beat(group, self.fetches)
             self.clocks.on_heartbeat(group)
         turn.beat_us = turn.rest_end_us = now_us
         self.beating, self.aligned = True, False
@@ -757,6 +763,7 @@ class Raft:
             ),
             "stopped_plugins": [[n, one.summary, one.step] for n, one in self.code.stopped.items()],
             "edited_plugins": self.code.edited,
+            "resyncing_plugins": list(self.code.resyncing),
             "foreign": self.foreign.confirmed(),
             "round_trips": self.round_trips.status(self.port.now()),
             "waiting_for": self.bootstrap.waiting_for(),

@@ -108,7 +108,7 @@ def test_a_subscriber_forgets_keys_by_age_and_by_number(monkeypatch):
 
 def test_no_key_enters_a_group_below_version_7(group):
     log = Mock(leader=lambda _: ("node", 1), configuration=lambda: Mock(plugins=((CLUSTER, 6),)))
-    log.code.stopped = {}
+    log.code.fault.return_value = None
     gate = VersionGate("node", log, {1: group.replica})
     request = Request("queue", 1, 0, 1, 0, 0, [4, 5], [Put("q", ROWS)] * 2, keys={5: (b"a", 0)})
     assert not gate.key_failures(request)

@@ -30,30 +30,32 @@ class Engines:
     keeps_entries = False
     """Whether the disk still has the entries that a snapshot covers."""
 
-    def __init__(self, *plugins, version=CLUSTER_VERSION, **settings):
-        self.settings = Settings(partitions=1, **settings)
+    def __init__(self, *plugins, version=CLUSTER_VERSION, nodes=NODES, partitions=1, **settings):
+        self.settings = Settings(partitions=partitions, **settings)
+        self.nodes = nodes
         self.version = version
-        self.records = {node: [] for node in NODES}
-        self.incarnations = dict.fromkeys(NODES, 1)
+        self.records = {node: [] for node in nodes}
+        self.incarnations = dict.fromkeys(nodes, 1)
         self.engines, self.inboxes, self.results, self.stops, self.files = {}, {}, {}, {}, {}
         self.now, self.sequence, self.cut = 0.0, 0, ()
+        self.warnings = []
         self.restart(*plugins)
 
-    def restart(self, *plugins, nodes=NODES):
-        for node in nodes:
+    def restart(self, *plugins, nodes=None, turns=300):
+        for node in self.nodes if nodes is None else nodes:
             replay = Replay()
             replay.take(Batch(1, 0, 0, self.records[node]))
             installed = [*builtin(), *(plugin() for plugin in plugins)]
             self.engines[node] = engine = assemble(
                 Identity(0, node, self.incarnations[node]), installed, self.settings,
-                [Member(name, 0, True) for name in NODES], replay.groups(), int(node[1:]),
+                [Member(name, 0, True) for name in self.nodes], replay.groups(), int(node[1:]),
                 lambda replica, snapshot: restore(replica, [self.files[snapshot]]),
                 common_versions(versions_of(installed), [((CLUSTER, self.version),)]),
             )  # fmt: skip
             self.inboxes[node] = deque()
             self.stops.pop(node, None)
             self._turn(node, engine.start, self.now)
-        self.run(300)
+        self.run(turns)
 
     def wipe(self, node):
         self.records[node].clear()
@@ -83,6 +85,7 @@ class Engines:
     def _execute(self, node, effects):
         engine, inbox = self.engines[node], self.inboxes[node]
         self.records[node] += effects.records
+        self.warnings += effects.warnings
         if effects.records:
             inbox.append((engine.durable, effects.write_number))
         for (to, plugin), messages in effects.messages.items():
@@ -127,6 +130,6 @@ class Engines:
     def assert_equal(self):
         self.run(30)
         assert not self.stops
-        for group in (0, 1):
-            replicas = [engine.replicas[group] for engine in self.engines.values()]
+        for group in range(self.settings.partitions + 1):
+            replicas = [e.replicas[group] for e in self.engines.values() if group in e.replicas]
             assert len({b"".join(r.snapshot(0, 0, b"", to_compare=True)) for r in replicas}) == 1

@@ -26,7 +26,7 @@ from ....protocols.bodies.messages import BlocksFetched, DiskReport, FetchBlocks
 from ....protocols.placement.messages import Labels
 from ....protocols.plugin import CONTROL, Failure, Message, Request, Result
 from ....protocols.queue.plugin import QueuePlugin
-from ....protocols.raft.consensus.messages import IncompleteResponse
+from ....protocols.raft.consensus.messages import IncompleteResponse, SnapshotWanted
 from ....protocols.raft.messages import NodeHeartbeat, NodeHeartbeatResponse
 from ....protocols.raft.plugin import Raft
 from ....protocols.records import GroupId, GroupState, Identity, Member, Record, StateRecord
@@ -34,7 +34,7 @@ from ....protocols.users.rules import INITIAL_ADMIN
 from ....protocols.versions import CLUSTER, common_versions
 from .clock import Clock
 from .connections import Connections
-from .counter import Visitor
+from .counter import ForgetfulVisitor, Visitor
 from .disk import SimulatedDisk
 from .housekeeping import Housekeeping
 from .network import Network
@@ -62,6 +62,7 @@ FIRST_VERSION: dict[type[Message], int] = {
     DiskReport: 4,
     FilesInUse: 4,
     Labels: 7,
+    SnapshotWanted: 7,
 }
 """A node of an earlier cluster version cannot decode these peer messages."""
 
@@ -90,6 +91,7 @@ class Host(Protocol):
     store: SimulatedStore | None
     labels_for: Callable[[str], Labels]
     visitor: type[Visitor] | None
+    forgetful: str | None
     plugin_versions: dict[str, int]
     installed_version: int
     connections: Connections
@@ -209,7 +211,8 @@ class SimulatedNode:
             )
             assert storage.log is not None and storage.snapshots is not None
             plugins = self.scenario.plugins()
-            self.visitor = self.host.visitor
+            is_forgetful = self.name == self.host.forgetful
+            self.visitor = ForgetfulVisitor if is_forgetful else self.host.visitor
             if self.visitor:
                 plugins.append(self.visitor())
             settings = msgspec.structs.replace(

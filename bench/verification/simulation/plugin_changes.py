@@ -14,7 +14,7 @@ from ....protocols.placement.messages import Changed, SetPlugin
 from ....protocols.plugin import CONTROL, Failure, Message, Result
 from ....protocols.versions import CLUSTER, Stage, stage_of
 from .cluster import Cluster
-from .counter import FaultyVisitor, TidiedVisitor, Visit, Visitor, Visits
+from .counter import FaultyVisitor, ForgetfulVisitor, TidiedVisitor, Visit, Visitor, Visits
 from .node import engines_of
 from .raw_client import RawClient
 from .violation import Violation
@@ -91,10 +91,22 @@ class PluginChanges:
 
     def _edit(self) -> Steps:
         self._reached.add("plugin_edited")
-        if self._edits.random() < 0.7:
+        if self._edits.random() < 0.4:
+            yield from self._resync()
+        elif self._edits.random() < 0.7:
             yield from self._install(FaultyVisitor)
         yield from self._install(self._edits.choice((Visitor, TidiedVisitor)))
         yield from self._count()
+
+    def _resync(self) -> Steps:
+        """The last node of a rollout fails at entries that the others have passed."""
+        cluster = self._cluster
+        holders = [n for n in cluster.nodes.values() if n.engine and GROUP in n.engine.replicas]
+        cluster.forgetful = self._edits.choice(holders).name if holders else None
+        yield from self._install(TidiedVisitor)
+        for _ in range(self._edits.randint(5, 20)):
+            yield None
+        cluster.forgetful = None
 
     def _install(self, visitor: type[Visitor] | None) -> Steps:
         """Restart the nodes one by one. Uninstalling, or a faulty edit, may stop halfway."""
@@ -106,9 +118,8 @@ class PluginChanges:
                 if visitor in (None, FaultyVisitor) and self._random.random() < 0.3:
                     return
         nodes = self._cluster.nodes.values()
-        if visitor is not FaultyVisitor and any(
-            n.engine and n.visitor is FaultyVisitor for n in nodes
-        ):
+        faulty = (FaultyVisitor,) if self._cluster.forgetful else (FaultyVisitor, ForgetfulVisitor)
+        if visitor is not FaultyVisitor and any(n.engine and n.visitor in faulty for n in nodes):
             yield from self._install(visitor)  # It would fail the next call.
 
     def _await(self, name: str, stage: Stage) -> Steps:

@@ -86,3 +86,5 @@ class Application:
     incomplete, so they still store entries and vote."""
     promotes_jointly: Callable[[GroupId], bool] = lambda _: False
     """Whether the group's learners wait for the application's `joint.enter`."""
+    wants_snapshot: Callable[[GroupId], bool] = lambda _: False
+    """Whether the replica needs a leader's state, because it cannot apply its log."""

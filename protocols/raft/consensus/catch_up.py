@@ -37,6 +37,10 @@ def send(group: Group, peer: Progress) -> None:
     if peer.sending is not None:
         _send_snapshot(group, peer, peer.sending)
         return
+    if peer.awaits_resync():
+        if group.snapshot is not None and group.snapshot.index >= peer.resync_index:
+            peer.begin_snapshot(group.snapshot)
+        return
     if peer.needs_empty_append:
         _check_for_loss(group, peer)
     if peer.fetching == NEVER and has_room(group, peer):
@@ -105,8 +109,7 @@ def _send_entries(
 def _begin_snapshot(group: Group, peer: Progress, request: RequestSnapshot) -> None:
     snapshot = group.snapshot
     if snapshot is not None and snapshot.index >= peer.next:
-        peer.probe(peer.next)
-        peer.sending = SnapshotTransfer(snapshot)
+        peer.begin_snapshot(snapshot)
     else:
         _wait_for_snapshot(group, peer, request)
 

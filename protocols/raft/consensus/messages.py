@@ -159,3 +159,7 @@ class SnapshotReceived(Message, frozen=True, tag=13):
 
 class IncompleteResponse(HeartbeatResponse, frozen=True, tag=19):
     """The response to a heartbeat from a replica that is not complete (`application.py`)."""
+
+
+class SnapshotWanted(IncompleteResponse, frozen=True, tag=20):
+    """That of a replica that cannot apply its log (`resync.py`, cluster version 7)."""

@@ -103,11 +103,24 @@ class Upgrades:
             if group.replica.versions != committed:
                 _propose(group, committed)
 
-    def _negotiate(self, control: Group, beat: int) -> None:
+    def is_offered_by_all(self, item: tuple[str, int]) -> bool:
+        """Poll the members, as group 0's leader. One may be down, as in a rolling restart."""
+        control = self._groups[CONTROL]
+        turn = control.turn
+        reports, silent = self._keep_polling(control, turn.beat)
+        is_running = any(turn.is_alive(n, control.peers[n].last_contact_beat) for n in silent)
+        return len(silent) <= 1 and not is_running and all(item in one for one in reports.values())
+
+    def _keep_polling(
+        self, control: Group, beat: int
+    ) -> tuple[dict[NodeId, Versions], list[NodeId]]:
         term, polled_beat = self._polled
         if term != control.term or beat >= polled_beat + POLL_EVERY_BEATS:
             self._poll_all(control, beat)
-        reports, silent = self._poll_results(control)
+        return self._poll_results(control)
+
+    def _negotiate(self, control: Group, beat: int) -> None:
+        reports, silent = self._keep_polling(control, beat)
         if not silent:
             _propose(control, raised(control.replica.versions, reports.values()))
 

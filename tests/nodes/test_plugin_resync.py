@@ -1,0 +1,123 @@
+"""The code in force returns with nothing lost, whatever edited code has served meanwhile."""
+
+import pytest
+
+from support.plugin_engines import NODES, Engines
+from support.sales_plugin import Sold, capped, code, raising, sell, stopped
+
+OLD, NEW = code(), code(b"new", apply=capped)
+SEVEN = tuple(f"n{number}" for number in range(7))
+
+
+def holders(cluster, group):
+    return [node for node, engine in cluster.engines.items() if group in engine.replicas]
+
+
+def resyncing(cluster):
+    return [n for n, one in cluster.engines.items() if one.status()["raft"]["resyncing_plugins"]]
+
+
+def split_history():
+    """The old code has sold 8 in one partition, and the edit 5 of 8 in another."""
+    cluster = Engines(OLD, nodes=SEVEN, partitions=7)
+    cluster.run(500)
+    groups = {group: set(holders(cluster, group)) for group in range(1, 8)}
+    old, new = next((a, b) for a in groups for b in groups if not groups[a] & groups[b])
+    assert sell(cluster, 8, old) == Sold(0)
+    cluster.restart(NEW)
+    assert sell(cluster, 8, new) == Sold(0) and stopped(cluster) == holders(cluster, old)
+    return cluster, old, new
+
+
+def assert_whole(cluster, totals):
+    assert not stopped(cluster) and not resyncing(cluster)
+    assert {group: sell(cluster, 0, group).before for group in totals} == totals
+    cluster.assert_equal()
+
+
+def test_the_old_code_returns_after_an_edit_has_served_another_partition():
+    cluster, old, new = split_history()
+    for node in SEVEN:
+        cluster.restart(OLD, nodes=[node], turns=150)
+    assert [event for event, _ in cluster.warnings] == ["plugin stopped"] * 3
+    assert_whole(cluster, {old: 8, new: 5})
+    cluster.restart(OLD)
+    assert_whole(cluster, {old: 8, new: 5})
+
+
+@pytest.mark.slow
+def test_one_node_with_the_edit_heals_replicas_that_returned_at_once():
+    cluster, old, new = split_history()
+    cluster.restart(OLD)
+    term = cluster.engines[leader := cluster.leader(new)].log.groups[new].term
+    assert "'sales'" in sell(cluster, 0, new, turns=200).text
+    assert cluster.engines[leader].log.groups[new].term == term
+    assert resyncing(cluster) == holders(cluster, new) and sell(cluster, 0, old) == Sold(8)
+    follower = next(node for node in holders(cluster, new) if node != leader)
+    cluster.restart(NEW, nodes=[follower], turns=600)
+    cluster.restart(OLD, nodes=[follower])
+    assert_whole(cluster, {old: 8, new: 5})
+
+
+@pytest.mark.slow
+def test_an_edit_gives_way_to_a_resync_under_load():
+    cluster, _, new = split_history()
+    node = next(node for node in holders(cluster, new) if node != cluster.leader(new))
+    cluster.restart(OLD, nodes=[node], turns=0)
+    for _ in range(100):
+        sell(cluster, 6, new, turns=1)
+    assert not resyncing(cluster) and cluster.engines[node].log.snapshots.installed == 1
+
+
+def late_refusal(group=1, **methods):
+    """Two nodes have accepted an edit, because their snapshots cover the entry that it changes."""
+    cluster = Engines(code(group=group))
+    sell(cluster, 8, group, turns=50)
+    for node in NODES[:2]:
+        raft = cluster.engines[node].log
+        raft.snapshots.schedule(raft.groups[group])
+    cluster.run(20)
+    del cluster.engines["n2"]
+    cluster.restart(code(b"new", group, apply=capped), nodes=NODES[:2])
+    assert sell(cluster, 8, group) == Sold(8)
+    cluster.restart(code(b"new", group, apply=capped, **methods), nodes=["n2"], turns=0)
+    return cluster
+
+
+@pytest.mark.parametrize("group", [0, 1])
+def test_the_last_node_of_a_rollout_gets_what_it_cannot_replay(group):
+    cluster = late_refusal(group)
+    cluster.run(200)
+    assert_whole(cluster, {group: 13})
+    assert cluster.engines["n2"].log.snapshots.installed == 1
+
+
+def test_a_state_that_cannot_be_restored_is_copied_only_once():
+    cluster = late_refusal(restore=raising)
+    cluster.run(200)
+    assert stopped(cluster) == ["n2"] and cluster.engines["n2"].log.snapshots.installed == 1
+
+
+def test_a_resync_ends_when_the_quorum_needs_its_follower():
+    cluster = late_refusal()
+    group = cluster.engines[leader := cluster.leader(1)].log.groups[1]
+    for _ in range(200):
+        cluster.run(0 if group.peers["n2"].resync_index else 1)
+    assert group.peers["n2"].resync_index
+    cluster.engines[leader].log.snapshots.saving = 9  # The disk is busy with another group.
+    del cluster.engines[next(node for node in NODES[:2] if node != leader)]
+    assert sell(cluster, 1, turns=100) == Sold(13)
+
+
+@pytest.mark.slow
+def test_a_harmless_edit_serves_throughout_and_comes_into_force_last():
+    cluster = Engines(OLD, nodes=SEVEN, partitions=3)
+    for sold, node in enumerate(SEVEN):
+        control = cluster.engines["n0"].log.groups[0]
+        cluster.engines["n0"].log.snapshots.schedule(control)
+        cluster.run(20)
+        assert control.snapshot.term == control.term
+        assert control.replica.histories.logged_code == {"sales": b"old"}
+        cluster.restart(code(b"new"), nodes=[node], turns=500)
+        assert [sell(cluster, 1, group) for group in (1, 2, 3)] == [Sold(sold)] * 3
+    assert all(engine.log.code.should_lead() for engine in cluster.engines.values())
