@@ -19,7 +19,6 @@ from .consensus.messages import (
     RequestPreVote,
     RequestVote,
     SnapshotReceived,
-    SnapshotWanted,
     TimeoutNow,
     VoteResponse,
 )
@@ -129,5 +128,5 @@ MESSAGES: tuple[type[Message], ...] = (
     RequestPreVote, PreVoteResponse, RequestVote, VoteResponse, AppendEntries, AppendAccepted,
     AppendRejected, Heartbeat, HeartbeatResponse, TimeoutNow, Introduce, Introduced,
     InstallSnapshot, SnapshotReceived, Digested, ReadClock, ClockReading, NodeHeartbeat,
-    NodeHeartbeatResponse, IncompleteResponse, SnapshotWanted,
+    NodeHeartbeatResponse, IncompleteResponse,
 )  # fmt: skip

@@ -161,5 +161,5 @@ class IncompleteResponse(HeartbeatResponse, frozen=True, tag=19):
     """The response to a heartbeat from a replica that is not complete (`application.py`)."""
 
 
-class SnapshotWanted(IncompleteResponse, frozen=True, tag=20):
+class SnapshotWanted(IncompleteResponse, frozen=True, tag=24):
     """That of a replica that cannot apply its log (`resync.py`, cluster version 7)."""
