@@ -159,23 +159,27 @@ def settings_table() -> str:
     return table(("Setting", "Default", "Meaning"), (row(o) for o in listed if o.name != "config"))
 
 
+def state_table(transitions: Sequence[Transition]) -> str:
+    states = type(transitions[0].sources[0])
+    return table(("State", "Meaning"), ((state.name, state.value) for state in states))
+
+
 def state_machine(title: str, transitions: Sequence[Transition]) -> str:
     def names(states: Sequence[Enum]) -> str:
         return ", ".join(state.name for state in states)
 
-    states = ((state.name, state.value) for state in type(transitions[0].sources[0]))
     rows = ((names(row.sources), row.event, names(row.targets), row.note) for row in transitions)
-    tables = table(("State", "Meaning"), states), table(("From", "Event", "To", "Notes"), rows)
+    tables = state_table(transitions), table(("From", "Event", "To", "Notes"), rows)
     return "\n\n".join((f"### {title}", *tables))
 
 
 def line_states() -> str:
     holder = state_machine("States at a holder", holder_states.TRANSITIONS)
-    return holder + "\n\n" + state_machine("States at the home", home_states.TRANSITIONS)
+    return holder + "\n\n### States at the home\n\n" + state_table(home_states.TRANSITIONS)
 
 
 def message_life() -> str:
-    return state_machine("A message", message_states.TRANSITIONS)
+    return state_table(message_states.TRANSITIONS)
 
 
 PAGES = {
