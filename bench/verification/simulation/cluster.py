@@ -56,8 +56,6 @@ class Cluster:
         """No node is restarted before this time."""
         self.labels_for: Callable[[str], Labels] = lambda _: Labels()
         """The labels that a node has if it starts now."""
-        self.forgetful: str | None = None
-        """The node that starts with `ForgetfulVisitor`."""
         self.visitor: type[Visitor] | None = None
         self.plugin_versions: dict[str, int] = {}
         """Older versions of plugins, which a node claims if it starts now."""

@@ -126,17 +126,3 @@ class FaultyVisitor(Visitor):
 
     def machine(self, group: int) -> CounterMachine:
         return FaultyMachine(Visits)
-
-
-class ForgetfulMachine(CounterMachine):
-    def apply(self, moment: Moment, operation: Any) -> Result:
-        raise OverflowError
-
-
-class ForgetfulVisitor(Visitor):
-    """It counts as the tidied code, but cannot replay the entries of the first."""
-
-    __fingerprint__ = TidiedVisitor.__fingerprint__
-
-    def machine(self, group: int) -> CounterMachine:
-        return ForgetfulMachine(Visits)

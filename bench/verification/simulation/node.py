@@ -34,7 +34,7 @@ from ....protocols.users.rules import INITIAL_ADMIN
 from ....protocols.versions import CLUSTER, common_versions
 from .clock import Clock
 from .connections import Connections
-from .counter import ForgetfulVisitor, Visitor
+from .counter import Visitor
 from .disk import SimulatedDisk
 from .housekeeping import Housekeeping
 from .network import Network
@@ -91,7 +91,6 @@ class Host(Protocol):
     store: SimulatedStore | None
     labels_for: Callable[[str], Labels]
     visitor: type[Visitor] | None
-    forgetful: str | None
     plugin_versions: dict[str, int]
     installed_version: int
     connections: Connections
@@ -211,8 +210,7 @@ class SimulatedNode:
             )
             assert storage.log is not None and storage.snapshots is not None
             plugins = self.scenario.plugins()
-            is_forgetful = self.name == self.host.forgetful
-            self.visitor = ForgetfulVisitor if is_forgetful else self.host.visitor
+            self.visitor = self.host.visitor
             if self.visitor:
                 plugins.append(self.visitor())
             settings = msgspec.structs.replace(

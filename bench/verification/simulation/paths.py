@@ -18,7 +18,7 @@ PATHS = {
     "node_rolled_back": "an upgraded node went back to its previous release",
     "plugin_removed": "a plugin was enabled and removed",
     "plugin_edited": "nodes restarted with other code for a plugin",
-    "plugin_resync": "a leader sent its state to a replica that could not replay a plugin",
+    "plugin_resync": "a replica that could not replay a plugin got its state from a leader",
     "plugin_absent": "a node ran without a plugin that was enabled",
     "unsupported_request": "a request was refused because its version was not in force",
     "permission_denied": "a node refused a user's request",
@@ -135,9 +135,6 @@ class NodePaths:
             yield "hibernation"
         if any(link.silent and link.groups.tokens for link in raft.turn.links.values()):
             yield "hibernation_without_peer"
-        peers = [peer for group in raft.groups.values() for peer in group.peers.values()]
-        if any(peer.resync_index and peer.sending for peer in peers):
-            yield "plugin_resync"
         if raft.turn.links and raft.turn.rest_end_us > raft.turn.beat_us:
             yield "rest"
         for group, replica in engine.replicas.items():

@@ -6,20 +6,23 @@ or with faulty code.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Generator
 from typing import Any, TypeAlias
 
 from ....protocols import features
+from ....protocols.faults import HistoryChanged, PluginError
 from ....protocols.placement.messages import Changed, SetPlugin
 from ....protocols.plugin import CONTROL, Failure, Message, Result
 from ....protocols.versions import CLUSTER, Stage, stage_of
 from .cluster import Cluster
-from .counter import FaultyVisitor, ForgetfulVisitor, TidiedVisitor, Visit, Visitor, Visits
+from .counter import FaultyVisitor, TidiedVisitor, Visit, Visitor, Visits
 from .node import engines_of
 from .raw_client import RawClient
 from .violation import Violation
 
 NAME, GROUP = Visitor.name, 1
+RESYNC_PAUSES = 15
 
 Steps: TypeAlias = Generator[Message | None, Any, None]
 """Yields a request and gets its response, or yields None for a pause."""
@@ -77,6 +80,8 @@ class PluginChanges:
         yield from self._count()
         if self._has_time() and has_checksums and self._edits.random() < 0.6:
             yield from self._edit()
+        if self._has_time() and has_checksums and self._edits.random() < 0.6:
+            yield from self._resync()
         if self._has_time() and self._random.random() < 0.6:
             self._reached.add("plugin_absent")
             yield from self._install(None)
@@ -91,22 +96,34 @@ class PluginChanges:
 
     def _edit(self) -> Steps:
         self._reached.add("plugin_edited")
-        if self._edits.random() < 0.4:
-            yield from self._resync()
-        elif self._edits.random() < 0.7:
+        if self._edits.random() < 0.7:
             yield from self._install(FaultyVisitor)
         yield from self._install(self._edits.choice((Visitor, TidiedVisitor)))
         yield from self._count()
 
     def _resync(self) -> Steps:
-        """The last node of a rollout fails at entries that the others have passed."""
-        cluster = self._cluster
-        holders = [n for n in cluster.nodes.values() if n.engine and GROUP in n.engine.replicas]
-        cluster.forgetful = self._edits.choice(holders).name if holders else None
-        yield from self._install(TidiedVisitor)
-        for _ in range(self._edits.randint(5, 20)):
+        """Stop one replica, as if other code had served an entry that it cannot replay."""
+        node = self._edits.choice(list(self._cluster.nodes.values()))
+        engine = node.engine
+        if engine is None or GROUP not in engine.replicas:
+            return
+        replica = engine.replicas[GROUP]
+        if NAME in replica.disabled or not replica.histories.is_own(NAME):
+            return
+        replica.stop(fault := PluginError(NAME, "an entry", HistoryChanged()))
+        fault.is_in_foreign_entry = True
+        raft: Any = engine.log
+        raft.groups[GROUP].touch()
+        for pauses in itertools.count():
             yield None
-        cluster.forgetful = None
+            if node.engine is not engine or GROUP not in engine.replicas:
+                break
+            if not engine.replicas[GROUP].stopped:
+                self._reached.add("plugin_resync")
+                break
+            if pauses > RESYNC_PAUSES:  # The others may be no quorum.
+                node.leave()
+        yield from self._count()
 
     def _install(self, visitor: type[Visitor] | None) -> Steps:
         """Restart the nodes one by one. Uninstalling, or a faulty edit, may stop halfway."""
@@ -118,8 +135,9 @@ class PluginChanges:
                 if visitor in (None, FaultyVisitor) and self._random.random() < 0.3:
                     return
         nodes = self._cluster.nodes.values()
-        faulty = (FaultyVisitor,) if self._cluster.forgetful else (FaultyVisitor, ForgetfulVisitor)
-        if visitor is not FaultyVisitor and any(n.engine and n.visitor in faulty for n in nodes):
+        if visitor is not FaultyVisitor and any(
+            n.engine and n.visitor is FaultyVisitor for n in nodes
+        ):
             yield from self._install(visitor)  # It would fail the next call.
 
     def _await(self, name: str, stage: Stage) -> Steps:
