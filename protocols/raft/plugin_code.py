@@ -38,6 +38,9 @@ class PluginCode:
         """The plugins for which other code is in force."""
         self.resyncing: dict[str, PluginError] = {}
         """Those whose code is in force, and has failed only at the entries of other code."""
+        self._is_returning = False
+        """One plugin has needed a resync while another counts as edited, as when both are rolled
+        back. This node must lead all the same, or else the first one's edit would serve on."""
         self._groups = groups
         self._faulty_groups = list(groups)
         self._reported: dict[str, PluginError] = {}
@@ -46,7 +49,7 @@ class PluginCode:
         self._recovered = {number: group.log.last_index for number, group in groups.items()}
 
     def should_lead(self) -> bool:
-        return not self.stopped and not self.edited
+        return not self.stopped and (not self.edited or self._is_returning)
 
     def fault(self, plugin: str, number: GroupId) -> PluginError | None:
         return self.stopped.get(plugin) or self._groups[number].replica.stopped.get(plugin)
@@ -70,7 +73,8 @@ class PluginCode:
             return False
         if control.histories.is_own(plugin):
             return True
-        gives_way = control.histories.is_edited(plugin) and self._has_complete_peer(number)
+        is_last_choice = control.histories.is_edited(plugin) and not self._is_returning
+        gives_way = is_last_choice and self._has_complete_peer(number)
         return not gives_way and all(map(self._has_replayed, self._groups.values()))
 
     def _has_replayed(self, group: Group) -> bool:
@@ -114,7 +118,7 @@ class PluginCode:
         faults = [fault for replica in replicas for fault in replica.stopped.values()]
         faulty = {fault.plugin: fault for fault in faults}
         edited = [one for one in histories if histories.is_edited(one) and one not in faulty]
-        can_resync = not edited and all(
+        can_resync = all(
             fault.is_in_foreign_entry and histories.is_own(fault.plugin) for fault in faults
         )
         stopped, resyncing = ({}, faulty) if can_resync else (faulty, {})
@@ -122,6 +126,7 @@ class PluginCode:
             for fault in resyncing.values():
                 port.note(f"{fault.failure.text}; asking the leader for its state")
             self.stopped, self.resyncing, self.edited = stopped, resyncing, edited
+            self._is_returning = bool(edited) and (self._is_returning or bool(resyncing))
             for group in self._groups.values():
                 group.touch()  # A replica that hibernates cannot say that it is incomplete.
                 port.changed(group.group)

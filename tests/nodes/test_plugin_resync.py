@@ -17,14 +17,14 @@ def resyncing(cluster):
     return [n for n, one in cluster.engines.items() if one.status()["raft"]["resyncing_plugins"]]
 
 
-def split_history():
+def split_history(old_others=(), new_others=()):
     """The old code has sold 8 in one partition, and the edit 5 of 8 in another."""
-    cluster = Engines(OLD, nodes=SEVEN, partitions=7)
+    cluster = Engines(OLD, *old_others, nodes=SEVEN, partitions=7)
     cluster.run(500)
     groups = {group: set(holders(cluster, group)) for group in range(1, 8)}
     old, new = next((a, b) for a in groups for b in groups if not groups[a] & groups[b])
     assert sell(cluster, 8, old) == Sold(0)
-    cluster.restart(NEW)
+    cluster.restart(NEW, *new_others)
     assert sell(cluster, 8, new) == Sold(0) and stopped(cluster) == holders(cluster, old)
     return cluster, old, new
 
@@ -121,3 +121,20 @@ def test_a_harmless_edit_serves_throughout_and_comes_into_force_last():
         cluster.restart(code(b"new"), nodes=[node], turns=500)
         assert [sell(cluster, 1, group) for group in (1, 2, 3)] == [Sold(sold)] * 3
     assert all(engine.log.code.should_lead() for engine in cluster.engines.values())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("group", [0, 1])
+def test_the_old_code_returns_with_that_of_a_plugin_whose_edit_came_into_force(group):
+    before, after = code(b"old", group), code(b"new", group)
+    before.name = after.name = "other"
+    cluster, old, new = split_history([before], [after])
+    total = 5
+    for node in SEVEN:
+        cluster.restart(OLD, before, nodes=[node])
+        if node in holders(cluster, new):
+            assert sell(cluster, 8, new) == Sold(total)
+            total += 8
+    cluster.run(200)
+    assert_whole(cluster, {old: 8, new: total})
+    assert not any(engine.log.code.edited for engine in cluster.engines.values())
