@@ -53,6 +53,7 @@ from ...protocols.records import Identity, Member, Record, Retained, Snapshot
 from ...protocols.replica import SESSIONS, Replicas
 from ...protocols.users.messages import PLUGIN as USERS
 from .guard import FaultLog, Guard, checked_notification
+from .held_responses import HeldResponses
 from .limits import SharedLimits
 from .scheduler import Scheduler
 from .version_gate import UNCONFIRMED, VersionGate
@@ -123,6 +124,7 @@ class Engine:
         self.bodies = bodies
         self.replicas = replicas
         self.gate = VersionGate(identity.node, log, replicas)
+        self._held = HeldResponses(identity.node, log)
         self.now = 0.0
         self.dropped: dict[str, int] = {}
         self.proposals = self.reads = 0
@@ -349,6 +351,8 @@ class Engine:
         for plugin in awake:
             plugin.flush()
         self.log.flush()
+        if self._guards:
+            self._effects.responses += self._held.take_due()
         own = self.log.deadline()
         self._bodies_at = self.bodies.deadline()
         self._wanted_at = min(self._scheduler.deadline(), self._bodies_at)
@@ -519,6 +523,14 @@ class EnginePort:
         engine = self._engine
         if engine._guards and not engine.log.code.may_serve(plugin, group):
             self.failed(plugin, group, token, UNCONFIRMED)
+        elif engine._guards and engine.log.code.awaits_checksums(
+            plugin, group, index := engine.replicas[group].applied
+        ):
+            responses = engine._effects.responses
+            first = len(responses)
+            engine.called(plugin).on_applied(group, token, results)
+            engine._held.add(plugin, group, index, responses[first:])
+            del responses[first:]
         else:
             engine.called(plugin).on_applied(group, token, results)
 

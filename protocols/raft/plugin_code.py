@@ -1,6 +1,7 @@
 """Decides whether this node's code may serve a third-party plugin, and logs what it computed.
 
-A leader appends `Checksums` in the turn in which it applies an entry, so no response waits.
+A leader appends `Checksums` in the turn in which it applies an entry, so responses wait for them
+only while a peer may have other code.
 
 Old and edited code may each acknowledge what the other cannot replay. So the code of group 0's last
 checksums is *in force*, and that changes only when all members have passed their logs with another.
@@ -76,6 +77,14 @@ class PluginCode:
         is_last_choice = control.histories.is_edited(plugin) and not self._is_returning
         gives_way = is_last_choice and self._has_complete_peer(number)
         return not gives_way and all(map(self._has_replayed, self._groups.values()))
+
+    def awaits_checksums(self, plugin: str, number: GroupId, index: int) -> bool:
+        """Whether the next leader might compute other results up to this entry, unnoticed."""
+        group = self._groups[number]
+        history = group.replica.histories.get(plugin)
+        if history is None or not history.unchecked or history.unchecked[0][0] > index:
+            return False
+        return any(peer.incomplete for peer in group.voting_peers)
 
     def _has_replayed(self, group: Group) -> bool:
         """Whether a replica has applied the log that it started with, and is near its leader."""

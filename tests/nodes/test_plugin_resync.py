@@ -2,6 +2,8 @@
 
 import pytest
 
+from coterie.protocols.errors import Code
+
 from support.plugin_engines import NODES, Engines
 from support.sales_plugin import Sold, capped, code, raising, sell, stopped
 
@@ -138,3 +140,36 @@ def test_the_old_code_returns_with_that_of_a_plugin_whose_edit_came_into_force(g
     cluster.run(200)
     assert_whole(cluster, {old: 8, new: total})
     assert not any(engine.log.code.edited for engine in cluster.engines.values())
+
+
+def last_old_leader():
+    """Both of its followers have the edit, and it has just applied a sale of 8."""
+    cluster = Engines(OLD)
+    cluster.restart(NEW, nodes=NODES[:2], turns=500)
+    assert cluster.leader(1) == "n2"
+    sell(cluster, 8, turns=0)
+    for _ in range(10):
+        cluster.run(0 if cluster.engines["n2"].replicas[1].machines["sales"].total else 1)
+    return cluster
+
+
+def test_a_result_outlives_the_last_leader_with_the_old_code():
+    cluster = last_old_leader()
+    for _ in range(10):
+        cluster.run(0 if cluster.results else 1)
+    assert cluster.results == {1: Sold(0)}
+    del cluster.engines["n2"]
+    for inbox in cluster.inboxes.values():
+        for unsent in [event for event in inbox if event[1] == "n2"]:
+            inbox.remove(unsent)
+    cluster.run(300)
+    assert stopped(cluster) == ["n0", "n1"]
+    cluster.restart(OLD)
+    assert_whole(cluster, {1: 8})
+
+
+def test_a_deposed_leader_has_the_client_repeat_an_unconfirmed_operation():
+    cluster = last_old_leader()
+    del cluster.engines["n0"], cluster.engines["n1"]
+    cluster.run(300)
+    assert cluster.results[1].code is Code.LEADER_LOST
