@@ -51,7 +51,7 @@ RestoreSnapshot: TypeAlias = Callable[[Replica, Snapshot], None]
 """Loads a snapshot that the WAL refers to into an empty replica."""
 
 
-LOG_MESSAGES = (*RAFT_MESSAGES, *BODY_MESSAGES, SnapshotWanted)
+LOG_MESSAGES: tuple[type, ...] = (*RAFT_MESSAGES, *BODY_MESSAGES, SnapshotWanted)
 """The messages that travel under Raft's name."""
 
 
