@@ -26,7 +26,7 @@ from ...protocols.migrations import Migrations, machines_of
 from ...protocols.placement.messages import Labels
 from ...protocols.plugin import CONTROL, ClientId, Plugin
 from ...protocols.raft.consensus.application import Application
-from ...protocols.raft.consensus.messages import SnapshotWanted
+from ...protocols.raft.consensus.messages import SnapshotWanted, StoppedResponse
 from ...protocols.raft.consensus.state.detector import ConnectionAge, no_connection
 from ...protocols.raft.messages import MESSAGES as RAFT_MESSAGES
 from ...protocols.raft.messages import Introduce, Introduced
@@ -51,7 +51,7 @@ RestoreSnapshot: TypeAlias = Callable[[Replica, Snapshot], None]
 """Loads a snapshot that the WAL refers to into an empty replica."""
 
 
-LOG_MESSAGES: tuple[type, ...] = (*RAFT_MESSAGES, *BODY_MESSAGES, SnapshotWanted)
+LOG_MESSAGES: tuple[type, ...] = (*RAFT_MESSAGES, *BODY_MESSAGES, SnapshotWanted, StoppedResponse)
 """The messages that travel under Raft's name."""
 
 

@@ -43,6 +43,7 @@ from .consensus.messages import (
     RequestVote,
     SnapshotReceived,
     SnapshotWanted,
+    StoppedResponse,
     TimeoutNow,
     VoteResponse,
 )
@@ -86,6 +87,7 @@ _HANDLERS: dict[type[Message], Callable[[Group, NodeId, Any], None]] = {
     HeartbeatResponse: replication.on_heartbeat_response,
     IncompleteResponse: replication.on_heartbeat_response,
     SnapshotWanted: replication.on_heartbeat_response,
+    StoppedResponse: replication.on_heartbeat_response,
     RequestPreVote: election.on_request_pre_vote,
     PreVoteResponse: election.on_pre_vote_response,
     RequestVote: election.on_request_vote,

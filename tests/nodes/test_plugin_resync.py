@@ -1,8 +1,12 @@
 """The code in force returns with nothing lost, whatever edited code has served meanwhile."""
 
+from itertools import permutations
+
 import pytest
 
 from coterie.protocols.errors import Code
+from coterie.protocols.placement.messages import RemoveMember
+from coterie.protocols.raft.consensus import transfer
 
 from support.plugin_engines import NODES, Engines
 from support.sales_plugin import Sold, capped, code, raising, sell, stopped
@@ -86,29 +90,80 @@ def late_refusal(group=1, **methods):
     return cluster
 
 
-@pytest.mark.parametrize("group", [0, 1])
-def test_the_last_node_of_a_rollout_gets_what_it_cannot_replay(group):
-    cluster = late_refusal(group)
+def hand_over(cluster, node, group=1):
+    transfer.start(cluster.engines[cluster.leader(group)].log.groups[group], node)
+    run_until(cluster, lambda: cluster.engines[node].log.leader(group)[0] == node)
+
+
+def run_until(cluster, condition):
+    for _ in range(300):
+        if condition():
+            return
+        cluster.run(1)
+    raise AssertionError("the condition never held")
+
+
+def test_the_last_node_gets_what_it_cannot_replay_of_a_control_plugin():
+    cluster = late_refusal(0)
     cluster.run(200)
-    assert_whole(cluster, {group: 13})
+    assert_whole(cluster, {0: 13})
     assert cluster.engines["n2"].log.snapshots.installed == 1
 
 
+@pytest.mark.parametrize("order", list(permutations(NODES)))
+def test_the_old_code_returns_after_the_last_node_has_refused_and_leads(order):
+    cluster = late_refusal()
+    cluster.run(200)
+    assert stopped(cluster) == ["n2"]
+    hand_over(cluster, "n2")
+    for node in order:
+        cluster.restart(OLD, nodes=[node])
+        assert not resyncing(cluster)
+    assert_whole(cluster, {1: 13})
+
+
+def test_replicas_that_have_no_state_to_give_keep_their_leader():
+    cluster = late_refusal()
+    cluster.restart(code(b"worse", apply=raising), nodes=["n1"])
+    cluster.restart(OLD, nodes=["n0"])
+    term = (group := cluster.engines["n0"].log.groups[1]).term
+    cluster.run(200)
+    assert resyncing(cluster) == ["n0"] and group.term == term
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [3, 7])
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_a_rollout_serves_while_it_waits_for_a_dead_member(size, is_removed):
+    cluster, edit = Engines(OLD, nodes=SEVEN[:size], partitions=7), code(b"new")
+    del cluster.engines["n0"]
+    cluster.restart(edit, nodes=SEVEN[1:size], turns=500)
+    assert [sell(cluster, 1, group) for group in range(1, 8)] == [Sold(0)] * 7
+    assert all(engine.log.code.edited for engine in cluster.engines.values())
+    if is_removed:
+        cluster.call("placement", 0, RemoveMember("n0"), turns=1500)
+    else:
+        cluster.wipe("n0")
+        cluster.restart(edit, nodes=["n0"], turns=1500)
+    assert not any(engine.log.code.edited for engine in cluster.engines.values())
+    assert_whole(cluster, dict.fromkeys(range(1, 8), 1))
+
+
 def test_a_state_that_cannot_be_restored_is_copied_only_once():
-    cluster = late_refusal(restore=raising)
+    cluster = late_refusal(0, restore=raising)
     cluster.run(200)
     assert stopped(cluster) == ["n2"] and cluster.engines["n2"].log.snapshots.installed == 1
 
 
 def test_a_resync_ends_when_the_quorum_needs_its_follower():
-    cluster = late_refusal()
-    group = cluster.engines[leader := cluster.leader(1)].log.groups[1]
+    cluster = late_refusal(0)
+    group = cluster.engines[leader := cluster.leader(0)].log.groups[0]
     for _ in range(200):
         cluster.run(0 if group.peers["n2"].resync_index else 1)
     assert group.peers["n2"].resync_index
     cluster.engines[leader].log.snapshots.saving = 9  # The disk is busy with another group.
     del cluster.engines[next(node for node in NODES[:2] if node != leader)]
-    assert sell(cluster, 1, turns=100) == Sold(13)
+    assert sell(cluster, 1, 0, turns=100) == Sold(13)
 
 
 @pytest.mark.slow

@@ -26,7 +26,11 @@ from ....protocols.bodies.messages import BlocksFetched, DiskReport, FetchBlocks
 from ....protocols.placement.messages import Labels
 from ....protocols.plugin import CONTROL, Failure, Message, Request, Result
 from ....protocols.queue.plugin import QueuePlugin
-from ....protocols.raft.consensus.messages import IncompleteResponse, SnapshotWanted
+from ....protocols.raft.consensus.messages import (
+    IncompleteResponse,
+    SnapshotWanted,
+    StoppedResponse,
+)
 from ....protocols.raft.messages import NodeHeartbeat, NodeHeartbeatResponse
 from ....protocols.raft.plugin import Raft
 from ....protocols.records import GroupId, GroupState, Identity, Member, Record, StateRecord
@@ -63,6 +67,7 @@ FIRST_VERSION: dict[type[Message], int] = {
     FilesInUse: 4,
     Labels: 7,
     SnapshotWanted: 7,
+    StoppedResponse: 7,
 }
 """A node of an earlier cluster version cannot decode these peer messages."""
 

@@ -30,6 +30,7 @@ from .messages import (
     IncompleteResponse,
     SnapshotReceived,
     SnapshotWanted,
+    StoppedResponse,
 )
 from .state.group import Group, Role
 from .state.log import total_size
@@ -141,6 +142,8 @@ def respond_to_heartbeat(group: Group, sender: NodeId, round_number: int) -> Non
     kind = IncompleteResponse if may_tell and not group.is_complete() else HeartbeatResponse
     if kind is IncompleteResponse and group.turn.application.wants_snapshot(group.group):
         kind = SnapshotWanted
+    elif kind is IncompleteResponse and replica.stopped:
+        kind = StoppedResponse if replica.moment.supports(features.CHECKSUMS) else kind
     group.respond(sender, kind(group.group, group.term, round_number, group.incarnation))
 
 
@@ -240,6 +243,7 @@ def on_heartbeat_response(group: Group, sender: NodeId, message: HeartbeatRespon
         peer.retry()
     peer.incomplete = isinstance(message, IncompleteResponse)
     peer.wants_snapshot = type(message) is SnapshotWanted
+    peer.has_state = not isinstance(message, (SnapshotWanted, StoppedResponse))
     if not peer.voter:
         membership.consider_promotion(group, peer, message.round)
     elif peer.rolled_back:

@@ -19,11 +19,16 @@ def on_beat(group: Group, fetches: Fetches) -> None:
     for peer in group.peers.values():
         if peer.wants_snapshot or peer.resync_index:
             _advance(group, peer, fetches)
-    if group.turn.application.wants_snapshot(group.group):
+    if group.replica.stopped and _is_wanted(group):
         for peer in group.voting_peers:
-            if peer.wants_snapshot is False and group.is_healthy_voter(peer.node):
+            if peer.has_state and group.is_healthy_voter(peer.node):
                 transfer.start(group, peer.node)  # Only a leader sends snapshots.
                 return
+
+
+def _is_wanted(group: Group) -> bool:
+    by_peer = any(peer.wants_snapshot for peer in group.peers.values())
+    return by_peer or group.turn.application.wants_snapshot(group.group)
 
 
 def _advance(group: Group, peer: Progress, fetches: Fetches) -> None:

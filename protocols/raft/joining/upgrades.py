@@ -104,12 +104,10 @@ class Upgrades:
                 _propose(group, committed)
 
     def is_offered_by_all(self, item: tuple[str, int]) -> bool:
-        """Poll the members, as group 0's leader. One may be down, as in a rolling restart."""
+        """Poll the members, as group 0's leader."""
         control = self._groups[CONTROL]
-        turn = control.turn
-        reports, silent = self._keep_polling(control, turn.beat)
-        is_running = any(turn.is_alive(n, control.peers[n].last_contact_beat) for n in silent)
-        return len(silent) <= 1 and not is_running and all(item in one for one in reports.values())
+        reports, silent = self._keep_polling(control, control.turn.beat)
+        return not silent and all(item in one for one in reports.values())
 
     def _keep_polling(
         self, control: Group, beat: int

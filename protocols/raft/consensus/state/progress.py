@@ -125,6 +125,7 @@ class Progress:
     - `hibernating`: the group is in `link.groups`, whose responses count for it.
     - `incomplete`: by its last response to a heartbeat, its replica is not complete.
     - `wants_snapshot`: that response asked for a resync. None if it is missing or out of date.
+    - `has_state`: by that response, it could serve a resync.
     - `resync_index`: the peer gets no entries, but a snapshot that reaches this index. Else 0.
     - `rolled_back`: the peer lost acknowledged entries and is neither demoted nor refilled yet.
     - `fetching`: the index being read from disk for the peer, or NEVER.
@@ -136,6 +137,7 @@ class Progress:
         "append_round",
         "close_round",
         "fetching",
+        "has_state",
         "hibernating",
         "incarnation",
         "incomplete",
@@ -176,7 +178,7 @@ class Progress:
         self.voter = voter
         self.match = 0
         self.match_round = NEVER
-        self.rolled_back = self.incomplete = False
+        self.rolled_back = self.incomplete = self.has_state = False
         self.wants_snapshot: bool | None = None
         self.resync_index = 0
         self.next = next_index
