@@ -4,9 +4,11 @@ from itertools import permutations
 
 import pytest
 
+from coterie.nodes.admin.diagnosis import Diagnosis, _plugin_problems
 from coterie.protocols.errors import Code
 from coterie.protocols.placement.messages import RemoveMember
-from coterie.protocols.raft.consensus import transfer
+from coterie.protocols.raft.consensus import resync, transfer
+from coterie.protocols.raft.consensus.catch_up import Fetches
 
 from support.plugin_engines import NODES, Engines
 from support.sales_plugin import Sold, capped, code, raising, sell, stopped
@@ -129,6 +131,7 @@ def test_replicas_that_have_no_state_to_give_keep_their_leader():
     term = (group := cluster.engines["n0"].log.groups[1]).term
     cluster.run(200)
     assert resyncing(cluster) == ["n0"] and group.term == term
+    assert group.log.last_index == cluster.engines[cluster.leader(1)].log.groups[1].log.last_index
 
 
 @pytest.mark.slow
@@ -155,15 +158,90 @@ def test_a_state_that_cannot_be_restored_is_copied_only_once():
     assert stopped(cluster) == ["n2"] and cluster.engines["n2"].log.snapshots.installed == 1
 
 
-def test_a_resync_ends_when_the_quorum_needs_its_follower():
+def begun_resync():
     cluster = late_refusal(0)
-    group = cluster.engines[leader := cluster.leader(0)].log.groups[0]
-    for _ in range(200):
-        cluster.run(0 if group.peers["n2"].resync_index else 1)
-    assert group.peers["n2"].resync_index
-    cluster.engines[leader].log.snapshots.saving = 9  # The disk is busy with another group.
-    del cluster.engines[next(node for node in NODES[:2] if node != leader)]
+    raft = cluster.engines[cluster.leader(0)].log
+    peer = raft.groups[0].peers["n2"]
+    run_until(cluster, peer.awaits_resync)
+    return cluster, raft, peer
+
+
+def test_a_resync_ends_when_the_quorum_needs_its_follower():
+    cluster, raft, _ = begun_resync()
+    raft.snapshots.saving = 9  # The disk is busy with another group.
+    del cluster.engines[next(node for node in NODES[:2] if node != cluster.leader(0))]
     assert sell(cluster, 1, 0, turns=100) == Sold(13)
+
+
+@pytest.mark.parametrize("obstacle", ["crash", "unsavable", "transfer"])
+def test_a_resync_ends_when_it_cannot_finish(obstacle):
+    cluster, raft, peer = begun_resync()
+    raft.snapshots.saving = 9
+    if obstacle == "crash":
+        del cluster.engines["n2"]
+    elif obstacle == "unsavable":
+        raft.groups[0].replica.unsavable["sales"] = "MemoryError"
+    else:
+        transfer.start(raft.groups[0], "n2")
+    run_until(cluster, lambda: not peer.awaits_resync())
+
+
+def test_a_resync_takes_one_snapshot_and_retains_it_however_many_beats_pass():
+    cluster, raft, peer = begun_resync()
+    group, index = raft.groups[0], peer.resync_index
+    requests = []
+    fetches = Fetches(raft.turn, raft.groups, lambda _: requests.append(group.replica.applied))
+    for _ in range(50):
+        requests.clear()
+        resync.on_beat(group, fetches)
+        assert peer.resync_index in (index, 0)
+        assert not requests or group.snapshot.index < index <= requests[0]
+        cluster.run(1)
+    assert peer in fetches.retention.followers and not peer.resync_index
+
+
+def test_two_followers_resync_in_turn():
+    cluster = late_refusal()
+    leader = cluster.leader(1)
+    peers = cluster.engines[leader].log.groups[1].peers
+    cluster.restart(OLD, nodes=list(peers), turns=0)
+    for _ in range(300):
+        cluster.run(1)
+        assert not all(peer.awaits_resync() for peer in peers.values())
+    assert_whole(cluster, {1: 13})
+
+
+def test_a_leader_that_needs_a_resync_holds_member_wait_and_hands_over():
+    cluster = late_refusal()
+    snapshots = cluster.engines[cluster.leader(1)].log.snapshots
+    snapshots.saving = 9
+    cluster.restart(OLD, nodes=["n2"], turns=50)
+    problems = _plugin_problems({node: one.status() for node, one in cluster.engines.items()})
+    assert [problem.code for problem in Diagnosis(problems).pending] == ["plugin_resync"]
+    hand_over(cluster, "n2")
+    assert resyncing(cluster) == ["n2"]
+    snapshots.saving = None
+    cluster.run(300)
+    assert_whole(cluster, {1: 13})
+
+
+def test_a_stopped_leader_does_not_hand_over_to_a_dead_peer():
+    cluster = late_refusal()
+    cluster.run(200)
+    hand_over(cluster, "n2")
+    cluster.run(50)
+    del cluster.engines["n0"]
+    cluster.run(200)
+    cluster.restart(OLD, nodes=["n1"], turns=100)
+    assert cluster.leader(1) == "n2"
+    assert cluster.engines["n2"].log.groups[1].transfer.last_target is None
+
+
+def test_a_node_offers_no_edit_before_it_has_replayed_its_partitions():
+    cluster = Engines(OLD)
+    cluster.cut = (1,)
+    cluster.restart(NEW)
+    assert not any("code" in name for name, _ in cluster.engines["n0"].log._offered())
 
 
 @pytest.mark.slow
