@@ -5,9 +5,9 @@ The colours suit light and dark backgrounds alike, because an image cannot know 
 
 from html import escape
 from math import ceil, floor, log10
-from typing import Any
+from statistics import median
 
-from results import Results, number
+from results import Results, Row, number
 
 GROUPS = {
     "rabbitmq": "three nodes",
@@ -25,10 +25,9 @@ FASTER = "#2f81d6"
 SLOWER = "#d4690f"
 
 
-def speed(row: dict[str, Any], rival: str) -> float:
+def speeds(row: Row, rival: str) -> list[float]:
     """Above 1 if coterie is faster, also in a row that measures a time."""
-    ratio: float = row["ratios"][rival]
-    return ratio if row["unit"] == "per second" else 1 / ratio
+    return [ratio if row.unit == "per second" else 1 / ratio for ratio in row.ratios(rival)]
 
 
 def text(x: float, y: float, content: str, anchor: str, more: str = "") -> str:
@@ -39,12 +38,13 @@ def chart(results: Results) -> str:
     rows = results.rows().values()
     groups = {
         rival: sorted(
-            ((speed(row, rival), row["title"]) for row in rows if rival in row["ratios"]),
+            ((speeds(row, rival), row.title) for row in rows if rival in row.runs),
+            key=lambda bar: median(bar[0]),
             reverse=True,
         )
         for rival in GROUPS
     }
-    exponents = [log10(ratio) for bars in groups.values() for ratio, _ in bars]
+    exponents = [log10(ratio) for bars in groups.values() for runs, _ in bars for ratio in runs]
     lowest = min(-1.0, *exponents)
     highest = max(1.0, *exponents)
 
@@ -54,7 +54,13 @@ def chart(results: Results) -> str:
     even = x_of(1)
     bold = ' font-weight="bold"'
     parts = [
-        text(WIDTH / 2, 16, "coterie's speed divided by the rival's (log scale)", "middle", bold),
+        text(
+            WIDTH / 2,
+            16,
+            "coterie's speed divided by the rival's (median and range, log scale)",
+            "middle",
+            bold,
+        ),
         text(even - 10, 38, "← coterie is slower", "end", f' fill="{SLOWER}"'),
         text(even + 10, 38, "coterie is faster →", "start", f' fill="{FASTER}"'),
     ]
@@ -62,18 +68,22 @@ def chart(results: Results) -> str:
     for rival, bars in groups.items():
         y += ROW_HEIGHT + 6
         parts.append(text(LABELS_END, y, f"{results.title(rival)}, {GROUPS[rival]}", "end", bold))
-        for ratio, title in bars:
+        for runs, title in bars:
             y += ROW_HEIGHT
-            end = x_of(ratio)
+            ratio = median(runs)
+            end, left, right = x_of(ratio), x_of(min(runs)), x_of(max(runs))
             parts.append(text(LABELS_END, y, title, "end"))
             parts.append(
                 f'<rect x="{min(even, end):.1f}" y="{y - 10}" width="{abs(end - even):.1f}" '
                 f'height="12" fill="{FASTER if ratio >= 1 else SLOWER}"/>'
             )
+            parts.append(
+                f'<path d="M{left:.1f} {y - 4}H{right:.1f}" stroke="{GREY}" stroke-width="2"/>'
+            )
             if ratio >= 1:
-                parts.append(text(end + 5, y, number(ratio), "start"))
+                parts.append(text(right + 5, y, number(ratio), "start"))
             else:
-                parts.append(text(end - 5, y, number(ratio), "end"))
+                parts.append(text(left - 5, y, number(ratio), "end"))
     grid = []
     for exponent in range(ceil(lowest), floor(highest) + 1):
         x = x_of(10**exponent)

@@ -1,21 +1,27 @@
 """Runs the command of every published figure, and writes the results to one JSON file.
 
-Without arguments it runs the sets that the file lacks, so an interrupted run can resume. All
-results in the file come from the same code and machine, apart from the sets whose tables name
-their own origin. `render.py` puts them into the manual.
+Each round runs every set once, with new processes. So a figure's runs are minutes apart, and their
+range includes the drift of the machine. Without arguments it adds the runs that the file lacks, so
+an interrupted measurement can resume. All results in the file come from the same code and machine,
+apart from the sets whose tables name their own origin. `render.py` puts them into the manual.
 """
 
+import itertools
 import json
 import os
 import platform
 import re
 import subprocess
 import sys
+import tempfile
 import time
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
+from xml.etree import ElementTree
 
 import click
+from benchmarks import TITLES
 
 import coterie
 from coterie.bench.compare.workloads import WORKLOADS
@@ -27,59 +33,53 @@ CODE = ("__init__.py", "__main__.py", "bench", "bus", "clients", "nodes", "proto
 
 
 class Set(NamedTuple):
-    """Arguments of `coterie bench`. They take turns for `rounds`."""
+    """Arguments of `coterie bench`, or tests that record their figures as properties."""
 
     commands: tuple[str, ...]
-    rounds: int = 1
     has_own_origin: bool = False
 
 
-def once(*commands: str) -> Set:
+def of(*commands: str) -> Set:
     return Set(commands)
 
 
 def with_and_without_keys(command: str) -> Set:
-    return Set((f"{command} --seconds 1.5", f"{command} --seconds 1.5 --secure"), rounds=3)
+    return of(f"{command} --seconds 2", f"{command} --seconds 2 --secure")
 
 
-ROW_OPTIONS = {
-    "backlog": "--seconds 1.5 --pairs 3",
-    "celery": "--seconds 0.6 --pairs 3",
-    "group_send": "--seconds 1",
-}
-MODES = "--mode durable --mode volatile --mode write-back --repeat 3 --seconds 1.5"
+def only(command: str, names: Iterable[str]) -> str:
+    return " --only ".join((command, *names))
+
+
+def compare(names: Iterable[str]) -> Set:
+    return of(only("compare --seconds 1 --pairs 1", names))
+
+
+ROUNDS = 5
+QUEUE_ROWS = [name for name in TITLES if {"rabbitmq", "nats"} & {*WORKLOADS[name].rivals}]
 
 SETS = {
-    **{
-        row: once(f"compare --only {row} {ROW_OPTIONS.get(row, '--seconds 0.6')}")
-        for row in WORKLOADS
-        if row != "mixed_jobs"
-    },
-    "secure_lock": with_and_without_keys("lock --no-bare"),
-    "secure_window": with_and_without_keys("queue --queues 1 --only window"),
-    "secure_end_to_end": with_and_without_keys("queue --queues 1 --only end_to_end"),
-    "secure_reads": with_and_without_keys("cache --only reads"),
-    "secure_writes": with_and_without_keys("cache --only writes"),
-    "cache_modes": once(f"cache --only headline {MODES}"),
-    "http": Set(
-        (" --only ".join(("http --seconds 1.5", *http.WORKLOADS)),),
-        rounds=3,
-        has_own_origin=True,
+    "stores": compare(name for name in TITLES if name not in QUEUE_ROWS),
+    "queues": compare(QUEUE_ROWS),
+    "window": with_and_without_keys("queue --queues 1 --only window"),
+    "end_to_end": with_and_without_keys("queue --queues 1 --only end_to_end"),
+    "cache_modes": of(
+        "cache --only headline --mode durable --mode volatile --repeat 1 --seconds 2"
     ),
-    "failover": once(
-        "failover --kills 9",
-        "failover --kills 5 --workload queue",
-        "failover --kills 5 --workload cache",
+    "http": of(only("http --seconds 1.5", (n for n in http.WORKLOADS if n != "python_100"))),
+    "failover": of(*(f"failover --kills 1 --workload {n}" for n in ("lock", "queue", "cache"))),
+    "fleet": of("fleet --clients 200 --processes 4 --seconds 5"),
+    "crowd": of("crowd --seconds 6"),
+    "cost_paced": of(
+        "cost --rate 150 --queues 96 --seconds 3",
+        "cost --rate 150 --queues 96 --seconds 3 --nodes 9",
     ),
-    "large_backlogs": once("recovery --backlog 1000000", "recovery --backlog 10000000"),
-    "fleet": once("fleet --clients 200 --processes 4 --seconds 5"),
-    "crowd": once("crowd --seconds 6"),
-    "cost_paced": once("cost --rate 150 --queues 96", "cost --rate 150 --queues 96 --nodes 9"),
-    "cost_processes": once("cost --processes 16 --seconds 3"),
-    "cost_batches": once(
-        "cost --only set --only put --batch 1000 --keys 1000000",
-        "cost --only set --only put --batch 100 --keys 20000 --body 10000",
+    "cost_processes": of("cost --processes 16 --seconds 2"),
+    "cost_batches": of(
+        "cost --only set --only put --batch 1000 --keys 300000 --seconds 2",
+        "cost --only set --only put --batch 100 --keys 10000 --body 10000 --seconds 2",
     ),
+    "site": Set(("tests/clients/contrib/test_celery_site.py -k steady",), has_own_origin=True),
 }
 
 
@@ -125,15 +125,19 @@ def origin() -> dict[str, str]:
     return {"commit": git("rev-parse", "--short", "HEAD"), "machine": machine()}
 
 
+def is_test(command: str) -> bool:
+    return command.startswith("tests/")
+
+
 def command_line(command: str) -> str:
-    return f"-m coterie bench {command} --json"
+    return f"-m pytest -n 0 {command}" if is_test(command) else f"-m coterie bench {command} --json"
 
 
-def bench(command: str) -> dict[str, Any]:
+def output_of(command: str, *more: str) -> str:
     # The caller's settings would change the nodes, or send the load to a running cluster.
-    environment = {k: v for k, v in os.environ.items() if not k.startswith("COTERIE_")}
+    environment = {k: v for k, v in os.environ.items() if not k.startswith(("COTERIE_", "AGED_"))}
     run = subprocess.run(
-        [sys.executable, "-P", *command_line(command).split()],
+        [sys.executable, "-P", *command_line(command).split(), *more],
         cwd=ROOT,
         env=environment,
         capture_output=True,
@@ -141,19 +145,34 @@ def bench(command: str) -> dict[str, Any]:
     )
     if run.returncode:
         raise click.ClickException(f"'{command}' failed:\n{run.stdout}{run.stderr}")
-    result: dict[str, Any] = json.loads(run.stdout)
+    return run.stdout
+
+
+def bench(command: str) -> dict[str, Any]:
+    if is_test(command):
+        with tempfile.NamedTemporaryFile() as report:
+            output_of(command, f"--junitxml={report.name}")
+            properties = ElementTree.parse(report.name).iter("property")
+            return {one.attrib["name"]: float(one.attrib["value"]) for one in properties}
+    result: dict[str, Any] = json.loads(output_of(command))
     if skipped := result.get("skipped"):
         raise click.ClickException("; ".join(skipped.values()))
     return result
 
 
-def run_set(chosen: Set) -> dict[str, list[dict[str, Any]]]:
-    """Return the result of each round, by command."""
-    results: dict[str, list[dict[str, Any]]] = {command: [] for command in chosen.commands}
-    for number in range(chosen.rounds):
-        for command in reversed(chosen.commands) if number % 2 else chosen.commands:
-            results[command].append(bench(command))
-    return results
+def rounds_of(results: dict[str, Any], name: str) -> int:
+    runs = results["sets"].get(name, {})
+    return min(len(runs.get(command, ())) for command in SETS[name].commands)
+
+
+def add_round(results: dict[str, Any], name: str) -> None:
+    """The commands take turns in going first. If one fails, none counts."""
+    commands, done = SETS[name].commands, rounds_of(results, name)
+    own_origin = {name: origin()} if SETS[name].has_own_origin else {}
+    new = {command: bench(command) for command in (reversed(commands) if done % 2 else commands)}
+    old = results["sets"].get(name, {})
+    results["sets"][name] = {one: [*old.get(one, ())[:done], new[one]] for one in commands}
+    results["origins"] |= own_origin
 
 
 def save(results: dict[str, Any], path: Path) -> None:
@@ -178,15 +197,16 @@ def main(names: tuple[str, ...], list_sets: bool, path: Path) -> None:
     if Path(coterie.__file__).resolve().parent != ROOT:
         raise click.ClickException(f"{coterie.__file__} is another copy; run 'pip install -e .'")
     results = results_to_extend(path, names)
-    wanted = names or [name for name in SETS if name not in results["sets"]]
+    for name in names:
+        results["sets"].pop(name, None)
     failed = []
-    for number, name in enumerate(wanted, 1):
-        click.echo(f"[{number}/{len(wanted)}] {name}: ", nl=False)
+    for number, name in itertools.product(range(1, ROUNDS + 1), names or SETS):
+        if name in failed or rounds_of(results, name) >= number:
+            continue
+        click.echo(f"[{number}/{ROUNDS}] {name}: ", nl=False)
         began = time.monotonic()
         try:
-            own_origin = {name: origin()} if SETS[name].has_own_origin else {}
-            results["sets"][name] = run_set(SETS[name])
-            results["origins"] |= own_origin
+            add_round(results, name)
         except click.ClickException as error:
             click.echo(error.message)
             failed.append(name)

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 from math import floor, log10
+from statistics import median
 from typing import Any, NamedTuple
 
 RIVALS = {"rabbitmq": "RabbitMQ", "etcd": "etcd", "redis": "Redis", "nats": "NATS"}
@@ -13,10 +14,16 @@ class Run(NamedTuple):
     command: str
     rounds: list[dict[str, Any]]
 
-    @property
-    def result(self) -> dict[str, Any]:
-        [only] = self.rounds
-        return only
+
+class Row(NamedTuple):
+    """A compared workload. `runs` has each system's figure in each round."""
+
+    title: str
+    unit: str
+    runs: dict[str, list[float]]
+
+    def ratios(self, rival: str) -> list[float]:
+        return paired(self.runs["coterie"], self.runs[rival])
 
 
 class Results(NamedTuple):
@@ -29,14 +36,20 @@ class Results(NamedTuple):
     def runs(self, name: str) -> list[Run]:
         return [Run(command, rounds) for command, rounds in self.sets[name].items()]
 
-    def result(self, name: str) -> dict[str, Any]:
-        """The result of a set that has one command."""
+    def rounds(self, name: str) -> list[dict[str, Any]]:
+        """The results of a set that has one command."""
         [run] = self.runs(name)
-        return run.result
+        return run.rounds
 
-    def rows(self) -> dict[str, dict[str, Any]]:
+    def rows(self) -> dict[str, Row]:
         """The rows of all runs of `coterie bench compare`, by name."""
-        return {name: row for run in self._comparisons() for name, row in run["workloads"].items()}
+        rows: dict[str, Row] = {}
+        for result in self._comparisons():
+            for name, found in result["workloads"].items():
+                row = rows.setdefault(name, Row(found["title"], found["unit"], {}))
+                for system, figures in found["runs"].items():
+                    row.runs.setdefault(system, []).extend(figures)
+        return rows
 
     def title(self, rival: str) -> str:
         """Such as "Redis 7.0"."""
@@ -45,7 +58,7 @@ class Results(NamedTuple):
 
     def _comparisons(self) -> list[dict[str, Any]]:
         runs = (run for name in self.sets for run in self.runs(name))
-        return [run.result for run in runs if run.command.startswith("compare ")]
+        return [one for run in runs if run.command.startswith("compare ") for one in run.rounds]
 
 
 def number(value: float, digits: int = 2) -> str:
@@ -57,8 +70,15 @@ def number(value: float, digits: int = 2) -> str:
     return f"{rounded:,.{max(0, places)}f}"
 
 
-def rate(value: float) -> str:
-    return number(value, digits=3)
+def spread(values: Iterable[float], unit: str = "") -> str:
+    """The median and the range."""
+    ordered = sorted(values)
+    middle = f"{number(median(ordered))} {unit}".strip()
+    return f"{middle} ({number(ordered[0])}\N{EN DASH}{number(ordered[-1])})"
+
+
+def paired(figures: Iterable[float], references: Iterable[float]) -> list[float]:
+    return [figure / reference for figure, reference in zip(figures, references, strict=True)]
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

@@ -1,8 +1,10 @@
 """The measured and extrapolated parts of docs/sizing.md, and the README's number of clients."""
 
+from collections.abc import Iterable
+from statistics import median
 from typing import Any
 
-from results import Results, number, table
+from results import Results, Run, number, spread, table
 
 from coterie.bench.harness.figures import MEBIBYTE
 
@@ -11,48 +13,56 @@ BUDGET_CORES = 0.5
 KINDS = {"get": "`get`", "set": "`set`", "put": "`put`", "lock": "Acquire + release"}
 
 
-def per_client(results: Results, phase: str, field: str) -> float:
-    fleet = results.result("fleet")
-    return float((fleet[phase][field] - fleet["idle"][field]) / fleet["clients"])
+def per_client(result: dict[str, Any], phase: str, field: str) -> float:
+    return float((result[phase][field] - result["idle"][field]) / result["clients"])
 
 
-def ms(seconds: float) -> str:
-    return f"{number(1000 * seconds)} ms"
+def ms(seconds: Iterable[float]) -> str:
+    return spread((1000 * one for one in seconds), "ms")
 
 
-def client_kib(results: Results) -> str:
-    return f"{number(per_client(results, 'reading', 'memory_bytes') / 1024)} KiB"
+def client_kib(rounds: list[dict[str, Any]], phase: str) -> str:
+    return spread((per_client(one, phase, "memory_bytes") / 1024 for one in rounds), "KiB")
+
+
+def capacities(results: Results) -> list[float]:
+    return [
+        (BUDGET_CORES - one["idle"]["busiest_cores"]) / per_client(one, "reading", "busiest_cores")
+        for one in results.rounds("fleet")
+    ]
+
+
+def reading_capacity(results: Results) -> str:
+    return number(median(capacities(results)))
 
 
 def clients(results: Results) -> str:
-    idle = results.result("fleet")["idle"]
-    rows = [("No clients", ms(idle["nodes_cores"]), ms(idle["busiest_cores"]), "")]
+    rounds, fields = results.rounds("fleet"), ("nodes_cores", "busiest_cores", "clients_cores")
+    rows = [("No clients", *(ms(one["idle"][field] for one in rounds) for field in fields[:2]), "")]
     for phase in ("quiet", "reading"):
-        fields = ("nodes_cores", "busiest_cores", "clients_cores")
-        rows.append((f"Each {phase} client", *(ms(per_client(results, phase, f)) for f in fields)))
+        cells = (ms(per_client(one, phase, field) for one in rounds) for field in fields)
+        rows.append((f"Each {phase} client", *cells))
     head = ("CPU per second", "Three nodes together", "The busiest node", "The client's process")
     return (
-        f"{table(head, rows)}\n\nA client also takes {client_kib(results)} in each node. With "
-        f"about {reading_capacity(results)} reading clients, the busiest node uses half a core."
+        f"{table(head, rows)}\n\nA client also takes {client_kib(rounds, 'reading')} in each node. "
+        f"By extrapolation, the busiest node uses half a core with {spread(capacities(results))} "
+        "reading clients."
     )
 
 
 def crowd(results: Results) -> str:
-    found = results.result("crowd")
-    quiet = found["quiet"]
-    kib = (quiet["memory_bytes"] - found["idle"]["memory_bytes"]) / found["clients"] / 1024
+    rounds = results.rounds("crowd")
     row = {
-        "Three nodes together": f"{number(quiet['nodes_cores'])} cores",
-        "The busiest node": f"{number(quiet['busiest_cores'])} cores",
-        "Memory per client and node": f"{number(kib)} KiB",
-        "Locks lost in the failover": str(found["lost_locks"]),
+        "Three nodes together": spread((one["quiet"]["nodes_cores"] for one in rounds), "cores"),
+        "The busiest node": spread((one["quiet"]["busiest_cores"] for one in rounds), "cores"),
+        "Memory per client and node": client_kib(rounds, "quiet"),
+        "Locks lost in all failovers": str(sum(one["lost_locks"] for one in rounds)),
     }
     return table(list(row), [list(row.values())])
 
 
-def cpu_ms(cost: dict[str, Any], kind: str) -> str:
-    operations = cost["operations"]
-    return f"{number(operations[kind]['cpu_ms'])} ms" if kind in operations else ""
+def cost(run: Run, kind: str, field: str = "cpu_ms", unit: str = "ms") -> str:
+    return spread((one["operations"][kind][field] for one in run.rounds), unit)
 
 
 def operations(results: Results) -> str:
@@ -63,7 +73,7 @@ def operations(results: Results) -> str:
     return table(
         ("Load", "`coterie bench …`", *KINDS.values()),
         (
-            (title, f"`{run.command}`", *(cpu_ms(run.result, kind) for kind in KINDS))
+            (title, f"`{run.command}`", *(cost(run, kind) for kind in KINDS))
             for title, run in loads.items()
         ),
     )
@@ -74,36 +84,55 @@ def batches(results: Results) -> str:
     head = ("Size", "`coterie bench …`", "CPU per `set`", "CPU per `put`", "Heap per durable key")
     rows = (
         (
-            f"{run.result['body_bytes']:,} bytes",
+            f"{run.rounds[0]['body_bytes']:,} bytes",
             f"`{run.command}`",
-            cpu_ms(run.result, "set"),
-            cpu_ms(run.result, "put"),
-            f"{number(run.result['heap_bytes_per_key'])} bytes",
+            cost(run, "set"),
+            cost(run, "put"),
+            spread((one["heap_bytes_per_key"] for one in run.rounds), "bytes"),
         )
         for run in runs
     )
-    empty = number(runs[0].result["empty_heap_bytes"] / MEBIBYTE)
-    return f"{table(head, rows)}\n\nAn empty node has {empty} MiB of heap."
+    empty = spread((one["empty_heap_bytes"] / MEBIBYTE for one in runs[0].rounds), "MiB")
+    return f"{table(head, rows)}\n\nAn empty node has {empty} of heap."
 
 
 def more_nodes(results: Results) -> str:
-    def row(cost: dict[str, Any]) -> tuple[str, ...]:
-        loads = (cost["idle"], *(cost["operations"][kind] for kind in KINDS))
-        return f"{cost['nodes']} nodes", *(f"{load['busiest_cores']:.2f}" for load in loads)
+    def row(run: Run) -> tuple[str, ...]:
+        cells = (cost(run, kind, "busiest_cores", "") for kind in KINDS)
+        return f"{run.rounds[0]['nodes']} nodes", *cells
 
-    head = ("The busiest node's CPU in cores", "Idle", *KINDS.values())
-    return table(head, (row(run.result) for run in results.runs("cost_paced")))
+    head = ("The busiest node's CPU in cores", *KINDS.values())
+    return table(head, map(row, results.runs("cost_paced")))
 
 
-def reading_capacity(results: Results) -> str:
-    spare_cores = BUDGET_CORES - results.result("fleet")["idle"]["busiest_cores"]
-    return number(spare_cores / per_client(results, "reading", "busiest_cores"))
+def own_origin(results: Results, name: str) -> str:
+    commit, machine = (results.origins[name][key] for key in ("commit", "machine"))
+    if (commit, machine) == (results.commit, results.machine):
+        return ""
+    return f"\n\nThese figures were measured at commit {commit}, on {machine}."
+
+
+def site(results: Results) -> str:
+    rounds = results.rounds("site")
+    causes = {"worker": "An idle worker, per second", "task": "A task with a result"}
+    rows = (
+        (title, *(ms(one[f"{cause} {nodes}"] for one in rounds) for nodes in ("all", "busiest")))
+        for cause, title in causes.items()
+    )
+    worker, task = (number(median(one[f"{cause} busiest"] for one in rounds)) for cause in causes)
+    times = "\N{MULTIPLICATION SIGN}"
+    return (
+        f"{table(('CPU', 'Three nodes together', 'The busiest node'), rows)}\n\n"
+        f"So N workers and M tasks a second take about {worker} {times} N + {task} {times} M cores "
+        f"of the busiest node.{own_origin(results, 'site')}"
+    )
 
 
 PARTS = {
     "clients": clients,
     "crowd": crowd,
     "operations": operations,
+    "site": site,
     "batches": batches,
     "more_nodes": more_nodes,
     "reading_capacity": reading_capacity,

@@ -15,7 +15,6 @@ from click.testing import CliRunner
 from coterie.bench.commands import bench
 from coterie.bench.compare.report import Comparison, summarize
 from coterie.bench.compare.workloads import OF_IDEAL, WORKLOADS
-from coterie.bench.workloads.backlog import Backlog
 from coterie.bench.workloads.cost import KINDS, Cost, Usage
 from coterie.bench.workloads.crowd import Crowd
 from coterie.bench.workloads.fleet import Fleet, Phase
@@ -38,18 +37,21 @@ def parsed(command):
 
 def made_up(command):
     """A result of the command, in which each figure of coterie is four times the rival's."""
+    if command.startswith("tests/"):
+        names = [f"{cause} {nodes}" for cause in ("worker", "task") for nodes in ("all", "busiest")]
+        return dict.fromkeys(names, 0.002)
     name, options = parsed(command)
     if name == "crowd":
         return Crowd(
             options["clients"], Phase(0, 0, 0), Phase(0.9, 0.7, 10_000 * 2**15), 0, 0, 0, 1
         )
     if name == "compare":
-        [row] = options["only"]
-        runs = {"coterie": [4000.0], **{rival: [1000.0] for rival in WORKLOADS[row].rivals}}
-        rows = {each: summarize(each, runs) for each in (row, *WORKLOADS[row].more)}
-        return Comparison("", 1, 1, {system: {"version": "9.8.7"} for system in runs}, {}, rows)
-    if name == "recovery":
-        return Backlog(options["backlog"], 100, "fsync", 2**25, 1, 2, 3, 2**30, 4)
+        rows, systems = {}, {}
+        for row in options["only"]:
+            runs = {"coterie": [4000.0], **{rival: [1000.0] for rival in WORKLOADS[row].rivals}}
+            rows[row] = summarize(row, runs)
+            systems |= {system: {"version": "9.8.7"} for system in runs}
+        return Comparison("", 1, 1, systems, {}, rows)
     if name == "fleet":
         phases = Phase(0.3, 0.1, 0), Phase(0.4, 0.12, 2**20, 1), Phase(0.6, 0.2, 2**21, 2)
         return Fleet(options["clients"], *phases, 1, 1, 1, 0, 0, 0)
@@ -58,13 +60,10 @@ def made_up(command):
         return Cost(options["nodes"], "fsync", 1, options["body"], 1, 1, Usage(0, 0.3, 0.1), used)
     if name == "http":
         runs = [{"name": each, "ops_per_s": 600, "p95_ms": 9} for each in options["only"]]
-        runs[-1]["ops_per_s"] = 1000
         return {"http": {**runs[0], "name": "http"}, "runs": runs[1:]}
     if name == "failover":
         return {"workload": options["workload"], "task_gap_ms": {"median": 200, "max": 300}}
     run = {"ops_per_s": 900 if options["secure"] else 1000}
-    if name == "lock":
-        return {"cluster": run}
     run |= {"hit_rate": 0.5, "ideal_hit_rate": 0.6, "ratio": 0.7, "reference": {"ops_per_s": 1}}
     return {"runs": [{**run, "mode": mode} for mode in options.get("mode") or ["write-back"]]}
 
@@ -102,22 +101,22 @@ def invoke(measure, *names):
 
 
 def test_a_measurement_resumes_and_repeats_single_sets(measure):
-    assert invoke(measure, "get").exit_code == 0
-    [first] = measure.ran
+    assert invoke(measure, "fleet").exit_code == 0
+    [first] = set(measure.ran)
     commit(measure)  # of the results, which are no code
     assert invoke(measure).exit_code == 0
     assert measure.ran and first not in measure.ran
     assert invoke(measure).exit_code == 0 and measure.ran == []
-    assert invoke(measure, "get").exit_code == 0 and measure.ran == [first]
+    assert invoke(measure, "fleet").exit_code == 0 and measure.ran == [first] * 5
 
 
 def test_results_of_different_code_are_never_mixed(measure):
-    invoke(measure, "get")
-    [first] = measure.ran
+    invoke(measure, "fleet")
+    [first] = set(measure.ran)
     (measure.ROOT / "__init__.py").write_text("changed = True\n")
     assert "uncommitted" in invoke(measure).output
     commit(measure)
-    assert "measure all of them again" in invoke(measure, "set").output
+    assert "measure all of them again" in invoke(measure, "crowd").output
     assert invoke(measure).exit_code == 0 and first in measure.ran
     stored = json.loads((measure.ROOT / "out.json").read_text())
     assert measure.git("rev-parse", "HEAD").startswith(stored["commit"])
@@ -127,14 +126,31 @@ def test_a_set_that_names_its_own_origin_is_measured_alone(load, measure):
     invoke(measure)
     old = measure.origin()["commit"]
     (measure.ROOT / "__init__.py").write_text("changed = True\n")
-    assert "uncommitted" in invoke(measure, "http").output
+    assert "uncommitted" in invoke(measure, "site").output
     commit(measure)
-    assert invoke(measure, "http", "get").exit_code == 1
-    assert invoke(measure, "http").exit_code == 0
-    page = load("render").rendered(measure.ROOT / "out.json")["docs/benchmarks.md"]
+    assert invoke(measure, "site", "fleet").exit_code == 1
+    assert invoke(measure, "site").exit_code == 0
+    page = load("render").rendered(measure.ROOT / "out.json")["docs/sizing.md"]
     assert f"The figures were measured at commit {old}" in page
     assert f"These figures were measured at commit {measure.origin()['commit']}" in page
-    assert "0.60 of the Python client's" in page
+
+
+def test_the_runs_of_a_figure_are_apart_and_four_are_too_few(load, measure):
+    invoke(measure)
+    assert len(set(measure.ran[: len(measure.ran) // 5])) == len(set(measure.ran))
+    stored = json.loads((path := measure.ROOT / "out.json").read_text())
+    [(command, rounds)] = stored["sets"]["crowd"].items()
+    rounds.pop()
+    measure.save(stored, path)
+    with pytest.raises(click.ClickException, match="lacks crowd;"):
+        load("render").rendered(path)
+    assert invoke(measure).exit_code == 0 and measure.ran == [command]
+
+
+def test_a_ratio_is_the_median_of_its_pairs_with_their_range(load):
+    results = load("results")
+    row = results.Row("", "", {"coterie": [1, 20, 9], "rival": [2, 5, 9]})
+    assert results.spread(row.ratios("rival")) == "1.0 (0.50\N{EN DASH}4.0)"
 
 
 def test_a_failed_set_spares_the_others_and_is_not_rendered(load, measure, monkeypatch):
@@ -166,10 +182,12 @@ def test_every_part_is_rendered(load, measure):
     text = "".join(files[page] for page in render.PAGES)
     assert {part[2] for part in render.MARKED.finditer(text)} == set(render.PARTS)
     assert {*load("benchmarks").TITLES, "backlog", "mixed_jobs"} == set(WORKLOADS)
-    assert "| `get` | `get` | 4,000 | 1,000 (4.0) | 1,000 (4.0) | |" in text
-    assert "| 1,000 | 0.90 |" in text  # with keys
-    assert "| 0.90 cores | 0.70 cores | 32 KiB | 0 |" in text
-    assert "about 800 reading clients" in text
+    text = text.replace("\N{EN DASH}", "-")
+    assert "| `get` | `get` | 4,000 (4,000-4,000) | 4.0 (4.0-4.0) | 4.0 (4.0-4.0) |" in text
+    assert "| Lock operations over HTTP | 2,500 | 600 (600-600) |" in text
+    assert "0.90 (0.90-0.90) for puts" in text  # with keys
+    assert "| 0.70 cores (0.70-0.70) | 32 KiB (32-32) | 0 |" in text
+    assert "800 (800-800) reading clients" in text
 
 
 def test_the_chart_shows_a_longer_time_as_slower(load, measure):
@@ -197,5 +215,6 @@ def test_the_pages_show_the_stored_results(load):
 
 
 def test_the_chart_draws_less_time_as_more_speed(load):
-    rows = [{"unit": unit, "ratios": {"r": 0.5}} for unit in ("per second", "ms", OF_IDEAL)]
-    assert [load("chart").speed(row, "r") for row in rows] == [0.5, 2, 2]
+    runs = {"coterie": [1], "r": [2]}
+    rows = [load("results").Row("", unit, runs) for unit in ("per second", "ms", OF_IDEAL)]
+    assert [load("chart").speeds(row, "r") for row in rows] == [[0.5], [2], [2]]

@@ -1,4 +1,4 @@
-"""100 workers serve 1,000 queues. With `-s`, this prints the figures of docs/sizing.md."""
+"""100 workers serve 1,000 queues. One test records the figures of docs/sizing.md."""
 
 import contextlib
 import os
@@ -64,15 +64,18 @@ def steady_flow(app, results):
             sending.result()
 
 
-def print_cost(what, cluster, results):
+def load_of(cluster, results):
+    """The tasks per second, and the cores of all nodes and of the busiest."""
     before, began, sent = read_counters(cluster.endpoints), time.monotonic(), len(results)
     until(lambda: time.monotonic() > began + MEASURED_S, "the measurement", 2 * MEASURED_S)
     used = read_counters(cluster.endpoints).cpu_since(before).values()
     took_s = time.monotonic() - began
-    print(
-        f"{what}: {(len(results) - sent) / took_s:.0f} tasks/s, {sum(used) / took_s:.2f} cores,"
-        f" {max(used) / took_s:.2f} in the busiest node"
-    )
+    counts = {"tasks": len(results) - sent, "all": sum(used), "busiest": max(used)}
+    return {name: count / took_s for name, count in counts.items()}
+
+
+def url_of(cluster):
+    return "coterie://" + ",".join(one.removeprefix("tcp://") for one in cluster.endpoints)
 
 
 def await_further(count, results):
@@ -83,14 +86,11 @@ def await_further(count, results):
 
 def test_no_task_is_lost_and_no_worker_dies():
     with coterie.LocalCluster() as cluster, contextlib.ExitStack() as flow:
-        url = "coterie://" + ",".join(one.removeprefix("tcp://") for one in cluster.endpoints)
+        url = url_of(cluster)
         app, results = celery_site.make_app(url), []
         with workers(url):
-            print_cost("just started", cluster, results)
-            print_cost("idle", cluster, results)
             flow.enter_context(steady_flow(app, results))
             await_further(100, results)
-            print_cost("busy", cluster, results)
             cluster.kill(leader := cluster.leader())
             await_further(200, results)
             cluster.restart(leader)
@@ -100,3 +100,19 @@ def test_no_task_is_lost_and_no_worker_dies():
             assert [one.get(timeout=120) for one in results] == [*range(0, 2 * len(results), 2)]
         print(f"{len(results)} tasks have their results")
         app.close()
+
+
+def test_a_steady_site_serves_every_queue(record_testsuite_property):
+    with coterie.LocalCluster() as cluster, workers(url := url_of(cluster)):
+        app, results = celery_site.make_app(url), []
+        for number in range(celery_site.QUEUES):  # The first task to a queue costs more.
+            results.append(app.send_task("double", [number], queue=celery_site.queue_of(number)))
+        with steady_flow(app, results):
+            await_further(TASKS_PER_S, results)
+            busy = load_of(cluster, results)
+        assert [one.get(timeout=120) for one in results] == [*range(0, 2 * len(results), 2)]
+        idle = load_of(cluster, results)
+        app.close()
+    for nodes in ("all", "busiest"):
+        record_testsuite_property(f"worker {nodes}", idle[nodes] / celery_site.WORKERS)
+        record_testsuite_property(f"task {nodes}", (busy[nodes] - idle[nodes]) / busy["tasks"])

@@ -1,6 +1,6 @@
 """Three default nodes with a year of data go through each routine fault without a failed call.
 
-It prints the memory and times for docs/sizing.md. `AGED_SCALE=0.01` runs it with 1 % of the data.
+It records the memory and times for docs/sizing.md. `AGED_SCALE=0.01` runs it with 1 % of the data.
 """
 
 import asyncio
@@ -26,6 +26,7 @@ BATCH, DAY_S, WAIT_S = 500, 86_400, 600
 REMINDERS = [f"reminders-{n}" for n in range(4)]
 IMPORTS = [f"imports-{n}" for n in range(5)]
 KEPT_STATS = ("ready", "delayed", "leased", "dead", "bytes", "put")
+LARGEST = {}
 
 
 def session(number):
@@ -119,22 +120,30 @@ class Load:
         if self._future.done():
             self._future.result()
         times_s, self._times_s = self._times_s, []
-        show(f"  slowest of {len(times_s):,} calls", f"{max(times_s):.2f} s")
+        show(f"  slowest of {len(times_s):,} calls", 1000 * max(times_s), "ms")
 
     def finish(self):
         self.stopped.set()
         self._future.result()
 
 
-def show(name, figure):
-    print(f"{name:<44}{figure}", flush=True)
+def show(name, figure, unit):
+    print(f"{name:<44}{figure:,.1f} {unit}", flush=True)
+    LARGEST[name.strip()] = max(figure, LARGEST.get(name.strip(), 0))
+
+
+@pytest.fixture(autouse=True)
+def recorded(record_testsuite_property):
+    yield
+    for name, figure in LARGEST.items():
+        record_testsuite_property(name, round(figure, 1))
 
 
 @contextlib.contextmanager
 def timed(name):
     began = time.monotonic()
     yield
-    show(name, f"{time.monotonic() - began:.1f} s")
+    show(name, time.monotonic() - began, "s")
 
 
 def show_space(cluster):
@@ -142,10 +151,12 @@ def show_space(cluster):
     statuses = "".join(Path(f"/proc/{cluster.pid(n)}/status").read_text() for n in range(3))
     for name, field in (("memory", "VmRSS"), ("peak memory", "VmHWM")):
         kib = max(map(int, re.findall(rf"{field}:\s+(\d+)", statuses)))
-        show(f"  {name} per node", f"{kib >> 10:,} MiB")
-    for part in ("log", "snapshots", "bodies"):
-        size = max(map(disk_bytes, cluster.data_dir.glob(f"node?/{part}")))
-        show(f"  {part} per node", f"{size >> 20:,} MiB")
+        show(f"  {name} per node", kib >> 10, "MiB")
+    parts, nodes = ("log", "snapshots", "bodies"), cluster.data_dir.glob("node?")
+    sizes = [[disk_bytes(node / part) for part in parts] for node in nodes]
+    for position, part in enumerate(parts):
+        show(f"  {part} per node", max(size[position] for size in sizes) >> 20, "MiB")
+    show("  disk per node", max(map(sum, sizes)) >> 20, "MiB")
 
 
 def disk_bytes(directory):
@@ -215,7 +226,7 @@ def test_an_aged_cluster_survives_faults_and_its_backup_restores(tmp_path, monke
                 load.check()
             finally:
                 load.finish()
-        show("  size", f"{backup.stat().st_size >> 20:,} MiB")
+        show("  size", backup.stat().st_size >> 20, "MiB")
         assert read_data(cluster) == data
     with timed("Restore"):
         run(tmp_path, "snapshot", "restore", backup, "--data", restored, "--port", free_base())
