@@ -120,7 +120,7 @@ class Load:
         if self._future.done():
             self._future.result()
         times_s, self._times_s = self._times_s, []
-        show(f"  slowest of {len(times_s):,} calls", 1000 * max(times_s), "ms")
+        show("  slowest call", 1000 * max(times_s), "ms")
 
     def finish(self):
         self.stopped.set()
