@@ -188,7 +188,7 @@ def test_a_resync_ends_when_it_cannot_finish(obstacle):
 
 def test_a_resync_takes_one_snapshot_and_retains_it_however_many_beats_pass():
     cluster, raft, peer = begun_resync()
-    group, index = raft.groups[0], peer.resync_index
+    group, index, taken = raft.groups[0], peer.resync_index, raft.snapshots.taken
     requests = []
     fetches = Fetches(raft.turn, raft.groups, lambda _: requests.append(group.replica.applied))
     for _ in range(50):
@@ -198,6 +198,7 @@ def test_a_resync_takes_one_snapshot_and_retains_it_however_many_beats_pass():
         assert not requests or group.snapshot.index < index <= requests[0]
         cluster.run(1)
     assert peer in fetches.retention.followers and not peer.resync_index
+    assert raft.snapshots.taken == taken + 1
 
 
 def test_two_followers_resync_in_turn():
