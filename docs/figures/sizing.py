@@ -11,6 +11,13 @@ from coterie.bench.harness.figures import MEBIBYTE
 BUDGET_CORES = 0.5
 """What the busiest node may use, so that it can take over from a node that fails."""
 KINDS = {"get": "`get`", "set": "`set`", "put": "`put`", "lock": "Acquire + release"}
+AGED_STEPS = {
+    "Restarting a killed leader, until it is healthy": ("Its restart, until healthy",),
+    "Refilling a lost disk": ("Refill of a lost disk",),
+    "Saving a backup": ("Backup",),
+    "Restoring it, and starting all nodes": ("Restore", "Start of all nodes, until healthy"),
+}
+"""Each row's title, and the times that the test records for it."""
 
 
 def per_client(result: dict[str, Any], phase: str, field: str) -> float:
@@ -128,12 +135,33 @@ def site(results: Results) -> str:
     )
 
 
+def aged(results: Results) -> str:
+    rounds = results.rounds("aged")
+
+    def figure(name: str, unit: str, divisor: int = 1) -> str:
+        return spread((one[name] / divisor for one in rounds), unit)
+
+    rows = (
+        (title, spread((sum(one[part] for part in parts) for one in rounds), "s"))
+        for title, parts in AGED_STEPS.items()
+    )
+    return (
+        f"{table(('Step', 'Time'), rows)}\n\n"
+        f"The load's slowest call takes {figure('slowest call', 's', 1000)}.\n"
+        f"Each of three nodes takes up to {figure('memory per node', 'MiB')} of memory between the "
+        f"steps, and {figure('peak memory per node', 'MiB')} at its peak.\n"
+        f"It uses {figure('disk per node', 'GiB', 1024)} of disk, and a backup has "
+        f"{figure('size', 'GiB', 1024)}.{own_origin(results, 'aged')}"
+    )
+
+
 PARTS = {
     "clients": clients,
     "crowd": crowd,
     "operations": operations,
     "site": site,
     "batches": batches,
+    "aged": aged,
     "more_nodes": more_nodes,
     "reading_capacity": reading_capacity,
 }

@@ -37,6 +37,11 @@ def parsed(command):
 
 def made_up(command):
     """A result of the command, in which each figure of coterie is four times the rival's."""
+    if "aged" in command:
+        times = ("slowest call", "Its restart, until healthy", "Refill of a lost disk")
+        times += ("Backup", "Restore", "Start of all nodes, until healthy")
+        sizes = ("memory per node", "peak memory per node", "disk per node", "size")
+        return dict.fromkeys(times, 30) | dict.fromkeys(sizes, 512)
     if command.startswith("tests/"):
         names = [f"{cause} {nodes}" for cause in ("worker", "task") for nodes in ("all", "busiest")]
         return dict.fromkeys(names, 0.002)
@@ -188,6 +193,8 @@ def test_every_part_is_rendered(load, measure):
     assert "0.90 (0.90-0.90) for puts" in text  # with keys
     assert "| 0.70 cores (0.70-0.70) | 32 KiB (32-32) | 0 |" in text
     assert "800 (800-800) reading clients" in text
+    assert "0.50 GiB (0.50-0.50) of disk" in text
+    assert "| Restoring it, and starting all nodes | 60 s (60-60) |" in text
 
 
 def test_the_chart_shows_a_longer_time_as_slower(load, measure):
