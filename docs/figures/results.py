@@ -6,6 +6,8 @@ from statistics import median
 from typing import Any, NamedTuple
 
 RIVALS = {"rabbitmq": "RabbitMQ", "etcd": "etcd", "redis": "Redis", "nats": "NATS"}
+# With many more processes than cores, reruns leave a ratio's range. Our own rate repeats.
+WITHOUT_RATIO = ("get_processes", "set_processes", "put_processes", "lock_processes")
 
 
 class Run(NamedTuple):
@@ -48,7 +50,8 @@ class Results(NamedTuple):
             for name, found in result["workloads"].items():
                 row = rows.setdefault(name, Row(found["title"], found["unit"], {}))
                 for system, figures in found["runs"].items():
-                    row.runs.setdefault(system, []).extend(figures)
+                    if system == "coterie" or name not in WITHOUT_RATIO:
+                        row.runs.setdefault(system, []).extend(figures)
         return rows
 
     def title(self, rival: str) -> str:
