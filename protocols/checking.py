@@ -26,7 +26,7 @@ from .plugin import (
     Request,
     Result,
 )
-from .replica import leader_command
+from .replica.replica import leader_command
 
 RETRY_S = 0.1
 """Delay before a rejected internal command is proposed again."""

@@ -73,7 +73,7 @@ VICTIMS_KEEP_LOCKS = 6
 REPORTED_VERSION = 6
 """A new session learns the cluster version."""
 REMOVABLE_PLUGINS = 6
-"""No other state depends on that of a third-party plugin; see `absent.py`."""
+"""No other state depends on that of a third-party plugin; see `third_party/absent.py`."""
 CHECKED_RESULTS = 6
 """A window stores a third-party result as a client would decode it, or else a failure."""
 TAKES = 6
@@ -86,7 +86,7 @@ QUEUE_ACTIVITY = 6
 # Cluster version 7
 
 IDEMPOTENCY_KEYS = 7
-"""An operation may carry a key, under which its result is recorded; see `idempotency.py`."""
+"""An operation may carry a key, under which its result is recorded (`replica/idempotency.py`)."""
 ONLY_FAILURE_COUNTS = 7
 """A queue's snapshot has the count of its failed deliveries, and no judgement of them."""
 DELETED_SETTINGS = 7
@@ -106,4 +106,4 @@ ZONES = 7
 SMALL_DEADLINES = 7
 """A TTL counts 20 bytes towards a durable cache's `max_bytes`, and no longer 350."""
 CHECKSUMS = 7
-"""The log records what a third-party plugin's entries did; see `checksums.py`."""
+"""The log records what a third-party plugin's entries did; see `third_party/checksums.py`."""

@@ -113,7 +113,7 @@ class Command(msgspec.Struct, gc=False):
     for (0: the sender's). Numbering and deduplication stay with the sender. Knowing a client id is
     enough to act for it, so ids are secrets.
 
-    `keys` has the idempotency keys by sequence number; see `idempotency.py`.
+    `keys` has the idempotency keys by sequence number; see `replica/idempotency.py`.
     """
 
     plugin: str

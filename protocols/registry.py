@@ -13,7 +13,7 @@ from typing import Any, Protocol, TypeAlias
 
 from .coordination.plugin import CoordinationPlugin
 from .lock.plugin import LockPlugin
-from .mesi.eviction import Eviction
+from .mesi.cacher.eviction import Eviction
 from .mesi.plugin import MesiPlugin
 from .placement.plugin import PlacementPlugin
 from .plugin import (

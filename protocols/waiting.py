@@ -9,8 +9,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from .checking import ValidatingPlugin
+from .common.long_polls import LongPolls
 from .errors import Code
-from .long_polls import LongPolls
 from .plugin import Failure, GroupId, NodeId, Query, Request, Result
 
 PAUSE_PER_POLL_S = 0.0002

@@ -21,13 +21,13 @@ from typing import Any
 import msgspec
 
 from ...nodes.engine.assembly import replicas_of
-from ...protocols.faults import PluginError, failure, origin
 from ...protocols.plugin import Command, Failure, GroupId, Operation, Plugin, Query
 from ...protocols.records import COMMANDS, CONFIGURATION, Configuration, Entry
 from ...protocols.registry import builtin
-from ...protocols.replica import Replica
-from ...protocols.restoring import restore
-from ...protocols.round_trip import RoundTrip, encode
+from ...protocols.replica.replica import Replica
+from ...protocols.replica.restoring import restore
+from ...protocols.third_party.faults import PluginError, failure, origin
+from ...protocols.third_party.round_trip import RoundTrip, encode
 from ...protocols.traits import READY, UNDO
 from ...protocols.versions import unsupported
 from ...protocols.waiting import would_block

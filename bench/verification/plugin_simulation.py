@@ -11,10 +11,10 @@ from ...clients.core.core import Call
 from ...clients.core.waits import WaitingCall
 from ...clients.runtime.threads import running_loop
 from ...nodes.engine.engine import Effects
-from ...protocols.faults import PLUGIN_FAULT, PLUGIN_STOPPED
 from ...protocols.plugin import Failure, GroupId, Operation, Plugin, Query, Result
 from ...protocols.records import Entry, EntryRecord
-from ...protocols.round_trip import RoundTrip
+from ...protocols.third_party.faults import PLUGIN_FAULT, PLUGIN_STOPPED
+from ...protocols.third_party.round_trip import RoundTrip
 from ...protocols.traits import READY, UNDO, key_of
 from ...protocols.versions import CLUSTER_VERSION, stage_of
 from .plugin_replay import Replay, instantiate, ready_of

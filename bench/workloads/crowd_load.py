@@ -23,18 +23,18 @@ from ...bus.codec import NotificationFrame, ResponseFrame
 from ...bus.liveness import failover
 from ...bus.relay.messages import HELLO
 from ...bus.routes import named_route
+from ...clients.core.cluster.leader_watch import RENEW_S
 from ...clients.core.control.sessions import LOST_AFTER, QUIET_RENEWAL, REPEAT, REPEAT_DISCONNECTED
 from ...clients.core.core import KINDS
-from ...clients.core.leader_watch import RENEW_S
 from ...clients.core.policy import LEADER_SEARCH, NEVER, NOT_AFTER_US, QUIET_MAX_S, next_keepalive
 from ...clients.core.queues.flow_control import REFRESH
 from ...clients.runtime.wire_codec import codec_for
 from ...nodes.system import raise_descriptor_limit
+from ...protocols.common.scopes import DELEGATED
 from ...protocols.lock.messages import Acquire, Granted
 from ...protocols.placement.ring import partition_of
 from ...protocols.plugin import CONTROL, GroupId, Message
 from ...protocols.queue.messages import PARKED_TTL_S, ConsumerCredit, CreditUpdated, ParkConsumers
-from ...protocols.scopes import DELEGATED
 from ...protocols.session import messages as session
 from ...protocols.session.batching import LINGER_MAX_S
 from ..harness.loops import Load

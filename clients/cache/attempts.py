@@ -22,11 +22,11 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from ...bus.signals import reraise_if_from_signal
 from ...protocols.checking import NAME_BYTES_MAX
+from ...protocols.common.scopes import MEMOIZE_PREFIX
 from ...protocols.errors import Code
 from ...protocols.lock.messages import Inspect, LockStates, Release
 from ...protocols.mesi import messages as mesi
 from ...protocols.plugin import Failure
-from ...protocols.scopes import MEMOIZE_PREFIX
 from ..codecs import Encoder
 from ..core.cache.plugin import node_read
 from ..core.records import Call

@@ -24,7 +24,7 @@ from typing import Any, TypeVar, overload
 from ...bus.signals import reraise_if_from_signal
 from ...protocols.mesi import messages as mesi
 from ...protocols.mesi.cacher.dirty import DirtyLines
-from ...protocols.mesi.eviction import Line, LruCache
+from ...protocols.mesi.cacher.eviction import Line, LruCache
 from ...protocols.plugin import Failure, Message
 from ..arguments import (
     Duration,

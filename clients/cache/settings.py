@@ -6,7 +6,7 @@ import math
 from typing import NamedTuple
 
 from ...protocols.mesi import messages as mesi
-from ...protocols.mesi.settings import HAS_KEYS, NO_SETTINGS, loses_keys
+from ...protocols.mesi.state.settings import HAS_KEYS, NO_SETTINGS, loses_keys
 from ..arguments import check_name
 from ..core.cache.plugin import PLUGIN, Declared
 from ..core.core import Call

@@ -13,25 +13,24 @@ from typing import Any, TypeAlias
 
 from ...bus.codec import Codec, NotificationFrame, ResponseFrame
 from ...bus.frame import Kind, Malformed, VersionMismatch, unpack
-from ...protocols.load import is_urgent
+from ...protocols.common.load import is_urgent
+from ...protocols.common.resends import BULK_BYTES
+from ...protocols.common.scopes import DELEGATED, delegated
 from ...protocols.plugin import GroupId, Message, Query
-from ...protocols.resends import BULK_BYTES
-from ...protocols.scopes import DELEGATED, delegated
 from ...protocols.session.messages import LeaderNotification
 from ..errors import CLOSED, Busy, CoterieError, Indeterminate
 from .calls import AbandonedCalls, Completions, Deadlines
-from .choice import ClusterChoice
+from .cluster.choice import ClusterChoice
+from .cluster.discovery import Discovery
+from .cluster.leader_watch import LeaderWatch
+from .cluster.needs import Needs
+from .cluster.replacement import ReplacementDetector
 from .control.calls import CONTROL_PLUGINS, SESSION_ENDED, ControlCalls
 from .control.channel import ControlChannel
 from .control.retries import ControlRetries
 from .control.sessions import SessionManager
 from .direct import Attempt, DirectRequests
-from .discovery import Discovery
-from .leader_watch import LeaderWatch
-from .needs import Needs
-from .nodes import Nodes
 from .operations import ALWAYS_ADMITTED
-from .outbox import UNRESERVED, Outbox
 from .partitions.backlog import Backlog
 from .partitions.calls import PartitionCalls
 from .partitions.channel import PartitionChannel
@@ -39,13 +38,14 @@ from .partitions.plugins import PluginHost
 from .partitions.retries import PartitionRetries
 from .partitions.routing import PartitionMap
 from .partitions.write_order import is_overwrite
-from .pauses import Pauses
 from .plugin import ClientPlugin
 from .policy import LONG_AGO, NEVER, NOT_AFTER_US
 from .records import DONE, UNSENT, Call, Session
-from .replacement import ReplacementDetector
+from .sending.nodes import Nodes
+from .sending.outbox import UNRESERVED, Outbox
+from .sending.pauses import Pauses
+from .sending.window import WindowSizes
 from .subscriptions import Subscriptions
-from .window import WindowSizes
 
 __all__ = ["CONTROL_PLUGINS", "Call", "ClientPlugin", "Core"]
 

@@ -14,11 +14,11 @@ import msgspec
 from ...protocols.plugin import Message
 from ...protocols.traits import PREVALIDATED
 from .control.calls import ControlCalls
-from .outbox import UNSENDABLE, Outbox
 from .partitions.calls import PartitionCalls
 from .partitions.routing import PartitionMap
 from .policy import LOG_TIME_AGE_S, NOT_AFTER_US
 from .records import SENT, Call, Session
+from .sending.outbox import UNSENDABLE, Outbox
 
 
 class Attempt(msgspec.Struct):

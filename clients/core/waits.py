@@ -16,7 +16,7 @@ from typing import Self
 
 import msgspec
 
-from ...protocols.long_polls import LINGER_MAX_US
+from ...protocols.common.long_polls import LINGER_MAX_US
 from ...protocols.plugin import Failure, Query, Result
 from ...protocols.traits import UNDO
 from ...protocols.waiting import would_block

@@ -13,7 +13,7 @@ from ...bus.client_sockets import ClientSockets
 from ...bus.liveness.failover import RESERVE_S
 from ...protocols.session.messages import Locate
 from ..core.core import Core
-from ..core.nodes import is_relayed_endpoint
+from ..core.sending.nodes import is_relayed_endpoint
 from ..settings import Settings
 from .clock import now
 

@@ -25,8 +25,8 @@ from ...protocols.traits import OVERWRITES
 from ...protocols.versions import CLUSTER
 from ..core.core import Core
 from ..core.direct import Attempt, DirectWriter
-from ..core.outbox import UNRESERVED
 from ..core.records import DONE, Call
+from ..core.sending.outbox import UNRESERVED
 from .clock import now
 from .driver import Driver
 from .threads import refuse_eventlet, uses_gevent

@@ -16,7 +16,7 @@ from typing import NamedTuple, Protocol
 
 from ...bus.zeromq.options import RawSocket
 from ..core.core import Core
-from ..core.window import WindowSizes
+from ..core.sending.window import WindowSizes
 from . import clock
 from .connections import Connections, Owner
 

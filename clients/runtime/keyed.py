@@ -1,4 +1,4 @@
-"""Gives the operations of one request their idempotency keys; see `protocols/idempotency.py`."""
+"""Gives the operations of one request their idempotency keys; see `replica/idempotency.py`."""
 
 from __future__ import annotations
 

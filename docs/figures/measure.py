@@ -79,7 +79,9 @@ SETS = {
         "cost --only set --only put --batch 1000 --keys 300000 --seconds 2",
         "cost --only set --only put --batch 100 --keys 10000 --body 10000 --seconds 2",
     ),
-    "site": Set(("tests/clients/contrib/test_celery_site.py -k steady",), has_own_origin=True),
+    "site": Set(
+        ("tests/clients/contrib/celery/test_celery_site.py -k steady",), has_own_origin=True
+    ),
     "aged": Set(("tests/nodes/sockets/test_aged_cluster.py",), has_own_origin=True),
 }
 

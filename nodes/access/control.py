@@ -11,9 +11,9 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
-from ...protocols import scopes
 from ...protocols.access import AccessPolicy, policy_of
 from ...protocols.checking import select
+from ...protocols.common import scopes
 from ...protocols.errors import Code
 from ...protocols.placement.messages import ReadState
 from ...protocols.plugin import (
@@ -28,7 +28,7 @@ from ...protocols.plugin import (
     Result,
 )
 from ...protocols.raft.plugin import Raft
-from ...protocols.replica import SESSIONS
+from ...protocols.replica.replica import SESSIONS
 from ...protocols.session.messages import (
     Described,
     KeepAliveRequest,

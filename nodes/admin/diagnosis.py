@@ -14,11 +14,11 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from ...protocols.idempotency import KEPT_US
 from ...protocols.placement.zones import choose_voters
 from ...protocols.plugin import CONTROL, GroupId
 from ...protocols.raft.joining.bootstrap import UPDATE_PEERS
 from ...protocols.records import VOTERS_MAX
+from ...protocols.replica.idempotency import KEPT_US
 from ..monitoring.reasons import (
     ADVISORY,
     CLUSTER_ERRORS,

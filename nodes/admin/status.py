@@ -13,7 +13,7 @@ import msgspec
 
 from ...clients.config.key_files import KeyPath
 from ...clients.config.parsing import describe_bytes
-from ...protocols.body_files import UNLIMITED
+from ...protocols.replica.body_files import UNLIMITED
 from ...protocols.session.messages import Describe
 from ...protocols.versions import CLUSTER, is_removable
 from ..monitoring.reasons import OUTAGES, Cause, Reason, version_mismatch

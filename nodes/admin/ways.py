@@ -15,7 +15,7 @@ from ...bus.relay.messages import HELLO
 from ...bus.relay.node_link import FIRST_WAIT_S
 from ...bus.timers import monotonic
 from ...bus.zeromq.options import HANDSHAKE_S, RawContext, RawSocket, new_socket
-from ...clients.core.nodes import is_relayed_endpoint, relayed_endpoint, relays_for_others
+from ...clients.core.sending.nodes import is_relayed_endpoint, relayed_endpoint, relays_for_others
 from ...protocols.session.messages import Located
 
 ROUTE_KIND = b"operator"

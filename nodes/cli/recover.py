@@ -11,7 +11,7 @@ from ...clients.cli.common import WrongUsage
 from ...clients.cli.values import ShellPath
 from ...protocols.plugin import CONTROL
 from ...protocols.raft.settings import PARTITIONS_MAX
-from ...protocols.snapshot import DamagedSnapshot
+from ...protocols.replica.snapshot import DamagedSnapshot
 from ..admin.status import aligned
 from ..monitoring.reasons import describe_groups
 from ..plugins import uses_external_store

@@ -18,7 +18,7 @@ from ...clients.cli.values import ShellPath
 from ...clients.config.input_files import UnreadableFile, packing, unpacked
 from ...protocols.records import GroupState
 from ...protocols.registry import BadPlugin, BrokenDistribution
-from ...protocols.snapshot import DamagedSnapshot, UnknownFormat
+from ...protocols.replica.snapshot import DamagedSnapshot, UnknownFormat
 from .. import identity
 from ..admin.status import aligned
 from ..config.addresses import parse_peers

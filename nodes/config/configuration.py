@@ -16,7 +16,7 @@ from pathlib import Path
 from ...bus.connections.loop_socket import is_loopback
 from ...clients.config import parsing
 from ...clients.config.key_files import KeyFile
-from ...protocols.mesi.eviction import Eviction
+from ...protocols.mesi.cacher.eviction import Eviction
 from ...protocols.queue.plugin import MEMORY_BYTES
 from ...protocols.raft.settings import PARTITIONS, Settings
 from ...protocols.records import Member

@@ -19,10 +19,6 @@ from ...protocols.bodies.messages import MESSAGES as BODY_MESSAGES
 from ...protocols.bodies.service import BodyService
 from ...protocols.bodies.settings import BodySettings
 from ...protocols.bodies.store import Bodies
-from ...protocols.body_files import FileName
-from ...protocols.commands import CommandCodec
-from ...protocols.faults import is_third_party
-from ...protocols.migrations import Migrations, machines_of
 from ...protocols.placement.messages import Labels
 from ...protocols.plugin import CONTROL, ClientId, Plugin
 from ...protocols.raft.consensus.application import Application
@@ -42,7 +38,11 @@ from ...protocols.records import (
     Snapshot,
 )
 from ...protocols.registry import Registry
-from ...protocols.replica import DIGEST_OPERATIONS, SESSIONS, Replica, Replicas
+from ...protocols.replica.body_files import FileName
+from ...protocols.replica.commands import CommandCodec
+from ...protocols.replica.migrations import Migrations, machines_of
+from ...protocols.replica.replica import DIGEST_OPERATIONS, SESSIONS, Replica, Replicas
+from ...protocols.third_party.faults import is_third_party
 from ...protocols.users.messages import PLUGIN as USERS
 from ...protocols.versions import CLUSTER, CLUSTER_VERSION, Versions
 from .engine import Engine

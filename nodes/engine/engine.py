@@ -25,11 +25,8 @@ import msgspec
 from ...bus.frame import DIRECT_ROUTE
 from ...protocols.bodies.messages import MESSAGES as BODY_MESSAGES
 from ...protocols.bodies.service import BodyService
-from ...protocols.body_files import FileTask
 from ...protocols.checking import select
 from ...protocols.errors import Code
-from ...protocols.faults import is_third_party
-from ...protocols.log_plugin import LogPlugin
 from ...protocols.placement.machine import PlacementTable
 from ...protocols.plugin import (
     CONTROL,
@@ -50,12 +47,15 @@ from ...protocols.plugin import (
     WriteNumber,
 )
 from ...protocols.records import Identity, Member, Record, Retained, Snapshot
-from ...protocols.replica import SESSIONS, Replicas
+from ...protocols.replica.body_files import FileTask
+from ...protocols.replica.log_plugin import LogPlugin
+from ...protocols.replica.replica import SESSIONS, Replicas
+from ...protocols.third_party.faults import is_third_party
 from ...protocols.users.messages import PLUGIN as USERS
-from .guard import FaultLog, Guard, checked_notification
-from .held_responses import HeldResponses
 from .limits import SharedLimits
 from .scheduler import Scheduler
+from .third_party.guard import FaultLog, Guard, checked_notification
+from .third_party.held_responses import HeldResponses
 from .version_gate import UNCONFIRMED, VersionGate
 
 ROUTES_MAX = 100_000

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from ...protocols import faults, features
+from ...protocols import features
 from ...protocols.errors import Code
-from ...protocols.log_plugin import LogPlugin
 from ...protocols.plugin import CONTROL, Failure, GroupId, Message, NodeId, Query, Request
-from ...protocols.replica import Replica
+from ...protocols.replica.log_plugin import LogPlugin
+from ...protocols.replica.replica import Replica
+from ...protocols.third_party import faults
 from ...protocols.versions import can_rise, not_enabled, since, stage_of, unsupported
 
 UPGRADING = Failure(Code.BUSY, "the group is switching to a new version; retry")

@@ -13,9 +13,9 @@ from ...clients.cache.requests import TTL_MAX_S, request_all, ttl_us
 from ...clients.core.cache.plugin import CacheClientPlugin, node_read
 from ...clients.errors import BadName, CoterieError, Indeterminate, TooLarge, expect
 from ...protocols.errors import Code
-from ...protocols.mesi.machine import INTEGER_MAX
 from ...protocols.mesi.messages import Entries, Entry, Set, Written
-from ...protocols.mesi.table import memory_needed
+from ...protocols.mesi.state.machine import INTEGER_MAX
+from ...protocols.mesi.state.table import memory_needed
 from ...protocols.mesi.validation import VALUE_BYTES_MAX
 from .batches import MANY, convert_rows, invalid_field, text_or_binary
 from .cluster import Cluster

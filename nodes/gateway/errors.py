@@ -24,7 +24,7 @@ from ...clients.errors import (
     Unavailable,
     Unsupported,
 )
-from ...protocols.replica import NO_PRINCIPAL
+from ...protocols.replica.replica import NO_PRINCIPAL
 
 RETRY_AFTER_S = "1"
 """Sent with 429 and 503."""

@@ -1,8 +1,8 @@
 """Replays the response when a request is repeated with the same Idempotency-Key.
 
-The cluster's records (`protocols/idempotency.py`) make a request take effect once. This cache is
-local to the node. It serves clusters below version 7, and has what no record keeps, such as the
-bodies of settled messages. It never forgets a response early: while it is full, it refuses
+The cluster's records (`protocols/replica/idempotency.py`) make a request take effect once. This
+cache is local to the node. It serves clusters below version 7, and has what no record keeps, such
+as the bodies of settled messages. It never forgets a response early: while it is full, it refuses
 requests with new keys before they have any effect.
 """
 
@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from ...clients.runtime.clock import now
-from ...protocols.idempotency import DIGEST_BYTES
+from ...protocols.replica.idempotency import DIGEST_BYTES
 from . import paths
 from .errors import HttpError
 from .routing import Request, Response

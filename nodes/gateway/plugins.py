@@ -16,8 +16,8 @@ from ...clients import plugin_calls
 from ...clients.core.core import Call
 from ...clients.errors import CoterieError, SessionExpired
 from ...protocols.errors import Code
-from ...protocols.faults import PLUGIN_FAULT, failure
 from ...protocols.plugin import Message, Operation, Plugin, Query
+from ...protocols.third_party.faults import PLUGIN_FAULT, failure
 from ...protocols.traits import UNDO, label_of
 from . import paths, plugin_json
 from .cluster import Cluster

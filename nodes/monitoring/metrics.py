@@ -21,10 +21,10 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from ...protocols.idempotency import KEPT_US
 from ...protocols.limits.catalog import Use
 from ...protocols.metrics import numbers
 from ...protocols.plugin import Plugin
+from ...protocols.replica.idempotency import KEPT_US
 from . import logs
 from .counters import BOUNDS_S
 

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Container, Hashable, Sequence
 from typing import Any, NamedTuple
 
-from ...protocols.load import value_bytes
+from ...protocols.common.load import value_bytes
 from ..engine.engine import Effects
 
 

@@ -17,8 +17,8 @@ from typing import NamedTuple
 import msgspec
 
 from ...protocols.checking import select
+from ...protocols.common.load import BYTES_PER_COST, ITEMS_PER_COST, cost_of, is_urgent
 from ...protocols.errors import OVERLOADED, Code
-from ...protocols.load import BYTES_PER_COST, ITEMS_PER_COST, cost_of, is_urgent
 from ...protocols.plugin import Failure, Request
 from ..engine.engine import Engine
 from ..monitoring.overload import OverloadMeter

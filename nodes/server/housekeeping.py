@@ -11,7 +11,7 @@ from ...protocols.bodies.service import BodyService
 from ...protocols.bodies.store import Bodies
 from ...protocols.limits.catalog import ALLOWANCE_BYTES, ALLOWANCE_DIVISOR
 from ...protocols.queue.quotas import RESIDENT_DIVISOR
-from ...protocols.room import Room
+from ...protocols.replica.room import Room
 from ..config.configuration import NodeConfiguration
 from ..storage.log import SEGMENTS_MAX
 from ..storage.room import LOG_ROOM_BYTES, Budget, Usage

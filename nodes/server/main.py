@@ -7,8 +7,8 @@ import asyncio
 import uvloop
 
 from ...bus.connections.loop_socket import BindFailed
-from ...protocols.migrations import UnsupportedVersion
 from ...protocols.registry import BadPlugin, BrokenDistribution
+from ...protocols.replica.migrations import UnsupportedVersion
 from ..config.configuration import NodeConfiguration
 from ..identity import ForeignDirectory, UnreadableIdentity
 from ..monitoring import logs

@@ -25,12 +25,12 @@ import zmq
 
 from ...bus.node_sockets import IO_THREADS, NodeSockets
 from ...bus.zeromq import descriptors
-from ...protocols.faults import PLUGIN_STOPPED, PluginError, UnsupportedVersion
-from ...protocols.load import with_values
+from ...protocols.common.load import with_values
 from ...protocols.plugin import Failure, Plugin
 from ...protocols.raft.joining.bootstrap import SECOND_CLUSTER
 from ...protocols.raft.plugin import Raft
 from ...protocols.session.plugin import SessionPlugin
+from ...protocols.third_party.faults import PLUGIN_STOPPED, PluginError, UnsupportedVersion
 from .. import identity as identities
 from ..build import build_id
 from ..config.configuration import NodeConfiguration

@@ -15,7 +15,7 @@ from typing import Protocol
 from ...bus.codec import Codec, PeerFrame, PublishFrame, RequestFrame
 from ...bus.frame import Kind, Malformed, VersionMismatch, version_notice
 from ...bus.publications import Gaps
-from ...protocols.load import is_renewal
+from ...protocols.common.load import is_renewal
 from ...protocols.plugin import FOREVER, Request
 from ..engine.engine import Engine
 from ..monitoring.counters import Counters

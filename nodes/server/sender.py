@@ -11,9 +11,9 @@ from typing import Any, Protocol
 
 from ...bus.codec import Codec, TooLarge
 from ...bus.publications import Numbering
+from ...protocols.common.resends import BULK_BYTES
 from ...protocols.errors import Code
 from ...protocols.plugin import Failure, Message, Notification, Request, Result
-from ...protocols.resends import BULK_BYTES
 from ..engine.engine import Effects, Engine
 from ..monitoring import logs
 from ..monitoring.counters import Counters

@@ -9,7 +9,7 @@ import msgspec
 from ...protocols.mesi.messages import EXTERNAL
 from ...protocols.plugin import CONTROL
 from ...protocols.records import CONFIGURATION, Configuration
-from ...protocols.snapshot import DamagedSnapshot, Reader, UnknownFormat
+from ...protocols.replica.snapshot import DamagedSnapshot, Reader, UnknownFormat
 from ..config.configuration import NodeConfiguration
 from ..storage.data_directory import Storage
 

@@ -16,7 +16,7 @@ from typing import BinaryIO, TypeAlias
 import msgpack  # type: ignore[import-untyped]
 
 from ...protocols.records import GroupId
-from ...protocols.snapshot import ITEM_BYTES_MAX, DamagedSnapshot, UnknownFormat
+from ...protocols.replica.snapshot import ITEM_BYTES_MAX, DamagedSnapshot, UnknownFormat
 from ..files import version_mismatch
 from .progress import Advance, Progress, silent
 from .snapshots import BLOCK_BYTES, DIGEST_BYTES, new_digest

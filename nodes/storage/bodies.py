@@ -1,7 +1,7 @@
 """The directory of body files, named `<group>-<number>-<size>.bodies`.
 
 A file gets its name only when it is durable, and never changes. Its checksums are in the
-replicated state, so nothing is read or verified here (`protocols/body_files.py`).
+replicated state, so nothing is read or verified here (`protocols/replica/body_files.py`).
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import contextlib
 import errno
 from collections.abc import Iterator
 
-from ...protocols.body_files import FileName, FileTask, ReadFile, ReadRanges, WriteFile
+from ...protocols.replica.body_files import FileName, FileTask, ReadFile, ReadRanges, WriteFile
 from .disk import Disk, DiskFull, disk_error
 from .room import require_room
 

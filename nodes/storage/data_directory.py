@@ -12,8 +12,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from ...protocols.body_files import FileName
 from ...protocols.records import GroupId, GroupState, Identity
+from ...protocols.replica.body_files import FileName
 from .. import identity as identities
 from ..config.configuration import NodeConfiguration
 from ..monitoring import logs

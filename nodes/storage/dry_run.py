@@ -13,12 +13,12 @@ from typing import NamedTuple
 
 import msgspec
 
-from ...protocols.body_files import BodyFile
-from ...protocols.migrations import UnsupportedVersion
 from ...protocols.plugin import CONTROL
 from ...protocols.raft.settings import Settings
 from ...protocols.records import CONFIGURATION, Configuration, GroupId, GroupState
-from ...protocols.replica import Replica
+from ...protocols.replica.body_files import BodyFile
+from ...protocols.replica.migrations import UnsupportedVersion
+from ...protocols.replica.replica import Replica
 from ...protocols.versions import check_support, is_removable
 from .. import identity
 from ..engine.assembly import assemble, versions_of

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ...protocols.body_files import FileTask, RemoveFiles
 from ...protocols.records import Entry, GroupId, Snapshot
+from ...protocols.replica.body_files import FileTask, RemoveFiles
 from ..engine.engine import Engine
 from .bodies import BodyStore
 from .disk import DiskFull, disk_error

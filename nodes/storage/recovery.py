@@ -17,9 +17,9 @@ from ...protocols import features
 from ...protocols.plugin import CONTROL
 from ...protocols.raft.settings import PARTITIONS
 from ...protocols.records import COMMANDS, Configuration, Entry, GroupId
-from ...protocols.replica import Replica, Replicas, leader_command
-from ...protocols.restoring import restore
-from ...protocols.snapshot import DamagedSnapshot, UnknownFormat
+from ...protocols.replica.replica import Replica, Replicas, leader_command
+from ...protocols.replica.restoring import restore
+from ...protocols.replica.snapshot import DamagedSnapshot, UnknownFormat
 from ...protocols.versions import cluster_version
 from ..config.configuration import Peer
 from .progress import Progress, silent

@@ -17,7 +17,6 @@ from typing import TypeAlias
 
 import msgspec
 
-from ...protocols.migrations import UnsupportedVersion
 from ...protocols.placement.machine import PlacementTable
 from ...protocols.placement.messages import CreatePartitions
 from ...protocols.placement.plugin import REPLICATION
@@ -34,8 +33,9 @@ from ...protocols.records import (
     SnapshotRecord,
     StateRecord,
 )
-from ...protocols.replica import SESSIONS, Replica, Replicas
-from ...protocols.restoring import restore
+from ...protocols.replica.migrations import UnsupportedVersion
+from ...protocols.replica.replica import SESSIONS, Replica, Replicas
+from ...protocols.replica.restoring import restore
 from ...protocols.session.machine import SessionTable
 from ...protocols.versions import (
     Versions,

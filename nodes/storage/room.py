@@ -10,7 +10,7 @@ import errno
 import os
 from typing import NamedTuple
 
-from ...protocols.room import Room
+from ...protocols.replica.room import Room
 from .disk import MIB, Disk
 
 LOG_ROOM_BYTES = 8 * MIB

@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
-from ...protocols.body_files import BackupPiece, Blocks, BodyFile, FileName
 from ...protocols.plugin import Internal
 from ...protocols.records import Entry, GroupId
-from ...protocols.replica import Replica
+from ...protocols.replica.body_files import BackupPiece, Blocks, BodyFile, FileName
+from ...protocols.replica.replica import Replica
 from .backup import DamagedBackup
 from .bodies import BodyStore, file_name
 from .data_directory import BODIES

@@ -13,9 +13,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from ...protocols.records import GroupId, Retained, Snapshot
-from ...protocols.replica import Replica
-from ...protocols.restoring import restore
-from ...protocols.snapshot import DamagedSnapshot, UnknownFormat
+from ...protocols.replica.replica import Replica
+from ...protocols.replica.restoring import restore
+from ...protocols.replica.snapshot import DamagedSnapshot, UnknownFormat
 from .disk import MIB, Disk, disk_error
 from .room import require_room
 from .wal import CorruptLog, ForeignLog

@@ -15,7 +15,7 @@ from typing import Protocol
 
 from ...protocols.errors import Code
 from ...protocols.plugin import Failure
-from ...protocols.room import Room
+from ...protocols.replica.room import Room
 from .disk import RETRY_FULL_S, DiskError, DiskFull, disk_error
 from .log import Log
 from .room import Budget, Usage, divide, log_may_grow

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from ...protocols.records import CONFIGURATION, Configuration, Entry, GroupId, Identity, Snapshot
-from ...protocols.snapshot import DamagedSnapshot
+from ...protocols.replica.snapshot import DamagedSnapshot
 from .. import identity
 from .data_directory import BODIES
 from .replay import Replay

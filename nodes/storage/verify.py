@@ -19,9 +19,16 @@ from typing import Any, NamedTuple
 import msgpack  # type: ignore[import-untyped]
 import msgspec
 
-from ...protocols.body_files import BackupPiece
 from ...protocols.records import Configuration, EntryRecord, GroupId, GroupState, Snapshot
-from ...protocols.snapshot import BODIES, HEADER, DamagedSnapshot, Header, Reader, UnknownFormat
+from ...protocols.replica.body_files import BackupPiece
+from ...protocols.replica.snapshot import (
+    BODIES,
+    HEADER,
+    DamagedSnapshot,
+    Header,
+    Reader,
+    UnknownFormat,
+)
 from ..plugins import uses_external_store
 from . import backup, wal
 from .progress import Progress, silent

@@ -9,8 +9,8 @@ from typing import TypeAlias
 import msgspec
 
 from ...protocols.errors import Code
-from ...protocols.mesi.machine import head_in
 from ...protocols.mesi.messages import Name
+from ...protocols.mesi.state.machine import head_in
 from ...protocols.mesi.store import (
     LOADED_BYTES,
     NEWER,

@@ -1,1 +1,1 @@
-"""A node's body files (`protocols/body_files.py`), beside Raft. Start at `service.py`."""
+"""A node's body files (`protocols/replica/body_files.py`), beside Raft. Start at `service.py`."""

@@ -6,8 +6,8 @@ of `raft/messages.py`.
 
 from __future__ import annotations
 
-from ..body_files import BodyFile
 from ..plugin import Message
+from ..replica.body_files import BodyFile
 
 
 class FetchBlocks(Message, frozen=True, tag=20):

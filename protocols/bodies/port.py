@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from ..body_files import FileTask
 from ..plugin import Port
+from ..replica.body_files import FileTask
 
 
 class BodyPort(Port, Protocol):

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from ..body_files import BodyFile
 from ..plugin import FOREVER
 from ..records import GroupId
+from ..replica.body_files import BodyFile
 from .store import Bodies, Wanted
 
 PAUSE_S = 1.0

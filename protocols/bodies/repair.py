@@ -17,9 +17,9 @@ from functools import partial
 
 import msgspec
 
-from ..body_files import Blocks, BodyFile, Survey, lacking_blocks
 from ..plugin import FOREVER
 from ..records import GroupId, NodeId
+from ..replica.body_files import Blocks, BodyFile, Survey, lacking_blocks
 from .messages import BlocksFetched, FetchBlocks
 from .probes import BodyProbes
 from .store import Bodies, Wanted

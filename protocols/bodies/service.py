@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from ..plugin import Message
 from ..records import GroupId, NodeId
-from ..room import Room
+from ..replica.room import Room
 from ..versions import Versions
 from .disk_reports import DiskReports
 from .messages import BlocksFetched, DiskReport, FetchBlocks, FilesInUse

@@ -1,4 +1,4 @@
-"""Writes, reads and removes the body files of this node's replicas (`protocols/body_files.py`).
+"""Writes, reads and removes the body files of this node's replicas (`replica/body_files.py`).
 
 - A new file stays in memory until it is durable. Until then the WAL has its contents, because no
   snapshot that refers to it is recorded.
@@ -19,11 +19,19 @@ from itertools import islice
 
 import msgspec
 
-from ..body_files import BodyFile, FileName, OnBlocks, ReadFile, ReadRanges, RemoveFiles, WriteFile
 from ..plugin import FOREVER
 from ..raft.consensus.application import GroupView
 from ..records import GroupId, WriteNumber
-from ..room import Room
+from ..replica.body_files import (
+    BodyFile,
+    FileName,
+    OnBlocks,
+    ReadFile,
+    ReadRanges,
+    RemoveFiles,
+    WriteFile,
+)
+from ..replica.room import Room
 from .port import BodyPort
 from .settings import BodySettings
 

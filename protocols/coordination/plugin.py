@@ -8,10 +8,10 @@ from typing import Any, ClassVar
 
 from ..access import AccessPolicy
 from ..checking import Checks, ValidatingPlugin, is_valid_name, refuse_name
+from ..common.long_polls import LongPolls
 from ..errors import Code
 from ..limits import catalog
 from ..limits.catalog import Use
-from ..long_polls import LongPolls
 from ..plugin import CONTROL, Failure, GroupId, Message
 from .messages import (
     MESSAGES,

@@ -13,7 +13,7 @@ import msgspec
 
 from ..limits.names import Prefixes
 from ..plugin import ClientId, SessionId
-from ..snapshot import cut
+from ..replica.snapshot import cut
 from .fences import Fences
 
 SEMAPHORE, EVENT, BARRIER, CONDITION, ELECTION = range(5)

@@ -22,7 +22,7 @@ from ..errors import Code
 from ..limits import catalog
 from ..limits.catalog import Use
 from ..plugin import Failure, Moment, Result, SessionId
-from ..replica import Replica
+from ..replica.replica import Replica
 from ..session.machine import SessionTable
 from .messages import (
     AcquirePermit,

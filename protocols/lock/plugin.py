@@ -11,10 +11,10 @@ from functools import partial
 from typing import Any, ClassVar
 
 from ..checking import BAD_NAME, Checks, ValidatingPlugin, is_valid_name, refuse_name
+from ..common.long_polls import LongPolls
 from ..errors import Code
 from ..limits import catalog
 from ..limits.catalog import Use
-from ..long_polls import LongPolls
 from ..plugin import CONTROL, Failure, GroupId, Internal, Message, NodeId, run_queries
 from .messages import (
     CLAIMS_PER_OWNER_MAX,

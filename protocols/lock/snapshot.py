@@ -8,7 +8,7 @@ from itertools import islice
 import msgspec
 
 from ..plugin import SessionId
-from ..snapshot import cut
+from ..replica.snapshot import cut
 from .claims import Claim, ClaimIndex, Transaction
 from .deferrals import Deferrals
 from .events import EventLog

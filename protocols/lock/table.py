@@ -30,7 +30,7 @@ from ..errors import Code
 from ..limits.catalog import Largest
 from ..limits.names import limit_for_session
 from ..plugin import Failure, Moment, Result, SessionId
-from ..replica import Replica
+from ..replica.replica import Replica
 from ..session.machine import SessionTable
 from . import inspection, snapshot
 from .ages import Ages

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ..limits.catalog import allowance_of, reserve_of
-from .machine import CacheMachine
+from .state.machine import CacheMachine
 
 VOLATILE_BYTES = 256 << 20
 """The bound on volatile caches if the node has no limit."""

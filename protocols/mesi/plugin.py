@@ -14,10 +14,11 @@ import msgspec
 
 from .. import features
 from ..access import AccessPolicy
+from ..common.load import value_bytes
+from ..common.resends import BULK_BYTES
 from ..errors import Code
 from ..limits import catalog
 from ..limits.catalog import Use
-from ..load import value_bytes
 from ..placement.ring import partition_of
 from ..plugin import (
     CONTROL,
@@ -33,16 +34,14 @@ from ..plugin import (
     Result,
     run_queries,
 )
-from ..resends import BULK_BYTES
 from .cacher import Cacher
-from .eviction import Eviction
+from .cacher.eviction import Eviction
 from .handover import HandoverManager
 from .home.directory import Route
 from .home.embedded import EmbeddedBackend
 from .home.external import ExternalBackend
 from .home.home import LOST, Home, ReadRound
 from .home.limits import DirectoryLimits
-from .machine import FULL, CacheMachine
 from .memory import TABLE_BYTES, Memory
 from .messages import (
     EMBEDDED,
@@ -88,8 +87,9 @@ from .reads import CacherReads, HomeReads
 from .renewals import Renewals
 from .replies import Replies, part
 from .routes import Routes
-from .settings import TOO_MANY_SETTINGS
 from .settings_coordinator import SettingsCoordinator, SettingsMessage
+from .state.machine import FULL, CacheMachine
+from .state.settings import TOO_MANY_SETTINGS
 from .status import metrics_of, retire, summary
 from .validation import validate
 

@@ -17,10 +17,10 @@ from ..limits import catalog
 from ..limits.catalog import Largest, Use, allowance_of, reserve_of
 from ..limits.space import Shortages, Survey, Surveys, capped_allowance_of, small_share_of
 from ..plugin import FOREVER, Failure, NodeId, Port, Request
-from .machine import BYTES_MAX, CacheMachine
 from .memory import Memory
 from .messages import ReportShortage
-from .settings import SETTINGS_MAX
+from .state.machine import BYTES_MAX, CacheMachine
+from .state.settings import SETTINGS_MAX
 
 
 class Quotas:

@@ -13,7 +13,7 @@ from ..checking import is_valid_name
 from ..errors import OVERLOADED, Code
 from ..plugin import RESPONSES_BYTES, Failure, GroupId, Port, Request, Result
 from .cacher import Cacher
-from .eviction import Line, LruCache
+from .cacher.eviction import Line, LruCache
 from .home.home import Home
 from .messages import READS_MAX, Entries, Entry, Get, GetMany, Name, Read, ReadMany
 from .replies import Replies

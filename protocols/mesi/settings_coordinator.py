@@ -36,7 +36,7 @@ from .messages import (
     StepDone,
 )
 from .replies import Replies
-from .settings import DURABLE, NO_SETTINGS, requested
+from .state.settings import DURABLE, NO_SETTINGS, requested
 
 COORDINATOR: GroupId = 1
 

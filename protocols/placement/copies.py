@@ -14,10 +14,10 @@ from typing import TypeAlias
 
 import msgspec
 
-from ..body_files import BackupPiece, Blocks, BodyFile, BodySource
 from ..errors import Code
-from ..faults import PLUGIN_FAULT, PluginError
 from ..plugin import ClientId, Failure, GroupId, Result
+from ..replica.body_files import BackupPiece, Blocks, BodyFile, BodySource
+from ..third_party.faults import PLUGIN_FAULT, PluginError
 from .groups import Groups
 from .messages import StatePiece
 

@@ -17,7 +17,7 @@ from .. import features
 from ..errors import Code
 from ..plugin import CONTROL, Failure, Moment, Result, StateMachine
 from ..records import Configuration, GroupId, Member, NodeId
-from ..replica import Replica
+from ..replica.replica import Replica
 from .balance import choose_leaders, place_evenly
 from .messages import (
     NODES_MAX,

@@ -184,7 +184,7 @@ class ReadState(Query, frozen=True, tag=13):
 
 
 class StatePiece(Result, frozen=True, tag=14):
-    """The next bytes of the snapshot stream (`protocols/snapshot.py`)."""
+    """The next bytes of the snapshot stream (`protocols/replica/snapshot.py`)."""
 
     data: bytes
     last: bool

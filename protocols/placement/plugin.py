@@ -13,7 +13,6 @@ from functools import partial
 from typing import Any
 
 from .. import features
-from ..body_files import BodySource
 from ..errors import Code
 from ..metrics import Metric, numbers
 from ..plugin import (
@@ -30,7 +29,8 @@ from ..plugin import (
     run_queries,
 )
 from ..records import VOTERS_MAX, Configuration, Member
-from ..replica import leader_command
+from ..replica.body_files import BodySource
+from ..replica.replica import leader_command
 from ..versions import CLUSTER, Stage, is_removable
 from .addition import check_key
 from .copies import Copies

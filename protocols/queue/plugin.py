@@ -16,7 +16,6 @@ import msgspec
 
 from .. import features
 from ..access import AccessPolicy, Allows, listing
-from ..body_files import BodySource, RepairSource
 from ..checking import RETRY_S, Checks, ValidatingPlugin
 from ..errors import Code
 from ..limits import catalog
@@ -36,6 +35,7 @@ from ..plugin import (
     Result,
     run_queries,
 )
+from ..replica.body_files import BodySource, RepairSource
 from ..traits import WRITE
 from . import admission
 from .activity import Identify, Inspector

@@ -14,13 +14,13 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from .. import features
-from ..body_files import UNLIMITED
 from ..errors import NOT_REMEMBERED, Code
 from ..limits import catalog
 from ..limits.catalog import Largest, Use, allowance_of, reserve_of
 from ..limits.space import Shortages, Survey, Surveys, capped_allowance_of, small_share_of
 from ..plugin import Failure, GroupId, NodeId, Port
-from ..room import Room
+from ..replica.body_files import UNLIMITED
+from ..replica.room import Room
 from .messages import Put, ReportShortage, Shortage
 from .state.queue import Queue
 from .state.records import MESSAGE_BYTES, QUEUES_MAX, RECORD_BYTES, ROW_BYTES, size

@@ -18,7 +18,7 @@ from ..records import (
     NodeId,
     StateRecord,
 )
-from ..replica import Replicas
+from ..replica.replica import Replicas
 from ..versions import Stage
 from .consensus import joint, membership, transfer
 from .consensus.state.group import Group, Role

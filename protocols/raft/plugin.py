@@ -10,7 +10,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal
 
 from ..errors import Code
-from ..log_plugin import LogPort
 from ..plugin import CONTROL, FOREVER, Command, Failure, Message, Request, Result, StateMachine
 from ..records import (
     CONFIGURATION,
@@ -24,7 +23,8 @@ from ..records import (
     Snapshot,
     WriteNumber,
 )
-from ..replica import Replicas
+from ..replica.log_plugin import LogPort
+from ..replica.replica import Replicas
 from ..versions import Versions, check_support, cluster_version
 from . import applying, inspection
 from .consensus import election, membership, replication, resync, rollback, standby, transfer
@@ -716,7 +716,7 @@ class Raft:
     def on_fetched(self, group: GroupId, first: int, entries: Sequence[Entry]) -> None:
         held = self.groups.get(group)
         if first == 1 and held and held.snapshot and held.replica.has_unskippable_past():
-            entries = ()  # The follower gets the snapshot; see `absent.py`.
+            entries = ()  # The follower gets the snapshot; see `third_party/absent.py`.
         self.fetches.on_fetched(group, first, entries)
 
     def on_snapshot_fetched(

@@ -17,11 +17,11 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 
 from .. import features
-from ..checksums import CHECKSUMS, Checksums, History
-from ..faults import PLUGIN_STOPPED, PluginError
 from ..plugin import CONTROL, GroupId
 from ..records import COMMANDS
-from ..replica import leader_command
+from ..replica.replica import leader_command
+from ..third_party.checksums import CHECKSUMS, Checksums, History
+from ..third_party.faults import PLUGIN_STOPPED, PluginError
 from ..versions import Versions, is_removable
 from .consensus.state.group import Group, Role
 

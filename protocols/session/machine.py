@@ -16,13 +16,13 @@ from typing import Any
 import msgspec
 
 from .. import features
-from ..commands import Window
+from ..common.scopes import user_of
 from ..errors import Code
 from ..limits.catalog import Largest
 from ..limits.names import Prefixes
 from ..plugin import ClientId, Failure, Moment, Result, SessionId, StateMachine
-from ..replica import NO_PRINCIPAL, Replica
-from ..scopes import user_of
+from ..replica.commands import Window
+from ..replica.replica import NO_PRINCIPAL, Replica
 from ..versions import is_removable
 from .messages import (
     CleanUpSession,

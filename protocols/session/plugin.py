@@ -11,8 +11,8 @@ from typing import Any
 
 import msgspec
 
-from .. import faults
 from ..checking import ValidatingPlugin
+from ..common.term_stamp import stamped
 from ..errors import Code
 from ..limits import catalog
 from ..limits.catalog import Use
@@ -30,9 +30,9 @@ from ..plugin import (
     Request,
     Result,
 )
-from ..replica import NO_DEDUP, Replica
-from ..round_trip import encode
-from ..term_stamp import stamped
+from ..replica.replica import NO_DEDUP, Replica
+from ..third_party import faults
+from ..third_party.round_trip import encode
 from ..versions import Versions
 from .batching import KeepaliveBatch
 from .machine import SESSIONS_MAX, TABLE_FULL, SessionTable

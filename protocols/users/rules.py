@@ -9,8 +9,8 @@ import re
 from collections.abc import Callable
 from typing import NamedTuple
 
-from .. import scopes
 from ..checking import is_valid_name
+from ..common import scopes
 from ..traits import READ as READ
 from ..traits import WRITE as WRITE
 from .messages import User

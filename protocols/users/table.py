@@ -9,14 +9,14 @@ import msgspec
 from msgspec.structs import replace
 
 from .. import features
+from ..common.scopes import FIRST_USER, LAST_USER
 from ..coordination.table import CoordinationTable
 from ..errors import Code
 from ..limits.catalog import USERS, Use
 from ..limits.names import Prefixes
 from ..lock.table import LockTable
 from ..plugin import Failure, Moment, Result, SessionId, StateMachine
-from ..replica import SESSIONS, Replica
-from ..scopes import FIRST_USER, LAST_USER
+from ..replica.replica import SESSIONS, Replica
 from ..session.machine import SessionTable
 from .messages import (
     AddUser,

@@ -3,8 +3,8 @@
 import inspect
 
 from coterie.clients.errors import REWORDED, error_of
-from coterie.protocols import replica
-from coterie.protocols.mesi import machine
+from coterie.protocols.mesi.state import machine
+from coterie.protocols.replica import replica
 
 
 def test_reworded_refusals_match_the_nodes():

@@ -7,7 +7,7 @@ import pytest
 from celery import Celery
 from kombu import Exchange, Queue
 
-from coterie.clients.contrib.celery import catalog, topology
+from coterie.clients.contrib.celery.routing import catalog, topology
 
 from support.processes import until
 from support.releases import PROGRAMS, Installation, export_release

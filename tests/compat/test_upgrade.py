@@ -41,7 +41,7 @@ pytestmark = pytest.mark.slow
 
 RECORD_DIGESTS = """
 from coterie.bus.codec import Codec
-from coterie.protocols.replica import Replica
+from coterie.protocols.replica.replica import Replica
 Replica.size = lambda self: 0  # do not compare less often as the state grows
 def encode_peer(self, *arguments, encode=Codec.encode_peer):
     for m in arguments[-1]:

@@ -12,15 +12,15 @@ from coterie.nodes.engine import assembly
 from coterie.nodes.local.layout import PlanDiffers, load_layout, save_layout
 from coterie.nodes.storage.replay import Replay
 from coterie.nodes.storage.wal import Batch
-from coterie.protocols.commands import CommandCodec, Window
 from coterie.protocols.errors import Code
-from coterie.protocols.migrations import Migrations, UnsupportedVersion
 from coterie.protocols.placement.messages import AddMember, Changed, FinishUpgrade
 from coterie.protocols.plugin import Command, Migration, Operation, Replicated, Request, Result
 from coterie.protocols.raft.consensus.membership import encode
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import Configuration, Identity, Member
 from coterie.protocols.registry import BadPlugin, Registry, builtin
+from coterie.protocols.replica.commands import CommandCodec, Window
+from coterie.protocols.replica.migrations import Migrations, UnsupportedVersion
 from coterie.protocols.versions import CLUSTER, check_support, since
 
 from support.processes import coterie

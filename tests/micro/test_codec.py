@@ -7,9 +7,9 @@ from pytest_benchmark.fixture import BenchmarkFixture
 
 from coterie.bus.codec import Codec, MessageTypes, RequestFrame
 from coterie.bus.frame import Kind
-from coterie.protocols.commands import CommandCodec
 from coterie.protocols.lock.messages import MESSAGES, Acquire, Granted
 from coterie.protocols.plugin import Command
+from coterie.protocols.replica.commands import CommandCodec
 
 pytestmark = [
     pytest.mark.slow,

@@ -10,10 +10,10 @@ from pytest_benchmark.fixture import BenchmarkFixture
 
 from coterie.nodes.storage.disk import FileDisk
 from coterie.nodes.storage.log import Log
-from coterie.protocols.commands import CommandCodec
 from coterie.protocols.lock.messages import MESSAGES, Acquire
 from coterie.protocols.plugin import Command
 from coterie.protocols.records import COMMANDS, Entry, EntryRecord
+from coterie.protocols.replica.commands import CommandCodec
 
 pytestmark = [
     pytest.mark.slow,

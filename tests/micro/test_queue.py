@@ -7,7 +7,6 @@ from itertools import count
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from coterie.protocols.commands import CommandCodec
 from coterie.protocols.plugin import Command, Internal, Operation, Result
 from coterie.protocols.queue import admission
 from coterie.protocols.queue.messages import (
@@ -27,7 +26,8 @@ from coterie.protocols.queue.messages import (
 from coterie.protocols.queue.state.records import MESSAGE_BYTES
 from coterie.protocols.queue.state.table import QueueTable
 from coterie.protocols.records import COMMANDS, Entry
-from coterie.protocols.replica import NO_DEDUP, Replica
+from coterie.protocols.replica.commands import CommandCodec
+from coterie.protocols.replica.replica import NO_DEDUP, Replica
 
 from support.queue_partition import SECOND
 

@@ -19,8 +19,8 @@ from coterie.nodes.gateway.errors import HttpError
 from coterie.nodes.gateway.server import Gateway, GatewayOptions
 from coterie.nodes.server import permissions
 from coterie.nodes.server.fair_queue import REFUSED
-from coterie.protocols import scopes
 from coterie.protocols.access import AccessPolicy, listing
+from coterie.protocols.common import scopes
 from coterie.protocols.coordination import messages as coordination
 from coterie.protocols.errors import Code
 from coterie.protocols.lock import inspection
@@ -44,7 +44,7 @@ from coterie.protocols.raft.consensus.membership import encode
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import Identity, Member
 from coterie.protocols.registry import builtin
-from coterie.protocols.restoring import restore
+from coterie.protocols.replica.restoring import restore
 from coterie.protocols.session import messages as session
 from coterie.protocols.topic import messages as topic
 from coterie.protocols.traits import (

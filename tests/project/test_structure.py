@@ -214,7 +214,7 @@ def application_words(source: str) -> list[str]:
 
 
 def test_raft_has_no_word_for_what_it_replicates() -> None:
-    files = [*(ROOT / "protocols/raft").rglob("*.py"), ROOT / "protocols/log_plugin.py"]
+    files = [*(ROOT / "protocols/raft").rglob("*.py"), ROOT / "protocols/replica/log_plugin.py"]
     found = {str(path.relative_to(ROOT)): application_words(path.read_text()) for path in files}
     assert len(found) > 1
     assert {path: words for path, words in found.items() if words} == {}

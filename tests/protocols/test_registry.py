@@ -11,7 +11,6 @@ import pytest
 from coterie.bus.codec import Codec, MessageTypes
 from coterie.bus.frame import plugin_code
 from coterie.protocols import registry as registry_module
-from coterie.protocols.commands import CommandCodec
 from coterie.protocols.lock.messages import MESSAGES, Acquire, GrantNotification, ResumeGranting
 from coterie.protocols.plugin import (
     Cancel,
@@ -29,6 +28,7 @@ from coterie.protocols.registry import (
     code,
     discover,
 )
+from coterie.protocols.replica.commands import CommandCodec
 
 
 class Ping(Message, frozen=True, tag=0):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from coterie.protocols.load import cost_of, is_renewal, is_urgent, value_bytes
+from coterie.protocols.common.load import cost_of, is_renewal, is_urgent, value_bytes
 from coterie.protocols.plugin import Operation
 from coterie.protocols.traits import declare, key_of, label_of, writes
 

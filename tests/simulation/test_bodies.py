@@ -7,7 +7,7 @@ import pytest
 from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Failed, Simulation
 from coterie.protocols.bodies.store import Bodies
-from coterie.protocols.body_files import BodyFile
+from coterie.protocols.replica.body_files import BodyFile
 
 pytestmark = pytest.mark.slow
 

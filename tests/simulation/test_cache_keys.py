@@ -5,8 +5,8 @@ import pytest
 from coterie.bench.verification.simulation.scenario import Options, Scenario
 from coterie.bench.verification.simulation.simulator import Failed, simulate
 from coterie.clients.core.cache import key_cursor
-from coterie.protocols.mesi.machine import CacheMachine
 from coterie.protocols.mesi.messages import KeyList
+from coterie.protocols.mesi.state.machine import CacheMachine
 
 from support.safeguards import SAFEGUARDS
 

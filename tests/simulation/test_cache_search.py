@@ -9,11 +9,10 @@ from typing import Any
 
 import pytest
 
-from coterie.protocols.commands import Window
 from coterie.protocols.mesi.cacher.dirty import DirtyLines
+from coterie.protocols.mesi.cacher.eviction import LruCache
 from coterie.protocols.mesi.cacher.fetches import InFlightFetch
 from coterie.protocols.mesi.cacher.invalidation import Invalidator
-from coterie.protocols.mesi.eviction import LruCache
 from coterie.protocols.mesi.handover.incoming import IncomingHandover
 from coterie.protocols.mesi.handover.leases import LeaseRecall
 from coterie.protocols.mesi.handover.values import ValueSender
@@ -23,9 +22,10 @@ from coterie.protocols.mesi.home.outbox import Outbox
 from coterie.protocols.mesi.home.router import Router
 from coterie.protocols.mesi.home.volatile import VolatileBackend
 from coterie.protocols.mesi.home.writes import WriteBatch, WriteScheduler
-from coterie.protocols.mesi.machine import CacheMachine
 from coterie.protocols.mesi.messages import Entry, Reserved
+from coterie.protocols.mesi.state.machine import CacheMachine
 from coterie.protocols.mesi.timing import HOME_LEASE_S
+from coterie.protocols.replica.commands import Window
 
 from support import cache_search as search
 

@@ -12,12 +12,12 @@ from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Simulation
 from coterie.nodes.admin.diagnosis import diagnose
 from coterie.nodes.monitoring.health import LAG_S, HealthMonitor
-from coterie.protocols.body_files import Ledger
 from coterie.protocols.raft.consensus.messages import AppendEntries, Heartbeat, InstallSnapshot
 from coterie.protocols.raft.hosted_groups import HostedGroups
 from coterie.protocols.raft.messages import Introduce
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import NOOP, VOTERS_MAX
+from coterie.protocols.replica.body_files import Ledger
 
 PARTITIONS = 4
 

@@ -15,7 +15,7 @@ from coterie.protocols.errors import Code, definite
 from coterie.protocols.placement.messages import ReadState
 from coterie.protocols.plugin import Failure, Replicated, Request
 from coterie.protocols.raft.settings import Settings
-from coterie.protocols.replica import leader_command
+from coterie.protocols.replica.replica import leader_command
 from coterie.protocols.session.messages import KeepAliveRequest, OpenSession
 
 from support.one_partition import SECOND, OnePartition

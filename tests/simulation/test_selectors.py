@@ -13,7 +13,7 @@ from coterie.clients.core.queues.records import (
     Subscription,
     Unsubscribe,
 )
-from coterie.clients.core.queues.watches import PATIENCE_S
+from coterie.clients.core.queues.selecting.watches import PATIENCE_S
 from coterie.protocols.errors import Code
 from coterie.protocols.placement.ring import partition_of
 from coterie.protocols.queue.delivery.parking import WAKE_S
@@ -442,7 +442,7 @@ def test_an_offer_that_overtakes_an_older_response_is_not_lost(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("ranked", [False, True])
 def test_a_worker_changes_from_probes_to_watches_in_an_upgrade(ranked, monkeypatch):
-    monkeypatch.setattr("coterie.clients.core.queues.watches.REFUSED_S", 10)
+    monkeypatch.setattr("coterie.clients.core.queues.selecting.watches.REFUSED_S", 10)
     site, names = Site(version=6), [A, A2, B]
     worker = Picker(site, names, room=1, ranked=ranked)
     site.cluster.installed_version = 7

@@ -9,7 +9,7 @@ from coterie.bench.verification.simulation.simulator import Simulation
 from coterie.clients.core.policy import NOT_AFTER_US
 from coterie.clients.core.waits import WaitingCall, Waits
 from coterie.clients.errors import CoterieError, Indeterminate, Unavailable
-from coterie.protocols import long_polls
+from coterie.protocols.common import long_polls
 from coterie.protocols.records import CLUSTER_VERSION
 from coterie.protocols.waiting import would_block
 

@@ -6,7 +6,6 @@ import random
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from coterie.protocols.body_files import Blocks, BodyFile, OnBlocks, Survey
 from coterie.protocols.plugin import Failure, Message
 from coterie.protocols.queue.backlog.spilling import SpillSettings
 from coterie.protocols.queue.messages import (
@@ -18,6 +17,7 @@ from coterie.protocols.queue.messages import (
     Settle,
     Settlement,
 )
+from coterie.protocols.replica.body_files import Blocks, BodyFile, OnBlocks, Survey
 
 from support.queue_leader import Harness, put
 

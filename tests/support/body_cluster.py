@@ -10,10 +10,10 @@ import msgspec
 from coterie.protocols.bodies.messages import FetchBlocks
 from coterie.protocols.bodies.settings import BodySettings
 from coterie.protocols.bodies.store import Bodies
-from coterie.protocols.body_files import BodyFile, FileName, Ledger, Survey, lacking_blocks
 from coterie.protocols.plugin import Moment, Result
 from coterie.protocols.raft.settings import Settings
-from coterie.protocols.replica import Replica
+from coterie.protocols.replica.body_files import BodyFile, FileName, Ledger, Survey, lacking_blocks
+from coterie.protocols.replica.replica import Replica
 
 from support.raft_harness import Note, Noted, Notes, Packet, RaftCluster
 

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from coterie.nodes.stores.memory import MemoryStore
+from coterie.protocols.common.term_stamp import stamped
 from coterie.protocols.errors import Code
 from coterie.protocols.mesi.cacher import Cacher
 from coterie.protocols.mesi.handover import HandoverManager
@@ -21,7 +22,6 @@ from coterie.protocols.mesi.home.directory import GRACE_S
 from coterie.protocols.mesi.home.embedded import EmbeddedBackend
 from coterie.protocols.mesi.home.external import ExternalBackend
 from coterie.protocols.mesi.home.home import Home
-from coterie.protocols.mesi.machine import CacheMachine
 from coterie.protocols.mesi.memory import Memory
 from coterie.protocols.mesi.messages import (
     Clear,
@@ -46,10 +46,10 @@ from coterie.protocols.mesi.messages import (
 )
 from coterie.protocols.mesi.renewals import Renewals
 from coterie.protocols.mesi.replies import Replies
+from coterie.protocols.mesi.state.machine import CacheMachine
 from coterie.protocols.mesi.store import Load
 from coterie.protocols.mesi.timing import HOME_LEASE_S, TAKEOVER_S
 from coterie.protocols.plugin import Command, Failure, Moment, Operation, Query, Request, Result
-from coterie.protocols.term_stamp import stamped
 
 from support.fake_port import FakePort
 

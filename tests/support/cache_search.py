@@ -27,14 +27,14 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from coterie.protocols.mesi.cacher import Cacher
 from coterie.protocols.mesi.cacher.dirty import OwnedLine
+from coterie.protocols.mesi.cacher.eviction import Line
 from coterie.protocols.mesi.cacher.fetches import WINDOW_BYTES
 from coterie.protocols.mesi.cacher.probing import HomeProbes
 from coterie.protocols.mesi.cacher.response_times import ResponseTimes
-from coterie.protocols.mesi.eviction import Line
 from coterie.protocols.mesi.home.external import CHECKPOINT_S
-from coterie.protocols.mesi.machine import CacheMachine
 from coterie.protocols.mesi.messages import Set
 from coterie.protocols.mesi.replies import Replies
+from coterie.protocols.mesi.state.machine import CacheMachine
 from coterie.protocols.mesi.timing import HOME_LEASE_S, ROUND_S, TAKEOVER_S
 from coterie.protocols.plugin import FOREVER
 

@@ -19,7 +19,6 @@ from coterie.clients.runtime.driver import Driver
 from coterie.clients.runtime.host import REAL_HOST
 from coterie.clients.runtime.state import ClientStates
 from coterie.clients.runtime.wire_codec import codec_for
-from coterie.protocols.commands import CommandCodec
 from coterie.protocols.coordination import messages as coordination
 from coterie.protocols.errors import Code
 from coterie.protocols.lock import messages as lock
@@ -27,7 +26,8 @@ from coterie.protocols.lock.messages import Acquire, Release
 from coterie.protocols.plugin import CONTROL, Command, Failure, Query
 from coterie.protocols.records import COMMANDS, Entry, Member
 from coterie.protocols.registry import Registry, builtin
-from coterie.protocols.replica import NO_DEDUP, Replica
+from coterie.protocols.replica.commands import CommandCodec
+from coterie.protocols.replica.replica import NO_DEDUP, Replica
 from coterie.protocols.session.messages import (
     GONE,
     GRANTED,

@@ -7,7 +7,6 @@ import random
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from coterie.protocols.commands import CommandCodec
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import (
     CONTROL,
@@ -24,7 +23,8 @@ from coterie.protocols.plugin import (
 )
 from coterie.protocols.records import COMMANDS, NOOP, Entry, Member
 from coterie.protocols.registry import Registry, builtin
-from coterie.protocols.replica import NO_DEDUP, Replica
+from coterie.protocols.replica.commands import CommandCodec
+from coterie.protocols.replica.replica import NO_DEDUP, Replica
 from coterie.protocols.session.messages import OpenSession, SessionOpened
 
 from support.fake_port import FakePort

@@ -6,12 +6,12 @@ from hashlib import blake2b
 from coterie.nodes.engine.assembly import assemble, versions_of
 from coterie.nodes.storage.replay import Replay
 from coterie.nodes.storage.wal import Batch
-from coterie.protocols.faults import PluginError, UnsupportedVersion
 from coterie.protocols.plugin import Request
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import CLUSTER_VERSION, EntryRecord, Identity, Member, Snapshot
 from coterie.protocols.registry import builtin
-from coterie.protocols.restoring import restore
+from coterie.protocols.replica.restoring import restore
+from coterie.protocols.third_party.faults import PluginError, UnsupportedVersion
 from coterie.protocols.versions import CLUSTER, common_versions
 
 NODES = ("n0", "n1", "n2")

@@ -6,7 +6,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from coterie.protocols.commands import CommandCodec
 from coterie.protocols.plugin import Command, Internal, Moment, Operation, Query
 from coterie.protocols.queue.messages import (
     ACK,
@@ -34,7 +33,8 @@ from coterie.protocols.queue.state.files import compact_block, decode_block
 from coterie.protocols.queue.state.queue import Queue
 from coterie.protocols.queue.state.records import Record, SealedRow
 from coterie.protocols.queue.state.table import QueueTable, failures_of, peek, peeked
-from coterie.protocols.replica import NO_DEDUP
+from coterie.protocols.replica.commands import CommandCodec
+from coterie.protocols.replica.replica import NO_DEDUP
 
 SECOND = 1_000_000
 VERBS = {

@@ -20,8 +20,6 @@ from coterie.protocols.bodies.messages import MESSAGES as BODY_MESSAGES
 from coterie.protocols.bodies.service import BodyService
 from coterie.protocols.bodies.settings import BodySettings
 from coterie.protocols.bodies.store import Bodies
-from coterie.protocols.body_files import FileName, FileTask, ReadFile, ReadRanges, WriteFile
-from coterie.protocols.commands import CommandCodec, Window
 from coterie.protocols.plugin import (
     FOREVER,
     Command,
@@ -57,8 +55,10 @@ from coterie.protocols.records import (
     SnapshotRecord,
     StateRecord,
 )
-from coterie.protocols.replica import Replicas
-from coterie.protocols.restoring import restore
+from coterie.protocols.replica.body_files import FileName, FileTask, ReadFile, ReadRanges, WriteFile
+from coterie.protocols.replica.commands import CommandCodec, Window
+from coterie.protocols.replica.replica import Replicas
+from coterie.protocols.replica.restoring import restore
 
 from support.fake_port import FakePort
 

@@ -8,17 +8,15 @@ from __future__ import annotations
 from typing import Any
 
 from coterie.bench.verification.simulation import node as simulated_node
-from coterie.clients.core import outbox as core_outbox
 from coterie.clients.core import records as core_records
 from coterie.clients.core.partitions.retries import PartitionRetries
 from coterie.clients.core.partitions.routing import PartitionMap
+from coterie.clients.core.sending import outbox as core_outbox
 from coterie.nodes.monitoring.health import HealthMonitor
 from coterie.nodes.monitoring.reasons import Cause, Reason
 from coterie.nodes.storage import log as node_log
 from coterie.nodes.storage import snapshot_tasks
 from coterie.nodes.storage import snapshots as node_snapshots
-from coterie.protocols import replica, restoring
-from coterie.protocols.commands import Window
 from coterie.protocols.lock.resolver import DeadlockResolver
 from coterie.protocols.placement import plugin as placement
 from coterie.protocols.plugin import Cancelled, Failure
@@ -29,6 +27,8 @@ from coterie.protocols.raft.consensus.state import group, turn
 from coterie.protocols.raft.consensus.state.log import Log
 from coterie.protocols.raft.snapshotting import compaction, snapshots
 from coterie.protocols.records import Entry, Snapshot
+from coterie.protocols.replica import replica, restoring
+from coterie.protocols.replica.commands import Window
 
 from support import (
     safeguards_api,
@@ -264,7 +264,7 @@ def a_new_disk_is_a_new_incarnation(patch: Patch) -> None:
 
 
 @safeguard(
-    test="protocols/test_replica.py::test_a_copy_is_answered_again_and_not_applied_again",
+    test="protocols/replica/test_replica.py::test_a_copy_is_answered_again_and_not_applied_again",
     common=True,
 )
 def operations_are_remembered(patch: Patch) -> None:
@@ -282,7 +282,7 @@ def operations_are_remembered(patch: Patch) -> None:
 
 
 @safeguard(
-    test="protocols/test_replica.py::test_responses_under_done_below_are_forgotten_and_late_copies_refused",
+    test="protocols/replica/test_replica.py::test_responses_under_done_below_are_forgotten_and_late_copies_refused",
 )
 def done_operations_are_refused(patch: Patch) -> None:
     """A delayed duplicate of a completed request is applied again."""
@@ -296,7 +296,7 @@ def done_operations_are_refused(patch: Patch) -> None:
 
 
 @safeguard(
-    test="protocols/test_replica.py::TestCancel::test_before_the_operation_makes_its_late_copy_do_nothing",
+    test="protocols/replica/test_replica.py::TestCancel::test_before_the_operation_makes_its_late_copy_do_nothing",
 )
 def a_cancelled_operation_stays_cancelled(patch: Patch) -> None:
     """A cancelled operation that comes later is carried out."""
@@ -471,7 +471,8 @@ def what_follows_a_snapshot_stays_only_if_it_fits(patch: Patch) -> None:
 
 
 @safeguard(
-    test="protocols/test_restoring.py::test_windows_of_a_partition_keep_their_order", common=True
+    test="protocols/replica/test_restoring.py::test_windows_of_a_partition_keep_their_order",
+    common=True,
 )
 def responses_are_in_the_snapshot(patch: Patch) -> None:
     """A snapshot omits the deduplication records."""
@@ -487,7 +488,8 @@ def responses_are_in_the_snapshot(patch: Patch) -> None:
 
 
 @safeguard(
-    test="protocols/test_restoring.py::test_a_restored_replica_has_the_same_stream", common=True
+    test="protocols/replica/test_restoring.py::test_a_restored_replica_has_the_same_stream",
+    common=True,
 )
 def number_and_time_are_in_the_snapshot(patch: Patch) -> None:
     """A restored replica restarts its operation numbers."""

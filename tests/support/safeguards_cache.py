@@ -8,8 +8,8 @@ from coterie.protocols.mesi.handover.leases import LeaseRecall
 from coterie.protocols.mesi.home.home import Home
 from coterie.protocols.mesi.home.router import Router
 from coterie.protocols.mesi.home.writes import WriteScheduler
-from coterie.protocols.mesi.settings import SettingsTable
 from coterie.protocols.mesi.settings_coordinator import SettingsCoordinator
+from coterie.protocols.mesi.state.settings import SettingsTable
 from coterie.protocols.mesi.timing import ROUND_S
 
 from support.safeguard_registry import Patch, safeguard

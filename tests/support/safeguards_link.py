@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from coterie.clients.core.links import Links
-from coterie.clients.core.outbox import Outbox
+from coterie.clients.core.sending.links import Links
+from coterie.clients.core.sending.outbox import Outbox
 from coterie.nodes.engine.engine import Engine
-from coterie.protocols import resends
+from coterie.protocols.common import resends
 from coterie.protocols.raft.timing.express import ExpressRouter
 
 from support.safeguard_registry import Patch, safeguard

@@ -7,7 +7,6 @@ from typing import Any
 from coterie.clients.core.queues import automatic
 from coterie.clients.core.queues.registry import QueueRegistry
 from coterie.protocols.bodies.store import Bodies
-from coterie.protocols.body_files import BodyFile
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Command, Failure, Moment, Request
 from coterie.protocols.queue import plugin
@@ -15,7 +14,8 @@ from coterie.protocols.queue.messages import DONE
 from coterie.protocols.queue.state import snapshot
 from coterie.protocols.queue.state.queue import Queue
 from coterie.protocols.queue.state.table import QueueTable
-from coterie.protocols.replica import NO_DEDUP
+from coterie.protocols.replica.body_files import BodyFile
+from coterie.protocols.replica.replica import NO_DEDUP
 
 from support.safeguard_registry import Patch, safeguard
 

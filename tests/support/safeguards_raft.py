@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from coterie.protocols import replica
 from coterie.protocols.lock import granting
 from coterie.protocols.raft.consensus import catch_up, election, joint, replication, rollback
 from coterie.protocols.raft.consensus.state import group, progress, vote_guard
 from coterie.protocols.raft.consensus.state.log_clock import LogClock
 from coterie.protocols.records import Configuration
+from coterie.protocols.replica import replica
 from coterie.protocols.session import machine as sessions
 
 from support.safeguard_registry import Patch, safeguard
@@ -138,7 +138,7 @@ def log_time_goes_on_from_the_log(patch: Patch) -> None:
 
 @safeguard(
     "pause_client,clog,slow_disk",
-    test="protocols/test_session.py::TestTable::test_an_expiry_is_checked_again",
+    test="protocols/session/test_session.py::TestTable::test_an_expiry_is_checked_again",
 )
 def an_expiry_is_checked_again(patch: Patch) -> None:
     """A session ends by the deadline a leader saw, though it was renewed since."""
@@ -154,7 +154,8 @@ def an_expiry_is_checked_again(patch: Patch) -> None:
 
 
 @safeguard(
-    "storm,clog,isolate", test="protocols/test_replica.py::test_a_request_after_its_time_is_refused"
+    "storm,clog,isolate",
+    test="protocols/replica/test_replica.py::test_a_request_after_its_time_is_refused",
 )
 def what_comes_after_its_time_is_refused(patch: Patch) -> None:
     """A late copy is applied though its answer was forgotten (`not_after`)."""

@@ -10,10 +10,10 @@ from functools import partial
 from types import SimpleNamespace
 
 from coterie.nodes.stores.memory import MemoryStore
-from coterie.protocols.mesi.machine import CacheMachine
+from coterie.protocols.common.term_stamp import stamped
 from coterie.protocols.mesi.plugin import MesiPlugin
+from coterie.protocols.mesi.state.machine import CacheMachine
 from coterie.protocols.plugin import Request
-from coterie.protocols.term_stamp import stamped
 
 from support.cache_harness import Log
 from support.fake_port import FakePort

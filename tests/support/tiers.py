@@ -23,7 +23,7 @@ QUICK_ON_SOCKETS = (
 
 SLOW = {
     "gate": (
-        "clients/contrib/test_celery.py::test_results_control_and_events_on_each_pool[prefork",
+        "clients/contrib/celery/test_celery.py::test_results_control_and_events_on_each_pool[prefork",
         "clients/sockets/test_cache_faults.py::test_a_killed_home_is_replaced",
         "clients/sockets/test_queue_kill.py::test_nothing_is_lost_when_the_primary_is_killed",
         "compat/test_fixtures.py::test_backup_restores_with_all_data[cee929fc",
@@ -32,7 +32,7 @@ SLOW = {
         "nodes/sockets/test_slow_nodes.py",
         "simulation/test_safeguards.py",
     ),
-    "site": ("clients/contrib/test_celery_site.py",),
+    "site": ("clients/contrib/celery/test_celery_site.py",),
     "adapters": ("clients/contrib/", "examples/"),
     "aged": ("nodes/sockets/test_aged_cluster.py",),
     "bench": ("bench/",),

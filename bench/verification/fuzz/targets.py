@@ -20,7 +20,6 @@ from ....nodes.engine.assembly import LOG_MESSAGES, assemble, bus_codec
 from ....nodes.storage import wal
 from ....nodes.storage.replay import Replay
 from ....nodes.storage.wal_reader import recover
-from ....protocols.commands import CommandCodec
 from ....protocols.lock.messages import Acquire
 from ....protocols.plugin import CONTROL, Command, Operation, Request
 from ....protocols.raft.plugin import Raft
@@ -39,10 +38,11 @@ from ....protocols.records import (
     StateRecord,
 )
 from ....protocols.registry import Registry, builtin
-from ....protocols.replica import NO_DEDUP, Replica
-from ....protocols.restoring import restore
+from ....protocols.replica.commands import CommandCodec
+from ....protocols.replica.replica import NO_DEDUP, Replica
+from ....protocols.replica.restoring import restore
+from ....protocols.replica.snapshot import DamagedSnapshot
 from ....protocols.session.messages import OpenSession
-from ....protocols.snapshot import DamagedSnapshot
 from .mutation import mutate, sample
 
 CLUSTER = 0x1122334455667788

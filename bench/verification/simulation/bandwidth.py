@@ -8,7 +8,7 @@ import msgspec
 
 from ....bus.codec import RequestFrame, ResponseFrame
 from ....bus.frame import HEADER_BYTES, Kind
-from ....protocols.resends import BULK_BYTES
+from ....protocols.common.resends import BULK_BYTES
 
 QUEUE_S = 30.0
 """A frame that would wait longer is dropped, as at a node's limit for a slow receiver."""

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 from ....bus.frame import Kind
 from ....clients.aio import AsyncClient
 from ....clients.core.core import Core
-from ....clients.core.window import WindowSizes
+from ....clients.core.sending.window import WindowSizes
 from ....clients.errors import CoterieError
 from ....clients.runtime.host import REAL_HOST, Host
 from ....clients.settings import Settings

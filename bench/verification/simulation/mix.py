@@ -8,12 +8,12 @@ import random
 import msgspec
 
 from ....clients.cache.settings import SHARE_MIN
-from ....clients.core.window import WindowSizes
+from ....clients.core.sending.window import WindowSizes
 from ....nodes.server.bulk_output import OutputLimits
 from ....nodes.server.fair_queue import Limits
 from ....nodes.storage.log import SEGMENTS_MAX
 from ....nodes.storage.room import Budget
-from ....protocols.mesi.eviction import Eviction
+from ....protocols.mesi.cacher.eviction import Eviction
 from ....protocols.queue.backlog.spilling import SpillSettings
 from ....protocols.queue.messages import QueueSettings
 from ....protocols.queue.plugin import MEMORY_BYTES

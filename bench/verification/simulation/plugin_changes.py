@@ -11,9 +11,9 @@ from collections.abc import Generator
 from typing import Any, TypeAlias
 
 from ....protocols import features
-from ....protocols.faults import HistoryChanged, PluginError
 from ....protocols.placement.messages import Changed, SetPlugin
 from ....protocols.plugin import CONTROL, Failure, Message, Result
+from ....protocols.third_party.faults import HistoryChanged, PluginError
 from ....protocols.versions import CLUSTER, Stage, stage_of
 from .cluster import Cluster
 from .counter import FaultyVisitor, TidiedVisitor, Visit, Visitor, Visits

@@ -18,7 +18,7 @@ from ....nodes.server.bulk_output import OutputLimits
 from ....nodes.server.fair_queue import Limits
 from ....nodes.server.receiver import FRAMES_PER_TURN, Receiver
 from ....nodes.server.sender import Sender
-from ....protocols.load import with_values
+from ....protocols.common.load import with_values
 from ....protocols.registry import builtin
 from .network import Frame, PeerExpress
 from .violation import Violation

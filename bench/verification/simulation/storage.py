@@ -18,8 +18,8 @@ from ....nodes.storage.disk import RETRY_FULL_S, DiskError, DiskFull, disk_error
 from ....nodes.storage.log import Log
 from ....nodes.storage.log_writer import COMPACTION_RETRY_S
 from ....nodes.storage.snapshots import SnapshotStore
-from ....protocols.body_files import FileName
 from ....protocols.records import Entry, GroupId, GroupState, Record
+from ....protocols.replica.body_files import FileName
 from .disk import SimulatedDisk
 from .scenario import Scenario
 from .scheduler import Scheduler

@@ -44,7 +44,8 @@ def _optional_hello(send_hello: Any) -> Any:
 
 
 def _enable_recovery(sender: Any, **_: object) -> None:
-    from . import chord_recovery, retries
+    from . import retries
+    from .worker import chord_recovery
 
     retries.install(sender.app, spawns=getattr(sender, "pool_start_method", None) == "spawn")
     chord_recovery.install(sender.app)
@@ -57,7 +58,7 @@ def _enable_recovery_in_pool(**_: object) -> None:
 
 
 def _enable_eta_commands(sender: Any, **_: object) -> None:
-    from . import revocations, scheduled
+    from .worker import revocations, scheduled
 
     revocations.install(sender.app)
     scheduled.install()
@@ -65,7 +66,7 @@ def _enable_eta_commands(sender: Any, **_: object) -> None:
 
 def _enable_batching(sender: Any, **_: object) -> None:
     """Each pool process needs a task to run and one to follow. Further ones can arrive late."""
-    from .fetcher import Fetcher
+    from .broker.fetcher import Fetcher
 
     Fetcher.spare = 1 - 2 / max(2, sender.prefetch_multiplier)
 

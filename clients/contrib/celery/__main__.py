@@ -5,10 +5,10 @@ from __future__ import annotations
 import click
 
 from ...errors import CoterieError
-from . import leftovers
-from .arguments import NAMES
-from .catalog import Catalog
+from .broker import leftovers
+from .broker.arguments import NAMES
 from .cluster import Cluster
+from .routing.catalog import Catalog
 
 
 @click.group()

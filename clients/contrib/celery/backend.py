@@ -20,12 +20,12 @@ from kombu.utils.encoding import bytes_to_str, ensure_bytes
 from ....bus.timers import monotonic
 from ...errors import TRANSIENT_ERRORS, TooLarge
 from ..large_values import check_size
-from . import parents
-from .chords import Chord
 from .cluster import cluster_at, stored_name
 from .options import require_encryption
+from .results import parents
+from .results.chords import Chord
+from .results.store import CHUNK_BYTES, Store
 from .retries import Retries, WorkerStopping
-from .store import CHUNK_BYTES, Store
 
 POLL_S = 0.05
 INTERVAL_MAX_S = 1.0

@@ -27,21 +27,21 @@ from ...queues.message import Message
 from ...queues.queue import Queue
 from ...queues.requests import make_row
 from ...runtime import forks
-from . import leftovers
-from .arguments import QueueArguments
+from .broker import leftovers
+from .broker.arguments import QueueArguments
+from .broker.delivery import Settlements, Wakeup
+from .broker.fetcher import Fetcher
+from .broker.heartbeats import HEARTBEAT, SUBSCRIBED, Heartbeats, reroute
+from .broker.retry_guard import RetryGuard
+from .broker.unprefixed import MARK, Adoption, Mover
 from .clock import Origin, convert_deadlines
 from .cluster import Cluster, cluster_at
-from .delivery import Settlements, Wakeup
-from .fetcher import Fetcher
-from .heartbeats import HEARTBEAT, SUBSCRIBED, Heartbeats, reroute
 from .options import PRIORITY_MAX, TransportOptions, require_encryption
 from .outage import JUST_FAILED
 from .outbox import Outgoing
 from .retries import in_worker, put_in_all
-from .retry_guard import RetryGuard
-from .tables import Rows, memo
-from .topology import Topology
-from .unprefixed import MARK, Adoption, Mover
+from .routing.tables import Rows, memo
+from .routing.topology import Topology
 
 logger = logging.getLogger("coterie.celery")
 

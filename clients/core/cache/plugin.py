@@ -14,7 +14,7 @@ from itertools import islice
 from typing import NamedTuple, Self
 
 from ....protocols.mesi.cacher import SILENT, Cacher
-from ....protocols.mesi.eviction import COLD, LruCache
+from ....protocols.mesi.cacher.eviction import COLD, LruCache
 from ....protocols.mesi.messages import (
     READS_MAX,
     Entry,

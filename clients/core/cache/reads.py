@@ -3,7 +3,7 @@
 A read with a `home` is tried there first. All others go to one node, so that its cache stays warm.
 A read has no side effects, so a slow one is also sent to another node, and a node that is silent or
 refuses reads is replaced. Each read completes once, within `timeout_s` of being sent. But a read
-that only waits in a full link is neither repeated nor timed out (`../links.py`).
+that only waits in a full link is neither repeated nor timed out (`../sending/links.py`).
 
 Reads wait for room in their node's window. Their cost is estimated from recent values. A read that
 is given up keeps its room, because its response still takes the link. While callers give up
@@ -20,17 +20,17 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from itertools import takewhile
 
+from ....protocols.common.load import BYTES_PER_COST, ITEMS_PER_COST, value_bytes
+from ....protocols.common.resends import SERVICE_S
 from ....protocols.errors import OVERLOADED, STORE_FAULT, Code
-from ....protocols.load import BYTES_PER_COST, ITEMS_PER_COST, value_bytes
 from ....protocols.mesi.messages import Entries, Entry, Get, GetMany, Read, ReadMany
 from ....protocols.plugin import Failure, Result
-from ....protocols.resends import SERVICE_S
 from ...errors import CLOSED, Busy, CoterieError, Unavailable
+from ..cluster.needs import Need, due_at
 from ..core import Core
-from ..needs import Need, due_at
 from ..policy import LONG_AGO, NEVER, NODE_READ, SUSPECT_S, RetryTimer
 from ..records import DONE, SENT, UNSENT, Call
-from ..window import SLOW_S, Window, WindowSizes, held_too_long
+from ..sending.window import SLOW_S, Window, WindowSizes, held_too_long
 from .homes import HomeMap
 from .pacing import BUSY_CALLS, MISS_HOLD_S, MISSES_PER_READ
 

@@ -27,9 +27,9 @@ from ..operations import (
     wait_result,
     withdrawal,
 )
-from ..outbox import Outbox
 from ..policy import LONG_AGO
 from ..records import CANCELLING, DONE, IS_QUERY, SENT, UNSENT, WAITING, Call, Session
+from ..sending.outbox import Outbox
 from .cancellations import PendingCancellations
 
 CONTROL_PLUGINS = ("lock", "coordination")

@@ -24,13 +24,13 @@ from ....protocols.session.messages import (
     SessionOpened,
 )
 from ..calls import AbandonedCalls, Completions
-from ..discovery import Discovery
-from ..leader_watch import LeaderWatch
-from ..needs import Need, due_at
-from ..nodes import Nodes
+from ..cluster.discovery import Discovery
+from ..cluster.leader_watch import LeaderWatch
+from ..cluster.needs import Need, due_at
 from ..operations import WaitOutcome
 from ..policy import KEEPALIVE_S, LONG_AGO, NEVER, RETRYABLE, SESSION_KEEPALIVE, SUSPECT_S
 from ..records import CANCELLING, DONE, SENT, WAITING, Call, Keepalive, Session
+from ..sending.nodes import Nodes
 from .calls import ControlCalls
 from .retries import ControlRetries
 from .sessions import SessionManager

@@ -13,11 +13,11 @@ from ....protocols.plugin import Failure, Query
 from ...errors import Indeterminate, Unavailable
 from ..calls import Completions
 from ..operations import ACQUIRING, RELEASING
-from ..outbox import Outbox
-from ..pauses import Pauses
 from ..policy import CONTROL_BUSY, LONG_AGO, REDIRECT, RESEND_S, RetryTimer
 from ..records import SENT, UNSENT, Call
-from ..window import awaits_other_copy, held_too_long
+from ..sending.outbox import Outbox
+from ..sending.pauses import Pauses
+from ..sending.window import awaits_other_copy, held_too_long
 from .calls import CONTROL_PLUGINS, ControlCalls
 
 SMALL_PLUGINS = ("session", *CONTROL_PLUGINS)

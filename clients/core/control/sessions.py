@@ -19,8 +19,7 @@ from ....protocols.session.messages import (
     OpenSession,
     SessionOpened,
 )
-from ..discovery import Discovery
-from ..outbox import Outbox
+from ..cluster.discovery import Discovery
 from ..policy import (
     KEEPALIVE_S,
     KEEPALIVES_MAX,
@@ -32,6 +31,7 @@ from ..policy import (
     next_keepalive,
 )
 from ..records import WAITING, Call, Keepalive, Session, remember
+from ..sending.outbox import Outbox
 from .calls import ControlCalls
 
 LOST_AFTER = 0.95

@@ -10,12 +10,12 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple, TypeAlias
 
-from ....protocols.load import cost_of, is_urgent
+from ....protocols.common.load import cost_of, is_urgent
 from ....protocols.plugin import Failure, GroupId, Message
-from ..outbox import Outbox
 from ..policy import LONG_AGO, SUSPECT_S
 from ..records import DONE, NOT_IN_FLIGHT, Call, Lane, Partition, remember
-from ..window import SLOW_S, Window, WindowSizes
+from ..sending.outbox import Outbox
+from ..sending.window import SLOW_S, Window, WindowSizes
 
 SMALL_COST = 8
 """An idle lane may send one such call beyond the window, which others may have filled."""

@@ -10,7 +10,7 @@ from ....protocols.plugin import Failure, GroupId, Query
 from ...errors import CLOSED, CoterieError, Indeterminate, Timeout
 from ..calls import AbandonedCalls, Completions, Deadlines
 from ..records import DONE, SENT, UNSENT, Call, Partition
-from ..window import held_too_long
+from ..sending.window import held_too_long
 from .backlog import Backlog
 from .routing import PartitionMap
 from .write_order import is_overwrite, is_removal, name_of, note_given_up

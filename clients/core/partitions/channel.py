@@ -7,11 +7,11 @@ from collections.abc import Iterator, Sequence
 from ....bus.codec import ResponseFrame
 from ....protocols.plugin import Failure, Message
 from ..calls import AbandonedCalls, Completions
-from ..discovery import PARTITION_COUNT, Discovery
-from ..needs import Need, due_at
-from ..outbox import Outbox
+from ..cluster.discovery import PARTITION_COUNT, Discovery
+from ..cluster.needs import Need, due_at
 from ..policy import KEEPALIVE_S, LOG_TIME_AGE_S, NEVER
 from ..records import DONE, Partition
+from ..sending.outbox import Outbox
 from .calls import PartitionCalls
 from .plugins import PluginHost
 from .retries import PartitionRetries

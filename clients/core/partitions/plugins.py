@@ -10,11 +10,11 @@ from collections.abc import Iterable
 
 from ....protocols.errors import Code
 from ....protocols.plugin import Failure, GroupId, Message
-from ..discovery import PARTITION_COUNT, Discovery
-from ..outbox import Outbox
+from ..cluster.discovery import PARTITION_COUNT, Discovery
 from ..plugin import ClientPlugin
 from ..policy import KEEPALIVES_MAX, RETRYABLE
 from ..records import Partition, remember
+from ..sending.outbox import Outbox
 from .routing import PartitionMap, is_unresponsive
 
 

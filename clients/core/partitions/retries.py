@@ -14,11 +14,11 @@ from itertools import takewhile
 from ....protocols.errors import NOT_REMEMBERED, STORE_FAULT, Code, definite
 from ....protocols.plugin import Failure
 from ...errors import Indeterminate, Unavailable
-from ..outbox import Outbox
-from ..pauses import Pauses
 from ..policy import LONG_AGO, NEVER, PARTITION_BUSY, REDIRECT, RESEND_S, SUSPECT_S, RetryPolicy
 from ..records import DONE, NOT_IN_FLIGHT, Call, Partition
-from ..window import awaits_other_copy, held_too_long
+from ..sending.outbox import Outbox
+from ..sending.pauses import Pauses
+from ..sending.window import awaits_other_copy, held_too_long
 from .calls import PartitionCalls
 from .routing import PartitionMap
 from .write_order import is_removal

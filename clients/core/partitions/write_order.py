@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 
-from ....protocols.load import is_urgent
+from ....protocols.common.load import is_urgent
 from ....protocols.traits import OVERWRITES, REMOVALS
 from ..records import Call, Partition
 

@@ -60,7 +60,7 @@ from .records import (
     is_denied,
 )
 from .registry import QueueRegistry
-from .selectors import Selectors
+from .selecting.selectors import Selectors
 from .settings_check import SettingsCheck, is_unchecked
 from .settlements import Settlements, operation_alone
 from .starts import PREFETCH_MIN, Start, prepare_start

@@ -294,7 +294,7 @@ class Unsubscribe(QueueRequest, eq=False, kw_only=True):
 
 
 class Selector(msgspec.Struct, eq=False):
-    """Receives from several subscriptions, one per queue, within one limit (`selection.py`).
+    """Receives from several subscriptions, one per queue, within one limit (`selecting/`).
 
     The core calls `on_result` with a list of `Lease`, or with the error that ends a subscription.
     Its room is what the owner has `allowed` so far, less what it has `received`.

@@ -6,7 +6,7 @@ from __future__ import annotations
 from enum import Enum, StrEnum
 from typing import Any
 
-from ....protocols.transitions import Transition
+from ....protocols.common.transitions import Transition
 
 
 class StreamState(Enum):

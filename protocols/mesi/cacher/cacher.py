@@ -17,7 +17,6 @@ from typing import Any
 
 from ...errors import Code
 from ...plugin import FOREVER, Failure, Result
-from ..eviction import CAUSES, LEASE, SAMPLES_MAX, Eviction, Lease, Line, LruCache
 from ..messages import (
     BOUNDED,
     EXCLUSIVE,
@@ -40,6 +39,7 @@ from ..messages import (
 )
 from ..timing import BOUNDED_S, LEASE_S, TTL_SHARE
 from .dirty import DirtyLines, OwnedLine
+from .eviction import CAUSES, LEASE, SAMPLES_MAX, Eviction, Lease, Line, LruCache
 from .fetches import FLIGHTS_MAX, WAITERS_MAX, FetchTable, InFlightFetch, Sample, Waiter
 from .invalidation import Invalidator
 from .lines import LineTable

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from ...plugin import FOREVER
-from ..eviction import COHERENCE, UNCACHED, Line
 from ..messages import EXCLUSIVE, MODIFIED, Name
 from ..timing import LEASE_S
+from .eviction import COHERENCE, UNCACHED, Line
 from .lines import LineTable
 
 FLUSH_S = 0.08

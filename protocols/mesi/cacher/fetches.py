@@ -12,9 +12,9 @@ from itertools import islice
 from typing import Any
 
 from ...plugin import FOREVER, Failure
-from ..eviction import Line
 from ..messages import LINEARIZABLE, SAMPLE, Name
 from ..timing import LEASE_S
+from .eviction import Line
 
 FLIGHTS_MAX = 10_000
 WAITERS_MAX = 10_000

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from ..eviction import COHERENCE
 from ..messages import Name
 from .dirty import DirtyLines
+from .eviction import COHERENCE
 from .fetches import FetchTable
 from .lines import LineTable
 

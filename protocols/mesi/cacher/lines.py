@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from ..eviction import POLICIES, Eviction, Lease, LruCache
 from ..messages import Name
+from .eviction import POLICIES, Eviction, Lease, LruCache
 
 SWEEP_MAX = 500
 """Invalidated lines that are freed in one turn."""

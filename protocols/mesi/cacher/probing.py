@@ -1,4 +1,4 @@
-"""Tells a cacher's lost fetches from those in a full link, by the rule of `protocols/resends.py`.
+"""Tells a cacher's lost fetches from those in a full link, by the rule of `common/resends.py`.
 
 The probe is a lease renewal, which takes the same way as a fetch and finds a new home as it would.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable
 
-from ...resends import Probes
+from ...common.resends import Probes
 
 PROBES_MAX = 64
 """Unanswered probes to remember, per group."""

@@ -20,9 +20,9 @@ from collections.abc import Callable
 from typing import TypeAlias
 
 from ...plugin import FOREVER
-from ..eviction import Lease
 from ..timing import LEASE_S
 from .dirty import DirtyLines
+from .eviction import Lease
 from .lines import LineTable
 
 RENEW_S = LEASE_S / 3

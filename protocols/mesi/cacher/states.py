@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from enum import Enum
 
-from ...transitions import Transition
+from ...common.transitions import Transition
 from ..messages import LINEARIZABLE, Name
 from .cacher import Cacher
 

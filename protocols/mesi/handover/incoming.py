@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ...commands import Window
+from ...replica.commands import Window
 from ..home.home import Home
 from ..memory import Memory
 from ..messages import HandoverDone

@@ -14,10 +14,10 @@ from collections.abc import Iterator
 
 from ...plugin import NodeId
 from ..home.home import Home
-from ..machine import CacheMachine
 from ..memory import Memory
 from ..messages import CopiedRow, HandoverAck, HandoverChunk, Name
-from ..table import Row
+from ..state.machine import CacheMachine
+from ..state.table import Row
 
 CHUNK_ROWS, CHUNK_BYTES = 1_000, 256 << 10
 
@@ -25,8 +25,8 @@ CHANGED_MAX = 100_000
 """If more changed names wait to be sent, their caches are dropped from the copy."""
 
 PROBE_S = 0.1
-"""A late chunk is followed by a probe (`protocols/resends.py`): an empty copy of the chunk before
-it, which the successor acknowledges again."""
+"""A late chunk is followed by a probe (`protocols/common/resends.py`): an empty copy of the chunk
+before it, which the successor acknowledges again."""
 
 SILENCE_S = 1.2
 """The handover then goes on without an acknowledgement. A successor may pause for a second."""

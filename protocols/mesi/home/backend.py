@@ -10,11 +10,11 @@ import msgspec
 
 from ...errors import STORE_FAULT, Code
 from ...plugin import Command, Failure, GroupId, Internal, Port, Request, Result
-from ...replica import leader_command
-from ..machine import CacheMachine
+from ...replica.replica import leader_command
 from ..messages import ListKeys, Name, Set, WriteBack
 from ..replies import part
-from ..table import Row
+from ..state.machine import CacheMachine
+from ..state.table import Row
 from .directory import Route
 
 RETRY_S = 0.1

@@ -7,7 +7,7 @@ from functools import partial
 
 from ...plugin import Failure, Request, Result
 from ..messages import Name
-from ..table import Row
+from ..state.table import Row
 from .backend import Backend, Callback, Fetch, Host, Write, client_command
 from .expiry import Expiry
 

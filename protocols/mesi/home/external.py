@@ -32,6 +32,7 @@ from ..messages import (
     Touch,
     Written,
 )
+from ..state.table import Row
 from ..store import (
     SAME_END,
     CountKeys,
@@ -47,7 +48,6 @@ from ..store import (
     StoredValue,
     Wiped,
 )
-from ..table import Row
 from .backend import (
     RETRY_S,
     Backend,

@@ -20,7 +20,6 @@ from typing import Any, NamedTuple
 
 from ...errors import Code
 from ...plugin import Failure, GroupId, Port, Request, Result
-from ..machine import CacheMachine
 from ..memory import Memory
 from ..messages import (
     LINEARIZABLE,
@@ -46,6 +45,7 @@ from ..messages import (
 )
 from ..quotas import Quotas
 from ..replies import Replies
+from ..state.machine import CacheMachine
 from ..timing import HOME_LEASE_S, ROUND_S, TAKEOVER_S, TTL_SHARE
 from .backend import Backend, Fetch, Host, Write, retry_later
 from .directory import Directory, Holder, Owner, Route

@@ -1,6 +1,6 @@
 """Computes the effect of an operation on a value in an external store.
 
-It must match `machine.py`, except that the log assigns the version later.
+It must match `state/machine.py`, except that the log assigns the version later.
 """
 
 from __future__ import annotations
@@ -8,7 +8,6 @@ from __future__ import annotations
 from typing import Any
 
 from ...plugin import Failure
-from ..machine import INTEGER_MAX, NO_NUMBER, head_in, parse_number
 from ..messages import (
     CLEARED,
     INCREMENTED,
@@ -25,6 +24,7 @@ from ..messages import (
     Take,
     Touch,
 )
+from ..state.machine import INTEGER_MAX, NO_NUMBER, head_in, parse_number
 from ..store import SAME_END, StoredValue
 
 

@@ -26,7 +26,7 @@ from ..messages import (
     Settings,
 )
 from ..quotas import Quotas
-from ..table import Row, memory_needed
+from ..state.table import Row, memory_needed
 from .backend import Backend, Callback, Fetch, Host, Write, client_command
 from .embedded import QUERIES_S
 from .settings_participant import SettingsParticipant

@@ -14,9 +14,9 @@ from typing import Any, TypeAlias
 from ... import features
 from ...plugin import Failure, Request, Result
 from ..messages import DecideSettings, DropSettings, PrepareSettings, Set, Settings, Step
-from ..settings import HAS_KEYS
+from ..state.settings import HAS_KEYS
+from ..state.table import unpack
 from ..store import CountKeys, KeyCount
-from ..table import unpack
 from .backend import Backend, Callback, Host, Write, client_command, internal_command
 from .volatile import VolatileBackend
 

@@ -18,13 +18,12 @@ from typing import Any
 
 import msgspec
 
-from ...commands import Window
+from ...common.term_stamp import has_stamp
 from ...errors import Code
-from ...idempotency import RecordTable, has_failed
 from ...plugin import Failure, Moment, Request, Result
-from ...replica import CLIENTS_MAX, NOT_AFTER_MAX_US, WINDOW_MAX
-from ...term_stamp import has_stamp
-from ..machine import CacheMachine
+from ...replica.commands import Window
+from ...replica.idempotency import RecordTable, has_failed
+from ...replica.replica import CLIENTS_MAX, NOT_AFTER_MAX_US, WINDOW_MAX
 from ..memory import Memory
 from ..messages import (
     HOME_CHANGED,
@@ -40,7 +39,8 @@ from ..messages import (
     Taken,
     Written,
 )
-from ..table import Row
+from ..state.machine import CacheMachine
+from ..state.table import Row
 from .backend import Backend, Callback, Fetch, Host, Write, internal_command, query_machine
 
 BLOCK = 1 << 20

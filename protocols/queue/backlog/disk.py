@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ...body_files import BodySource, RepairSource
 from ...plugin import FOREVER, GroupId, Port
+from ...replica.body_files import BodySource, RepairSource
 from .losses import Losses
 from .peeks import Peeks
 from .reader import BodyReader

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from ...body_files import BodyFile, RepairSource, Survey, lacking_blocks
 from ...errors import Code
 from ...plugin import Failure, GroupId, Port, Request, Result
+from ...replica.body_files import BodyFile, RepairSource, Survey, lacking_blocks
 from ..messages import Counted, GiveUpBodies, ListLostBodies, LostBodies, LostFile
 from ..state.table import QueueTable
 from .spilling import Spiller

@@ -16,8 +16,8 @@ from typing import TypeAlias
 import msgspec
 from msgspec.structs import replace
 
-from ...body_files import Blocks, BodySource
 from ...plugin import GroupId
+from ...replica.body_files import Blocks, BodySource
 from ..messages import Row
 from ..state.files import Files, FileUse, RowIndex
 from ..state.records import Record, SealedRow

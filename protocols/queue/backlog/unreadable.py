@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from ... import features
-from ...body_files import Blocks, BodySource, RepairSource, lacking_blocks
 from ...plugin import FOREVER, GroupId, Port
-from ...replica import leader_command
+from ...replica.body_files import Blocks, BodySource, RepairSource, lacking_blocks
+from ...replica.replica import leader_command
 from ..messages import MarkUnreadable
 from ..state.records import Record, SealedRow
 from ..state.store import Shared

@@ -21,7 +21,7 @@ import msgspec
 
 from ... import features
 from ...plugin import GroupId, Port
-from ...replica import leader_command
+from ...replica.replica import leader_command
 from ..backlog.reader import BodyReader, Rows
 from ..backlog.spilling import Proposal
 from ..messages import REJECTED, RELEASE, Delivered, Delivery, Row, Settle, Settlement

@@ -14,7 +14,7 @@ import msgspec
 from ... import features
 from ...errors import Code
 from ...plugin import Failure, GroupId, Internal, Port, Result
-from ...replica import leader_command
+from ...replica.replica import leader_command
 from ..backlog.reader import BodyReader
 from ..messages import (
     PARKED_TTL_S,

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from ...sorted_keys import SortedKeys
+from ...common.sorted_keys import SortedKeys
 from .records import Record, SealedRow
 from .sealed import SealedBatch
 

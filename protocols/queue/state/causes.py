@@ -12,7 +12,7 @@ from operator import attrgetter
 
 import msgspec
 
-from ...sorted_keys import SortedKeys
+from ...common.sorted_keys import SortedKeys
 from ..messages import CAUSE_BYTES_MAX, REJECTED, Settlement, clip
 from .packed.names import PackedNames
 from .packed.pages import Packing, PagedMap

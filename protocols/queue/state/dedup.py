@@ -10,8 +10,8 @@ from hashlib import blake2b
 import msgspec
 from msgspec.structs import replace
 
-from ...idempotency import DIGEST_BYTES, KeyedResults
-from ...scopes import scoped_digest, user_of
+from ...common.scopes import scoped_digest, user_of
+from ...replica.idempotency import DIGEST_BYTES, KeyedResults
 from ..messages import Put, Row, Stored, StoredRange
 from .records import DEDUP_MAX, STEP, DedupEntry
 from .store import Shared

@@ -18,7 +18,7 @@ from operator import itemgetter
 
 import msgspec
 
-from ...body_files import BodyFile, Ledger
+from ...replica.body_files import BodyFile, Ledger
 from ..messages import Row
 from .records import ROW_BYTES, SealedRow
 from .sealed import SealedBatch

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from ...sorted_keys import SortedKeys
+from ...common.sorted_keys import SortedKeys
 from .aside import Aside
 from .fresh import UNLIMITED, Fresh
 from .packed.pages import PagedMap

@@ -10,7 +10,7 @@ from itertools import chain
 
 import msgspec
 
-from ...sorted_keys import SortedKeys
+from ...common.sorted_keys import SortedKeys
 from .packed.names import PackedNames
 from .records import GROUP_BYTES, STEP, text_memory
 from .usage import Usage

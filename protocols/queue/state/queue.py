@@ -33,9 +33,9 @@ import msgspec
 from msgspec.structs import replace
 
 from ... import features
+from ...common.scopes import user_of
 from ...errors import Code
 from ...plugin import Failure, Moment, Result
-from ...scopes import user_of
 from ..messages import (
     ACK,
     BEGIN,

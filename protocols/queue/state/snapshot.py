@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-from ...body_files import BodyFile
+from ...replica.body_files import BodyFile
 from ..messages import QueueSettings, Row
 from .causes import Cause
 from .outcomes import Failures

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from enum import Enum
 
-from ...transitions import Transition
+from ...common.transitions import Transition
 from .store import MessageStore
 
 

@@ -18,8 +18,8 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from ...idempotency import KeyedResults
-from ...sorted_keys import SortedKeys
+from ...common.sorted_keys import SortedKeys
+from ...replica.idempotency import KeyedResults
 from ..messages import Lease, Row
 from .aside import Aside
 from .causes import Causes

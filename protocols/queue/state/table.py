@@ -15,11 +15,11 @@ from operator import itemgetter
 from typing import Any
 
 from ... import features
-from ...body_files import Blocks, BodyFile
 from ...errors import Code
 from ...limits.names import Prefixes
 from ...plugin import Failure, Moment, Result, StateMachine
-from ...replica import Replica
+from ...replica.body_files import Blocks, BodyFile
+from ...replica.replica import Replica
 from ..messages import (
     CAUSE_BYTES_MAX,
     IDS_PER_OPERATION,

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from ...records import GroupId, Member, NodeId, WriteNumber
-from ...replica import Replica
+from ...replica.replica import Replica
 
 
 class GroupView(Protocol):

@@ -14,9 +14,9 @@ from typing import NamedTuple
 from ...errors import Code
 from ...plugin import FOREVER, Failure, NodeId
 from ...records import GroupId, Snapshot, WriteNumber
-from ...replica import Replica, Replicas
-from ...restoring import Restoring
-from ...snapshot import DamagedSnapshot
+from ...replica.replica import Replica, Replicas
+from ...replica.restoring import Restoring
+from ...replica.snapshot import DamagedSnapshot
 from ..consensus import replication
 from ..consensus.messages import AppendAccepted, InstallSnapshot, SnapshotReceived
 from ..consensus.state.group import Group, Role

@@ -1,9 +1,9 @@
 """Chooses the messages that take a second, *express* connection while the link to a peer is full.
 
 A connection delivers in order, so heartbeats and responses would wait behind large appends until
-the peer counts as dead. A node therefore sends probes after its bulk (`protocols/resends.py`).
-While these are later than an election timeout, only the bulk stays on the main connection. Group 0
-leaves it too, because sessions depend on its commits.
+the peer counts as dead. A node therefore sends probes after its bulk
+(`protocols/common/resends.py`). While these are later than an election timeout, only the bulk stays
+on the main connection. Group 0 leaves it too, because sessions depend on its commits.
 
 A heartbeat is also the probe of its group's appends, and must not overtake them. So it stays behind
 them, and the express connection gets a copy with the round of the last append.
@@ -18,9 +18,9 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from ... import features
+from ...common.resends import BULK_BYTES
 from ...plugin import CONTROL, FOREVER, Message
 from ...records import GroupId, NodeId
-from ...resends import BULK_BYTES
 from ..consensus.messages import AppendEntries, Heartbeat, InstallSnapshot
 from ..consensus.state.group import Group
 from ..consensus.state.log import total_size

@@ -28,8 +28,8 @@ from coterie.protocols.coordination.messages import SetEvent
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Request
 from coterie.protocols.records import COMMANDS, Entry, EntryRecord, Record, Snapshot, StateRecord
-from coterie.protocols.restoring import restore
-from coterie.protocols.snapshot import DamagedSnapshot
+from coterie.protocols.replica.restoring import restore
+from coterie.protocols.replica.snapshot import DamagedSnapshot
 
 from support.memory_disk import MemoryDisk
 

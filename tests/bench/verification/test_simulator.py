@@ -19,8 +19,8 @@ from coterie.bench.verification.simulation.paths import PATHS
 from coterie.bench.verification.simulation.scenario import Options, Scenario
 from coterie.bench.verification.simulation.simulator import Failed, Simulation
 from coterie.bench.verification.simulation.violation import Violation
-from coterie.protocols.commands import Window
 from coterie.protocols.raft.settings import Settings
+from coterie.protocols.replica.commands import Window
 
 
 class Client:

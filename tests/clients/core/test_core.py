@@ -10,7 +10,7 @@ import pytest
 from coterie.bus.codec import RequestFrame
 from coterie.clients.core.control.calls import SPAN_MAX
 from coterie.clients.core.core import CALLS_MAX, Call, Core
-from coterie.clients.core.nodes import Nodes
+from coterie.clients.core.sending.nodes import Nodes
 from coterie.clients.errors import (
     BadName,
     Busy,

@@ -2,7 +2,7 @@
 
 from coterie.bus.frame import Kind
 from coterie.clients.core.calls import RESPONSE_GRACE_S
-from coterie.clients.core.nodes import Nodes
+from coterie.clients.core.sending.nodes import Nodes
 from coterie.protocols.lock.messages import Granted
 from coterie.protocols.session.messages import Locate
 

@@ -9,8 +9,8 @@ import pytest
 from coterie.clients.cache.requests import request_all
 from coterie.clients.core.cache.plugin import CacheClientPlugin, WriteRequest
 from coterie.clients.core.core import Call
-from coterie.clients.core.outbox import UNRESERVED
 from coterie.clients.core.partitions import write_order
+from coterie.clients.core.sending.outbox import UNRESERVED
 from coterie.clients.errors import Indeterminate, Unavailable
 from coterie.protocols.errors import STORE_FAULT, Code
 from coterie.protocols.mesi.messages import Clear, Configure, Delete, Owned, Set, WriteBack, Written

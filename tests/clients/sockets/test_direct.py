@@ -9,8 +9,8 @@ import pytest
 import coterie
 from coterie.bus.direct_sockets import DirectSockets
 from coterie.clients.core.cache.plugin import CacheClientPlugin
-from coterie.clients.core.outbox import UNRESERVED
 from coterie.clients.core.records import Call
+from coterie.clients.core.sending.outbox import UNRESERVED
 from coterie.clients.errors import result_of
 from coterie.clients.runtime import direct
 from coterie.clients.runtime.sync_api import blocking

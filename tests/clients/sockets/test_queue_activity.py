@@ -8,8 +8,8 @@ from contextlib import closing
 
 import pytest
 
-from coterie.clients.contrib.celery import delivery
-from coterie.clients.contrib.celery.fetcher import Fetcher
+from coterie.clients.contrib.celery.broker import delivery
+from coterie.clients.contrib.celery.broker.fetcher import Fetcher
 from coterie.protocols.queue.messages import Activity, GetActivity
 
 from support.clusters import new_cluster

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import pytest
 
 from coterie.bus.signals import is_from_signal
-from coterie.clients.contrib.celery.delivery import Wakeup
+from coterie.clients.contrib.celery.broker.delivery import Wakeup
 from coterie.clients.contrib.redis_lock import RedisStyleLock
 from coterie.clients.runtime import direct
 

@@ -17,8 +17,8 @@ import pytest
 import coterie
 from coterie.bus.direct_sockets import DirectSockets
 from coterie.clients.contrib.redis_lock import RedisStyleLock
-from coterie.clients.core.outbox import UNRESERVED
 from coterie.clients.core.records import Call
+from coterie.clients.core.sending.outbox import UNRESERVED
 from coterie.clients.runtime import direct
 from coterie.protocols.lock.messages import Inspect
 

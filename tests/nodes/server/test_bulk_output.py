@@ -10,7 +10,7 @@ from coterie.nodes.engine.engine import Effects
 from coterie.nodes.monitoring.counters import Counters
 from coterie.nodes.server.bulk_output import OutputLimits
 from coterie.nodes.server.sender import Sender
-from coterie.protocols.load import with_values
+from coterie.protocols.common.load import with_values
 from coterie.protocols.mesi import messages as mesi
 from coterie.protocols.plugin import Request
 from coterie.protocols.registry import builtin

@@ -27,7 +27,7 @@ from coterie.protocols.plugin import CONTROL
 from coterie.protocols.raft.consensus.membership import encode
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import Configuration, Member
-from coterie.protocols.snapshot import DamagedSnapshot
+from coterie.protocols.replica.snapshot import DamagedSnapshot
 
 from support.control_group import ControlGroup
 

@@ -10,7 +10,7 @@ import pytest
 from coterie.bench.verification.simulation.disk import SimulatedDisk
 from coterie.nodes.storage.bodies import PAGE_BYTES, BodyStore, file_name
 from coterie.nodes.storage.disk import DiskFailed, DiskFull
-from coterie.protocols.body_files import FileName, Ledger, ReadFile, RemoveFiles, WriteFile
+from coterie.protocols.replica.body_files import FileName, Ledger, ReadFile, RemoveFiles, WriteFile
 
 from support.memory_disk import FailingDisk, MemoryDisk
 

@@ -11,8 +11,8 @@ from coterie.nodes.storage.bodies import BodyStore
 from coterie.nodes.storage.disk import DiskFull, FileDisk
 from coterie.nodes.storage.log import Log
 from coterie.nodes.storage.snapshots import SnapshotStore
-from coterie.protocols.body_files import FileName
 from coterie.protocols.records import COMMANDS, Entry, EntryRecord, StateRecord
+from coterie.protocols.replica.body_files import FileName
 
 KIB = 1024
 

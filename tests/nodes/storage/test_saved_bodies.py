@@ -24,12 +24,12 @@ from coterie.nodes.storage.dry_run import dry_run
 from coterie.nodes.storage.log import Log
 from coterie.nodes.storage.restore import RISE, restore_backup
 from coterie.nodes.storage.verify import verify_backup
-from coterie.protocols.body_files import BackupPiece
 from coterie.protocols.placement.messages import CreatePartitions
 from coterie.protocols.placement.ring import place
 from coterie.protocols.queue.messages import Declare, Purge, Put, QueueSettings, Row, Seal, SealPart
 from coterie.protocols.raft.consensus.membership import encode
 from coterie.protocols.records import Configuration, EntryRecord, Member, StateRecord
+from coterie.protocols.replica.body_files import BackupPiece
 
 from support.control_group import ControlGroup
 from support.processes import command_line

@@ -26,7 +26,7 @@ from coterie.protocols.records import (
     SnapshotRecord,
     StateRecord,
 )
-from coterie.protocols.snapshot import Header, encode
+from coterie.protocols.replica.snapshot import Header, encode
 
 CONFIGURED = msgspec.msgpack.encode(
     Configuration(7, (Member("node1", 1, True, "", "", ""), Member("node2", 2, False, "", "", "")))

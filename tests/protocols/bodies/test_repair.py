@@ -7,10 +7,10 @@ import struct
 import pytest
 
 from coterie.protocols.bodies.messages import BlocksFetched, FetchBlocks
-from coterie.protocols.body_files import BodyFile, FileName, Ledger
 from coterie.protocols.errors import Code
 from coterie.protocols.raft.consensus.messages import AppendEntries, InstallSnapshot
 from coterie.protocols.raft.consensus.transfer import successor
+from coterie.protocols.replica.body_files import BodyFile, FileName, Ledger
 
 from support.body_cluster import (
     BLOCK,

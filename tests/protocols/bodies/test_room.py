@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coterie.protocols.raft.consensus.messages import AppendEntries
-from coterie.protocols.room import Room
+from coterie.protocols.replica.room import Room
 
 from support.body_cluster import (
     FILE,

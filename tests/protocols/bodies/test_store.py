@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from coterie.protocols.bodies.store import REMOVALS_MAX
-from coterie.protocols.body_files import Ledger, WriteFile
 from coterie.protocols.plugin import FOREVER
 from coterie.protocols.raft.consensus.messages import InstallSnapshot
 from coterie.protocols.records import Member
+from coterie.protocols.replica.body_files import Ledger, WriteFile
 
 from support.body_cluster import (
     BLOCK,

@@ -37,8 +37,8 @@ from coterie.protocols.lock.messages import (
 from coterie.protocols.lock.table import LockTable
 from coterie.protocols.plugin import Cancel, Cancelled, Command, Failure, Operation
 from coterie.protocols.registry import Registry, builtin
-from coterie.protocols.replica import Replica
-from coterie.protocols.restoring import restore
+from coterie.protocols.replica.replica import Replica
+from coterie.protocols.replica.restoring import restore
 from coterie.protocols.session import machine
 from coterie.protocols.session.messages import (
     CleanUpSession,

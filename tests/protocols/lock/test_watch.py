@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from coterie.protocols import long_polls
+from coterie.protocols.common import long_polls
 from coterie.protocols.errors import Code
 from coterie.protocols.lock import granting, inspection, table
 from coterie.protocols.lock.messages import (

@@ -1,6 +1,6 @@
 """Which lines a busy near cache fetches."""
 
-from coterie.protocols.mesi.eviction import BYPASSES, COHERENCE, Lease, Line, LruCache
+from coterie.protocols.mesi.cacher.eviction import BYPASSES, COHERENCE, Lease, Line, LruCache
 
 
 def put(lru, keys):

@@ -3,8 +3,8 @@
 import pytest
 
 from coterie.protocols.mesi.home.resolve import resolve
-from coterie.protocols.mesi.machine import CacheMachine
 from coterie.protocols.mesi.messages import Expire, Increment
+from coterie.protocols.mesi.state.machine import CacheMachine
 from coterie.protocols.mesi.store import SAME_END, StoredValue
 from coterie.protocols.plugin import Moment
 from coterie.protocols.versions import unsupported

@@ -5,7 +5,6 @@ import random
 import pytest
 
 from coterie.protocols.errors import Code
-from coterie.protocols.mesi import settings
 from coterie.protocols.mesi.home.volatile import BLOCK
 from coterie.protocols.mesi.messages import (
     Configure,
@@ -18,7 +17,8 @@ from coterie.protocols.mesi.messages import (
     Settings,
     Size,
 )
-from coterie.protocols.mesi.settings import NO_SETTINGS
+from coterie.protocols.mesi.state import settings
+from coterie.protocols.mesi.state.settings import NO_SETTINGS
 
 from support.settings_cluster import GROUPS, Port, SettingsCluster
 

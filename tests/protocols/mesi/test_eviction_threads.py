@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from coterie.protocols.mesi.cacher.dirty import DirtyLines, OwnedLine
-from coterie.protocols.mesi.eviction import POLICIES, Eviction, Generation, Lease, Line
+from coterie.protocols.mesi.cacher.eviction import POLICIES, Eviction, Generation, Lease, Line
 
 FOREVER = float("inf")
 

@@ -5,10 +5,8 @@ import tracemalloc
 
 import pytest
 
-from coterie.protocols.mesi import deadlines
 from coterie.protocols.mesi.home import expiry
 from coterie.protocols.mesi.home.home import LOST
-from coterie.protocols.mesi.machine import CacheMachine
 from coterie.protocols.mesi.messages import (
     Clear,
     Configure,
@@ -23,7 +21,9 @@ from coterie.protocols.mesi.messages import (
     Touch,
     Ttl,
 )
-from coterie.protocols.mesi.table import DEADLINE_BYTES
+from coterie.protocols.mesi.state import deadlines
+from coterie.protocols.mesi.state.machine import CacheMachine
+from coterie.protocols.mesi.state.table import DEADLINE_BYTES
 from coterie.protocols.plugin import Moment
 
 from .test_keys import SECOND, Queries

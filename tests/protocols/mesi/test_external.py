@@ -10,7 +10,6 @@ import pytest
 from coterie.nodes.stores.memory import FULL, MemoryStore
 from coterie.protocols.errors import NOT_REMEMBERED, STORE_FAULT, Code
 from coterie.protocols.mesi.home.external import CHECKPOINT_S
-from coterie.protocols.mesi.machine import CacheMachine
 from coterie.protocols.mesi.messages import (
     LINEARIZABLE,
     Configure,
@@ -24,6 +23,7 @@ from coterie.protocols.mesi.messages import (
     Size,
     WriteBack,
 )
+from coterie.protocols.mesi.state.machine import CacheMachine
 from coterie.protocols.mesi.store import (
     NEWER,
     Load,
@@ -74,7 +74,7 @@ def test_a_truncated_load_is_continued(
 
 
 def test_a_failed_sample_reaches_no_reader(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.protocols.mesi.eviction.SAMPLE_EVERY", 1)
+    monkeypatch.setattr("coterie.protocols.mesi.cacher.eviction.SAMPLE_EVERY", 1)
     monkeypatch.setattr("coterie.protocols.mesi.cacher.cacher.FEW_SAMPLES_S", 0)
     harness = CacheHarness(("a",), external=True)
     for _ in range(2):  # the second is a hit

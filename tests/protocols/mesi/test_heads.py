@@ -2,8 +2,8 @@
 
 import pytest
 
-from coterie.protocols.mesi.machine import CacheMachine
 from coterie.protocols.mesi.messages import HEAD_BYTES, HEAD_MARK, Add, Cas, Delete, Set, Touch
+from coterie.protocols.mesi.state.machine import CacheMachine
 from coterie.protocols.plugin import Moment
 
 HEAD = b"preamble" + HEAD_MARK + bytes(1_000)

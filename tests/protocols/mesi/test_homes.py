@@ -6,7 +6,7 @@ import pytest
 
 from coterie.protocols.checking import BAD_NAME
 from coterie.protocols.mesi.cacher.cacher import SAMPLE_S
-from coterie.protocols.mesi.eviction import SAMPLE_EVERY, SAMPLES_MAX
+from coterie.protocols.mesi.cacher.eviction import SAMPLE_EVERY, SAMPLES_MAX
 from coterie.protocols.mesi.home.home import ReadRound
 from coterie.protocols.mesi.home.invalidation import RESEND_S, UNICAST_MAX
 from coterie.protocols.mesi.messages import LINEARIZABLE, LineRequests, NearRequest

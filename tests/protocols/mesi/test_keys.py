@@ -7,8 +7,8 @@ import pytest
 from coterie.clients.core.cache.key_cursor import FIRST_PAGE_KEYS, KeyCursor
 from coterie.protocols.errors import STORE_FAULT, Code
 from coterie.protocols.mesi.home.home import TOO_MANY_READS
-from coterie.protocols.mesi.machine import CacheMachine
 from coterie.protocols.mesi.messages import READS_MAX, GetTtl, KeyList, ListKeys, Set, Ttl
+from coterie.protocols.mesi.state.machine import CacheMachine
 from coterie.protocols.mesi.timing import HOME_LEASE_S, TAKEOVER_S
 from coterie.protocols.mesi.validation import validate
 from coterie.protocols.plugin import Moment, Request
@@ -123,7 +123,7 @@ def test_a_ttl_read_needs_valid_names_and_cluster_version_3():
 
 @pytest.mark.parametrize("volatile", [False, True])
 def test_a_listing_passes_expired_keys_one_step_per_turn(volatile, monkeypatch):
-    monkeypatch.setattr("coterie.protocols.mesi.machine.STEP", 2)
+    monkeypatch.setattr("coterie.protocols.mesi.state.machine.STEP", 2)
     home = Queries(volatile=volatile)
     harness = home.harness
     harness.log.machine._moment = harness.log.moment

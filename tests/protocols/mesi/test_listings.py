@@ -2,10 +2,10 @@
 
 import pytest
 
-from coterie.protocols.mesi import machine
 from coterie.protocols.mesi.home import listings
 from coterie.protocols.mesi.home.home import LOST
 from coterie.protocols.mesi.messages import Delete, KeyList, ListKeys, Set, Size
+from coterie.protocols.mesi.state import machine
 from coterie.protocols.mesi.timing import HOME_LEASE_S
 from coterie.protocols.plugin import Request
 

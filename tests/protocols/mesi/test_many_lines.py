@@ -2,9 +2,8 @@
 
 import pytest
 
-from coterie.protocols.mesi import eviction
-from coterie.protocols.mesi.cacher import Cacher, lines
-from coterie.protocols.mesi.eviction import POLICIES, Lease, Line
+from coterie.protocols.mesi.cacher import Cacher, eviction, lines
+from coterie.protocols.mesi.cacher.eviction import POLICIES, Lease, Line
 from coterie.protocols.mesi.handover import leases
 from coterie.protocols.mesi.home import writes
 from coterie.protocols.mesi.messages import LineGrants, WriteBack

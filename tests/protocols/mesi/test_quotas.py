@@ -3,8 +3,8 @@
 import pytest
 
 from coterie.protocols.errors import Code
-from coterie.protocols.mesi import machine
 from coterie.protocols.mesi.messages import Clear, Configure, Delete, Set, Size
+from coterie.protocols.mesi.state import machine
 from coterie.protocols.plugin import Failure
 
 from support.settings_cluster import SettingsCluster

@@ -254,7 +254,7 @@ def test_nothing_grows_beyond_the_capacity() -> None:
 
 def test_samples_see_what_is_stale(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing, unless a rule is taken out: here a write waits for no acknowledgement."""
-    monkeypatch.setattr("coterie.protocols.mesi.eviction.SAMPLE_EVERY", 1)
+    monkeypatch.setattr("coterie.protocols.mesi.cacher.eviction.SAMPLE_EVERY", 1)
     monkeypatch.setattr("coterie.protocols.mesi.cacher.cacher.FEW_SAMPLES_S", 0)
     for rule, stale in ((None, 0), (lambda self: self.invalidation and not self.unapplied, 1)):
         if rule is not None:

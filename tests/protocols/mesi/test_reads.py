@@ -10,7 +10,7 @@ import pytest
 
 from coterie.protocols.errors import Code
 from coterie.protocols.mesi.cacher import Cacher
-from coterie.protocols.mesi.eviction import Lease, Line
+from coterie.protocols.mesi.cacher.eviction import Lease, Line
 from coterie.protocols.mesi.messages import (
     LINEARIZABLE,
     SAMPLE,

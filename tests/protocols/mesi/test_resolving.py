@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from coterie.protocols.mesi.home.resolve import resolve
-from coterie.protocols.mesi.machine import CacheMachine
 from coterie.protocols.mesi.messages import (
     HEAD_MARK,
     Add,
@@ -20,6 +19,7 @@ from coterie.protocols.mesi.messages import (
     Touch,
     Written,
 )
+from coterie.protocols.mesi.state.machine import CacheMachine
 from coterie.protocols.mesi.store import StoredValue
 from coterie.protocols.plugin import Failure, Moment
 

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from coterie.protocols.mesi import settings, settings_coordinator
+from coterie.protocols.mesi import settings_coordinator
 from coterie.protocols.mesi.messages import (
     Clear,
     Configure,
@@ -17,8 +17,9 @@ from coterie.protocols.mesi.messages import (
     Size,
     Written,
 )
-from coterie.protocols.mesi.settings import DURABLE, HAS_KEYS, NO_SETTINGS
 from coterie.protocols.mesi.settings_coordinator import REPAIR_DELAY_S
+from coterie.protocols.mesi.state import settings
+from coterie.protocols.mesi.state.settings import DURABLE, HAS_KEYS, NO_SETTINGS
 from coterie.protocols.plugin import Failure
 
 from support.settings_cluster import GROUPS, Port, SettingsCluster

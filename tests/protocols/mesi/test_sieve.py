@@ -7,7 +7,7 @@ from itertools import accumulate
 
 import pytest
 
-from coterie.protocols.mesi.eviction import POLICIES, Eviction, Lease, Line, LruCache
+from coterie.protocols.mesi.cacher.eviction import POLICIES, Eviction, Lease, Line, LruCache
 from coterie.protocols.mesi.messages import Name
 from coterie.protocols.plugin import FOREVER
 

@@ -6,8 +6,8 @@ from functools import partial
 import pytest
 
 from coterie.protocols.mesi.cacher.dirty import DirtyLines, OwnedLine
+from coterie.protocols.mesi.cacher.eviction import COHERENCE, POLICIES, Lease, Line
 from coterie.protocols.mesi.cacher.lines import LineTable
-from coterie.protocols.mesi.eviction import COHERENCE, POLICIES, Lease, Line
 from coterie.protocols.plugin import FOREVER
 
 from support.switches import interrupt

@@ -1,9 +1,9 @@
 """Settings in the state machine, and volatile writes at a home."""
 
-from coterie.protocols.mesi import machine as m
 from coterie.protocols.mesi.home import volatile
 from coterie.protocols.mesi.messages import Configure, Reserve, Set
-from coterie.protocols.mesi.settings import HAS_KEYS
+from coterie.protocols.mesi.state import machine as m
+from coterie.protocols.mesi.state.settings import HAS_KEYS
 from coterie.protocols.mesi.timing import ROUND_S
 from coterie.protocols.plugin import Moment
 

@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from coterie.protocols.common.scopes import scoped
 from coterie.protocols.errors import Code
 from coterie.protocols.queue import activity
 from coterie.protocols.queue.messages import (
@@ -38,7 +39,6 @@ from coterie.protocols.queue.messages import (
     WorkerRow,
 )
 from coterie.protocols.queue.state.table import QueueTable
-from coterie.protocols.scopes import scoped
 
 from support.queue_leader import Harness, come, put, update_credit
 from support.queue_partition import SECOND, Partition

@@ -7,6 +7,7 @@ import tracemalloc
 
 import pytest
 
+from coterie.protocols.common.scopes import scoped
 from coterie.protocols.queue.messages import (
     DROP_OLDEST,
     NACK,
@@ -28,7 +29,6 @@ from coterie.protocols.queue.messages import (
     SettleOwn,
 )
 from coterie.protocols.queue.state import causes
-from coterie.protocols.scopes import scoped
 from coterie.protocols.versions import CLUSTER, unsupported
 
 from support.queue_leader import Harness, come, put

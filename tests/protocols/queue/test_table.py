@@ -39,7 +39,7 @@ from coterie.protocols.queue.messages import (
 from coterie.protocols.queue.state import dedup, records
 from coterie.protocols.queue.state import queue as queue_module
 from coterie.protocols.queue.state.fresh import TAKEN_BYTES_MAX
-from coterie.protocols.replica import Replica
+from coterie.protocols.replica.replica import Replica
 
 from support.control_group import code
 from support.queue_partition import SECOND, Partition

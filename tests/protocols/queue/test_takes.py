@@ -19,7 +19,7 @@ from coterie.protocols.queue.messages import (
     Take,
     Taken,
 )
-from coterie.protocols.replica import leader_command
+from coterie.protocols.replica.replica import leader_command
 
 from support.queue_leader import Harness, come, put, update_credit
 

@@ -7,7 +7,7 @@ import pytest
 from coterie.protocols.raft.consensus.state.log import total_size
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import EntryRecord, Snapshot
-from coterie.protocols.room import Room
+from coterie.protocols.replica.room import Room
 
 from support.raft_harness import RaftCluster
 

@@ -33,7 +33,7 @@ from coterie.protocols.records import (
     Snapshot,
     SnapshotRecord,
 )
-from coterie.protocols.snapshot import Header
+from coterie.protocols.replica.snapshot import Header
 
 from support.raft_harness import Packet, RaftCluster
 

@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from .....nodes.storage.bodies import file_name
-from .....protocols.body_files import Blocks, BodyFile, FileName
 from .....protocols.queue.state.files import decode_block
 from .....protocols.queue.state.records import Record, SealedRow
+from .....protocols.replica.body_files import Blocks, BodyFile, FileName
 from ..node import SimulatedNode
 from ..violation import Violation
 

@@ -13,7 +13,7 @@ from typing import Any
 from .....nodes.engine.engine import Engine
 from .....protocols.mesi.messages import Cas, Entry, Name, Touch, Written
 from .....protocols.mesi.plugin import MesiPlugin
-from .....protocols.mesi.settings import loses_keys
+from .....protocols.mesi.state.settings import loses_keys
 from .....protocols.placement.ring import partition_of
 from ...histories.write_back import stale_read
 from ..mix import CacheMode

@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from typing import Any
 
 from .....nodes.engine.engine import Engine
+from .....protocols.common.scopes import scoped
 from .....protocols.placement.ring import partition_of
 from .....protocols.queue.messages import LostFile, QueueSettings
 from .....protocols.queue.state.queue import Queue
 from .....protocols.queue.state.records import Record as Message
 from .....protocols.queue.state.records import SealedRow
-from .....protocols.scopes import scoped
 from ...histories.history import Value
 from ...histories.queues import check_queue
 from ..mix import LONG_LEASE_US

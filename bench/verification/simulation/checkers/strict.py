@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from .....clients.errors import CoterieError, Deadlock, Empty, Timeout
-from .....protocols.mesi.machine import NO_NUMBER
+from .....protocols.mesi.state.machine import NO_NUMBER
 from ..violation import Violation
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from .....clients.errors import SettingsDiffer
 from .....protocols.mesi.messages import Configure, GetSettings
-from .....protocols.mesi.settings import DURABLE, HAS_KEYS
+from .....protocols.mesi.state.settings import DURABLE, HAS_KEYS
 from .....protocols.records import CLUSTER_VERSION
 from ..violation import Violation
 from .process import Process

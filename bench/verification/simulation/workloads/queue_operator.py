@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from .....clients.queues.queue import AsyncQueue
 from .....nodes.storage.bodies import file_name
-from .....protocols.body_files import FileName
 from .....protocols.placement.ring import partition_of
 from .....protocols.queue.messages import (
     GiveUpBodies,
     ListLostBodies,
     QueueSettings,
 )
+from .....protocols.replica.body_files import FileName
 from ..disk import SimulatedDisk
 from ..violation import Violation
 from .process import Process

@@ -30,8 +30,8 @@ from ....records import (
     StateRecord,
     WriteNumber,
 )
-from ....replica import Replica
-from ....snapshot import Header
+from ....replica.replica import Replica
+from ....replica.snapshot import Header
 from ..messages import RequestPreVote
 from .durability import Durability
 from .follower_state import FollowerState

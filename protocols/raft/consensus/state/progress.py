@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections import deque
 from enum import Enum
 
+from ....common.transitions import Transition
 from ....records import NodeId, Snapshot
-from ....transitions import Transition
 from .links import FollowerLink
 
 NEVER = -1

@@ -10,9 +10,9 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Generic, NamedTuple, TypeVar
 
-from ....log_plugin import LogPort
 from ....plugin import Message
 from ....records import GroupId, Identity, NodeId, Record, WriteNumber
+from ....replica.log_plugin import LogPort
 from ...settings import Settings
 from ..application import Application
 from .detector import FailureDetector

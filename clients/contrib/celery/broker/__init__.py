@@ -1,0 +1,1 @@
+"""The parts of `transport.py` that fetch, acknowledge and configure a queue's messages."""

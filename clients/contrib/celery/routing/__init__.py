@@ -1,0 +1,1 @@
+"""Exchanges, bindings and temporary queues, which decide where `transport.py` puts a message."""

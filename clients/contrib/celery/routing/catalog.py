@@ -1,0 +1,155 @@
+"""The stored exchanges, queues and bindings of a site, in a durable cache.
+
+Publishers route from a near cache, so routing costs no request. These are tables (tables.py):
+
+    exchanges          exchange -> type
+    bindings/EXCHANGE  queue -> routing keys
+    queues             queue -> {"ttl": of its messages, "expires": of a temporary queue}, its
+                       other declared arguments, and "deleted" while it only waits for the sweep
+    temporary          queue -> true, for the temporary ones outside the head of `queues`
+
+`bound/QUEUE` names the exchanges of a queue, other than its namesake. The cache also holds the keys
+below, and those of owners.py, clock.py and unprefixed.py.
+
+Earlier releases see only the heads. Their senders give no sign of life, and silently drop a message
+that has no route. They also apply its queue's TTL and maximum priority. So routes and arguments go
+to the head until it is full. A temporary queue costs a lease there, so topology.py admits only a
+few of those, unless an earlier release seems to be in use.
+"""
+
+from __future__ import annotations
+
+import math
+import operator
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from ..cluster import Cluster, stored_name
+from .tables import CACHED_MAX, HAS_SHARDS, Table, edit, parse
+
+PLAIN = {"ttl": None, "expires": None}
+"""Every row of `queues` has these fields."""
+
+HEAD_ROWS = 128
+"""A longer head of `queues` is too costly for each control command to rewrite."""
+HEAD_DEFAULT_ROWS = 32
+"""The room for plain queues and direct exchanges, which an earlier release assumes anyway."""
+
+UPGRADED = "upgraded"
+"""A key that exists once a release with shards has declared something."""
+MIXED = "mixed"
+MIXED_S = 30 * 86_400
+"""That key exists for this long after the last sign of an earlier release. Its senders give none,
+so this must outlast a deploy."""
+
+ALL_NAMED = ""
+"""A field of `bound/QUEUE`: no earlier release has bound the queue without saying so there."""
+
+
+def arguments_of(row: Mapping[str, Any] | None) -> dict[str, Any]:
+    if row is None or row.get("deleted"):
+        return {}
+    return {name: value for name, value in row.items() if value is not None}
+
+
+def _merge_queues(in_head: Any, in_shard: Any) -> Any:
+    if in_head.get("deleted"):
+        return in_head
+    # An earlier release does not renew an expiry that it cannot see. A live owner restores it.
+    return PLAIN | arguments_of(in_shard) | arguments_of(in_head) | {"expires": in_head["expires"]}
+
+
+def _merge_types(new: str, old: str | None) -> str:
+    return old if old and new == "direct" else new
+
+
+def _merge_keys(some: list[str], others: list[str] | None) -> list[str]:
+    return sorted({*some, *(others or ())})
+
+
+def _bound_key(queue: str) -> str:
+    return stored_name(f"bound/{queue}")
+
+
+class Catalog:
+    def __init__(self, cluster: Cluster) -> None:
+        self.near = cluster.cache("topology", near=CACHED_MAX)
+        self._cache = cluster.cache("topology")
+        self.exchanges = Table(self.near, "exchanges", _merge_types, "direct")
+        self.queues = Table(self.near, "queues", _merge_queues, PLAIN)
+        self.temporary = Table(self.near, "temporary", operator.or_, True)
+
+    def bindings(self, exchange: str) -> Table:
+        return Table(self.near, f"bindings/{exchange}", _merge_keys, [])
+
+    def is_mixed(self) -> bool:
+        """Whether an earlier release seems to be in use."""
+        self._note_upgrade()
+        return MIXED in self.near
+
+    def _note_upgrade(self) -> None:
+        """Call this before adding an exchange or queue, or it passes for an earlier release's."""
+        if UPGRADED not in self.near:
+            # Look again, because those rows may be from a process that has just passed here.
+            if (self.exchanges.head() or self.queues.head()) and UPGRADED not in self.near:
+                self.note_earlier_release()
+            self._cache.add(UPGRADED, b"")
+
+    def room(self, rows: float) -> float:
+        """Return the size at which the head of `queues` takes no further temporary queue."""
+        return math.inf if self.is_mixed() else rows
+
+    def note_earlier_release(self) -> None:
+        self._cache.set(MIXED, b"", ttl=MIXED_S)
+
+    def shorten_head(self) -> None:
+        """Each control command rewrites the head of `queues`, where earlier releases listed all."""
+        head = self.queues.head()
+        plain = [name for name, row in head.items() if row == PLAIN and name != HAS_SHARDS]
+        if len(plain) > HEAD_ROWS and not self.is_mixed():
+            self.queues.move_blanks(plain[HEAD_DEFAULT_ROWS:])
+
+    def declare_exchange(self, exchange: str, kind: str) -> None:
+        stored = self.exchanges.get(exchange)
+        if _merge_types(kind, stored) != stored:
+            self._note_upgrade()
+            room = HEAD_DEFAULT_ROWS if kind == "direct" else math.inf
+            self.exchanges.change(exchange, lambda old: _merge_types(kind, old), room)
+
+    def delete_exchange(self, exchange: str) -> None:
+        self.bindings(exchange).delete()
+        self.exchanges.change(exchange, lambda _: None)
+
+    def change_queue(self, queue: str, change: Callable[[Any], Any]) -> None:
+        stored = self.queues.get(queue)
+        if (row := change(stored)) != stored:
+            self._note_upgrade()
+            room = HEAD_DEFAULT_ROWS if row == PLAIN else math.inf
+            self.queues.change(queue, change, room)
+
+    def bind(self, queue: str, exchange: str, key: str) -> None:
+        table = self.bindings(exchange)
+        if key not in (table.get(queue) or ()):
+            if exchange != queue:
+                self.note_exchange(queue, exchange)
+            table.change(queue, lambda keys: _merge_keys([key], keys), math.inf)
+
+    def unbind(self, queue: str, exchange: str, key: str) -> None:
+        self.bindings(exchange).change(queue, lambda keys: sorted({*(keys or ())} - {key}))
+
+    def note_exchange(self, queue: str, exchange: str) -> None:
+        edit(self._cache, _bound_key(queue), lambda _: {exchange: True})
+
+    def unbind_all(self, queue: str) -> None:
+        exchanges = {queue, *parse(self._cache.get(_bound_key(queue)))}
+        if ALL_NAMED not in exchanges:
+            names = {self.bindings(name).key: name for name in self.exchanges.head()}
+            heads = self._cache.get_many(names)
+            exchanges |= {names[key] for key, raw in heads.items() if queue in parse(raw)}
+        for exchange in exchanges - {ALL_NAMED}:
+            self.bindings(exchange).change(queue, lambda _: None)
+
+    def forget_queue(self, queue: str) -> None:
+        self._cache.delete(_bound_key(queue))
+        self.queues.change(queue, lambda _: None)
+        self.temporary.change(queue, lambda _: None)

@@ -1,0 +1,1 @@
+"""Small rules and containers that several protocols share, also with the client's core."""

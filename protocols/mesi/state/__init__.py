@@ -1,0 +1,1 @@
+"""The cache's replicated state in one partition: values, their deadlines and settings."""

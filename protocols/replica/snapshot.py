@@ -1,0 +1,156 @@
+"""The snapshot format: a stream of MessagePack arrays `[section, chunk, crc]`.
+
+The first item holds the `Header` and the last has the section `END`. Each CRC covers everything
+before it, so a truncated, spliced or altered stream raises `DamagedSnapshot`. Equal states produce
+identical bytes.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TypeVar
+
+import msgpack  # type: ignore[import-untyped]
+import msgspec
+
+from ..errors import Code
+from ..records import ClockMark, GroupId
+
+VERSION = 1
+HEADER, WINDOWS, KEYS, BODIES, END = "", "/windows", "/keys", "/bodies", "."
+"""Reserved section names. All others are plugin names. Only a backup has `BODIES`."""
+
+ITEM_BYTES_MAX = 4 << 20
+"""No built-in chunk is larger: about 1,000 records, or a single one of 1 MiB."""
+
+READABLE_BYTES_MAX = 1 << 30
+"""A third-party machine may put its whole state in one chunk."""
+
+CHUNK_ROWS, CHUNK_BYTES = 1_000, 64 * 1024
+
+Section = tuple[str, Iterable[bytes]]
+Row = TypeVar("Row")
+
+
+class Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The position of a snapshot: last entry, log time, operation number and configuration.
+    `digest_at` is the operation number of the next state comparison."""
+
+    version: int
+    group: GroupId
+    index: int
+    term: int
+    time_us: int
+    number: int
+    digest_at: int
+    configuration_index: int
+    configuration: bytes
+    clock_mark: ClockMark | None = None
+    """Not a section: an older release would report that as damage, and not as a newer version."""
+    fingerprints: tuple[tuple[str, bytes], ...] = ()
+    """Of the plugins' code (`third_party/checksums.py`). No section either, for the same reason."""
+
+
+def cut(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
+    """Split rows into chunks of at most 1,000 rows and about 64 KiB."""
+    first = size = 0
+    for position, row in enumerate(rows):
+        size += len(msgspec.msgpack.encode(row))
+        if size >= CHUNK_BYTES or position + 1 - first == CHUNK_ROWS:
+            yield rows[first : position + 1]
+            first, size = position + 1, 0
+    if first < len(rows):
+        yield rows[first:]
+
+
+class DamagedSnapshot(Exception):
+    """The bytes are not a complete, valid snapshot of this group."""
+
+    code = Code.CORRUPT_LOG
+
+
+class UnknownFormat(DamagedSnapshot):
+    """The data may be intact, but this release cannot read its format version."""
+
+
+def encode(header: Header, sections: Iterable[Section]) -> Iterator[bytes]:
+    """Encode a snapshot lazily, item by item."""
+    packer = msgpack.Packer()
+    crc = 0
+
+    def item(section: str, chunk: bytes) -> bytes:
+        nonlocal crc
+        crc = zlib.crc32(chunk, zlib.crc32(section.encode(), crc))
+        packed: bytes = packer.pack((section, chunk, crc))
+        return packed
+
+    fields = msgspec.structs.astuple(header)
+    while fields[-1] in (None, ()):  # Without these, the bytes are those of earlier releases.
+        fields = fields[:-1]
+    yield item(HEADER, msgspec.msgpack.encode(fields))
+    for section, chunks in sections:
+        for chunk in chunks:
+            packed = item(section, chunk)
+            for start in range(0, len(packed), ITEM_BYTES_MAX):  # a backup sends them in frames
+                yield packed[start : start + ITEM_BYTES_MAX]
+    yield item(END, b"")
+
+
+class Reader:
+    """An incremental parser. It sets `header` after the first item, `complete` after the last."""
+
+    def __init__(self, group: GroupId) -> None:
+        self.header: Header | None = None
+        self.complete = False
+        self._group = group
+        self._crc = 0
+        # A damaged length must allocate nothing beyond the bytes that were fed.
+        self._unpacker = msgpack.Unpacker(
+            max_buffer_size=READABLE_BYTES_MAX + 2 * ITEM_BYTES_MAX, max_array_len=16
+        )
+
+    def feed(self, data: bytes) -> Iterator[tuple[str, bytes]]:
+        """Yield the (section, chunk) pairs that `data` completes, except the header. The caller
+        must exhaust the iterator. Raises `DamagedSnapshot`."""
+        try:
+            self._unpacker.feed(data)
+            for item in self._unpacker:
+                found = self._check(item)
+                if found is not None:
+                    yield found
+        except DamagedSnapshot:
+            raise
+        except Exception as error:  # the unpacker raises many types on invalid input
+            raise DamagedSnapshot(f"not a snapshot: {error}") from error
+
+    def _check(self, item: object) -> tuple[str, bytes] | None:
+        if self.complete:
+            raise DamagedSnapshot("there is data after the end of the snapshot")
+        match item:
+            case [str() as section, bytes() as chunk, int() as crc]:
+                self._crc = zlib.crc32(chunk, zlib.crc32(section.encode(), self._crc))
+                if crc != self._crc:
+                    raise DamagedSnapshot("a checksum is wrong")
+            case _:
+                raise DamagedSnapshot("an item is not a section, chunk and checksum")
+        if (self.header is None) is not (section == HEADER):
+            raise DamagedSnapshot("it does not begin with its one header")
+        if section == HEADER:
+            self.header = self._header(chunk)
+        elif section == END:
+            self.complete = True
+        else:
+            return section, chunk
+        return None
+
+    def _header(self, chunk: bytes) -> Header:
+        version = msgspec.msgpack.decode(chunk)[0]  # the other fields may differ by version
+        if version != VERSION:
+            raise UnknownFormat(
+                f"its format is {version}, this program reads {VERSION}: upgrade coterie"
+            )
+        header = msgspec.msgpack.decode(chunk, type=Header)
+        if header.group != self._group:
+            raise DamagedSnapshot(f"it is of group {header.group}, not of {self._group}")
+        return header

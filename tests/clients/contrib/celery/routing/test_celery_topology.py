@@ -1,0 +1,346 @@
+"""What declarations and temporary queues cost on a large site, and arguments that are left over."""
+
+import json
+import math
+import shlex
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from celery import Celery
+from click.testing import CliRunner
+from kombu import Connection, Exchange, Queue
+
+from coterie.clients.cache.cache import Cache
+from coterie.clients.contrib.celery import transport
+from coterie.clients.contrib.celery.__main__ import main
+from coterie.clients.contrib.celery.broker import leftovers
+from coterie.clients.contrib.celery.routing import catalog, owners, tables, topology
+from coterie.clients.queues.queue import Queue as StoredQueue
+
+from support.processes import until
+
+
+@pytest.fixture
+def url(cluster):
+    return f"{cluster.endpoints[0].replace('tcp', 'coterie')}/{uuid.uuid4().hex}"
+
+
+@pytest.fixture
+def connection(url, monkeypatch):
+    """Its heads are short, and the test runs its rounds."""
+    monkeypatch.setattr(catalog, "HEAD_DEFAULT_ROWS", 2)
+    monkeypatch.setattr(catalog, "HEAD_ROWS", 4)
+    monkeypatch.setattr(topology, "HEAD_ROWS", 4)
+    monkeypatch.setattr(topology.Topology, "_maintain", lambda _: None)
+    monkeypatch.setattr(topology.Topology, "_next_round_at", lambda _: math.inf)
+    with Connection(f"{url}?lease=600") as connection:
+        connection.connect()
+        yield connection
+
+
+@pytest.fixture
+def view(connection):
+    return connection.transport.topology
+
+
+@pytest.fixture
+def cache(connection):
+    return connection.transport.cluster.cache("topology")
+
+
+@pytest.fixture
+def calls(monkeypatch, cache):
+    """The method and key of each use of the site's cache."""
+    calls = []
+
+    def spy(name, method):
+        def call(self, key, *args, **options):
+            if self.name == cache.name:
+                calls.extend((name, one) for one in ([key] if isinstance(key, str) else key))
+            return method(self, key, *args, **options)
+
+        return call
+
+    for name in ("get", "get_many", "get_with_meta", "cas", "set", "add", "touch", "delete"):
+        monkeypatch.setattr(Cache, name, spy(name, getattr(Cache, name)))
+    return calls
+
+
+@pytest.fixture(params=[topology.HEAD_QUEUES, 0], ids=["own lease", "shared lease"])
+def either_lease(request, monkeypatch):
+    monkeypatch.setattr(topology, "HEAD_QUEUES", request.param)
+
+
+@pytest.fixture
+def small_values(monkeypatch):
+    monkeypatch.setattr(tables, "HEAD_BYTES_MAX", 50)
+
+
+def sweep(view):
+    view._sweeper.start_over()
+    view._sweeper._pause_rounds = view._sweeper._grace_s = 0
+    for _ in range(2):
+        view._sweeper.on_round(math.inf)
+
+
+def expire_leases(connection):
+    keys = [lease.key for lease in connection.transport.topology._leases.values()]
+    connection.transport.cluster.cache("topology").delete_many(keys)
+
+
+TENANTS = {
+    "automatic": lambda name: Queue(name, Exchange(name), name),
+    "one exchange": lambda name: Queue(name, Exchange("x"), name, message_ttl=600),
+    "topics": lambda name: Queue(name, Exchange(f"x{name}", "topic"), "#"),
+    "expiring": lambda name: Queue(name, Exchange("x", "topic"), name, expires=600),
+}
+
+
+@pytest.mark.parametrize("kind", TENANTS)
+@pytest.mark.usefixtures("small_values")
+@pytest.mark.slow
+def test_full_heads_spill_what_workers_declare_together(connection, view, cache, kind):
+    queues = [TENANTS[kind](f"tenant-{n}") for n in range(20)]
+
+    def declare(queues):
+        with connection.clone() as worker:
+            for queue in queues:
+                queue(worker).declare()
+
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(declare, [queues, queues, queues[::-1]]))
+    assert max(len(json.loads(value or b"{}")) for value in cache.values()) <= 8
+    assert len(view.queues()) == len(list(connection.default_channel.list_bindings())) == 20
+    for queue in queues[::5]:
+        connection.Producer().publish(1, queue.name, exchange=queue.exchange.name)
+        assert queue(connection).queue_declare(passive=True).message_count == 1
+        queue(connection).delete()
+    assert len(list(connection.default_channel.list_bindings())) == 16
+
+
+@pytest.mark.usefixtures("small_values")
+def test_a_deleted_exchange_keeps_no_binding_in_a_shard(connection, view):
+    for prefix in "ab":
+        Exchange("x")(connection).delete()
+        for n in range(6):
+            Queue(f"{prefix}{n}", Exchange("x"))(connection).declare()
+    assert sorted(view.bindings("x")) == [f"b{n}" for n in range(6)]
+
+
+@pytest.mark.parametrize("arguments", [{}, {"expires": 600}])
+def test_no_value_lists_all_queues_of_a_new_site(connection, cache, arguments):
+    for name in "abcdefghij":
+        Queue(name, Exchange(name), name, **arguments)(connection).declare()
+    assert max(len(json.loads(value or b"{}")) for value in cache.values()) <= 5
+
+
+def test_a_further_worker_writes_no_declaration(connection, calls, monkeypatch):
+    queues = [TENANTS["one exchange"](f"q{n}") for n in range(6)]
+    connection.Consumer(queues).consume()
+    calls.clear()
+    monkeypatch.delattr(StoredQueue, "configure")
+    with connection.clone() as worker, worker.Consumer(queues):
+        assert {method for method, _ in calls} == {"get"}
+
+
+def store_as_released(cache, count):
+    names = [f"tenant-{n}" for n in range(count)]
+    stored = {f"bindings/{name}": {name: [name]} for name in names}
+    stored["exchanges"] = dict.fromkeys(names, "direct")
+    stored["queues"] = dict.fromkeys(names, catalog.PLAIN)
+    cache.set_many({key: json.dumps(value).encode() for key, value in stored.items()})
+
+
+def test_a_ping_reads_no_other_exchange_and_leaves_nothing(url, view, cache, calls):
+    store_as_released(cache, 200)
+    calls.clear()
+    with Celery(broker=url, set_as_current=False) as app:
+        assert app.control.ping(timeout=0.01) == []
+    [reply_queue] = (name for name in view.queues() if "reply" in name)
+    assert cache.ttl(f"owners/{reply_queue}") <= 10
+    cache.delete(f"owners/{reply_queue}")
+    sweep(view)
+    assert len({key for _, key in calls}) < 20
+    assert reply_queue not in repr(dict(cache))
+
+
+def test_a_ping_does_not_rewrite_the_arguments_of_many_queues(url, connection, calls):
+    for name in "abcde":
+        Queue(name, message_ttl=600)(connection).declare()
+    with Celery(broker=url, set_as_current=False) as app:
+        for _ in range(2):  # The first opens the shards.
+            calls.clear()
+            assert app.control.ping(timeout=0.01) == []
+    assert calls and ("cas", "queues") not in calls
+
+
+def test_a_deleted_queue_does_not_wait_for_a_rare_renewal(connection, view):
+    for name in "abcde":
+        Queue(name, Exchange("x"), expires=60_000)(connection).declare()
+    view._sweeper._pause_rounds = 9
+    for _ in range(2):
+        view._run_round()
+    with connection.clone() as other:
+        Queue("a")(other).delete()
+        other.Producer().publish(1, "a")
+    view._run_round()
+    sweep(view)
+    assert connection.transport.cluster.queue("a").qsize() == 1
+
+
+def test_a_stored_list_of_all_queues_is_split_once_the_deploy_is_over(view, cache):
+    store_as_released(cache, 20)
+    sweep(view)
+    assert len(json.loads(cache["queues"])) == 20
+    assert cache.delete(catalog.MIXED)
+    sweep(view)
+    assert len(json.loads(cache["queues"])) == 3 and len(view.queues()) == 20
+
+
+def test_renewals_do_not_grow_with_a_connections_queues(connection, view, calls):
+    for n in range(20):
+        Queue(f"q{n}", Exchange("x"), auto_delete=n >= 2, expires=6000 * (n < 2))(
+            connection
+        ).declare()
+    view._sweeper._pause_rounds = 9
+    for _ in range(2):
+        view._run_round()
+    calls.clear()
+    view._run_round()  # The first two have a longer lifetime, and are not due.
+    assert sorted(method for method, _ in calls) == ["get"] * 2 + ["touch"] * 3
+
+
+def test_a_queue_is_swept_after_its_lease_and_then_restored(either_lease, connection, view, cache):
+    with connection.clone() as owner:
+        Queue("tenant", Exchange("x"), "k", auto_delete=True, message_ttl=5)(owner).declare()
+        owner.transport.topology._sweeper._pause_rounds = 9
+        owner.transport.topology._run_round()
+        sweep(view)
+        assert view.bindings("x")
+        expire_leases(owner)
+        sweep(view)
+        assert "tenant" not in repr(dict(cache))
+        owner.transport.topology._run_round()
+        sweep(view)
+        assert view.bindings("x") == {"tenant": ["k"]} and view.queue("tenant")["ttl"] == 5
+
+
+def test_a_declaration_does_not_hide_that_the_lease_had_ended(connection, view, monkeypatch):
+    monkeypatch.setattr(topology, "HEAD_QUEUES", 0)
+    Queue("a", auto_delete=True)(connection).declare()
+    view._sweeper._pause_rounds = 9
+    view._run_round()
+    expire_leases(connection)
+    sweep(view)
+    monkeypatch.setattr(owners, "monotonic", lambda now=owners.monotonic: now() + 600)
+    Queue("b", auto_delete=True)(connection).declare()
+    assert list(view._ownership.in_use("ab")) == ["b"]
+    view._run_round()
+    assert view.queue("a")
+
+
+def test_an_owner_has_time_to_renew_after_an_outage(either_lease, connection, view):
+    connection.Producer().publish(1, "q", declare=[Queue("q", auto_delete=True)])
+    expire_leases(connection)
+    for _ in range(2):
+        view._sweeper.on_round(math.inf)
+    view._sweeper._confirm_at = 0
+    view._run_round()
+    assert connection.transport.cluster.queue("q").qsize() == 1
+
+
+def test_a_queue_that_another_connection_deletes_is_restored(either_lease, connection, view):
+    Queue("q", Exchange("x"), auto_delete=True)(connection).declare()
+    view._sweeper._pause_rounds = 9
+    view._run_round()
+    with connection.clone() as other:
+        Queue("q")(other).delete()
+    assert not view.bindings("x")
+    view._run_round()
+    assert view.bindings("x")
+
+
+def test_the_last_consumer_deletes_a_queue(either_lease, connection, view):
+    queue = Queue("q", Exchange("x"), auto_delete=True)
+    with connection.Consumer([queue]):
+        with connection.clone() as other, other.Consumer([queue]):
+            pass
+        assert view.bindings("x")
+    assert not view.bindings("x")
+
+
+def test_an_owner_beyond_the_lists_limit_keeps_its_queue(connection, view, monkeypatch):
+    monkeypatch.setattr(topology, "HEAD_QUEUES", 0)
+    monkeypatch.setattr(topology, "OWNERS_MAX", 1)
+    with connection.clone() as first, connection.clone() as second:
+        for owner in (first, second):
+            Queue("q", expires=600)(owner).declare()
+        expire_leases(first)
+        sweep(view)
+        assert view.queue("q")
+
+
+def test_a_shorter_expiry_does_not_end_a_lease_that_is_seldom_renewed(connection, cache):
+    Queue("q", expires=6000)(connection).declare()
+    with connection.clone() as other:
+        Queue("q", expires=600)(other).declare()
+        other.transport.topology._run_round()
+        other.transport.topology._run_round()
+    assert cache.ttl("owners/q") > 5000
+
+
+LIMITS = {
+    "x-message-ttl": 60_000,
+    "x-expires": 90_000,
+    "x-max-length": 5,
+    "x-delivery-limit": 3,
+    "x-max-priority": 2,
+}
+
+
+@pytest.mark.parametrize("dropped", LIMITS)
+def test_a_worker_names_the_command_that_removes_a_leftover(url, monkeypatch, caplog, dropped):
+    def start_worker(arguments):
+        caplog.clear()
+        with site.clone() as worker, worker.Consumer([Queue("-a q", queue_arguments=arguments)]):
+            return [text for text in caplog.messages if "still has" in text]
+
+    monkeypatch.setattr(transport, "in_worker", lambda: True)
+    kept = {name: value for name, value in LIMITS.items() if name != dropped}
+    with Connection(url, transport_options={"global_keyprefix": "site:"}) as site:
+        site.Producer().publish("task", "-a q")
+        assert not start_worker(LIMITS)
+        [warning] = start_worker(kept)
+        assert f"has {dropped}={LIMITS[dropped]}, which" in warning
+        result = CliRunner().invoke(main, shlex.split(warning.split(leftovers.COMMAND)[1]))
+        assert f"removed {dropped}={LIMITS[dropped]}\n" in result.output
+        stored = site.transport.cluster.queue("-a q")
+        settings = stored.stats()["settings"]
+        assert leftovers.in_force(site.transport.topology.queue("-a q"), settings) == kept
+        assert settings["max_deliveries"] == (20 if dropped == "x-delivery-limit" else 4)
+        assert not start_worker(kept)
+        until(stored.qsize, "the task is released")
+
+
+def test_a_queue_without_its_expiry_outlives_its_owners(either_lease, connection, view, cache):
+    with connection.clone() as earlier:
+        earlier.Producer().publish(1, "q", declare=[Queue("q", expires=600)])
+        Queue("q")(connection).declare()
+        leftovers.unset(connection.transport.cluster, "q", ["x-expires"])
+        expire_leases(earlier)
+    expire_leases(connection)
+    view._run_round()
+    cache.delete("owners/q")
+    sweep(view)
+    assert view.queue("q") == catalog.PLAIN and not view._catalog.temporary.all()
+    assert connection.transport.cluster.queue("q").qsize() == 1
+
+
+@pytest.mark.parametrize(("tail", "text"), [("", "no queue 'typo'"), ("?lease=0", "lease must")])
+def test_the_command_changes_nothing_after_bad_input(url, connection, view, tail, text):
+    Queue("q", message_ttl=5)(connection).declare()
+    arguments = ["unset", url + tail, "q", "typo", "--argument=x-message-ttl"]
+    result = CliRunner().invoke(main, arguments)
+    assert result.exit_code == 1 and text in result.output
+    assert view.queue("q")["ttl"] == 5

@@ -1,0 +1,196 @@
+"""Listing and revoking the ETA tasks that wait in a queue."""
+
+import itertools
+import random
+import uuid
+from types import SimpleNamespace
+
+import pytest
+from celery import Celery
+from kombu.utils import json
+
+import coterie
+from coterie.clients.contrib.celery.worker import eta, revocations, scheduled
+from coterie.clients.queues import queue as queues
+from coterie.protocols.queue.messages import Peeked
+
+from support.processes import until
+
+
+def remind(*_):
+    pass
+
+
+@pytest.fixture
+def panel(cluster, monkeypatch):
+    monkeypatch.setattr(queues, "PEEK_MAX", 2)
+    url = f"{cluster.endpoints[0].replace('tcp', 'coterie')}/{uuid.uuid4().hex}"
+    with Celery(broker=url, set_as_current=False) as app, app.connection() as connection:
+        app.task(name="remind", shared=False)(remind)
+        consumer = SimpleNamespace(task_consumer=app.amqp.TaskConsumer(connection))
+        queue = connection.transport.cluster.queue("celery")
+        yield SimpleNamespace(app=app, consumer=consumer, hostname="w", queue=queue)
+
+
+MINUTES = itertools.count(1_000)
+
+
+def send(panel, *args, name="remind", **options):
+    return panel.app.send_task(name, args, **{"countdown": 60 * next(MINUTES), **options}).id
+
+
+def listed(panel):
+    return [task["request"]["id"] for task in scheduled._with_delayed(lambda _: [], panel)]
+
+
+def test_only_tasks_that_the_worker_accepts_are_listed(panel):
+    ids = [send(panel) for _ in range(5)]
+    send(panel, serializer="pickle")
+    send(panel, name="unknown")
+    panel.queue.put(b"\xff", delay=999)
+    assert listed(panel) == ids
+
+
+def test_a_long_list_is_cut_with_a_warning(panel, caplog):
+    ids = [send(panel, "x" * 200_000) for _ in range(4)]
+    assert listed(panel) == ids[:3]
+    assert "lists only 3 tasks" in caplog.text
+
+
+def test_a_search_is_repeated_after_a_fault_and_on_request(panel, monkeypatch, request):
+    def fail_once(queue, ids):
+        monkeypatch.setattr(queues.Queue, "_end_delays", end_delays)
+        raise coterie.Unavailable("no leader")
+
+    end_delays = queues.Queue._end_delays
+    monkeypatch.setattr(queues.Queue, "_end_delays", fail_once)
+    monkeypatch.setattr(revocations, "BROADCAST_S", 0)
+    monkeypatch.setattr(revocations, "RETRY_S", 0)
+    ids = [send(panel) for _ in range(5)]
+    panel.queue.put_many([b"\xff", b"[]", b'{"headers": {"id": []}}'], delay=999)
+    revoked = {ids[0], ids[3]}
+    sweeper = revocations.Sweeper(panel.consumer.task_consumer, revoked)
+    request.addfinalizer(sweeper.stop)
+    sweeper.start()
+    until(lambda: panel.queue.stats()["ready"] == 2, "the revoked tasks are ready")
+    revoked.add(ids[4])
+    sweeper.requested.set()
+    until(lambda: panel.queue.stats()["ready"] == 3, "the next one is ready")
+    assert listed(panel) == ids[1:3]
+
+
+def test_a_list_is_measured_as_its_reply_is_encoded(panel):
+    own = {"request": {"args": "x" * 300_000}}
+    for _ in range(4):
+        send(panel, [uuid.uuid4()] * 1_000)
+    reply = scheduled._with_delayed(lambda _: [own], panel)
+    assert [type(task["request"]["args"]) for task in reply[1:]] == [list, list, str, str]
+    assert len(json.dumps(reply)) < scheduled.LISTED_BYTES_MAX
+
+
+def test_arguments_that_a_reply_cannot_hold_are_listed_as_text(panel):
+    panel.consumer.task_consumer.accept.add("application/x-python-serialize")
+    send(panel, {1}, serializer="pickle")
+    [task] = json.loads(json.dumps(scheduled._with_delayed(lambda _: [], panel)))
+    assert task["request"]["args"] == "({1},)"
+
+
+def test_a_list_reads_few_tasks_with_large_callbacks(panel):
+    for _ in range(4):
+        send(panel, link=panel.app.signature("remind", ["x" * 500_000]))
+    assert len(listed(panel)) == 3
+
+
+def test_a_task_is_listed_once_if_the_end_of_its_page_is_revoked(panel, monkeypatch):
+    def peek_then_end(queue, after, count):
+        page = peek(queue, after, count)
+        if after and page.next_delayed:
+            queue._end_delays([page.next_delayed])
+        return page
+
+    peek = queues.Queue._peek_soonest
+    monkeypatch.setattr(queues.Queue, "_peek_soonest", peek_then_end)
+    ids = [send(panel) for _ in range(5)]
+    assert listed(panel) == ids
+
+
+@pytest.mark.parametrize("can_sort", [True, False])
+def test_the_soonest_tasks_of_all_queues_are_listed(panel, monkeypatch, can_sort):
+    def refuse(*_):
+        raise coterie.Unsupported("needs cluster version 7")
+
+    if not can_sort:
+        monkeypatch.setattr(queues.Queue, "_peek_soonest", refuse)
+    monkeypatch.setattr(scheduled, "LISTED_BYTES_MAX", 8_000)
+    panel.consumer.task_consumer.add_queue(panel.app.amqp.queues["other"])
+    rng = random.Random(1)
+    for hours in rng.sample(range(1, 41), 40):
+        queue = rng.choice(["celery", "other"])
+        send(panel, countdown=3600 * hours, task_id=str(hours), queue=queue)
+    found = list(map(int, listed(panel)))
+    assert 10 < len(found) < 40 and found == list(range(1, len(found) + 1))
+
+
+def test_nothing_is_read_from_an_old_cluster_or_another_broker(panel):
+    old = SimpleNamespace(_get_stats=lambda: SimpleNamespace(delayed=1, idle=None))
+    assert not list(eta.delayed_pages(old))
+    with panel.app.connection("memory://") as other:
+        panel.consumer.task_consumer = panel.app.amqp.TaskConsumer(other)
+        assert listed(panel) == []
+
+
+def test_a_search_waits_for_the_broadcast_and_in_proportion_to_its_bytes(panel):
+    sweeper, pauses = revocations.Sweeper(None, {send(panel, "x" * 600_000)}), []
+    sweeper._stopped = SimpleNamespace(wait=pauses.append)
+    sweeper._sweep(panel.queue)
+    assert pauses == [revocations.BROADCAST_S, pytest.approx(0.4, abs=0.01)]
+
+
+def test_an_oversized_task_hides_no_others(panel):
+    ids = [send(panel, "x" * 600_000), send(panel)]
+    assert listed(panel) == ids
+
+
+@pytest.mark.parametrize(
+    "body", [b"[" * 100_000, b'{"__type__": "decimal", "__value__": "x"}'], ids=["deep", "typed"]
+)
+def test_a_search_survives_any_error_of_a_decoder(body):
+    assert not revocations._is_revoked(SimpleNamespace(body=body), {"id"})
+
+
+def test_a_search_continues_past_unreadable_bodies():
+    queue = SimpleNamespace(
+        _get_stats=lambda: SimpleNamespace(delayed=9, idle=0, consumers=1),
+        _peek_delayed=lambda position: Peeked(("readable",)) if position == 2 else Peeked((), 2),
+    )
+    assert [page for page, _ in eta.delayed_pages(queue)] == [(), ("readable",)]
+
+
+def test_repeated_pages_count_towards_what_a_list_reads(panel, monkeypatch):
+    sent = send(panel, "x" * 100_000)
+    pages = iter(list(eta.soonest_first(panel.queue, 0)) * 100)
+    monkeypatch.setattr(scheduled, "soonest_first", lambda *_: pages)
+    assert listed(panel) == [sent]
+    assert len(list(pages)) > 80
+
+
+def test_a_search_is_requested_once_a_queue_has_been_added():
+    sweeper, early = revocations.Sweeper(None, ()), []
+    worker = SimpleNamespace(
+        steps=[], add_task_queue=lambda _: early.append(sweeper.requested.is_set())
+    )
+    step = revocations.Revocations(worker)
+    step.include(worker)
+    worker.add_task_queue("on another broker")
+    step.obj = sweeper
+    worker.add_task_queue("more")
+    assert early == [False, False] and sweeper.requested.is_set()
+
+
+def test_an_older_leader_is_not_asked_to_sort():
+    row = SimpleNamespace(body=b"")
+    old = SimpleNamespace(
+        _get_stats=lambda: SimpleNamespace(delayed=1, idle=0, consumers=1, recently_expired=None),
+        _peek_delayed=lambda _: Peeked((row,)),
+    )
+    assert list(eta.soonest_first(old, 999)) == [row]
