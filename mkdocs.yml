@@ -35,11 +35,16 @@ nav:
       - configuration.md
       - sizing.md
       - redis-store.md
+  - Design:
+      - design/index.md
+      - design/replication.md
+      - design/locks.md
+      - design/queues.md
+      - design/cache.md
+      - design/glossary.md
   - Change it:
       - testing.md
       - plugins.md
-      - cache-internals.md
-      - queue-internals.md
       - protocol.md
   - Reference:
       - api.md
@@ -53,7 +58,12 @@ validation:
   omitted_files: warn
   anchors: warn
 markdown_extensions:
-  - pymdownx.superfences
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_div_format
+extra_javascript: [diagrams.js]
 plugins:
   - search
   - mkdocstrings:

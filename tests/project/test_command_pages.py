@@ -1,4 +1,4 @@
-"""The command reference, the settings table and the exit codes say what the code does."""
+"""The generated pages, their state diagrams and the exit codes say what the code does."""
 
 import re
 import runpy
@@ -25,8 +25,8 @@ def generator():
     [
         "commands.md",
         "configuration.md",
-        "cache-internals.md",
-        "queue-internals.md",
+        "design/cache.md",
+        "design/locks.md",
     ],
 )
 def test_a_generated_page_is_current(generator, page):

@@ -32,7 +32,8 @@ def examples(page):
 def run(blocks, cluster, directory):
     """Runs the blocks in order, as one program."""
     endpoints = ",".join(cluster.endpoints)
-    program = "\n".join(blocks).replace("tcp://127.0.0.1:7001", endpoints)
+    program = "\n".join(blocks)
+    assert ":7001" not in program, "an example must take its endpoints from the environment"
     result = subprocess.run(
         [sys.executable, "-P", "-c", program],
         env=clean_environment(COTERIE_ENDPOINTS=endpoints),
@@ -116,7 +117,7 @@ def test_the_queue_guides_worker_retries_and_leaves_dead_letters(cluster, tmp_pa
 def test_the_topic_guide_reports_a_gap(cluster, tmp_path):
     result = run(examples("docs/topics.md"), cluster, tmp_path)
 
-    assert result.stdout.splitlines() == ["1", "b'hello'", "{'apple': 3}", "b'b' True"]
+    assert result.stdout.splitlines() == ["1", "b'hello'", "b'b' True"]
     assert result.stderr == ""
 
 

@@ -10,8 +10,8 @@ from coterie.__main__ import COMMANDS
 from coterie.bench.verification.simulation.simulator import KINDS
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md")])
-every_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
+every_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 
 
 def missing_paths(text):
@@ -52,6 +52,15 @@ def test_anchors_resolve(page):
 @every_page
 def test_named_commands_exist(page):
     assert set(re.findall(r"`(?:\S*/)?coterie (\w+)", page.read_text())) <= set(COMMANDS)
+
+
+def test_the_design_names_methods_that_exist():
+    text = "".join(page.read_text() for page in (ROOT / "docs" / "design").glob("*.md"))
+    named = re.findall(r"`([A-Z]\w+)\.(\w+)` (?:\(|in )`([\w/.]+)`", text)
+    assert named
+    for kind, method, path in named:
+        pattern = rf"^class {kind}\b(?:(?!^class ).)*^    def {method}\("
+        assert re.search(pattern, (ROOT / path).read_text(), re.MULTILINE | re.DOTALL), method
 
 
 def test_the_reference_lists_every_public_name():

@@ -113,8 +113,8 @@ def test_one_read_only_survivor_gives_back_its_whole_log(stopped, old, new, caps
         jobs = client.queue("jobs")
         assert [jobs.get(timeout=30).body for _ in VALUES] == list(VALUES.values())
         example = re.search(r"```python\n(.*?)```", README.read_text(), re.S)[1]
-        assert "tcp://127.0.0.1:7001" in example
-        exec(example.replace("tcp://127.0.0.1:7001", cluster.endpoints[0]), {})  # noqa: S102
+        assert example.count("Client()") == 1
+        exec(example.replace("Client()", f"Client({cluster.endpoints[0]!r})"), {})  # noqa: S102
     printed = capsys.readouterr().out
     assert int(re.search(r"token (\d+)", printed)[1]) > stopped[1] + RISE
     assert "photo-1.jpg" in printed and "1.10" in printed
