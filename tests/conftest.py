@@ -20,6 +20,7 @@ from support import ports, tiers
 from support.clusters import new_cluster
 from support.healing import heal, settle_leaders
 from support.node_logs import NodeLogs
+from support.releases import export_release
 
 ROOT = Path(__file__).resolve().parents[1]
 PACKAGES = ("protocols", "bus", "clients", "nodes", "bench")
@@ -134,6 +135,16 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 def root() -> Path:
     """The checkout."""
     return ROOT
+
+
+@pytest.fixture
+def old_source(release: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The code of the test's `release`. Its tests share it, so that it is compiled once."""
+    directory = tmp_path_factory.getbasetemp() / f"release-{release}"
+    directory.mkdir(exist_ok=True)
+    if not any(directory.iterdir()) and not export_release(directory, release):
+        pytest.skip(f"commit {release} is not in the git history: git fetch --unshallow")
+    return directory
 
 
 @pytest.fixture(scope="session", autouse=True)

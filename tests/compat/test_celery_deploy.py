@@ -1,4 +1,4 @@
-"""Celery processes of the last release and of this checkout share a site."""
+"""Celery processes of release 0.5 and of this checkout share a site."""
 
 import json
 import uuid
@@ -10,17 +10,9 @@ from kombu import Exchange, Queue
 from coterie.clients.contrib.celery.routing import catalog, topology
 
 from support.processes import until
-from support.releases import PROGRAMS, Installation, export_release
+from support.releases import PROGRAMS, Installation
 
-pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(scope="module")
-def release(tmp_path_factory):
-    source = tmp_path_factory.mktemp("source")
-    if not export_release(source, "cee929fc"):
-        pytest.skip("needs the git history")
-    return Installation(tmp_path_factory.mktemp("old"), source)
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("release", ["cee929fc"])]
 
 
 @pytest.fixture
@@ -38,14 +30,16 @@ def connection(app):
 
 
 @pytest.fixture
-def old(release, app):
+def old(old_source, app, tmp_path):
     def evaluate(expression):
         print(expression, file=process.stdin, flush=True)
         line = process.stdout.readline()
         assert line, process.stderr.read()
         return json.loads(line)
 
-    with release.start(PROGRAMS / "kombu_shell.py", app.conf.broker_url) as process:
+    with Installation(tmp_path / "old", old_source).start(
+        PROGRAMS / "kombu_shell.py", app.conf.broker_url
+    ) as process:
         yield evaluate
         process.kill()
 

@@ -17,7 +17,7 @@ from coterie.bus.bundle import bundle, unbundle
 from coterie.bus.frame import HEADER_BYTES, Kind
 from coterie.nodes.admin.status import collect, to_json
 from coterie.nodes.engine.assembly import bus_codec, replicas_of
-from coterie.protocols.features import BACKUP_REPORTS, REMOVABLE_PLUGINS
+from coterie.protocols.features import BACKUP_REPORTS, REMOVABLE_PLUGINS, ZONES
 from coterie.protocols.records import COMMANDS, Entry
 from coterie.protocols.registry import builtin
 from coterie.protocols.traits import label_of
@@ -25,6 +25,7 @@ from coterie.protocols.versions import CLUSTER, CLUSTER_VERSION
 
 from support.clusters import new_cluster
 from support.http_client import http_request
+from support.keyed_requests import keyed_incr
 from support.mixed_nodes import Nodes
 from support.ports import find_free, free_base
 from support.processes import until
@@ -33,6 +34,7 @@ from support.releases import (
     BODY_FILES_SINCE,
     FIXTURES,
     NODE_KEYS_SINCE,
+    PREVIOUS,
     PROGRAMS,
     RELEASES,
     USER_UPDATES_SINCE,
@@ -43,7 +45,7 @@ from support.releases import (
 def releases_since(version):
     """For tests that start processes. The gate has only the oldest and the newest release."""
     releases = [
-        pytest.param(one, marks=pytest.mark.slow if one not in ("b7ca848", "cee929fc") else ())
+        pytest.param(one, marks=pytest.mark.slow if one not in ("b7ca848", PREVIOUS) else ())
         for one in RELEASES
         if RELEASES[one] >= version
     ]
@@ -223,6 +225,20 @@ def test_members_keep_their_keys_and_a_removed_one_stays_revoked(today, release,
         assert read_as("node0") == read_as("node1") == b"<html>"
         with pytest.raises(coterie.PermissionDenied):
             read_as("node2")
+
+
+@pytest.mark.slow
+@releases_since(ZONES)
+def test_zones_and_idempotency_keys_stay_in_force(today, release, tmp_path):
+    subprocess.run(["tar", "-xmf", FIXTURES / release / "zones.tar.xz", "-C", tmp_path], check=True)
+    with contextlib.closing(Nodes(tmp_path, 3)) as nodes:
+        for n, zone in enumerate("abc"):
+            today.env["COTERIE_ZONE"] = zone
+            nodes.start(n, today)
+        until(nodes.are_healthy, "the members", 60)
+        assert [keyed_incr(nodes.http_ports[1], f"visit-{n}") for n in (1, 2)] == [1, 2]
+        status = today.run("-m", "coterie", "status", "--endpoints", nodes.endpoints[0])
+        assert "zone a (node0): its loss is tolerated" in status
 
 
 CALL_PLUGINS = """

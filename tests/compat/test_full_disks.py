@@ -16,7 +16,7 @@ from support import full_disks
 from support.full_disks import BACKLOG, CONSUMED, KEPT, LATE, WAIT_S
 from support.mixed_nodes import Nodes
 from support.processes import until
-from support.releases import FIXTURES, FULL_DISKS_SINCE, RELEASES, Installation, export_release
+from support.releases import FIXTURES, FULL_DISKS_SINCE, RELEASES, Installation
 
 pytestmark = pytest.mark.slow
 
@@ -186,11 +186,8 @@ class Load(threading.Thread):
 
 
 @pytest.mark.parametrize("order", [(0, 1, 2), (1, 2, 0)], ids=["full first", "full last"])
-def test_rolling_upgrade_goes_on_while_a_disk_is_full(release, order, tmp_path):
-    (source := tmp_path / "source").mkdir()
-    if not export_release(source, release):
-        pytest.skip(f"commit {release} is not in the git history: git fetch --unshallow")
-    old, new = Installation(tmp_path / "old", source), Installation(tmp_path / "new")
+def test_rolling_upgrade_goes_on_while_a_disk_is_full(release, old_source, order, tmp_path):
+    old, new = Installation(tmp_path / "old", old_source), Installation(tmp_path / "new")
     for installation in (old, new):
         installation.env |= full_disks.SETTINGS
     with (

@@ -20,12 +20,12 @@ from support.releases import (
     RELEASES,
     USER_UPDATES_SINCE,
     Installation,
-    export_release,
     finish,
 )
 
 pytestmark = pytest.mark.slow
 
+GOING_BACK_SINCE = 4
 WAIT_S = 120
 RULES = [f"--allow={kind}:*:write" for kind in ("lock", "queue", "cache", "tallies")]
 
@@ -33,11 +33,11 @@ RULES = [f"--allow={kind}:*:write" for kind in ("lock", "queue", "cache", "talli
 class Site:
     """Three nodes, their operator, and an application of each release."""
 
-    def __init__(self, directory, release, source, stack):
+    def __init__(self, directory, release, old_source, stack):
         self.version = RELEASES[release]
         self.directory, self.loads, self._stack = directory, [], stack
-        self.old = Installation(directory / "old", source)
-        self.new = Installation(directory / "new", plugins=source)
+        self.old = Installation(directory / "old", old_source)
+        self.new = Installation(directory / "new", plugins=old_source)
         self.nodes = stack.enter_context(contextlib.closing(Nodes(directory, 3)))
         self.nodes.create_keys(self.old)
         for installation in (self.old, self.new):
@@ -83,15 +83,12 @@ class Site:
 
 
 @pytest.fixture
-def site(release, tmp_path):
-    (source := tmp_path / "source").mkdir()
-    if not export_release(source, release):
-        pytest.skip(f"commit {release} is not in the git history: git fetch --unshallow")
+def site(release, old_source, tmp_path):
     with contextlib.ExitStack() as stack:
-        yield Site(tmp_path, release, source, stack)
+        yield Site(tmp_path, release, old_source, stack)
 
 
-@pytest.mark.parametrize("release", ["c851c739", "cb93b509", "cee929fc"])
+@pytest.mark.parametrize("release", [one for one in RELEASES if RELEASES[one] >= GOING_BACK_SINCE])
 def test_every_node_goes_back_and_the_second_upgrade_is_finished(site, release, tmp_path):
     old, new, nodes = site.old, site.new, site.nodes
     for n in (2, 1, 0):
@@ -102,10 +99,12 @@ def test_every_node_goes_back_and_the_second_upgrade_is_finished(site, release, 
     assert "no upgrade to finish" in site.command("upgrade", "finish")
 
     site.roll(new, (0, 1))
-    assert "waits for an upgrade of node2" in site.command("upgrade", "finish", code=1)
+    raises_version = site.version < CLUSTER_VERSION
+    if raises_version:
+        assert "waits for an upgrade of node2" in site.command("upgrade", "finish", code=1)
     nodes.wipe(2)  # so that the new release writes every file of one directory
     site.roll(new, (2,))
-    assert "run 'coterie upgrade finish'" in site.command("status")
+    assert ("run 'coterie upgrade finish'" in site.command("status")) == raises_version
     new.application("write", nodes.endpoints, release)
     mixed_backlog.wait_until_on_disk(*tmp_path.glob("node?"))
     site.command("user", "add", "backup", "--allow=backup:*:read", "--out", "backup.key")
@@ -116,7 +115,8 @@ def test_every_node_goes_back_and_the_second_upgrade_is_finished(site, release, 
     else:
         site.command(*rotate)
     nodes.stop(2)
-    assert "no response from node2" in site.command("upgrade", "finish", code=75)
+    if raises_version:
+        assert "no response from node2" in site.command("upgrade", "finish", code=75)
 
     site.roll(old, (2, 1, 0))
     old.application("check", nodes.endpoints, release)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from support.releases import ROOT, Installation, export_release
+from support.releases import PREVIOUS, ROOT, Installation
 
 PROGRAM = f"""
 import sys
@@ -13,10 +13,8 @@ print_keys(range(10))
 
 
 @pytest.mark.slow
-def test_keys_that_were_right_stay_the_same(tmp_path):
-    (source := tmp_path / "source").mkdir()
-    if not export_release(source, "cb93b509"):
-        pytest.skip("needs the git history")
-    old, new = Installation(tmp_path / "old", source), Installation(tmp_path / "new")
+@pytest.mark.parametrize("release", ["cb93b509", PREVIOUS])
+def test_keys_that_were_right_stay_the_same(old_source, tmp_path):
+    old, new = Installation(tmp_path / "old", old_source), Installation(tmp_path / "new")
     keys = new.run("-c", PROGRAM).splitlines()
     assert len(keys) > 500 and keys == old.run("-c", PROGRAM).splitlines()

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from support.processes import coterie as command
-from support.releases import Installation, export_release, finish
+from support.releases import Installation, finish
 
 pytestmark = pytest.mark.slow
 
@@ -49,15 +49,12 @@ asyncio.run(asyncio.wait_for(main(), 60))
 @pytest.mark.parametrize(
     ("release", "keys"), [("b7ca848", False), ("95bde2d", False), ("95bde2d", True)]
 )
-def test_a_released_peer_gets_no_acknowledgements_and_need_not_send_any(release, keys, tmp_path):
-    (source := tmp_path / "source").mkdir()
-    if not export_release(source, release):
-        pytest.skip(f"commit {release} is not in the git history: git fetch --unshallow")
+def test_a_released_peer_gets_no_acknowledgements_and_need_not_send_any(old_source, keys, tmp_path):
     key_file = tmp_path / "cluster" / "n" / "node.key" if keys else ""
     if keys:
         made = command("init", "--peers", "n=127.0.0.1:7001", "--out", "cluster", cwd=tmp_path)
         assert made.returncode == 0, made.stderr
-    old = Installation(tmp_path / "old", source).start("-c", PEER, "old", "new", key_file)
+    old = Installation(tmp_path / "old", old_source).start("-c", PEER, "old", "new", key_file)
     new = Installation(tmp_path / "new").start("-c", PEER, "new", "old", key_file)
     try:
         for one, other in (old, new), (new, old):

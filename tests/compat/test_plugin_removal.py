@@ -6,7 +6,7 @@ import pytest
 
 from support.mixed_nodes import Nodes
 from support.processes import until
-from support.releases import Installation, export_release
+from support.releases import Installation
 
 pytestmark = pytest.mark.slow
 
@@ -45,12 +45,12 @@ asyncio.run(main())
 """
 
 
-def test_an_upgraded_cluster_goes_on_without_its_plugin(tmp_path):
-    (source := tmp_path / "source").mkdir()
-    if not export_release(source, "cb93b509"):
-        pytest.skip("needs the git history")
-    old = Installation(tmp_path / "old", source)
-    faulty, bare = (Installation(tmp_path / name, plugins=source) for name in ("faulty", "bare"))
+@pytest.mark.parametrize("release", ["cb93b509"])
+def test_an_upgraded_cluster_goes_on_without_its_plugin(old_source, tmp_path):
+    old = Installation(tmp_path / "old", old_source)
+    faulty, bare = (
+        Installation(tmp_path / name, plugins=old_source) for name in ("faulty", "bare")
+    )
     (bare.directory / "examples-1.dist-info" / "entry_points.txt").unlink()
     with open(faulty.directory / "coterie_ratelimit.py", "a") as module:
         module.write(BUG)

@@ -31,7 +31,6 @@ from support.releases import (
     README_OUTPUT,
     RELEASES,
     Installation,
-    export_release,
     finish,
     readme_example,
 )
@@ -41,7 +40,10 @@ pytestmark = pytest.mark.slow
 
 RECORD_DIGESTS = """
 from coterie.bus.codec import Codec
-from coterie.protocols.replica.replica import Replica
+try:
+    from coterie.protocols.replica import Replica  # up to 0.6
+except ImportError:
+    from coterie.protocols.replica.replica import Replica
 Replica.size = lambda self: 0  # do not compare less often as the state grows
 def encode_peer(self, *arguments, encode=Codec.encode_peer):
     for m in arguments[-1]:
@@ -58,24 +60,16 @@ def release(request):
     return request.param
 
 
-@pytest.fixture(scope="module")
-def source(release, tmp_path_factory):
-    directory = tmp_path_factory.mktemp("released")
-    if not export_release(directory, release):
-        pytest.skip(f"commit {release} is not in the git history: git fetch --unshallow")
-    return directory
-
-
 @pytest.fixture
-def old(source, tmp_path):
-    old = Installation(tmp_path / "old", source)
+def old(old_source, tmp_path):
+    old = Installation(tmp_path / "old", old_source)
     assert old.run("-c", "import coterie; print(coterie.__file__)").startswith(str(old.directory))
     return old
 
 
 @pytest.fixture
-def new(source, tmp_path):
-    return Installation(tmp_path / "new", plugins=source)
+def new(old_source, tmp_path):
+    return Installation(tmp_path / "new", plugins=old_source)
 
 
 def use_body_files(release, *installations):
@@ -227,9 +221,10 @@ def test_causes_come_with_the_end_of_the_upgrade(old, new, tmp_path):
 
 
 def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(
-    old, release, source, tmp_path
+    old, release, old_source, tmp_path
 ):
-    upgrades = [Installation(tmp_path / f"new{n}", plugins=source) for n in range(3)]
+    upgrades = [Installation(tmp_path / f"new{n}", plugins=old_source) for n in range(3)]
+    raises_version = RELEASES[release] < CLUSTER_VERSION
     use_body_files(release, old, *upgrades)
     for installation in (old, *upgrades):
         installation.configure_raft(digest_operations=10, snapshot_operations=100)
@@ -260,7 +255,8 @@ def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(
             until(lambda: nodes.cluster_versions() == {RELEASES[release]}, "the old version")
             if n == 1:
                 line = f"cluster version {CLUSTER_VERSION} waits for an upgrade of node2"
-                until(lambda line=line: line in summary(collect(nodes.endpoints)), line)
+                if raises_version:
+                    until(lambda line=line: line in summary(collect(nodes.endpoints)), line)
                 releases = [row[-1] for row in rows(collect(nodes.endpoints))]
                 assert releases == [coterie.__version__] * 2 + [old.version]
                 assert old.version != coterie.__version__
@@ -271,13 +267,14 @@ def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(
         nodes.finish_upgrade()
         assert all(int(finish(load)) > 0 for load in loads)
         old.application("check", nodes.endpoints, release)
-        example = readme_example().replace("tcp://127.0.0.1:7001", nodes.endpoints[0])
+        example = readme_example(nodes.endpoints[0])
         assert re.fullmatch(README_OUTPUT, upgrades[0].run("-c", example))
         nodes.check()
-        too_old = rf"(lacks cluster|data is at) version {CLUSTER_VERSION}"
-        assert re.search(too_old, nodes.refusal(2, old))
-        shutil.rmtree(tmp_path / "node2")
-        assert re.search(too_old, nodes.refusal(2, old))
+        if raises_version:
+            too_old = rf"(lacks cluster|data is at) version {CLUSTER_VERSION}"
+            assert re.search(too_old, nodes.refusal(2, old))
+            shutil.rmtree(tmp_path / "node2")
+            assert re.search(too_old, nodes.refusal(2, old))
     released = digests(old)
     for new in upgrades:
         for position, found in digests(new).items():
@@ -346,8 +343,8 @@ with coterie.Client(sys.argv[1], timeout=30) as c:
 
 
 @pytest.mark.parametrize("release", ["b7ca848"], indirect=True)
-def test_plugin_upgrade_migrates_state_and_enables_new_messages(old, new, source, tmp_path):
-    newer = with_tallies_2(Installation(tmp_path / "newer", plugins=source))
+def test_plugin_upgrade_migrates_state_and_enables_new_messages(old, new, old_source, tmp_path):
+    newer = with_tallies_2(Installation(tmp_path / "newer", plugins=old_source))
     old.configure_raft(snapshot_operations=30)
     with contextlib.closing(Nodes(tmp_path, 1)) as nodes:
         nodes.start(0, old)

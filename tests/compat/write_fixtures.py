@@ -23,6 +23,7 @@ from redis import Redis
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from support import full_disks, mixed_backlog
+from support.keyed_requests import keyed_incr
 from support.mixed_nodes import Nodes
 from support.processes import until
 from support.releases import FIXTURES, PROGRAMS, Installation, export_release
@@ -149,6 +150,24 @@ def write_node_keys(work):
     archive("node_keys", data)
 
 
+def write_zones(work):
+    """Three nodes in three zones, after node3 has left by joint consensus."""
+    old, data = Installation(work / "zoned", work / "source"), work / "zones"
+    old.env["COTERIE_PARTITIONS"] = "3"
+    data.mkdir()
+    with contextlib.closing(Nodes(data, 4)) as nodes:
+        for n, zone in enumerate("abca"):
+            old.env["COTERIE_ZONE"] = zone
+            nodes.start(n, old)
+        access = ("--endpoints", nodes.endpoints[0])
+        until(nodes.are_healthy, "bootstrap", 60)
+        until(lambda: "zone c" in old.run("-m", "coterie", "status", *access), "the zones", 60)
+        old.run("-m", "coterie", "member", "remove", "node3", *access)
+        nodes.wipe(3)
+        assert keyed_incr(nodes.http_ports[0], "visit-1") == 1
+    archive("zones", data)
+
+
 def write_plugins(work):
     """`ratelimit` is removed. `tallies` lost two counts by a removal, and has got one since."""
     from coterie_tallies import Count
@@ -260,7 +279,7 @@ def random_log(plugin, seed, external):
     """Entries of random operations, each with its results and a checksum of the state after it."""
     from coterie.nodes.engine.assembly import replicas_of
     from coterie.protocols.mesi.validation import validate
-    from coterie.protocols.placement.messages import CreatePartitions
+    from coterie.protocols.placement.messages import CreatePartitions, Place
     from coterie.protocols.plugin import Cancel, Command, Failure, Internal, Operation
     from coterie.protocols.queue.admission import estimate_bytes
     from coterie.protocols.queue.messages import Put
@@ -293,6 +312,8 @@ def random_log(plugin, seed, external):
         operation = sample(draw.choice(kinds), draw, [0, 0, 0, 1, 1, 1, 2, 3, 10**6, *recent])
         if isinstance(operation, CreatePartitions):  # a leader proposes only consistent placements
             operation = CreatePartitions(1, (Member("a", 1, True),), (("a",),) * 3)
+        if isinstance(operation, Place) and len(set(operation.nodes)) < len(operation.nodes):
+            continue
         check = (getattr(plugin, "checks", {}) | {Put: estimate_bytes}).get(type(operation))
         if check and isinstance(check(operation), Failure):
             continue
@@ -323,6 +344,7 @@ if __name__ == "__main__":
         write_plugins(Path(sys.argv[2]))
         write_full_disk(Path(sys.argv[2]))
         write_node_keys(Path(sys.argv[2]))
+        write_zones(Path(sys.argv[2]))  # last, because its key lasts only five minutes
         (OUT / "written.txt").write_text(f"{datetime.now(UTC).isoformat(timespec='seconds')}\n")
     else:
         from support.redis_server import redis_server

@@ -157,7 +157,8 @@ def test_the_documented_command_alone_runs_the_readme_example(commands):
         print(*command, run(*command, "version").stdout)
         remove_image()
         with Compose(command):
-            output = run(sys.executable, "-P", "-c", readme_example()).stdout
+            example = readme_example("tcp://127.0.0.1:7001")  # the port that Compose publishes
+            output = run(sys.executable, "-P", "-c", example).stdout
             assert re.fullmatch(README_OUTPUT, output)
             wait_for_health()
 

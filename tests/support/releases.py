@@ -9,14 +9,25 @@ import time
 from datetime import datetime
 from pathlib import Path
 
-RELEASES = {"b7ca848": 1, "95bde2d": 2, "9fbc5f7": 3, "c851c739": 4, "cb93b509": 5, "cee929fc": 6}
+RELEASES = {
+    "b7ca848": 1,
+    "95bde2d": 2,
+    "9fbc5f7": 3,
+    "c851c739": 4,
+    "cb93b509": 5,
+    "cee929fc": 6,
+    "d047d2ed": 7,
+}
 """The cluster version of each released commit."""
+
+*_, PREVIOUS = RELEASES
+"""The newest release."""
 
 BODY_FILES_SINCE = 3
 FULL_DISKS_SINCE = 4
 NODE_KEYS_SINCE = 5
 USER_UPDATES_SINCE = 5
-APPLICATIONS = ("application.py", *(f"application_{n}.py" for n in range(2, 7)))
+APPLICATIONS = ("application.py", *(f"application_{n}.py" for n in range(2, 8)))
 """One program for the features of each cluster version."""
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -84,8 +95,11 @@ class Installation:
             self.run(PROGRAMS / program, step, ",".join(endpoints))
 
 
-def readme_example():
-    return (ROOT / "README.md").read_text().split("```python\n")[1].partition("```")[0]
+def readme_example(endpoint):
+    """The README's program, for a test's own cluster in place of the default one."""
+    example = (ROOT / "README.md").read_text().split("```python\n")[1].partition("```")[0]
+    assert example.count("Client()") == 1
+    return example.replace("Client()", f"Client({endpoint!r})")
 
 
 def finish(process):

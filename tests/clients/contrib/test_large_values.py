@@ -16,7 +16,7 @@ from coterie.clients.contrib import django, flask, large_values
 from support.clusters import new_cluster
 from support.processes import side_by_side, until
 from support.redis_server import NEEDED, redis_server
-from support.releases import Installation, export_release
+from support.releases import Installation
 from support.users import User
 
 pytestmark = pytest.mark.filterwarnings("ignore::django.core.cache.CacheKeyWarning")
@@ -266,17 +266,14 @@ backend._store.set_large("old", bytes(2**21), None)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", ["cb93b509", "cee929fc"])
-def test_a_released_process_runs_beside_this_one(cluster, tmp_path, release):
-    (source := tmp_path / "source").mkdir()
-    if not export_release(source, release):
-        pytest.skip("needs the git history")
+def test_a_released_process_runs_beside_this_one(cluster, tmp_path, old_source):
     name = uuid.uuid4().hex
     cache, store = backend(cluster, name), results(cluster, name)
     cache.set("k", A)
     pages = flask.CoterieCache(cluster.endpoints, name=name)
     assert pages.set("page", bytes(2**21)) and pages.get(":1:k") == A
     store.mark_as_done("new", "n" * 2**21)
-    Installation(tmp_path / "old", source).run("-c", OLD_PROCESS, cluster.endpoints[0], name)
+    Installation(tmp_path / "old", old_source).run("-c", OLD_PROCESS, cluster.endpoints[0], name)
     assert cache.get("k") is None and store.get("old") == bytes(2**21)
     store.set("old", b"small")
     assert list(store._store._cache) == ["old"]

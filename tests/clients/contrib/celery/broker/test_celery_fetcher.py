@@ -9,7 +9,7 @@ from kombu import Connection, Queue
 import coterie
 
 from support.processes import until
-from support.releases import RELEASES, Installation, export_release, finish
+from support.releases import RELEASES, Installation, finish
 
 NAMES = [f"q{number:02}" for number in range(30)]
 
@@ -155,11 +155,8 @@ def test_the_end_of_the_client_reaches_the_consumer(connection):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES)
-def test_the_nodes_of_a_release_serve_the_queues_in_order(release, tmp_path):
-    (source := tmp_path / "source").mkdir()
-    if not export_release(source, release):
-        pytest.skip(f"commit {release} is not in the git history: git fetch --unshallow")
-    nodes, got = Installation(tmp_path / "old", source).start("-c", OLD_CLUSTER), []
+def test_the_nodes_of_a_release_serve_the_queues_in_order(old_source, tmp_path):
+    nodes, got = Installation(tmp_path / "old", old_source).start("-c", OLD_CLUSTER), []
     try:
         with connect(nodes.stdout.readline().strip(), queue_order_strategy="sorted") as connection:
             client = connection.connect().cluster.client
