@@ -35,6 +35,9 @@ TAKEN_DISKS = {"none": 0, "one": 1, "two": 2, "all": 99}
 ROUND_TRIP_S = 0.03
 """The longest round trip that the default timeouts are used for."""
 
+OLDER_UPGRADES = 0.3
+"""The share of upgrades that begin at any older version. The others take only the newest step."""
+
 
 class Deployment(msgspec.Struct, frozen=True):
     """How the cluster is run.
@@ -95,6 +98,11 @@ def draw_deployment(source: random.Random, users: bool) -> Deployment:
     first_version = source.randrange(oldest, CLUSTER_VERSION) if upgrades else CLUSTER_VERSION
     production = source.random() < 0.1
     graces_s = source.choice(((0.0,), (0.5,), (PEER_GRACE_S,), (0.0, 0.5, PEER_GRACE_S)))
+    reset_share = source.choice((0.0, 0.5, 1.0))
+    keys_from = source.choice((None, None, 0.0, source.random()))
+    bytes_per_s = source.choice((3e5, 3e6)) if source.random() < 0.3 else 0.0
+    if source.random() >= OLDER_UPGRADES:
+        first_version = max(first_version, CLUSTER_VERSION - 1)
     return Deployment(
         users=users,
         first_version=first_version,
@@ -102,9 +110,9 @@ def draw_deployment(source: random.Random, users: bool) -> Deployment:
         client_delay_s=clients * delay_s,
         production=production,
         peer_graces_s=(PEER_GRACE_S,) if production else graces_s,
-        reset_share=source.choice((0.0, 0.5, 1.0)),
-        keys_from=source.choice((None, None, 0.0, source.random())),
-        bytes_per_s=source.choice((3e5, 3e6)) if source.random() < 0.3 else 0.0,
+        reset_share=reset_share,
+        keys_from=keys_from,
+        bytes_per_s=bytes_per_s,
     )
 
 
