@@ -1,8 +1,11 @@
-"""Tells whether a test is the same in two releases, so that it runs once.
+"""Tells whether a test is the same in two trees, so that it runs once.
 
 A fingerprint covers the test and every statement that it reaches by name: helpers, tables and
-fixtures, also in `conftest.py` and `support/`. A test that reads the manual or an example is never
-the same, because its program is not in its source.
+fixtures, also in `conftest.py` and `support/`. If a test reads the manual or an example, its
+fingerprint also covers the code blocks of those pages, or all examples.
+
+It leaves out the test's file and the modules that its names come from, because both can move.
+`tests/compat/test_import_paths.py` checks the paths that must stay.
 """
 
 import ast
@@ -14,7 +17,10 @@ from pathlib import Path
 
 EVERY_TEST = "pytestmark"
 """Also the name of all statements that take effect without being named."""
-_READS_THE_MANUAL = re.compile(r"\.md'|'(docs|examples)['/]")
+_PAGE = re.compile(r"([\w*-]+\.md)'")
+_EXAMPLES = re.compile(r"'examples['/]")
+_VERSION = re.compile(r"\d+\.\d+\.\d+\.dev\d+")
+_MODULE = re.compile(r"(?<=from coterie)[\w.]+(?= import )|(?<=\bcoterie)(\.\w+)+(?=\.\w)")
 _Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
 
 
@@ -23,11 +29,28 @@ def fingerprints(tests: Path, file: str) -> dict[str, str]:
     found = {}
     for node in ast.parse((tests / file).read_text()).body:
         if isinstance(node, _Definition) and "test" in _heading(node).lower():
-            source = "\n".join([file, *sorted(_reached(tests, tests / file, node.name))])
-            if _READS_THE_MANUAL.search(source):
-                source += str(tests)
+            reached = _reached(tests, tests / file, node.name)
+            source = "\n".join(sorted(_MODULE.sub("", one) for one in reached))
+            for page in sorted(set(_PAGE.findall(source))):
+                source += _code_blocks(tests.parent, page)
+            if _EXAMPLES.search(source):
+                source += _examples(tests.parent)
             found[node.name] = hashlib.sha256(source.encode()).hexdigest()
     return found
+
+
+@functools.cache
+def _code_blocks(tree: Path, page: str) -> str:
+    """Without the release's number, which names its wheel."""
+    pages = sorted([*tree.glob(page), *tree.glob(f"docs/**/{page}")])
+    text = "".join(path.read_text() for path in pages)
+    return _VERSION.sub("", "".join(re.findall(r"```.*?```", text, re.DOTALL)))
+
+
+@functools.cache
+def _examples(tree: Path) -> str:
+    files = sorted(path for path in tree.glob("examples/**/*") if path.is_file())
+    return repr([path.read_bytes() for path in files if path.suffix != ".pyc"])
 
 
 def _heading(node: _Definition) -> str:

@@ -29,7 +29,7 @@ class Gone:
 
 def restore_imports(tree: Path, files: list[Path]) -> None:
     """Make the imports work that these files, and their helpers, take from the package `tree`."""
-    manual = " ".join(page.read_text() for page in tree.glob("docs/*.md"))
+    manual = " ".join(page.read_text() for page in tree.glob("docs/**/*.md"))
     public = set(re.findall(rf"{tree.name}(?:\.\w+)+", manual))
     for module, name in _imports(tree, files):
         is_internal = (

@@ -1,7 +1,7 @@
 """Runs the releases' tests of public behaviour, unchanged, against this checkout's package.
 
 Each release gets a tree with its own tests, manual and examples around a copy of today's source.
-The newest runs first, and an older one runs only the tests that differ.
+A release runs only the tests that differ from today's, and from those of a newer release.
 """
 
 import argparse
@@ -25,6 +25,7 @@ FIRST_RELEASE = "cb93b509"
 FROM_THE_RELEASE = ("tests", "docs", "examples", "docker", "README.md")
 
 AREAS = {
+    "contract": ("contract/**/test_*.py",),
     "client": (
         "clients/sockets/test_*.py",
         "clients/test_api.py",
@@ -45,7 +46,7 @@ AREAS = {
         "nodes/sockets/test_users.py",
         "nodes/sockets/test_views.py",
     ),
-    "adapters": ("clients/contrib/test_*.py",),
+    "adapters": ("clients/contrib/**/test_*.py",),
     "manual": (
         "examples/test_*.py",
         "nodes/sockets/test_runbook.py",
@@ -93,6 +94,12 @@ def files_of(tree: Path, selection: list[str]) -> set[str]:
     patterns = [one for word in selection for one in AREAS.get(word, [word.removeprefix("tests/")])]
     paths = [path for pattern in patterns for path in tree.glob(f"tests/{pattern}")]
     return {str(path.relative_to(tree / "tests")) for path in paths if path.suffix == ".py"}
+
+
+def todays_tests() -> set[str]:
+    """Their fingerprints. The other checks run these."""
+    files = files_of(ROOT, list(AREAS))
+    return {one for file in files for one in fingerprints(ROOT / "tests", file).values()}
 
 
 def listed_in(table: str, tree: Path, release: str) -> dict[str, str]:
@@ -152,12 +159,12 @@ def main(arguments: list[str]) -> int:
         for word in given.selection:
             if not any(files_of(tree, [word]) for tree in trees.values()):
                 parser.error(f"{word} is no released test file, nor one of {', '.join(AREAS)}")
-        seen: set[str] = set()
+        seen = set() if given.package else todays_tests()
         statuses = set()
         for release, tree in trees.items():
             files = plan(tree, release, given.selection, seen)
             if files and given.release in (None, release):
                 statuses.add(run(tree, release, files, options))
     if not statuses:
-        sys.exit(f"No test is left to run; see {EXCEPTIONS}")
-    return 0 if statuses - {pytest.ExitCode.NO_TESTS_COLLECTED} == {pytest.ExitCode.OK} else 1
+        print("No test is left to run. Each is the same as today's, or is listed as not_run.")
+    return 1 if statuses - {pytest.ExitCode.NO_TESTS_COLLECTED, pytest.ExitCode.OK} else 0

@@ -13,9 +13,18 @@ from support.values import VALUE
 def helper(): return VALUE
 def test_one(client): assert helper()
 def test_other(): assert 1
-def test_guide(): open("locks.md")
+def test_guide(): open("docs/locks.md")
+def test_example(): open("examples/app.py")
+from coterie.old.place import Moved
+def test_internal(patch): patch("coterie.old.place.LIMIT", Moved)
 """
-FILES = {"test_a.py": TEST, "support/values.py": "VALUE = 2", "conftest.py": "def client(): 3"}
+FILES = {
+    "tests/test_a.py": TEST,
+    "tests/support/values.py": "VALUE = 2",
+    "tests/conftest.py": "def client(): 3",
+    "docs/locks.md": "Prose\n```python\nlock()\n```",
+    "examples/app.py": "serve()",
+}
 
 
 def write(tree, files):
@@ -28,18 +37,25 @@ def write(tree, files):
 @pytest.mark.parametrize(
     ("old", "new", "changed"),
     [
-        ("1", "4", "test_other"),
-        ("2", "4", "test_one"),
-        ("3", "4", "test_one"),
-        ("return", "return not", "test_one"),
+        ("1", "4", {"test_other"}),
+        ("2", "4", {"test_one"}),
+        ("3", "4", {"test_one"}),
+        ("return", "return not", {"test_one"}),
+        ("lock()", "rlock()", {"test_guide"}),
+        ("serve", "stop", {"test_example"}),
+        ("LIMIT", "OTHER", {"test_internal"}),
+        ("Moved", "Other", {"test_internal"}),
+        ("Prose", "Other prose", set()),
+        ("old.place", "new.deeper.place", set()),
     ],
 )
 def test_a_test_differs_if_anything_that_it_uses_does(root, tmp_path, old, new, changed):
     fingerprints = runpy.run_path(root / ".ci/released_suite/fingerprints.py")["fingerprints"]
     edited = {name: text.replace(old, new) for name, text in FILES.items()}
-    before = fingerprints(write(tmp_path / "before", FILES), "test_a.py")
-    after = fingerprints(write(tmp_path / "after", edited), "test_a.py")
-    assert {name for name in before if before[name] != after[name]} == {changed, "test_guide"}
+    edited["tests/moved/test_b.py"] = edited.pop("tests/test_a.py")
+    before = fingerprints(write(tmp_path / "before", FILES) / "tests", "test_a.py")
+    after = fingerprints(write(tmp_path / "after", edited) / "tests", "moved/test_b.py")
+    assert {name for name in before if before[name] != after[name]} == changed
 
 
 USES_INTERNALS = """
