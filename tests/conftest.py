@@ -20,7 +20,7 @@ from support import ports, tiers
 from support.clusters import new_cluster
 from support.healing import heal, settle_leaders
 from support.node_logs import NodeLogs
-from support.releases import export_release
+from support.releases import PREVIOUS, export_release
 
 ROOT = Path(__file__).resolve().parents[1]
 PACKAGES = ("protocols", "bus", "clients", "nodes", "bench")
@@ -57,7 +57,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--part",
         action="append",
-        choices=tiers.PARTS,
+        choices=tiers.OF_TESTS,
         help="run this part of the suite (tests/support/tiers.py); the default is quick",
     )
     parser.addoption(
@@ -97,11 +97,16 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Spares the quick run the imports of the other tests."""
-    if config.option.part == ["quick"] and collection_path.match("test_*.py"):
+    """Spares a part the imports of the other tests."""
+    if config.option.part and collection_path.match("test_*.py"):
         file = collection_path.resolve().relative_to(ROOT / "tests").as_posix()
-        return None if tiers.is_quick(file) else True
+        parts = tiers.parts_in(file, collection_path.read_text(encoding="utf-8"))
+        return parts.isdisjoint(config.option.part) or None
     return None
+
+
+def runs_an_old_release(item: pytest.Item) -> bool:
+    return "old_source" in item.fixturenames and item.callspec.params["release"] != PREVIOUS
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -109,10 +114,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     deselected = []
     for item in items:
         slow = item.get_closest_marker("slow") is not None
-        part = tiers.part_of(item.nodeid.removeprefix("tests/"), slow=slow)
+        test = item.nodeid.removeprefix("tests/")
+        part = tiers.part_of(test, slow=slow, old_release=runs_an_old_release(item))
         if part not in ("quick", "gate"):
             item.add_marker(pytest.mark.timeout(FULL_TIMEOUT_S))
-        wanted = part in (config.option.part or tiers.PARTS)
+        wanted = part in (config.option.part or tiers.OF_TESTS)
         (selected if wanted else deselected).append(item)
     config.hook.pytest_deselected(items=deselected)
     items[:] = selected

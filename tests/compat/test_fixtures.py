@@ -43,9 +43,9 @@ from support.releases import (
 
 
 def releases_since(version):
-    """For tests that start processes. The gate has only the oldest and the newest release."""
+    """For tests that start processes. The gate has only the previous release."""
     releases = [
-        pytest.param(one, marks=pytest.mark.slow if one not in ("b7ca848", PREVIOUS) else ())
+        pytest.param(one, marks=pytest.mark.slow if one != PREVIOUS else ())
         for one in RELEASES
         if RELEASES[one] >= version
     ]

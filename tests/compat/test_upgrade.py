@@ -84,6 +84,7 @@ def wait_for_body_files(release, *directories):
         mixed_backlog.wait_until_on_disk(*directories)
 
 
+@pytest.mark.usefixtures("old_source")
 @pytest.mark.parametrize(("client", "server"), [("old", "new"), ("new", "old")])
 def test_client_and_plugins_work_across_versions(client, server, release, request, tmp_path):
     with contextlib.closing(Nodes(tmp_path, 1)) as nodes:
@@ -372,6 +373,7 @@ def test_restore_migrates_a_backup_of_an_older_plugin(release, tmp_path):
         newer.application("check", cluster.endpoints)
 
 
+@pytest.mark.usefixtures("old_source")
 @pytest.mark.parametrize("versions", [("old", "old", "new"), ("new", "new", "old")])
 def test_old_and_empty_disks_are_refilled_across_versions(versions, release, request, tmp_path):
     installations = [request.getfixturevalue(version) for version in versions]

@@ -51,7 +51,7 @@ def test_a_node_without_peers_must_listen_before_it_creates_a_cluster(monkeypatc
 def test_a_restarted_node_with_keys_sends_only_what_older_nodes_decode(monkeypatch):
     options = Options(5.0, users=True, faults="crash")
     seeds = (
-        n for n in range(1, 200) if Simulation(n, options).scenario.deployment.first_version < 3
+        n for n in range(1, 700) if Simulation(n, options).scenario.deployment.first_version < 3
     )
     # Not in every run does a node restart before the upgrade.
     with monkeypatch.context() as patch, pytest.raises(Failed, match="too old to decode"):
