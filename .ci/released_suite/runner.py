@@ -157,7 +157,7 @@ def main(arguments: list[str]) -> int:
         for release, tree in trees.items():
             build_tree(tree, release, given.package)
         for word in given.selection:
-            if not any(files_of(tree, [word]) for tree in trees.values()):
+            if word not in AREAS and not any(files_of(tree, [word]) for tree in trees.values()):
                 parser.error(f"{word} is no released test file, nor one of {', '.join(AREAS)}")
         seen = set() if given.package else todays_tests()
         statuses = set()

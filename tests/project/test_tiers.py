@@ -74,7 +74,7 @@ def test_some_change_selects_each_part_that_is_not_left_to_a_release():
         ("tests/nodes/sockets/test_backup.py", {"storage"}),
         ("tests/nodes/sockets/test_deleted.py", set()),
         ("tests/support/cache_search.py", {"cache"}),
-        ("tests/compat/programs/load.py", {"compat"}),
+        ("tests/compat/programs/load.py", {"compat", "versions"}),
         ("tests/micro/test_log.py", set()),
         ("LICENSE", set()),
     ],

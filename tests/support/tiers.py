@@ -3,7 +3,8 @@
 Plain `pytest` runs `quick`, and `.ci/run` adds `gate`. `.ci/change` adds each part that covers a
 changed file. `.ci/full` runs all parts, also those that run only before a release.
 
-A pattern matches the start of a path, or of a test's id below `tests/`. Only `*` is special.
+A pattern matches the start of a path, or with `::` of a test's id. Only `*` is special.
+The paths of tests begin below `tests/`.
 """
 
 import re
@@ -72,6 +73,15 @@ PARTS = {
     "site": Part("clients/contrib/celery/test_celery_site.py"),
     "stores": Part(),
     "upgrades": Part("nodes/sockets/test_runbook.py::test_upgrade_from"),
+    # Other ways between releases than the plain upgrade.
+    "versions": Part(
+        """compat/test_going_back.py compat/test_full_disks.py::test_rolling
+        compat/test_fixtures.py::*recover compat/test_upgrade.py::*migrates
+        compat/test_upgrade.py::*one_redis compat/test_upgrade.py::*refilled""",
+        """*/migrations.py nodes/storage/ nodes/stores/ protocols/features.py
+        protocols/raft/joining/ protocols/raft/snapshotting/ protocols/records.py
+        protocols/versions.py""",
+    ),
     # For any change.
     "compat": Part("compat/"),
     "released": Part(covers=".ci/released tests/compat/released_exceptions.toml"),
@@ -91,14 +101,16 @@ PARTS = {
     "systemd": Part("docker/test_systemd.py", "docker/*.service .ci/systemd .ci/engine"),
     "deployment": Part(
         "docker/ nodes/sockets/test_deployment.py",
-        "docker/ docs/deployment.md docs/monitoring.md *metrics.py",
+        "docker/ docs/deployment.md docs/monitoring.md *metrics.py */bootstrap_files.py",
     ),
     "runbook": Part("nodes/sockets/test_runbook.py", "docs/runbook.md docker/*.service"),
     "manual": Part("project/", "README.md docs/*.md"),
     # What is built on the client.
     "celery": Part(covers="clients/contrib/celery/ .ci/celery"),
     "kombu": Part("clients/contrib/celery/", "clients/contrib/celery/ */selecting/"),
-    "adapters": Part("clients/contrib/", "clients/contrib/ clients/cache/"),
+    "adapters": Part(
+        "clients/contrib/", "bus/timers.py clients/cache/ clients/contrib/ clients/runtime/clock.py"
+    ),
     "plugins": Part(
         "*plugin examples/test_sortedset.py simulation/test_waiting_calls.py",
         """*/third_party/ */waits.py */plugin_code.py bench/verification/plugin clients/plugin
@@ -130,7 +142,7 @@ PARTS = {
     ),
     "membership": Part(
         "*member *moves *zones *second_cluster *scale",
-        "*member *zones protocols/placement/ protocols/raft/joining/ nodes/server/join.py",
+        "*member *zones */join nodes/admin/probe.py protocols/placement/",
     ),
     "links": Part(
         "bus/ *link *relay *proxy *overload *stray *descriptors *two_clusters",
@@ -149,8 +161,11 @@ PARTS = {
         "simulation/test_one_fault.py::test_calls_succeed_during_the_fault",
         f"protocols/raft/ {SIMULATOR}faults/",
     ),
-    "clients": Part("clients/", "clients/runtime/"),
-    "faults": Part("nodes/ protocols/ simulation/", "protocols/raft/ nodes/monitoring/health.py"),
+    "clients": Part("clients/ simulation/test_programs.py", "clients/runtime/"),
+    "faults": Part(
+        "nodes/ protocols/ simulation/",
+        "nodes/admin/diagnosis.py nodes/monitoring/health.py protocols/raft/",
+    ),
 }
 """A slow test belongs to the first part that matches it, or else to the gate."""
 
@@ -186,7 +201,7 @@ def part_of(test: str, *, slow: bool, old_release: bool = False) -> str:
     if matches(SLOW_IN_THE_GATE, test):
         return "gate"
     for name, part in PARTS.items():
-        if matches(part.tests, test if "::" in part.tests else file):
+        if any(matches(one, test if "::" in one else file) for one in part.tests.split()):
             return name
     return "gate"
 

@@ -31,13 +31,13 @@ def write(c, reports):
 
 
 def check(c, reports):
-    c.fence("tenants/gone").check(1)
-    try:
-        c.fence("tenants/kept").check(1)
-    except coterie.StaleToken:
-        pass
-    else:
-        raise AssertionError("the fence has forgotten its token")
+    assert c.fence("tenants/gone").delete() == 0
+    for name in ("tenants/gone", "tenants/kept"):
+        try:
+            c.fence(name).check(1)
+        except coterie.StaleToken:
+            continue
+        raise AssertionError(f"{name} has forgotten its token")
 
     assert c.cache("drafts", durable=True).get("volatile") is None
     (letter,) = c.queue("rows").dead_letters()
