@@ -23,9 +23,9 @@ from ...bus.codec import NotificationFrame, ResponseFrame
 from ...bus.liveness import failover
 from ...bus.relay.messages import HELLO
 from ...bus.routes import named_route
-from ...clients.core.cluster.leader_watch import RENEW_S
 from ...clients.core.control.sessions import LOST_AFTER, QUIET_RENEWAL, REPEAT, REPEAT_DISCONNECTED
 from ...clients.core.core import KINDS
+from ...clients.core.locating.leader_watch import RENEW_S
 from ...clients.core.policy import LEADER_SEARCH, NEVER, NOT_AFTER_US, QUIET_MAX_S, next_keepalive
 from ...clients.core.queues.flow_control import REFRESH
 from ...clients.runtime.wire_codec import codec_for

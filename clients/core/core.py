@@ -20,16 +20,16 @@ from ...protocols.plugin import GroupId, Message, Query
 from ...protocols.session.messages import LeaderNotification
 from ..errors import CLOSED, Busy, CoterieError, Indeterminate
 from .calls import AbandonedCalls, Completions, Deadlines
-from .cluster.choice import ClusterChoice
-from .cluster.discovery import Discovery
-from .cluster.leader_watch import LeaderWatch
-from .cluster.needs import Needs
-from .cluster.replacement import ReplacementDetector
 from .control.calls import CONTROL_PLUGINS, SESSION_ENDED, ControlCalls
 from .control.channel import ControlChannel
 from .control.retries import ControlRetries
 from .control.sessions import SessionManager
 from .direct import Attempt, DirectRequests
+from .locating.choice import ClusterChoice
+from .locating.discovery import Discovery
+from .locating.leader_watch import LeaderWatch
+from .locating.needs import Needs
+from .locating.replacement import ReplacementDetector
 from .operations import ALWAYS_ADMITTED
 from .partitions.backlog import Backlog
 from .partitions.calls import PartitionCalls

@@ -34,7 +34,7 @@ from ...bus.zeromq.monitor import (
 )
 from ...bus.zeromq.options import HANDSHAKE_S, connect, new_socket
 from ...clients.config.key_files import KeyPath, find
-from ...clients.core.cluster.choice import WAIT_S, Votes
+from ...clients.core.locating.choice import WAIT_S, Votes
 from ...clients.errors import PermissionDenied, Unavailable
 from ...protocols.errors import Code
 from ...protocols.placement import messages as placement

@@ -147,6 +147,12 @@ def test_packages_are_those_of_the_tree() -> None:
     assert config["options"]["package_dir"].split() == ["coterie", "=", "."]
 
 
+def test_git_ignores_no_source_file() -> None:
+    """The linter and the image would leave it out too."""
+    command = ["git", "check-ignore", "--no-index", *map(str, source_files())]
+    assert subprocess.run(command, cwd=ROOT, capture_output=True, text=True).stdout == ""
+
+
 def test_no_other_folder_of_the_root_is_a_package() -> None:
     packages = {path.parent.name for path in ROOT.glob("[!.]*/__init__.py")} - {"build"}
     assert packages == set(PACKAGES)

@@ -146,7 +146,7 @@ PARTS = {
     ),
     "links": Part(
         "bus/ *link *relay *proxy *overload *stray *descriptors *two_clusters",
-        """bus/ clients/core/cluster/ clients/core/sending/ */express.py */resends.py
+        """bus/ clients/core/locating/ clients/core/sending/ */express.py */resends.py
         nodes/descriptors.py nodes/server/bulk_output.py nodes/server/fair_queue.py""",
     ),
     "commands": Part(

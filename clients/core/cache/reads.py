@@ -26,8 +26,8 @@ from ....protocols.errors import OVERLOADED, STORE_FAULT, Code
 from ....protocols.mesi.messages import Entries, Entry, Get, GetMany, Read, ReadMany
 from ....protocols.plugin import Failure, Result
 from ...errors import CLOSED, Busy, CoterieError, Unavailable
-from ..cluster.needs import Need, due_at
 from ..core import Core
+from ..locating.needs import Need, due_at
 from ..policy import LONG_AGO, NEVER, NODE_READ, SUSPECT_S, RetryTimer
 from ..records import DONE, SENT, UNSENT, Call
 from ..sending.window import SLOW_S, Window, WindowSizes, held_too_long

@@ -24,9 +24,9 @@ from ....protocols.session.messages import (
     SessionOpened,
 )
 from ..calls import AbandonedCalls, Completions
-from ..cluster.discovery import Discovery
-from ..cluster.leader_watch import LeaderWatch
-from ..cluster.needs import Need, due_at
+from ..locating.discovery import Discovery
+from ..locating.leader_watch import LeaderWatch
+from ..locating.needs import Need, due_at
 from ..operations import WaitOutcome
 from ..policy import KEEPALIVE_S, LONG_AGO, NEVER, RETRYABLE, SESSION_KEEPALIVE, SUSPECT_S
 from ..records import CANCELLING, DONE, SENT, WAITING, Call, Keepalive, Session

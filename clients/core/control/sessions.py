@@ -19,7 +19,7 @@ from ....protocols.session.messages import (
     OpenSession,
     SessionOpened,
 )
-from ..cluster.discovery import Discovery
+from ..locating.discovery import Discovery
 from ..policy import (
     KEEPALIVE_S,
     KEEPALIVES_MAX,

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 from ....bus.codec import ResponseFrame
 from ....protocols.plugin import Failure, Message
 from ..calls import AbandonedCalls, Completions
-from ..cluster.discovery import PARTITION_COUNT, Discovery
-from ..cluster.needs import Need, due_at
+from ..locating.discovery import PARTITION_COUNT, Discovery
+from ..locating.needs import Need, due_at
 from ..policy import KEEPALIVE_S, LOG_TIME_AGE_S, NEVER
 from ..records import DONE, Partition
 from ..sending.outbox import Outbox

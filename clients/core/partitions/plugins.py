@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from ....protocols.errors import Code
 from ....protocols.plugin import Failure, GroupId, Message
-from ..cluster.discovery import PARTITION_COUNT, Discovery
+from ..locating.discovery import PARTITION_COUNT, Discovery
 from ..plugin import ClientPlugin
 from ..policy import KEEPALIVES_MAX, RETRYABLE
 from ..records import Partition, remember

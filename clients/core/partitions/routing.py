@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from ....protocols.placement.ring import partition_of
 from ....protocols.plugin import Failure, GroupId
-from ..cluster.discovery import PARTITION_COUNT, Discovery
+from ..locating.discovery import PARTITION_COUNT, Discovery
 from ..policy import LOG_TIME_AGE_S, LONG_AGO, SUSPECT_S
 from ..records import Call, Partition
 from ..sending.nodes import Nodes

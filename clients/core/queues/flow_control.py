@@ -24,7 +24,7 @@ from ....protocols.queue.messages import (
     ParkConsumers,
     UpdateCredit,
 )
-from ..cluster.needs import Need
+from ..locating.needs import Need
 from ..policy import NEVER, QUIET_S, next_keepalive
 from ..records import remember
 from .automatic import AutomaticSettlements

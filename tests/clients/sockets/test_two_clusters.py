@@ -5,7 +5,7 @@ import threading
 import pytest
 
 import coterie
-from coterie.clients.core.cluster.choice import Votes
+from coterie.clients.core.locating.choice import Votes
 from coterie.nodes.admin.administration import Administration
 
 from support.clusters import new_cluster
@@ -35,7 +35,7 @@ def test_clients_and_commands_follow_the_majority(cluster, lone, client, name):
 def test_closed_ports_are_not_waited_for(lone, name, monkeypatch):
     results, is_final = [], Votes.is_final
     monkeypatch.setattr(Votes, "is_final", lambda *a: results.append(is_final(*a)) or results[-1])
-    monkeypatch.setattr("coterie.clients.core.cluster.choice.WAIT_S", DEADLINE_S)
+    monkeypatch.setattr("coterie.clients.core.locating.choice.WAIT_S", DEADLINE_S)
     endpoints = [*lone.endpoints, *(f"tcp://127.0.0.1:{port}" for port in find_free(2))]
     with coterie.Client(endpoints) as client, client.lock(name):
         assert any(results)

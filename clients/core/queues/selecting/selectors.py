@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from .....protocols.plugin import GroupId
 from .....protocols.queue.messages import Offered
 from ....errors import Busy, CoterieError
-from ...cluster.needs import Need
+from ...locating.needs import Need
 from ...policy import NEVER
 from ..receivers import Receivers
 from ..records import QueueRequest, Select, Selector, Stream, Subscription

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from coterie.clients.core.cluster.replacement import ReplacementDetector
+from coterie.clients.core.locating.replacement import ReplacementDetector
 from coterie.clients.core.sending.nodes import ENDPOINTS_MAX, Nodes
 from coterie.protocols import features
 from coterie.protocols.records import Member

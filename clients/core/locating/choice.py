@@ -14,8 +14,8 @@ from collections.abc import Container, Iterable
 
 from ....bus.codec import Envelope, ResponseFrame
 from ....protocols.session.messages import Located
-from ..sending.nodes import Nodes
 from ..policy import NEVER
+from ..sending.nodes import Nodes
 
 WAIT_S = 0.25
 """How long after the first vote a client waits for endpoints that could change the result."""

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from coterie.bus.frame import Kind
-from coterie.clients.core.cluster.choice import WAIT_S, Votes
+from coterie.clients.core.locating.choice import WAIT_S, Votes
 from coterie.protocols.lock.messages import Granted
 from coterie.protocols.session.messages import Locate, Located
 

@@ -13,8 +13,8 @@ import msgspec
 
 from ....protocols.session.messages import WATCH_S, WatchLeaders
 from ....protocols.versions import CLUSTER
-from ..sending.outbox import Outbox
 from ..policy import LEADER_WATCH, LONG_AGO
+from ..sending.outbox import Outbox
 
 RENEW_S, ACTIVE_S = WATCH_S / 2, WATCH_S * 0.9
 """After a request: when a keepalive repeats it, and until when the client relies on it."""

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import TypeAlias
 
-from .discovery import Discovery
 from ..policy import NEVER
 from ..records import Call
+from .discovery import Discovery
 
 Need: TypeAlias = tuple[str | None, float]
 """An endpoint, or None if it may be any, and the time by which it must respond."""

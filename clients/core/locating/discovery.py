@@ -13,10 +13,10 @@ import random
 from collections.abc import Container
 from dataclasses import dataclass, field
 
-from ..sending.links import probe_pause_s
-from ..sending.outbox import Outbox
 from ..policy import KEEPALIVE_S, LEADER_SEARCH, LEADER_SEARCH_SOON, LONG_AGO, NEVER
 from ..records import remember
+from ..sending.links import probe_pause_s
+from ..sending.outbox import Outbox
 
 PARTITION_COUNT = 0
 """Used in place of a partition number while the number of partitions is unknown."""

@@ -6,8 +6,8 @@ address may have been reused, or it alone may have been set up anew.
 
 from __future__ import annotations
 
-from ..sending.nodes import Nodes
 from ..policy import LONG_AGO
+from ..sending.nodes import Nodes
 
 RESPONSES_MIN = 5
 """A node counts as foreign after this many responses with no word of our own leader between."""
