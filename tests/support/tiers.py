@@ -44,10 +44,14 @@ SLOW_IN_THE_GATE = """
 """
 
 COUNT_AS_SLOW = """
-    bench/verification/test_fuzz.py clients/contrib/celery/*/ clients/contrib/test_frozen_time.py
+    bench/verification/test_fuzz.py bus/sockets/test_relay.py bus/sockets/test_watchdog.py
+    clients/contrib/celery/*/ clients/contrib/test_frozen_time.py
     clients/contrib/test_large_values.py clients/contrib/test_limits.py
-    clients/contrib/test_outages.py clients/sockets/test_lock_job.py docker/
+    clients/contrib/test_outages.py clients/sockets/test_background_acks.py
+    clients/sockets/test_cache_commands.py clients/sockets/test_lifetimes.py
+    clients/sockets/test_lock_job.py clients/sockets/test_memoize_attempts.py docker/
     nodes/sockets/test_redis_store.py nodes/sockets/test_typed_input.py simulation/test_health.py
+    simulation/test_selectors.py simulation/test_zones.py
 """
 """Many short tests that add up. Those of `docker/` need more system packages than the gate."""
 
