@@ -73,7 +73,7 @@ VICTIMS_KEEP_LOCKS = 6
 REPORTED_VERSION = 6
 """A new session learns the cluster version."""
 REMOVABLE_PLUGINS = 6
-"""No other state depends on that of a third-party plugin; see `third_party/absent.py`."""
+"""No other state depends on that of a third-party plugin; see `replica/hosting.py`."""
 CHECKED_RESULTS = 6
 """A window stores a third-party result as a client would decode it, or else a failure."""
 TAKES = 6
@@ -107,3 +107,8 @@ SMALL_DEADLINES = 7
 """A TTL counts 20 bytes towards a durable cache's `max_bytes`, and no longer 350."""
 CHECKSUMS = 7
 """The log records what a third-party plugin's entries did; see `third_party/checksums.py`."""
+
+# Cluster version 8
+
+PLUGIN_JOURNALS = 8
+"""A third-party plugin is saved, compared and refilled on its own; see `third_party/journal.py`."""

@@ -209,12 +209,7 @@ class StateMachine(Protocol):
     Return a `Failure` for invalid input. An exception in `query` fails that call. One in `apply`
     stops the plugin until it is fixed or removed.
 
-    A machine may define `next_internal()`, which returns None, or a `real_time_us` and the
-    `Internal` that the leader proposes then.
-
-    Freeing a large state at once could stall the node, so a machine may define `release()`. It
-    returns either the dicts and lists to empty gradually, or an iterator that frees one step each
-    time it is advanced.
+    `hooks.py` lists the methods that it may add.
     """
 
     def apply(self, moment: Moment, operation: Any) -> Result:

@@ -21,12 +21,13 @@ from typing import Any
 import msgspec
 
 from ...nodes.engine.assembly import replicas_of
-from ...protocols.plugin import Command, Failure, GroupId, Operation, Plugin, Query
+from ...protocols.plugin import Cancel, Command, Failure, GroupId, Operation, Plugin, Query
 from ...protocols.records import COMMANDS, CONFIGURATION, Configuration, Entry
 from ...protocols.registry import builtin
 from ...protocols.replica.replica import Replica
 from ...protocols.replica.restoring import restore
 from ...protocols.third_party.faults import PluginError, failure, origin
+from ...protocols.third_party.replica_plugins import plugins_of
 from ...protocols.third_party.round_trip import RoundTrip, encode
 from ...protocols.traits import READY, UNDO
 from ...protocols.versions import unsupported
@@ -59,7 +60,9 @@ def ready_of(plugin: Plugin, request: Any) -> Any:
     """The query on which a request waits."""
     with _naming(plugin, f"ready of {request!r:.300}"):
         query = READY[type(request)](request) if type(request) in READY else request
-        return msgspec.structs.replace(RoundTrip(plugin.messages).copy(query, Query), linger_us=0)
+        return msgspec.structs.replace(
+            RoundTrip(plugin.name, plugin.messages).copy(query, Query), linger_us=0
+        )
 
 
 class Replay:
@@ -67,6 +70,7 @@ class Replay:
         plugin = self._plugin = instantiate(make)
         self._make, self._name, self._logs, self._external = make, plugin.name, logs, external
         self._replicas = replicas_of([*builtin(external=external), Counter(), Tally(), plugin])
+        self._messages = RoundTrip(plugin.name, plugin.messages)
         self._where = "the start"
 
     def check(self, queries: Sequence[Query]) -> None:
@@ -88,10 +92,9 @@ class Replay:
             replica, configuration = self._replicas.make(group), b""
             for entry in log:
                 what = ""
-                if entry.kind == COMMANDS and self._name in replica.machines:
-                    commands = replica.codec.decode(entry.payload)
-                    what = repr([one for command in commands for one in command.operations])
-                elif entry.kind == CONFIGURATION and self._name in replica.machines:
+                if entry.kind == COMMANDS and self._machine(replica) is not None:
+                    what = repr([operation for _, operation in self._operations(replica, entry)])
+                elif entry.kind == CONFIGURATION and self._machine(replica) is not None:
                     versions = msgspec.msgpack.decode(entry.payload, type=Configuration).plugins
                     old = dict(replica.versions).get(self._name, 0)
                     new = dict(versions).get(self._name, 0)
@@ -103,13 +106,24 @@ class Replay:
                     replica.apply(entry)
                 configuration = entry.payload if entry.kind == CONFIGURATION else configuration
 
+    def _machine(self, replica: Replica) -> Any:
+        if faults := plugins_of(replica).faults():
+            raise faults[0]
+        return plugins_of(replica).machine(self._name)
+
+    def _operations(self, replica: Replica, entry: Entry) -> Iterator[tuple[Command, Any]]:
+        for command in replica.decode(entry) if entry.kind == COMMANDS else ():
+            for one in command.operations:
+                is_ours = command.plugin == self._name and type(one) is not Cancel
+                yield command, self._messages.decode(one) if is_ours else one
+
     def _state(self, replica: Replica) -> bytes:
-        return b"".join(replica.machines[self._name].snapshot())
+        return b"".join(self._machine(replica).snapshot())
 
     def _apply(self, replica: Replica, entry: Entry) -> bytes:
         """Return all that the entry's outcome shows."""
         outcome = replica.apply(entry), replica.take_notifications()
-        return encode((outcome, self._state(replica), replica.machines[self._name].size()))
+        return encode((outcome, self._state(replica), self._machine(replica).size()))
 
     def checksums(self) -> list[tuple[str, int]]:
         return [
@@ -128,7 +142,7 @@ class Replay:
     def _check_snapshots_and_queries(self, queries: Iterator[Query]) -> None:
         incomplete = "a snapshot does not restore the whole state"
         for replica, entry, configuration in self._steps():
-            machine, before = replica.machines[self._name], self._state(replica)
+            machine, before = self._machine(replica), self._state(replica)
             copy = self._replicas.make(replica.group)
             restore(copy, replica.snapshot(entry.term, 0, configuration))
             self._require(self._state(copy) == before, f"{incomplete}: the copy's snapshot differs")
@@ -141,12 +155,11 @@ class Replay:
                     self._query(copy, query) == result,
                     f"{incomplete}: {query!r} gets another result",
                 )
-            for command in replica.decode(entry) if entry.kind == COMMANDS else ():
-                for operation in command.operations:
-                    if type(operation) in READY or type(operation) in UNDO:
-                        trial = self._replicas.make(replica.group)
-                        restore(trial, replica.snapshot(entry.term, 0, configuration))
-                        self._check_ready_and_undo(trial, command, operation)
+            for command, operation in self._operations(replica, entry):
+                if type(operation) in READY or type(operation) in UNDO:
+                    trial = self._replicas.make(replica.group)
+                    restore(trial, replica.snapshot(entry.term, 0, configuration))
+                    self._check_ready_and_undo(trial, command, operation)
             chunks, late = machine.snapshot(), None
             is_same = self._apply(replica, entry) == self._apply(copy, entry)
             self._check(replica, "check() fails")
@@ -159,7 +172,7 @@ class Replay:
             )
 
     def _check_ready_and_undo(self, trial: Replica, command: Command, operation: Any) -> None:
-        machine, moment, kind = trial.machines[self._name], trial.moment, type(operation)
+        machine, moment, kind = self._machine(trial), trial.moment, type(operation)
         moment.client, moment.session = command.client, command.session
 
         def run(hook: str, message: Any) -> Any:
@@ -179,9 +192,7 @@ class Replay:
             self._require(would_block(ready) == would_block(result), f"{bug} {result!r}")
         if kind in UNDO and has_succeeded:
             with _naming(self._plugin, f"undo of {operation!r:.300}"):
-                undo = RoundTrip(self._plugin.messages).copy(
-                    UNDO[kind](operation, result), Operation
-                )
+                undo = self._messages.copy(UNDO[kind](operation, result), Operation)
             if (undone := run("undo", undo)) is not None:
                 bug = f"undo of {operation!r} gives {undo!r}, which"
                 self._require(not isinstance(undone, Failure), f"{bug} fails with {undone!r}")
@@ -190,12 +201,12 @@ class Replay:
     def _query(self, replica: Replica, query: Query) -> bytes | None:
         """The simulation judges exceptions, because `on_request` may keep a query from here."""
         with contextlib.suppress(Exception):
-            return encode(replica.machines[self._name].query(replica.moment, query))
+            return encode(self._machine(replica).query(replica.moment, query))
         return None
 
     def _check(self, replica: Replica, bug: str) -> None:
         try:
-            replica.machines[self._name].check()
+            self._machine(replica).check()
         except Exception as error:
             self._require(False, f"{bug} with {error!r}{origin(error)}")
 

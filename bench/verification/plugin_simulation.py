@@ -113,7 +113,7 @@ class _Run:
         self.succeeded = 0
         self.failure: Failure | None = None
         self._make, self._plugin, self._draw = make, instantiate(make), draw
-        self._messages = RoundTrip(self._plugin.messages)
+        self._messages = RoundTrip(self._plugin.name, self._plugin.messages)
         self._written: dict[tuple[GroupId, int, int], Entry] = {}
         self._queries: list[Query] = []
         self._simulation = _Migrating(seed, seconds, make)

@@ -15,6 +15,7 @@ from ...protocols.limits.catalog import Use
 from ...protocols.lock.messages import AbortNotification, GraphEdges, LockEvents
 from ...protocols.plugin import Cancelled, Failure, Plugin
 from ...protocols.session.messages import ClientList, Described, KeepAliveResponse
+from ...protocols.third_party.faults import without_words
 from ...protocols.users.rules import LOCK, READ, Rights
 
 _CONTROL_PLUGINS = ("session", "placement", "lock", "coordination")
@@ -31,6 +32,8 @@ def redact_status(
     if rights.user.admin:
         return status
     shown = dict(status)
+    if "raft" in status:
+        shown["raft"] = {**status["raft"], "plugin_errors": {}}
     for plugin in plugins:
         if plugin.name in status and plugin.name not in _CONTROL_PLUGINS:
             shown[plugin.name] = _section(rights, policy_of(plugin), status[plugin.name])
@@ -69,7 +72,7 @@ def _lock(rights: Rights, name: str) -> str:
 
 def _failure(rights: Rights, failure: Failure) -> Failure:
     if failure.code is not Code.DEADLOCK:
-        return failure
+        return without_words(failure)
     detail = list(failure.detail)
     detail[2::3] = [_lock(rights, name) for name in detail[2::3]]
     return replace(failure, detail=tuple(detail))

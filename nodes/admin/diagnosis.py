@@ -36,6 +36,7 @@ from ..monitoring.reasons import (
     plugin_differs,
     plugin_resync,
     plugin_stopped,
+    plugin_unsaved,
     short_key_window,
     slow_disk,
     store_problem,
@@ -282,13 +283,19 @@ def _short_key_windows(reports: Mapping[str, Report]) -> list[Reason]:
 
 def _plugin_problems(reports: Mapping[str, Report]) -> list[Reason]:
     stopped: dict[tuple[str, ...], list[str]] = {}
+    unsaved: dict[tuple[str, ...], list[str]] = {}
     edited = []
     for name, report in reports.items():
-        for fault in report["raft"].get("stopped_plugins", ()):
-            stopped.setdefault(tuple(fault), []).append(name)
-        edited += [plugin_differs(name, one) for one in report["raft"].get("edited_plugins", ())]
-        edited += [plugin_resync(name, one) for one in report["raft"].get("resyncing_plugins", ())]
-    return [plugin_stopped(nodes, *fault) for fault, nodes in stopped.items()] + edited
+        raft = report["raft"]
+        for key, found in (("stopped_plugins", stopped), ("unsaved_plugins", unsaved)):
+            for plugin, summary, *step in raft.get(key, ()):
+                cause = raft.get("plugin_errors", {}).get(plugin)  # Only an admin gets it.
+                words = f"{summary}: {cause}" if cause else summary
+                found.setdefault((plugin, words, *step), []).append(name)
+        edited += [plugin_differs(name, one) for one in raft.get("edited_plugins", ())]
+        edited += [plugin_resync(name, one) for one in raft.get("resyncing_plugins", ())]
+    problems = [plugin_stopped(nodes, *fault) for fault, nodes in stopped.items()]
+    return problems + [plugin_unsaved(nodes, *fault) for fault, nodes in unsaved.items()] + edited
 
 
 def _store_problems(reports: Mapping[str, Report]) -> list[Reason]:

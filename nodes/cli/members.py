@@ -258,8 +258,15 @@ def _removal_notes(members: Iterable[MemberRow], reports: Mapping[str, Report]) 
 @member.command("wait")
 @endpoints_option
 @timeout_option
+@click.option(
+    "--ignore-plugin-faults",
+    is_flag=True,
+    help="Do not wait for nodes on which a plugin fails, as while you undo a bad rollout.",
+)
 @json_option
-def wait_for_replication(endpoints: str, timeout: float | None, as_json: bool) -> None:
+def wait_for_replication(
+    endpoints: str, timeout: float | None, as_json: bool, ignore_plugin_faults: bool = False
+) -> None:
     """Wait until every member is up, caught up and voting, and no partition has to move.
 
     Run it before you stop the next node. It also waits through a loss of quorum. At the timeout it
@@ -278,6 +285,9 @@ def wait_for_replication(endpoints: str, timeout: float | None, as_json: bool) -
             time.sleep(POLL_S)
             status = observer.sample()
             found = status.diagnosis
+            if ignore_plugin_faults:
+                rest = [one for one in found.problems if one.code != Cause.PLUGIN_FAULT]
+                found = found._replace(problems=rest)
             if refill.update(report for _, _, report in status.nodes if report):
                 deadline = _deadline(timeout)
             moves, obstacle = _obstacle(cluster, found, refill)

@@ -7,9 +7,10 @@ that use body files, show clients' names or hand their memory to the next leader
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 import msgspec
 
@@ -42,32 +43,45 @@ from ...protocols.replica.body_files import FileName
 from ...protocols.replica.commands import CommandCodec
 from ...protocols.replica.migrations import Migrations, machines_of
 from ...protocols.replica.replica import DIGEST_OPERATIONS, SESSIONS, Replica, Replicas
-from ...protocols.third_party.faults import is_third_party
+from ...protocols.third_party.host import PluginHost
+from ...protocols.third_party.instance import Installed
+from ...protocols.third_party.journal import JOURNAL_BYTES
+from ...protocols.third_party.refills import PluginState
+from ...protocols.third_party.replica_plugins import ReplicaPlugins
 from ...protocols.users.messages import PLUGIN as USERS
-from ...protocols.versions import CLUSTER, CLUSTER_VERSION, Versions
+from ...protocols.versions import CLUSTER, CLUSTER_VERSION, Versions, is_removable
 from .engine import Engine
 
 RestoreSnapshot: TypeAlias = Callable[[Replica, Snapshot], None]
 """Loads a snapshot that the WAL refers to into an empty replica."""
 
+_BuiltInHook: TypeAlias = Literal[
+    "attach_body_files", "identify", "leadership_handover", "may_promote", "promotes_jointly"
+]
 
-LOG_MESSAGES: tuple[type, ...] = (*RAFT_MESSAGES, *BODY_MESSAGES, SnapshotWanted, StoppedResponse)
+LOG_MESSAGES: tuple[type, ...] = (
+    *RAFT_MESSAGES, *BODY_MESSAGES, SnapshotWanted, StoppedResponse, PluginState,
+)  # fmt: skip
 """The messages that travel under Raft's name."""
 
 
 def replicas_of(
-    plugins: Sequence[Plugin], digest_operations: int = DIGEST_OPERATIONS, committed: Versions = ()
+    plugins: Sequence[Plugin],
+    digest_operations: int = DIGEST_OPERATIONS,
+    committed: Versions = (),
+    journal_bytes: int = JOURNAL_BYTES,
 ) -> Replicas:
     """An empty replica collection that creates state machines from these plugins.
 
     `committed` are the cluster's latest known versions.
     """
-    commands = CommandCodec({plugin.name: plugin.messages for plugin in plugins})
+    ours = [plugin for plugin in plugins if not is_removable(plugin.name)]
+    theirs = {plugin.name: Installed(plugin) for plugin in plugins if is_removable(plugin.name)}
+    commands = CommandCodec({plugin.name: plugin.messages for plugin in ours})
     migrations = Migrations(plugins, versions_of(plugins))
     migrations.foresee(committed)
-    return Replicas(
-        lambda group: machines_of(plugins, group), commands, digest_operations, migrations
-    )
+    hosting = partial(ReplicaPlugins, theirs, migrations, journal_bytes)
+    return Replicas(partial(machines_of, ours), commands, digest_operations, migrations, hosting)
 
 
 def versions_of(plugins: Sequence[Plugin]) -> Versions:
@@ -90,6 +104,7 @@ def assemble(
     body_files: Sequence[FileName] = (),
     body_settings: BodySettings | None = None,
     connection_age_s: ConnectionAge = no_connection,
+    journal_bytes: int = JOURNAL_BYTES,
 ) -> Engine:
     """Build an unstarted engine from fresh `plugins`, which exclude Raft.
 
@@ -97,9 +112,7 @@ def assemble(
     With `supported`, the node claims these versions in place of its own, as an older release would.
     """
     committed = _committed_versions(recovered.get(CONTROL) or GroupState())
-    replicas = replicas_of(plugins, settings.digest_operations, committed)
-    assert replicas.migrations is not None
-    replicas.migrations.stops_plugins = True
+    replicas = replicas_of(plugins, settings.digest_operations, committed, journal_bytes)
     held = [group for group, state in recovered.items() if state.held]
     for group in sorted({CONTROL, *held}):
         replica = replicas[group] = replicas.make(group)
@@ -113,12 +126,12 @@ def assemble(
     supported = supported or versions_of(plugins)
     timeout_s = 2 * settings.election_timeout_max_s
     store = Bodies(body_settings or BodySettings(repair_timeout_s=timeout_s), body_files)
-    application = _application(
-        plugins,
-        store,
-        configured,
-        lambda n: engine.can_serve() and not raft.code.declines(n),
-        lambda n: raft.code.wants_snapshot(n),
+    application = dataclasses.replace(
+        _application(plugins, store, configured),
+        can_serve=lambda group: engine.can_serve() and host.can_serve(group),
+        may_lead=lambda group: host.may_lead(group),
+        on_applied=lambda groups: host.review(groups),
+        offered=lambda supported, in_force: host.code.offered(supported, in_force),
     )
     raft: Raft = Raft(
         identity,
@@ -131,8 +144,9 @@ def assemble(
         connection_age_s,
     )
     bodies = BodyService(store, raft.upgrades.supported_by)
+    host: PluginHost = PluginHost(raft)
     engine: Engine = Engine(
-        identity, plugins, raft, bodies, replicas, (Introduce, Introduced), seed
+        identity, plugins, raft, bodies, host, replicas, (Introduce, Introduced), seed
     )
     named: dict[str, Any] = {plugin.name: plugin for plugin in plugins}
     if placement := named.pop("placement", None):
@@ -164,12 +178,12 @@ def attach_client_names(
 ) -> None:
     """Only the server knows a client's name and address."""
     for plugin in _having("identify", plugins):
-        if not is_third_party(type(plugin)):  # Its attribute would mean something else.
-            plugin.identify = identify
+        plugin.identify = identify
 
 
-def _having(attribute: str, plugins: Sequence[Plugin]) -> list[Any]:
-    return [plugin for plugin in plugins if hasattr(plugin, attribute)]
+def _having(attribute: _BuiltInHook, plugins: Sequence[Plugin]) -> list[Any]:
+    """A third party's attribute of that name would mean something else."""
+    return [one for one in plugins if hasattr(one, attribute) and not is_removable(one.name)]
 
 
 def _committed_versions(control: GroupState) -> Versions:
@@ -180,11 +194,7 @@ def _committed_versions(control: GroupState) -> Versions:
 
 
 def _application(
-    plugins: Sequence[Plugin],
-    store: Bodies,
-    configured: Sequence[Member],
-    can_serve: Callable[[GroupId], bool],
-    wants_snapshot: Callable[[GroupId], bool],
+    plugins: Sequence[Plugin], store: Bodies, configured: Sequence[Member]
 ) -> Application:
     """Without the placement plugin, the configured nodes are the voters."""
     names = [member.node for member in configured]
@@ -195,9 +205,7 @@ def _application(
         store,
         next(policies, lambda _, node: node in names),
         next(steps, None),
-        can_serve,
-        next(jointly, lambda _: False),
-        wants_snapshot,
+        promotes_jointly=next(jointly, lambda _: False),
     )
 
 

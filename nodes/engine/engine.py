@@ -27,6 +27,7 @@ from ...protocols.bodies.messages import MESSAGES as BODY_MESSAGES
 from ...protocols.bodies.service import BodyService
 from ...protocols.checking import select
 from ...protocols.errors import Code
+from ...protocols.hooks import PluginHooks, hook
 from ...protocols.placement.machine import PlacementTable
 from ...protocols.plugin import (
     CONTROL,
@@ -50,13 +51,13 @@ from ...protocols.records import Identity, Member, Record, Retained, Snapshot
 from ...protocols.replica.body_files import FileTask
 from ...protocols.replica.log_plugin import LogPlugin
 from ...protocols.replica.replica import SESSIONS, Replicas
-from ...protocols.third_party.faults import is_third_party
+from ...protocols.third_party.host import PluginHost
+from ...protocols.third_party.refills import PluginState
 from ...protocols.users.messages import PLUGIN as USERS
+from ...protocols.versions import is_removable
 from .limits import SharedLimits
 from .scheduler import Scheduler
-from .third_party.guard import FaultLog, Guard, checked_notification
-from .third_party.held_responses import HeldResponses
-from .version_gate import UNCONFIRMED, VersionGate
+from .version_gate import VersionGate
 
 ROUTES_MAX = 100_000
 """Size of the LRU cache of client routes, which notifications need."""
@@ -114,6 +115,7 @@ class Engine:
         plugins: Sequence[Plugin],
         log: LogPlugin,
         bodies: BodyService,
+        host: PluginHost,
         replicas: Replicas,
         introductions: tuple[type[Message], ...],
         seed: int,
@@ -123,18 +125,14 @@ class Engine:
         self.log = log
         self.bodies = bodies
         self.replicas = replicas
-        self.gate = VersionGate(identity.node, log, replicas)
-        self._held = HeldResponses(identity.node, log)
+        self.gate = VersionGate(identity.node, log, replicas, host)
+        self.host = host
+        host.refusing = lambda: self.refusing
         self.now = 0.0
         self.dropped: dict[str, int] = {}
         self.proposals = self.reads = 0
         """Counters for metrics."""
         self._introductions = introductions
-        self.faults = FaultLog(lambda: self.now, self._warn)
-        replicas.on_fault = self.faults.report
-        for replica in replicas.values():
-            replica.on_fault = self.faults.report
-        self._guards: list[Guard] = []
         plugins = list(map(self._guarded, plugins))
         self._plugins: dict[str, Plugin] = {plugin.name: plugin for plugin in plugins}
         self._plugins[log.name] = log
@@ -145,7 +143,6 @@ class Engine:
             for message in plugin.messages
             if issubclass(message, Notification)
         }
-        self._trusted = {kind for kind in self._notification_owner if not is_third_party(kind)}
         self._routes: OrderedDict[ClientId, Any] = OrderedDict()
         self._write_number = 0
         self._effects = Effects()
@@ -166,10 +163,9 @@ class Engine:
         """While set (full or slow disk), client operations fail with this. Queries still run."""
 
     def _guarded(self, plugin: Plugin) -> Plugin:
-        if plugin.messages and not any(map(is_third_party, plugin.messages)):
+        if not is_removable(plugin.name):
             return plugin
-        self._guards.append(Guard(plugin, self.replicas, self.faults, lambda: self.refusing))
-        return cast(Plugin, self._guards[-1])
+        return cast(Plugin, self.host.guard(plugin, self.gate.failures))
 
     def start(self, now: float) -> Effects:
         """Start the plugins and return their first effects."""
@@ -211,6 +207,8 @@ class Engine:
                 self._drop("stranger")
             elif type(message) in _BODY_MESSAGES:
                 self.bodies.on_message(sender, message)
+            elif type(message) is PluginState:
+                self.host.on_state(sender, message)
             else:
                 receiver.on_message(sender, message)
 
@@ -291,14 +289,10 @@ class Engine:
 
     def fan_out(self, request: Request) -> int:
         """How many messages to other clients a request will cause at once, if its plugin knows."""
-        count = getattr(self._plugins.get(request.plugin), "request_fan_out", None)
-        return 0 if count is None else int(count(request))
+        return hook(self._plugins.get(request.plugin), PluginHooks.request_fan_out)(request)
 
     def can_serve(self) -> bool:
-        """False if this node would have to refuse every user, or a plugin's calls."""
-        control = self.replicas[CONTROL]
-        if len(control.absent) > len(control.stopped):  # For those, see `PluginCode.declines`.
-            return False
+        """False if this node would have to refuse every user."""
         return self.access is None or not self.access.is_cut_off()
 
     def _leads(self, group: GroupId) -> bool:
@@ -351,9 +345,7 @@ class Engine:
         for plugin in awake:
             plugin.flush()
         self.log.flush()
-        if self._guards:
-            self._effects.responses += self._held.take_due()
-        own = self.log.deadline()
+        own = self.now if self.host.is_busy else self.log.deadline()
         self._bodies_at = self.bodies.deadline()
         self._wanted_at = min(self._scheduler.deadline(), self._bodies_at)
         if own is not None and own < self._wanted_at:
@@ -379,6 +371,7 @@ class Engine:
         plugins = {name: plugin.status() for name, plugin in self._plugins.items()}
         plugins.pop(USERS, None)  # has nothing to report
         log = plugins[self.log.name]
+        log.update(self.host.status())
         log["body_files_copied"] = self.bodies.repair.repaired
         for number, group in log["groups"].items():
             group.update(self.bodies.status(number))
@@ -399,11 +392,6 @@ class Engine:
         self._effects.warnings += ((event, reason),)
 
     def _notify(self, client: ClientId, notification: Notification) -> None:
-        if type(notification) not in self._trusted:
-            checked = checked_notification(self._guards, client, notification, self.faults)
-            if checked is None:
-                return
-            notification = checked
         route = self._routes.get(client)
         if route is None:
             self._drop("hint_without_route")
@@ -520,25 +508,12 @@ class EnginePort:
         return engine._write_number
 
     def applied(self, plugin: str, group: GroupId, token: Any, results: Sequence[Result]) -> None:
-        engine = self._engine
-        if engine._guards and not engine.log.code.may_serve(plugin, group):
-            self.failed(plugin, group, token, UNCONFIRMED)
-        elif engine._guards and engine.log.code.awaits_checksums(
-            plugin, group, index := engine.replicas[group].applied
-        ):
-            responses = engine._effects.responses
-            first = len(responses)
-            engine.called(plugin).on_applied(group, token, results)
-            engine._held.add(plugin, group, index, responses[first:])
-            del responses[first:]
-        else:
-            engine.called(plugin).on_applied(group, token, results)
+        self._engine.called(plugin).on_applied(group, token, results)
 
     def changed(self, group: GroupId, plugin: str | None = None) -> None:
         if plugin is None or plugin == USERS:
             self._engine._scheduler.wake_all()
-            for guard in self._engine._guards:
-                guard.on_changed(group)
+            self._engine.host.on_changed(group)
         elif plugin == SESSIONS:
             # The end of a session releases what it held in the group's other state machines.
             self._engine._scheduler.wake_control()

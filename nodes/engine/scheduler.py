@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from ...protocols.hooks import PluginHooks, has_hook, hook
 from ...protocols.plugin import FOREVER, Plugin
 
 POLL_S = 0.05
@@ -33,9 +34,9 @@ class Scheduler:
         """Plugins that have run since they were last found idle."""
         self._postponed: dict[str, Plugin] = {}
         self._is_idle: dict[str, Callable[[], bool]] = {
-            plugin.name: is_idle
+            plugin.name: hook(plugin, PluginHooks.is_idle)
             for plugin in plugins
-            if (is_idle := getattr(plugin, "is_idle", None)) is not None
+            if has_hook(plugin, PluginHooks.is_idle)
         }
 
     def wake(self, name: str) -> None:

@@ -30,6 +30,7 @@ from .reasons import (
     foreign_cluster,
     group_reasons,
     plugin_fault,
+    plugin_loading,
     plugin_missing,
     unresponsive_peers,
 )
@@ -138,6 +139,7 @@ class HealthMonitor:
         raft = engine.log
         assert isinstance(raft, Raft)
         self._raft = raft
+        self._host = engine.host
         self._bodies = engine.bodies.store
         self._node = raft.identity.node
         self._progress: dict[GroupId, _Progress] = {}
@@ -169,7 +171,7 @@ class HealthMonitor:
             cause = self._partition_cause(row, self._node in nodes, lag.get(row.group), now)
             causes.append((row.group, cause))
         cut_off = [n for n, cause in causes if cause is Cause.BEHIND and self._isolated(n)]
-        reasons = list(self._node_reasons(table))
+        reasons = list(self._node_reasons(table, now))
         if disk := self._disk_reason(is_cut_off=bool(cut_off)):
             reasons.append(disk)
             cut_off = []
@@ -210,17 +212,17 @@ class HealthMonitor:
     def _isolated(self, group: GroupId) -> bool:
         return self._progress[group].isolated and group not in self._raft.snapshots.incoming
 
-    def _node_reasons(self, table: PlacementTable) -> Iterator[Reason]:
+    def _node_reasons(self, table: PlacementTable, now: float) -> Iterator[Reason]:
         """The problems that do not belong to one group."""
         for peer, cluster in self._raft.foreign.confirmed().items():
             yield foreign_cluster(self._node, self._raft.cluster, peer, cluster)
-        control = self._raft.groups[CONTROL].replica
-        for plugin in control.absent:
-            if plugin not in control.stopped:  # That may be so on all nodes, which serve the rest.
-                yield plugin_missing(self._node, plugin)
-        groups = self._raft.groups.values()
-        for fault in sorted({one for group in groups for one in group.replica.unsavable.items()}):
-            yield plugin_fault(self._node, *fault)
+        yield from (plugin_missing(self._node, plugin) for plugin in self._host.missing())
+        lacks = {lack.plugin: lack for lack in self._host.lacks(now, self._proven)}
+        for plugin, fault, peers in lacks.values():
+            if fault is None:
+                yield plugin_loading(self._node, plugin)
+            else:
+                yield plugin_fault(self._node, plugin, fault.summary, fault.step, peers)
         row = table.nodes.get(self._node)
         labels = Labels(self._raft.settings.zone, self._raft.settings.avoids_leading)
         if row is None or row.state == "joining" or table.awaits_labels(self._node, labels):

@@ -21,8 +21,8 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
+from ...protocols.hooks import PluginHooks, hook
 from ...protocols.limits.catalog import Use
-from ...protocols.metrics import numbers
 from ...protocols.plugin import Plugin
 from ...protocols.replica.idempotency import KEPT_US
 from . import logs
@@ -301,7 +301,7 @@ def _of_plugins(status: Mapping[str, Any], plugins: Sequence[Plugin]) -> Iterato
 
 
 def _of_plugin(plugin: Plugin, report: Mapping[str, Any]) -> Iterator[Metric]:
-    metrics_of = getattr(plugin, "metrics_of", partial(numbers, plugin.name))
+    metrics_of = hook(plugin, PluginHooks.metrics_of)
     try:
         for name, text, values, labels, is_counter in metrics_of(report):
             make = _counter if is_counter else _gauge

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
 
 import msgspec
@@ -39,6 +39,7 @@ class Cause(StrEnum):
     STORE = "store"
     PLUGIN_STOPPED = "plugin_stopped"
     PLUGIN_DIFFERS = "plugin_differs"
+    PLUGIN_UNSAVED = "plugin_unsaved"
     QUEUE_LIMIT = "queue_limit"
     LIMIT = "limit"
     IDEMPOTENCY = "idempotency"
@@ -62,6 +63,7 @@ ADVISORY = frozenset(
         Cause.STORE,
         Cause.PLUGIN_STOPPED,
         Cause.PLUGIN_DIFFERS,
+        Cause.PLUGIN_UNSAVED,
         Cause.QUEUE_LIMIT,
         Cause.LIMIT,
         Cause.OVERRIDDEN,
@@ -210,18 +212,21 @@ def version_mismatch(who: str, difference: str) -> Reason:
     return Reason(Cause.VERSION_MISMATCH, f"{who} {difference}", "upgrade the older side")
 
 
-def plugin_fault(node: str, plugin: str, error: str) -> Reason:
-    return Reason(
-        Cause.PLUGIN_FAULT,
-        f"snapshots of the plugin {plugin} fail on {node} with {error}, so the node's log grows",
-        f"install a fixed version, or drop its data with 'coterie plugin remove {plugin}'",
-    )
+def plugin_fault(node: str, plugin: str, cause: str, step: str, peers: Sequence[str]) -> Reason:
+    elsewhere = f", but works on {', '.join(peers)}" if peers else ""
+    message = f"the plugin {plugin} fails on {node} ({cause}){elsewhere}"
+    return Reason(Cause.PLUGIN_FAULT, message, f"restart no other node; {step}")
+
+
+def plugin_loading(node: str, plugin: str) -> Reason:
+    message = f"{node} is loading the plugin {plugin}, or asks its peers for it"
+    return Reason(Cause.PLUGIN_RESYNC, message, WAIT)
 
 
 def plugin_missing(node: str, plugin: str) -> Reason:
     return Reason(
         Cause.PLUGIN_MISSING,
-        f"{node} lacks the plugin {plugin}, so it takes no snapshots and its log grows",
+        f"{node} lacks the plugin {plugin}",
         f"install it and restart {node}, or drop its data with 'coterie plugin remove {plugin}'",
     )
 
@@ -229,9 +234,17 @@ def plugin_missing(node: str, plugin: str) -> Reason:
 def plugin_stopped(nodes: list[str], plugin: str, cause: str, step: str) -> Reason:
     return Reason(
         Cause.PLUGIN_STOPPED,
-        f"the plugin {plugin} has stopped on {', '.join(nodes)} ({cause}). It holds back the log,"
-        " which keeps its data and grows until the disk is full",
+        f"the plugin {plugin} has stopped on {', '.join(nodes)} ({cause}). Its data is kept",
         f"{step}. Restart each node in turn, or drop the data: 'coterie plugin remove {plugin}'",
+    )
+
+
+def plugin_unsaved(nodes: list[str], plugin: str, cause: str) -> Reason:
+    return Reason(
+        Cause.PLUGIN_UNSAVED,
+        f"snapshots of the plugin {plugin} fail on {', '.join(nodes)} ({cause}). It stops once its"
+        " journal is full",
+        "install a fixed version, and restart each node in turn",
     )
 
 
@@ -243,8 +256,8 @@ def plugin_differs(node: str, plugin: str) -> Reason:
 def plugin_resync(node: str, plugin: str) -> Reason:
     return Reason(
         Cause.PLUGIN_RESYNC,
-        f"{node} cannot replay what other code of the plugin {plugin} has served, and copies the"
-        " result from a peer",
+        f"{node} needs a peer's state of the plugin {plugin}: its own differs, or it cannot replay"
+        " what other code has served",
         "wait before you restart another node. If it lasts, restart this one with the other code",
     )
 

@@ -7,6 +7,7 @@ import msgspec
 from ...bus.codec import RequestFrame, ResponseFrame
 from ...bus.frame import HEADER_BYTES, Kind, pack, plugin_code, unpack
 from ...protocols.plugin import CONTROL
+from ...protocols.third_party.replica_plugins import plugins_of
 from ..engine.engine import Engine
 
 RESULTS_MAX = 256
@@ -25,7 +26,7 @@ def refuse_unknown(engine: Engine, frame: bytes) -> bytes | None:
     except (msgspec.DecodeError, RecursionError):
         return None
     # A frame has only the hash of the name.
-    known = engine.replicas.get(request.group, engine.replicas[CONTROL]).disabled
+    known = plugins_of(engine.replicas.get(request.group, engine.replicas[CONTROL])).names
     name = next((name for name in known if plugin_code(name) == header.plugin), "NAME")
     failure, sequences = engine.gate.refusal(name, request.group), request.sequences[:RESULTS_MAX]
     response = ResponseFrame(request.group, sequences, [failure] * len(sequences))

@@ -19,6 +19,7 @@ from ...protocols.records import CONFIGURATION, Configuration, GroupId, GroupSta
 from ...protocols.replica.body_files import BodyFile
 from ...protocols.replica.migrations import UnsupportedVersion
 from ...protocols.replica.replica import Replica
+from ...protocols.third_party.replica_plugins import plugins_of
 from ...protocols.versions import check_support, is_removable
 from .. import identity
 from ..engine.assembly import assemble, versions_of
@@ -123,7 +124,7 @@ def dry_run(directory: Path, progress: Progress = silent) -> DirectoryReport:
             ]
         except UnsupportedVersion as error:
             raise PluginsDiffer(str(error)) from None
-        if stops := [stop for one in engine.replicas.values() for stop in one.stopped.values()]:
+        if stops := [stop for one in engine.replicas.values() for stop in plugins_of(one).faults()]:
             raise PluginsDiffer(str(stops[0]))
         _verify_bodies(directory / BODIES, needed, progress)
     warnings = [

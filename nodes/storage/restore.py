@@ -17,6 +17,7 @@ from typing import TypeAlias
 
 import msgspec
 
+from ...protocols.hooks import MachineHooks, hook
 from ...protocols.placement.machine import PlacementTable
 from ...protocols.placement.messages import CreatePartitions
 from ...protocols.placement.plugin import REPLICATION
@@ -196,6 +197,7 @@ def _restore_groups(
     for replica, term in load(replicas, bodies_of):
         group = replica.group
         replica.set_versions(initial.plugins)
+        replica.hosting.load()
         replica.moment.number += RISE
         replica.schedule_digest()
         if group == CONTROL:
@@ -205,8 +207,7 @@ def _restore_groups(
         else:
             configuration = table.initial_configuration(group, initial.cluster)
         for machine in replica.machines.values():
-            if hasattr(machine, "on_new_cluster"):
-                machine.on_new_cluster()
+            hook(machine, MachineHooks.on_new_cluster)()
         stream = replica.snapshot(term, replica.applied, encode(configuration))
         holders = [nodes[member.node] for member in configuration.members]
         _store_snapshot(group, replica.applied, term, stream, holders)

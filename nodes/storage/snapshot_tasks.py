@@ -161,7 +161,7 @@ class SnapshotTasks:
         while (stream := self._next()) is not None:
             try:
                 chunk = next(stream.stream, None)
-            except PluginError:  # The replica has reported it, and the log keeps its entries.
+            except PluginError:  # Only before cluster version 8. The log keeps its entries.
                 self._give_up(stream)
                 continue
             if chunk is None:

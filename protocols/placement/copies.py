@@ -17,7 +17,7 @@ import msgspec
 from ..errors import Code
 from ..plugin import ClientId, Failure, GroupId, Result
 from ..replica.body_files import BackupPiece, Blocks, BodyFile, BodySource
-from ..third_party.faults import PLUGIN_FAULT, PluginError
+from ..third_party.faults import PluginError
 from .groups import Groups
 from .messages import StatePiece
 
@@ -131,16 +131,16 @@ class Copies:
         """Return the next piece. Call it only after a read round has confirmed our leadership."""
         try:
             return self._read(client, name, piece, now)
-        except PluginError as error:  # only the backup needs this snapshot
+        except PluginError:  # only before cluster version 8
             if client in self._copies:
                 self._close(client)
-            return Failure(Code.MALFORMED, str(error), (PLUGIN_FAULT,))
+            return _GONE
 
     def _read(self, client: ClientId, name: Name, piece: int, now: float) -> Result:
         if piece == 0:
-            if absent := ", ".join(self._groups.absent_plugins(name[0])):
-                text = f"the leader of group {name[0]} lacks {absent}, or has stopped it"
-                return Failure(Code.BUSY, f"{text}; install a working version, or remove it")
+            if not self._groups.can_snapshot(name[0]):
+                text = f"a plugin does not work on the leader of group {name[0]}"
+                return Failure(Code.BUSY, f"{text}; fix it, or run 'coterie upgrade finish'")
             if client in self._copies:
                 self._close(client)
             elif len(self._copies) >= COPIES_MAX:

@@ -44,8 +44,7 @@ class LeaderTransfers:
         """A leader that lacks body files or a plugin, or cannot check permissions, gives way to any
         fit voter. So does one that avoids leading, but not to another such node."""
         groups, row = self._groups, table.groups.get(group)
-        lacks = groups.absent_plugins(group) if group == CONTROL else not groups.is_complete(group)
-        lacks = lacks or not groups.should_lead()
+        lacks = not (groups.may_lead(group) if group == CONTROL else groups.is_complete(group))
         if not lacks and not table.avoids_leading(us):
             preferred = [n for n in row.nodes[:1] if not table.avoids_leading(n)] if row else []
             return self._first_fit(group, preferred)

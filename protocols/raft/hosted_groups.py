@@ -25,7 +25,6 @@ from .consensus.state.group import Group, Role
 from .consensus.state.progress import NEVER
 from .consensus.state.turn import Turn
 from .joining.upgrades import Upgrades
-from .plugin_code import PluginCode
 from .snapshotting import compaction
 from .snapshotting.digests import Digests
 from .snapshotting.snapshots import Snapshots
@@ -42,7 +41,6 @@ class HostedGroups:
         snapshots: Snapshots,
         digests: Digests,
         upgrades: Upgrades,
-        code: PluginCode,
     ) -> None:
         self._turn = turn
         self._groups = groups
@@ -50,7 +48,7 @@ class HostedGroups:
         self._snapshots = snapshots
         self._digests = digests
         self._upgrades = upgrades
-        self.should_lead = code.should_lead
+        self.may_lead = turn.application.may_lead
         self.dormant: dict[GroupId, GroupState] = {}
         self.avoids_leading: Callable[[NodeId], bool] = lambda _: False
 
@@ -194,8 +192,8 @@ class HostedGroups:
     def advance(self, name: str, goal: Stage, respond: Callable[[Failure | None], None]) -> None:
         self._upgrades.advance(name, goal, respond)
 
-    def absent_plugins(self, group: GroupId) -> Sequence[str]:
-        return self._replicas[group].absent
+    def can_snapshot(self, group: GroupId) -> bool:
+        return self._replicas[group].hosting.can_snapshot()
 
     def is_healthy_voter(self, group: GroupId, node: NodeId) -> bool:
         """Whether the peer is a voter that responded recently and is nearly caught up."""
@@ -218,7 +216,7 @@ class HostedGroups:
         return self.fittest(group.group, willing) or target
 
     def is_complete(self, group: GroupId) -> bool:
-        return self._groups[group].is_complete() and self.should_lead()
+        return self._groups[group].is_complete() and self.may_lead(group)
 
     def transfer_leadership(self, group: GroupId, node: NodeId) -> bool:
         """Start a leadership transfer (thesis §3.10). Returns False if that is not possible."""

@@ -75,6 +75,8 @@ class Digested(Message, frozen=True, tag=14):
     index: int
     digest: bytes
     incarnation: int
+    parts: tuple[tuple[str, bytes], ...] = ()
+    """Those of the parts that `digest` leaves out, by name (cluster version 8)."""
 
 
 class ReadClock(Message, frozen=True, tag=15):

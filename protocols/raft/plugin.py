@@ -27,7 +27,7 @@ from ..replica.log_plugin import LogPort
 from ..replica.replica import Replicas
 from ..versions import Versions, check_support, cluster_version
 from . import applying, inspection
-from .consensus import election, membership, replication, resync, rollback, standby, transfer
+from .consensus import election, membership, replication, rollback, standby, transfer
 from .consensus.application import Application
 from .consensus.catch_up import Fetches
 from .consensus.messages import (
@@ -66,7 +66,6 @@ from .messages import (
     NodeHeartbeatResponse,
     ReadClock,
 )
-from .plugin_code import PluginCode
 from .settings import Settings
 from .snapshotting.digests import Digests
 from .snapshotting.snapshots import Snapshots
@@ -138,9 +137,8 @@ class Raft:
         self.fetches = Fetches(self.turn, self.groups, self.snapshots.request)
         self.supported = tuple(plugins)
         self.upgrades = Upgrades(self.groups, self.supported, self._poll_versions, self._offered)
-        self.code = PluginCode(self.groups, self.has_complete_peer, self.upgrades.is_offered_by_all)
         self.hosted = HostedGroups(
-            self.turn, self.groups, replicas, self.snapshots, self.digests, self.upgrades, self.code
+            self.turn, self.groups, replicas, self.snapshots, self.digests, self.upgrades
         )
         self.hosted.dormant = {
             group: state for group, state in recovered.items() if group not in replicas
@@ -205,7 +203,7 @@ class Raft:
         self.port.send(node, self.bootstrap.introduction())
 
     def _offered(self) -> Versions:
-        return self.code.offered(self.supported, self.bootstrap.in_force())
+        return self.turn.application.offered(self.supported, self.bootstrap.in_force())
 
     def _members(self) -> list[NodeId]:
         return list(self.groups[CONTROL].members)
@@ -548,12 +546,6 @@ class Raft:
             if is_fit and group.guard is not None:
                 group.guard.on_leader()  # It has ignored any leader, so the logs may have grown.
 
-    def has_complete_peer(self, group: GroupId) -> bool:
-        """A peer counts as soon as its resync has begun."""
-        voters = self.groups[group].voting_peers
-        peers = [peer for peer in voters if not peer.incomplete or peer.resync_index]
-        return any(self.turn.is_recent(peer.last_contact_beat) for peer in peers)
-
     def is_transferring(self) -> bool:
         for group in self.groups.values():
             if group.role is Role.CANDIDATE or group.transfer.target is not None:
@@ -609,8 +601,6 @@ class Raft:
             group.touch()
             group.clock()  # before `rest_end_us` hides a stall
             replication.beat(group)
-            if group.role is Role.LEADER:
-                resync.on_beat(group, self.fetches)
             self.clocks.on_heartbeat(group)
         turn.beat_us = turn.rest_end_us = now_us
         self.beating, self.aligned = True, False
@@ -635,8 +625,7 @@ class Raft:
                     followed = applying.apply_committed(
                         group, followed, self.snapshots, self.digests
                     )
-        if self.replicas[CONTROL].codec.third_party:
-            self.code.review(self.groups.values() if self.beating else turn.touched)
+        turn.application.on_applied(self.groups.values() if self.beating else turn.touched)
         for group in turn.touched:
             if group.proposals.commands:
                 group.clock()
@@ -715,8 +704,8 @@ class Raft:
 
     def on_fetched(self, group: GroupId, first: int, entries: Sequence[Entry]) -> None:
         held = self.groups.get(group)
-        if first == 1 and held and held.snapshot and held.replica.has_unskippable_past():
-            entries = ()  # The follower gets the snapshot; see `third_party/absent.py`.
+        if first == 1 and held and held.snapshot and held.replica.hosting.has_unskippable_past():
+            entries = ()  # The follower gets the snapshot.
         self.fetches.on_fetched(group, first, entries)
 
     def on_snapshot_fetched(
@@ -763,9 +752,6 @@ class Raft:
                 group.role is Role.LEADER and group.replica.versions != self.bootstrap.in_force()
                 for group in self.groups.values()
             ),
-            "stopped_plugins": [[n, one.summary, one.step] for n, one in self.code.stopped.items()],
-            "edited_plugins": self.code.edited,
-            "resyncing_plugins": list(self.code.resyncing),
             "foreign": self.foreign.confirmed(),
             "round_trips": self.round_trips.status(self.port.now()),
             "waiting_for": self.bootstrap.waiting_for(),

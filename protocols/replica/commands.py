@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from copy import copy
 from typing import Any
 
 import msgspec
 
+from ..errors import Code
 from ..plugin import (
     Cancel,
     Cancelled,
@@ -25,18 +25,25 @@ from ..plugin import (
     Result,
     SessionId,
 )
-from ..third_party.absent import UnreadResult, unread_operation
-from ..third_party.checksums import CHECKSUMS, Checksums
-from ..third_party.faults import PluginError, indeterminate, is_third_party
-from ..third_party.round_trip import RoundTrip
 from .idempotency import has_failed
 
 CHUNK_RESPONSES, CHUNK_BYTES = 1_000, 64 * 1024
 """The approximate size of a snapshot chunk of windows."""
 
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
-_SHARED = RoundTrip(())
-_UNENCODABLE = indeterminate("a plugin returned an invalid result")
+_UNENCODABLE = Failure(
+    Code.STORE_UNSURE,
+    "a plugin returned an invalid result; it may have taken effect",
+    ("plugin fault",),
+)
+_CANCEL = msgspec.msgpack.encode(Cancel(0))[:2]
+
+
+class EncodedResult(Result, frozen=True):
+    """A stored response of a plugin whose types the codec does not know."""
+
+    plugin: str
+    data: bytes
 
 
 class Payload(msgspec.Struct, array_like=True, gc=False):
@@ -65,23 +72,21 @@ class WindowRow(msgspec.Struct, array_like=True, gc=False):
 
 
 class CommandCodec:
-    """`types_by_plugin` maps each plugin name to its message types."""
+    """`types_by_plugin` maps each plugin name to its message types.
+
+    The operations of any other plugin are `msgspec.Raw`, so that no foreign code runs here.
+    """
 
     def __init__(self, types_by_plugin: Mapping[str, Sequence[type[Message]]]) -> None:
         self._encoder = msgspec.msgpack.Encoder()
         self._outer = msgspec.msgpack.Decoder(list[Payload])
         self._inner: dict[str, msgspec.msgpack.Decoder[Any]] = {}
-        self._inner[CHECKSUMS] = msgspec.msgpack.Decoder(list[Checksums])
         self._owners: dict[type[Any], str] = {Failure: "", Cancelled: "", type(None): ""}
         self._results = {"": msgspec.msgpack.Decoder(Failure | Cancelled)}
         self._rows = msgspec.msgpack.Decoder(list[WindowRow])
         self._trim: dict[type[Any], Any] = {}
         """By type, how to omit unset fields that older nodes do not know (`versions.since`)."""
-        self._unread: Sequence[str] = ()
-        self.third_party: dict[str, RoundTrip] = {}
         for plugin, messages in types_by_plugin.items():
-            if any(map(is_third_party, messages)):
-                self.third_party[plugin] = RoundTrip(messages)
             self._trim |= {m: m.__trimmed__ for m in messages if hasattr(m, "__trimmed__")}
             results: list[Any] = [m for m in messages if issubclass(m, Result)]
             if results:
@@ -99,15 +104,9 @@ class CommandCodec:
                     union |= kind
                 self._inner[plugin] = msgspec.msgpack.Decoder(list[union])
 
-    def without(self, plugins: Sequence[str]) -> CommandCodec:
-        """A codec that decodes the messages of all plugins but these."""
-        codec = copy(self)
-        codec._unread = plugins
-        return codec
-
     def owner(self, response: Result) -> str:
         """The plugin that defines a response's type, or "" if none does."""
-        if type(response) is UnreadResult:
+        if type(response) is EncodedResult:
             return response.plugin
         return self._owners.get(type(response), "")
 
@@ -122,13 +121,14 @@ class CommandCodec:
             count += 1
             for sequence, response in window.responses.items():
                 trim = self._trim.get(type(response))
-                try:
-                    owner = owners[type(response)]
-                    encoded = encode(trim(response) if trim else response)
-                except Exception:  # stored before `features.CHECKED_RESULTS`
-                    owner, encoded = "", encode(_UNENCODABLE)
-                if type(response) is UnreadResult:
+                if type(response) is EncodedResult:
                     owner, encoded = response.plugin, response.data
+                else:
+                    try:
+                        owner = owners[type(response)]
+                        encoded = encode(trim(response) if trim else response)
+                    except Exception:  # stored before `features.CHECKED_RESULTS`
+                        owner, encoded = "", encode(_UNENCODABLE)
                 row.responses.append((sequence, owner, msgspec.Raw(encoded)))
                 count += 1
                 size += len(encoded)
@@ -153,50 +153,21 @@ class CommandCodec:
                 window.responses[sequence] = self._decode_result(owner, response)
 
     def _decode_result(self, owner: str, data: msgspec.Raw) -> Any:
-        if owner in self._unread:
-            return UnreadResult(owner, bytes(data))
-        if owner and owner not in self.third_party:
+        if owner not in self._results:
+            return EncodedResult(owner, bytes(data))
+        if owner:
             return self._results[owner].decode(data)
-        with suppress(Exception):
-            result = self._results[owner].decode(data)
-            trim = self._trim.get(type(result))
-            again = self._encoder.encode(trim(result) if trim else result)
-            if again == bytes(data):
-                return result
-            if owner:  # A set has another order in each process, and an edit may append a field.
-                return UnreadResult(owner, bytes(data))
-        try:
-            return self._rebuild(owner, data) if owner else _SHARED.rebuild(data)
-        except PluginError:
-            return UnreadResult(owner, bytes(data))
-
-    def read(self, stored: Result) -> Result:
-        """A stored response in its own type, unless its plugin is absent."""
-        if type(stored) is UnreadResult and stored.plugin not in self._unread:
-            stored = self.decode_recorded(stored.plugin, stored.data)
-        return stored
-
-    def _rebuild(self, plugin: str, data: msgspec.Raw) -> Any:
-        try:
-            return self.third_party[plugin].rebuild(data)
-        except Exception as error:
-            raise PluginError(plugin, "reading a stored message", error) from error
-
-    def storable(self, plugin: str, result: Result) -> Result:
-        """What a window keeps of a third-party result: a copy, as it may share mutable state."""
-        try:
-            stored: Result = self.third_party[plugin].copy(result, Result)
-        except Exception:  # Its text may differ between nodes, so only the first response has it.
-            return indeterminate(f"plugin {plugin!r} returned an invalid result")
-        return stored
+        with suppress(msgspec.ValidationError):
+            return self._results[owner].decode(data)
+        # Before `features.CHECKED_RESULTS`, a plugin could store None or a mistyped failure.
+        fields = msgspec.msgpack.decode(data)
+        return fields and Failure(*fields[1:])
 
     def encode_recorded(self, plugin: str, operation: Any, result: Result) -> bytes | None:
         """What an idempotency key keeps of a result, or None if the operation had no effect. One
         of our results may define `recorded()` to decide that."""
         if isinstance(result, Failure):
             return None
-        if plugin in self.third_party:
-            return self._encoder.encode(self.storable(plugin, result))
         kept = result.recorded() if hasattr(result, "recorded") else result
         if kept is None or has_failed(operation, result):
             return None
@@ -204,10 +175,7 @@ class CommandCodec:
         return self._encoder.encode(trim(kept) if trim else kept)
 
     def decode_recorded(self, plugin: str, data: bytes) -> Result:
-        try:
-            result: Result = self._results[plugin].decode(data)
-        except Exception:  # Third-party types may raise anything, and may have changed since.
-            return _UNENCODABLE
+        result: Result = self._results[plugin].decode(data)
         return result
 
     def encode(self, commands: Sequence[Command]) -> bytes:
@@ -238,15 +206,15 @@ class CommandCodec:
         ]
 
     def _decode_operations(self, outer: Payload) -> Any:
-        if outer.plugin in self._unread:
-            return list(map(unread_operation, _split(outer.operations)))
-        try:
+        if outer.plugin in self._inner:
             return self._inner[outer.plugin].decode(outer.operations)
-        except Exception:
-            if outer.plugin not in self.third_party:
-                raise
-        # A leader of an older release does not check what a plugin proposes.
-        return [self._rebuild(outer.plugin, data) for data in _split(outer.operations)]
+        return list(map(_encoded_operation, _split(outer.operations)))
+
+
+def _encoded_operation(data: msgspec.Raw) -> Cancel | msgspec.Raw:
+    """The replica itself applies a `Cancel`."""
+    is_cancel = memoryview(data)[:2] == _CANCEL
+    return msgspec.msgpack.decode(data, type=Cancel) if is_cancel else data
 
 
 class Window(msgspec.Struct):

@@ -6,29 +6,40 @@ convert their state at the same entry, so they stay identical.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 import msgspec
 
 from .. import features
 from ..plugin import CONTROL, GroupId, Migration, Plugin, StateMachine
 from ..records import Configuration
-from ..third_party.absent import AbsentMachine
-from ..third_party.faults import PluginError, blaming
-from ..third_party.faults import UnsupportedVersion as UnsupportedVersion
-from ..versions import Versions, check_support, cluster_version, is_removable, removals, stage_of
+from ..versions import Versions, check_support, cluster_version, removals, stage_of
+
+
+class UnsupportedVersion(Exception):
+    """The replicated state needs newer software than this node has."""
 
 
 def machines_of(plugins: Sequence[Plugin], group: GroupId) -> dict[str, StateMachine]:
     """Fresh machines of the plugins placed in a group."""
     placement = "control" if group == CONTROL else "partitioned"
-    machines = {}
-    for plugin in plugins:
-        with blaming(plugin.name, plugin, "machine"):
-            machine = plugin.machine(group) if plugin.placement == placement else None
-        if machine is not None:
-            machines[plugin.name] = machine
-    return machines
+    made = ((one.name, one.machine(group)) for one in plugins if one.placement == placement)
+    return {name: machine for name, machine in made if machine is not None}
+
+
+def migrate(
+    plugin: Plugin, group: GroupId, machine: StateMachine, old: int | None, new: int
+) -> StateMachine:
+    """The machine for version `new`. `old` is None for an empty one of the newest version."""
+    steps: list[tuple[int, Migration]] = sorted(getattr(plugin, "migrations", {}).items())
+    if old is None:
+        return next((step.machine(group) for last, step in steps if last >= new), machine)
+    for last, step in steps:
+        if old <= last < new:
+            machine = step.convert(machine)
+            if machine is None:
+                raise TypeError("convert must return the new state machine")
+    return machine
 
 
 class Migrations:
@@ -36,14 +47,9 @@ class Migrations:
 
     def __init__(self, plugins: Sequence[Plugin], supported: Versions) -> None:
         self.initial: Versions = ()
+        self.plugins = {plugin.name: plugin for plugin in plugins}
         self._supported = supported
-        self.third_party = {p.name: p for p in plugins if is_removable(p.name)}
-        self.stops_plugins = False
-        """Whether replicas go on after a `PluginError`. A tool must fail instead."""
         self._removals: dict[str, int] = {}
-        self._steps: dict[str, Mapping[int, Migration]] = {
-            plugin.name: getattr(plugin, "migrations", {}) for plugin in plugins
-        }
 
     def versions(self, group: GroupId, payload: bytes) -> Versions:
         """The versions that a configuration entry puts in force.
@@ -61,36 +67,12 @@ class Migrations:
         for name, count in removals(versions).items():
             self._removals[name] = max(count, self._removals.get(name, 0))
 
-    def create(self, plugin: str, group: GroupId, versions: Versions) -> StateMachine | None:
-        """The machine of a third-party plugin that `versions` enable.
-
-        The entries before a removal are skipped, since today's package may not fit them.
-        """
+    def will_remove(self, plugin: str, versions: Versions) -> bool:
+        """Whether a replica at these versions may skip a plugin, because its removal lies ahead."""
         is_removed = self._removals.get(plugin, 0) > stage_of(versions, plugin).removals
-        may_skip = cluster_version(versions) >= features.REMOVABLE_PLUGINS
-        if plugin not in self.third_party or (is_removed and may_skip):
-            return AbsentMachine()
-        return machines_of([self.third_party[plugin]], group).get(plugin)
+        return is_removed and cluster_version(versions) >= features.REMOVABLE_PLUGINS
 
     def require(self, versions: Versions) -> None:
         """Raises `UnsupportedVersion`."""
         if failure := check_support(self._supported, versions):
             raise UnsupportedVersion(failure.text)
-
-    def migrate(
-        self, plugin: str, group: GroupId, machine: StateMachine, old: int | None, new: int
-    ) -> StateMachine:
-        """The machine for version `new`. `old` is None for an empty one of the newest version."""
-        steps = sorted(self._steps.get(plugin, {}).items())
-        try:
-            if old is None:
-                return next((step.machine(group) for last, step in steps if last >= new), machine)
-            for last, step in steps:
-                if old <= last < new:
-                    machine = step.convert(machine)
-                    if machine is None:
-                        raise TypeError("convert must return the new state machine")
-        except Exception as error:
-            where = "machine" if old is None else f"convert from version {old} to {new}"
-            raise PluginError(plugin, where, error) from error
-        return machine

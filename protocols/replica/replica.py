@@ -13,12 +13,11 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from inspect import isgeneratorfunction
-from itertools import chain, islice
 from typing import Any, TypeAlias
 
 from .. import features
 from ..errors import Code
+from ..hooks import MachineHooks, has_hook, hook
 from ..plugin import (
     CONTROL,
     Cancel,
@@ -36,15 +35,13 @@ from ..plugin import (
     StateMachine,
 )
 from ..records import COMMANDS, CONFIGURATION, ClockMark, Entry
-from ..third_party.absent import DROPPED, AbsentMachine
-from ..third_party.checksums import CHECKSUMS, Checksums, Histories
-from ..third_party.faults import HistoryChanged, PluginError, UnsupportedVersion, is_third_party
-from ..versions import Versions, cluster_version, is_removable, not_enabled, removals
+from ..versions import Versions, cluster_version, is_removable, removals
 from .body_files import Ledger
-from .commands import CommandCodec, Window
+from .commands import CommandCodec, EncodedResult, Window
+from .hosting import Guest, Hosting
 from .idempotency import KeyedResults
-from .migrations import Migrations
-from .snapshot import BODIES, KEYS, READABLE_BYTES_MAX, VERSION, WINDOWS, Header, encode
+from .migrations import Migrations, migrate
+from .snapshot import BODIES, KEYS, VERSION, WINDOWS, Header, Section, encode
 
 WINDOW_MAX = 65_536
 """Responses stored per window. Further operations get BUSY."""
@@ -65,9 +62,6 @@ DIGEST_OPERATIONS = 100_000
 RELEASE_STEP = 4_000
 """Records freed per step when a replica is discarded."""
 
-RECORD_BYTES = 100
-"""The assumed size of a record in a machine without `footprint`."""
-
 NO_DEDUP = -1
 """The sequence number of an idempotent operation, which skips deduplication."""
 
@@ -78,10 +72,12 @@ NO_PRINCIPAL = Failure(
     Code.PERMISSION_DENIED, "no session is known by this id (any more); open another"
 )
 
-Reply: TypeAlias = list[Result]
+DROPPED = Failure(Code.UNSUPPORTED, "the plugin was removed, with the effect of this operation")
+"""Takes the place of a removed plugin's stored responses."""
 
-OnFault: TypeAlias = Callable[[str, str, Exception], object]
-"""Gets the plugin, the method and the exception of a fault that the replica survives."""
+_CANCELLED = Failure(Code.CANCELLED, "the operation was cancelled")
+
+Reply: TypeAlias = list[Result]
 
 
 def leader_command(plugin: str, operations: Sequence[Operation | Internal]) -> Command:
@@ -104,9 +100,7 @@ class Replica:
     `applied` is the last applied index, `header` that of the restored snapshot, and `digest_at` the
     operation number of the next state comparison.
 
-    Machines may define `attach(replica)` to reach other machines or the windows,
-    `deadlines_pending()` if they wait for log time, `footprint()` to estimate their bytes,
-    and `release()` (see `StateMachine`).
+    `machines` also has the guests of `hosting`. `hooks.py` lists the optional methods of a machine.
     """
 
     def __init__(
@@ -116,22 +110,13 @@ class Replica:
         codec: CommandCodec,
         digest_operations: int = DIGEST_OPERATIONS,
         migrations: Migrations | None = None,
-        on_fault: OnFault = lambda *_: None,
+        hosting: Callable[[Replica], Hosting] = Hosting,
     ) -> None:
         self.group = group
-        self.on_fault = on_fault
+        self.hosting = hosting(self)
         self.versions: Versions = ()
         """The versions in force; empty until the first configuration is applied."""
         self._migrations = migrations
-        self.disabled: Sequence[str] = tuple(migrations.third_party) if migrations else ()
-        """The third-party plugins that do not run here."""
-        self.absent: Sequence[str] = ()
-        """Those of them that are enabled; see `third_party/absent.py`."""
-        self.stopped: dict[str, PluginError] = {}
-        """Why each absent plugin is so, if it is installed. Not replicated."""
-        self.histories = Histories(migrations.third_party if migrations else {})
-        self.unsavable: dict[str, str] = {}
-        """The error of each plugin whose last `snapshot` failed. Not replicated."""
         self.discarded: list[Iterator[None]] = []
         """Per removed plugin, the steps that free its state. The caller of `apply` takes them."""
         self.needs_snapshot = False
@@ -151,26 +136,9 @@ class Replica:
 
     def _attach(self, machines: Iterable[StateMachine]) -> None:
         for machine in machines:
-            attach = getattr(machine, "attach", None)
-            if attach is not None:
-                attach(self)
-        self._pending = [n for n, one in self.machines.items() if hasattr(one, "deadlines_pending")]
-
-    def _ask(self, plugin: str, method: str, convert: Callable[[Any], int] = int) -> int:
-        """A machine's estimate. The node can do without that of a faulty plugin."""
-        machine = self.machines[plugin]
-        try:
-            found = getattr(machine, method)()
-            if found is None and convert is int:
-                raise TypeError(
-                    f"{type(machine).__name__} must define {method}(), and return an int"
-                )
-            return convert(found)
-        except Exception as error:
-            if not is_third_party(type(machine)):
-                raise
-            self.on_fault(plugin, method, error)
-            return 0
+            hook(machine, MachineHooks.attach)(self)
+        declared = MachineHooks.deadlines_pending
+        self._pending = [name for name, one in self.machines.items() if has_hook(one, declared)]
 
     @property
     def number(self) -> int:
@@ -203,68 +171,13 @@ class Replica:
             self.configure(entry.payload)
         elif entry.payload:
             self.set_clock_mark(ClockMark.decode(entry.payload))
-        if self.histories and self.moment.supports(features.CHECKSUMS):
-            self._end_entry(entry, is_own)
+        if self.hosting.guests:
+            self.hosting.end_entry(entry, is_own)
         self.term = entry.term
         return replies
 
-    def _end_entry(self, entry: Entry, is_own: bool) -> None:
-        # A new leader may have other code, and a configuration may have converted the state.
-        is_boundary = entry.term != self.term or entry.kind == CONFIGURATION
-        for name, history in self.histories.items():
-            is_logged = name in self.machines or self.group == CONTROL
-            if (history.current or is_boundary) and is_logged and name not in self.disabled:
-                is_compared = is_boundary or is_own or self.histories.is_edited(name)
-                if name in self.machines and is_compared:
-                    rows = self._ask(name, "size")
-                    history.add_state(entry.index, self.machines[name], rows, is_boundary)
-                history.end_entry(entry.index)
-
     def decode(self, entry: Entry) -> list[Command]:
-        try:
-            return self.codec.decode(entry.payload)
-        except PluginError as error:
-            self.stop(error)
-        return self.decode(entry)
-
-    def stop(self, error: PluginError, chunks: Iterable[bytes] = ()) -> None:
-        """Go on without a plugin whose state may be half changed, or raise if that is impossible.
-        `chunks` are its part of a snapshot that is being restored."""
-        plugin, migrations, moment = error.plugin, self._migrations, self.moment
-        may_stop = migrations and migrations.stops_plugins and is_removable(plugin)
-        if not may_stop or not moment.supports(features.REMOVABLE_PLUGINS):
-            raise error
-        error.__cause__ = error.__context__ = error.__traceback__ = None  # They hold the state.
-        error.is_in_foreign_entry = self.applied > 0 and self.histories.is_edited(plugin)
-        self.stopped[plugin] = error
-        self.machines[plugin] = AbsentMachine(chunks)
-        self.absent, self.disabled = [*self.absent, plugin], [*self.disabled, plugin]
-        self.codec = self.codec.without(self.disabled)
-        self.unsavable.pop(plugin, None)
-        moment.hints = [hint for hint in moment.hints if not is_third_party(type(hint[1]))]
-        self._attach(())
-
-    def run(self, plugin: str, where: str, change: Callable[[StateMachine], Any]) -> Any:
-        """Change a third-party plugin's state, and return the result."""
-        try:
-            result = change(self.machines[plugin])
-        except Exception as cause:
-            where += f", at entry {self.applied} of group {self.group}"
-            self.stop(PluginError(plugin, where, cause))
-            return DROPPED
-        if plugin in self.histories and self.moment.supports(features.CHECKSUMS):
-            self.histories[plugin].add_result(result)
-        return result
-
-    def _compare(self, logged: Checksums) -> Reply:
-        plugin = logged.plugin
-        if plugin in dict(self.versions):
-            self.histories.logged_code[plugin] = logged.fingerprint
-        is_checked = plugin in self.histories and plugin not in self.disabled
-        if is_checked and (index := self.histories[plugin].first_difference(logged)):
-            cause = HistoryChanged("the previous code computed other results or another state")
-            self.stop(PluginError(plugin, f"entry {index} of group {self.group}", cause))
-        return []
+        return self.codec.decode(entry.payload)
 
     def set_clock_mark(self, mark: ClockMark) -> None:
         self.clock_mark, self.moment.outage_us = mark, mark.outage_us
@@ -278,77 +191,37 @@ class Replica:
         """Put versions in force: drop, create and migrate the state of plugins."""
         migrations = self._migrations
         assert migrations is not None
-        could_skip = self.moment.supports(features.REMOVABLE_PLUGINS)
-        self.moment.cluster_version = cluster_version(versions)
-        if self.versions and not could_skip and self.has_unskippable_past():
-            self.needs_snapshot = True
         if versions == self.versions:
             return
-        old, new = dict(self.versions), dict(versions)
-        removed_before, removed = removals(self.versions), removals(versions)
-        names = sorted(filter(is_removable, {**migrations.third_party, **old, **new, **removed}))
-        for name in names:
-            was_removed = name not in new or removed.get(name, 0) > removed_before.get(name, 0)
-            if was_removed and name in old:
-                del old[name]
-                self._discard(name)
-        before = dict(self.machines)
-        for name in names:
-            if name not in old:
-                self.machines.pop(name, None)
-                made = migrations.create(name, self.group, versions) if name in new else None
-                if made is not None:
-                    self.machines[name] = made
-        self.absent = [name for name in names if type(self.machines.get(name)) is AbsentMachine]
-        self.disabled = [name for name in names if name in self.absent or name not in new]
-        migrations.require(tuple(pair for pair in versions if pair[0] not in self.absent))
+        migrations.require(tuple(pair for pair in versions if not is_removable(pair[0])))
+        self.moment.cluster_version = cluster_version(versions)
+        if self.versions and (
+            cluster_version(self.versions) < features.PLUGIN_JOURNALS <= self.moment.cluster_version
+        ):
+            self._compare_anew()
+        old, new, before = dict(self.versions), dict(versions), dict(self.machines)
+        self.hosting.set_versions(versions)
         for name in sorted(self.machines):  # in place, since the order is that of snapshots
-            machine = self.machines[name] = self.machines.pop(name)
-            if name in new and name not in self.absent:
-                try:
-                    self.machines[name] = migrations.migrate(
-                        name, self.group, machine, old.get(name), new[name]
-                    )
-                except PluginError as error:
-                    self.stop(error)
-                if name in self.histories and old.get(name, new[name]) < new[name]:
-                    self.needs_snapshot = True  # A later fix of `convert` must not run here again.
-        self.versions, self.codec = versions, self.codec.without(self.disabled)
+            machine = self.machines.pop(name)
+            if name in new and not is_removable(name):
+                plugin = migrations.plugins[name]
+                machine = migrate(plugin, self.group, machine, old.get(name), new[name])
+            self.machines[name] = machine
+        self.versions = versions
         self._attach([one for name, one in self.machines.items() if one is not before.get(name)])
 
-    def has_unskippable_past(self) -> bool:
-        """Whether nodes may lack a plugin now, although the first entries may need it."""
-        initial = self._migrations.initial if self._migrations else ()
-        now = self.moment.cluster_version
-        had_plugins = any(is_removable(name) for name, _ in initial)
-        return had_plugins and cluster_version(initial) < features.REMOVABLE_PLUGINS <= now
-
-    def require_plugins(self) -> None:
-        """Refuse an entry whose effect depended on plugins before they became removable."""
-        needed = [name for name in self.absent if self.machines[name].size()]
-        if needed and not self.moment.supports(features.REMOVABLE_PLUGINS):
-            raise UnsupportedVersion(
-                f"entry {self.applied} of group {self.group} was written before cluster version 6,"
-                f" and needs {', '.join(needed)}: install that plugin until it is applied"
-            )
-
-    def _discard(self, plugin: str) -> None:
-        """Drop all that depends on a plugin's state."""
-        release = getattr(self.machines.pop(plugin, None), "release", list)
-        self.discarded.append(self._release_guarded(plugin, release))
+    def discard(self, plugin: str, machine: StateMachine) -> None:
+        """Drop all that depends on a removed plugin's state."""
+        self.machines.pop(plugin, None)
+        self.discarded.append(free(hook(machine, MachineHooks.release)()))
         self.needs_snapshot = True
-        self.unsavable.pop(plugin, None)
-        self.stopped.pop(plugin, None)
-        self.histories.reset(plugin)
-        self._drop_responses(self.windows.values(), [plugin])
+        _drop_responses(self.windows.values(), lambda one: self.codec.owner(one) == plugin)
         self.keyed.tables.pop(plugin, None)
-        self.digest_at = self.number + self._digest_operations
+        self._compare_anew()
 
-    def _drop_responses(self, windows: Iterable[Window], owners: Container[str]) -> None:
-        for window in windows:
-            for sequence, response in window.responses.items():
-                if self.codec.owner(response) in owners:
-                    window.responses[sequence] = DROPPED
+    def _compare_anew(self) -> None:
+        """The size of a plugin's state may have set the schedule, and some replicas lacked it."""
+        self.digest_at = self.number + self._digest_operations
 
     def take_notifications(self) -> list[tuple[ClientId, Notification]]:
         """Return and clear the pending client notifications."""
@@ -360,7 +233,7 @@ class Replica:
     def deadlines_pending(self) -> bool:
         """True while something here waits for log time to pass."""
         return bool(self.windows or self.keyed.tables) or any(
-            self._ask(name, "deadlines_pending", bool) for name in self._pending
+            hook(self.machines[name], MachineHooks.deadlines_pending)() for name in self._pending
         )
 
     def snapshot(
@@ -386,77 +259,53 @@ class Replica:
             configuration_index=configuration_index,
             configuration=configuration,
             clock_mark=self.clock_mark,
-            fingerprints=tuple(self.histories.logged_code.items()),
+            fingerprints=tuple(self.hosting.logged_code.items()),
         )
         windows = [
             (key, Window(w.client, w.done_below, w.last_not_after_us, w.responses.copy()))
             for key, w in self.windows.items()
         ]
         if to_compare and moment.supports(features.REMOVABLE_PLUGINS):
-            ignored = list(self.codec.third_party)  # A set in a result has no fixed order.
-            if removals(self.versions):
-                # A stored failure names no plugin, so it outlives a removal. A replica that skipped
-                # the operation has stored another failure.
-                ignored.append("")
-            self._drop_responses((window for _, window in windows), ignored)
+            # A stored failure names no plugin. A replica that skipped the operation, or runs other
+            # code, has stored another one.
+            all_failures = moment.supports(features.PLUGIN_JOURNALS) or removals(self.versions)
+
+            def is_ignored(response: Result) -> bool:
+                if type(response) is EncodedResult:
+                    return True
+                return bool(all_failures) and not self.codec.owner(response)
+
+            _drop_responses((window for _, window in windows), is_ignored)
         keyed = [name for name in self.keyed.tables if not (to_compare and is_removable(name))]
-        sections: list[tuple[str, Iterable[bytes]]] = [
+        sections: list[Section] = [
             (BODIES, bodies),
             (WINDOWS, self.codec.encode_windows(windows)),
             (KEYS, self.keyed.snapshot(keyed)),
         ]
         for name, machine in self.machines.items():
-            if is_third_party(type(machine)):
-                next(chunks := self._capture(name, machine))
-                sections.append((name, chunks))
-            else:
-                sections.append((name, machine.snapshot()))
+            guest = self.hosting.guests.get(name)
+            sections += guest.sections(to_compare) if guest else [(name, machine.snapshot())]
         return encode(header, sections)
 
-    def _capture(self, plugin: str, machine: StateMachine) -> Iterator[bytes]:
-        """The first step captures the state. The others yield chunks, or raise `PluginError`."""
-        early = None
-        try:
-            # A generator reads the state only when it runs, which would be at a later entry.
-            chunks = iter(machine.snapshot())
-            early = list(chunks if isgeneratorfunction(machine.snapshot) else islice(chunks, 1))
-            yield b""
-            for chunk in chain(early, chunks):
-                if memoryview(chunk).nbytes > READABLE_BYTES_MAX:
-                    raise OverflowError("a chunk exceeds 1 GiB")
-                if plugin in self.stopped:
-                    break
-                yield bytes(chunk)
-        except Exception as error:
-            if early is None:
-                yield b""
-            self.on_fault(plugin, "snapshot", error)
-            if self.machines.get(plugin) is machine:
-                self.unsavable[plugin] = type(error).__name__
-                self.needs_snapshot = True  # Only another attempt shows that the fault has ended.
-            raise PluginError(plugin, "snapshot", error) from error
-        if plugin in self.stopped:  # A shallow copy may share what the failed call has changed.
-            raise PluginError(plugin, "snapshot", self.stopped[plugin])
-        self.unsavable.pop(plugin, None)
-
-    def size(self) -> int:
+    def size(self, without: Container[str] = ()) -> int:
         """How many records a snapshot would hold now."""
         windows = sum(1 + len(window.responses) for window in self.windows.values())
-        keyed = sum(len(table.records) for table in self.keyed.tables.values())
-        return windows + keyed + sum(self._ask(name, "size") for name in self.machines)
+        keyed = [len(one.records) for name, one in self.keyed.tables.items() if name not in without]
+        rows = [one.size() for name, one in self.machines.items() if name not in without]
+        return windows + sum(keyed) + sum(rows)
 
     def footprint(self) -> int:
         """An estimate of the machines' bytes, to notice that they have shrunk. Not replicated."""
-        return sum(
-            self._ask(name, "footprint")
-            if hasattr(machine, "footprint")
-            else RECORD_BYTES * self._ask(name, "size")
-            for name, machine in self.machines.items()
-        )
+        return sum(hook(machine, MachineHooks.footprint)() for machine in self.machines.values())
 
     def schedule_digest(self) -> None:
         """Schedule the next state comparison."""
-        self.digest_at = self.number + max(self._digest_operations, 2 * self.size())
+        if self.moment.supports(features.PLUGIN_JOURNALS):
+            size = self.size(without=self.hosting.guests)
+        else:
+            self.hosting.load()
+            size = self.size()
+        self.digest_at = self.number + max(self._digest_operations, 2 * size)
 
     def release(self) -> Iterator[None]:
         """Free a discarded replica in steps.
@@ -464,21 +313,13 @@ class Replica:
         Freeing a million records at once would stall the node. Only containers that the machines
         name are emptied; others may be shared. That must also break their reference cycles.
         """
-        steps = [_free([self.windows, *(table.records for table in self.keyed.tables.values())])]
-        for name, machine in self.machines.items():
-            release = getattr(machine, "release", list)
-            is_ours = not is_third_party(type(machine))
-            steps.append(_free(release()) if is_ours else self._release_guarded(name, release))
+        steps = [free([self.windows, *(table.records for table in self.keyed.tables.values())])]
+        steps += [free(hook(machine, MachineHooks.release)()) for machine in self.machines.values()]
+        self.hosting = Hosting(self)
         self.machines.clear()
         self._pending.clear()
         for step in steps:
             yield from step
-
-    def _release_guarded(self, plugin: str, release: Callable[[], Any]) -> Iterator[None]:
-        try:
-            yield from _free(release())
-        except Exception as error:
-            self.on_fault(plugin, "release", error)
 
     def check(self) -> None:
         for machine in self.machines.values():
@@ -491,18 +332,10 @@ class Replica:
             late = Failure(Code.STALE_REQUEST, "the request arrived after its deadline; retry it")
             return [late] * len(operations)
         moment.client, moment.session, moment.principal = command.client, command.session, 0
-        machine: _Changes | None = self.machines.get(command.plugin)
-        if machine is None and command.plugin in self.disabled:
-            return [not_enabled(command.plugin)] * len(operations)
+        machine = self.machines.get(command.plugin)
         if machine is None:
-            if command.plugin == CHECKSUMS and isinstance(operations[0], Checksums):
-                return self._compare(operations[0])
-            unknown = Failure(Code.UNKNOWN_PLUGIN, f"{command.plugin!r} has no state in this group")
-            return [unknown] * len(operations)
-        checks = False
-        if command.plugin in self.codec.third_party:
-            machine = _ThirdParty(self, command.plugin)
-            checks = moment.supports(features.CHECKED_RESULTS)
+            return self.hosting.apply(command)
+        guest = self.hosting.guests.get(command.plugin)
         window = self._window(command)
         if isinstance(window, Failure):
             return [window] * len(operations)
@@ -511,7 +344,9 @@ class Replica:
         if command.done_below > window.done_below:
             window.forget_below(command.done_below)
         done_below, responses, apply = window.done_below, window.responses, machine.apply
-        if command.keys:
+        if guest is not None:
+            apply = partial(guest.apply_once, command)
+        elif command.keys:
             apply = partial(self._apply_keyed, command, machine)
         acting, principals = bool(command.principals), iter(command.principals)
         replies: Reply = []
@@ -520,7 +355,7 @@ class Replica:
             if acting:
                 self._act_for(next(principals), command.session)
             if type(operation) is Cancel:
-                result = self._cancel(machine, window, operation)
+                result = self._cancel(command, window, operation)
             elif sequence == NO_DEDUP:
                 result = self._apply_without_dedup(machine, operation)
             elif sequence < done_below:
@@ -538,22 +373,20 @@ class Replica:
                             result = NO_PRINCIPAL
                         else:
                             result = apply(moment, operation)
-                        responses[sequence] = (
-                            self.codec.storable(command.plugin, result) if checks else result
-                        )
-                else:
-                    result = self.codec.read(result)
+                        responses[sequence] = result if guest is None else guest.storable(result)
+                elif guest is not None:
+                    result = guest.read(result)
             replies.append(result)
         return replies
 
     def _apply_keyed(
-        self, command: Command, machine: _Changes, moment: Moment, operation: Any
+        self, command: Command, machine: StateMachine, moment: Moment, operation: Any
     ) -> Result:
         """Apply an operation, unless its idempotency key has a result."""
         assert command.keys
         plugin = command.plugin
         key = command.keys.get(moment.sequence)
-        if key is None or plugin in self.absent:
+        if key is None:
             return machine.apply(moment, operation)
         if (recorded := self.keyed.find(plugin, key)) is not None:
             return self.codec.decode_recorded(plugin, recorded)
@@ -605,7 +438,9 @@ class Replica:
             window.last_not_after_us = command.not_after_us
         return window
 
-    def _apply_without_dedup(self, machine: _Changes, operation: Operation | Internal) -> Result:
+    def _apply_without_dedup(
+        self, machine: StateMachine, operation: Operation | Internal
+    ) -> Result:
         if type(operation) is Cancel:
             return Failure(Code.MALFORMED, "without a session there is nothing to cancel")
         moment = self.moment
@@ -613,7 +448,7 @@ class Replica:
         moment.sequence = 0
         return machine.apply(moment, operation)
 
-    def _cancel(self, machine: _Changes, window: Window, operation: Operation) -> Result:
+    def _cancel(self, command: Command, window: Window, operation: Operation) -> Result:
         assert isinstance(operation, Cancel)
         sequence = operation.cancelled
         if sequence < window.done_below:
@@ -622,21 +457,18 @@ class Replica:
         if result is None and len(window.responses) >= WINDOW_MAX:
             return Failure(Code.BUSY, "too many unfinished operations; wait for some")
         failure = result if isinstance(result, Failure) else None
-        if self.moment.supports(features.REMOVABLE_PLUGINS):
-            self.moment.number += result is not None
-        elif result is DROPPED:
-            self.require_plugins()
-        else:
-            self.moment.number += result is not None and failure is None
-        if result is not None and failure is None:
+        counts_failures = self.moment.supports(features.REMOVABLE_PLUGINS)
+        self.moment.number += result is not None and (counts_failures or failure is None)
+        guest: Guest | None = self.hosting.guests.get(command.plugin)
+        if result is not None and (guest is not None or failure is None):
             self.moment.sequence = sequence
-            failure = machine.cancel(self.moment, self.codec.read(result))
-        if not isinstance(failure, Failure) or failure.code is not Code.DEADLOCK:
-            failure = None
+            if guest is not None:
+                failure = guest.undo(command, self.moment, result)
+            else:
+                failure = self.machines[command.plugin].cancel(self.moment, result)
         # Stored even if the operation has not arrived, so that it does nothing when it does.
-        cancelled = Failure(Code.CANCELLED, "the operation was cancelled")
-        window.responses[sequence] = failure or cancelled
-        return Cancelled(failure)
+        stored = window.responses[sequence] = cancelled_response(failure)
+        return Cancelled(None if stored is _CANCELLED else stored)
 
     def _drop_old_windows(self) -> None:
         """Drop the windows of clients whose requests can no longer be retried.
@@ -652,25 +484,20 @@ class Replica:
             del windows[oldest]
 
 
-class _ThirdParty:
-    """Stands for a plugin's machine, which may be stopped in the middle of a command."""
-
-    def __init__(self, replica: Replica, plugin: str) -> None:
-        self._run: Callable[..., Result] = partial(replica.run, plugin)
-
-    def apply(self, moment: Moment, operation: Any) -> Result:
-        where = f"apply of {type(operation).__name__}"
-        return self._run(where, lambda machine: machine.apply(moment, operation))
-
-    def cancel(self, moment: Moment, result: Result) -> Any:
-        where = f"cancel of {type(result).__name__}"
-        return self._run(where, lambda machine: machine.cancel(moment, result))
+def cancelled_response(failure: object) -> Failure:
+    """What a window keeps of a cancelled operation. Its client must learn of a deadlock."""
+    return failure if isinstance(failure, Failure) and failure.code is Code.DEADLOCK else _CANCELLED
 
 
-_Changes: TypeAlias = StateMachine | _ThirdParty
+def _drop_responses(windows: Iterable[Window], is_dropped: Callable[[Result], bool]) -> None:
+    for window in windows:
+        for sequence, response in window.responses.items():
+            if is_dropped(response):
+                window.responses[sequence] = DROPPED
 
 
-def _free(released: Iterable[Any]) -> Iterator[None]:
+def free(released: Iterable[Any]) -> Iterator[None]:
+    """The steps that free what a machine's `release` has returned."""
     if isinstance(released, Iterator):
         yield from released
         return
@@ -694,10 +521,11 @@ class Replicas(dict[GroupId, Replica]):
         codec: CommandCodec,
         digest_operations: int = DIGEST_OPERATIONS,
         migrations: Migrations | None = None,
+        hosting: Callable[[Replica], Hosting] = Hosting,
     ) -> None:
         super().__init__()
         self.migrations = migrations
-        self.on_fault: OnFault = lambda *_: None
+        self._hosting = hosting
         self._machines = machines
         self._codec = codec
         self._digest_operations = digest_operations
@@ -710,5 +538,5 @@ class Replicas(dict[GroupId, Replica]):
             self._codec,
             self._digest_operations,
             self.migrations,
-            self.on_fault,
+            self._hosting,
         )

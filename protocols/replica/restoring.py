@@ -7,14 +7,8 @@ from contextlib import contextmanager
 
 import msgspec
 
-from ..third_party.faults import (
-    HistoryChanged,
-    PluginError,
-    UnsupportedVersion,
-    blaming,
-    is_third_party,
-)
 from .body_files import BackupPiece
+from .migrations import UnsupportedVersion
 from .replica import Replica
 from .snapshot import BODIES, KEYS, WINDOWS, DamagedSnapshot, Header, Reader
 
@@ -23,7 +17,7 @@ OnBodies = Callable[[BackupPiece], None]
 
 @contextmanager
 def _as_damage() -> Iterator[None]:
-    """Turn any exception, except a third-party plugin's, into `DamagedSnapshot`."""
+    """Turn any exception into `DamagedSnapshot`."""
     try:
         yield
     except (DamagedSnapshot, UnsupportedVersion):
@@ -43,16 +37,6 @@ class Restoring:
         self.replica = replica
         self._reader = Reader(replica.group)
         self._on_bodies = on_bodies
-        self._chunks: dict[str, list[bytes]] = {}
-        """Those of third-party plugins. If one stops, the snapshot must still be stored whole."""
-
-    @contextmanager
-    def _stopping(self, plugin: str, where: str) -> Iterator[None]:
-        try:
-            with blaming(plugin, self.replica.machines[plugin], where):
-                yield
-        except PluginError as error:
-            self.replica.stop(error, self._chunks.pop(plugin, ()))
 
     def feed(self, data: bytes) -> None:
         """Take the next piece of the stream. Raises `DamagedSnapshot`."""
@@ -68,11 +52,8 @@ class Restoring:
                     replica.keyed.restore(chunk)
                 elif section == BODIES and self._on_bodies is not None:
                     pieces.append(msgspec.msgpack.decode(chunk, type=BackupPiece))
-                else:
-                    if is_third_party(type(replica.machines[section])):
-                        self._chunks.setdefault(section, []).append(chunk)
-                    with self._stopping(section, "restore"):
-                        replica.machines[section].restore(chunk)
+                elif not replica.hosting.restore(section, chunk):
+                    replica.machines[section].restore(chunk)
         if self._on_bodies is not None:
             for piece in pieces:  # outside the block, because a disk error is not damage
                 self._on_bodies(piece)
@@ -82,21 +63,15 @@ class Restoring:
         header, replica = self._reader.header, self.replica
         if header is None or not self._reader.complete:
             raise DamagedSnapshot("its end is missing")
-        replica.histories.logged_code = dict(header.fingerprints)
         with _as_damage():
-            for name, machine in replica.machines.items():
-                with self._stopping(name, "restored"):
-                    machine.restored()
-                    # No later entry may show that edited code has lost a part of the snapshot.
-                    if replica.histories.is_edited(name) and name not in replica.disabled:
-                        stored = b"".join(self._chunks.get(name, ()))
-                        if b"".join(machine.snapshot()) != stored:
-                            raise HistoryChanged("the previous code wrote another snapshot")
+            for machine in replica.machines.values():
+                machine.restored()
         replica.header, replica.applied, replica.term = header, header.index, header.term
         replica.moment.number, replica.moment.time_us = header.number, header.time_us
         replica.digest_at = header.digest_at
         if header.clock_mark is not None:
             replica.set_clock_mark(header.clock_mark)
+        replica.hosting.restored(header)
         return header
 
 
@@ -105,4 +80,6 @@ def restore(replica: Replica, pieces: Iterable[bytes], on_bodies: OnBodies | Non
     restoring = Restoring(replica, on_bodies)
     for piece in pieces:
         restoring.feed(piece)
-    return restoring.finish()
+    header = restoring.finish()
+    replica.hosting.load()
+    return header

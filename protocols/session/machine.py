@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Iterable, Mapping, Sized
-from functools import partial
 from typing import Any
 
 import msgspec
@@ -23,7 +22,6 @@ from ..limits.names import Prefixes
 from ..plugin import ClientId, Failure, Moment, Result, SessionId, StateMachine
 from ..replica.commands import Window
 from ..replica.replica import NO_PRINCIPAL, Replica
-from ..versions import is_removable
 from .messages import (
     CleanUpSession,
     EndSession,
@@ -45,9 +43,6 @@ TTL_MIN_US, TTL_MAX_US = 1_000_000, 3_600_000_000
 
 STEP = 1_000
 """Resources of an ended session released by one command."""
-
-PLUGIN_STEPS_MAX = 100_000
-"""Ends the loop over a third-party machine that never finishes."""
 
 EXPIRY_STEP = 64
 """The smaller step for an expiry, because one entry carries many expiries."""
@@ -275,7 +270,7 @@ class SessionTable(StateMachine):
         return _ENDED
 
     def _empty(self, moment: Moment, operation: CleanUpSession) -> Result:
-        self.replica.require_plugins()  # They may have used up the previous step.
+        self.replica.hosting.require_guests()  # They may have used up the previous step.
         if operation.session in self.ending:
             self._clean_up(moment, operation.session, STEP)
         return _ENDED
@@ -295,13 +290,8 @@ class SessionTable(StateMachine):
     def _clean_up(self, moment: Moment, number: SessionId, limit: int) -> None:
         """Release up to `limit` resources. The session leaves `ending` once it has none."""
         left = limit
-        for name, machine in self.replica.machines.items():
-            if is_removable(name):
-                end = partial(_end_in_plugin, moment=moment, session=number, limit=left)
-                released = self.replica.run(name, "end_session", end)
-                left -= 0 if name in self.replica.stopped else released
-            else:
-                left -= machine.end_session(moment, number, left)
+        for machine in self.replica.machines.values():
+            left -= machine.end_session(moment, number, left)
             if left <= 0:
                 return
         del self.ending[number]
@@ -322,17 +312,6 @@ class SessionTable(StateMachine):
     def _rebuild_heap(self) -> None:
         self._heap = [(session.deadline_us, number) for number, session in self.sessions.items()]
         heapq.heapify(self._heap)
-
-
-def _end_in_plugin(machine: StateMachine, moment: Moment, session: SessionId, limit: int) -> int:
-    """A removable plugin releases everything, and uses none of the limit. Otherwise its state would
-    decide at which entry the session's locks pass on."""
-    if not moment.supports(features.REMOVABLE_PLUGINS):
-        return machine.end_session(moment, session, limit)
-    for _ in range(PLUGIN_STEPS_MAX):
-        if (machine.end_session(moment, session, STEP) or 0) < STEP:
-            return 0
-    raise OverflowError(f"it has released {PLUGIN_STEPS_MAX * STEP:,} items, and reports more")
 
 
 _Chunk = tuple[list[Session], list[tuple[SessionId, bool]]]

@@ -30,10 +30,8 @@ from ..plugin import (
     Request,
     Result,
 )
-from ..replica.replica import NO_DEDUP, Replica
-from ..third_party import faults
-from ..third_party.round_trip import encode
-from ..versions import Versions
+from ..replica.replica import NO_DEDUP
+from ..versions import Versions, is_removable
 from .batching import KeepaliveBatch
 from .machine import SESSIONS_MAX, TABLE_FULL, SessionTable
 from .messages import (
@@ -269,13 +267,13 @@ class SessionPlugin(ValidatingPlugin):
         principals = keepalive.principals or (0,) * len(keepalive.waits)
         for place, (plugin, number) in enumerate(keepalive.waits):
             if plugin not in machines:
-                if plugin in table.replica.disabled:  # Its removal must not cost the session.
+                if is_removable(plugin):  # Its removal must not cost the session.
                     wait_states.append((GONE, 0))
                     continue
                 return Failure(Code.UNKNOWN_PLUGIN, f"no plugin {plugin!r} has waits here")
             principal = principals[place]
             session = table.by_client.get(principal, 0) if principal else request.session
-            found = _wait_state(table.replica, plugin, session, number) if alive else None
+            found = machines[plugin].wait_state(moment, session, number) if alive else None
             together: tuple[int, ...] | None = getattr(found, "tokens", None)
             if type(found) is Failure:
                 if len(failures) < FAILURES_MAX:
@@ -353,25 +351,6 @@ class SessionPlugin(ValidatingPlugin):
         table = self.port.machine(CONTROL)
         assert isinstance(table, SessionTable)
         return table
-
-
-def _wait_state(replica: Replica, plugin: str, session: int, number: int) -> Result | None:
-    """A third-party machine's bug fails its wait, and not the keepalive that carries it."""
-    machine, messages = replica.machines[plugin], replica.codec.third_party.get(plugin)
-    if messages is None:
-        return machine.wait_state(replica.moment, session, number)
-    try:
-        # `news` is the released name.
-        wait_state = getattr(machine, "news", None) or machine.wait_state
-        found = wait_state(replica.moment, session, number)
-        if isinstance(found, Failure):
-            messages.copy(found, Result)
-        tokens = (getattr(found, "token", 0), getattr(found, "tokens", None))
-        msgspec.msgpack.decode(encode(tokens), type=tuple[int, tuple[int, ...] | None])
-    except Exception as error:
-        replica.on_fault(plugin, "wait_state", error)
-        return faults.failure(plugin, "wait_state", error)
-    return found
 
 
 def _is_valid_name(name: str) -> bool:

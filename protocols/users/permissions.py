@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from ..access import policy_of
+from ..hooks import PluginHooks, hook
 from ..plugin import Operation, Plugin, Query
 from ..traits import ADMIN, PERMISSIONS, Permission, reads, writes
 from .rules import CACHE
@@ -13,7 +14,7 @@ from .rules import CACHE
 def permissions_of(plugin: Plugin) -> dict[type[Any], Permission]:
     """By default, queries need read and operations write, on the names that the plugin's optional
     method `resources(request)` returns."""
-    resources = getattr(plugin, "resources", lambda _: ())
+    resources = hook(plugin, PluginHooks.resources)
     kind = policy_of(plugin).kind
 
     def names(request: Any) -> tuple[str, ...] | None:

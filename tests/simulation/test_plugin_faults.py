@@ -17,6 +17,7 @@ from coterie.protocols.plugin import Failure, Replicated, Request
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.replica.replica import leader_command
 from coterie.protocols.session.messages import KeepAliveRequest, OpenSession
+from coterie.protocols.third_party.replica_plugins import plugins_of
 
 from support.one_partition import SECOND, OnePartition
 from support.rows_plugin import Changed, Expire, Get, Number, Put, Rows, Table, Unlisted
@@ -156,7 +157,8 @@ def test_the_node_goes_on_without_the_other_hooks(monkeypatch, broken):
     engine = sim.leader().engine
     json.dumps(engine.status()["rows"])
     assert sim.replica.size()
-    list(engine.replicas.make(1).release())
+    (spare := engine.replicas.make(1)).set_versions(sim.replica.versions)
+    list(spare.release())
     sim.wait(7)
     for hook in ("status", "size", "release"):
         assert sum(f"'rows' failed in {hook}" in line for line in sim.logged) == 1
@@ -227,9 +229,9 @@ def test_expired_items_are_removed_and_then_nothing_is_written(group):
     sim.call(Put("a", 7 * SECOND))
     sim.leader().crash()
     sim.wait(6.5)
-    assert sim.replica.machines["rows"].rows
+    assert plugins_of(sim.replica).machine("rows").rows
     sim.wait(2)
-    assert not sim.replica.machines["rows"].rows
+    assert not plugins_of(sim.replica).machine("rows").rows
     applied = sim.replica.applied
     sim.wait(6)
     assert sim.replica.applied == applied and sim.leader().engine.log.groups[group].hibernating
@@ -258,29 +260,31 @@ def test_an_expiry_that_removes_nothing_does_not_flood_the_log(monkeypatch):
     assert 1 < Cluster().replica.number < 9
 
 
-def test_a_snapshot_that_raises_for_a_backup_fails_only_the_backup(monkeypatch):
+def test_a_snapshot_that_raises_fails_no_backup(monkeypatch):
     sim = Cluster(group=0)
     monkeypatch.setattr(Table, "snapshot", bug)
-    assert_fault(sim.call(ReadState(1, 0), plugin="placement")[0], "snapshot")
+    assert b"/journal/rows" in sim.call(ReadState(1, 0), plugin="placement")[0].data
 
 
 @pytest.mark.parametrize("broken", [bug, lambda _: [bytes(2 << 20), "text"]])
-def test_a_node_serves_without_snapshots_until_they_work_again(monkeypatch, broken):
+def test_a_plugin_serves_and_is_saved_although_its_snapshot_fails(monkeypatch, broken):
     sim = Cluster()
     engine = sim.leader().engine
     with monkeypatch.context() as patch:
         patch.setattr(Table, "snapshot", broken)
-        sim.replica.digest_at = 0
-        for _ in range(3):
-            assert sim.call(Put("a")) == [Number(1)]
-            sim.wait(0.1)
-        assert [one.code for one in HealthMonitor(engine).check(engine.now)] == ["plugin_fault"]
+        assert sim.call(Put("a")) == [Number(1)]
+        engine.log.snapshots.schedule(engine.log.groups[1])
+        sim.wait_for(lambda: engine.log.groups[1].snapshot)
+        assert sim.call(Put("a")) == [Number(1)]
+        assert not HealthMonitor(engine).check(engine.now)
+        assert [name for name, _ in engine.status()["raft"]["unsaved_plugins"]] == ["rows"]
         assert len(sim.logged) == 1 and "failed in snapshot" in sim.logged[0]
-        assert engine.log.digests.busy is None and not engine.log.digests.compared
-    sim.wait_for(lambda: engine.log.groups[1].snapshot, 9)
-    assert not HealthMonitor(engine).check(engine.now)
-    sim.outage("restart", 0.01)
-    assert sim.call(Get("a")) == [Number(1)]
+        sim.outage("restart", 0.01)
+        assert sim.call(Get("a")) == [Number(1)]
+        engine = sim.leader().engine
+        engine.log.snapshots.schedule(engine.log.groups[1])
+        sim.wait_for(lambda: engine.status()["raft"]["unsaved_plugins"])
+    sim.wait_for(lambda: not engine.status()["raft"]["unsaved_plugins"], 9)
 
 
 def test_a_slow_disk_refuses_only_the_reads_that_need_the_time(monkeypatch):

@@ -6,12 +6,21 @@ from hashlib import blake2b
 from coterie.nodes.engine.assembly import assemble, versions_of
 from coterie.nodes.storage.replay import Replay
 from coterie.nodes.storage.wal import Batch
-from coterie.protocols.plugin import Request
+from coterie.protocols.plugin import Command, Request
 from coterie.protocols.raft.settings import Settings
-from coterie.protocols.records import CLUSTER_VERSION, EntryRecord, Identity, Member, Snapshot
+from coterie.protocols.records import (
+    CLUSTER_VERSION,
+    COMMANDS,
+    EntryRecord,
+    Identity,
+    Member,
+    Snapshot,
+)
 from coterie.protocols.registry import builtin
 from coterie.protocols.replica.restoring import restore
 from coterie.protocols.third_party.faults import PluginError, UnsupportedVersion
+from coterie.protocols.third_party.journal import JOURNAL_BYTES
+from coterie.protocols.third_party.replica_plugins import plugins_of
 from coterie.protocols.versions import CLUSTER, common_versions
 
 NODES = ("n0", "n1", "n2")
@@ -30,7 +39,16 @@ class Engines:
     keeps_entries = False
     """Whether the disk still has the entries that a snapshot covers."""
 
-    def __init__(self, *plugins, version=CLUSTER_VERSION, nodes=NODES, partitions=1, **settings):
+    def __init__(
+        self,
+        *plugins,
+        version=CLUSTER_VERSION,
+        nodes=NODES,
+        partitions=1,
+        journal_bytes=JOURNAL_BYTES,
+        **settings,
+    ):
+        self.journal_bytes = journal_bytes
         self.settings = Settings(partitions=partitions, **settings)
         self.nodes = nodes
         self.version = version
@@ -51,6 +69,7 @@ class Engines:
                 [Member(name, 0, True) for name in self.nodes], replay.groups(), int(node[1:]),
                 lambda replica, snapshot: restore(replica, [self.files[snapshot]]),
                 common_versions(versions_of(installed), [((CLUSTER, self.version),)]),
+                journal_bytes=self.journal_bytes,
             )  # fmt: skip
             self.inboxes[node] = deque()
             self.stops.pop(node, None)
@@ -118,14 +137,22 @@ class Engines:
     def leader(self, group):
         return next(node for node, e in self.engines.items() if e.log.leader(group)[0] == node)
 
-    def call(self, plugin, group, operation, *, client=7, session=0, turns=10):
+    def call(self, plugin, group, operation, *, client=7, session=0, turns=10, key=None):
         """The response, or None if there is none yet. All responses stay in the window."""
         self.sequence += 1
         request = Request(plugin, client, session, group, 0, 10**8, [self.sequence], [operation])
+        request.keys = key and {self.sequence: key}
         node = self.leader(group)
         self.inboxes[node].append((self.engines[node].on_request, request))
         self.run(turns)
         return self.results.get(self.sequence)
+
+    def propose(self, group, plugin, operation, session):
+        """Append an operation that the leader would refuse, as its predecessor may have."""
+        command = Command(plugin, 7, session, 0, 0, [0], [operation])
+        group = self.engines[self.leader(group)].log.groups[group]
+        group.lead(COMMANDS, group.replica.codec.encode([command]))
+        self.run(10)
 
     def assert_equal(self):
         self.run(30)
@@ -133,3 +160,12 @@ class Engines:
         for group in range(self.settings.partitions + 1):
             replicas = [e.replicas[group] for e in self.engines.values() if group in e.replicas]
             assert len({b"".join(r.snapshot(0, 0, b"", to_compare=True)) for r in replicas}) == 1
+            for name in replicas[0].hosting.guests:
+                machines = [plugins_of(replica).machine(name) for replica in replicas]
+                assert len({one and b"".join(one.snapshot()) for one in machines}) == 1
+
+    def guest(self, node, name="sales", group=1):
+        return self.engines[node].replicas[group].hosting.guests[name]
+
+    def machine(self, node, name="sales", group=1):
+        return plugins_of(self.engines[node].replicas[group]).machine(name)

@@ -70,9 +70,9 @@ def sell(cluster, count, group=1, **options):
     return cluster.call("sales", group, Sell(count), **options)
 
 
-def save(cluster):
+def save(cluster, group=1):
     for engine in cluster.engines.values():
-        engine.log.snapshots.schedule(engine.log.groups[1])
+        engine.log.snapshots.schedule(engine.log.groups[group])
     cluster.run(20)
 
 

@@ -117,7 +117,7 @@ PARTS = {
     ),
     "plugins": Part(
         "*plugin examples/test_sortedset.py simulation/test_waiting_calls.py",
-        """*/third_party/ */waits.py */plugin_code.py bench/verification/plugin clients/plugin
+        """*/third_party/ */waits.py protocols/hooks.py bench/verification/plugin clients/plugin
         docs/plugins.md examples/*/coterie_ nodes/fingerprint.py nodes/*plugin
         protocols/plugin.py protocols/waiting.py""",
     ),

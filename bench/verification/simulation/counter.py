@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Iterable, Sequence
 from typing import Any, Literal
 
@@ -126,3 +127,50 @@ class FaultyVisitor(Visitor):
 
     def machine(self, group: int) -> CounterMachine:
         return FaultyMachine(Visits)
+
+
+_MACHINE_METHODS = (
+    "apply", "query", "cancel", "end_session", "wait_state", "snapshot", "restore", "restored",
+    "size", "attach", "deadlines_pending", "footprint", "next_internal", "release",
+)  # fmt: skip
+_PLUGIN_METHODS = (
+    "start", "machine", "on_request", "on_applied", "on_failed", "on_leader", "deadline",
+    "on_deadline", "flush", "status", "is_idle", "request_fan_out",
+)  # fmt: skip
+
+
+def unruly_visitor(source: random.Random) -> type[Visitor]:
+    """Some of its methods raise, always or now and then. Its replicas may differ."""
+    noise = source.choice((0.0, 0.1, 1.0))
+
+    class Noisy(CounterMachine):
+        def apply(self, moment: Moment, operation: Any) -> Result:
+            moment.number += 1
+            self.total += source.randrange(9) if source.random() < noise else 0
+            if source.random() < noise:
+                return Failure(Code.MALFORMED, str(source.random()))
+            return super().apply(moment, operation)
+
+        def size(self) -> int:
+            return self.total * 100
+
+    class Unruly(Visitor):
+        placement = source.choice(("control", "partitioned"))
+        __fingerprint__ = source.choice((b"", b"unruly"))
+
+        def machine(self, group: int) -> CounterMachine:
+            return Noisy(Visits)
+
+    def failing(method: Any, share: float) -> Any:
+        def call(*arguments: Any) -> Any:
+            result = method(*arguments) if method else None
+            if source.random() < share:
+                raise source.choice((KeyError, MemoryError, SystemExit))
+            return result
+
+        return call
+
+    for kind, names in ((Noisy, _MACHINE_METHODS), (Unruly, _PLUGIN_METHODS)):
+        for name in source.sample(names, source.choice((0, 1, 4))):
+            setattr(kind, name, failing(getattr(kind, name, None), source.choice((0.1, 0.5, 1.0))))
+    return Unruly

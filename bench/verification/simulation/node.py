@@ -34,6 +34,7 @@ from ....protocols.raft.consensus.messages import (
 from ....protocols.raft.messages import NodeHeartbeat, NodeHeartbeatResponse
 from ....protocols.raft.plugin import Raft
 from ....protocols.records import GroupId, GroupState, Identity, Member, Record, StateRecord
+from ....protocols.third_party.refills import PluginState
 from ....protocols.users.rules import INITIAL_ADMIN
 from ....protocols.versions import CLUSTER, common_versions
 from .clock import Clock
@@ -68,6 +69,7 @@ FIRST_VERSION: dict[type[Message], int] = {
     Labels: 7,
     SnapshotWanted: 7,
     StoppedResponse: 7,
+    PluginState: 8,
 }
 """A node of an earlier cluster version cannot decode these peer messages."""
 
@@ -238,6 +240,7 @@ class SimulatedNode:
                     versions_of(plugins),
                     [((CLUSTER, self.version), *self.host.plugin_versions.items())],
                 ),
+                journal_bytes=max(400, settings.snapshot_bytes // 8),
                 body_files=storage.body_files,
                 body_settings=self.scenario.body_settings,
                 connection_age_s=self._connection_age_s,

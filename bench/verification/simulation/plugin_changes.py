@@ -1,28 +1,27 @@
 """An operator installs, enables, edits, uninstalls and removes a plugin, again and again.
 
 Its counter must start at 0 after each removal, and lose nothing while nodes run without it,
-or with faulty code.
+or with faulty code. In some rounds it is unruly instead, and only the rest must go on as usual.
 """
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Generator
 from typing import Any, TypeAlias
 
 from ....protocols import features
 from ....protocols.placement.messages import Changed, SetPlugin
 from ....protocols.plugin import CONTROL, Failure, Message, Result
-from ....protocols.third_party.faults import HistoryChanged, PluginError
+from ....protocols.third_party.faults import Diverged
+from ....protocols.third_party.replica_plugins import plugins_of
 from ....protocols.versions import CLUSTER, Stage, stage_of
 from .cluster import Cluster
-from .counter import FaultyVisitor, TidiedVisitor, Visit, Visitor, Visits
+from .counter import FaultyVisitor, TidiedVisitor, Visit, Visitor, Visits, unruly_visitor
 from .node import engines_of
 from .raw_client import RawClient
 from .violation import Violation
 
 NAME, GROUP = Visitor.name, 1
-RESYNC_PAUSES = 15
 
 Steps: TypeAlias = Generator[Message | None, Any, None]
 """Yields a request and gets its response, or yields None for a pause."""
@@ -38,22 +37,23 @@ class PluginChanges:
         self.operator = RawClient(cluster, "operator3", self._random)
         self._steps = self._run()
         self._is_running = cluster.scenario.changes_plugins
-        self._total = 0
+        self._total, self._group = 0, GROUP
+        self._waits_for = "the plugin has not been removed"
 
     def start(self) -> None:
         if self._is_running:
             self._next()
 
     def unfinished(self) -> str:
-        return "the plugin has not been removed" if self._is_running else ""
+        return self._waits_for if self._is_running else ""
 
     def _next(self, result: Result | None = None) -> None:
         request, scheduler = self._steps.send(result), self._scheduler
         if isinstance(request, SetPlugin):
             self.operator.request("placement", CONTROL, request, self._next)
         elif request is not None:
-            not_after_us = self.operator.log_time_us(GROUP) + 200_000_000
-            self.operator.request(NAME, GROUP, request, self._next, not_after_us)
+            not_after_us = self.operator.log_time_us(self._group) + 200_000_000
+            self.operator.request(NAME, self._group, request, self._next, not_after_us)
         elif self._is_running:
             after_s = max(scheduler.now, scheduler.awake_s)
             scheduler.at(after_s + self._random.uniform(0.05, 0.5), self._next)
@@ -62,7 +62,8 @@ class PluginChanges:
         yield from self._await(CLUSTER, Stage(0, features.REMOVABLE_PLUGINS))
         removals = 0
         while self._has_time():
-            yield from self._cycle(removals)
+            is_unruly = self._has_journals() and self._edits.random() < 0.5
+            yield from self._unruly_cycle(removals) if is_unruly else self._cycle(removals)
             removals += 1
         self._is_running = False
         yield None
@@ -70,27 +71,83 @@ class PluginChanges:
     def _has_time(self) -> bool:
         return self._scheduler.now < self._cluster.scenario.options.seconds
 
-    def _cycle(self, removals: int) -> Steps:
-        yield from self._install(Visitor)
+    def _has_journals(self) -> bool:
+        return self._has_reached(CLUSTER, Stage(0, features.PLUGIN_JOURNALS))
+
+    def _enable(self, visitor: type[Visitor], removals: int) -> Steps:
+        self._group = CONTROL if visitor.placement == "control" else GROUP
+        yield from self._install(visitor)
         while isinstance((yield SetPlugin(NAME, True, removals)), Failure):
-            yield from self._install(Visitor)
+            yield from self._install(visitor)
         yield from self._await(NAME, Stage(removals, 1))
+
+    def _remove(self, removals: int) -> Steps:
+        if (result := (yield SetPlugin(NAME, False, removals))) != Changed():
+            raise Violation(f"the plugin cannot be removed: {result}")
+        self._reached.add("plugin_removed")
+
+    def _unruly_cycle(self, removals: int) -> Steps:
+        self._reached.add("plugin_unruly")
+        self._cluster.checker.unruly_lives.append(removals)
+        yield from self._enable(
+            unruly_visitor(self._cluster.scenario.stream(f"unruly {removals}")), removals
+        )
+        for _ in range(self._edits.choice((3, 30))):
+            yield Visit(1)
+        yield from self._compact()
+        yield from self._remove(removals)
+
+    def _compact(self) -> Steps:
+        """Each running replica must be able to drop its log, and to empty a full journal."""
+        if not self._has_journals():
+            return
+        usual, self._waits_for = self._waits_for, "a plugin holds back a log or fills its journal"
+        for node in list(self._cluster.nodes.values()):
+            engine = node.engine
+            raft: Any = engine and engine.log
+            applied = (
+                raft.groups[self._group].replica.applied
+                if raft and self._group in raft.groups
+                else 0
+            )
+            while raft and node.engine is engine and (group := raft.groups.get(self._group)):
+                guest = plugins_of(group.replica).guests.get(NAME)
+                if guest is None or guest.instance is not None:
+                    break
+                is_saved = group.snapshot is not None and group.snapshot.index >= applied
+                if is_saved and not (guest.journal.is_full() and self._can_refill()):
+                    self._reached.add("plugin_journal")
+                    break
+                raft.snapshots.request(group)
+                yield None
+        self._waits_for = usual
+
+    def _can_refill(self) -> bool:
+        """Whether a leader runs the plugin, and can save it."""
+        return any(
+            guest.can_save()
+            for node in self._cluster.nodes.values()
+            if node.engine and self._group in node.engine.replicas and node.leads(self._group)
+            if (guest := plugins_of(node.engine.replicas[self._group]).guests.get(NAME))
+        )
+
+    def _cycle(self, removals: int) -> Steps:
+        yield from self._enable(Visitor, removals)
         self._total = 0
         has_checksums = self._has_reached(CLUSTER, Stage(0, features.CHECKSUMS))
         yield from self._count()
         if self._has_time() and has_checksums and self._edits.random() < 0.6:
             yield from self._edit()
-        if self._has_time() and has_checksums and self._edits.random() < 0.6:
+        if self._has_time() and self._has_journals() and self._edits.random() < 0.6:
             yield from self._resync()
         if self._has_time() and self._random.random() < 0.6:
             self._reached.add("plugin_absent")
             yield from self._install(None)
+            yield from self._compact()
             if self._random.random() < 0.5:
                 yield from self._install(Visitor)
                 yield from self._count()
-        if (result := (yield SetPlugin(NAME, False, removals))) != Changed():
-            raise Violation(f"the plugin cannot be removed: {result}")
-        self._reached.add("plugin_removed")
+        yield from self._remove(removals)
         if self._random.random() < 0.5:
             yield from self._install(None)
 
@@ -98,31 +155,36 @@ class PluginChanges:
         self._reached.add("plugin_edited")
         if self._edits.random() < 0.7:
             yield from self._install(FaultyVisitor)
+            yield from self._compact()
         yield from self._install(self._edits.choice((Visitor, TidiedVisitor)))
         yield from self._count()
 
     def _resync(self) -> Steps:
-        """Stop one replica, as if other code had served an entry that it cannot replay."""
+        """Stop one replica's plugin, as a comparison does that finds it odd."""
         node = self._edits.choice(list(self._cluster.nodes.values()))
         engine = node.engine
         if engine is None or GROUP not in engine.replicas:
             return
-        replica = engine.replicas[GROUP]
-        if NAME in replica.disabled or not replica.histories.is_own(NAME):
-            return
-        replica.stop(fault := PluginError(NAME, "an entry", HistoryChanged()))
-        fault.is_in_foreign_entry = True
+        guest = plugins_of(engine.replicas[GROUP]).guests.get(NAME)
+        is_in_force = plugins_of(engine.replicas[CONTROL]).is_own(NAME)
         raft: Any = engine.log
+        if (
+            guest is None
+            or not guest.can_save()
+            or not is_in_force
+            or raft.groups[GROUP].voters < 3
+        ):
+            return
+        guest.stop("a comparison", Diverged(), engine.replicas[GROUP].applied)
         raft.groups[GROUP].touch()
-        for pauses in itertools.count():
-            yield None
-            if node.engine is not engine or GROUP not in engine.replicas:
+        yield from self._count()
+        while node.engine is engine and GROUP in engine.replicas:
+            if plugins_of(engine.replicas[GROUP]).guests.get(NAME) is not guest:
                 break
-            if not engine.replicas[GROUP].stopped:
+            if guest.instance is not None:
                 self._reached.add("plugin_resync")
                 break
-            if pauses > RESYNC_PAUSES:  # The others may be no quorum.
-                node.leave()
+            yield None
         yield from self._count()
 
     def _install(self, visitor: type[Visitor] | None) -> Steps:

@@ -26,7 +26,6 @@ Departures from the paper and the thesis, each with the place that gives its rul
 - `grace.py`: a silent peer whose connection is open gets longer than an election timeout.
 - `Group.reset_election_timer`: the timeout doubles while elections fail.
 - `rollback.py`: a node may restart from an older copy of its disk.
-- `resync.py`: a follower that cannot apply its log gets a snapshot.
 - `standby.py`: followers that no commit waits for get their entries in batches.
 - `membership.py`: a member is a node with one particular disk, and a node may drop a replica.
 - `replication.py`: heartbeats are not appends, and followers apply in batches.

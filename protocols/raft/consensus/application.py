@@ -6,12 +6,13 @@ leave out. The application stores and copies them. Raft only needs to know when 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Any, Protocol
 
 from ...records import GroupId, Member, NodeId, WriteNumber
 from ...replica.replica import Replica
+from ...versions import Versions
 
 
 class GroupView(Protocol):
@@ -86,5 +87,9 @@ class Application:
     incomplete, so they still store entries and vote."""
     promotes_jointly: Callable[[GroupId], bool] = lambda _: False
     """Whether the group's learners wait for the application's `joint.enter`."""
-    wants_snapshot: Callable[[GroupId], bool] = lambda _: False
-    """Whether the replica needs a leader's state, because it cannot apply its log."""
+    may_lead: Callable[[GroupId], bool] = lambda _: True
+    """False if a leader should give way to a complete replica."""
+    on_applied: Callable[[Iterable[Any]], None] = lambda _: None
+    """Gets the groups that may have changed in a turn. It may append entries to those it leads."""
+    offered: Callable[[Versions, Versions], Versions] = lambda supported, _: supported
+    """What the node offers of the versions that it supports, given those in force."""

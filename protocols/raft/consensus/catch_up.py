@@ -37,10 +37,6 @@ def send(group: Group, peer: Progress) -> None:
     if peer.sending is not None:
         _send_snapshot(group, peer, peer.sending)
         return
-    if peer.awaits_resync():
-        if group.snapshot is not None and group.snapshot.index >= peer.resync_index:
-            peer.begin_snapshot(group.snapshot)
-        return
     if peer.needs_empty_append:
         _check_for_loss(group, peer)
     if peer.fetching == NEVER and has_room(group, peer):

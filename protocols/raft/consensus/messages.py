@@ -162,8 +162,8 @@ class IncompleteResponse(HeartbeatResponse, frozen=True, tag=19):
 
 
 class SnapshotWanted(IncompleteResponse, frozen=True, tag=24):
-    """That of a replica that cannot apply its log (`resync.py`, cluster version 7)."""
+    """Only release 0.6 sends it, and gives it more meaning than an `IncompleteResponse`."""
 
 
 class StoppedResponse(IncompleteResponse, frozen=True, tag=25):
-    """That of a replica that has stopped a plugin, and so has no state to give (version 7)."""
+    """As `SnapshotWanted`."""

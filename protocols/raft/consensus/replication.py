@@ -29,8 +29,6 @@ from .messages import (
     HeartbeatResponse,
     IncompleteResponse,
     SnapshotReceived,
-    SnapshotWanted,
-    StoppedResponse,
 )
 from .state.group import Group, Role
 from .state.log import total_size
@@ -140,10 +138,6 @@ def respond_to_heartbeat(group: Group, sender: NodeId, round_number: int) -> Non
     # An older leader would drop the whole frame, and so never catch this replica up.
     may_tell = replica.versions and replica.moment.supports(features.INCOMPLETE_REPLICAS)
     kind = IncompleteResponse if may_tell and not group.is_complete() else HeartbeatResponse
-    if kind is IncompleteResponse and group.turn.application.wants_snapshot(group.group):
-        kind = SnapshotWanted
-    elif kind is IncompleteResponse and replica.stopped:
-        kind = StoppedResponse if replica.moment.supports(features.CHECKSUMS) else kind
     group.respond(sender, kind(group.group, group.term, round_number, group.incarnation))
 
 
@@ -242,8 +236,6 @@ def on_heartbeat_response(group: Group, sender: NodeId, message: HeartbeatRespon
     if message.round > peer.append_round:
         peer.retry()
     peer.incomplete = isinstance(message, IncompleteResponse)
-    peer.wants_snapshot = type(message) is SnapshotWanted
-    peer.has_state = not isinstance(message, (SnapshotWanted, StoppedResponse))
     if not peer.voter:
         membership.consider_promotion(group, peer, message.round)
     elif peer.rolled_back:
@@ -297,7 +289,7 @@ def send(group: Group) -> None:
             continue
         if beat or (has_reads and peer.voter and not _sendable(group, peer)):
             group.turn.port.send(peer.node, heartbeat_for(group, peer, time_us))
-        if peer.next <= group.log.base or (peer.resync_index and peer.awaits_resync()):
+        if peer.next <= group.log.base:
             catch_up.send(group, peer)
         elif peer.state is REPLICATE:
             while peer.next <= last_index and catch_up.has_room(group, peer):

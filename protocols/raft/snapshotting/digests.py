@@ -1,13 +1,15 @@
 """Detects diverged replicas by comparing digests of their state.
 
 All replicas hash their state at the same log index. A node that disagrees with a majority of the
-voters stops and reports its last entries.
+voters stops and reports its last entries. Some parts of the state have digests of their own, and
+the replica deals with a difference there.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
+from itertools import chain
 
 from ...errors import Code
 from ...plugin import Failure
@@ -17,6 +19,9 @@ from ..consensus.state.group import Group
 from ..consensus.state.turn import Turn
 from ..messages import Digested
 from . import compaction
+
+WHOLE = ""
+"""Stands for all of the state that is in no named part."""
 
 KEPT = 4
 """Number of comparisons remembered per group."""
@@ -35,17 +40,17 @@ class Digests:
         self.groups = groups
         self.busy: GroupId | None = None
         self.compared = 0
-        self._digests: dict[GroupId, dict[int, dict[NodeId, bytes]]] = {}
+        self._digests: dict[GroupId, dict[int, dict[NodeId, dict[str, bytes]]]] = {}
+        self._parts: dict[str, bytes] = {}
 
     def begin(self, group: Group) -> None:
         """Start hashing a group whose operation number has reached `Replica.digest_at`."""
         group.replica.schedule_digest()
-        is_comparable = (
-            not group.replica.absent and not group.replica.histories.has_unchecked_edit()
-        )
-        if self.busy is None and is_comparable:
-            self.busy = group.group
-            stream = compaction.stream(group, to_compare=True)
+        parts: dict[str, bytes] = {}
+        hashing = group.replica.hosting.hash_parts(parts)
+        if self.busy is None and group.replica.hosting.can_snapshot():
+            self.busy, self._parts = group.group, parts
+            stream = chain(compaction.stream(group, to_compare=True), hashing)
             self.turn.port.digest(group.group, group.replica.applied, stream)
 
     def on_digested(self, number: GroupId, index: int, digest: bytes) -> None:
@@ -54,16 +59,16 @@ class Digests:
         group = self.groups.get(number)
         if group is None or not digest:
             return
-        message = Digested(number, index, digest, group.incarnation)
+        message = Digested(number, index, digest, group.incarnation, tuple(self._parts.items()))
         for member in group.members.values():
             if member.node != group.node and member.incarnation:
                 self.turn.port.send(member.node, message)
-        self._compare(group, group.node, index, digest)
+        self._compare(group, group.node, message)
 
     def on_peer_digest(self, group: Group, sender: NodeId, message: Digested) -> None:
         member = group.members.get(sender)
         if member is not None and member.incarnation == message.incarnation:
-            self._compare(group, sender, message.index, message.digest)
+            self._compare(group, sender, message)
 
     def dropped(self, number: GroupId) -> None:
         """Note that hashing of the group finished or was cancelled."""
@@ -74,28 +79,26 @@ class Digests:
         """Discard the digests of a dropped replica."""
         self._digests.pop(number, None)
 
-    def _compare(self, group: Group, node: NodeId, index: int, digest: bytes) -> None:
-        by_index = self._digests.setdefault(group.group, {})
+    def _compare(self, group: Group, node: NodeId, message: Digested) -> None:
+        by_index, index = self._digests.setdefault(group.group, {}), message.index
         at = by_index.setdefault(index, {})
-        at[node] = digest
+        at[node] = {WHOLE: message.digest, **dict(message.parts)}
         while len(by_index) > KEPT:
             del by_index[min(by_index)]
-        ours = at.get(group.node)
-        if ours is None:
-            return
-        votes = Counter(
-            at[member.node]
-            for member in group.members.values()
-            if member.voter and member.node in at
-        )
-        found, count = votes.most_common(1)[0] if votes else (ours, 0)
-        if count <= group.voters // 2:
-            return
-        if found == ours:
-            if node == group.node or count == group.voters // 2 + 1:
-                self.compared += 1
-        else:
-            self.turn.port.stop(_diverged(group, index, ours, found))
+        voters = [at[one.node] for one in group.members.values() if one.voter and one.node in at]
+        for part, ours in list(at.get(group.node, {}).items()):
+            votes = Counter(digests[part] for digests in voters if part in digests)
+            found, count = votes.most_common(1)[0] if votes else (ours, 0)
+            if count <= group.voters // 2:
+                continue
+            if part == WHOLE and found == ours:
+                self.compared += node == group.node or count == group.voters // 2 + 1
+            elif part == WHOLE:
+                self.turn.port.stop(_diverged(group, index, ours, found))
+            elif found != ours:
+                del at[group.node][part]  # A late digest must not repeat this.
+                group.touch()
+                group.replica.hosting.on_odd(part, index)
 
 
 def _diverged(group: Group, index: int, ours: bytes, theirs: bytes) -> Failure:

@@ -43,8 +43,7 @@ class ReplayBudget:
         turn = self._turn
         if turn.applied_bytes <= self._check_at_bytes:
             return None
-        # Without one of its plugins, a replica takes no snapshots.
-        groups = [group for group in self._groups.values() if not group.replica.absent]
+        groups = [group for group in self._groups.values() if group.replica.hosting.can_snapshot()]
         if not self._is_exceeded(groups):
             self._check_at_bytes = turn.applied_bytes + turn.settings.replay_bytes // CHECKS
             return None

@@ -195,10 +195,8 @@ class Snapshots:
             return
         if not applied:
             return  # scheduled for an incoming snapshot that was abandoned
-        if group.replica.absent:
-            return  # only the log has the entries that it skipped
-        if group.replica.histories.has_unchecked_edit():
-            self.schedule(group)
+        if not group.replica.hosting.can_snapshot():
+            group.replica.needs_snapshot = True  # Try again after the next entry.
             return
         self.saving = number
         self._captures[number] = Capture.of(group.replica)
@@ -236,7 +234,7 @@ class Snapshots:
         elif compaction.is_newer(group, snapshot):
             self.taken += 1
             group.record_snapshot(snapshot)
-            if group.replica.has_unskippable_past():  # An empty follower then gets the snapshot.
+            if group.replica.hosting.has_unskippable_past():
                 group.log.trim(min(1, group.disk.index))
 
     def on_save_failed(self, number: GroupId) -> None:

@@ -22,7 +22,7 @@ def test_both_versions_keep_what_they_acknowledged(tmp_path, monkeypatch):
         for node in range(5):
             cluster.restart(node)
             wait = ("member", "wait", "--endpoints", ",".join(cluster.endpoints))
-            processes.coterie(*wait, cwd=tmp_path).check_returncode()
+            processes.coterie(*wait, "--ignore-plugin-faults", cwd=tmp_path).check_returncode()
 
     with (
         imported("sortedset") as sets,

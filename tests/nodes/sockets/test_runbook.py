@@ -214,7 +214,7 @@ def test_the_ways_back_from_a_plugin_that_stops(site):
     logs = [(site.directory / node / "log").read_text() for node in NODES]
     assert sum("plugin 'tallies' failed in apply of Count" in log for log in logs) >= 2
     site.check_and_write()
-    assert "holds back the log" in site.run("coterie status")
+    assert "Its data is kept" in site.run("coterie snapshot save stopped.backup; coterie status")
     site.run("WHEEL=worse\n" + fix + "coterie snapshot save old.backup")
     assert count(1) == "15\n"
     count(14, code=1)
@@ -222,7 +222,7 @@ def test_the_ways_back_from_a_plugin_that_stops(site):
     site.check_and_write()
     status = "plugin tallies: version 1 is enabled; missing on node1, node2, node3"
     until(lambda: status in site.run("coterie status || :"), "every node responds")
-    assert "lacks tallies" in site.run("! coterie snapshot save partial.backup")
+    site.run("coterie snapshot save absent.backup")
 
     site.run("for node in $NODES; do stop_node $node; done")
     assert "tallies is not installed" in site.run(f"coterie wal verify {site.data('node1')}")

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
 from .....protocols.plugin import CONTROL
+from .....protocols.third_party.replica_plugins import plugins_of
 from ..node import SimulatedNode, engines_of
 from ..violation import Violation
 from .base import Checker
@@ -49,5 +49,4 @@ class CounterChecker(Checker):
         plugin = "counter" if self.group == CONTROL else "tally"
         for engine in engines_of(self.nodes):
             if self.group in engine.replicas:
-                machine: Any = engine.replicas[self.group].machines[plugin]
-                self.total(machine.total)
+                self.total(plugins_of(engine.replicas[self.group]).machine(plugin).total)

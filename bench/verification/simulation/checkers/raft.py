@@ -32,6 +32,10 @@ from .....protocols.records import (
     SnapshotRecord,
     StateRecord,
 )
+from .....protocols.replica.replica import Replica
+from .....protocols.third_party.replica_plugins import plugins_of
+from .....protocols.versions import stage_of
+from ..counter import Visitor
 from ..node import SimulatedNode
 from ..violation import Violation
 from .elections import ElectionChecker, electorates, is_quorum
@@ -77,7 +81,9 @@ class RaftChecker:
         self._before: dict[tuple[GroupId, int, int], bytes] = {}
         self._elections = ElectionChecker()
         self._moments: dict[tuple[GroupId, int], tuple[int, int]] = {}
-        self._states: dict[tuple[GroupId, int], bytes] = {}
+        self._states: dict[tuple[GroupId, int, str], bytes] = {}
+        self.unruly_lives: list[int] = []
+        """After these numbers of removals, the visitor's replicas may differ."""
         self._views: dict[str, NodeView] = {}
         self._replaced: list[tuple[str, dict[GroupId, Shadow]]] = []
 
@@ -288,16 +294,35 @@ class RaftChecker:
             f" an entry of term {shadow.term} on disk"
         )
 
-    def compare_state(self, node: SimulatedNode, group: GroupId) -> bytes:
+    def compare_state(self, node: SimulatedNode, group: GroupId) -> None:
         """Check that the state equals every other node's at this index."""
         assert node.engine is not None
         replica = node.engine.replicas[group]
-        found = state_digest(replica)
-        if replica.absent or replica.histories.has_unchecked_edit():
-            return found
-        if self._states.setdefault((group, replica.applied), found) != found:
-            raise Violation(f"{node.name}: another state at {replica.applied} of group {group}")
-        return found
+        found = {"": state_digest(replica)} if replica.hosting.can_snapshot() else {}
+        for name, guest in plugins_of(replica).guests.items():
+            is_unruly = (
+                name == Visitor.name
+                and stage_of(replica.versions, name).removals in self.unruly_lives
+            )
+            if guest.can_save() and not guest.is_stateless() and not is_unruly:
+                found[name] = plugin_state(replica, name)
+        for part, ours in found.items():
+            if self._states.setdefault((group, replica.applied, part), ours) != ours:
+                what = f"state of {part}" if part else "state"
+                raise Violation(
+                    f"{node.name}: another {what} at {replica.applied} of group {group}"
+                )
+
+
+def plugin_state(replica: Replica, name: str) -> bytes:
+    """A third-party plugin's snapshot, and which of its responses are stored."""
+    stored = [
+        (key, sequence)
+        for key, window in replica.windows.items()
+        for sequence, response in window.responses.items()
+        if replica.codec.owner(response) == name
+    ]
+    return b"".join([*plugins_of(replica).machine(name).snapshot(), repr(stored).encode()])
 
 
 def state_digest(replica: Any) -> bytes:

@@ -124,9 +124,6 @@ class Progress:
     - `responded_beat`: our heartbeat count at its last response for this group.
     - `hibernating`: the group is in `link.groups`, whose responses count for it.
     - `incomplete`: by its last response to a heartbeat, its replica is not complete.
-    - `wants_snapshot`: that response asked for a resync. None if it is missing or out of date.
-    - `has_state`: by that response, it could serve a resync.
-    - `resync_index`: the peer gets no entries, but a snapshot that reaches this index. Else 0.
     - `rolled_back`: the peer lost acknowledged entries and is neither demoted nor refilled yet.
     - `fetching`: the index being read from disk for the peer, or NEVER.
     - `known`: (index, term) of the last entry or snapshot sent from disk, which saves a read.
@@ -137,7 +134,6 @@ class Progress:
         "append_round",
         "close_round",
         "fetching",
-        "has_state",
         "hibernating",
         "incarnation",
         "incomplete",
@@ -152,7 +148,6 @@ class Progress:
         "node_inflight",
         "promotable",
         "responded_beat",
-        "resync_index",
         "rolled_back",
         "round",
         "sending",
@@ -160,7 +155,6 @@ class Progress:
         "state",
         "suspended",
         "voter",
-        "wants_snapshot",
     )
 
     def __init__(
@@ -178,9 +172,7 @@ class Progress:
         self.voter = voter
         self.match = 0
         self.match_round = NEVER
-        self.rolled_back = self.incomplete = self.has_state = False
-        self.wants_snapshot: bool | None = None
-        self.resync_index = 0
+        self.rolled_back = self.incomplete = False
         self.next = next_index
         self.state = PROBE
         self.needs_empty_append = False
@@ -225,7 +217,6 @@ class Progress:
             self.match = index
             if self.sending is not None:  # the WAL may no longer have the snapshot's last entry
                 self.known = (self.sending.snapshot.index, self.sending.snapshot.term)
-                self.wants_snapshot = None
             self.sending = None
         if self.state is not REPLICATE:
             self.state = REPLICATE
@@ -260,15 +251,6 @@ class Progress:
     def begin_snapshot(self, snapshot: Snapshot) -> None:
         self.probe(self.next)
         self.sending = SnapshotTransfer(snapshot)
-
-    def awaits_resync(self) -> bool:
-        return self.match < self.resync_index
-
-    def end_resync(self) -> None:
-        if self.awaits_resync():
-            self.sending = None
-            self.probe(self.match + 1)
-        self.resync_index = 0
 
     def pause(self, round_number: int) -> None:
         """Send nothing until the peer echoes a later round."""

@@ -1,0 +1,75 @@
+"""The optional methods of plugins and state machines, and what happens without each.
+
+These are no base classes: a default in a base class would hide the method of a plugin's mixin.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+from .metrics import Metric, numbers
+from .plugin import Internal, Moment, Request, Result, SessionId
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+RECORD_BYTES = 100
+
+
+class MachineHooks:
+    def attach(self: Any, replica: Any) -> None:
+        """Gets the replica, to reach other machines or the windows."""
+
+    def deadlines_pending(self: Any) -> bool:
+        """Whether something waits for log time to pass."""
+        return False
+
+    def footprint(self: Any) -> int:
+        """An estimate of the state's bytes, to notice that it has shrunk."""
+        return RECORD_BYTES * int(self.size())
+
+    def news(self: Any, moment: Moment, session: SessionId, number: int) -> Result | None:
+        """The released name of `wait_state`."""
+        state: Result | None = self.wait_state(moment, session, number)
+        return state
+
+    def next_internal(self: Any) -> tuple[int, Internal] | None:
+        """A `real_time_us`, and the message that the leader proposes then."""
+        return None
+
+    def on_new_cluster(self: Any) -> None:
+        """The state was restored into a new cluster."""
+
+    def release(self: Any) -> Iterable[Any]:
+        """The dicts and lists to empty gradually, or an iterator that frees the state in steps."""
+        return ()
+
+
+class PluginHooks:
+    """`Replicated` declares the optional attributes, and `access.policy_of` reads one more."""
+
+    def is_idle(self: Any) -> bool:
+        """Whether `flush` can wait for the next event."""
+        return False
+
+    def metrics_of(self: Any, status: Mapping[str, Any]) -> Iterable[Metric]:
+        return numbers(self.name, status)
+
+    def request_fan_out(self: Any, request: Request) -> int:
+        """How many messages to other clients a request causes at once."""
+        return 0
+
+    def resources(self: Any, request: Any) -> Iterable[str]:
+        """The names that a request without a declared permission touches."""
+        return ()
+
+
+def has_hook(owner: object, declared: Callable[..., Any]) -> bool:
+    return getattr(owner, declared.__name__, None) is not None
+
+
+def hook(owner: object, declared: Callable[Concatenate[Any, P], R]) -> Callable[P, R]:
+    """The owner's method of this name, or else the declared one."""
+    return getattr(owner, declared.__name__, None) or partial(declared, owner)
