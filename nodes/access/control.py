@@ -242,14 +242,14 @@ class AccessControl:
                     denied[position] = self._deny(rights, request.route, needed, message, names[0])
                 elif message in restrict:
                     operations[position] = restrict[message](operation)
-            except Exception as error:
+            except BaseException as error:
                 denied[position] = self._failed(request.plugin, error)
         if not denied:
             return request
         self._refused.append((select(request, list(denied)), list(denied.values())))
         return select(request, [n for n in range(len(request.operations)) if n not in denied])
 
-    def _failed(self, plugin: str, error: Exception) -> Failure:
+    def _failed(self, plugin: str, error: BaseException) -> Failure:
         """A bug in a plugin's permissions allows nothing, and stops nothing else."""
         return without_words(self._engine.host.faults.report(plugin, "a permission check", error))
 
@@ -295,7 +295,7 @@ class AccessControl:
                 if rest is not None and type(rest) is not type(notification):
                     raise TypeError(f"trim returned a {type(rest).__name__}")
                 return rest
-        except Exception as error:
+        except BaseException as error:
             self._failed(plugin, error)
         return None
 
@@ -334,7 +334,7 @@ class AccessControl:
                 self._engine.called(plugin)
                 try:
                     policy.on_revoked(partial(self._allows, policy.kind))
-                except Exception as error:
+                except BaseException as error:
                     self._failed(plugin, error)
 
     def _allows(self, kind: str, client: ClientId, mode: str, name: str) -> bool:

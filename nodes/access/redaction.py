@@ -31,9 +31,7 @@ def redact_status(
     """A node's status as this user may see it."""
     if rights.user.admin:
         return status
-    shown = dict(status)
-    if "raft" in status:
-        shown["raft"] = {**status["raft"], "plugin_errors": {}}
+    shown = without_plugin_errors(status)
     for plugin in plugins:
         if plugin.name in status and plugin.name not in _CONTROL_PLUGINS:
             shown[plugin.name] = _section(rights, policy_of(plugin), status[plugin.name])
@@ -50,6 +48,14 @@ def redact_status(
     return shown
 
 
+def without_plugin_errors(status: dict[str, Any]) -> dict[str, Any]:
+    """A copy without the texts of plugins' exceptions, which can hold the data of any user."""
+    shown = dict(status)
+    if "raft" in status:
+        shown["raft"] = {**status["raft"], "plugin_errors": {}}
+    return shown
+
+
 def redact_use(rights: Rights, use: Use) -> Use:
     return use.shown_to(partial(rights.allows, use.rule, READ))
 
@@ -62,7 +68,7 @@ def _section(rights: Rights, policy: AccessPolicy, section: Status) -> Status:
     try:
         shown = policy.status(section, partial(rights.allows, policy.kind, READ))
         return msgspec.json.decode(msgspec.json.encode(shown), type=Status)
-    except Exception as error:  # Its text could hold a name.
+    except BaseException as error:  # Its text could hold a name.
         return {"error": f"the plugin's access_policy.status raised {type(error).__name__}"}
 
 

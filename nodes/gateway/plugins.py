@@ -17,8 +17,9 @@ from ...clients.core.core import Call
 from ...clients.errors import CoterieError, SessionExpired
 from ...protocols.errors import Code
 from ...protocols.plugin import Message, Operation, Plugin, Query
-from ...protocols.third_party.faults import PLUGIN_FAULT, failure
+from ...protocols.third_party.faults import PLUGIN_FAULT, failure, origin, without_words
 from ...protocols.traits import UNDO, label_of
+from ..monitoring import logs
 from . import paths, plugin_json
 from .cluster import Cluster
 from .errors import STATUSES, HttpError, to_http_error
@@ -133,8 +134,12 @@ def _options(plugin: Plugin, message: Message, request: Request) -> tuple[str | 
             return plugin_calls.key_for(plugin.name, is_partitioned, message, key), wait_s, False
         except CoterieError as error:
             text = str(error)
-        except Exception as error:
-            raise HttpError(500, "CoterieError", failure(plugin.name, "key", error).text) from None
+        except BaseException as error:
+            fault = failure(plugin.name, "key", error)
+            if not request.rights.user.admin:
+                logs.log(logs.warning, PLUGIN_FAULT, reason=fault.text + origin(error))
+                fault = without_words(fault)
+            raise HttpError(500, "CoterieError", fault.text) from None
     raise HttpError(400, "BadRequest", text)
 
 

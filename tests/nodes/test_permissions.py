@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import sys
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -809,7 +810,7 @@ def test_a_third_party_declares_its_permissions():
     assert b'"rooms":{"rooms":{"hall":1}}' in node.call("eve", session.Describe()).status
 
 
-@pytest.mark.parametrize("bug", [lambda *_: {}["typo"], lambda *_: object()])
+@pytest.mark.parametrize("bug", [lambda *_: {}["typo"], lambda *_: object(), lambda *_: sys.exit()])
 def test_a_bug_in_a_plugins_permissions_allows_nothing_and_stops_nothing(bug):
     node = with_rooms(status=bug, trim=bug, on_revoked=bug)
     failure, heard = node.call("eve", Mumble(), Shout("hall", "secret"))

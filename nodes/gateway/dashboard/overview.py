@@ -15,9 +15,9 @@ from ....clients.config.key_files import KeyPath
 from ....clients.errors import PermissionDenied
 from ....protocols.mesi.memory import volatile_room
 from ....protocols.users.rules import Rights
-from ...access.redaction import redact_use
+from ...access.redaction import redact_use, without_plugin_errors
 from ...admin import limits
-from ...admin.diagnosis import Report
+from ...admin.diagnosis import Report, diagnose
 from ...admin.status import PATIENCE_S, SETTLE_S, Observer, Status, commit_indexes, lag
 from ...admin.zones import Zone
 from ...monitoring.history import PERIOD_S, SAMPLES
@@ -32,6 +32,10 @@ PAUSE_S = 0.1
 
 IDLE_S = 15.0
 """Unused connections are then closed, or they would keep retrying old addresses and keys."""
+
+_LIMITS = (Cause.QUEUE_LIMIT, Cause.LIMIT)
+_PLUGIN_FAULTS = (Cause.PLUGIN_STOPPED, Cause.PLUGIN_UNSAVED)
+"""The reasons of both kinds can quote any user's data, because the node reads them as an admin."""
 
 
 class NodeCache(msgspec.Struct):
@@ -153,7 +157,9 @@ class Overview:
             return overview
         overloads = [NodeOverload(overload.node, {}) for overload in overview.overloads]
         reports = {name: report for name, _, report in status.nodes if report}
-        problems = [p for p in overview.reasons if p.code not in (Cause.QUEUE_LIMIT, Cause.LIMIT)]
+        problems = [p for p in overview.reasons if p.code not in _LIMITS + _PLUGIN_FAULTS]
+        if any(p.code in _PLUGIN_FAULTS for p in overview.reasons):
+            problems += _redacted_plugin_faults(status)
         problems += limits.warnings(reports, partial(redact_use, rights))
         return msgspec.structs.replace(overview, overloads=overloads, reasons=problems)
 
@@ -250,6 +256,13 @@ class Overview:
 
 def _silent(status: Status) -> set[str]:
     return {name for name, _, report in status.nodes if report is None}
+
+
+def _redacted_plugin_faults(status: Status) -> list[Reason]:
+    nodes = [
+        (name, at, report and without_plugin_errors(report)) for name, at, report in status.nodes
+    ]
+    return [p for p in diagnose(nodes, status.quorum).problems if p.code in _PLUGIN_FAULTS]
 
 
 def _overloads(reports: dict[str, Report]) -> list[NodeOverload]:

@@ -106,7 +106,7 @@ def test_the_users_rules_apply(node):
         ("sortedset/Ranked?key=a", {}, 404, "Add"),
         ("ratelimit/Cancel", {"cancelled": 1}, 404, "Take"),
         ("session/EndSession", {"session": 1}, 404, "third-party"),
-        ("tallies/Lost", {}, 500, "typo"),
+        ("tallies/Lost", {}, 500, "AttributeError"),
     ],
 )
 def test_a_refusal_names_its_cause(user, path, body, status, text):
