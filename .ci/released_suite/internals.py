@@ -2,7 +2,7 @@
 
 One such import would otherwise cost all tests of its file. A moved name is found by its definition,
 and one that is gone fails only the tests that use it. A module that the release's manual names is
-public, and gets no help.
+public, and gets no help. Its submodules are internal, unless the manual names them too.
 """
 
 import ast
@@ -32,9 +32,9 @@ def restore_imports(tree: Path, files: list[Path]) -> None:
     manual = " ".join(page.read_text() for page in tree.glob("docs/**/*.md"))
     public = set(re.findall(rf"{tree.name}(?:\.\w+)+", manual))
     for module, name in _imports(tree, files):
-        is_internal = (
-            module.startswith(f"{tree.name}.") and not {module, f"{module}.{name}"} & public
-        )
+        is_submodule = any(tree.parent.joinpath(*module.split(".")).glob(f"*/{name}.py"))
+        paths = {f"{module}.{name}"} if is_submodule else {module, f"{module}.{name}"}
+        is_internal = module.startswith(f"{tree.name}.") and not paths & public
         if is_internal and not _exists(module, name):
             setattr(_module(module), name, _find(tree, module, name))
 

@@ -2,6 +2,7 @@
 
 Each release gets a tree with its own tests, manual and examples around a copy of today's source.
 A release runs only the tests that differ from today's, and from those of a newer release.
+With `CHANGED_PARTS`, which `.ci/change` sets, it leaves out the slow tests of the other parts.
 """
 
 import argparse
@@ -130,14 +131,16 @@ def plan(tree: Path, release: str, selection: list[str], seen: set[str]) -> list
         if due or not tests:
             files.append(f"tests/{file}")
     expected = {test: why for test, why in exceptions.items() if test.split("::")[0] in selected}
-    (tree / "plan.json").write_text(json.dumps({"left_out": left_out, "exceptions": expected}))
+    parts = os.environ.get("CHANGED_PARTS", "").split()
+    content = {"left_out": left_out, "exceptions": expected, "parts": parts}
+    (tree / "plan.json").write_text(json.dumps(content))
     return files
 
 
 def run(tree: Path, release: str, files: list[str], options: list[str]) -> int:
     print(f"\n== {release}: {len(files)} files", flush=True)
     report = f"--junitxml={ROOT}/reports/released-{release}.xml"
-    command = [sys.executable, "-P", "-m", "pytest", "-p", "released_suite.plugin", "-n2", "-rfEs"]
+    command = [sys.executable, "-P", "-m", "pytest", "-p", "released_suite.plugin", "-n3", "-rfEs"]
     command += ["--continue-on-collection-errors", report, *options, *files]
     env = os.environ | {"PYTHONPATH": f"{tree.parent}{os.pathsep}{ROOT / '.ci'}"}
     return subprocess.run(command, cwd=tree, env=env).returncode
