@@ -306,7 +306,7 @@ def _of_plugin(plugin: Plugin, report: Mapping[str, Any]) -> Iterator[Metric]:
         for name, text, values, labels, is_counter in metrics_of(report):
             make = _counter if is_counter else _gauge
             yield make(_valid(name), str(text), values, *map(_valid, labels))
-    except Exception as error:  # A plugin's bug must not hide the other metrics.
+    except BaseException as error:  # A plugin's bug must not hide the other metrics.
         logs.log(logs.warning, "metrics failed", plugin=plugin.name, reason=repr(error))
 
 

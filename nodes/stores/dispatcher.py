@@ -129,7 +129,7 @@ class StoreDispatcher:
             logs.log(
                 logs.error, "unexpected error in the store client", exception=True, reason=error
             )
-            outcome = Failure(Code.STORE_UNSURE, f"the store failed: {error!r}")
+            outcome = Failure(Code.STORE_UNSURE, f"the store failed: {type(error).__name__}")
         self._duration.observe(self._loop.time() - began)
         self._end(submission, outcome)
 

@@ -14,6 +14,7 @@ import msgspec
 
 from .. import features
 from ..access import AccessPolicy
+from ..checking import select
 from ..common.load import value_bytes
 from ..common.resends import BULK_BYTES
 from ..errors import Code
@@ -85,7 +86,7 @@ from .messages import (
 from .quotas import Quotas
 from .reads import CacherReads, HomeReads
 from .renewals import Renewals
-from .replies import Replies, part
+from .replies import Replies
 from .routes import Routes
 from .settings_coordinator import SettingsCoordinator, SettingsMessage
 from .state.machine import FULL, CacheMachine
@@ -290,7 +291,7 @@ class MesiPlugin:
             return
         self._changed |= len(positions) + renewals < len(request.operations)
         if positions:
-            self.port.reply(part(request, positions), results)
+            self.port.reply(select(request, positions), results)
 
     def _on_operation(self, home: Home, request: Request, position: int, operation: Any) -> None:
         kind = type(operation)

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
+from ..checking import select
 from ..plugin import Port, Query, Request, Result, run_queries
 
 
@@ -27,25 +26,7 @@ class Replies:
                 if len(request.operations) == 1 == len(positions):
                     port.reply(request, results)
                     continue
-                completed = part(request, positions)
+                completed = select(request, positions)
                 if isinstance(completed.operations[0], Query):
                     results = run_queries(results, lambda result: result)
                 port.reply(completed, results)
-
-
-def part(request: Request, positions: Sequence[int]) -> Request:
-    """Return a copy of the request with only the operations at `positions`."""
-    return Request(
-        request.plugin,
-        request.client,
-        request.session,
-        request.group,
-        request.done_below,
-        request.not_after_us,
-        [request.sequences[position] for position in positions],
-        [request.operations[position] for position in positions],
-        request.route,
-        [request.principals[position] for position in positions] if request.principals else (),
-        request.received_s,
-        keys=request.keys,
-    )

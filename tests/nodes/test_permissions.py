@@ -833,3 +833,13 @@ def test_a_listing_beside_a_denied_request_is_still_filtered(node):
     node.call("admin", lock.Acquire("secret"))
     refused, listed = node.call("ann", lock.Inspect("secret"), lock.ListLocks())
     assert denied(refused) and listed.locks == ()
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_full_partition_names_no_cache_of_another_user(monkeypatch, count):
+    for module in ("state.machine", "quotas"):
+        monkeypatch.setattr(f"coterie.protocols.mesi.{module}.BYTES_MAX", 100_000)
+    node = Node()
+    node.call("admin", mesi.Set("secret", "k", bytes(90_000)))
+    refusals = repr(node.call("ann", *[mesi.Set("open", "k", bytes(50_000))] * count))
+    assert "at their limit" in refusals and "secret" not in refusals

@@ -8,11 +8,11 @@ from typing import Any, Protocol
 
 import msgspec
 
+from ...checking import select
 from ...errors import STORE_FAULT, Code
 from ...plugin import Command, Failure, GroupId, Internal, Port, Request, Result
 from ...replica.replica import leader_command
 from ..messages import ListKeys, Name, Set, WriteBack
-from ..replies import part
 from ..state.machine import CacheMachine
 from ..state.table import Row
 from .directory import Route
@@ -184,7 +184,7 @@ def query_machine(home: Host, machine: CacheMachine, request: Request, position:
     query: Any = request.operations[position]
     result = machine.list_keys(query) if type(query) is ListKeys else machine.size_of(query.cache)
     if isinstance(result, ListKeys):
-        home.query(msgspec.structs.replace(part(request, [position]), operations=[result]), 0)
+        home.query(msgspec.structs.replace(select(request, [position]), operations=[result]), 0)
     else:
         home.reply(request, position, result)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import sys
 from types import SimpleNamespace
 from typing import Any
 
@@ -239,3 +240,5 @@ def test_a_plugin_names_its_metrics_and_cannot_spoil_others(status):
     found = samples(prometheus(status, *plugins))
     assert found["coterie_scores_added_total", (("board", "eu"),)] == 2
     assert found["coterie_healthy", ()] == found["coterie_later_size", ()] == 1
+    plugins[0].metrics_of = sys.exit
+    assert samples(prometheus(status, *plugins))["coterie_later_size", ()] == 1
