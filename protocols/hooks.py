@@ -20,7 +20,7 @@ RECORD_BYTES = 100
 
 class MachineHooks:
     def attach(self: Any, replica: Any) -> None:
-        """Gets the replica, to reach other machines or the windows."""
+        """For built-in machines: gets the replica, to reach other machines or the windows."""
 
     def deadlines_pending(self: Any) -> bool:
         """Whether something waits for log time to pass."""
@@ -40,7 +40,7 @@ class MachineHooks:
         return None
 
     def on_new_cluster(self: Any) -> None:
-        """The state was restored into a new cluster."""
+        """For built-in machines: the state was restored into a new cluster."""
 
     def release(self: Any) -> Iterable[Any]:
         """The dicts and lists to empty gradually, or an iterator that frees the state in steps."""

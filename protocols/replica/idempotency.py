@@ -163,6 +163,13 @@ class KeyedResults:
             if not table.records:
                 del self.tables[plugin]
 
+    def expire_all(self, plugin: str, time_us: int) -> None:
+        """Afterwards a plugin's table does not depend on how many entries there have been."""
+        table, count = self.tables.get(plugin), -1
+        while table is not None and count != len(table.records):
+            count = len(table.records)
+            table.expire(time_us)
+
     def snapshot(self, plugins: Iterable[str]) -> Iterator[bytes]:
         """Capture these plugins' records now, and encode them lazily."""
         return _chunks({name: list(self.tables[name].records.values()) for name in sorted(plugins)})

@@ -191,10 +191,10 @@ class Replica:
         """Put versions in force: drop, create and migrate the state of plugins."""
         migrations = self._migrations
         assert migrations is not None
+        self.moment.cluster_version = cluster_version(versions)
         if versions == self.versions:
             return
         migrations.require(tuple(pair for pair in versions if not is_removable(pair[0])))
-        self.moment.cluster_version = cluster_version(versions)
         if self.versions and (
             cluster_version(self.versions) < features.PLUGIN_JOURNALS <= self.moment.cluster_version
         ):

@@ -145,7 +145,7 @@ def test_only_admins_see_the_text_of_an_exception(bank, tmp_path):
             globex.call("bank", bank.Pay("globex/1", 1))
         assert "'bank'" in str(raised.value) and "KeyError" in str(raised.value)
         pages = [
-            get(f"{cluster.http[0]}/{page}", token) for page in ("status", "health", "metrics")
+            get(f"{cluster.http[0]}/{page}", token) for page in ("api/cluster", "health", "metrics")
         ]
         seen = str(raised.value) + run(cluster, "status", "--json", "--keys", key) + "".join(pages)
         assert "KeyError" in pages[0] and "jane" not in seen
