@@ -170,7 +170,9 @@ class Engine:
     def start(self, now: float) -> Effects:
         """Start the plugins and return their first effects."""
         self.begin(now)
-        self.bodies.store.start(EnginePort(self, self.log.name, random.Random(self._seed)))
+        port = EnginePort(self, self.log.name, random.Random(self._seed))
+        self.bodies.store.start(port)
+        self.host.start(port)
         for name, plugin in self._plugins.items():
             # One generator per plugin, so that their draws are independent.
             plugin.start(EnginePort(self, name, random.Random(f"{self._seed}/{name}")))
