@@ -196,10 +196,8 @@ class PluginChanges:
                 yield None
                 if visitor in (None, FaultyVisitor) and self._random.random() < 0.3:
                     return
-        nodes = self._cluster.nodes.values()
-        if visitor is not FaultyVisitor and any(
-            n.engine and n.visitor is FaultyVisitor for n in nodes
-        ):
+        nodes, harmless = self._cluster.nodes.values(), (None, Visitor, TidiedVisitor)
+        if visitor in harmless and any(n.engine and n.visitor not in harmless for n in nodes):
             yield from self._install(visitor)  # It would fail the next call.
 
     def _await(self, name: str, stage: Stage) -> Steps:
