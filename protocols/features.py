@@ -110,5 +110,7 @@ CHECKSUMS = 7
 
 # Cluster version 8
 
+DEAD_MEMBERS = 8
+"""The placement plans without the members that are dead; see `placement/repair.py`."""
 PLUGIN_JOURNALS = 8
 """A third-party plugin is saved, compared and refilled on its own; see `third_party/journal.py`."""

@@ -54,6 +54,12 @@ class NodeConfiguration:
     avoid_leading: bool = setting(
         parsing.boolean, "no", "Lead a group only when no other node can.", form="switch"
     )
+    repair_after_s: float = setting(
+        parsers.silence_s,
+        "300",
+        "Seconds of silence before a member's copies move to other nodes; 0 for never [{default}].",
+        key="repair_after",
+    )
     bootstrap: BootstrapMode = setting(
         one_of(BootstrapMode, "is not one of all (wait for every peer), majority (after 30 s)"),
         "majority",
@@ -227,6 +233,7 @@ class NodeConfiguration:
             partitions_required=self.partitions is not None,
             zone=self.zone,
             avoids_leading=self.avoid_leading,
+            repair_s=self.repair_after_s,
             election_timeout_min_s=self.election_timeout_s[0],
             election_timeout_max_s=self.election_timeout_s[1],
             peer_grace_s=self.peer_grace_s,

@@ -89,6 +89,16 @@ def grace_ms(text: str) -> float:
     return milliseconds(text, least_ms=0, most_ms=5_000)
 
 
+def silence_s(text: str) -> float:
+    try:
+        value = parsing.duration(text, "s")
+    except ValueError:
+        value = math.nan
+    if not (value == 0 or 1 <= value < math.inf):
+        raise ValueError("is not a time of at least a second, as in 300 or 5m, nor 0 for never")
+    return value
+
+
 def range_ms(text: str) -> tuple[float, float]:
     least, dash, most = re.sub(r"\u2013|\.\.| to ", "-", parsing.clean(text)).partition("-")
     if not dash:

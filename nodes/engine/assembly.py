@@ -158,6 +158,7 @@ def assemble(
             settings.partitions_required,
             settings.return_s,
             Labels(settings.zone, settings.avoids_leading),
+            settings.repair_s,
         )
         raft.hosted.avoids_leading = placement.avoids_leading
     if sessions := named.pop(SESSIONS, None):

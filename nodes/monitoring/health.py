@@ -15,6 +15,7 @@ from ...protocols.placement.machine import Placed, PlacementTable
 from ...protocols.placement.messages import Labels
 from ...protocols.placement.zones import choose_voters
 from ...protocols.plugin import CONTROL, FOREVER, GroupId
+from ...protocols.raft.consensus import membership
 from ...protocols.raft.consensus.rollback import VERIFY_EVERY_BEATS
 from ...protocols.raft.consensus.state.group import Group, Role
 from ...protocols.raft.plugin import Raft
@@ -170,6 +171,12 @@ class HealthMonitor:
         for row, nodes in zip(table.groups.values(), table.target(), strict=True):
             cause = self._partition_cause(row, self._node in nodes, lag.get(row.group), now)
             causes.append((row.group, cause))
+        if table.dead and not self._proven and not self._raft.turn.restarted:
+            # The next machine is replaced on this signal, and a dead voter is a failure already.
+            weak = self._with_dead_voters(table)
+            causes = [
+                (n, one or (Cause.UNDER_REPLICATED if n in weak else None)) for n, one in causes
+            ]
         cut_off = [n for n, cause in causes if cause is Cause.BEHIND and self._isolated(n)]
         reasons = list(self._node_reasons(table, now))
         if disk := self._disk_reason(is_cut_off=bool(cut_off)):
@@ -184,6 +191,15 @@ class HealthMonitor:
         settled = not reasons and self._all_hibernate()
         self._healthy_until = now + HIBERNATING_POLL_S if settled else -FOREVER
         return reasons
+
+    def _with_dead_voters(self, table: PlacementTable) -> list[GroupId]:
+        control = self._raft.groups[CONTROL]
+        committed = membership.committed(control)
+        voters = {CONTROL: committed[1].voters if committed else ()} | {
+            row.group: tuple(node for node, _, voter in row.members if voter)
+            for row in table.groups.values()
+        }
+        return [group for group in voters if any(node in table.dead for node in voters[group])]
 
     def _disk_reason(self, is_cut_off: bool) -> Reason | None:
         """A node that acknowledges nothing gets no more entries, just as if it were cut off."""
@@ -252,7 +268,7 @@ class HealthMonitor:
             return len(others) >= VOTERS_MAX
         if self._proven and not control.guard:
             return True  # a planned change of the voters
-        return self._node not in choose_voters(others, table.zones(table.staying()), [self._node])
+        return self._node not in choose_voters(others, table.zones(table.placeable()), [self._node])
 
     def _partition_cause(
         self, row: Placed, targeted: bool, lag: Cause | None, now: float

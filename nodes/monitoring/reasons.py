@@ -96,7 +96,7 @@ _GROUP_TEXTS = {
     Cause.NO_LEADER: ("{node} knows no leader of {groups}", "check its peers and its network"),
     Cause.NOT_VOTER: ("{node} is being filled and does not vote in {groups} yet", WAIT),
     Cause.BEHIND: ("{node} has not caught up in {groups}", WAIT),
-    Cause.UNDER_REPLICATED: ("{node} lost its data, and a voter is missing in {groups}", WAIT),
+    Cause.UNDER_REPLICATED: ("{node} started empty, and a voter is missing in {groups}", WAIT),
     Cause.UNAVAILABLE: (
         "data is unavailable: no working majority in {groups}",
         "start the stopped nodes on their data and check disks and network; "

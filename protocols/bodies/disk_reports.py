@@ -48,6 +48,8 @@ class DiskReports:
     # --- on its peers ---
 
     def on_report(self, sender: NodeId, report: DiskReport) -> None:
+        if report.full:
+            self._bodies.full_until[sender] = self._bodies.port.now() + 4 * REPORT_S
         for number in report.groups:
             if (group := self._bodies.groups.get(number)) is not None:
                 files = tuple(group.replica.body_files.live)

@@ -97,6 +97,8 @@ class Bodies:
         self._reviewed_footprint: int | None = None
         """Of all replicas, at the last review. None if an entry has been applied since."""
         self._from_memory: deque[Callable[[], None]] = deque()
+        self.full_until: dict[str, float] = {}
+        """How long the last report of each peer with a full disk counts."""
         self.deadline = FOREVER
 
     def start(self, port: BodyPort) -> None:
@@ -177,6 +179,9 @@ class Bodies:
         self.wanted.pop(group, None)
         self._removals_after = write_number
         self._remove_all(group)
+
+    def full_peers(self) -> list[str]:
+        return [node for node, until in self.full_until.items() if self.port.now() < until]
 
     def is_complete(self, group: GroupId) -> bool:
         return group not in self.wanted or not any(self.missing(group))

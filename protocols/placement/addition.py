@@ -7,9 +7,19 @@ from collections.abc import Mapping
 from ..errors import Code
 from ..plugin import Failure
 from ..records import NodeId
-from .messages import AddMember
+from .machine import Node, PlacementTable
+from .messages import NODES_MAX, AddMember
 
 KEY_LENGTH = 40
+
+
+def dead_in_the_way(table: PlacementTable, addition: AddMember) -> Node | None:
+    """A dead member that has the new node's address, or the oldest one if the table is full."""
+    if addition.node in table.nodes:
+        return None
+    dead = sorted((table.nodes[node] for node in table.dead), key=lambda row: row.added)
+    at_address = [row for row in dead if row.peer_endpoint == addition.peer_endpoint]
+    return next(iter(at_address or (dead if len(table.nodes) >= NODES_MAX else ())), None)
 
 
 def check_key(addition: AddMember, keys: Mapping[NodeId, str]) -> Failure | None:

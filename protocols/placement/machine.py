@@ -27,6 +27,7 @@ from .messages import (
     Labels,
     MemberState,
     Place,
+    RecordDead,
     RecordLabels,
     RecordMembers,
     RemoveMember,
@@ -107,6 +108,8 @@ class PlacementTable(StateMachine):
         """Of the nodes that have any."""
         self.planned: Placement = ()
         """The target while there are labels. It depends on where the partitions were before."""
+        self.dead: tuple[NodeId, ...] = ()
+        """The members that the placement does without; see `repair.py`."""
         self.control_index = 0
         self.changes = 0
         self._moment = Moment()
@@ -116,10 +119,10 @@ class PlacementTable(StateMachine):
 
     def apply(self, moment: Moment, operation: Any) -> Result:
         self.changes += 1
-        before = self.staying(), self.labels
+        before = self.placeable(), self.labels
         result = self._apply(moment, operation)
-        if (self.staying(), self.labels) != before:
-            self.planned = self.target_on(self.staying()) if self.labels else ()
+        if (self.placeable(), self.labels) != before:
+            self.planned = self.target_on(self.placeable()) if self.labels else ()
         return result
 
     def _apply(self, moment: Moment, operation: Any) -> Result:
@@ -133,6 +136,8 @@ class PlacementTable(StateMachine):
             self._place(operation)
         elif isinstance(operation, RecordMembers):
             self._report(operation)
+        elif isinstance(operation, RecordDead):
+            self._record_dead(operation.nodes)
         elif isinstance(operation, RecordLabels):
             self._label(operation.node, Labels(operation.zone, operation.avoids_leading))
         else:
@@ -163,7 +168,7 @@ class PlacementTable(StateMachine):
 
     def target(self) -> Placement:
         """Where the partitions will be once all moves are done."""
-        return self.planned or self.target_on(self.staying())
+        return self.planned or self.target_on(self.placeable())
 
     def target_on(self, nodes: Sequence[NodeId]) -> Placement:
         """Where the partitions would go from here, if only these nodes stayed."""
@@ -196,8 +201,23 @@ class PlacementTable(StateMachine):
         return differ and self._moment.supports(features.ZONES)
 
     def staying(self) -> list[NodeId]:
-        """The nodes eligible for placement: joined and not leaving."""
+        """The nodes that have joined and are not leaving."""
         return [node.node for node in self.nodes.values() if node.state == "member"]
+
+    def placeable(self) -> list[NodeId]:
+        """The nodes eligible for placement."""
+        return [node for node in self.staying() if node not in self.dead] or self.staying()
+
+    def can_do_without(self, lost: Collection[NodeId], newcomers: Sequence[NodeId] = ()) -> bool:
+        """Whether each partition could have as many copies, in as many zones, as it is due now."""
+        rest = sorted([*(node for node in self.placeable() if node not in lost), *newcomers])
+        return bool(rest) and all(
+            len(new) >= len(old) and self._count_zones(new) >= self._count_zones(old)
+            for old, new in zip(self.target(), self.target_on(rest), strict=True)
+        )
+
+    def _count_zones(self, nodes: Sequence[NodeId]) -> int:
+        return len({zone for zone in self.zones(nodes).values() if zone})
 
     def initial_configuration(self, group: GroupId, cluster: int) -> Configuration:
         """The first configuration of a partition, which is the same on every node."""
@@ -278,10 +298,16 @@ class PlacementTable(StateMachine):
 
     def _place(self, operation: Place) -> None:
         row = self.groups.get(operation.group)
-        states = [self.nodes[n].state for n in operation.nodes if n in self.nodes]
-        # Ignore a plan made before one of its nodes started to leave.
-        if row is not None and states == ["member"] * len(operation.nodes) and states:
+        # Ignore a plan made before one of its nodes started to leave, or died.
+        placeable = self.placeable()
+        if row is not None and operation.nodes and all(n in placeable for n in operation.nodes):
             self.groups[row.group] = msgspec.structs.replace(row, nodes=operation.nodes)
+
+    def _record_dead(self, nodes: Collection[NodeId]) -> None:
+        """A removal or a label may have been applied since the leader decided."""
+        self.dead = tuple(node for node in self.dead if node in nodes)
+        if self.can_do_without(nodes):
+            self.dead = tuple(node for node in self.nodes if node in nodes)
 
     def _label(self, node: NodeId, labels: Labels) -> None:
         known = {**self.labels, node: labels}
@@ -315,6 +341,7 @@ class PlacementTable(StateMachine):
             elif row.state == "leaving" and row.node not in members:
                 del self.nodes[row.node]
                 self._label(row.node, _NO_LABELS)
+                self.dead = tuple(node for node in self.dead if node != row.node)
 
     # --- the rest of a state machine ------------------------------------------------------------
 
@@ -328,12 +355,16 @@ class PlacementTable(StateMachine):
             [node.to_row() for node in self.nodes.values()],
             list(self.groups.values()),
         )
-        # Without labels, the chunk is as in earlier releases.
-        return iter((_encode((*rows, self.labels, self.planned) if self.labels else rows),))
+        # Without labels and dead members, the chunk is as in earlier releases.
+        later = (self.labels, self.planned, self.dead)[
+            : 3 if self.dead else 2 if self.labels else 0
+        ]
+        return iter((_encode((*rows, *later)),))
 
     def restore(self, chunk: bytes) -> None:
-        found, self.control_index, nodes, groups, *labelled = _decode(chunk)
-        labels, planned = labelled or ({}, ())
+        found, self.control_index, nodes, groups, *later = _decode(chunk)
+        labels, planned, *dead = later or ({}, ())
+        self.dead = tuple(dead[0]) if dead else ()
         self.labels = msgspec.convert(labels, dict[NodeId, Labels])
         self.planned = tuple(map(tuple, planned))
         self.found = msgspec.convert(found, CreatePartitions | None)

@@ -97,6 +97,7 @@ class MemberRow(Message, frozen=True):
     groups: tuple[int, ...]
     holds: tuple[int, ...]
     added: int = 0
+    is_dead: bool = False
 
 
 class MemberList(Result, frozen=True, tag=6):
@@ -241,8 +242,15 @@ class RecordLabels(Internal, frozen=True, tag=19):
     avoids_leading: bool
 
 
+@since(8)
+class RecordDead(Internal, frozen=True, tag=20):
+    """Plan without exactly these members from now on; see `repair.py`."""
+
+    nodes: tuple[str, ...]
+
+
 MESSAGES: tuple[type[Message], ...] = (
     AddMember, RemoveMember, Changed, TransferLeadership, TransferStarted, ListMembers, MemberList,
     DescribeRing, Ring, CreatePartitions, Place, RecordMembers, MembersReport, ReadState,
-    StatePiece, FinishUpgrade, ReportBackup, SetPlugin, Labels, RecordLabels,
+    StatePiece, FinishUpgrade, ReportBackup, SetPlugin, Labels, RecordLabels, RecordDead,
 )  # fmt: skip

@@ -23,6 +23,7 @@ from ..plugin import (
     Internal,
     Message,
     NodeId,
+    Operation,
     Replicated,
     Request,
     Result,
@@ -32,7 +33,7 @@ from ..records import VOTERS_MAX, Configuration, Member
 from ..replica.body_files import BodySource
 from ..replica.replica import leader_command
 from ..versions import CLUSTER, Stage, is_removable
-from .addition import check_key
+from .addition import check_key, dead_in_the_way
 from .copies import Copies
 from .groups import Groups
 from .leaders import LeaderTransfers
@@ -49,6 +50,7 @@ from .messages import (
     MemberRow,
     MembersReport,
     ReadState,
+    RecordDead,
     RecordLabels,
     RecordMembers,
     RemoveMember,
@@ -64,12 +66,14 @@ from .reconciler import (
     Reconfigure,
     Settled,
     Step,
+    demotion,
     may_vote,
     next_control_step,
     next_step,
     without,
 )
 from .removal import check_removal
+from .repair import Repair, Verdict
 from .zones import choose_voters
 
 REPLICATION = 3
@@ -105,6 +109,20 @@ def _other_count(present: int, required: int) -> Failure:
     return Failure(Code.SETTINGS_DIFFER, text)
 
 
+def _changes(table: PlacementTable, members: Sequence[Member]) -> tuple[list[NodeId], bool]:
+    """The nodes that have joined group 0, and whether any has left it or has a new address."""
+    here = {member.node: member for member in members}
+    joined, has_changed = [], False
+    for row in table.nodes.values():
+        if (member := here.get(row.node)) is None:
+            has_changed |= row.state == "leaving"
+            continue
+        has_changed |= endpoints_of(member) != row.endpoints
+        if row.state == "joining" and member.incarnation:
+            joined.append(row.node)
+    return joined, has_changed
+
+
 class PlacementPlugin(Replicated):
     """Idle until `attach` is called. The simulator replaces `is_endpoint` to address nodes by
     name."""
@@ -136,6 +154,7 @@ class PlacementPlugin(Replicated):
         required: bool,
         return_s: float,
         labels: Labels,
+        repair_s: float,
     ) -> None:
         """Connect the plugin to Raft. If `partitions` is `required`, another count is fatal."""
         self._groups = groups
@@ -144,6 +163,8 @@ class PlacementPlugin(Replicated):
         self._labels = labels
         self._transfers = LeaderTransfers(groups, return_s)
         self._copies = Copies(groups, bodies)
+        self._bodies = bodies
+        self._repair_s, self._repair = repair_s, Repair(repair_s)
 
     def machine(self, group: GroupId) -> PlacementTable | None:
         return PlacementTable() if group == CONTROL else None
@@ -172,6 +193,8 @@ class PlacementPlugin(Replicated):
             self.port.reply(request, [_NO_ENDPOINT] * len(operations))
         elif refusal := self._check_removals(operations) or self._check_keys(operations):
             self.port.reply(request, [refusal] * len(operations))
+        elif wait := self._make_room(operations):
+            self.port.reply(request, [wait] * len(operations))
         else:
             super().on_request(request)
 
@@ -215,6 +238,16 @@ class PlacementPlugin(Replicated):
         }
         additions = (one for one in operations if isinstance(one, AddMember))
         return next(filter(None, (check_key(one, keys) for one in additions)), None)
+
+    def _make_room(self, operations: Sequence[object]) -> Failure | None:
+        """Otherwise dead members would stop a group of machines that replaces itself for ever."""
+        additions = (one for one in operations if isinstance(one, AddMember))
+        row = next(filter(None, (dead_in_the_way(self._table(), one) for one in additions)), None)
+        if row is None or not self._leads(CONTROL):
+            return None
+        if row.state != "leaving":
+            self._propose(row.node, [RemoveMember(row.node, row.added)])
+        return Failure(Code.BUSY, f"the dead member {row.node} is removed to make room; retry")
 
     def _reachable(self, operation: object) -> bool:
         """Reject malformed endpoints: every client would try to connect to them."""
@@ -282,6 +315,7 @@ class PlacementPlugin(Replicated):
                     groups=tuple(placed.group for placed in groups if node in placed.nodes),
                     holds=tuple(p.group for p in groups if any(m[0] == node for m in p.members)),
                     added=row.added if row else 0,
+                    is_dead=node in table.dead,
                 )
             )
         return MemberList(tuple(rows))
@@ -296,6 +330,8 @@ class PlacementPlugin(Replicated):
             self._record(RecordMembers(message.group, message.index, message.members))
         elif self._table().awaits_labels(sender, message):
             self._propose(sender, [RecordLabels(sender, message.zone, message.avoids_leading)])
+        else:
+            self._repair.on_labels(sender)
 
     def _tell_control(self, message: MembersReport | Labels) -> None:
         leader = self.port.leader(CONTROL)[0]
@@ -328,6 +364,8 @@ class PlacementPlugin(Replicated):
             # Proposals of an earlier term are repeated if the log turns out to lack them.
             self._proposed = {}
             self._control_voters = ()
+            if self._groups is not None:
+                self._repair = Repair(self._repair_s)
             self._led_since = self.port.now()
 
     def deadline(self) -> float | None:
@@ -365,7 +403,9 @@ class PlacementPlugin(Replicated):
             self._transfers.review(table, self.port.node, self.port.now())
         if not groups.current():
             return True
-        busy = table.awaits_labels(self.port.node, self._labels)
+        own = table.nodes.get(self.port.node)
+        is_joining = own is not None and own.state == "joining" and self._repairs()
+        busy = is_joining or table.awaits_labels(self.port.node, self._labels)
         if busy:
             self._tell_control(self._labels)
         if table.found is not None:
@@ -418,9 +458,13 @@ class PlacementPlugin(Replicated):
             live = groups.live()
             away = [node for node, _ in listed if node not in live]
             rows = table.groups.values()
-            step = next_control_step(us, members, table.nodes, rows, reserved, away, jointly)
+            step = next_control_step(
+                us, members, table.nodes, rows, reserved, away, jointly, table.dead
+            )
+            if isinstance(step, Settled) and not jointly:
+                step = demotion(members, table.dead, live) or step
             if table.has_zones():
-                zones = table.zones(table.staying())
+                zones = table.zones(table.placeable())
                 self._control_voters = choose_voters(configuration.voters, zones, live)
                 if isinstance(step, Settled) and self._control_voters != configuration.voters:
                     self._report(table, group, index, members)  # Moves do not wait for this.
@@ -514,29 +558,44 @@ class PlacementPlugin(Replicated):
                 return False
             self._tell_control(MembersReport(group, index, rows))
             return True
-        here = {member.node: member for member in members}
-        for row in table.nodes.values():
-            member = here.get(row.node)
-            joined = row.state == "joining" and member is not None and member.incarnation
-            left = row.state == "leaving" and member is None
-            moved = member is not None and endpoints_of(member) != row.endpoints
-            if joined or left or moved:
-                where = tuple(map(endpoints_of, members))
-                self._record(RecordMembers(CONTROL, index, rows, where))
-                return True
-        steps = plan(table.target(), table.groups.values())
+        joined, has_changed = _changes(table, members)
+        verdict = self._review_silence(table, joined)
+        records: list[Internal] = []
+        if (joined or has_changed) and not verdict.delays_joins:
+            records.append(RecordMembers(CONTROL, index, rows, tuple(map(endpoints_of, members))))
+        if verdict.dead != table.dead:
+            records.append(RecordDead(verdict.dead))
+        if records:
+            self._propose(-1, records)  # It has its own key, because a plan may be pending too.
+            return True
+        steps = plan(table.target(), table.groups.values(), table.dead)
         if steps:
             self._propose(CONTROL, steps)
-        return bool(steps) or any(row.state == "leaving" for row in table.nodes.values())
+        return bool(steps or joined) or any(row.state == "leaving" for row in table.nodes.values())
+
+    def _review_silence(self, table: PlacementTable, joined: Sequence[NodeId]) -> Verdict:
+        """A node with a full disk follows no leader, but it runs, and a purge can free it."""
+        assert self._groups is not None
+        if not self._repairs():
+            return Verdict(())
+        live = [*self._groups.live(), *self._bodies.full_peers()]
+        verdict = self._repair.review(table, live, joined, self.port.now())
+        if -1 not in self._proposed:
+            for node in (node for node in verdict.dead if node not in table.dead):
+                self.port.note(
+                    f"{node} counts as dead; its copies and its vote move to other nodes"
+                )
+            for node in (node for node in table.dead if node not in verdict.dead):
+                self.port.note(f"{node} responds again, and gets its share back")
+        return verdict
 
     def _record(self, report: RecordMembers) -> None:
         table = self._table()
         row = table.groups.get(report.group)
-        if report.group == CONTROL or (row is not None and report.index > row.index):
-            # Group 0's report has its own key, because a plan may be pending too.
-            self._propose(-1 if report.group == CONTROL else report.group, [report])
+        if row is not None and report.index > row.index:
+            self._propose(report.group, [report])
 
-    def _propose(self, key: GroupId | NodeId, operations: Sequence[Internal]) -> None:
+    def _propose(self, key: GroupId | NodeId, operations: Sequence[Internal | Operation]) -> None:
         if key not in self._proposed:
             token = self._proposed[key] = object()
             self.port.propose(CONTROL, leader_command(self.name, operations), token)
@@ -564,7 +623,7 @@ class PlacementPlugin(Replicated):
         if group == CONTROL and table.has_zones():
             return node in self._control_voters
         if group == CONTROL:
-            return may_vote(present, node, table.nodes)
+            return may_vote(present, node, table.nodes, table.dead)
         row = table.groups.get(group)
         return row is not None and node in row.nodes and any(m[0] == node for m in row.members)
 
@@ -579,6 +638,7 @@ class PlacementPlugin(Replicated):
             "partitions": len(table.groups),
             "moving": [row.group for row in table.groups.values() if row.moving],
             "nodes": {node: row.state for node, row in table.nodes.items()},
+            "dead": list(table.dead),
             "zones": table.zones(table.nodes) if table.has_zones() else {},
             "avoid_leading": list(filter(table.avoids_leading, table.nodes)),
             "has_unrecorded_labels": table.labels_of(self.port.node) != self._labels,
@@ -591,6 +651,9 @@ class PlacementPlugin(Replicated):
         )
         for metric in numbers(self.name, status):
             yield metric._replace(text=text) if "backup_timestamp" in metric.name else metric
+
+    def _repairs(self) -> bool:
+        return self.port.moment(CONTROL).supports(features.DEAD_MEMBERS)
 
     def _known(self) -> Mapping[NodeId, Member]:
         """The members of group 0 as this node knows them."""

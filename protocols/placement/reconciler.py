@@ -11,8 +11,12 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from ..records import VOTERS_MAX, Configuration, Member, NodeId
 from .machine import Node, Placed
+
+VOTERS_MIN = 3
 
 
 class Reconfigure(NamedTuple):
@@ -99,6 +103,7 @@ def next_control_step(
     reserved: Collection[NodeId] = (),
     away: Collection[NodeId] = (),
     jointly: bool = False,
+    dead: Collection[NodeId] = (),
 ) -> Step:
     """The next step for group 0, which a node leaves only after all its partitions. `reserved` are
     the members that were added without a key, and have none yet. `away` are the silent members
@@ -123,7 +128,10 @@ def next_control_step(
         if (member.node not in nodes or nodes[member.node].state == "leaving")
         and not (jointly and member.voter)
         and not any(row.concerns(member.node) for row in groups)
-        and not any(_strands(member.node, other, present, nodes) for other in away)
+        and (
+            member.node in dead
+            or not any(_strands(member.node, one, present, nodes) for one in away)
+        )
     ]
     for node in leaving:
         if node != us:
@@ -132,6 +140,18 @@ def next_control_step(
         successors = [member.node for member in present if member.voter and member.node != us]
         return Leave(tuple(successors))
     return Settled()
+
+
+def demotion(
+    present: Sequence[Member], dead: Collection[NodeId], live: Collection[NodeId]
+) -> Reconfigure | None:
+    """Make a dead voter of group 0 a learner, once enough others vote to survive the next loss."""
+    voters = [member.node for member in present if member.voter]
+    node = next((node for node in voters if node in dead and node not in live), None)
+    running = sum(voter in live for voter in voters)
+    if node is None or running < VOTERS_MIN or 2 * running < len(voters):
+        return None
+    return Reconfigure(tuple(replace(one, voter=one.voter and one.node != node) for one in present))
 
 
 def _strands(
@@ -148,9 +168,14 @@ def _strands(
     return all(at > added[leaving] for node, at in added.items() if node not in (leaving, away))
 
 
-def may_vote(present: Configuration, node: NodeId, nodes: Mapping[NodeId, Node]) -> bool:
+def may_vote(
+    present: Configuration,
+    node: NodeId,
+    nodes: Mapping[NodeId, Node],
+    dead: Collection[NodeId] = (),
+) -> bool:
     """Whether a caught-up learner of group 0 should become a voter."""
-    row = nodes.get(node)
-    voters = [member.node for member in present.members if member.voter]
+    row = None if node in dead else nodes.get(node)
+    voters = [member.node for member in present.members if member.voter and member.node not in dead]
     staying = [n for n in voters if n in nodes and nodes[n].state != "leaving"]
     return row is not None and row.state != "leaving" and len(staying) < VOTERS_MAX

@@ -21,7 +21,8 @@ def check_removal(
 
     The failure is BUSY because it may pass: a node may only be restarting.
     """
-    staying = tuple(node for node in table.staying() if node not in leaving)
+    staying = tuple(node for node in table.placeable() if node not in leaving)
+    staying = staying or tuple(node for node in table.staying() if node not in leaving)
     if table.found is None or not staying:
         return None  # the table refuses these itself
     names, down = ", ".join(leaving), [node for node in members if node not in live]

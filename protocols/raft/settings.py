@@ -22,6 +22,7 @@ class Settings(msgspec.Struct, frozen=True):
     - `partitions`: groups created at bootstrap besides group 0. With `partitions_required`, the
       node stops if its cluster has another count.
     - `return_s`: how long a preferred leader must be healthy to get its partition back.
+    - `repair_s`: how long a member may be silent before its replicas move; 0 for ever.
     - `zone`, `avoids_leading`: this node's labels for the placement.
     - `election_timeout_*`: the range of the randomized timeout (paper §5.2). It doubles up to
       `election_doublings` times while elections fail.
@@ -67,6 +68,7 @@ class Settings(msgspec.Struct, frozen=True):
     partitions: int = PARTITIONS
     partitions_required: bool = False
     return_s: float = 30.0
+    repair_s: float = 300.0
     zone: str = ""
     avoids_leading: bool = False
     election_timeout_min_s: float = 0.150

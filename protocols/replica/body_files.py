@@ -167,6 +167,10 @@ class BodySource(Protocol):
         """Read each (offset, length) from the disk. The caller must verify them."""
         ...
 
+    def full_peers(self) -> list[str]:
+        """The peers that have just reported a full disk."""
+        ...
+
     def admit_compaction(self, size: int) -> bool:
         """Whether a file of this size may be rewritten through the log now."""
         ...

@@ -126,13 +126,15 @@ class Membership:
         if not node.up and self.cluster.nodes.get(node.name) is node:
             node.start()
 
-    def remove(self, preferred: str = "") -> str:
-        """Remove a node. One initial node always stays, because clients may know no other."""
+    def may_remove(self, name: str) -> bool:
+        """One initial node always stays, because clients may know no other."""
         first = [name for name in self.wanted if name in self._first]
-        names = [name for name in self.wanted if first != [name]]
-        if self.operator.busy or not names or self._lost_a_disk():
-            return ""
-        if len(self.wanted) <= self.nodes_min:
+        if self.operator.busy or name not in self.wanted or first == [name] or self._lost_a_disk():
+            return False
+        return len(self.wanted) > self.nodes_min
+
+    def remove(self, preferred: str = "") -> str:
+        if not (names := list(filter(self.may_remove, self.wanted))):
             return ""
         name = preferred if preferred in names else self.random.choice(names)
         row = self._tables()[0].nodes.get(name) if self._tables() else None
@@ -185,7 +187,7 @@ class Membership:
                 return False
             if table.found is None or sorted(table.nodes) != sorted(nodes) or table.remaining():
                 return False
-            if any(row.state != "member" for row in table.nodes.values()):
+            if table.dead or any(row.state != "member" for row in table.nodes.values()):
                 return False
             for group in raft.groups.values():
                 if not group.configurations or group.configurations[-1][0] > group.commit:
@@ -233,6 +235,8 @@ class Membership:
             return f"group 0 has {sorted(control.members)}, not {sorted(self.wanted)}"
         if any(row.state != "member" for row in table.nodes.values()) or table.remaining():
             return f"{table.remaining()} groups have to move; {table.nodes}"
+        if table.dead:
+            return f"{table.dead} still count as dead"
         if not table.has_zones() and control.voters != min(VOTERS_MAX, len(self.wanted)):
             return f"{control.voters} of {len(self.wanted)} vote in group 0"
         for row in table.groups.values():

@@ -132,6 +132,8 @@ class SimulatedNode:
         host: Host,
         observer: Observer,
     ) -> None:
+        self.is_dead = False
+        """While this is set, nothing restarts it."""
         self.scenario = scenario
         self.scheduler = scheduler
         self.network = network
@@ -199,6 +201,8 @@ class SimulatedNode:
 
     def start(self) -> None:
         """Recover from disk and start, or report the error to the supervisor."""
+        if self.is_dead:
+            return
         storage = self.storage
         self.life += 1
         self._clear()

@@ -42,6 +42,7 @@ STRICT_GROUPS = 4
 
 PLUGINS_SHARE = 0.25
 ZONES_SHARE = 0.25
+DEATHS_SHARE = 0.25
 SMALL_DISKS_SHARE = 0.25
 SMALL_DISKS_USERS_SHARE = 0.4
 
@@ -148,6 +149,12 @@ class Scenario:
             or options.one_fault == "zone"
             or (not has_chosen and self.stream("has zones").random() < ZONES_SHARE)
         )
+        source = self.stream("has deaths")
+        is_free = is_open and not (options.faults or options.replace_disks)
+        self.has_deaths = is_free and source.random() < DEATHS_SHARE
+        if self.has_deaths:
+            repair_s = source.choice((0.5, 2.0, self.settings.repair_s))
+            self.settings = msgspec.structs.replace(self.settings, repair_s=repair_s)
         self.codec = shared_codec([*self.plugins(), Visitor()])
 
     def _draw_reclaiming(self, source: random.Random) -> None:

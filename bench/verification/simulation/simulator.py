@@ -19,6 +19,7 @@ from .checkers.bodies import unrepaired
 from .checkers.suite import Checkers
 from .cluster import Cluster
 from .faults import disk, network, process
+from .faults.deaths import Deaths
 from .faults.first_disk import FirstDiskLoss
 from .faults.injector import Faults, Kinds
 from .faults.replacement import DiskReplacer
@@ -133,6 +134,7 @@ class Simulation:
         self._paths = NodePaths(cluster, self.checkers.reached)
         self.faults = Faults(scenario, cluster, self.membership, self.clients, KINDS)
         self.zones = Zones(self.faults, self.checkers.reached) if scenario.has_zones else None
+        self.deaths = Deaths(self.faults, self.checkers.reached) if scenario.has_deaths else None
         small = scenario.small_disks
         self.shortage = Shortage(self.faults, small) if small is not None else None
 
@@ -211,6 +213,8 @@ class Simulation:
                 FirstDiskLoss(self.faults, self.scenario.stream("first disk")).start()
         if self.zones is not None:
             self.zones.start()
+        if self.deaths is not None:
+            self.deaths.start()
         if self.shortage is not None:
             self.shortage.start()
         if self.scenario.options.replace_disks:
@@ -230,6 +234,8 @@ class Simulation:
             self.users.finishing = True
         deployment = self.scenario.deployment
         limit_s = LIVENESS_S * min(deployment.slowdown, 2.0)
+        if self.deaths is not None:
+            limit_s *= 2  # first without the dead, and then with them
         if deployment.production:
             limit_s += self.scenario.settings.return_s
         unsettled, extended = "not begun", False
@@ -266,6 +272,8 @@ class Simulation:
 
     def unsettled(self) -> str:
         """Describe what has not converged, or return ""."""
+        if self.deaths is not None and (unrepaired_groups := self.deaths.unfinished()):
+            return unrepaired_groups
         nodes = [self.nodes[name] for name in self.membership.wanted]
         engines = [node.engine for node in nodes if node.engine is not None]
         if len(engines) < len(nodes):

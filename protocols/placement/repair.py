@@ -1,0 +1,73 @@
+"""Decides which members are dead, on the leader of group 0 (cluster version 8).
+
+A dead member stays a member, but the placement plans without it. So its replicas and its vote move
+as in a removal, and they move back once it responds again.
+
+A member is dead after a long silence, or after a short one if a new node joins: that is probably
+its replacement. The newcomer counts as joining until this is decided, so it gets the dead member's
+share at once, and is not healthy before.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from ..records import NodeId
+from .machine import PlacementTable
+
+REPLACED_AFTER_S = 3.0
+"""The silence after which a newcomer replaces a member."""
+
+RETURNED_AFTER_S = 1.0
+"""How long a dead member must respond to get its share back."""
+
+
+class Verdict(NamedTuple):
+    dead: tuple[NodeId, ...]
+    delays_joins: bool = False
+
+
+class Repair:
+    """`after_s` is the long silence; with 0, no member is declared dead. Each term has its own."""
+
+    def __init__(self, after_s: float) -> None:
+        self._after_s = after_s
+        self._changed_at: dict[NodeId, tuple[bool, float]] = {}
+        """Whether each node responds, and since when that is so."""
+        self._labelled: dict[NodeId, None] = {}
+
+    def on_labels(self, node: NodeId) -> None:
+        """A joining node has confirmed the labels that the table has for it."""
+        self._labelled[node] = None
+
+    def review(
+        self, table: PlacementTable, live: Collection[NodeId], joined: Sequence[NodeId], now: float
+    ) -> Verdict:
+        """`joined` are in group 0's configuration by now, and still joining in the table."""
+        self._observe(table, live, now)
+        dead = [n for n in table.dead if n not in live or self._age(n, now) < RETURNED_AFTER_S]
+        silent = [node for node in table.placeable() if node not in live]
+        newcomers = [node for node in joined if node in live]
+        limit_s = min(self._after_s, REPLACED_AFTER_S) if newcomers else self._after_s
+        due = [node for node in silent if self._age(node, now) >= limit_s]
+        if not self._after_s or not silent or not (due or newcomers):
+            return Verdict(tuple(dead))
+        if table.has_zones() and any(node not in self._labelled for node in newcomers):
+            return Verdict(tuple(dead), delays_joins=True)
+        if not table.can_do_without(silent, newcomers):
+            return Verdict(tuple(dead))
+        if newcomers and due != silent:
+            return Verdict(tuple(dead), delays_joins=True)
+        return Verdict(tuple(sorted([*dead, *due])))
+
+    def _observe(self, table: PlacementTable, live: Collection[NodeId], now: float) -> None:
+        before, self._changed_at = self._changed_at, {}
+        for node in table.nodes:
+            was_live, since = before.get(node, (None, now))
+            self._changed_at[node] = node in live, since if was_live is (node in live) else now
+        joining = [node for node, row in table.nodes.items() if row.state == "joining"]
+        self._labelled = {node: None for node in joining if node in self._labelled}
+
+    def _age(self, node: NodeId, now: float) -> float:
+        return now - self._changed_at[node][1]
