@@ -333,7 +333,7 @@ class Codec:
             raise Malformed("oversize", f"{len(frame)} bytes")
         try:
             envelope: Any = decode(memoryview(frame)[HEADER_BYTES:])
-        except Exception as error:  # also UnicodeDecodeError, RecursionError, …
+        except (Exception, SystemExit) as error:  # A plugin's `__post_init__` runs here too.
             reraise_if_from_signal(error)
             raise Malformed("body", str(error)) from error
         if kind is _REQUEST:

@@ -48,16 +48,15 @@ class Repair:
         self._observe(table, live, now)
         dead = [n for n in table.dead if n not in live or self._age(n, now) < RETURNED_AFTER_S]
         silent = [node for node in table.placeable() if node not in live]
-        newcomers = [node for node in joined if node in live]
-        limit_s = min(self._after_s, REPLACED_AFTER_S) if newcomers else self._after_s
+        if not self._after_s or not silent:
+            return Verdict(tuple(dead))
+        labelled = self._labelled if table.has_zones() else joined
+        ready = [node for node in joined if node in live and node in labelled]
+        limit_s = min(self._after_s, REPLACED_AFTER_S) if ready else self._after_s
         due = [node for node in silent if self._age(node, now) >= limit_s]
-        if not self._after_s or not silent or not (due or newcomers):
-            return Verdict(tuple(dead))
-        if table.has_zones() and any(node not in self._labelled for node in newcomers):
-            return Verdict(tuple(dead), delays_joins=True)
-        if not table.can_do_without(silent, newcomers):
-            return Verdict(tuple(dead))
-        if newcomers and due != silent:
+        if not (due or ready) or not table.can_do_without(silent, ready):
+            return Verdict(tuple(dead), delays_joins=len(ready) < len(joined))
+        if ready and due != silent:
             return Verdict(tuple(dead), delays_joins=True)
         return Verdict(tuple(sorted([*dead, *due])))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from coterie.protocols.lock import granting
+from coterie.protocols.placement.machine import PlacementTable
 from coterie.protocols.raft.consensus import catch_up, election, joint, replication, rollback
 from coterie.protocols.raft.consensus.state import group, progress, vote_guard
 from coterie.protocols.raft.consensus.state.log_clock import LogClock
@@ -263,3 +264,9 @@ def a_vote_guard_hears_both_joint_sets(patch: Patch) -> None:
 def joint_voters_catch_up_first(patch: Patch) -> None:
     """A learner that is not ready enters a joint configuration."""
     patch.setattr(joint, "_is_promotable", lambda found, node: True)
+
+
+@safeguard(test="simulation/test_repair.py::test_the_loss_of_a_zone_moves_nothing", zones=True)
+def a_repair_keeps_the_zones(patch: Patch) -> None:
+    """The members of a lost zone count as dead, so two copies end up in one zone."""
+    patch.setattr(PlacementTable, "_count_zones", lambda self, nodes: 0)

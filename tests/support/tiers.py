@@ -51,7 +51,7 @@ COUNT_AS_SLOW = """
     clients/sockets/test_cache_commands.py clients/sockets/test_lifetimes.py
     clients/sockets/test_lock_job.py clients/sockets/test_memoize_attempts.py docker/
     nodes/sockets/test_redis_store.py nodes/sockets/test_typed_input.py simulation/test_health.py
-    simulation/test_selectors.py simulation/test_zones.py
+    simulation/test_repair.py simulation/test_selectors.py simulation/test_zones.py
 """
 """Many short tests that add up. Those of `docker/` need more system packages than the gate."""
 
@@ -145,7 +145,7 @@ PARTS = {
         protocols/bodies/ protocols/queue/backlog/ protocols/raft/snapshotting/""",
     ),
     "membership": Part(
-        "*member *moves *zones *second_cluster *scale",
+        "*member *moves *zones *second_cluster *scale *test_repair",
         "*member *zones */join nodes/admin/probe.py protocols/placement/",
     ),
     "links": Part(

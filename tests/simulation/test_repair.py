@@ -1,0 +1,126 @@
+"""A dead member's copies and votes move to live nodes, and back when it returns."""
+
+import pytest
+
+from coterie.protocols.errors import Code
+from coterie.protocols.placement.messages import AddMember, Changed, RecordDead, RemoveMember
+from coterie.protocols.plugin import Moment
+
+from support.zoned_site import GROUPS, Site
+
+
+def new_site(layout, nodes=0, labelled=True, **settings):
+    return Site(layout, nodes, labelled=labelled, version=8, **settings)
+
+
+def table_of(site):
+    return site.leader(0).replica.machines["placement"]
+
+
+def is_without(site, *names):
+    """Whether every group has three or more voters, and none of these."""
+    leaders = [site.leader(group) for group in GROUPS]
+    return all(
+        one and one.commit >= one.configurations[-1].at and not one.joint and one.voters >= 3
+        and not set(names) & set(one.configuration.voters)
+        for one in leaders
+    )  # fmt: skip
+
+
+@pytest.mark.parametrize("wipes", [False, True])
+@pytest.mark.parametrize(
+    ("layout", "labelled"), [("aaaa", False), ("abca", True), ("a" * 7, False)]
+)
+def test_a_silent_member_loses_its_share_and_gets_it_back(layout, labelled, wipes):
+    site = new_site(layout, labelled=labelled, repair_s=10)
+    node = site.nodes["node1"]
+    share = sum(row.concerns("node1") for row in table_of(site).groups.values())
+    node.crash()
+    site.run(9)
+    assert not site.configurations
+    site.until(lambda: is_without(site, "node1"))
+    assert table_of(site).dead == ("node1",) and "node1" in site.leader(0).members
+    site.until(lambda: site.leader(0).voters == (3 if labelled else min(5, len(layout) - 1)))
+    if wipes:
+        node.wipe()
+    node.start()
+    site.until(lambda: not table_of(site).dead)
+    site.settle()
+    assert abs(sum(row.concerns("node1") for row in table_of(site).groups.values()) - share) <= 1
+
+
+@pytest.mark.parametrize(("layout", "repair_s"), [("aaa", 1), ("aaaa", 0)])
+def test_nothing_moves_without_a_spare_node_or_when_it_is_off(layout, repair_s):
+    site = new_site(layout, labelled=False, repair_s=repair_s)
+    site.nodes["node1"].crash()
+    site.run(6)
+    assert not site.configurations and not table_of(site).dead
+
+
+def test_the_loss_of_a_zone_moves_nothing():
+    site = new_site("abcabc", repair_s=1)
+    site.lose("c")
+    site.run(5)
+    assert not site.configurations and not table_of(site).dead
+
+
+def test_a_node_with_a_full_disk_is_not_dead():
+    site = new_site("aaaa", labelled=False, repair_s=1)
+    engine = next(one for one in site.nodes.values() if not one.leads(0)).engine
+    engine.log.set_fit(False)
+    engine.bodies.set_full(True)
+    site.run(6)
+    assert not site.leader(0).is_healthy_voter(engine.identity.node) and not table_of(site).dead
+
+
+@pytest.mark.parametrize("labelled", [False, True])
+def test_a_newcomer_is_healthy_only_once_the_next_machine_may_die(labelled, monkeypatch):
+    monkeypatch.setattr("coterie.bench.verification.simulation.membership.NODES_MAX", 9)
+    site = new_site("abc" * 3, nodes=3, labelled=labelled)
+    for number in range(1, 7):
+        site.nodes[dead := f"node{number}"].crash()
+        site.until(lambda: not site.sim.operator.busy)
+        newcomer = site.nodes[site.sim.membership.add()]
+        site.until(lambda new=newcomer: not new.health_problems(), step_s=0.02, within_s=15)
+        assert is_without(site, dead)
+
+
+def test_a_newcomer_in_another_zone_replaces_nobody():
+    site = new_site("abca", nodes=3)
+    site.nodes["node3"].crash()
+    site.sim.membership.add()
+    site.until(lambda: site.leader(0) and len(table_of(site).staying()) == 4)
+    site.run(5)
+    assert not table_of(site).dead
+
+
+def test_a_short_restart_beside_a_newcomer_declares_nobody_dead():
+    site = new_site("aaaa", nodes=3, labelled=False)
+    site.nodes["node3"].crash()
+    site.sim.membership.add()
+    site.run(2.5)
+    site.nodes["node3"].start()
+    site.until(lambda: table_of(site).dead or site.sim.membership.fully_replicated())
+    assert not table_of(site).dead
+
+
+@pytest.mark.parametrize("lacks", ["address", "place"])
+def test_a_dead_member_makes_room_for_a_new_node(monkeypatch, lacks):
+    site, results = new_site("aaaa", labelled=False, repair_s=1), []
+    site.nodes["node1"].crash()
+    site.until(lambda: is_without(site, "node1"))
+    if lacks == "place":
+        for module in ("addition", "machine"):
+            monkeypatch.setattr(f"coterie.protocols.placement.{module}.NODES_MAX", 4)
+    address = "node1" if lacks == "address" else "new"
+    site.sim.operator.request("placement", 0, AddMember("new", *[address] * 3), results.append)
+    site.until(lambda: results)
+    assert results == [Changed()] and "node1" not in table_of(site).nodes
+
+
+def test_a_removal_that_overtakes_the_verdict_keeps_three_copies():
+    table = table_of(new_site("aaaa", labelled=False))
+    table.apply(Moment(), RemoveMember("node4"))
+    table.apply(Moment(), RecordDead(("node1",)))
+    assert not table.dead and {len(row) for row in table.target()} == {3}
+    assert table.apply(Moment(), AddMember("x", *["node1"] * 3)).code is Code.SETTINGS_DIFFER
