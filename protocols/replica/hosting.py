@@ -6,7 +6,7 @@ windows, whatever it does with them. Their operations and stored responses stay 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
 from ..errors import Code
@@ -39,6 +39,8 @@ class Hosting:
     """This base class hosts nothing."""
 
     guests: Mapping[str, Guest] = {}
+    names: Sequence[str] = ()
+    """Also those of the plugins that are only installed, or were removed."""
     logged_code: Mapping[str, bytes] = {}
     """For the snapshot's header."""
 

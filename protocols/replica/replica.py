@@ -223,6 +223,10 @@ class Replica:
         """The size of a plugin's state may have set the schedule, and some replicas lacked it."""
         self.digest_at = self.number + self._digest_operations
 
+    def postpone_snapshot(self) -> None:
+        """Ask for one again after the next entry."""
+        self.needs_snapshot = True
+
     def take_notifications(self) -> list[tuple[ClientId, Notification]]:
         """Return and clear the pending client notifications."""
         notifications = self.moment.hints

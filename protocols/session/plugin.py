@@ -31,7 +31,7 @@ from ..plugin import (
     Result,
 )
 from ..replica.replica import NO_DEDUP
-from ..versions import Versions, is_removable
+from ..versions import Versions
 from .batching import KeepaliveBatch
 from .machine import SESSIONS_MAX, TABLE_FULL, SessionTable
 from .messages import (
@@ -267,7 +267,7 @@ class SessionPlugin(ValidatingPlugin):
         principals = keepalive.principals or (0,) * len(keepalive.waits)
         for place, (plugin, number) in enumerate(keepalive.waits):
             if plugin not in machines:
-                if is_removable(plugin):  # Its removal must not cost the session.
+                if plugin in table.replica.hosting.names:  # Its removal must not cost the session.
                     wait_states.append((GONE, 0))
                     continue
                 return Failure(Code.UNKNOWN_PLUGIN, f"no plugin {plugin!r} has waits here")

@@ -19,8 +19,9 @@ from coterie.protocols.raft.consensus.membership import encode
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import Configuration, Identity, Member
 from coterie.protocols.registry import BadPlugin, Registry, builtin
+from coterie.protocols.replica import migrations
 from coterie.protocols.replica.commands import CommandCodec, Window
-from coterie.protocols.replica.migrations import Migrations, UnsupportedVersion
+from coterie.protocols.replica.migrations import UnsupportedVersion
 from coterie.protocols.versions import CLUSTER, check_support, since
 
 from support.processes import coterie
@@ -259,7 +260,10 @@ def test_migrations_chain_and_may_skip_versions():
     plugin.migrations = {
         n: Migration(lambda _, n=n: [n], lambda m, n=n: [*m, n + 1]) for n in (3, 1)
     }
-    migrate = Migrations([plugin], ()).migrate
+
+    def migrate(_, *arguments):
+        return migrations.migrate(plugin, *arguments)
+
     assert [migrate("counter", 1, [5], None, n) for n in range(1, 6)] == [[1], [3], [3], [5], [5]]
     assert migrate("counter", 1, [1], 1, 5) == [1, 2, 4]
     assert migrate("counter", 1, [3], 2, 3) == [3]

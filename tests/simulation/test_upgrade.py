@@ -10,6 +10,7 @@ from coterie.bench.verification.simulation.simulator import Failed, Options, Sim
 from coterie.protocols.plugin import Migration
 from coterie.protocols.raft.joining import upgrades
 from coterie.protocols.records import CLUSTER_VERSION
+from coterie.protocols.third_party.replica_plugins import plugins_of
 
 UPGRADE_AT_S = 2.0
 
@@ -44,7 +45,7 @@ class Upgrade(Simulation):
             f"group {group} on {name} is not migrated"
             for name in self.membership.wanted
             for group, replica in self.nodes[name].engine.replicas.items()
-            if group and not isinstance(replica.machines["tally"], DecimalMachine)
+            if group and not isinstance(plugins_of(replica).machine("tally"), DecimalMachine)
         )
 
 

@@ -11,6 +11,7 @@ from coterie.clients.core.waits import WaitingCall, Waits
 from coterie.clients.errors import CoterieError, Indeterminate, Unavailable
 from coterie.protocols.common import long_polls
 from coterie.protocols.records import CLUSTER_VERSION
+from coterie.protocols.third_party.replica_plugins import plugins_of
 from coterie.protocols.waiting import would_block
 
 from support.examples import imported
@@ -70,7 +71,9 @@ def user(fleet):
 
 
 def members(node, group=1):
-    return [m for name, m in node.engine.replicas[group].machines[NAME].rows if name == "s"]
+    return [
+        m for name, m in plugins_of(node.engine.replicas[group]).machine(NAME).rows if name == "s"
+    ]
 
 
 def test_many_waiters_share_one_poll_and_are_served_in_order(fleet, user):

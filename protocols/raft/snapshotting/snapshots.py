@@ -196,7 +196,7 @@ class Snapshots:
         if not applied:
             return  # scheduled for an incoming snapshot that was abandoned
         if not group.replica.hosting.can_snapshot():
-            group.replica.needs_snapshot = True  # Try again after the next entry.
+            group.replica.postpone_snapshot()
             return
         self.saving = number
         self._captures[number] = Capture.of(group.replica)

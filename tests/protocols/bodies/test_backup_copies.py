@@ -35,8 +35,8 @@ class Leader:
         self.reads, self.pins, self.damaged = [], 0, False
         self.copies = Copies(self, self)
 
-    def absent_plugins(self, group):
-        return ()
+    def can_snapshot(self, group):
+        return True
 
     def state(self, group, bodies):
         yield from bodies

@@ -39,7 +39,7 @@ def test_a_preferred_leader_gets_nothing_back_once_it_avoids_leading(cluster):
 
 
 def test_a_leader_that_lacks_a_plugin_prefers_a_willing_node(cluster):
-    cluster.nodes["n1"].hosted.absent_plugins = lambda _: ["counter"]
+    cluster.nodes["n1"].hosted.may_lead = lambda _: False
     assert set(attempts(cluster, avoiding="n2").values()) == {"n3"}
     cluster.crash("n3")
     cluster.advance(1.0)

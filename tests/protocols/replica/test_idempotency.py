@@ -109,8 +109,7 @@ def test_a_subscriber_forgets_keys_by_age_and_by_number(monkeypatch):
 
 def test_no_key_enters_a_group_below_version_7(group):
     log = Mock(leader=lambda _: ("node", 1), configuration=lambda: Mock(plugins=((CLUSTER, 6),)))
-    log.code.fault.return_value = None
-    gate = VersionGate("node", log, {1: group.replica})
+    gate = VersionGate("node", log, {1: group.replica}, Mock(refusal=lambda *_: None))
     request = Request("queue", 1, 0, 1, 0, 0, [4, 5], [Put("q", ROWS)] * 2, keys={5: (b"a", 0)})
     assert not gate.key_failures(request)
     group.replica.moment.cluster_version = 6
