@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from .diagnosis import Report, room_shortage
+from .diagnosis import Report
+from .diagnosis.replicas import room_shortage
 
 MEBIBYTE = 1 << 20
 

@@ -17,8 +17,7 @@ from ...protocols.replica.body_files import UNLIMITED
 from ...protocols.session.messages import Describe
 from ...protocols.versions import CLUSTER, is_removable
 from ..monitoring.reasons import OUTAGES, Cause, Reason, version_mismatch
-from . import loaded_keys, round_trips
-from .diagnosis import Diagnosis, Node, Report, diagnose
+from .diagnosis import Diagnosis, Node, Report, diagnose, loaded_keys, round_trips
 from .probe import NodeProbe, await_leader, reads, reports
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from ...bus.security.keys import KeyFileError
 from ...clients.cli.common import Failed
 from ...clients.config import key_files, parsing
 from ..admin import rotation
-from ..admin.zones import layout_problems
+from ..admin.diagnosis.zones import layout_problems
 from ..config.addresses import Peer, parse_name, parse_peers, peer_address
 from ..files import replace_file, sync_directory
 from ..server.risks import SAFE_PEERS_MIN

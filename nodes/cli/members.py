@@ -23,11 +23,13 @@ from ...clients.errors import Busy, CorruptLog, CoterieError, PermissionDenied, 
 from ...protocols.placement.messages import MemberRow, Ring
 from ...protocols.plugin import CONTROL
 from ..admin.administration import WAIT_S, Administration
-from ..admin.diagnosis import Diagnosis, Report, newest_report, removal_obstacle
+from ..admin.diagnosis import Diagnosis, Report
+from ..admin.diagnosis.members import removal_obstacle
+from ..admin.diagnosis.survey import newest_report
+from ..admin.diagnosis.zones import layout_problems, staying_zones
 from ..admin.probe import rounds
 from ..admin.refill import Refill
 from ..admin.status import Observer, aligned, tolerance
-from ..admin.zones import layout_problems, staying_zones
 from ..config.addresses import own_address, parse_address, parse_name
 from ..config.configuration import NodeConfiguration
 from ..config.sources import ConfigurationError, Sources

@@ -12,7 +12,7 @@ import pytest
 import coterie
 from coterie.bus.security.keys import KeyFileError
 from coterie.clients.config import key_files as keys
-from coterie.nodes.admin import loaded_keys
+from coterie.nodes.admin.diagnosis import loaded_keys
 from coterie.nodes.admin.rotation import rotate
 from coterie.nodes.config.configuration import ConfigurationError, NodeConfiguration
 

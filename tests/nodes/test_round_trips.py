@@ -4,7 +4,7 @@ from itertools import permutations
 
 import pytest
 
-from coterie.nodes.admin import round_trips
+from coterie.nodes.admin.diagnosis import round_trips
 from coterie.protocols.placement.balance import choose_leaders, place_evenly
 from coterie.protocols.placement.zones import spread
 from coterie.protocols.raft.timing.round_trips import WINDOW_S, RoundTrips

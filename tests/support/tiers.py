@@ -168,7 +168,7 @@ PARTS = {
     "clients": Part("clients/ simulation/test_programs.py", "clients/runtime/"),
     "faults": Part(
         "nodes/ protocols/ simulation/",
-        "nodes/admin/diagnosis.py nodes/monitoring/health.py protocols/raft/",
+        "nodes/admin/diagnosis/ nodes/monitoring/health.py protocols/raft/",
     ),
 }
 """A slow test belongs to the first part that matches it, or else to the gate."""

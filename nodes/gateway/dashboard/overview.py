@@ -16,10 +16,9 @@ from ....clients.errors import PermissionDenied
 from ....protocols.mesi.memory import volatile_room
 from ....protocols.users.rules import Rights
 from ...access.redaction import redact_use, without_plugin_errors
-from ...admin import limits
-from ...admin.diagnosis import Report, diagnose
+from ...admin.diagnosis import Report, diagnose, limits
+from ...admin.diagnosis.zones import Zone
 from ...admin.status import PATIENCE_S, SETTLE_S, Observer, Status, commit_indexes, lag
-from ...admin.zones import Zone
 from ...monitoring.history import PERIOD_S, SAMPLES
 from ...monitoring.reasons import Cause, Reason
 from ..about import StoreHealth

@@ -7,9 +7,9 @@ from typing import Any
 
 import msgspec
 
-from ...protocols.limits.catalog import QUEUE_DISK, QUEUE_MEMORY, WARNING_SHARE, Use
-from ...protocols.queue.quotas import RESIDENT_DIVISOR
-from ..monitoring.reasons import Reason, near_limit
+from ....protocols.limits.catalog import QUEUE_DISK, QUEUE_MEMORY, WARNING_SHARE, Use
+from ....protocols.queue.quotas import RESIDENT_DIVISOR
+from ...monitoring.reasons import Reason, near_limit
 
 
 def warnings(

@@ -7,9 +7,9 @@ from typing import Any
 
 import msgspec
 
-from ...protocols import features
-from ...protocols.placement.zones import ZONES_MIN
-from ..monitoring.reasons import Cause, Reason
+from ....protocols import features
+from ....protocols.placement.zones import ZONES_MIN
+from ...monitoring.reasons import Cause, Reason
 
 
 class Zone(msgspec.Struct, frozen=True):

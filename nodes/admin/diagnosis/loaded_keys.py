@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from ..monitoring.reasons import Cause, Reason
+from ...monitoring.reasons import Cause, Reason
 
 COLUMNS = ("NODE", "OWN KEY", "CLUSTER KEYS", "ADMIN KEYS")
 SHOWN = 8

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from statistics import median_low
 from typing import Any, TypeAlias
 
-from ..monitoring.reasons import Cause, Reason
+from ...monitoring.reasons import Cause, Reason
 
 Reports: TypeAlias = Mapping[str, Mapping[str, Any]]
 Links: TypeAlias = dict[tuple[str, ...], float]

@@ -1,0 +1,91 @@
+"""Finds a cluster's problems and fault tolerance in the status reports of its nodes. Pure.
+
+`survey.py` and `groups.py` combine the reports. Each other module checks one subject.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from ...monitoring.reasons import ADVISORY, CLUSTER_ERRORS, Reason
+from . import limits, loaded_keys, members, outages, processes, replicas, round_trips
+from .groups import Report
+from .survey import Node, Survey
+from .zones import Zone, layout_problems, list_zones, unused_labels
+
+__all__ = ["Diagnosis", "Node", "Report", "diagnose"]
+
+
+class Diagnosis(NamedTuple):
+    """`tolerates` is how many more nodes, whichever they are, can fail with all data available."""
+
+    problems: Sequence[Reason] = ()
+    tolerates: int = 0
+    replicas_ready: int = 0
+    replicas: int = 0
+    zones: Sequence[Zone] = ()
+    avoid_leading: Sequence[str] = ()
+
+    @property
+    def errors(self) -> list[Reason]:
+        return [problem for problem in self.problems if problem.code in CLUSTER_ERRORS]
+
+    @property
+    def pending(self) -> list[Reason]:
+        """What keeps the members from being fully replicated."""
+        return [problem for problem in self.problems if problem.code not in ADVISORY]
+
+
+def diagnose(
+    nodes: Sequence[Node],
+    quorum: bool,
+    earlier: Sequence[Node] = (),
+    slow: Collection[str] = (),
+    cluster_keys: Sequence[str] = (),
+) -> Diagnosis:
+    """`quorum`: whether group 0 served a read. A replica must have applied what was committed in
+    the `earlier` sample, if there is one; under load it always trails the current one. `slow` are
+    the endpoints that accept connections and do not respond. `cluster_keys` are the caller's."""
+    if not any(report for _, _, report in nodes):
+        return Diagnosis([outages.no_response(any(endpoint in slow for _, endpoint, _ in nodes))])
+    survey = Survey(nodes, earlier, slow)
+    groups = survey.groups
+    errors = outages.problems(survey, quorum, bool(earlier))
+    serves = bool(survey.partitions) and not any(error.groups for error in errors)
+    return Diagnosis(
+        errors + _warnings(survey, errors, cluster_keys),
+        max(0, min(group.spare(group.ready) for group in groups)) if serves else 0,
+        sum(len(group.ready) for group in groups),
+        sum(len(group.expected) for group in groups),
+        list_zones(survey.newest, lambda lost: all(g.spare(g.ready, lost) >= 0 for g in groups)),
+        survey.avoid_leading,
+    )
+
+
+def _warnings(
+    survey: Survey, errors: Sequence[Reason], cluster_keys: Sequence[str]
+) -> list[Reason]:
+    """In the order in which the operator sees them."""
+    reports = survey.reports
+    of_members = {name: report for name, report in reports.items() if name in survey.members}
+    wrong_keys = loaded_keys.wrong_keys(reports, survey.newest["node"])
+    return [
+        *wrong_keys.values(),
+        *members.silent(survey, bool(cluster_keys)),
+        *members.removals(survey.newest, reports),
+        *replicas.problems(survey, errors, wrong_keys),
+        *members.outsiders(survey),
+        *processes.settings(survey),
+        *loaded_keys.problems(of_members, cluster_keys),
+        *processes.plugin_problems(reports),
+        *processes.short_key_windows(reports),
+        *unused_labels(reports),
+        *layout_problems(survey.zones),
+        *replicas.spreading(survey),
+        *processes.slow_disks(reports),
+        *round_trips.warnings(reports, survey.avoid_leading, survey.zones),
+        *replicas.missing_bodies(reports),
+        *limits.warnings(reports),
+        *processes.store_problems(reports),
+    ]
