@@ -39,6 +39,45 @@ tests:
           - {labels: '{alertname="CoterieClusterDown",job="coterie-all"}', value: 1}
           - {labels: '{alertname="CoterieNodeMissing",job="coterie-one"}', value: 1}
 
+  - name: dead members
+    interval: 1m
+    input_series:
+      - {series: 'up{job="coterie-listed",instance="dead"}', values: '0x40'}
+      - {series: 'up{job="coterie-listed",instance="a"}', values: '1x40'}
+      - {series: 'coterie_members{job="coterie-listed",instance="a"}', values: '2x40'}
+      - {series: 'coterie_dead_members{job="coterie-listed",instance="a"}', values: '1x40'}
+      - {series: 'coterie_dead_replicas{job="coterie-listed",instance="a"}', values: '4x9 0x30'}
+      - {series: 'up{job="coterie-discovered",instance="a"}', values: '1x40'}
+      - {series: 'coterie_members{job="coterie-discovered",instance="a"}', values: '11x40'}
+      - {series: 'coterie_dead_members{job="coterie-discovered",instance="a"}', values: '10x40'}
+      - {series: 'up{job="coterie-more",instance="a"}', values: '1x40'}
+      - {series: 'up{job="coterie-more",instance="b"}', values: '0x40'}
+      - {series: 'coterie_members{job="coterie-more",instance="a"}', values: '4x40'}
+      - {series: 'coterie_dead_members{job="coterie-more",instance="a"}', values: '1x40'}
+      - {series: 'coterie_dead_replicas{job="coterie-more",instance="a"}', values: '4x40'}
+    promql_expr_test:
+      - expr: sum without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="CoterieNodeDown",job="coterie-more",instance="b"}', value: 1}
+          - {labels: '{alertname="CoterieNodeMissing",job="coterie-more"}', value: 1}
+          - {labels: '{alertname="CoterieRepairUnfinished",job="coterie-more"}', value: 1}
+
+  - name: upgrades
+    interval: 5m
+    input_series:
+      - {series: 'coterie_upgrade_unfinished{job="forgotten",node="a",withheld="zones"}', values: '1x20'}
+      - {series: 'coterie_upgrade_unfinished{job="forgotten",node="b",withheld="zones"}', values: '1x20'}
+      - {series: 'coterie_upgrade_unfinished{job="running",withheld="zones"}', values: '_x15 1x5'}
+      - {series: 'coterie_upgrade_unfinished{job="finished"}', values: '0x20'}
+    alert_rule_test:
+      - alertname: CoterieUpgradeUnfinished
+        eval_time: 100m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forgotten, withheld: zones}
+            exp_annotations:
+              summary: "An unfinished upgrade withholds zones. Upgrade every node, and run 'coterie upgrade finish'."
+
   - name: pods that never ran
     interval: 1m
     input_series:

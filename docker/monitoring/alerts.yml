@@ -2,8 +2,11 @@
 groups:
   - name: coterie
     rules:
+      # A target that is down has no node name. It is a dead member's if all live members are up.
       - alert: CoterieNodeDown
-        expr: up{job=~"coterie.*"} == 0
+        expr: >-
+          up{job=~"coterie.*"} == 0 unless on (job)
+          (count by (job) (coterie_members > 0) >= max by (job) (coterie_members - (coterie_dead_members > 0)))
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -11,11 +14,25 @@ groups:
 
       # Discovery finds no target for a pod that is Pending, so it has no `up` series.
       - alert: CoterieNodeMissing
-        expr: min by (job) (coterie_members > 0) > count by (job) (up)
+        expr: min by (job) ((coterie_members - coterie_dead_members or coterie_members) > 0) > count by (job) (up)
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The cluster has more members than Prometheus has targets. Run coterie status."
+          summary: "The cluster has more live members than Prometheus has targets. Run coterie status."
+
+      - alert: CoterieRepairUnfinished
+        expr: max by (job) (coterie_dead_replicas) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "A dead member's copies or votes have not moved yet. Run coterie status."
+
+      - alert: CoterieUpgradeUnfinished
+        expr: max by (job, withheld) (coterie_upgrade_unfinished) == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "An unfinished upgrade withholds {{ $labels.withheld }}. Upgrade every node, and run 'coterie upgrade finish'."
 
       # Also for a job that has lost all its targets, and if no job has any.
       - alert: CoterieClusterDown

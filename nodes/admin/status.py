@@ -13,12 +13,14 @@ import msgspec
 
 from ...clients.config.key_files import KeyPath
 from ...clients.config.parsing import describe_bytes
+from ...protocols.queue.stats import LISTED_MAX
 from ...protocols.replica.body_files import UNLIMITED
 from ...protocols.session.messages import Describe
 from ...protocols.versions import CLUSTER, is_removable
 from ..monitoring.reasons import OUTAGES, Cause, Reason, version_mismatch
 from .diagnosis import Diagnosis, Node, Report, diagnose, loaded_keys, round_trips
 from .probe import NodeProbe, await_leader, reads, reports
+from .upgrades import cluster_version, unfinished_upgrade, waits_for
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -39,7 +41,7 @@ WORDS = ("NODE", "ENDPOINT", "ROLE", "DURABILITY", "INSECURE", "VERSION")
 OPTIONAL_COLUMNS = ("LOG", "APPLIED", "VERSION", "DURABILITY", "LED", "MEMORY", "FSYNC P99", "TERM")
 """Columns that a narrow terminal drops, in this order."""
 
-ROLE_STYLES = {"leader": "green", "slow": "yellow", "silent": "red"}
+ROLE_STYLES = {"leader": "green", "slow": "yellow", "silent": "red", "dead": "red"}
 
 SPACE_COLUMNS = ("NODE", "QUEUE MEMORY", "QUEUE DISK", "TO COPY")
 
@@ -48,6 +50,8 @@ SETTLE_S = 3.0
 
 LASTING = (
     Cause.UNREACHABLE,
+    Cause.REPAIRING,
+    Cause.DEAD_MEMBER,
     Cause.NOT_MEMBER,
     Cause.DISK_FULL,
     Cause.FOREIGN_CLUSTER,
@@ -87,6 +91,13 @@ class Status(NamedTuple):
     @property
     def responding(self) -> int:
         return sum(report is not None for _, _, report in self.nodes)
+
+    @property
+    def dead(self) -> list[str]:
+        """The dead members that still do not respond."""
+        return [
+            name for name, _, report in self.nodes if not report and name in self.diagnosis.dead
+        ]
 
     @property
     def round_trips_ms(self) -> dict[str, float]:
@@ -235,17 +246,19 @@ def to_json(status: Status) -> dict[str, Any]:
             "endpoint": endpoint,
             "answers": report is not None,
             "slow": endpoint in status.slow,
+            "dead": name in status.diagnosis.dead,
             "relay": dict(status.relays).get(endpoint),
             "status": _exact(report),
         }
         for name, endpoint, report in status.nodes
     ]
+    upgrade = unfinished_upgrade(status.nodes)
     return {
         "quorum": status.quorum,
         "leader": status.leader,
         "ok": status.ok,
-        "cluster_version": _cluster_version(status),
-        "unfinished_upgrade": _unfinished_upgrade(status),
+        "cluster_version": cluster_version(status.nodes),
+        "unfinished_upgrade": upgrade.supported if upgrade and not upgrade.waits_for else None,
         "plugins": _plugins(status),
         "failures_tolerated": status.diagnosis.tolerates,
         "zones": msgspec.to_builtins(status.diagnosis.zones),
@@ -310,7 +323,7 @@ def rows(status: Status) -> list[list[str]]:
     """A row of `COLUMNS` per node. LOG and APPLIED are entries summed over all groups; LAG counts
     entries committed on any node and not applied on this one."""
     commits = commit_indexes(status)
-    return [_row(node, commits, status.slow) for node in status.nodes]
+    return [_row(node, commits, status) for node in status.nodes]
 
 
 def commit_indexes(status: Status) -> dict[str, int]:
@@ -329,6 +342,8 @@ def lag(report: Mapping[str, Any], commits: Mapping[str, int]) -> int:
 def summary(status: Status) -> str:
     """The leader, the fault tolerance, and each problem with its next step."""
     response = f"{status.responding} of {len(status.nodes)} nodes answer"
+    if dead := len(status.dead):
+        response += f", and {dead} {'is' if dead == 1 else 'are'} dead"
     if status.quorum:
         lines = [f"{status.leader} leads; {response}"]
     else:  # without any response, the cluster may well be serving at other endpoints
@@ -382,6 +397,7 @@ def queue_space(status: Status) -> str:
         )
         for name, report in found
     ]
+    table += [(name, "-", "-", "-") for name, _, report in status.nodes if not report]
     return "\n".join([aligned([SPACE_COLUMNS, *table]), *_largest_queues(status)])
 
 
@@ -405,23 +421,20 @@ def _largest_queues(status: Status) -> list[str]:
         for place in (0, 1)
         if any(size[place] for size in sizes.values())
     ]
+    kind = "queue" if _lists_largest_queues(status) else "visible queue"
     return [
-        f"largest queue{' in memory' * number}: {name!r}, {describe_bytes(sizes[name][1])} in"
+        f"largest {kind}{' in memory' * number}: {name!r}, {describe_bytes(sizes[name][1])} in"
         f" memory and {describe_bytes(sizes[name][0])} on disk"
         for number, name in enumerate(dict.fromkeys(names))
     ]
 
 
-def _cluster_version(status: Status) -> int | None:
-    rafts = [report["raft"] for _, _, report in status.nodes if report]
-    return max((raft.get("cluster_version", 1) for raft in rafts), default=None)
-
-
-def _unfinished_upgrade(status: Status) -> int | None:
-    """The cluster version that is not in force, although every node supports it."""
-    rafts: list[Any] = [report["raft"] if report else {} for _, _, report in status.nodes]
-    version = min((raft.get("supported_versions", {}).get(CLUSTER, 1) for raft in rafts), default=1)
-    return version if version > (_cluster_version(status) or 1) else None
+def _lists_largest_queues(status: Status) -> bool:
+    """Only a partition's leader lists its queues, and only those that the user may read."""
+    sections = [report.get("queue", {}) for _, _, report in status.nodes if report]
+    return all(group.leader for group in status.diagnosis.groups[1:]) and all(
+        len(one.get("queues", ())) >= min(one.get("count", 0), LISTED_MAX) for one in sections
+    )
 
 
 def _plugins(status: Status) -> list[dict[str, Any]]:
@@ -441,26 +454,24 @@ def _plugins(status: Status) -> list[dict[str, Any]]:
 
 
 def _version_line(status: Status) -> str:
-    """The cluster version, and the nodes that each pending upgrade waits for."""
-    rafts: dict[str, Any] = {
-        name: report["raft"] if report else {} for name, _, report in status.nodes
-    }
-    supported = {name: raft.get("supported_versions", {}) for name, raft in rafts.items()}
-    newest = dict(sorted(pair for versions in supported.values() for pair in versions.items()))
-    parts = [f"{CLUSTER} {_cluster_version(status)}"]
+    """The cluster version, and what each pending upgrade waits for."""
+    rafts = [report["raft"] for _, _, report in status.nodes if report]
+    newest = dict(sorted(pair for r in rafts for pair in r.get("supported_versions", {}).items()))
+    parts = [f"{CLUSTER} {cluster_version(status.nodes)}"]
     for plugin in _plugins(status):
         if not plugin["version"]:
             del newest[plugin["name"]]
     for what, version in newest.items():
-        behind = [name for name, versions in supported.items() if versions.get(what, 1) < version]
-        if behind and all(r.get("versions", {}).get(what, 1) < version for r in rafts.values()):
-            parts.append(f"{what} {version} waits for an upgrade of {', '.join(behind)}")
-    if ready := _unfinished_upgrade(status):
+        obstacle = waits_for(status.nodes, what, version)
+        if obstacle and all(raft.get("versions", {}).get(what, 1) < version for raft in rafts):
+            parts.append(f"{what} {version} waits for {obstacle}")
+    upgrade = unfinished_upgrade(status.nodes)
+    if upgrade and not upgrade.waits_for:
         parts.append(
-            f"every node supports {ready}\n  next: run 'coterie upgrade finish'. Until then, nodes"
-            " can go back to their previous release"
+            f"every node supports {upgrade.supported}\n  next: run 'coterie upgrade finish'. Until"
+            " then, nodes can go back to their previous release"
         )
-    return "; ".join(parts)
+    return "; ".join(parts) + (f"\n  withheld: {upgrade.withheld}" if upgrade else "")
 
 
 def tolerance(diagnosis: Diagnosis) -> str:
@@ -472,10 +483,10 @@ def _groups(report: Mapping[str, Any] | None) -> dict[str, dict[str, Any]]:
     return groups
 
 
-def _row(node: Node, commits: Mapping[str, int], slow: frozenset[str]) -> list[str]:
+def _row(node: Node, commits: Mapping[str, int], status: Status) -> list[str]:
     name, endpoint, report = node
     if report is None:
-        role = "slow" if endpoint in slow else "silent"
+        role = "dead" if name in status.dead else "slow" if endpoint in status.slow else "silent"
         return [name, endpoint, role, *["-"] * (len(COLUMNS) - 3)]
     groups, process = _groups(report), report["process"]
     control = groups["0"]

@@ -28,7 +28,7 @@ STOPPED_WAIT_S = 1.0
 @member.command()
 @click.argument("names", nargs=-1, required=True, metavar="NODE...")
 @click.option("--stopped", is_flag=True, help="They do not respond.")
-@click.option("--all", "complete", is_flag=True, help="The cluster has no other nodes.")
+@click.option("--all", "complete", is_flag=True, help="The cluster has no other live nodes.")
 @click.option("--upgraded", is_flag=True, help="They run the same build as this command.")
 @click.option(
     "--data",
@@ -49,9 +49,9 @@ def check(
     if stopped and (upgraded or data):
         raise WrongUsage("--stopped cannot be combined with --upgraded or --data")
     with Observer(listed(endpoints)) as observer:
-        nodes = observer.sample(
-            wait_s=STOPPED_WAIT_S if stopped else RUNNING_WAIT_S, read=False
-        ).nodes
+        status = observer.sample(wait_s=STOPPED_WAIT_S if stopped else RUNNING_WAIT_S, read=False)
+    # A procedure need not list a dead member.
+    nodes = [node for node in status.nodes if node[0] in names or node[0] not in status.dead]
     reports = [report for _, _, report in nodes if report]
     known = sorted({name for name, _, _ in nodes}) if reports else []
     problems = list(_wrong_names(names, known, complete))

@@ -10,7 +10,7 @@ import contextlib
 import json
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import click
@@ -250,9 +250,10 @@ def _has_key_of(name: str) -> bool:
     return ours is not None and bool(ours.current.own_secret) and ours.current.name == name
 
 
-def _removal_notes(members: Iterable[MemberRow], reports: Mapping[str, Report]) -> str:
+def _removal_notes(members: Sequence[MemberRow], reports: Mapping[str, Report]) -> str:
     """What an unfinished removal has not done and waits for, to precede further advice."""
-    obstacle = removal_obstacle({row.node: row.state for row in members}, reports)
+    excused = [*reports, *(row.node for row in members if row.is_dead)]
+    obstacle = removal_obstacle({row.node: row.state for row in members}, excused)
     key = "its key is not revoked yet" if _loaded(reports) else ""
     return "".join(f"{note}; " for note in (key, obstacle) if note)
 
@@ -271,8 +272,9 @@ def wait_for_replication(
 ) -> None:
     """Wait until every member is up, caught up and voting, and no partition has to move.
 
-    Run it before you stop the next node. It also waits through a loss of quorum. At the timeout it
-    exits 69 if `coterie status` would fail, and otherwise 75.
+    Run it before you stop the next node. It also waits through a loss of quorum, but not for a dead
+    member that has been replaced. At the timeout it exits 69 if `coterie status` would fail, and
+    otherwise 75.
     """
     deadline = _deadline(timeout)
     addresses, refill = listed(endpoints), Refill()
@@ -424,9 +426,8 @@ def _pending(progress: Progress, name: str) -> str:
 
 def _cells(row: MemberRow) -> tuple[str, ...]:
     vote = "yes" if row.voter else "no"
-    return (
-        row.node, row.client_endpoint, row.state, vote, str(len(row.groups)), str(len(row.holds)),
-    )  # fmt: skip
+    state = "dead" if row.is_dead and row.state == "member" else row.state
+    return row.node, row.client_endpoint, state, vote, str(len(row.groups)), str(len(row.holds))
 
 
 def _as_json(row: MemberRow) -> dict[str, Any]:
@@ -435,6 +436,7 @@ def _as_json(row: MemberRow) -> dict[str, Any]:
         "incarnation": f"{row.incarnation:016x}",  # JSON readers may round 64-bit numbers
         "voter": row.voter,
         "state": row.state,
+        "dead": row.is_dead,
         "client_endpoint": row.client_endpoint,
         "peer_endpoint": row.peer_endpoint,
         "publish_endpoint": row.publish_endpoint,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, NoReturn
 
@@ -12,9 +13,10 @@ import click
 from ...clients.cli import queue as queue_commands
 from ...clients.errors import CoterieError
 from ...clients.sync import Client
-from ...protocols.placement.messages import Ring
+from ...protocols.placement.messages import Ring, RingRow
 from ...protocols.plugin import GroupId
 from ..admin.administration import Administration
+from ..admin.diagnosis import GroupSummary
 from ..admin.status import (
     aligned,
     collect,
@@ -35,10 +37,13 @@ WAIT_S = 1.0
 
 
 class RingView(NamedTuple):
-    """The placement and the leader of each group."""
+    """The placement and what the responding nodes say of each group."""
 
     ring: Ring
-    leaders: Mapping[GroupId, str]
+    states: Mapping[GroupId, GroupSummary]
+
+    def _state(self, row: RingRow) -> GroupSummary:
+        return self.states.get(row.group, GroupSummary("", ()))
 
     def as_json(self) -> dict[str, Any]:
         groups = [
@@ -46,7 +51,8 @@ class RingView(NamedTuple):
                 "group": row.group,
                 "should_hold": list(row.nodes),
                 "holds": [{"node": node, "voter": voter} for node, voter in row.members],
-                "leader": self.leaders.get(row.group),
+                "responding": [node for node, _ in row.members if node in self._state(row).copies],
+                "leader": self._state(row).leader or None,
                 "moving": row.moving,
             }
             for row in self.ring.groups
@@ -54,13 +60,13 @@ class RingView(NamedTuple):
         return {"remaining": self.ring.remaining, "groups": groups}
 
     def as_table(self) -> str:
-        """The placement table and its summary. Learners are in parentheses."""
+        """The placement table and its summary."""
         cells = [
             (
                 str(row.group),
                 " ".join(row.nodes),
-                " ".join(node if voter else f"({node})" for node, voter in row.members) or "-",
-                self.leaders.get(row.group, "nobody"),
+                self._holders(row),
+                self._state(row).leader or "nobody",
                 "yes" if row.moving else "",
             )
             for row in self.ring.groups
@@ -68,24 +74,49 @@ class RingView(NamedTuple):
         words = self.summary()
         return f"{aligned([COLUMNS, *cells])}\n\n{words}" if cells else words
 
+    def _holders(self, row: RingRow) -> str:
+        """A learner is in parentheses, and a copy that does not respond has a question mark."""
+        names = []
+        for node, voter in row.members:
+            name = node if node in self._state(row).copies else f"{node}?"
+            names.append(name if voter else f"({name})")
+        return " ".join(names) or "-"
+
+    def _shortages(self) -> list[str]:
+        counts: Counter[tuple[int, int]] = Counter()
+        for row in self.ring.groups:
+            voters = [node for node, voter in row.members if voter]
+            counts[sum(node in self._state(row).copies for node in voters), len(voters)] += 1
+        return [
+            f"in {count} of {self.ring.partitions} partitions, only {responding} of {copies} copies"
+            f" {'responds' if responding == 1 else 'respond'}"
+            for (responding, copies), count in sorted(counts.items())
+            if responding < copies
+        ]
+
     def summary(self) -> str:
         """The placement in one sentence."""
         ring = self.ring
         if not ring.partitions:
             return "the partitions are not created yet"
+        faults = self._shortages()
         if ring.remaining:
             verb = "has" if ring.remaining == 1 else "have"
-            return f"{ring.remaining} of {ring.partitions} partitions still {verb} to move"
+            faults.insert(
+                0, f"{ring.remaining} of {ring.partitions} partitions still {verb} to move"
+            )
+        if faults:
+            return "; ".join(faults)
         copies = min((sum(voter for _, voter in row.members) for row in ring.groups), default=0)
         each = f"{copies} {'copy' if copies == 1 else 'copies'} each"
         return f"{ring.partitions} partitions, {each}, are in place"
 
 
-def collect_ring(endpoints: Sequence[str]) -> RingView | None:
+def collect_ring(endpoints: Sequence[str], states: Sequence[GroupSummary]) -> RingView | None:
     """The placement, or None if it is unavailable."""
     with Administration(endpoints, WAIT_S) as administration:
         try:
-            return RingView(administration.ring(), administration.leaders())
+            return RingView(administration.ring(), dict(enumerate(states)))
         except CoterieError:
             return None
 
@@ -118,7 +149,7 @@ def status(endpoints: str, as_json: bool) -> NoReturn:
     addresses = listed(endpoints)
     with checking("--endpoints"):
         found = collect(addresses)
-    ring = collect_ring(addresses) if found.quorum else None
+    ring = collect_ring(addresses, found.diagnosis.groups) if found.quorum else None
     queues = collect_queues(addresses) if ring and found.ok else []
     if as_json:
         content = {**to_json(found), "ring": ring and ring.as_json(), "queues": queues}

@@ -6,7 +6,7 @@ Names follow Prometheus conventions: they carry their unit, and counters end in 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import accumulate, chain
 from typing import Any
@@ -21,12 +21,15 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
+from ...protocols import features
 from ...protocols.hooks import PluginHooks, hook
 from ...protocols.limits.catalog import Use
-from ...protocols.plugin import Plugin
+from ...protocols.plugin import CONTROL, Plugin
 from ...protocols.replica.idempotency import KEPT_US
+from ...protocols.versions import CLUSTER
 from . import logs
 from .counters import BOUNDS_S
+from .withheld import withheld
 
 PLUGINLESS = ("node", "cluster", "raft", "process", "proposals", "reads")
 """Keys of a status report that do not belong to a plugin."""
@@ -51,7 +54,10 @@ def document(status: Mapping[str, Any]) -> dict[str, Any]:
         "role": control.get("role"),
         "term": control.get("term"),
         "leader": control.get("leader"),
-        "groups": {str(number): _group(group) for number, group in groups.items()},
+        "cluster_version": _cluster_version(status["raft"]),
+        "upgrade_withholds": _withheld(status["raft"]),
+        "dead_members": _dead(status),
+        "groups": {str(number): _group(group, status["raft"]) for number, group in groups.items()},
         "body_files_copied": status["raft"].get("body_files_copied", 0),
         "turns": {
             "count": process["turns"],
@@ -85,7 +91,27 @@ def document(status: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _group(group: Mapping[str, Any]) -> dict[str, Any]:
+def _cluster_version(raft: Mapping[str, Any]) -> int:
+    return int(raft.get("cluster_version", 1))
+
+
+def _withheld(raft: Mapping[str, Any]) -> str:
+    supported = raft.get("supported_versions", {}).get(CLUSTER, 1)
+    return withheld(_cluster_version(raft), supported) if raft["cluster"] else ""
+
+
+def _dead(status: Mapping[str, Any]) -> list[str]:
+    return list(status.get("placement", {}).get("dead", ()))
+
+
+def _key_window_s(group: Mapping[str, Any], raft: Mapping[str, Any]) -> float:
+    """0 while the cluster version lets a repeat of most requests take effect again."""
+    if _cluster_version(raft) < features.IDEMPOTENCY_KEYS:
+        return 0.0
+    return float(group.get("key_window_s", KEPT_US / 1e6))
+
+
+def _group(group: Mapping[str, Any], raft: Mapping[str, Any]) -> dict[str, Any]:
     last = group["last_index"]
     return {
         "role": group["role"],
@@ -101,7 +127,7 @@ def _group(group: Mapping[str, Any]) -> dict[str, Any]:
         "lag": group["commit"] - group["applied"],
         "body_bytes": group.get("body_bytes", 0),
         "missing_body_bytes": group.get("missing_bodies", 0),
-        "idempotency_window_s": group.get("key_window_s", KEPT_US / 1e6),
+        "idempotency_window_s": _key_window_s(group, raft),
         "idempotency_forgotten": group.get("keys_forgotten", 0),
         "peers": {
             node: {"match": match, "lag": last - match} for node, match in group["match"].items()
@@ -150,9 +176,11 @@ class _Status(Collector):
     def collect(self) -> Iterable[Metric]:
         status, omitted = self._status, set(self._omitted)
         for metric in chain(
-            _of_groups(status["raft"]["groups"]),
+            _of_groups(status["raft"]["groups"], _dead(status)),
+            _of_dead_members(status["raft"]["groups"], _dead(status)),
+            _of_versions(status["raft"]),
             _of_bodies(status["raft"]),
-            _of_idempotency(status["raft"]["groups"]),
+            _of_idempotency(status["raft"]),
             _of_process(status["process"]),
             _of_plugins(status, self._plugins),
         ):
@@ -163,7 +191,7 @@ class _Status(Collector):
                 yield metric
 
 
-def _of_groups(groups: Mapping[Any, Any]) -> Iterator[Metric]:
+def _of_groups(groups: Mapping[Any, Any], dead: Collection[str]) -> Iterator[Metric]:
     for name, text, key in (
         ("term", "Raft term.", "term"),
         ("log_first_index", "Index of the first entry kept in the log.", "first_index"),
@@ -183,9 +211,28 @@ def _of_groups(groups: Mapping[Any, Any]) -> Iterator[Metric]:
         (number, peer): group["last_index"] - match
         for number, group in groups.items()
         for peer, match in group["match"].items()
+        if peer not in dead  # It stays a learner of group 0, and would lag for ever.
     }
-    text = "Entries of the leader's log that a peer is not known to have; leaders only."
+    text = "Entries of the leader's log that a live peer is not known to have; leaders only."
     yield _gauge("raft_peer_lag_entries", text, lags, "group", "peer")
+
+
+def _of_dead_members(groups: Mapping[Any, Any], dead: Collection[str]) -> Iterator[Metric]:
+    yield _gauge("dead_members", "Members that the cluster no longer waits for.", len(dead))
+    replicas = sum(
+        member["node"] in dead and (member["voter"] or int(number) != CONTROL)
+        for number, group in groups.items()
+        for member in group["members"]
+    )
+    text = "Copies and votes of dead members that have yet to move, in this node's groups."
+    yield _gauge("dead_replicas", text, replicas)
+
+
+def _of_versions(raft: Mapping[str, Any]) -> Iterator[Metric]:
+    yield _gauge("cluster_version", "The cluster version in force.", _cluster_version(raft))
+    text = "1 while this node supports a later cluster version; the label shows what that adds."
+    features_text = _withheld(raft)
+    yield _gauge("upgrade_unfinished", text, {features_text: bool(features_text)}, "withheld")
 
 
 def _of_bodies(raft: Mapping[str, Any]) -> Iterator[Metric]:
@@ -199,8 +246,9 @@ def _of_bodies(raft: Mapping[str, Any]) -> Iterator[Metric]:
     yield _counter("raft_body_files_copied", text, raft.get("body_files_copied", 0))
 
 
-def _of_idempotency(groups: Mapping[Any, Any]) -> Iterator[Metric]:
-    windows = {number: group.get("key_window_s", KEPT_US / 1e6) for number, group in groups.items()}
+def _of_idempotency(raft: Mapping[str, Any]) -> Iterator[Metric]:
+    groups = raft["groups"]
+    windows = {number: _key_window_s(group, raft) for number, group in groups.items()}
     yield _gauge("idempotency_window_seconds", "How long Idempotency-Keys last.", windows, "group")
     counts = {number: group.get("keys_forgotten", 0) for number, group in groups.items()}
     yield _counter("idempotency_forgotten", "Idempotency-Keys forgotten early.", counts, "group")

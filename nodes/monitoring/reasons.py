@@ -32,6 +32,8 @@ class Cause(StrEnum):
     LAST_REPLICA = "last_replica"
     VOTE_WITHHELD = "vote_withheld"
     UNREACHABLE = "unreachable"
+    REPAIRING = "repairing"
+    DEAD_MEMBER = "dead_member"
     NOT_MEMBER = "not_member"
     SPREADING = "spreading"
     PLUGIN_RESYNC = "plugin_resync"
@@ -59,6 +61,7 @@ CLUSTER_ERRORS = OUTAGES | {Cause.FOREIGN_CLUSTER, Cause.VERSION_MISMATCH}
 
 ADVISORY = frozenset(
     {
+        Cause.DEAD_MEMBER,
         Cause.NOT_MEMBER,
         Cause.STORE,
         Cause.PLUGIN_STOPPED,

@@ -28,7 +28,7 @@ def node(name):
         "raft": {"groups": {"0": dict(group), "1": dict(group)}},
         "process": {"health": [], "disk_full": False},
         "queue": {
-            "count": 2, "queues": queues if name == "a" else {},
+            "count": 2 if name == "a" else 0, "queues": queues if name == "a" else {},
             "memory_bytes": MIB, "memory_bytes_max": 64 * MIB,
             "disk_bytes": 9 * MIB, "disk_bytes_max": 80 * MIB,
         },

@@ -24,6 +24,11 @@ def test_init_warns_of_two_zones(tmp_path):
     assert result.exit_code == 0 and "until there are three zones" in result.output
 
 
+def test_init_warns_of_zones_that_differ_only_in_case(tmp_path):
+    result = init(tmp_path, "x=eu-a,y=EU-a,z=eu-b")
+    assert result.exit_code == 0 and "EU-a and eu-a differ only in case" in result.output
+
+
 @pytest.mark.parametrize("zones", ["a,b,c", "x=a,y=b", "x=a,y=b,z=", "x=a,x=b,y=b,z=c", "w=a"])
 def test_init_writes_nothing_for_wrong_zones(tmp_path, zones):
     result = init(tmp_path, zones)

@@ -14,7 +14,14 @@ from .groups import Report
 from .survey import Node, Survey
 from .zones import Zone, layout_problems, list_zones, unused_labels
 
-__all__ = ["Diagnosis", "Node", "Report", "diagnose"]
+__all__ = ["Diagnosis", "GroupSummary", "Node", "Report", "diagnose"]
+
+
+class GroupSummary(NamedTuple):
+    """`leader` is "" if none responds. `copies` are the nodes that respond and have a replica."""
+
+    leader: str
+    copies: Sequence[str]
 
 
 class Diagnosis(NamedTuple):
@@ -26,6 +33,9 @@ class Diagnosis(NamedTuple):
     replicas: int = 0
     zones: Sequence[Zone] = ()
     avoid_leading: Sequence[str] = ()
+    dead: Sequence[str] = ()
+    groups: Sequence[GroupSummary] = ()
+    """By group number."""
 
     @property
     def errors(self) -> list[Reason]:
@@ -53,13 +63,19 @@ def diagnose(
     groups = survey.groups
     errors = outages.problems(survey, quorum, bool(earlier))
     serves = bool(survey.partitions) and not any(error.groups for error in errors)
+
+    def survives(lost: Collection[str]) -> bool:
+        return serves and all(group.spare(group.ready, lost) >= 0 for group in groups)
+
     return Diagnosis(
         errors + _warnings(survey, errors, cluster_keys),
         max(0, min(group.spare(group.ready) for group in groups)) if serves else 0,
         sum(len(group.ready) for group in groups),
         sum(len(group.expected) for group in groups),
-        list_zones(survey.newest, lambda lost: all(g.spare(g.ready, lost) >= 0 for g in groups)),
+        list_zones(survey.newest, survives),
         survey.avoid_leading,
+        survey.dead,
+        [GroupSummary(group.leader, group.copies) for group in groups],
     )
 
 
@@ -73,7 +89,8 @@ def _warnings(
     return [
         *wrong_keys.values(),
         *members.silent(survey, bool(cluster_keys)),
-        *members.removals(survey.newest, reports),
+        *members.dead(survey, bool(cluster_keys)),
+        *members.removals(survey),
         *replicas.problems(survey, errors, wrong_keys),
         *members.outsiders(survey),
         *processes.settings(survey),
@@ -84,7 +101,7 @@ def _warnings(
         *layout_problems(survey.zones),
         *replicas.spreading(survey),
         *processes.slow_disks(reports),
-        *round_trips.warnings(reports, survey.avoid_leading, survey.zones),
+        *round_trips.warnings(reports, survey.avoid_leading, survey.zones, survey.stopped),
         *replicas.missing_bodies(reports),
         *limits.warnings(reports),
         *processes.store_problems(reports),

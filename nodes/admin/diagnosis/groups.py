@@ -49,6 +49,7 @@ class GroupView:
         reports: Mapping[str, Report],
         earlier: Sequence[Report],
         zones: Mapping[str, str],
+        dead: Collection[str],
     ) -> None:
         self.number = number
         self._reports = reports
@@ -59,12 +60,31 @@ class GroupView:
         self.voters = [name for name, member in self.members.items() if member["voter"]]
         self._voter_sets = _most_advanced(self._replicas.values()).get("joint") or [self.voters]
         full = number == CONTROL and len(self.voters) >= VOTERS_MAX
-        self.expected = self.voters if full else list(self.members)
+        self.expected = [n for n in (self.voters if full else self.members) if n not in dead]
         """The nodes that vote or are about to."""
         if number == CONTROL and zones:
             self.expected = list(choose_voters(self._voter_sets[-1], zones, list(reports)))
         # A follower's word counts: the leader may only be unreachable from here.
         self.led = any(state["leader"] for state in self._replicas.values())
+
+    @property
+    def leader(self) -> str:
+        """The responding node that claims to lead in the highest term, or ""."""
+        claims = [
+            (s["term"], n if s["role"] == "leader" else "") for n, s in self._replicas.items()
+        ]
+        return max(claims, default=(0, ""))[1]
+
+    @property
+    def copies(self) -> list[str]:
+        """The members that respond and still have their replica."""
+        return [name for name in self.members if name in self._replicas and not self._wiped(name)]
+
+    def relies_on(self, name: str) -> bool:
+        """Whether a dead member has yet to be replaced here. It stays a learner of group 0."""
+        if self.number == CONTROL:
+            return any(name in voters for voters in self._voter_sets)
+        return name in self.members
 
     def spare(self, nodes: Collection[str], lost: Collection[str] = ()) -> int:
         """How many more than a quorum `nodes` are, without the `lost` ones. Negative if too few."""

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 
-from ...monitoring.reasons import Cause, Reason
-from .groups import Report
+from ...monitoring.reasons import WAIT, Cause, Reason, describe_groups
 from .outages import SLOW_STEP
 from .survey import Survey, applied
 
@@ -13,11 +12,33 @@ from .survey import Survey, applied
 def silent(survey: Survey, has_keys: bool) -> Iterator[Reason]:
     responding = [*survey.reports, *(report["node"] for report in survey.foreign)]
     for name in survey.members:
+        if name in survey.dead:
+            continue
         if name in survey.slow:
             message = f"{name} does not answer in time, but accepts connections"
             yield Reason(Cause.UNREACHABLE, message, SLOW_STEP)
         elif name not in responding:
             yield Reason(Cause.UNREACHABLE, f"{name} does not answer", _step(name, has_keys))
+
+
+def dead(survey: Survey, has_keys: bool) -> Iterator[Reason]:
+    """A dead member holds up replication only until it is replaced, and again when it returns."""
+    replaced = []
+    for name in survey.dead:
+        if name in survey.reports:
+            message = f"{name} was dead, and waits to get its share back"
+            yield Reason(Cause.REPAIRING, message, WAIT)
+        elif held := [group.number for group in survey.groups if group.relies_on(name)]:
+            message = f"{name} is dead, and has yet to be replaced in {describe_groups(held)}"
+            yield Reason(Cause.REPAIRING, message, WAIT, tuple(held))
+        else:
+            replaced.append(name)
+    if len(replaced) == 1:
+        message = f"{replaced[0]} is dead, and the cluster no longer waits for it"
+        yield Reason(Cause.DEAD_MEMBER, message, _step(replaced[0], has_keys))
+    elif replaced:
+        message = f"{', '.join(replaced)} are dead, and the cluster no longer waits for them"
+        yield Reason(Cause.DEAD_MEMBER, message, f"for each, {_step('NODE', has_keys)}")
 
 
 def _step(name: str, has_keys: bool) -> str:
@@ -38,17 +59,18 @@ def outsiders(survey: Survey) -> Iterator[Reason]:
         yield Reason(Cause.NOT_MEMBER, message, "run: coterie member add NODE HOST:PORT")
 
 
-def removal_obstacle(states: Mapping[str, str], responding: Collection[str]) -> str:
+def removal_obstacle(states: Mapping[str, str], excused: Collection[str]) -> str:
     """Names the silent members that stay, if any. A partition may have to move to one, or it may
-    know no member but the one that leaves. `states` has each node's state."""
-    down = ", ".join(n for n, state in states.items() if state == "member" and n not in responding)
+    know no member but the one that leaves. `states` has each node's state. The `excused` nodes
+    respond or are dead."""
+    down = ", ".join(n for n, state in states.items() if state == "member" and n not in excused)
     return f"the removal may wait until you start or remove {down}" if down else ""
 
 
-def removals(newest: Report, responding: Collection[str]) -> list[Reason]:
+def removals(survey: Survey) -> list[Reason]:
     """A removal in progress is a problem if it is held up, or has a key to revoke."""
-    states = newest["placement"]["nodes"]
-    obstacle, has_keys = removal_obstacle(states, responding), newest["process"].get("keys")
+    states, has_keys = survey.newest["placement"]["nodes"], survey.newest["process"].get("keys")
+    obstacle = removal_obstacle(states, [*survey.reports, *survey.dead])
     return [
         Reason(
             Cause.KEYS if has_keys else Cause.UNREACHABLE,

@@ -18,7 +18,7 @@ from ...monitoring.reasons import (
 )
 from .groups import GroupView, Report, own_reasons
 from .survey import Survey
-from .zones import layout_problems
+from .zones import can_spread
 
 
 def problems(
@@ -57,8 +57,10 @@ def _node_problems(report: Report, groups: Sequence[GroupView]) -> list[Reason]:
 def spreading(survey: Survey) -> list[Reason]:
     """Whether the voters have yet to follow the zones. Other reasons cover a missing voter."""
     groups, control, zones = survey.groups, survey.control, survey.zones
+    if any(group.relies_on(name) for name in survey.dead for group in groups):
+        return []  # the repair has a reason of its own
     is_due = bool(zones) and any(name not in control.expected for name in control.voters)
-    if zones and not layout_problems(zones):
+    if can_spread(zones):
         is_due = is_due or any(group.has_majority_in_one(zones) for group in groups)
     message = "the voters are still being spread over the zones"
     return [Reason(Cause.SPREADING, message, WAIT)] if is_due else []

@@ -25,16 +25,21 @@ DISTANCE_STEP = (
 
 
 def by_node(reports: Reports) -> dict[str, float]:
-    """Each node's usual round trip to its peers, in milliseconds."""
-    times = _by_node(_links(reports, "median_ms"))
+    """The usual round trip of each responding node to the others, in milliseconds."""
+    links = _links(reports, "median_ms")
+    times = _by_node(_without(links, [node for node in _by_node(links) if node not in reports]))
     return {node: median_low(times[node]) for node in times}
 
 
 def warnings(
-    reports: Reports, avoid_leading: Collection[str], zones: Mapping[str, str]
+    reports: Reports,
+    avoid_leading: Collection[str],
+    zones: Mapping[str, str],
+    stopped: Collection[str] = (),
 ) -> list[Reason]:
-    """The distance of a node that avoids leading is intended."""
-    usual, high = _links(reports, "median_ms"), _links(reports, "high_ms")
+    """The distance of a node that avoids leading is intended. The peers of a `stopped` node still
+    report their old round trips to it."""
+    usual, high = _without(_links(reports, "median_ms"), stopped), _links(reports, "high_ms")
     if not usual:
         return []
     jitter = {pair: high[pair] - usual[pair] for pair in usual}

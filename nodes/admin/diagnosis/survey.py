@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Sequence
 
 from ....protocols.plugin import CONTROL
 from .groups import GroupView, Report
-from .zones import staying_zones
+from .zones import dead_members, staying_zones
 
 Node = tuple[str, str, Report | None]
 """Name, endpoint and status report (None if the node does not respond)."""
@@ -29,14 +29,21 @@ class Survey:
         self.newest = newest_report(self.reports.values())
         self.partitions: int = max(r["placement"]["partitions"] for r in self.reports.values())
         self.avoid_leading: Sequence[str] = self.newest["placement"].get("avoid_leading", ())
+        self.dead = dead_members(self.newest)
         self.zones = staying_zones(self.newest)
         before = [r for _, _, r in earlier or nodes if r and r["cluster"] == cluster]
         self.groups = [
-            GroupView(number, self.reports, before, self.zones)
+            GroupView(number, self.reports, before, self.zones, self.dead)
             for number in range(self.partitions + 1)
         ]
         self.control = self.groups[CONTROL]
         self.members = self.control.members
+        self.stopped = [
+            name
+            for name, _, report in nodes
+            if not report and (name not in self.slow or name in self.dead)
+        ]
+        """The nodes that give no sign of running."""
 
 
 def newest_report(reports: Iterable[Report]) -> Report:

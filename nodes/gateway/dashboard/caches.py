@@ -83,7 +83,8 @@ class LineStates(msgspec.Struct):
     """`writing`: a write waits for holders to drop their copies.
 
     `exists` is None if it is unknown, as while a write-back cache owns the key. `ttl` is in
-    seconds, and None for a key that does not expire.
+    seconds, and None for a key that does not expire. `incomplete` names the members that did not
+    report their state.
     """
 
     home: str
@@ -92,6 +93,7 @@ class LineStates(msgspec.Struct):
     exists: bool | None = None
     ttl: float | None = None
     value: ValuePreview | None = None
+    incomplete: list[str] = []
 
 
 async def read_caches(cluster: Cluster) -> tuple[dict[str, CacheInfo], int]:
@@ -151,7 +153,8 @@ class CacheViews:
             if holder.isdigit():  # a client id
                 name = sessions.name_of(sessions.by_client.get(int(holder), 0))
                 holders.append(LineHolder(name or f"client {int(holder):x}", "client", state))
-        line = LineStates(home.node, home.writing, holders)
+        silent = [name for name in self._replica.members if name not in nodes]
+        line = LineStates(home.node, home.writing, holders, incomplete=silent)
         # Reading an owned line would take it from its owner.
         if query.key and "M" not in home.states and (stored := await self._read_ttl(query)):
             line.exists = stored.version != 0

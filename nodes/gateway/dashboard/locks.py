@@ -131,6 +131,11 @@ class LocalReplica:
         assert isinstance(table, SessionTable)
         return table
 
+    @property
+    def members(self) -> list[str]:
+        configuration = self.engine.log.configuration()
+        return sorted(member.node for member in configuration.members) if configuration else []
+
     def freshness(self, names: int) -> tuple[bool, float]:
         """Whether this node knows a leader, and the seconds between listings of so many names."""
         leader, _ = self.engine.log.leader(CONTROL)

@@ -17,8 +17,10 @@ from ....protocols.mesi.memory import volatile_room
 from ....protocols.users.rules import Rights
 from ...access.redaction import redact_use, without_plugin_errors
 from ...admin.diagnosis import Report, diagnose, limits
+from ...admin.diagnosis.survey import newest_report
 from ...admin.diagnosis.zones import Zone
 from ...admin.status import PATIENCE_S, SETTLE_S, Observer, Status, commit_indexes, lag
+from ...admin.upgrades import UnfinishedUpgrade, unfinished_upgrade
 from ...monitoring.history import PERIOD_S, SAMPLES
 from ...monitoring.reasons import Cause, Reason
 from ..about import StoreHealth
@@ -31,6 +33,9 @@ PAUSE_S = 0.1
 
 IDLE_S = 15.0
 """Unused connections are then closed, or they would keep retrying old addresses and keys."""
+
+_HARMLESS = (Cause.OVERRIDDEN, Cause.SETTINGS, Cause.ZONES, Cause.DEAD_MEMBER)
+"""These warnings leave the verdict "healthy"."""
 
 _LIMITS = (Cause.QUEUE_LIMIT, Cause.LIMIT)
 _PLUGIN_FAULTS = (Cause.PLUGIN_STOPPED, Cause.PLUGIN_UNSAVED)
@@ -68,7 +73,7 @@ class NodeQueues(msgspec.Struct):
 
 class NodeRow(msgspec.Struct):
     """`role` is that in group 0, or "unreachable". Such a node is `slow` if it accepts
-    connections. `lag` is in log entries."""
+    connections, and `dead` if the cluster no longer waits for it. `lag` is in log entries."""
 
     name: str
     endpoint: str
@@ -81,16 +86,18 @@ class NodeRow(msgspec.Struct):
     cache: NodeCache | None = None
     queues: NodeQueues | None = None
     slow: bool = False
+    dead: bool = False
 
 
 class PartitionRow(msgspec.Struct):
-    """`learners` are receiving a copy."""
+    """`learners` are receiving a copy. `responding` are the replicas that respond with theirs."""
 
     number: int
     leader: str | None
     replicas: list[str]
     learners: list[str]
     moving: bool
+    responding: list[str] = []
 
 
 class LoadSample(msgspec.Struct):
@@ -125,6 +132,7 @@ class ClusterOverview(msgspec.Struct):
     overloads: list[NodeOverload]
     zones: Sequence[Zone] = ()
     round_trips_ms: dict[str, float] = {}
+    upgrade: UnfinishedUpgrade | None = None
 
 
 class Overview:
@@ -212,22 +220,24 @@ class Overview:
         status = await loop.run_in_executor(self._thread, self._sample)
         reports = {name: report for name, _, report in status.nodes if report}
         commits, problems = commit_indexes(status), status.diagnosis.problems
-        count = max((report["placement"]["partitions"] for report in reports.values()), default=0)
-        degraded = any(
-            p.code not in (Cause.OVERRIDDEN, Cause.SETTINGS, Cause.ZONES) for p in problems
-        )
+        groups = status.diagnosis.groups
+        degraded = any(problem.code not in _HARMLESS for problem in problems)
         overview = ClusterOverview(
             self._node,
             "unavailable" if not status.available else "degraded" if degraded else "healthy",
             status.diagnosis.tolerates,
             problems,
-            [_node(*node, commits, status.slow) for node in status.nodes],
-            [_partition(number, reports) for number in range(1, count + 1)],
-            _totals(list(reports.values()), count),
+            [_node(*node, commits, status) for node in status.nodes],
+            [
+                _partition(number, reports, groups[number].copies)
+                for number in range(1, len(groups))
+            ],
+            _totals(list(reports.values()), len(groups) - 1, status.quorum),
             self._history(reports),
             _overloads(reports),
             status.diagnosis.zones,
             status.round_trips_ms,
+            unfinished_upgrade(status.nodes),
         )
         queues = sum(report.get("queue", {}).get("count", 0) for report in reports.values())
         # The end of an outage shows at once.
@@ -254,7 +264,8 @@ class Overview:
 
 
 def _silent(status: Status) -> set[str]:
-    return {name for name, _, report in status.nodes if report is None}
+    """The nodes that should respond, and do not."""
+    return {name for name, _, report in status.nodes if report is None}.difference(status.dead)
 
 
 def _redacted_plugin_faults(status: Status) -> list[Reason]:
@@ -272,12 +283,13 @@ def _overloads(reports: dict[str, Report]) -> list[NodeOverload]:
     ]
 
 
-def _totals(reports: list[Report], partitions: int) -> dict[str, int]:
+def _totals(reports: list[Report], partitions: int, quorum: bool) -> dict[str, int]:
     """Every node has all locks, but reports only the queues of the partitions that it leads."""
     if not reports:
         return {}
-    newest = max(reports, key=lambda report: report["raft"]["groups"]["0"]["applied"])
-    totals = {f"lock_{key}": newest["lock"][key] for key in ("held", "waits")}
+    locks = newest_report(reports)["lock"]
+    # Without a quorum, the silent nodes may have gone on.
+    totals = {f"lock_{key}": locks[key] for key in ("held", "waits")} if quorum else {}
     groups = (group for report in reports for group in report["raft"]["groups"].items())
     led = [number for number, state in groups if number != "0" and state["role"] == "leader"]
     if len(led) == len(set(led)) == partitions:
@@ -288,10 +300,10 @@ def _totals(reports: list[Report], partitions: int) -> dict[str, int]:
 
 
 def _node(
-    name: str, endpoint: str, report: Report | None, commits: dict[str, int], slow: frozenset[str]
+    name: str, endpoint: str, report: Report | None, commits: dict[str, int], status: Status
 ) -> NodeRow:
     if report is None:
-        return NodeRow(name, endpoint, slow=endpoint in slow)
+        return NodeRow(name, endpoint, slow=endpoint in status.slow, dead=name in status.dead)
     process, cache = report["process"], None
     if memory := report.get("mesi", {}).get("memory"):  # the first release does not report it
         cacher = report["mesi"]["cacher"]
@@ -335,14 +347,16 @@ def _queues(report: Report) -> NodeQueues | None:
     )
 
 
-def _partition(number: int, reports: dict[str, Report]) -> PartitionRow:
+def _partition(number: int, reports: dict[str, Report], copies: Sequence[str]) -> PartitionRow:
     states = [state for r in reports.values() if (state := r["raft"]["groups"].get(str(number)))]
     best: Report = max(states, key=lambda state: (state["term"], state["commit"]), default={})
     members = best.get("members", ())
+    voters = sorted(member["node"] for member in members if member["voter"])
     return PartitionRow(
         number,
         best.get("leader") or None,
-        sorted(member["node"] for member in members if member["voter"]),
+        voters,
         sorted(member["node"] for member in members if not member["voter"]),
         any(number in report["placement"]["moving"] for report in reports.values()),
+        [name for name in voters if name in copies],
     )

@@ -29,7 +29,7 @@ class TopicRow(msgspec.Struct):
 
 
 class TopicPage(msgspec.Struct):
-    """`incomplete` names the nodes that did not respond, or have over 200 topics."""
+    """`incomplete` names the live nodes that did not respond, or have over 200 topics."""
 
     items: list[TopicRow]
     total: int
@@ -45,11 +45,12 @@ class TopicViews:
         """Search, sort and page the topics that have subscribers."""
         topics: dict[str, dict[str, int]] = {}
         incomplete = []
-        for node, _, report in (await self._status()).nodes:
+        status = await self._status()
+        for node, _, report in status.nodes:
             section = (report or {}).get(PLUGIN, {"topics": {}, "subscriptions": 0})
             topics |= section["topics"]
             listed = sum(topic["subscribers"] for topic in section["topics"].values())
-            if report is None or listed < section["subscriptions"]:
+            if (report is None and node not in status.dead) or listed < section["subscriptions"]:
                 incomplete.append(node)
         value = None if query.sort == "name" else lambda name: topics[name][query.sort]
         page, total = await select(list(topics), value, query, rights, "topic")

@@ -141,6 +141,26 @@ def test_prometheus_reads_it(status: dict[str, Any]) -> None:
     assert found["coterie_bus_bytes_total", way] == 1
 
 
+@pytest.mark.parametrize(("version", "window_s"), [(6, 0), (7, 300)])
+def test_an_unfinished_upgrade_shows_with_what_it_withholds(status, version, window_s):
+    status["raft"] |= {"cluster_version": version, "supported_versions": {"cluster version": 7}}
+    found, text = samples(prometheus(status)), document(status)["upgrade_withholds"]
+    assert ("Idempotency-Keys" in text) == (version == 6)
+    assert found["coterie_upgrade_unfinished", (("withheld", text),)] == (version == 6)
+    assert found["coterie_cluster_version", ()] == version
+    assert found["coterie_idempotency_window_seconds", (("group", "1"),)] == window_s
+    assert document(status)["groups"]["1"]["idempotency_window_s"] == window_s
+
+
+@pytest.mark.parametrize(("group", "voter", "left"), [(0, False, 0), (0, True, 1), (1, False, 1)])
+def test_a_dead_member_is_counted_and_does_not_lag(status, group, voter, left):
+    status["placement"] = {"dead": ["node3"]}
+    status["raft"]["groups"][group]["members"] = [{"node": "node3", "voter": voter}]
+    found = samples(prometheus(status))
+    assert (found["coterie_dead_members", ()], found["coterie_dead_replicas", ()]) == (1, left)
+    assert ("coterie_raft_peer_lag_entries", (("group", "0"), ("peer", "node3"))) not in found
+
+
 def test_every_metric_is_named_and_described_as_prometheus_wants(status: dict[str, Any]) -> None:
     text = prometheus(status).decode()
     for family in text_string_to_metric_families(text):

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from coterie.nodes.admin.diagnosis import GroupSummary
 from coterie.nodes.cli.status import RingView
 from coterie.nodes.config.addresses import own_address, peer_address
 from coterie.nodes.identity import FILE
@@ -79,7 +80,9 @@ def ring(remaining: int, *rows: RingRow) -> Ring:
 def test_the_ring_is_shown_as_a_table_and_as_json() -> None:
     still = RingRow(1, ("a", "b"), (("a", True), ("b", True)), False)
     moving = RingRow(2, ("c", "a"), (("a", True), ("b", True), ("c", False)), True)
-    view = RingView(ring(1, still, moving), {1: "a"})
+    view = RingView(
+        ring(1, still, moving), {1: GroupSummary("a", "ab"), 2: GroupSummary("", "abc")}
+    )
     assert view.as_table().splitlines() == [
         "GROUP  SHOULD HOLD  HOLDS    LEADER  MOVING",
         "1      a b          a b      a",

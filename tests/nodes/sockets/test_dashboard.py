@@ -420,6 +420,13 @@ def test_a_killed_leader_shows_then_lost_quorum_then_old_figures(
     cluster.kill(leader)
     for text in ("Degraded", "Tolerates 0", f"node{leader + 1} does not answer", "silent"):
         page.shows(text)
+    page.shows("Copies of 12 partitions do not respond")
+    line = http("GET", "/api/cache/line", node=own, name="pages", key="home").json
+    assert line["incomplete"] == [f"node{leader + 1}"]
+    visit("caches", node=own)
+    page.shows(f"do not respond: node{leader + 1}")
+    page.shows("silent", "[data-label=Store]")
+    visit("", node=own)
     cluster.kill(third)
     page.shows("Unavailable")
     until(lambda: "queue_count" not in http("GET", "/api/cluster", node=own).json["totals"], "gap")

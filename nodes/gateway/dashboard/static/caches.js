@@ -2,7 +2,7 @@
 
 import { call } from "./api.js";
 import { h } from "./dom.js";
-import { bytes, duration, number, percent } from "./format.js";
+import { bytes, duration, number, percent, role } from "./format.js";
 import { reload } from "./route.js";
 import * as ui from "./widgets.js";
 
@@ -10,7 +10,8 @@ const STATES = {
   M: ["Modified", "warn"], E: ["Exclusive", "good"], S: ["Shared", "color0"], I: ["No copy"],
 };
 
-function storeHealth({ store }) {
+function storeHealth({ store, absence }) {
+  if (absence) return ui.badge(absence, "bad");
   if (!store) return ui.badge("embedded");
   const state = store.full ? ["Redis full", "warn"] : store.up ? ["Redis up", "good"] : ["Redis down", "bad"];
   return [ui.badge(...state), " ", store.failure || store.warning];
@@ -43,7 +44,8 @@ function hitRate(counts) {
   return percent(sum((one) => one.reads_with_value), sum(reads));
 }
 
-function nodeLimit({ limit_bytes, volatile_limit_bytes }) {
+function nodeLimit({ limit_bytes, volatile_limit_bytes, absence }) {
+  if (absence) return "–";
   return limit_bytes ? bytes(limit_bytes) : `${bytes(volatile_limit_bytes)} for volatile`;
 }
 
@@ -88,15 +90,19 @@ export async function caches(parameters) {
   if (page.error?.status === 0) throw page.error;
   const nodes = withRecentCounts(
     cluster.nodes.flatMap(({ name, cache }) => (cache ? { name, ...cache } : [])));
+  const absent = cluster.nodes.filter((node) => node.role === "unreachable");
+  const rows = [...nodes, ...absent.map((node) => ({ name: node.name, absence: role(node) }))];
+  const missing = absent.filter((node) => !node.dead).map((node) => node.name).join(", ");
   const sum = (key) => nodes.reduce((total, node) => total + node[key], 0);
   const content = [
     ui.heading("Caches", ui.input("search", query.search, "Search caches")),
+    ui.warning(missing && `The totals leave out the nodes that do not respond: ${missing}.`),
     ui.tiles(
       ["Hit rate now", hitRate(nodes.map((node) => node.recent))],
       ["Hit rate since start", hitRate(nodes)], ["Reads", number(sum("hits") + sum("misses"))],
       ["Memory, all copies", bytes(sum("memory_bytes"))], ["Evictions", number(sum("evictions"))]),
     page.error ? ui.warning(page.error.message) : ui.listing(cacheColumns(nodes), page, query, "No caches to show."),
-    ui.card("By node, since it started", ui.table(NODES, nodes, "No node reports cache figures.")),
+    ui.card("By node, since it started", ui.table(NODES, rows, "No node reports cache figures.")),
   ];
   return { content };
 }
@@ -133,6 +139,7 @@ export async function cache({ name = "", key = "" }) {
     ui.tiles(["Exists", existence(line)], ["Expires", expiry(line)], ["Home", line.home],
       ["Cached copies", copies], ["Write in progress", line.writing ? "yes" : "no"]),
     ui.card("MESI state at each holder", ui.table(HOLDERS, line.holders, "No node responds."),
+      ui.note(line.incomplete?.length > 0 && `No response from ${line.incomplete.join(", ")}.`),
       ui.note("The home serves a key without any cached copy.")),
     valueCard(name, key),
   ];

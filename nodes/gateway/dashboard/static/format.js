@@ -23,6 +23,12 @@ export const duration = orDash((seconds) => {
 export const age = (claim) => (claim.older ? "over " : "") + duration(claim.age);
 export const client = (claim) => claim.client || `owner ${claim.owner}`;
 
+/** A node's role, in the words of `coterie status`. */
+export function role(node) {
+  if (node.role !== "unreachable") return node.role;
+  return node.dead ? "dead" : node.slow ? "slow" : "silent";
+}
+
 /** The first `names` of `count`. */
 export function some(names, count) {
   const rest = count > names.length ? ` and ${count - names.length} more` : "";

@@ -3,15 +3,12 @@
 import { call, token } from "./api.js";
 import { h } from "./dom.js";
 import { chart, ring, swatch } from "./drawings.js";
-import { bytes, duration, escaped, number, plural } from "./format.js";
+import { bytes, duration, escaped, number, plural, role } from "./format.js";
 import { url } from "./route.js";
 import { badge, card, cardIf, field, figure, link, note, table, text, tiles, warning } from "./widgets.js";
 
 const TONES = { healthy: "good", degraded: "warn", unavailable: "bad" };
-const ROLES = { leader: "good", follower: "", silent: "bad" };
-
-/** In the words of `coterie status`. */
-const role = (node) => (node.role !== "unreachable" ? node.role : node.slow ? "slow" : "silent");
+const ROLES = { leader: "good", follower: "", silent: "bad", dead: "bad" };
 
 const QUEUES_WAIT_MS = 500;
 let queuesRequest = null;
@@ -32,6 +29,7 @@ export async function overview() {
   const { totals, history, nodes, partitions } = cluster;
   const content = [
     verdict(cluster),
+    upgrade(cluster.upgrade),
     cluster.overloads.map(overload),
     attention(queues ?? { items: [], total: 0 }),
     tiles(
@@ -47,7 +45,7 @@ export async function overview() {
         chart("Latency", history, { ms_p50: "Median", ms_p99: "99th percentile" }))),
     h("div.with-aside",
       card("Nodes", nodeTable(cluster)),
-      card("Hash ring", ring(partitions, nodes), moves(partitions))),
+      card("Hash ring", ring(partitions, nodes), moves(partitions), shortage(partitions))),
     cardIf(cluster.zones?.length, "Zones", zoneTable(cluster.zones ?? [])),
     card("Space for queues", spaceTable(nodes)),
   ];
@@ -60,6 +58,14 @@ function verdict({ verdict, failures_tolerated, reasons, node }) {
     h("h1", verdict[0].toUpperCase() + verdict.slice(1)),
     h("span", verdict !== "unavailable" && tolerance, h("span.muted", `Seen from ${node}.`)),
     reasons.map((reason) => h("p", h("strong", reason.message), h("br"), `Next: ${reason.next_step}`)));
+}
+
+function upgrade(unfinished) {
+  if (!unfinished) return warning("");
+  const { in_force, supported, withheld, waits_for } = unfinished;
+  const step = waits_for ? `It waits for ${waits_for}. Then run` : "Run";
+  return warning(`The upgrade from cluster version ${in_force} to ${supported} is unfinished, `
+    + `and withholds ${withheld}. ${step} “coterie upgrade finish”.`);
 }
 
 function attention({ items, total }) {
@@ -88,7 +94,7 @@ function nodeTable({ nodes, partitions, round_trips_ms }) {
   return table([
     text("Node", name),
     text("Role", (node) => badge(role(node), ROLES[role(node)] ?? "warn")),
-    figure("Partitions led", (node) => `${led(node)} of ${held(node)}`),
+    figure("Partitions led", (node) => (node.role === "unreachable" ? "–" : `${led(node)} of ${held(node)}`)),
     field("Lag", "lag"),
     field("Fsync p99, ms", "fsync_ms_p99"),
     figure("Round trip, ms", (node) => number(round_trips_ms?.[node.name])),
@@ -107,13 +113,18 @@ function zoneTable(zones) {
 }
 
 function spaceTable(nodes) {
-  const share = (used, limit) => `${bytes(used)} of ${bytes(limit)}`;
+  const share = (used, limit) => (used == null ? "–" : `${bytes(used)} of ${bytes(limit)}`);
   return table([
     text("Node", (node) => node.name),
-    figure("In memory", ({ queues }) => share(queues.memory_bytes, queues.memory_limit_bytes)),
-    figure("On disk", ({ queues }) => share(queues.disk_bytes, queues.disk_limit_bytes)),
-    figure("To copy", ({ queues }) => bytes(queues.missing_bytes)),
-  ], nodes.filter((node) => node.queues), "No node reports it.");
+    figure("In memory", ({ queues }) => share(queues?.memory_bytes, queues?.memory_limit_bytes)),
+    figure("On disk", ({ queues }) => share(queues?.disk_bytes, queues?.disk_limit_bytes)),
+    figure("To copy", ({ queues }) => bytes(queues?.missing_bytes)),
+  ], nodes, "No node responds.");
+}
+
+function shortage(partitions) {
+  const short = partitions.filter((one) => one.responding?.length < Math.max(1, one.replicas.length));
+  return note(short.length > 0 && `Copies of ${plural(short.length, "partition")} do not respond.`);
 }
 
 function moves(partitions) {
