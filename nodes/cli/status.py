@@ -42,8 +42,8 @@ class RingView(NamedTuple):
     ring: Ring
     states: Mapping[GroupId, GroupSummary]
 
-    def _state(self, row: RingRow) -> GroupSummary:
-        return self.states.get(row.group, GroupSummary("", ()))
+    def _state(self, group: GroupId) -> GroupSummary:
+        return self.states.get(group, GroupSummary("", ()))
 
     def as_json(self) -> dict[str, Any]:
         groups = [
@@ -51,8 +51,10 @@ class RingView(NamedTuple):
                 "group": row.group,
                 "should_hold": list(row.nodes),
                 "holds": [{"node": node, "voter": voter} for node, voter in row.members],
-                "responding": [node for node, _ in row.members if node in self._state(row).copies],
-                "leader": self._state(row).leader or None,
+                "responding": [
+                    node for node, _ in row.members if node in self._state(row.group).copies
+                ],
+                "leader": self._state(row.group).leader or None,
                 "moving": row.moving,
             }
             for row in self.ring.groups
@@ -66,7 +68,7 @@ class RingView(NamedTuple):
                 str(row.group),
                 " ".join(row.nodes),
                 self._holders(row),
-                self._state(row).leader or "nobody",
+                self._state(row.group).leader or "nobody",
                 "yes" if row.moving else "",
             )
             for row in self.ring.groups
@@ -74,19 +76,20 @@ class RingView(NamedTuple):
         words = self.summary()
         return f"{aligned([COLUMNS, *cells])}\n\n{words}" if cells else words
 
+    def label(self, group: GroupId, node: str) -> str:
+        """A copy that does not respond has a question mark."""
+        return node if node in self._state(group).copies else f"{node}?"
+
     def _holders(self, row: RingRow) -> str:
-        """A learner is in parentheses, and a copy that does not respond has a question mark."""
-        names = []
-        for node, voter in row.members:
-            name = node if node in self._state(row).copies else f"{node}?"
-            names.append(name if voter else f"({name})")
-        return " ".join(names) or "-"
+        """A learner is in parentheses."""
+        labels = [(self.label(row.group, node), voter) for node, voter in row.members]
+        return " ".join(label if voter else f"({label})" for label, voter in labels) or "-"
 
     def _shortages(self) -> list[str]:
         counts: Counter[tuple[int, int]] = Counter()
         for row in self.ring.groups:
             voters = [node for node, voter in row.members if voter]
-            counts[sum(node in self._state(row).copies for node in voters), len(voters)] += 1
+            counts[sum(node in self._state(row.group).copies for node in voters), len(voters)] += 1
         return [
             f"in {count} of {self.ring.partitions} partitions, only {responding} of {copies} copies"
             f" {'responds' if responding == 1 else 'respond'}"
@@ -130,10 +133,15 @@ def collect_queues(endpoints: Sequence[str]) -> list[dict[str, Any]]:
             return []
 
 
-def show_queues(queues: Sequence[Mapping[str, Any]]) -> None:
+def show_queues(queues: Sequence[Mapping[str, Any]], ring: RingView) -> None:
     """Print the first `QUEUES_SHOWN` queues."""
     click.echo("")
-    queue_commands.show(queues[:QUEUES_SHOWN])
+    queue_commands.show(
+        [
+            {**one, "replicas": [ring.label(one["partition"], node) for node in one["replicas"]]}
+            for one in queues[:QUEUES_SHOWN]
+        ]
+    )
     if len(queues) > QUEUES_SHOWN:
         click.echo(f"… and {len(queues) - QUEUES_SHOWN} more: coterie queue ls")
 
@@ -171,6 +179,6 @@ def status(endpoints: str, as_json: bool) -> NoReturn:
             click.echo(f"\n{ring.as_table()}")
         if space := queue_space(found):
             click.echo(f"\n{space}")
-        if queues:
-            show_queues(queues)
+        if ring and queues:
+            show_queues(queues, ring)
     sys.exit(0 if found.ok else 1)

@@ -12,7 +12,7 @@ from coterie.nodes.admin import status as statuses
 from coterie.nodes.admin.diagnosis import diagnose
 from coterie.nodes.admin.status import Status, queue_space, round_trip_line, rows, summary, to_json
 from coterie.nodes.cli import member_check, members
-from coterie.nodes.cli.status import RingView
+from coterie.nodes.cli.status import RingView, show_queues
 from coterie.nodes.gateway.dashboard.overview import Overview
 from coterie.nodes.gateway.dashboard.topics import TopicListing, TopicViews
 from coterie.nodes.monitoring.withheld import FEATURES
@@ -96,6 +96,13 @@ def test_only_copies_that_respond_are_counted():
     assert "a b c?" in view.as_table()
     assert view.as_json()["groups"][0]["responding"] == ["a", "b"]
     assert dashboard(observed(cluster(silent="c"))).partitions[0].responding == ["a", "b"]
+
+
+def test_the_table_of_queues_marks_a_silent_replica(capsys):
+    queue = {"name": "jobs", "paused": False, "partition": 1, "primary": "a", "replicas": "abc"}
+    counts = dict.fromkeys(("ready", "delayed", "leased", "dead"), 0)
+    show_queues([queue | counts], ring_view(cluster(silent="c")))
+    assert "a b c?" in capsys.readouterr().out
 
 
 def test_a_node_that_responds_with_an_empty_disk_has_no_copy():

@@ -187,6 +187,21 @@ def test_an_older_cluster_says_what_is_missing(page, tmp_path):
             assert text in page.text() and text in why.stdout
 
 
+def test_the_overview_says_what_an_unfinished_upgrade_withholds(page, visit):
+    visit("")
+    page.execute_script("""
+        const fetchReal = fetch;
+        const upgrade = { in_force: 6, supported: 7, withheld: "zones", waits_for: "" };
+        window.fetch = async (path, options) => {
+          const response = await fetchReal(path, options);
+          if (!path.startsWith("api/cluster")) return response;
+          return Response.json({ ...(await response.json()), upgrade });
+        };
+    """)
+    page.shows("from cluster version 6 to 7 is unfinished, and withholds zones. Run", ".notice")
+    page.refresh()
+
+
 def test_a_read_only_user_cannot_purge(page, visit, client, http):
     client.queue("open").put(b"kept")
     visit("queue", "viewer", name="open")
