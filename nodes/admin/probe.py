@@ -467,11 +467,18 @@ def find_leader(
 
     def enough(responses: dict[str, Result]) -> bool:
         known = located(responses)
-        return len(known) >= needed and _leader_among(known, group) is not None
+        leader = _leader_among(known, group)
+        return leader is not None and (len(known) >= needed or _has_quorum(known[leader], known))
 
     known = located(probe.request(endpoints, Locate(), timeout_s=timeout_s, enough=enough))
     endpoint = _leader_among(known, group)
     return None if endpoint is None else (endpoint, known[endpoint])
+
+
+def _has_quorum(leader: Located, known: dict[str, Located]) -> bool:
+    """Whether most voters of group 0 have responded. Most endpoints may be dead members'."""
+    voters = {member.node for member in leader.members if member.voter}
+    return 2 * len(voters.intersection(view.node for view in known.values())) > len(voters)
 
 
 def _leader_among(known: dict[str, Located], group: GroupId) -> str | None:
