@@ -8,7 +8,7 @@ snapshots, so changing one makes replicas of different releases diverge.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
 import msgspec
@@ -209,11 +209,16 @@ class PlacementTable(StateMachine):
         return [node for node in self.staying() if node not in self.dead] or self.staying()
 
     def can_do_without(self, lost: Collection[NodeId], newcomers: Sequence[NodeId] = ()) -> bool:
-        """Whether each partition could have as many copies, in as many zones, as it is due now."""
-        rest = sorted([*(node for node in self.placeable() if node not in lost), *newcomers])
-        return bool(rest) and all(
-            len(new) >= len(old) and self._count_zones(new) >= self._count_zones(old)
-            for old, new in zip(self.target(), self.target_on(rest), strict=True)
+        """Whether each group could have as many copies, in as many zones, as it is due now."""
+        present = self.placeable()
+        rest = sorted([*(node for node in present if node not in lost), *newcomers])
+        if self.found is None or not rest:
+            return False
+        copies = self.found.replication
+        measures: tuple[Callable[[Sequence[NodeId]], int], ...] = len, self._count_zones
+        pairs = zip((present, *self.target()), (rest, *self.target_on(rest)), strict=True)
+        return all(
+            measure(new) >= min(copies, measure(old)) for old, new in pairs for measure in measures
         )
 
     def _count_zones(self, nodes: Sequence[NodeId]) -> int:
