@@ -31,7 +31,8 @@ USER 10001:10001
 WORKDIR /data
 VOLUME /data
 EXPOSE 7001 7101 7201 8001
-HEALTHCHECK --interval=5s --timeout=5s --start-period=10s --retries=3 \
+# The check waits while a slow start makes progress. Otherwise it ends within seconds.
+HEALTHCHECK --interval=5s --timeout=1h --start-period=10s --retries=3 \
   CMD ["python3", "/opt/coterie/healthcheck.py"]
 # On SIGTERM the node transfers its leaderships before it exits.
 STOPSIGNAL SIGTERM

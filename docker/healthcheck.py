@@ -5,6 +5,9 @@ A container is healthy only if its cache works too.
 
 The node may have its settings from flags or a file, so this tries what they can select: HTTP or
 HTTPS, on loopback or only on the container's address.
+
+Docker knows only success and failure, and shows `starting` until the first of them. So while the
+node's start makes progress (see nodes/start_progress.py), the check waits and gives neither.
 """
 
 import json
@@ -12,10 +15,11 @@ import os
 import socket
 import ssl
 import sys
+import time
 from contextlib import closing
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 
-TIMEOUT_S = 3
+TIMEOUT_S, STALL_S, POLL_S = 3, 30, 1
 
 
 def get_health(connection: HTTPConnection) -> dict:
@@ -52,5 +56,19 @@ def problems() -> list[str]:
     return messages
 
 
+def is_starting() -> bool:
+    try:
+        reported_at = os.path.getmtime(os.path.join(os.environ["COTERIE_DATA"], "starting"))
+    except (KeyError, OSError):
+        return False
+    return abs(time.time() - reported_at) < STALL_S
+
+
+def check() -> list[str]:
+    while is_starting():
+        time.sleep(POLL_S)
+    return problems()
+
+
 if __name__ == "__main__":
-    sys.exit("\n".join(problems()) or 0)
+    sys.exit("\n".join(check()) or 0)

@@ -122,7 +122,7 @@ spec:
             httpGet: {scheme: HTTPS, port: https, path: /live}
             periodSeconds: 3
             timeoutSeconds: 5
-            failureThreshold: 200
+            failureThreshold: 1200  # an hour: the ports open only when the data is loaded
           livenessProbe:
             httpGet: {scheme: HTTPS, port: https, path: /live}
             periodSeconds: 10

@@ -237,7 +237,8 @@ def _detach(data: Path, plans: list[NodePlan], options: list[str], env: dict[str
     import time
 
     from ..local.launcher import environment
-    from ..local.supervisor import START_WAIT_S, NoCluster, read_state
+    from ..local.supervisor import START_WAIT_S, STARTING, NoCluster, read_state
+    from ..start_progress import STALL_S
 
     log = data / "up.log"
     arguments = [sys.executable, "-P", "-m", __package__.partition(".")[0], "up"]
@@ -253,13 +254,23 @@ def _detach(data: Path, plans: list[NodePlan], options: list[str], env: dict[str
             stderr=output,
             start_new_session=True,
         )
-    deadline = time.monotonic() + START_WAIT_S + 10  # let the child report its own timeout
-    serves = False
+    patience_s = STALL_S + START_WAIT_S + 10  # let the child report its own timeout
+    deadline, shown, serves = time.monotonic() + patience_s, 0, False
+
+    def read_log() -> str:
+        """Pass new progress on, and return the other lines."""
+        nonlocal deadline, shown
+        lines = log.read_text(encoding="utf-8").splitlines(keepends=True)
+        steps = [line for line in lines if line.startswith(STARTING) and line.endswith("\n")]
+        for line in steps[shown:]:
+            click.echo(line, nl=False, err=True)
+            deadline, shown = time.monotonic() + patience_s, shown + 1
+        return "".join(line for line in lines if not line.startswith(STARTING))
+
     try:
         while process.poll() is None and time.monotonic() < deadline:
             try:
-                state = read_state(data)
-                text = log.read_text(encoding="utf-8")
+                state, text = read_state(data), read_log()
                 # The child becomes ready just before it prints its banner.
                 if state["ready"] and state["pid"] == process.pid and text.endswith("\n"):
                     serves = True
@@ -274,7 +285,7 @@ def _detach(data: Path, plans: list[NodePlan], options: list[str], env: dict[str
         if not serves and process.poll() is None:  # timed out or interrupted
             process.terminate()
             process.wait()
-    click.echo(log.read_text(encoding="utf-8"), nl=False, err=True)
+    click.echo(read_log(), nl=False, err=True)
     return process.returncode or 1
 
 

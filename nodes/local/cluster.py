@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from ...clients.sync import Client
 
 START_WAIT_S = 30.0
-"""Start-up timeout; on two idle cores a start takes under two seconds."""
+"""The timeout of a start that makes no progress. An empty node needs about two seconds."""
 
 START_ATTEMPTS = 5
 """Attempts with new ports, in case another program takes one before it is bound."""
@@ -72,7 +72,7 @@ class LocalCluster:
     Nodes are indexed from 0 and named node1, node2, …. Each keeps its data in `data_dir/NAME` and
     its output in `data_dir/NAME.log`. The index of a removed node is never reused.
 
-    Raises `Unavailable`, with the nodes' last log lines, if they do not start in time.
+    Raises `Unavailable`, with the nodes' last log lines, if their start fails or stalls.
 
     ```python
     with coterie.LocalCluster(nodes=3) as cluster, cluster.client() as client:
@@ -348,8 +348,9 @@ class LocalCluster:
 
     @staticmethod
     def _await_response(launch: Launcher, index: int) -> None:
-        if not launch.await_response(index, START_WAIT_S):
-            raise Unavailable(f"the node does not answer; {launch.report(index)}")
+        while not launch.await_response(index, START_WAIT_S):
+            if launch.plans[index].name not in launch.progress():
+                raise Unavailable(f"the node does not answer; {launch.report(index)}")
 
     @staticmethod
     def _await_member(launch: Launcher, cluster: Administration, index: int) -> None:

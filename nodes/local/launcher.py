@@ -7,11 +7,13 @@ pipe closes; `watcher` deals with those that are paused or stuck.
 from __future__ import annotations
 
 import dataclasses
+import math
 import os
 import shutil
 import signal
 import subprocess
 import sys
+import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -23,6 +25,7 @@ from ...protocols.session.messages import Locate, Located
 from ..admin.probe import NodeProbe, await_leader, located
 from ..admin.status import collect
 from ..config.configuration import SETTINGS
+from ..start_progress import forget_progress, recent_progress
 from . import watcher
 from .layout import NodePlan, node_flags
 
@@ -31,6 +34,8 @@ NODE = ("-m", __package__.partition(".")[0], "node")
 
 TERM_WAIT_S = 6.0
 """Time between SIGTERM and SIGKILL."""
+
+POLL_S = 0.1
 
 LOG_BYTES = 1024 * 1024
 """A node's log file is rotated at start-up once it exceeds this size."""
@@ -137,6 +142,7 @@ class Launcher:
         environ = dict(self._environ)
         if self.write_key(index):
             environ[key_files.VARIABLE] = str(self._key_file(index))
+        forget_progress(self.directory / self.plans[index].name)
         path = self._log(index)
         if path.exists() and path.stat().st_size > LOG_BYTES:
             path.replace(path.with_suffix(".log.old"))
@@ -171,14 +177,33 @@ class Launcher:
     def await_ready(
         self, deadline: float, keep_waiting: Callable[[], bool], *, everybody: bool = False
     ) -> Located | None:
-        """As `await_leader`, and then wait for the partitions, so that /health is 200."""
+        """As `await_leader`, and then wait for the partitions, so that /health is 200. The
+        deadline moves while a node makes progress."""
+        patience_s = deadline - monotonic()
+
+        def is_patient() -> bool:
+            nonlocal deadline
+            if self.progress():
+                deadline = monotonic() + patience_s
+            return keep_waiting() and monotonic() < deadline
+
         with NodeProbe(self.keys) as probe:
             leader = await_leader(
-                probe, self.endpoints, deadline, everybody=everybody, keep_waiting=keep_waiting
+                probe, self.endpoints, math.inf, everybody=everybody, keep_waiting=is_patient
             )
-        if leader is not None:
-            collect(self.endpoints, self.keys)
+        if leader is None:
+            return None
+        collect(self.endpoints, self.keys)
+        while self.progress():
+            if not keep_waiting():
+                return None
+            time.sleep(POLL_S)
         return leader
+
+    def progress(self) -> dict[str, str]:
+        """What each node does whose start is slow but makes progress, by name."""
+        names = [self.plans[index].name for index in self.indexes if self.running(index)]
+        return {name: text for name in names if (text := recent_progress(self.directory / name))}
 
     def running(self, index: int) -> bool:
         """Whether the process is alive; a paused one is."""

@@ -21,6 +21,7 @@ from typing import Any
 
 from ...bus.timers import monotonic
 from ...protocols.session.messages import Located
+from ..start_progress import REPORT_S
 from .launcher import Launcher, NodeNotRunning, describe_exit
 from .layout import NodePlan, is_held, load_layout, save_layout
 
@@ -35,6 +36,9 @@ LINE_BYTES = 512
 RESTART_WAIT_S = 9.0
 REMOVED_TEXT = "this node was removed from its cluster"
 """Logged by a removed node before it exits."""
+
+STARTING = "starting: "
+"""Begins each line that shows the nodes' progress."""
 
 VERBS = ("down", "kill", "pause", "resume", "restart")
 
@@ -92,10 +96,16 @@ class Supervisor:
         self.leaving = True
 
     def await_ready(self) -> Located | None:
-        """Wait until a leader serves; None on timeout or shutdown."""
+        """Wait until a leader serves, and show the progress. None on timeout or shutdown."""
         majority = len(self.launch.plans) // 2 + 1
+        shown, show_at = "", 0.0
 
         def keep_waiting() -> bool:
+            nonlocal shown, show_at
+            steps = "; ".join(f"{name} is {step}" for name, step in self.launch.progress().items())
+            if steps not in ("", shown) and monotonic() >= show_at:
+                shown, show_at = steps, monotonic() + REPORT_S
+                self._print(STARTING + steps)
             self._report_deaths()
             if select.select([self._control], [], [], 0)[0]:
                 self._read_requests()

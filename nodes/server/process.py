@@ -16,6 +16,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
+from functools import partial
 from importlib import import_module
 from importlib.metadata import version
 from typing import Any, cast
@@ -45,6 +46,7 @@ from ..monitoring.history import History
 from ..monitoring.reasons import Reason, version_mismatch
 from ..plugins import CHARTED, installed
 from ..ports import http_socket
+from ..start_progress import StartProgress
 from ..storage.data_directory import open_storage
 from ..storage.disk import disk_error
 from ..storage.disk_thread import DiskThread
@@ -54,6 +56,7 @@ from ..storage.space import SpaceMonitor
 from ..stores.dispatcher import Store, StoreDispatcher
 from ..system import monotonic_s, processor_s, raise_descriptor_limit, resident_bytes
 from . import bootstrap_files
+from .catch_up import CatchUp, backlog_of
 from .gc_policy import Collector
 from .housekeeping import Housekeeping
 from .key_watcher import KeyWatcher
@@ -99,14 +102,17 @@ class NodeProcess:
         self._context: zmq.Context[Any] = zmq.Context(io_threads=IO_THREADS)
         with contextlib.ExitStack() as undo:
             undo.callback(self._context.term)
-            self._storage = storage = open_storage(configuration)
+            progress = StartProgress(configuration.data_dir, monotonic_s)
+            self._storage = storage = open_storage(configuration, progress.step)
             undo.callback(storage.disk.close)
             if storage.identity.cluster:
                 bootstrap_files.delete_request(configuration.bootstrap_file)
             self._store_urls = choose_store(configuration, storage)
             plugins = self._plugins = installed(configuration, external=bool(self._store_urls))
             self._codec = bus_codec(plugins)
-            self._sockets = NodeSockets(
+            # Before any port opens, or a load balancer would send clients to a node that is mute.
+            self.engine = self._assemble(plugins, progress)
+            self._sockets: NodeSockets = NodeSockets(
                 self._context,
                 loop,
                 self._schedule,
@@ -125,7 +131,6 @@ class NodeProcess:
             self._http = with_descriptors(http_socket, configuration)
             if self._http is not None:
                 undo.callback(self._http.close)
-            self.engine = self._assemble(plugins)
             self._access = enforce(
                 self.engine,
                 plugins,
@@ -225,6 +230,8 @@ class NodeProcess:
             after_effects=self._after_effects,
         )
         self._health = HealthMonitor(self.engine, lambda: self._writer.waited_s)
+        backlog = partial(backlog_of, self.engine.log, self.engine.bodies.store)
+        self._catch_up = CatchUp(progress, backlog, self._disk_thread.execute)
         self._changes = logs.ChangeLogger(
             loop,
             dropped=self._dropped,
@@ -234,7 +241,7 @@ class NodeProcess:
             overrides=self._overrides,
         )
 
-    def _assemble(self, plugins: list[Plugin]) -> Engine:
+    def _assemble(self, plugins: list[Plugin], progress: StartProgress) -> Engine:
         configuration, storage = self.configuration, self._storage
         own = next(m for m in configuration.members if m.node == configuration.name)
         identity = msgspec.structs.replace(
@@ -245,6 +252,8 @@ class NodeProcess:
             key=configuration.keys.current.own_public if configuration.keys else "",
         )
         seed = int.from_bytes(os.urandom(8), "big")
+        sizes = [state.snapshot.size for state in storage.recovered.values() if state.snapshot]
+        advance = progress.step("loading snapshots", sum(sizes))
         engine = assemble(
             identity,
             plugins,
@@ -252,9 +261,9 @@ class NodeProcess:
             configuration.members,
             storage.recovered,
             seed,
-            storage.snapshots.restore,
+            partial(storage.snapshots.restore, advance=advance),
             body_files=storage.body_files,
-            connection_age_s=self._sockets.oldest_connection_age_s,
+            connection_age_s=lambda node: self._sockets.oldest_connection_age_s(node),
         )
         engine.describe = self.status
         engine.clock = monotonic_s
@@ -579,8 +588,11 @@ class NodeProcess:
 
     def _poll_health(self) -> list[Reason]:
         if self._health.is_still_healthy(monotonic_s()):
-            return list(self._process_reasons())
-        return self._check_health()
+            reasons = list(self._process_reasons())
+        else:
+            reasons = self._check_health()
+        self._catch_up.poll(is_healthy=not reasons)
+        return reasons
 
     def _check_health(self) -> list[Reason]:
         return [*self._process_reasons(), *self._health.check(monotonic_s())]

@@ -20,6 +20,7 @@ from ..monitoring import logs
 from .bodies import BodyStore
 from .disk import DiskError, FileDisk, disk_error
 from .log import Log
+from .progress import Progress, silent
 from .snapshots import SnapshotStore
 
 LOG, SNAPSHOTS, BODIES = "log", "snapshots", "bodies"
@@ -42,12 +43,12 @@ class Storage(NamedTuple):
     body_files: Sequence[FileName]
 
 
-def open_storage(configuration: NodeConfiguration) -> Storage:
+def open_storage(configuration: NodeConfiguration, progress: Progress = silent) -> Storage:
     """Open or make the data directory. Raises `DirectoryInUse`, `ForeignDirectory`,
     `UnreadableIdentity`, `CorruptLog` (a `CorruptSnapshot` too), `ForeignLog`, `DiskFailed`,
     `DiskFull`, `PermissionError`."""
     try:
-        return _open_storage(configuration, configuration.data_dir)
+        return _open_storage(configuration, configuration.data_dir, progress)
     except PermissionError:
         raise
     except OSError as error:
@@ -56,7 +57,7 @@ def open_storage(configuration: NodeConfiguration) -> Storage:
         raise disk_error(f"opening {configuration.data_dir}", error) from error
 
 
-def _open_storage(configuration: NodeConfiguration, directory: Path) -> Storage:
+def _open_storage(configuration: NodeConfiguration, directory: Path, progress: Progress) -> Storage:
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     disk = FileDisk(directory / LOG)
     try:
@@ -65,7 +66,7 @@ def _open_storage(configuration: NodeConfiguration, directory: Path) -> Storage:
             # Before creating the log: after a crash, the old incarnation must not vote with it.
             identity = identities.renewed(directory, identity)
         log = _log(configuration, disk, identity)
-        recovered = log.open()
+        recovered = log.open(progress)
         if _may_lack(directory, identity, log):
             logs.log(
                 logs.warning,

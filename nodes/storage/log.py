@@ -33,6 +33,7 @@ from ...protocols.records import (
 from . import wal
 from .disk import MIB, Disk, DiskError, DiskFull, disk_error
 from .log_index import ENTRY_BYTES, LogIndex, Region, Terms
+from .progress import Progress, silent
 from .replay import Replay
 from .segments import Segments, segment_name
 from .wal_reader import read_batches, recover
@@ -134,26 +135,33 @@ class Log:
         """That `shrink` found it unchanged too, so a third would only rewrite the same entries."""
         self.written_bytes = 0
 
-    def open(self) -> dict[GroupId, GroupState]:
+    def open(self, progress: Progress = silent) -> dict[GroupId, GroupState]:
         """Replay the log and truncate a torn write.
 
         Raises `CorruptLog`, `ForeignLog`, `DiskFailed`, `DiskFull`, `PermissionError`.
         """
         try:
-            return self._open()
+            return self._open(progress)
         except PermissionError:
             raise  # nothing is wrong with the disk
         except OSError as error:
             self._error = disk_error("opening the log", error)
             raise self._error from error
 
-    def _open(self) -> dict[GroupId, GroupState]:
-        replay = Replay()
+    def _open(self, progress: Progress) -> dict[GroupId, GroupState]:
+        replay, done = Replay(), 0
 
         def take(batch: wal.Batch) -> None:
+            nonlocal done
             replay.take(batch)
             self._terms.admit(batch.records)
             self._track(batch)
+            # The sizes of later segments are not known yet, so each counts the same.
+            reached = (batch.segment - numbers[0]) * MIB + batch.offset * MIB // sizes[
+                batch.segment
+            ]
+            advance(reached - done)
+            done = reached
 
         def read(number: int) -> bytes:
             data = self._disk.read(segment_name(number))
@@ -161,6 +169,7 @@ class Log:
             return data
 
         numbers, sizes = self._segments.numbers(), dict[int, int]()
+        advance = progress("reading the log", len(numbers) * MIB)
         for number in numbers[-2:]:
             # The page cache may hold data from a failed write or sync.
             self._disk.refresh(segment_name(number))

@@ -1,4 +1,4 @@
-"""How the offline tools report long steps."""
+"""How a starting node and the offline tools report long steps."""
 
 from __future__ import annotations
 

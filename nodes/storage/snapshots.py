@@ -17,6 +17,7 @@ from ...protocols.replica.replica import Replica
 from ...protocols.replica.restoring import restore
 from ...protocols.replica.snapshot import DamagedSnapshot, UnknownFormat
 from .disk import MIB, Disk, disk_error
+from .progress import Advance
 from .room import require_room
 from .wal import CorruptLog, ForeignLog
 
@@ -168,10 +169,18 @@ class SnapshotStore:
             raise CorruptSnapshot(group, snapshot, "has another digest than its name says")
         self._verified[name] = None
 
-    def restore(self, replica: Replica, snapshot: Snapshot) -> None:
+    def restore(
+        self, replica: Replica, snapshot: Snapshot, advance: Advance = lambda size: None
+    ) -> None:
         """Load a snapshot into an empty replica. Raises `CorruptSnapshot` or `DiskFailed`."""
+
+        def blocks() -> Iterator[bytes]:
+            for block in self.open(replica.group, snapshot):
+                yield block
+                advance(len(block))
+
         try:
-            restore(replica, self.open(replica.group, snapshot))
+            restore(replica, blocks())
         except UnknownFormat as error:
             raise ForeignLog(f"{file_name(replica.group, snapshot)}: {error}") from error
         except DamagedSnapshot as damage:  # decoding may fail before the digest is checked

@@ -206,9 +206,7 @@ def go_through_faults(cluster, load):
 
 @pytest.mark.slow
 @pytest.mark.timeout(3 * 3_600)
-def test_an_aged_cluster_survives_faults_and_its_backup_restores(tmp_path, monkeypatch):
-    # It is for a local cluster's launcher, and three nodes may load their data on two cores.
-    monkeypatch.setattr("coterie.nodes.local.cluster.START_WAIT_S", WAIT_S)
+def test_an_aged_cluster_survives_faults_and_its_backup_restores(tmp_path):
     backup, restored = tmp_path / "backup", tmp_path / "restored"
     print(f"\n{SESSIONS:,} sessions, {DELAYED:,} delayed, {DEAD:,} dead, {QUEUES:,} queues")
     with new_cluster(3, data_dir=tmp_path / "data") as cluster:  # A failure leaves the logs there.

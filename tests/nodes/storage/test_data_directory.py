@@ -53,6 +53,23 @@ def test_a_snapshot_is_found_again(tmp_path: Path) -> None:
     close(storage)
 
 
+def test_reading_the_log_and_a_snapshot_reports_progress(tmp_path: Path, monkeypatch) -> None:
+    storage = open_storage(configuration(tmp_path))
+    snapshot = keep_a_snapshot(storage)
+    for index in range(10, 40):
+        storage.log.write(storage.log.encode([EntryRecord(0, Entry(index, 2, 0, 0, bytes(9_000)))]))
+    close(storage)
+    totals, steps = [], []
+    storage = open_storage(
+        configuration(tmp_path), lambda _, total: totals.append(total) or steps.append
+    )
+    assert len(steps) > 30 and min(steps) >= 0 and totals[0] / 2 < sum(steps) <= totals[0]
+    monkeypatch.setattr("coterie.nodes.storage.snapshots.restore", lambda _, blocks: list(blocks))
+    storage.snapshots.restore(SimpleNamespace(group=0), snapshot, steps.append)
+    assert steps[-1] == len(CONTENT)
+    close(storage)
+
+
 def test_without_the_snapshot_the_log_names_nothing_starts(tmp_path: Path) -> None:
     storage = open_storage(configuration(tmp_path))
     snapshot = keep_a_snapshot(storage)
