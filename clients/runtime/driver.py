@@ -27,6 +27,7 @@ from ..core.direct import Attempt
 from ..core.operations import ACQUIRING
 from ..core.plugin import ClientPlugin, Environment
 from ..core.records import Session
+from ..core.sending.nodes import LastSeen
 from ..errors import CLOSED, Busy, CoterieError, Indeterminate, PermissionDenied, Unavailable
 from ..settings import Settings
 from . import forks, lifecycle, uwsgi
@@ -77,6 +78,8 @@ class Driver:
         """Flush without another loop iteration. For callers that are threads and not tasks."""
         self.states = ClientStates()
         self.third_party: dict[str, Plugin] = {}
+        self.recalled = LastSeen()
+        """Where the next core also looks for the cluster."""
         self._reset()
         forks.register(self)
 
@@ -165,6 +168,11 @@ class Driver:
     def outage(self) -> str | None:
         """The error text if the cluster is why a wait has just timed out. Thread-safe."""
         return self.core.outage(self.now()) if self.core is not None else None
+
+    def last_seen(self) -> LastSeen:
+        """See `Nodes.last_seen`. Thread-safe."""
+        core = self.core
+        return self.recalled if core is None else core.nodes.last_seen()
 
     def way_to(self, endpoint: str) -> Way:
         """How a further socket reaches the node that the core knows at `endpoint`. It names the
@@ -264,8 +272,8 @@ class Driver:
             assert self.core is not None
             if not kind.__module__.startswith("coterie."):
                 self.use_plugins([installed(kind.plugin)])
-            warn = self.host.warn
-            environment = Environment(self.now, warn, self.read_at or self.settings.endpoints)
+            endpoints = self.read_at or self.core.nodes.still_in_use()
+            environment = Environment(self.now, self.host.warn, endpoints)
             found = self.plugins[kind.plugin] = kind.create(self.core, environment)
             self.core.add_plugin(found)
         return found
@@ -359,8 +367,9 @@ class Driver:
         self._start_over()
 
     def _start_over(self) -> None:
-        """Become a client that has never connected. What the old session held counts as lost."""
+        """Keep only the members' addresses. What the old session held counts as lost."""
         lifecycle.unregister(self.closer)
+        self.recalled = self.last_seen()
         core, plugins = self.core, self.plugins  # a finalizer may run this method meanwhile
         if core is not None and core.session is not None:
             core.session.lost = True
@@ -392,6 +401,7 @@ class Driver:
             if self.host.uses_zeromq:
                 self._join_process()
             self.core = self._new_core()
+            self.core.choice.recall(self.recalled)
             self._is_open = True
         self.loop, self._turn_ended = loop, asyncio.Event()
         self._reopen_sockets()
@@ -462,6 +472,7 @@ class Driver:
         if not (old.replacement.certain or old.choice.error):
             self.core.choice.assume(old.nodes.cluster)
             self.core.nodes.endpoints = old.nodes.distinct()
+            self.core.nodes.recalled = old.nodes.last_seen()
         calls = old.take_completed()
         for call in calls:
             harmless = isinstance(call.operation, Query) or type(call.operation) in ACQUIRING

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from ..assembly import BUILTIN
 from ..core.plugin import ClientPlugin
+from ..core.sending.nodes import LastSeen
 from ..settings import Settings
 from . import forks
 from .channel import Channel
@@ -59,11 +60,17 @@ class Handle:
             own, test = self._settings, self.test_cluster
             if test is not None and test is not self._made_during and own.has_default_endpoints:
                 own = replace(own, endpoints=test.endpoints, keys=test.keys)
+            if own.endpoints != self.driver.settings.endpoints:
+                self.driver.recalled = LastSeen()
             self.driver.settings = own
 
     def __reduce__(self) -> tuple[Any, ...]:
         added = [kind for kind in list(self.driver.kinds.values()) if kind not in BUILTIN]
-        return _copy, (self._id, self.driver.settings, self.thread is not None, *added)
+        arguments = self._id, self.driver.settings, self.thread is not None, *added
+        return _copy, arguments, self.driver.last_seen()
+
+    def __setstate__(self, seen: LastSeen) -> None:
+        self.driver.recalled = seen
 
     def __del__(self) -> None:
         if sys.is_finalizing():

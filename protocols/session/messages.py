@@ -36,6 +36,8 @@ class Located(Result, frozen=True, tag=1):
     supported: tuple[tuple[str, int], ...] = ()
     """The newest versions this node can run. Empty means 1 for all."""
     disk_full: bool = False
+    dead: tuple[str, ...] = ()
+    """The dead members that hold no replica of a partition. A client need not connect to them."""
 
 
 @declare(permission=ANY_USER)
@@ -131,6 +133,7 @@ class KeepAliveResponse(Result, frozen=True, tag=11):
     - `alive`: the session exists.
     - `kept_alive`: the requested renewal is committed.
     - `wait_states`: (state, token) per wait. GONE means cancelled, released or unknown.
+    - `members`: without those that `Located` calls `dead`.
     - `failures`: up to 16 of (position in `wait_states`, failure). The rest come in later
       responses.
     - `tokens`: (position in `wait_states`, tokens) for multi-lock grants.

@@ -288,6 +288,7 @@ class SessionPlugin(ValidatingPlugin):
             token = together[0] if together else getattr(found, "token", 0)
             wait_states.append((GONE if found is None else GRANTED if token else WAITING, token))
         leader, term = self.port.leader(CONTROL)
+        dead = self._dead()
         return KeepAliveResponse(
             alive=alive,
             kept_alive=kept_alive and alive,
@@ -295,7 +296,7 @@ class SessionPlugin(ValidatingPlugin):
             term=term,
             log_time_us=self.port.log_time_us(CONTROL),
             wait_states=tuple(wait_states),
-            members=tuple(self.port.members()),
+            members=tuple(member for member in self.port.members() if member.node not in dead),
             failures=tuple(failures),
             tokens=tuple(tokens),
             led=self._led(),
@@ -329,6 +330,14 @@ class SessionPlugin(ValidatingPlugin):
         machine = self._table().replica.machines.get("placement")
         return len(machine.groups) if isinstance(machine, PlacementTable) else 0
 
+    def _dead(self) -> tuple[NodeId, ...]:
+        """One that still holds a replica may only be cut off from group 0, and lead a partition."""
+        table = self._table().replica.machines.get("placement")
+        if not isinstance(table, PlacementTable) or not table.dead:
+            return ()
+        holders = {member[0] for row in table.groups.values() for member in row.members}
+        return tuple(node for node in table.dead if node not in holders)
+
     def _located(self) -> Located:
         port = self.port
         leader, term = port.leader(CONTROL)
@@ -345,6 +354,7 @@ class SessionPlugin(ValidatingPlugin):
             disk_full=self.disk_full(),
             led=self._led(),
             partitions=self._partitions(),
+            dead=self._dead(),
         )
 
     def _table(self) -> SessionTable:

@@ -355,7 +355,7 @@ class NodeReads:
         else:
             hedged = self._stuck_at(node, late, now)
         if hedged:
-            self._hedge(node, self._random.choice(others or self._endpoints), hedged, now)
+            self._hedge(node, self._choose(others), hedged, now)
 
     def _stuck_at(self, node: str, late: list[ReadRequest], now: float) -> list[ReadRequest]:
         """The reads to repeat although their node responds. One that serves no read at all may be
@@ -417,9 +417,11 @@ class NodeReads:
         self._core.complete(call, Unavailable(call.cause or text))
 
     def _other_node(self, slow: str) -> str:
-        """Pick another known node, or a configured one if there is none."""
-        others = [node for node in self._core.nodes.distinct() if node != slow]
-        return self._random.choice(others or self._endpoints)
+        return self._choose([node for node in self._core.nodes.distinct() if node != slow])
+
+    def _choose(self, nodes: Sequence[str]) -> str:
+        """Pick one that responds if possible, or a configured one if `nodes` is empty."""
+        return self._random.choice(self._core.nodes.responsive(nodes) or nodes or self._endpoints)
 
     def close(self) -> None:
         """Fail all pending reads."""

@@ -5,6 +5,9 @@ follows the cluster that has the most nodes among its endpoints, and a tie is an
 
 It waits only briefly for silent endpoints, since they may be dead, and not at all for those that
 have just refused the connection. Their first response still counts, and can overturn the choice.
+
+All configured nodes may have been replaced. So a client that starts over also asks the members that
+it knew. They have no vote, and decide only if no configured endpoint casts one.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from collections.abc import Container, Iterable
 from ....bus.codec import Envelope, ResponseFrame
 from ....protocols.session.messages import Located
 from ..policy import NEVER
-from ..sending.nodes import Nodes
+from ..sending.nodes import LastSeen, Nodes
 
 WAIT_S = 0.25
 """How long after the first vote a client waits for endpoints that could change the result."""
@@ -75,6 +78,12 @@ class ClusterChoice:
         self._possible = dict.fromkeys(nodes.configured)
         """The configured endpoints at which a node may listen."""
         self._unreachable_at: dict[str, float] = {}
+        self._recalled: list[str] = []
+        """The endpoints that the client knows only from an earlier core."""
+        self._gone: list[str] = []
+        """The configured endpoints that led to no member then."""
+        self._fallback = 0
+        """That core's cluster, once it has responded."""
         self._held: deque[tuple[int, str, bytes, float]] = deque(maxlen=HELD_FRAMES_MAX)
 
     def assume(self, cluster: int) -> None:
@@ -82,12 +91,26 @@ class ClusterChoice:
         if cluster:
             self._nodes.cluster, self.votes = cluster, Votes(())
 
+    def recall(self, seen: LastSeen) -> None:
+        """Also look for the cluster where an earlier core last saw it."""
+        nodes = self._nodes
+        nodes.recalled = seen
+        if seen.endpoints:
+            self._recalled = [one for one in seen.endpoints if one not in nodes.endpoints]
+            self._gone = [one for one in nodes.configured if one not in seen.endpoints]
+            nodes.endpoints += self._recalled
+
     def count(self, endpoint: str, envelope: Envelope, wait_s: float, now: float) -> None:
         """Count the vote in a response to `Locate`. The client's calls can spare `wait_s`."""
         results = envelope.results if isinstance(envelope, ResponseFrame) else ()
         if not results or not isinstance(located := results[0], Located):
             return
-        self.votes.add(endpoint, located)
+        if endpoint not in self._recalled:
+            self.votes.add(endpoint, located)
+        elif located.cluster == self._nodes.recalled.cluster:
+            self._fallback = located.cluster
+        else:
+            return  # Another cluster has taken over the address.
         if self._nodes.cluster:
             if self.votes.winner() not in (0, self._nodes.cluster):
                 self.error = (
@@ -108,7 +131,13 @@ class ClusterChoice:
     def _is_final(self, now: float) -> bool:
         """An older refusal says nothing: after an outage, the wrong node may connect first."""
         recent = [endpoint for endpoint, at in self._unreachable_at.items() if now < at + WAIT_S]
-        return self.votes.is_final(recent)
+        absent = [*recent, *self._gone]
+        if self._uses_fallback():
+            return all(endpoint in absent for endpoint in self.votes.silent)
+        return self.votes.is_final(absent)
+
+    def _uses_fallback(self) -> bool:
+        return bool(self._fallback) and not (self.votes.winner() or self.votes.is_split())
 
     def on_wrong_port(self, endpoint: str, text: str, is_certain: bool, now: float) -> None:
         """If every endpoint is a mistake, even calls without a timeout fail."""
@@ -116,7 +145,7 @@ class ClusterChoice:
         if endpoint not in nodes.configured or endpoint in nodes.responded_at:
             return
         nodes.wrong_ports[endpoint] = text
-        if is_certain:
+        if is_certain and not self._recalled:
             self._possible.pop(endpoint, None)
         if not self._possible and not nodes.cluster:
             self.decide_at = now
@@ -127,7 +156,11 @@ class ClusterChoice:
     def decide(self) -> list[tuple[str, bytes, float]]:
         """Return the winner's held frames, each with its endpoint and time of arrival."""
         self.decide_at = NEVER
-        self._nodes.cluster = winner = self.votes.winner()
+        if self._uses_fallback():
+            self.assume(self._fallback)
+        else:
+            self._nodes.cluster = self.votes.winner()
+        winner = self._nodes.cluster
         if not winner:
             wrong_ports = "; ".join(self._nodes.wrong_ports.values())
             self.error = self.votes.describe_split() if self.votes.is_split() else wrong_ports

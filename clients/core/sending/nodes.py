@@ -9,6 +9,7 @@ connection. The driver decides how to reach an endpoint, and may use a relay (`b
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from ....protocols import features
 from ....protocols.records import Member
@@ -43,12 +44,24 @@ def relays_for_others(supported: Mapping[str, int]) -> bool:
     return supported.get(CLUSTER, 1) >= features.RELAYS
 
 
+def live_members(located: Located) -> list[Member]:
+    return [member for member in located.members if member.node not in located.dead]
+
+
+class LastSeen(NamedTuple):
+    """A cluster and its members' addresses, as an earlier core knew them."""
+
+    cluster: int = 0
+    endpoints: tuple[str, ...] = ()
+
+
 class Nodes:
     """Known endpoints, and the control group's leader, term and log time."""
 
     def __init__(self, endpoints: Sequence[str]) -> None:
         self.endpoints: list[str] = list(dict.fromkeys(endpoints))
         self.configured = tuple(endpoints)
+        self.recalled = LastSeen()
         self.pruned = False
         """Endpoints were forgotten. The driver closes their connections, and resets this."""
         self.publishers: dict[str, None] = {}
@@ -78,6 +91,22 @@ class Nodes:
         """The endpoints whose last response came from another cluster."""
         self._endpoint_of: dict[str, str] = {}
         self._reached_at: dict[str, str] = {}
+
+    def last_seen(self) -> LastSeen:
+        """What a forked, reopened or unpickled client needs to find the cluster. Thread-safe."""
+        endpoints = [self.endpoint_of(node) for node in self._endpoint_of.copy()]
+        addresses = tuple(one for one in endpoints if one and not is_relayed_endpoint(one))
+        return LastSeen(self.cluster, addresses) if addresses else self.recalled
+
+    def responsive(self, endpoints: Sequence[str]) -> list[str]:
+        """Those that have responded, and are still connected."""
+        return [e for e in endpoints if e in self.responded_at and e not in self.disconnected]
+
+    def still_in_use(self) -> Sequence[str]:
+        """The configured endpoints that may lead to a live member, or else the members' own."""
+        members, responsive = self.last_seen().endpoints, self.responsive(self.configured)
+        kept = [one for one in self.configured if one in members or one in responsive]
+        return kept or members or self.configured
 
     def learn(self, members: Sequence[Member]) -> None:
         """Add the members' advertised endpoints."""
@@ -118,10 +147,10 @@ class Nodes:
         ]
 
     def retain(self, members: Sequence[Member]) -> None:
-        """Forget removed nodes and former addresses. `members` must come from the leader."""
-        if not 0 < len(members) < max(len(self.endpoints), len(self._endpoint_of)):
-            return
+        """Forget other nodes and former addresses. `members` must come from the leader."""
         names = {member.node for member in members}
+        if not names or (len(self.endpoints) <= len(names) and names.issuperset(self._endpoint_of)):
+            return
         self._endpoint_of = {n: e for n, e in self._endpoint_of.items() if n in names}
         self._reached_at = {n: e for n, e in self._reached_at.items() if n in names}
         kept = {*self.configured, *self._endpoint_of.values(), *self._reached_at.values()}
@@ -165,7 +194,8 @@ class Nodes:
         # A late response from a forgotten endpoint must not keep `learn` from adding it again.
         if has_room and endpoint in self.endpoints and not is_relayed_endpoint(endpoint):
             self._reached_at[located.node] = endpoint
-        self.learn(located.members)
+        members = live_members(located)
+        self.learn(members)
         self.observe_log_time(located.log_time_us, now)
         if not located.leader or located.term < self.term:
             return False
@@ -175,7 +205,7 @@ class Nodes:
         self.foreign.clear()
         self.leader, self.term = leader, located.term
         if located.node == located.leader:
-            self.retain(located.members)
+            self.retain(members)
         return True
 
     def on_foreign_response(self, endpoint: str) -> None:
@@ -194,7 +224,9 @@ class Nodes:
     def _update_disk_full(self, now: float) -> None:
         recent = {one.node: one for at, one in self.located.values() if at >= now - DISK_FULL_S}
         full = {node: one for node, one in recent.items() if one.disk_full}
-        silent = {m.node for one in full.values() for m in one.members if m.node not in recent}
+        silent = {
+            m.node for one in full.values() for m in live_members(one) if m.node not in recent
+        }
         # One full node blocks nothing while all others respond, and lead in its place.
         is_leading = any(one.led for one in full.values())
         has_leader = any(one.leader for node, one in recent.items() if node not in full)

@@ -125,6 +125,16 @@ def test_the_reads_of_a_turn_leave_in_one_frame_to_one_node() -> None:
     assert reader.core.deadline() is None or reader.caches.deadline() is not None
 
 
+def test_a_slow_read_is_not_repeated_at_members_that_never_responded() -> None:
+    reader = Reader(given=NODES[:1])
+    reader.core.nodes.endpoints += [f"tcp://dead{n}" for n in range(10)]
+    reader.core.nodes.responded_at[NODES[2]] = reader.now
+    reader.read("a")
+    reader.flush()
+    reader.pass_time(0.7)
+    assert [node for node, _, _ in reader.requested] == [NODES[0], NODES[2]]
+
+
 def test_clients_read_at_different_nodes_of_those_given() -> None:
     nodes = set()
     for seed in range(30):

@@ -12,7 +12,9 @@ from coterie.protocols.lock.messages import (
     Release,
     Upgrade,
 )
+from coterie.protocols.placement.machine import Placed
 from coterie.protocols.plugin import CONTROL, Cancel, Failure
+from coterie.protocols.records import Member
 from coterie.protocols.session import machine
 from coterie.protocols.session import plugin as plugin_module
 from coterie.protocols.session.machine import SessionTable
@@ -208,6 +210,17 @@ class TestRequests:
         assert isinstance(first, Located) and first == second
         assert (first.cluster, first.node, first.leader, first.term) == (42, "node1", "node2", 7)
         assert first.settled and not port.reads
+
+    def test_clients_can_ignore_a_dead_member_once_it_holds_nothing(self, port: DirectPort) -> None:
+        names = ("node1", "node2", "node3")
+        port.members = lambda: [Member(name, 1, True) for name in names]
+        table = port.group.replica.machines["placement"]
+        table.dead, table.groups = names[1:], {1: Placed(1, names[:1], 1, (("node2", 1, True),))}
+        port.request([Locate()])
+        assert port.responded()[0].dead == ("node3",)
+        port.request([KeepAliveRequest(False)], session=port.group.open(7))
+        port.confirm_reads()
+        assert [member.node for member in port.responded()[0].members] == ["node1", "node2"]
 
     def test_an_empty_frame_gets_an_empty_response(self, port: DirectPort) -> None:
         port.request([])
