@@ -104,7 +104,7 @@ PARTS = {
     "compose": Part("docker/test_compose.py", "docker/ .ci/compose .ci/engine .dockerignore"),
     "systemd": Part("docker/test_systemd.py", "docker/*.service .ci/systemd .ci/engine"),
     "deployment": Part(
-        "docker/ nodes/sockets/test_deployment.py",
+        "docker/ nodes/sockets/test_autoscaling.py nodes/sockets/test_deployment.py",
         "docker/ docs/deployment.md docs/monitoring.md *metrics.py */bootstrap_files.py",
     ),
     "runbook": Part("nodes/sockets/test_runbook.py", "docs/runbook.md docker/*.service"),
