@@ -88,13 +88,13 @@ def keep_working(client, stop):
     jobs, pages, count = client.queue("jobs"), client.cache("pages"), 0
     while not stop.wait(0.05):
         jobs.put(b"%d" % count)
-        pages.set(f"key{count}", count)
+        pages.set(f"key{count}", b"%d" % count)
         count += 1
     return count
 
 
 def works(client):
-    assert client.cache("pages").get("key0") == 0
+    assert client.cache("pages").get("key0") == b"0"
     assert not client.lock("held").acquire(blocking=False)
 
 
@@ -128,7 +128,7 @@ def test_all_machines_are_replaced_and_every_client_follows(tmp_path):
                 works(idle)
             assert not grant.lost
         assert client.queue("jobs").stats()["ready"] == count
-        written = {f"key{n}": n for n in range(count)}
+        written = {f"key{n}": b"%d" % n for n in range(count)}
         assert client.cache("pages").get_many(list(written)) == written
 
         live = {f"tcp://{group.address(number)}" for number in group.nodes}
