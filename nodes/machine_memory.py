@@ -5,32 +5,66 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import re
 import resource
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
+_LIMIT_FILES = {1: ("memory.limit_in_bytes", "memory.stat"), 2: ("memory.max", "memory.high")}
+"""By cgroup version. `memory.stat` has the limit of ancestors that a container cannot see, such as
+an ECS task. Above `memory.high`, the kernel stalls a process."""
+
+_LIMIT = re.compile(r"^(?:hierarchical_memory_limit )?(\d+)$", re.MULTILINE)
+_ESCAPE = re.compile(r"\\([0-7]{3})")
+
 
 def available_bytes(sharers: int = 1, root: Path = Path("/")) -> int:
     """`sharers` processes divide the machine or container. A resource limit is for each of them."""
-    machine = os.sysconf("SC_PHYS_PAGES") * resource.getpagesize()
-    texts = [_read(path) for path in _cgroup_files(root)]
-    shared = min([machine, *(int(text) for text in texts if text.isdigit())])
+    shared = min([*_machine_sizes(root), *_cgroup_limits(root)])
     return min([shared // sharers, *_resource_limits(root)])
 
 
-@functools.cache
-def _cgroup_files(root: Path) -> list[Path]:
-    """The limits of this process's cgroup and its ancestors. A container's is at the top."""
-    files = []
-    for line in _read(root / "proc/self/cgroup").splitlines():
+def _machine_sizes(root: Path) -> Iterator[int]:
+    yield os.sysconf("SC_PHYS_PAGES") * resource.getpagesize()
+    # LXC shows its limit only here. The file is unreadable once its lxcfs has ended.
+    with contextlib.suppress(OSError):
+        if found := re.search(r"^MemTotal: +(\d+) kB", _read(root / "proc/meminfo"), re.MULTILINE):
+            yield int(found[1]) << 10
+
+
+def _cgroup_limits(root: Path) -> Iterator[int]:
+    for version, folder in _cgroup_folders(root, _read(root / "proc/self/cgroup")):
+        for name in _LIMIT_FILES[version]:
+            if found := _LIMIT.search(_read(folder / name)):
+                yield int(found[1])
+
+
+@functools.lru_cache(maxsize=1)
+def _cgroup_folders(root: Path, memberships: str) -> list[tuple[int, Path]]:
+    """The version and folder of this process's cgroups, and of their visible ancestors."""
+    groups: dict[int, PurePosixPath] = {}
+    for line in memberships.splitlines():
         controllers, _, path = line.partition(":")[2].partition(":")
-        group = PurePosixPath(path.lstrip("/"))
-        for folder in (group, *group.parents):
-            if not controllers:  # version 2, which stalls a process above memory.high
-                files += [folder / "memory.max", folder / "memory.high"]
-            elif "memory" in controllers.split(","):
-                files.append("memory" / folder / "memory.limit_in_bytes")
-    return [found for file in files if os.path.exists(found := root / "sys/fs/cgroup" / file)]
+        if not controllers or "memory" in controllers.split(","):
+            groups[1 if controllers else 2] = PurePosixPath(path)
+    folders = []
+    for version, top, place in _cgroup_mounts(root):
+        if version in groups and groups[version].is_relative_to(top):
+            below = groups[version].relative_to(top)
+            folders += [(version, root / place[1:] / one) for one in (below, *below.parents)]
+    return [found for found in dict.fromkeys(folders) if os.path.isdir(found[1])]
+
+
+def _cgroup_mounts(root: Path) -> Iterator[tuple[int, str, str]]:
+    """The version of each mount, the cgroup at its top, and its place."""
+    # A sandbox may not list its mounts.
+    yield 2, "/", "/sys/fs/cgroup"
+    yield 1, "/", "/sys/fs/cgroup/memory"
+    for line in _read(root / "proc/self/mountinfo").splitlines():
+        mount, _, system = (part.split(" ") for part in line.partition(" - "))
+        if system[0] == "cgroup2" or (system[0] == "cgroup" and "memory" in system[-1].split(",")):
+            top, place = (_ESCAPE.sub(lambda code: chr(int(code[1], 8)), one) for one in mount[3:5])
+            yield 2 if system[0] == "cgroup2" else 1, top, place
 
 
 def _resource_limits(root: Path) -> Iterator[int]:

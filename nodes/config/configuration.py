@@ -37,7 +37,7 @@ class NodeConfiguration:
     - `parent_pipe`: an inherited descriptor; the node exits when its other end closes.
     - `keys`: None turns encryption and authentication off.
     - `store`: URLs of the cache's backing store; empty if values are replicated.
-    - `has_queue_memory`: `queue_memory_bytes` was given. Otherwise it is only the least limit.
+    - `has_queue_memory`: `queue_memory_bytes` was given. Otherwise the limit follows the machine.
     - `deaf`: drop all published frames, to test that their loss only costs time.
     """
 
@@ -129,7 +129,7 @@ class NodeConfiguration:
     queue_memory_bytes: int = setting(
         parsers.memory_bytes,
         str(MEMORY_BYTES),
-        "Memory for queues. A backlog goes to disk [an eighth of the memory, at least 256MiB].",
+        "Memory for queues. A backlog goes to disk [what the node can spare].",
     )
     queue_disk_bytes: int | None = setting(
         parsers.disk_limit,

@@ -1,8 +1,10 @@
-"""Derives the limits of queues and caches that have no setting from the memory of the machine.
+"""Divides the memory of the machine between the queues and caches that have no setting.
 
-Both draw on one pool, so a site that uses only one of them can use nearly all of it. It counts
-their own estimates, and not the resident size, which stays high after a deletion. The pool
-shrinks if much else is resident: empty queues, locks, connections, or what the estimates miss.
+Both draw on one pool: the limit of each is what the other leaves. Each refuses its large users an
+eighth before its limit, so a runaway writer of one kind leaves room for the other.
+
+The pool counts their own estimates, and not the resident size, which stays high after a deletion.
+It shrinks if much else is resident: empty queues, locks, connections, or what the estimates miss.
 """
 
 from __future__ import annotations
@@ -13,8 +15,8 @@ from typing import NamedTuple
 from ...protocols.limits.catalog import reserve_of
 from ...protocols.mesi.plugin import MesiPlugin
 from ...protocols.plugin import Plugin
-from ...protocols.queue.plugin import MEMORY_BYTES, QueuePlugin
-from ...protocols.queue.quotas import MEMORY, RESIDENT_DIVISOR
+from ...protocols.queue.plugin import QueuePlugin
+from ...protocols.queue.quotas import MEMORY
 from ..config.configuration import NodeConfiguration
 from ..machine_memory import available_bytes
 from ..system import resident_bytes
@@ -28,8 +30,13 @@ PROCESS_BYTES = 96 << 20
 RESIDENT_SHARE = 0.9
 """For the pool and all else that has been resident."""
 
-QUEUES_DIVISOR = 8
-CACHES_MIN_DIVISOR = 8
+LEAST_DIVISOR, LEAST_MAX = 16, 256 << 20
+
+PROMISED_SHARE = 0.75
+"""A given `cache_memory_bytes` may exceed the machine, so at most this much is kept for it."""
+
+DIVIDE_S = 0.05
+"""While the node is busy. With older limits, two fast writers could both take the free memory."""
 
 
 class Limits(NamedTuple):
@@ -39,15 +46,34 @@ class Limits(NamedTuple):
     """For the entries that a restart holds beside the state. Applying them may add as much."""
 
 
-def divide(available: int, queues_use: int, caches_use: int, uncounted: int = 0) -> Limits:
+def least_limit(available: int) -> int:
+    """What small users get even if stored data exceeds the pool."""
+    return min(available // LEAST_DIVISOR, LEAST_MAX)
+
+
+def _limit(available: int, left: int) -> int:
+    """In whole MiB, because each change of a limit costs a turn and a survey."""
+    return max(least_limit(available), left >> 20 << 20)
+
+
+def divide(
+    available: int,
+    queues_use: int,
+    caches_use: int,
+    uncounted: int = 0,
+    *,
+    evictable: int = 0,
+    promised: int = 0,
+) -> Limits:
+    """Of `caches_use`, the `evictable` bytes give way to queues. Caches may grow to `promised`
+    bytes whatever the queues use."""
     pool = int(available * POOL_SHARE) - PROCESS_BYTES
     pool = min(pool, int(available * RESIDENT_SHARE) - uncounted)
-    # A burst of puts fills the queues' part for bodies at once, so that is always kept free.
-    for_queues = max(queues_use, min(MEMORY_BYTES // RESIDENT_DIVISOR, available // 16))
-    for_caches = max(available // CACHES_MIN_DIVISOR, pool - for_queues)
+    kept_for_caches = max(caches_use - evictable, min(promised, int(pool * PROMISED_SHARE)))
+    for_caches = _limit(available, pool - queues_use)
     return Limits(
-        queues=max(MEMORY_BYTES, min(available // QUEUES_DIVISOR, pool - caches_use)),
-        caches=for_caches - reserve_of(for_caches),
+        queues=_limit(available, pool - kept_for_caches),
+        caches=for_caches - reserve_of(for_caches),  # Their reserve comes on top.
         replay=max(0, pool - queues_use - caches_use) // 2,
     )
 
@@ -62,29 +88,56 @@ class MemoryBudget:
         self._wake = wake
         self._queues = next((one.quotas for one in plugins if isinstance(one, QueuePlugin)), None)
         self._caches = next((one.memory for one in plugins if isinstance(one, MesiPlugin)), None)
-        self._peak_resident = self._peak_counted = 0
+        self._available = self._uncounted = self._peak_resident = self._peak_counted = 0
+        self._divide_at = 0.0
 
     def update(self, members: int) -> Limits:
-        """Call it every few seconds: use changes, and a container can be resized."""
-        node, queues, caches = self._node, self._queues, self._caches
-        is_local_cluster = node.parent_pipe is not None
-        available = available_bytes(max(members, len(node.peers)) if is_local_cluster else 1)
-        queues_use = queues.used()[MEMORY] if queues else 0
-        caches_use = caches.measure_durable() + caches.volatile if caches else 0
-        limits = divide(available, queues_use, caches_use, self._uncounted(queues_use + caches_use))
-        if queues:
+        """Call it every few seconds: a container can be resized, and other memory changes."""
+        is_local_cluster = self._node.parent_pipe is not None
+        sharers = max(members, len(self._node.peers)) if is_local_cluster else 1
+        self._available = available_bytes(sharers)
+        uses = self._uses()
+        self._uncounted = self._measure_uncounted(sum(uses))
+        return self._divide(*uses)
+
+    def on_turn(self, now: float) -> None:
+        if now >= self._divide_at and self._available:
+            self._divide_at = now + DIVIDE_S
+            self._divide(*self._uses())
+
+    def _uses(self) -> tuple[int, int]:
+        """Of the queues, and of the caches."""
+        queues_use = 0
+        if queues := self._queues:
+            queues_use = queues.used()[MEMORY]
             queues.forget_usage()
-        if queues and not node.has_queue_memory and queues.memory_bytes != limits.queues:
-            queues.memory_bytes = limits.queues
+        caches = self._caches
+        return queues_use, caches.measure_durable() + caches.volatile if caches else 0
+
+    def _divide(self, queues_use: int, caches_use: int) -> Limits:
+        queues, caches, given = self._queues, self._caches, self._node.cache_memory_bytes
+        limits = divide(
+            self._available,
+            queues_use,
+            caches_use,
+            self._uncounted,
+            evictable=caches.volatile if caches and not given else 0,
+            promised=given + reserve_of(given),
+        )
+        if queues and not self._node.has_queue_memory and queues.memory_bytes != limits.queues:
+            queues.set_memory(limits.queues, overdraft_max=least_limit(self._available))
             self._wake(QueuePlugin.name)
-        if caches and not node.cache_memory_bytes and caches.default_limit != limits.caches:
+        if caches and not given and caches.default_limit != limits.caches:
             caches.default_limit = limits.caches
             self._wake(MesiPlugin.name)
         return limits
 
-    def _uncounted(self, counted: int) -> int:
-        """What a deletion has freed is still resident, so the peaks are compared too."""
+    def _measure_uncounted(self, counted: int) -> int:
+        """What a deletion has freed is still resident, so the peaks are compared too. But values
+        of another size may be unable to reuse it, so it counts once the memory is nearly full."""
         resident = resident_bytes()
         self._peak_resident = max(self._peak_resident, resident)
         self._peak_counted = max(self._peak_counted, counted)
+        if resident > self._available * RESIDENT_SHARE:
+            return resident - counted
         return min(resident - counted, self._peak_resident - self._peak_counted)

@@ -394,6 +394,7 @@ class NodeProcess:
 
     def _take_turn(self) -> None:
         began = monotonic_s()
+        self._memory_budget.on_turn(began)
         self._sockets.in_turn = True
         operations = self._turns.run(began)
         ended = monotonic_s()
@@ -469,7 +470,7 @@ class NodeProcess:
     def _on_write_failed(self, error: Exception) -> None:
         """Exit on a disk error. After a failed write or sync the contents are unknown, so it is
         never retried; damaged data is never used."""
-        logs.log(logs.critical, "stop", reason=f"disk error: {error}")
+        logs.log(logs.critical, "stop", reason=f"disk error: {str(error) or repr(error)}")
         identities.forget_boot(self._storage.directory, error)
         # Send nothing more: a response could depend on data that is not on disk.
         os._exit(EXIT_DISK)

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from .. import features
 from ..errors import NOT_REMEMBERED, Code
 from ..limits import catalog
-from ..limits.catalog import Largest, Use, allowance_of, reserve_of
+from ..limits.catalog import WARNING_SHARE, Largest, Use, allowance_of, reserve_of
 from ..limits.space import Shortages, Survey, Surveys, capped_allowance_of, small_share_of
 from ..plugin import Failure, GroupId, NodeId, Port
 from ..replica.body_files import UNLIMITED
@@ -64,8 +64,8 @@ class Quotas:
     port: Port
 
     def __init__(self, memory_bytes: int) -> None:
-        self.memory_bytes = memory_bytes
-        """It may grow with the machine. The parts for bodies do not, as they enter snapshots."""
+        self.memory_bytes = self._configured_bytes = memory_bytes
+        self._overdraft_max = UNLIMITED
         self._unwritten_max = memory_bytes // UNWRITTEN_DIVISOR
         self.disk_bytes = self._disk_ceiling = UNLIMITED
         self.spills = False
@@ -81,6 +81,14 @@ class Quotas:
         """`proposed`, by queue."""
         self._refused_plain: dict[str, None] = {}
         """The queues whose last refused put was plain. A producer that waits names no options."""
+
+    def set_memory(self, limit: int, overdraft_max: int) -> None:
+        """Follow the memory that the machine has left. The parts for bodies shrink with it, but
+        do not grow, because they enter snapshots."""
+        self.memory_bytes, self._overdraft_max = limit, overdraft_max
+        base = min(limit, self._configured_bytes)
+        self.resident_bytes = base // RESIDENT_DIVISOR
+        self._unwritten_max = base // UNWRITTEN_DIVISOR
 
     def set_room(self, room: Room) -> None:
         self.disk_bytes = room.limit
@@ -137,11 +145,27 @@ class Quotas:
         headroom = reserve_of(self.disk_bytes) // 2
         return any(one.setting == DISK for _, one in self._shortages(group, headroom, 0))
 
+    def nearly_full(self, group: GroupId) -> list[str]:
+        """The limits that this node warns of and will soon refuse puts at, and those whose reserve
+        another replica has reached."""
+        used = self.used()
+        headroom = reserve_of(self.memory_bytes) // 2, reserve_of(self.disk_bytes) // 2
+        found = []
+        for setting, _, _ in self._reached(*headroom):
+            if used[setting] >= WARNING_SHARE * self._most()[setting]:
+                found.append(setting)
+        if self.shortages.reported:
+            for _, reported in self.shortages.of(group, self.port.now()):
+                found += [shortage.setting for shortage in reported]
+        return found
+
+    def _most(self) -> dict[str, int]:
+        return {MEMORY: self.memory_bytes, DISK: max(1, min(self.disk_bytes, self._disk_ceiling))}
+
     def uses(self) -> Iterator[Use]:
         used = self.used()
         self.forget_usage()
-        disk_bytes = max(1, min(self.disk_bytes, self._disk_ceiling))
-        for setting, most in ((MEMORY, self.memory_bytes), (DISK, disk_bytes)):
+        for setting, most in self._most().items():
             yield _LIMITS[setting].use(used[setting], most, partial(self._largest, setting, most))
         if tables := [table for _, table in self.tables()]:
             fullest = max(tables, key=lambda table: len(table.queues))
@@ -269,18 +293,24 @@ class Quotas:
         is_memory = shortage.setting == MEMORY
         if is_memory:
             # Plain messages may become dead or delayed, which must end somewhere.
-            if shortage.free < -limit // 2 and (stats.dead or stats.retrying):
+            if shortage.free < -self._overdraft(limit) and (stats.dead or stats.retrying):
                 return False
             if self._survey(MEMORY, limit).plain_bytes < reserve_of(limit):
                 return True
-        has_room = shortage.free > (-limit // 2 if is_memory else reserve_of(limit) // 2)
+        has_room = shortage.free > (
+            -self._overdraft(limit) if is_memory else reserve_of(limit) // 2
+        )
         is_short = not queue.store.fresh.exceeds(allowance_of(limit) - more)
         return bool(stats.delayed or stats.dead) and has_room and is_short
+
+    def _overdraft(self, limit: int) -> int:
+        """How far short queues and plain messages may exceed a memory limit."""
+        return min(limit // 2, self._overdraft_max)
 
     def _is_capped(self, shortage: Shortage, more: int) -> bool:
         """Whether the limit is used up, and short queues hold their whole part of it."""
         limit = shortage.limit
-        cap = limit // 2 if shortage.setting == MEMORY else reserve_of(limit)
+        cap = self._overdraft(limit) if shortage.setting == MEMORY else reserve_of(limit)
         return shortage.free < 0 and self._survey(shortage.setting, limit).small_bytes + more > cap
 
     def _shortages(

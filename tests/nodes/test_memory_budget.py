@@ -15,6 +15,12 @@ from support.queue_leader import Harness
 MIB, GIB = 1 << 20, 1 << 30
 
 
+def write(root, files):
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(f"{text}\n")
+
+
 @pytest.mark.parametrize(
     ("cgroup", "files"),
     [
@@ -22,14 +28,49 @@ MIB, GIB = 1 << 20, 1 << 30
         ("0::/a/b", {"a/b/memory.max": "max", "a/memory.max": 600}),
         ("0::/a", {"a/memory.max": 900, "a/memory.high": 600}),
         ("5:cpu:/x\n4:memory:/docker/id\n0::/", {"memory/memory.limit_in_bytes": 600}),
+        (
+            "9:memory:/ecs/task/id",
+            {
+                "memory/memory.limit_in_bytes": 9223372036854771712,
+                "memory/memory.stat": "rss 5\nhierarchical_memory_limit 600\ntotal_rss 5",
+            },
+        ),
     ],
 )
 def test_the_lowest_limit_of_a_cgroup_counts(tmp_path, cgroup, files):
     files = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
-    for name, text in (files | {"proc/self/cgroup": cgroup}).items():
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(f"{text}\n")
+    write(tmp_path, files | {"proc/self/cgroup": cgroup})
     assert available_bytes(3, tmp_path) == 200
+
+
+@pytest.mark.parametrize(
+    ("cgroup", "mount", "file"),
+    [
+        ("0::/a", "/ /sys/fs/cgroup/unified rw - cgroup2 none rw", "sys/fs/cgroup/unified/a"),
+        ("0::/id/a", "/id /sys/fs/cgroup rw shared:4 - cgroup2 none rw", "sys/fs/cgroup/a"),
+        ("3:cpu,memory:/a", r"/ /my\040groups rw - cgroup none rw,cpu,memory", "my groups/a"),
+    ],
+)
+def test_a_cgroup_is_found_wherever_it_is_mounted(tmp_path, cgroup, mount, file):
+    name = "memory.max" if "cgroup2" in mount else "memory.limit_in_bytes"
+    mounts = f"1 0 8:1 / / rw - ext4 /dev/sda rw\n2 1 0:9 {mount}"
+    files = {"proc/self/cgroup": cgroup, "proc/self/mountinfo": mounts, f"{file}/{name}": 600}
+    write(tmp_path, files)
+    assert available_bytes(1, tmp_path) == 600
+
+
+def test_a_limit_that_appears_later_counts(tmp_path):
+    write(tmp_path, {"proc/self/cgroup": "0::/a", "sys/fs/cgroup/a/cgroup.procs": 1})
+    assert available_bytes(1, tmp_path) > 64 * MIB
+    write(tmp_path, {"sys/fs/cgroup/a/memory.max": 600})
+    assert available_bytes(1, tmp_path) == 600
+    write(tmp_path, {"proc/self/cgroup": "0::/b", "sys/fs/cgroup/b/memory.max": 900})
+    assert available_bytes(1, tmp_path) == 900
+
+
+def test_the_limit_of_an_lxc_container_counts(tmp_path):
+    write(tmp_path, {"proc/meminfo": "MemTotal:         262144 kB\nMemFree:          173640 kB"})
+    assert available_bytes(1, tmp_path) == 256 * MIB
 
 
 def test_a_resource_limit_is_not_shared(tmp_path, monkeypatch):
@@ -38,18 +79,42 @@ def test_a_resource_limit_is_not_shared(tmp_path, monkeypatch):
     assert available_bytes(3, tmp_path) == 600
 
 
-def test_queues_and_caches_draw_on_one_pool():
-    assert divide(24 * GIB, 0, 0).queues == 3 * GIB
-    assert divide(24 * GIB, 0, 0).caches > 19.9 * GIB > divide(24 * GIB, GIB, 0).caches
-    assert divide(24 * GIB, 0, 19 * GIB).queues < 2 * GIB
-    assert divide(128 * MIB, GIB, GIB) == (256 * MIB, 14 * MIB, 0)
+@pytest.mark.parametrize("available", [384 * MIB, 512 * MIB, GIB, 24 * GIB])
+def test_queues_and_caches_draw_on_one_pool(available):
+    pool = divide(available, 0, 0).queues
+    assert available * 0.85 - 97 * MIB < pool < available * 0.85
+    assert divide(available, 0, pool * 3 // 4).queues <= pool // 4 + MIB
+    assert divide(available, pool * 3 // 4, 0).caches < pool // 4
+
+
+def test_small_users_keep_a_limit_when_stored_data_exceeds_the_pool():
+    assert divide(128 * MIB, GIB, GIB) == (8 * MIB, 7 * MIB, 0)
+
+
+def test_queues_displace_volatile_values_but_leave_room_for_a_given_limit():
+    pool = divide(GIB, 0, 0).queues
+    assert divide(GIB, 0, 300 * MIB, evictable=200 * MIB).queues == pool - 100 * MIB
+    assert divide(GIB, 0, 0, promised=300 * MIB).queues == pool - 300 * MIB
+    assert divide(GIB, 0, 0, promised=99 * GIB).queues >= pool // 4 - MIB
+
+
+def test_a_busy_node_divides_again_between_measurements(monkeypatch):
+    monkeypatch.setattr(memory_budget, "available_bytes", lambda _: 512 * MIB)
+    monkeypatch.setattr(memory_budget, "resident_bytes", int)
+    queue, cache = Harness().plugin, MesiPlugin()
+    cache.memory.measure_durable = int
+    budget = MemoryBudget(NodeConfiguration.from_options({}), [queue, cache], str)
+    pool = budget.update(members=1).queues
+    cache.memory.measure_durable = lambda: pool - 40 * MIB
+    budget.on_turn(1.0)
+    assert (queue.quotas.memory_bytes, queue.quotas.resident_bytes) == (40 * MIB, 10 * MIB)
 
 
 @pytest.mark.parametrize(
     ("flags", "queues", "caches"),
     [
-        ({}, 3 * GIB, divide(24 * GIB, 0, 0).caches),
-        ({"parent_pipe": "0"}, GIB, divide(8 * GIB, 0, 0).caches),
+        ({}, *divide(24 * GIB, 0, 0)[:2]),
+        ({"parent_pipe": "0"}, *divide(8 * GIB, 0, 0)[:2]),
         ({"queue_memory_bytes": "256MiB", "cache_memory_bytes": "99GiB"}, 256 * MIB, 99 * GIB),
     ],
 )
@@ -81,6 +146,7 @@ def test_other_resident_memory_lowers_the_limit_but_freed_memory_does_not(monkey
         monkeypatch.setattr(memory_budget, "resident_bytes", lambda: resident_mib * MIB)
         return budget.update(members=1).caches // MIB
 
-    assert limit(0, 60) == limit(500, 600) == limit(0, 600) == 621
+    assert limit(0, 60) == limit(500, 600) == limit(0, 600) == 677
     assert limit(500, 900) < 500
-    assert limit(500, 600) == 621
+    assert limit(500, 600) == 677
+    assert limit(100, 950) < 100  # The freed memory was not reused.

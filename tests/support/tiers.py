@@ -138,7 +138,9 @@ PARTS = {
         "*users *secure *node_keys *curve",
         "*users */member_keys.py */key_ bus/security/ nodes/access/ nodes/cli/keys.py",
     ),
-    "limits": Part("*shared_limits", "*memory *quotas.py protocols/limits/ nodes/*limits.py"),
+    "limits": Part(
+        "*shared_limits *memory_caps", "*memory *quotas.py protocols/limits/ nodes/*limits.py"
+    ),
     "storage": Part(
         "*disk *backup *bodies *backlog *recover *snapshots *verify *platform",
         """nodes/storage/ nodes/cli/recover.py nodes/cli/snapshot.py nodes/cli/verify.py

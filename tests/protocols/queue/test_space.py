@@ -87,6 +87,18 @@ def test_allowances_have_a_hard_cap_that_spares_an_empty_queue(setting, row):
     assert env.put(b"hello", name="short").ids
 
 
+@pytest.mark.slow
+def test_a_limit_from_the_pool_has_a_small_overdraft():
+    env = Leader(memory_bytes=128 * KIB)
+    env.plugin.quotas.set_memory(128 * KIB, overdraft_max=8 * KIB)
+    env.fill(**LATER)
+    for number in range(30):
+        env.declare(f"s{number}")
+        env.wait(SURVEY_S)
+        results = [env.put(BODIES[0], name=f"s{number}", **LATER) for _ in range(2)]
+    assert all(isinstance(result, Failure) for result in results)
+
+
 def test_the_hard_cap_counts_only_on_a_majority():
     env = Leader()
     env.port.members = lambda: [Member(f"node{n}", n, True) for n in (1, 2, 3)]
