@@ -114,3 +114,5 @@ DEAD_MEMBERS = 8
 """The placement plans without the members that are dead; see `placement/repair.py`."""
 PLUGIN_JOURNALS = 8
 """A third-party plugin is saved, compared and refilled on its own; see `third_party/journal.py`."""
+KEPT_DEAD_LETTERS = 8
+"""Only a leader's entry drops dead letters for lack of room; see `queue/dead_letters.py`."""

@@ -425,7 +425,8 @@ class QueueStats(Message, frozen=True):
     - `failed`: nacks, rejections and expired deliveries. For `failing`, see `state/outcomes.py`.
     - `full`: the name of the setting that leaves no room for a put, or "".
     - `behind_delay`: the `held` messages whose group starts with a delayed one.
-    - `recently_expired`, `recently_dropped`: live messages lost in the last five to ten minutes.
+    - `recently_expired`, `recently_dropped`: messages lost in the last five to ten minutes. Only
+      the second includes dead letters.
       None from an older node, or from one that has not seen enough since its snapshot.
     - `outcomes_unknown`: the last ack had the reason `OUTCOME_UNKNOWN`, or credit was `reserved`.
       None if the node has seen no ack since its snapshot.
@@ -841,6 +842,15 @@ class Offered(Notification, frozen=True, tag=52):
     offer: Offer
 
 
+@since(8)
+class DropDeadLetters(Internal, frozen=True, tag=53):
+    """Drop up to `count` dead letters, those that died first, but leave at least `kept`."""
+
+    queue: str
+    count: int
+    kept: int
+
+
 MESSAGES: tuple[type[Message], ...] = (
     Declare, Configure, Declared, Put, Stored, Settle, Settled, UpdateCredit, CreditUpdated,
     Delivered, WatchCondition, ConditionStatus, ConditionMet, Purge, DeleteQueue, Redrive, Counted,
@@ -849,5 +859,5 @@ MESSAGES: tuple[type[Message], ...] = (
     LostBodies, GiveUpBodies, Started, Take, Taken,
     SettleNamed, Discard, CountCauses, CauseCounts,
     GetActivity, Activity, ReportBusy, EndDelays, StoredRange, RecordLeases, RecordedLeases,
-    WatchQueues, Offers, Offered,
+    WatchQueues, Offers, Offered, DropDeadLetters,
 )  # fmt: skip

@@ -40,7 +40,7 @@ LABELS = {
         Stepped SettleOwn ParkConsumers - Seal Compact - MarkUnreadable ListLostBodies LostBodies
         GiveUpBodies Started Take Taken SettleNamed Discard CountCauses CauseCounts
         GetActivity Activity ReportBusy EndDelays
-        StoredRange RecordLeases RecordedLeases WatchQueues Offers Offered
+        StoredRange RecordLeases RecordedLeases WatchQueues Offers Offered DropDeadLetters
     """,
     "mesi": """
         Read Entry ReadMany Entries Set Add Cas Delete Take Increment Touch Clear Written Taken

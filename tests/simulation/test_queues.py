@@ -62,3 +62,14 @@ def test_prefetched_jobs_survive_a_long_outage() -> None:
         if all(queue.visibility_us == LONG_LEASE_US for queue in sim.scenario.queues.values())
     )
     assert any(outages)
+
+
+def test_dead_letters_make_room_and_no_other_message_does() -> None:
+    reached: set[str] = set()
+    short = (
+        sim for sim in runs(1, Options()) if sim.scenario.drops and not sim.scenario.small_disks
+    )
+    for _, sim in zip(range(4), short, strict=False):
+        sim.run()
+        reached |= sim.checkers.reached
+    assert "dead_letter_dropped" in reached

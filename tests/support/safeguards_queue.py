@@ -11,6 +11,7 @@ from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Command, Failure, Moment, Request
 from coterie.protocols.queue import plugin
 from coterie.protocols.queue.messages import DONE
+from coterie.protocols.queue.quotas import MEMORY, Quotas
 from coterie.protocols.queue.state import snapshot
 from coterie.protocols.queue.state.queue import Queue
 from coterie.protocols.queue.state.table import QueueTable
@@ -132,3 +133,19 @@ def bodies_are_checked(patch: Patch) -> None:
 def bodies_follow_the_snapshot(patch: Patch) -> None:
     """A replica installs a snapshot and never fetches its body files."""
     patch.setattr(Bodies, "_find_missing", lambda *_: None)
+
+
+_DROPS = "protocols/queue/test_dead_letter_drops.py"
+
+
+@safeguard(test=f"{_DROPS}::test_the_warning_alone_drops_nothing")
+def dead_letters_stay_while_there_is_room(patch: Patch) -> None:
+    """A leader drops dead letters without pressure."""
+    patch.setattr(Quotas, "nearly_full", lambda self, group: [MEMORY])
+
+
+@safeguard(test=f"{_DROPS}::test_a_late_entry_leaves_the_latest_dead_letters")
+def the_latest_dead_letters_are_kept(patch: Patch) -> None:
+    """An entry drops its whole count, even if a redrive came first."""
+    drop = Queue.drop_dead_letters
+    patch.setattr(Queue, "drop_dead_letters", lambda self, at, count, _: drop(self, at, count, 0))

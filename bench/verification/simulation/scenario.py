@@ -29,6 +29,7 @@ from .mix import (
     Deployment,
     SmallDisks,
     draw_deployment,
+    draw_drops,
     draw_flow_control,
     draw_listed_cache,
     draw_queue_storage,
@@ -155,6 +156,8 @@ class Scenario:
         if self.has_deaths:
             repair_s = source.choice((0.5, 2.0, self.settings.repair_s))
             self.settings = msgspec.structs.replace(self.settings, repair_s=repair_s)
+        has_drops = self.queues and not (has_chosen or self.deployment.production)
+        self.drops = draw_drops(self.stream("drops")) if has_drops else None
         self.codec = shared_codec([*self.plugins(), Visitor()])
 
     def _draw_reclaiming(self, source: random.Random) -> None:
@@ -229,6 +232,7 @@ class Scenario:
                 plugin.quotas.resident_bytes = self.queue_storage.resident_bytes
                 plugin.cache_bytes = self.queue_storage.cache_bytes
                 plugin.spill_settings = self.queue_storage.spill
+                plugin.dropper.settings = self.drops or plugin.dropper.settings
             elif isinstance(plugin, TopicPlugin):
                 plugin.feeds.window_bytes = self.topics.window_bytes
                 plugin.limits = self.topics.limits
@@ -252,7 +256,7 @@ class Scenario:
                 f"deployed  {self.deployment}",
                 f"caches    {self.caches.describe()}",
                 f"listed    {self.listed_cache}",
-                f"queues    {self.queues}",
+                f"queues    {self.queues} {self.drops}",
                 f"topics    {self.topics}",
                 f"bodies    {self.queue_storage} {self.body_settings}",
                 f"disks     {self.small_disks}",

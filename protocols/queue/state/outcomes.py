@@ -81,8 +81,8 @@ class RecentCount(msgspec.Struct, gc=False):
 
 
 class Outcomes:
-    """`expired` and `dropped` leave out dead letters. `are_unknown` describes the last ack, or
-    reserved credit since."""
+    """`expired` leaves out dead letters. `are_unknown` describes the last ack, or reserved credit
+    since."""
 
     __slots__ = (
         "_knows_losses_at_us",

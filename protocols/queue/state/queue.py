@@ -679,11 +679,14 @@ class Queue:
         if moment.supports(features.DEAD_LETTER_NOTES):
             record = store.split_off_note(record)
         store.put_dead(record)
-        if len(store.dead) > DEAD_MAX:
-            oldest = store.dead[store.dead_order.first[0]]
-            store.take_dead(oldest)
-            store.forget(oldest)
-            self.dropped += 1
+        if len(store.dead) > DEAD_MAX and not moment.supports(features.KEPT_DEAD_LETTERS):
+            self._drop_dead(store.dead[store.dead_order.first[0]], moment)
+
+    def _drop_dead(self, record: Record, moment: Moment) -> None:
+        self.store.take_dead(record)
+        self.store.forget(record)
+        self.dropped += 1
+        self.outcomes.dropped.add(moment.real_time_us)
 
     # --- the whole queue --------------------------------------------------------------------------
 
@@ -694,6 +697,13 @@ class Queue:
     def purge_dead(self) -> tuple[int, Iterator[None]]:
         """As `purge`, for the dead letters."""
         return len(self.store.dead), free_dead(self.store)
+
+    def drop_dead_letters(self, moment: Moment, count: int, kept: int) -> int:
+        """Drop those that died first, and return how many."""
+        count = max(0, min(count, STEP, self.store.dead.count - kept))
+        for record in list(islice(self.store.dead.values(), count)):
+            self._drop_dead(record, moment)
+        return count
 
     def discard(self, ids: Sequence[int]) -> int:
         """Delete these dead letters, and return how many there were."""
@@ -775,7 +785,6 @@ class Queue:
         store = self.store
         self.dedup.check()
         assert len(store.leased) <= LEASED_MAX
-        assert len(store.dead) <= DEAD_MAX
         for record in store.leased.values():
             assert record.token and record.due_us, record
         for record in store.delayed.values():

@@ -21,7 +21,7 @@ LEASED_MAX = 100_000
 """Messages of a queue leased at once; more wait until some of them are settled."""
 
 DEAD_MAX = 100_000
-"""Dead letters of a queue; the oldest beyond that are dropped, and counted."""
+"""Dead letters that a queue keeps even without room. Before cluster version 8, it keeps no more."""
 
 DEDUP_MAX = 100_000
 """`dedup_id`s kept per queue. Beyond that the oldest are evicted early."""

@@ -61,7 +61,7 @@ TRANSITIONS = (
         "A leased message is dropped only when it would become ready again",
     ),
     Transition(
-        [DELAYED, READY, DEAD], "overflow", [ABSENT], "`drop_oldest`, or too many dead letters"
+        [DELAYED, READY, DEAD], "overflow", [ABSENT], "`drop_oldest`, or no room for dead letters"
     ),
     Transition([DELAYED, READY], "purge", [ABSENT]),
     Transition([DEAD], "purge", [ABSENT], "With `dead=True`"),

@@ -36,6 +36,7 @@ from ..messages import (
     DeleteQueue,
     Delivered,
     Discard,
+    DropDeadLetters,
     EndDelays,
     Expire,
     FailureRow,
@@ -115,6 +116,7 @@ class QueueTable(StateMachine):
             SettleOwn: self._settle,
             SettleNamed: self._settle,
             Discard: self._discard,
+            DropDeadLetters: self._drop_dead_letters,
             EndDelays: self._end_delays,
             Purge: self._purge,
             DeleteQueue: self._delete,
@@ -245,6 +247,13 @@ class QueueTable(StateMachine):
             return NO_QUEUE
         self.dirty[queue.name] = None
         return Counted(queue.discard(operation.ids))
+
+    def _drop_dead_letters(self, moment: Moment, operation: DropDeadLetters) -> Result:
+        queue = self.queues.get(operation.queue)
+        if queue is None:
+            return NO_QUEUE
+        self.dirty[queue.name] = None
+        return Processed(queue.drop_dead_letters(moment, operation.count, operation.kept))
 
     def _end_delays(self, moment: Moment, operation: EndDelays) -> Result:
         queue = self.queues.get(operation.queue)

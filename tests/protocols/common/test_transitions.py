@@ -26,13 +26,13 @@ from coterie.protocols.queue.messages import (
     Configure,
     DeleteQueue,
     Discard,
+    DropDeadLetters,
     EndDelays,
     Expire,
     Purge,
     Recall,
     Redrive,
 )
-from coterie.protocols.queue.state import queue
 from coterie.protocols.queue.state import states as message_states
 from coterie.protocols.raft.consensus.state import progress
 from coterie.protocols.records import Snapshot
@@ -182,6 +182,7 @@ def walk_message(rng):
     def overflow():
         partition.put(b"newer")
         partition.settle("reject", *partition.lease())
+        partition.apply(DropDeadLetters("q", count=1, kept=1))
 
     events = {
         **{verb: partial(settle, verb) for verb in VERBS},
@@ -210,8 +211,7 @@ def walk_message(rng):
             yield before.name, "TTL ends" if ttl_ended else name, state().name
 
 
-def test_message_follows_its_table(monkeypatch):
-    monkeypatch.setattr(queue, "DEAD_MAX", 1)
+def test_message_follows_its_table():
     rng, seen = random.Random(1), set()
     compare(message_states.TRANSITIONS, seen, lambda: seen.update(walk_message(rng)))
 

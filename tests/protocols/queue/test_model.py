@@ -28,6 +28,7 @@ from coterie.protocols.queue.messages import (
     Configure,
     Counted,
     DeleteQueue,
+    DropDeadLetters,
     Expire,
     GetStats,
     Lease,
@@ -271,9 +272,10 @@ class NaiveQueue:
 
     def bury(self, message: Message) -> None:
         self.move(message, "dead")
-        dead = sorted(self.at("dead"), key=lambda m: m.id)
-        if len(dead) > DEAD_MAX:
-            self.messages.remove(dead[0])
+
+    def drop_dead(self, count: int) -> None:
+        for message in sorted(self.at("dead"), key=lambda m: m.since)[:-DEAD_MAX][:count]:
+            self.messages.remove(message)
             self.counts["dropped"] += 1
 
     def deadline(self, message: Message) -> int:
@@ -480,6 +482,11 @@ class Twins(RuleBasedStateMachine):
     def exchange(self) -> None:
         self.one, self.two = self.two, self.one
         self.unseen_results = self.unseen_results[::-1]
+
+    @rule(count=st.integers(1, STEP))
+    def drop_dead(self, count: int) -> None:
+        self.apply(DropDeadLetters("q", count, DEAD_MAX))
+        self.naive.drop_dead(count)
 
     @rule()
     def free(self) -> None:

@@ -20,6 +20,7 @@ from coterie.protocols.queue.messages import (
     Configure,
     Declare,
     DeleteQueue,
+    DropDeadLetters,
     Expire,
     GetStats,
     Lease,
@@ -127,6 +128,7 @@ class Replicas:
             Purge(name),
             DeleteQueue(name),
             Redrive(name),
+            DropDeadLetters(name, 3, kept=1),
             Configure(name, self.settings()),
             Recall(name, 7, 1, 1 << 62),
         ]
@@ -169,7 +171,6 @@ class Replicas:
 @pytest.mark.parametrize("seed", range(8))
 def test_sealing_changes_no_outcome(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(garbage, "STEP", 2)
-    monkeypatch.setattr(queue_module, "DEAD_MAX", 5)
     monkeypatch.setattr(queue_module, "LEASE_BYTES", 70)
     monkeypatch.setattr(files, "BLOCK_ROWS", 7)
     monkeypatch.setattr(files, "WORK_MAX", 60)

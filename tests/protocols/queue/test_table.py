@@ -534,17 +534,6 @@ def test_a_redriven_message_has_its_ttl_anew(partition: Partition) -> None:
     assert partition.pass_time(0.2) == 1
 
 
-def test_the_oldest_dead_letters_make_room(
-    partition: Partition, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(queue_module, "DEAD_MAX", 2)
-    partition.put(b"a", b"b", b"c")
-    for one in reversed(partition.lease(3)):
-        partition.settle("reject", one)
-    assert [h.row.body for h in partition.queue().store.dead.values()] == [b"c", b"b"]
-    assert queue_stats(partition).dropped == 1
-
-
 # Room
 
 

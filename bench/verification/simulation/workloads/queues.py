@@ -18,6 +18,7 @@ from .....clients.queues.consumer import AsyncMessages
 from .....protocols.queue.messages import MessagesReady, Offered
 from ..mix import LONG_LEASE_US
 from .jobs import Jobs
+from .memory_pressure import squeeze
 from .process import Process
 from .queue_operator import QueueOperator
 from .selector import SelectingWorker
@@ -67,6 +68,9 @@ class QueueUser:
             process.repeat(lambda: self._any().consume(), cancels=0.0)
         if scenario.stream("queue operators").random() < 0.5 and not scenario.options.strict:
             process.spawn(QueueOperator(process, [one.queue for one in self._jobs.values()]).run())
+        # A backlog that fills small disks brings its own pressure, and expects no other refusal.
+        if scenario.drops and not scenario.small_disks:
+            process.spawn(squeeze(process))
 
     def _any(self) -> Jobs:
         return self._jobs[self._process.random.choice(self._checker.names)]

@@ -1,0 +1,28 @@
+"""Takes a node's memory for queues away for a while, as a growing cache does on a real node."""
+
+from __future__ import annotations
+
+from .....protocols.queue.plugin import MEMORY_BYTES, QueuePlugin
+from ..node import SimulatedNode
+from .process import Process
+
+PAUSE_MAX_S, LASTS_MAX_S = 6.0, 1.5
+
+
+async def squeeze(process: Process) -> None:
+    source, scheduler, checker = process.random, process.scheduler, process.checkers.queues
+    while True:
+        await process.linger(source.random() * PAUSE_MAX_S)
+        if process.finishing:
+            return
+        node = source.choice(list(checker.nodes.values()))
+        checker.had_pressure = True
+        _set_limit(node, source.choice((1, 3_000)))
+        scheduler.at(scheduler.now + source.random() * LASTS_MAX_S, _set_limit, node, MEMORY_BYTES)
+
+
+def _set_limit(node: SimulatedNode, limit: int) -> None:
+    if node.engine is not None:
+        plugin = node.engine.called(QueuePlugin.name)
+        assert isinstance(plugin, QueuePlugin)
+        plugin.quotas.memory_bytes = limit
