@@ -10,6 +10,7 @@ from coterie.bench.verification.simulation.mix import LONG_LEASE_US
 from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import KINDS, Simulation
 from coterie.bench.verification.simulation.workloads import queues
+from coterie.protocols.queue.dead_letters import DropSettings
 
 pytestmark = pytest.mark.slow
 
@@ -65,11 +66,9 @@ def test_prefetched_jobs_survive_a_long_outage() -> None:
 
 
 def test_dead_letters_make_room_and_no_other_message_does() -> None:
-    reached: set[str] = set()
-    short = (
-        sim for sim in runs(1, Options()) if sim.scenario.drops and not sim.scenario.small_disks
-    )
-    for _, sim in zip(range(4), short, strict=False):
+    for _, sim in zip(range(6), runs(1), strict=False):
+        sim.scenario.drops = sim.checkers.queues.drops = DropSettings(kept=1, grace_s=0.0)
         sim.run()
-        reached |= sim.checkers.reached
-    assert "dead_letter_dropped" in reached
+        if "dead_letter_dropped" in sim.checkers.reached:
+            return
+    pytest.fail("nothing was tested")

@@ -241,7 +241,7 @@ def draw_queue_storage(source: random.Random) -> QueueStorage:
 
 def draw_drops(source: random.Random) -> DropSettings | None:
     """In some runs, nodes run short of memory, and queues then keep only a few dead letters."""
-    if source.random() >= 0.4:
+    if source.random() >= 0.7:
         return None
     return DropSettings(kept=source.choice((0, 1, 2)), grace_s=source.choice((0.0, 0.3)))
 

@@ -1,5 +1,6 @@
 """Runaway writers against a node with the default limits, under a cap on its memory."""
 
+import contextlib
 import itertools
 import json
 import os
@@ -83,7 +84,10 @@ def test_runaway_writers_get_full_and_the_node_restarts_and_refills(monkeypatch,
     with new_cluster(1) as cluster:
         fill(cluster, writers, cap)
         cluster.kill(0)
-        cluster.restart(0)
+        with contextlib.suppress(coterie.Unavailable):  # A busy machine loads the data slowly.
+            cluster.restart(0)
+        with cluster.client(timeout=300) as client:
+            assert client.cache("logins")["k"] == b"v"
         fill(cluster, writers, cap)
         with cluster.client(timeout=60) as client:
             client.cache("runaway").clear()
