@@ -116,17 +116,22 @@ class MemoryBudget:
 
     def _divide(self, queues_use: int, caches_use: int) -> Limits:
         queues, caches, given = self._queues, self._caches, self._node.cache_memory_bytes
+        evictable = caches.volatile if caches and not given else 0
         limits = divide(
             self._available,
             queues_use,
             caches_use,
             self._uncounted,
-            evictable=caches.volatile if caches and not given else 0,
+            evictable=evictable,
             promised=given + reserve_of(given),
         )
-        if queues and not self._node.has_queue_memory and queues.memory_bytes != limits.queues:
-            queues.set_memory(limits.queues, overdraft_max=least_limit(self._available))
-            self._wake(QueuePlugin.name)
+        if queues and not self._node.has_queue_memory:
+            room = limits.caches - (caches_use - evictable)
+            crowds_caches = not given and room < reserve_of(limits.caches) // 2
+            if (queues.memory_bytes, queues.crowds_caches) != (limits.queues, crowds_caches):
+                queues.set_memory(limits.queues, overdraft_max=least_limit(self._available))
+                queues.crowds_caches = crowds_caches
+                self._wake(QueuePlugin.name)
         if caches and not given and caches.default_limit != limits.caches:
             caches.default_limit = limits.caches
             self._wake(MesiPlugin.name)

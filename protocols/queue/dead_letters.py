@@ -1,8 +1,8 @@
 """Decides, on a leader, when dead letters must make room.
 
-A queue keeps them all until a replica is nearly out of memory or disk space for queues. Then those
-that died first are dropped, but each queue keeps its latest ones. Only nodes know their limits, so
-the decision reaches the replicas as a `DropDeadLetters` entry.
+A queue keeps them all until a replica is nearly out of memory or disk space. Then those that died
+first are dropped, but each queue keeps its latest ones. Only nodes know their limits, so the
+decision reaches the replicas as a `DropDeadLetters` entry.
 """
 
 from __future__ import annotations

@@ -66,6 +66,8 @@ class Quotas:
     def __init__(self, memory_bytes: int) -> None:
         self.memory_bytes = self._configured_bytes = memory_bytes
         self._overdraft_max = UNLIMITED
+        self.crowds_caches = False
+        """Whether durable caches will soon be refused for want of the memory that queues hold."""
         self._unwritten_max = memory_bytes // UNWRITTEN_DIVISOR
         self.disk_bytes = self._disk_ceiling = UNLIMITED
         self.spills = False
@@ -146,11 +148,11 @@ class Quotas:
         return any(one.setting == DISK for _, one in self._shortages(group, headroom, 0))
 
     def nearly_full(self, group: GroupId) -> list[str]:
-        """The limits that this node warns of and will soon refuse puts at, and those whose reserve
-        another replica has reached."""
+        """The limits that this node warns of and will soon refuse writes at, and those whose
+        reserve another replica has reached."""
         used = self.used()
         headroom = reserve_of(self.memory_bytes) // 2, reserve_of(self.disk_bytes) // 2
-        found = []
+        found = [MEMORY] if self.crowds_caches else []
         for setting, _, _ in self._reached(*headroom):
             if used[setting] >= WARNING_SHARE * self._most()[setting]:
                 found.append(setting)

@@ -4,12 +4,10 @@ import contextlib
 import itertools
 import json
 import os
-import re
 import resource
 import subprocess
 import urllib.error
 import urllib.request
-from pathlib import Path
 
 import pytest
 
@@ -59,11 +57,9 @@ def stored_bytes(cluster):
 
 def fill(cluster, writers, cap):
     with cluster.client(timeout=60) as client:
-        while any([write(cluster, client) for write in writers]):  # noqa: C419
+        while sum(write(cluster, client) for write in writers):
             pass
-        status = Path(f"/proc/{cluster.pid(0)}/status").read_text()
-        print(re.findall(r"Vm(?:HWM|RSS|Data):\s+\d+", status), stored_bytes(cluster) >> 20)
-        assert stored_bytes(cluster) > cap // 3
+        assert stored_bytes(cluster) > cap // 3, "refused far from the cap"
         client.cache("logins")["k"] = b"v"
         client.queue("mail").put(b"hello", block=False)
 
