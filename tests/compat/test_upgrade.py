@@ -44,7 +44,7 @@ try:
     from coterie.protocols.replica import Replica  # up to 0.6
 except ImportError:
     from coterie.protocols.replica.replica import Replica
-Replica.size = lambda self: 0  # do not compare less often as the state grows
+Replica.size = lambda self, **_: 0  # do not compare less often as the state grows
 def encode_peer(self, *arguments, encode=Codec.encode_peer):
     for m in arguments[-1]:
         if type(m).__name__ == "Digested":
