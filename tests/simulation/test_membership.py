@@ -136,6 +136,7 @@ def test_a_lost_disk_is_refilled_after_all_its_peers_were_replaced(seed: int, mo
 
 def test_a_node_that_never_came_does_not_keep_another_from_its_share() -> None:
     sim = ScriptedSimulation(1, Options(seconds=3 * STEP_S, groups=7))
+    sim.scenario.settings = msgspec.structs.replace(sim.scenario.settings, repair_s=0)
     late = sim.nodes["node3"]
     for node in (sim.nodes["node1"], sim.nodes["node2"]):
         node.start()

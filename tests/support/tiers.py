@@ -51,6 +51,7 @@ COUNT_AS_SLOW = """
     clients/sockets/test_cache_commands.py clients/sockets/test_lifetimes.py
     clients/sockets/test_lock_job.py clients/sockets/test_memoize_attempts.py docker/
     nodes/sockets/test_redis_store.py nodes/sockets/test_typed_input.py simulation/test_health.py
+    protocols/third_party/test_plugin_refills.py
     simulation/test_repair.py simulation/test_selectors.py simulation/test_zones.py
 """
 """Many short tests that add up. Those of `docker/` need more system packages than the gate."""

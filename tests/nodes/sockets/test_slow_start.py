@@ -4,7 +4,7 @@ import contextlib
 import os
 import socket
 import subprocess
-import time
+from concurrent import futures
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -62,7 +62,7 @@ def test_up_and_local_cluster_wait_while_a_node_loads_with_its_ports_closed(tmp_
         for port in load_layout(started)[0].ports:
             with pytest.raises(ConnectionRefusedError):
                 socket.create_connection(("127.0.0.1", port)).close()
-        time.sleep(START_WAIT_S + 1)
+        futures.wait(waits, START_WAIT_S + 1, futures.FIRST_COMPLETED)
         assert up.poll() is None and not any(wait.done() for wait in waits)
         shown = (tmp_path / "errors").read_text()
         assert shown.count("starting: node1 is loading snapshots, ") > 3
