@@ -27,11 +27,9 @@ QUICK_ON_SOCKETS = """
 """
 
 LEFT_TO_THE_GATE = """
-    clients/queues/test_streams.py clients/test_definitions.py clients/test_released_keys.py
+    clients/test_definitions.py clients/test_released_keys.py
     nodes/storage/test_log_compaction.py nodes/storage/test_saved_bodies.py
     nodes/stores/test_dispatcher.py protocols/common/test_transitions.py
-    protocols/mesi/test_eviction_threads.py protocols/queue/test_packing.py
-    protocols/queue/test_sealing.py protocols/queue/test_space.py
 """
 """Deterministic, but long, or in need of more than the `test` extra."""
 
@@ -51,6 +49,10 @@ COUNT_AS_SLOW = """
     clients/sockets/test_cache_commands.py clients/sockets/test_lifetimes.py
     clients/sockets/test_lock_job.py clients/sockets/test_memoize_attempts.py docker/
     nodes/sockets/test_redis_store.py nodes/sockets/test_typed_input.py simulation/test_health.py
+    clients/queues/test_streams.py clients/sockets/test_cache_write_back.py
+    clients/sockets/test_interrupts.py clients/sockets/test_lock_family.py
+    protocols/mesi/test_eviction_threads.py protocols/queue/test_packing.py
+    protocols/queue/test_sealing.py protocols/queue/test_space.py
     protocols/third_party/test_plugin_refills.py
     simulation/test_repair.py simulation/test_selectors.py simulation/test_zones.py
 """
@@ -125,7 +127,9 @@ PARTS = {
     "examples": Part("examples/", "examples/ docs/fastapi.md"),
     # One protocol.
     "redis": Part("*redis nodes/stores/", "nodes/stores/ protocols/mesi/*store */external.py"),
-    "cache": Part("*cache *memoize *litmus *dirty_lines *default_seeds", "*cache protocols/mesi/"),
+    "cache": Part(
+        "*cache *memoize *litmus *dirty_lines *default_seeds *eviction", "*cache protocols/mesi/"
+    ),
     "queues": Part(
         "*queue *acks *workers *selectors *direct_starts",
         "clients/*queue nodes/*queue_ nodes/*queues protocols/queue/",
