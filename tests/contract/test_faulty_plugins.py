@@ -92,7 +92,7 @@ def roll_out(cluster, tmp_path, source, *options):
 
 
 def test_a_stopped_plugin_survives_a_move_and_a_backup_and_its_fix_loses_nothing(bank, tmp_path):
-    with coterie.LocalCluster(partitions=1) as cluster, cluster.client(timeout=30) as client:
+    with coterie.LocalCluster(partitions=1) as cluster, cluster.client() as client:
         assert client.call("bank", bank.Pay("a", 5)).total == 5
         with pytest.raises(coterie.Indeterminate, match="KeyError"):
             client.call("bank", bank.Pay("b", 13))
@@ -103,13 +103,13 @@ def test_a_stopped_plugin_survives_a_move_and_a_backup_and_its_fix_loses_nothing
         run(cluster, "snapshot", "save", tmp_path / "backup")
         run(cluster, "snapshot", "restore", tmp_path / "backup", "--data", tmp_path / "new")
     (tmp_path / "bank.py").write_text(FIXED)
-    with coterie.LocalCluster(data_dir=tmp_path / "new") as new, new.client(timeout=30) as client:
+    with coterie.LocalCluster(data_dir=tmp_path / "new") as new, new.client() as client:
         assert [client.call("bank", bank.Pay(name, 0)).total for name in "ab"] == [5, 13]
         assert client.queue("jobs").qsize() == 1
 
 
 def test_a_bad_rollout_halts_at_its_first_node_and_can_be_undone(bank, tmp_path):
-    with coterie.LocalCluster(partitions=1) as cluster, cluster.client(timeout=30) as client:
+    with coterie.LocalCluster(partitions=1) as cluster, cluster.client() as client:
         client.call("bank", bank.Pay("a", 5))
         (tmp_path / "bank.py").write_text(SOURCE.replace("Total(before +", "Total(1 + before +"))
         cluster.restart(2)
@@ -124,7 +124,7 @@ def test_a_bad_rollout_halts_at_its_first_node_and_can_be_undone(bank, tmp_path)
 
 
 def test_a_reworded_failure_ends_no_node(bank, tmp_path):
-    with coterie.LocalCluster(partitions=1) as cluster, cluster.client(timeout=30) as client:
+    with coterie.LocalCluster(partitions=1) as cluster, cluster.client() as client:
         with cluster.client() as shop, pytest.raises(coterie.CoterieError, match="postive"):
             shop.call("bank", bank.Pay("a", -1))
         for _ in range(101):  # Replicas compare their state after 100,000 operations.
