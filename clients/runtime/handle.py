@@ -67,10 +67,11 @@ class Handle:
     def __reduce__(self) -> tuple[Any, ...]:
         added = [kind for kind in list(self.driver.kinds.values()) if kind not in BUILTIN]
         arguments = self._id, self.driver.settings, self.thread is not None, *added
-        return _copy, arguments, self.driver.last_seen()
+        # A dict of built-in types, which a release without `__setstate__` can load too.
+        return _copy, arguments, {"last_seen": tuple(self.driver.last_seen())}
 
-    def __setstate__(self, seen: LastSeen) -> None:
-        self.driver.recalled = seen
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.driver.recalled = LastSeen(*state["last_seen"])
 
     def __del__(self) -> None:
         if sys.is_finalizing():
