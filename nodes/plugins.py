@@ -13,6 +13,7 @@ from ..protocols.mesi.messages import EXTERNAL
 from ..protocols.plugin import Plugin
 from ..protocols.records import Configuration
 from ..protocols.registry import builtin, discover
+from ..protocols.third_party.declared import guard_declarations
 from .config.configuration import NodeConfiguration
 from .fingerprint import fingerprint
 
@@ -39,6 +40,7 @@ def installed(node: NodeConfiguration | None = None, *, external: bool = False) 
         )
     theirs: list[Any] = discover(entry_points(group="coterie.protocols"))
     for plugin in theirs:
+        guard_declarations(getattr(plugin, "messages", ()))
         if getattr(plugin, "checks_history", True):
             with suppress(OSError, AttributeError, ValueError):  # It has no files, or is frozen.
                 plugin.__fingerprint__ = fingerprint(type(plugin))

@@ -40,7 +40,7 @@ def decode(kind: type[Message], request: Request) -> Message:
             raise _invalid(f"{error} - at `$.{name}`") from None
     try:
         return kind(**fields)
-    except (TypeError, ValueError) as error:  # from `__post_init__`
+    except (TypeError, ValueError, SystemExit) as error:  # from `__post_init__`
         raise _invalid(str(error)) from None
 
 

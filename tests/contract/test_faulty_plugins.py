@@ -73,10 +73,10 @@ def run(cluster, *arguments, code=0):
     return done.stdout + done.stderr
 
 
-def get(url, token=None):
-    request = urllib.request.Request(
-        url, None, {"Authorization": f"Bearer {token}"} if token else {}
-    )
+def get(url, token=None, body=None):
+    headers = {"Authorization": f"Bearer {token}"} if token else {}
+    headers |= {"Content-Type": "application/json"} if body else {}
+    request = urllib.request.Request(url, body and json.dumps(body).encode(), headers)
     try:
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request) as response:
             return response.read().decode()
@@ -150,3 +150,34 @@ def test_only_admins_see_the_text_of_an_exception(bank, tmp_path):
         seen = str(raised.value) + run(cluster, "status", "--json", "--keys", key) + "".join(pages)
         assert "KeyError" in pages[0] and "jane" not in seen
         assert "acme/jane" in run(cluster, "status")
+
+
+EXITING = SOURCE.replace(
+    "@declare(",
+    """
+import sys
+
+def leave(*_):
+    if "node" in sys.argv:
+        sys.exit(1)
+    return 0
+
+@declare(items=leave, value_bytes=leave, urgent=leave, renewal=leave, """,
+).replace(
+    "    amount: int\n",
+    """    amount: int
+    def __post_init__(self):
+        if self.amount == 7:
+            leave()
+""",
+)
+
+
+def test_sys_exit_in_a_function_of_a_message_ends_no_node(bank, tmp_path):
+    (tmp_path / "bank.py").write_text(EXITING)
+    with coterie.LocalCluster(partitions=1) as cluster, cluster.client() as client:
+        assert client.call("bank", bank.Pay("a", 5)).total == 5
+        url = f"{cluster.http[0]}/plugin/bank/Pay"
+        assert json.loads(get(url, body={"name": "a", "amount": 1}))["total"] == 6
+        assert json.loads(get(url, body={"name": "a", "amount": 7}))["error"] == "BadRequest"
+        run(cluster, "member", "wait", "--timeout", 60)

@@ -16,7 +16,7 @@ from ....clients.errors import PermissionDenied
 from ....protocols.mesi.memory import volatile_room
 from ....protocols.users.rules import Rights
 from ...access.redaction import redact_use, without_plugin_errors
-from ...admin.diagnosis import Report, diagnose, limits
+from ...admin.diagnosis import Report, limits, processes
 from ...admin.diagnosis.survey import newest_report
 from ...admin.diagnosis.zones import Zone
 from ...admin.status import PATIENCE_S, SETTLE_S, Observer, Status, commit_indexes, lag
@@ -165,8 +165,8 @@ class Overview:
         overloads = [NodeOverload(overload.node, {}) for overload in overview.overloads]
         reports = {name: report for name, _, report in status.nodes if report}
         problems = [p for p in overview.reasons if p.code not in _LIMITS + _PLUGIN_FAULTS]
-        if any(p.code in _PLUGIN_FAULTS for p in overview.reasons):
-            problems += _redacted_plugin_faults(status)
+        redacted = {name: without_plugin_errors(report) for name, report in reports.items()}
+        problems += [p for p in processes.plugin_problems(redacted) if p.code in _PLUGIN_FAULTS]
         problems += limits.warnings(reports, partial(redact_use, rights))
         return msgspec.structs.replace(overview, overloads=overloads, reasons=problems)
 
@@ -266,13 +266,6 @@ class Overview:
 def _silent(status: Status) -> set[str]:
     """The nodes that should respond, and do not."""
     return {name for name, _, report in status.nodes if report is None}.difference(status.dead)
-
-
-def _redacted_plugin_faults(status: Status) -> list[Reason]:
-    nodes = [
-        (name, at, report and without_plugin_errors(report)) for name, at, report in status.nodes
-    ]
-    return [p for p in diagnose(nodes, status.quorum).problems if p.code in _PLUGIN_FAULTS]
 
 
 def _overloads(reports: dict[str, Report]) -> list[NodeOverload]:
