@@ -66,9 +66,8 @@ def _reached(tests: Path, path: Path, test: str) -> set[str]:
         for source in _statements(module).get(name, ()):
             sources.add(source)
             words = re.findall(r"\w+", source)  # also in strings, which may be programs
-            pending |= {
-                (one, w) for one in (module, *conftests) for w in _statements(one).keys() & words
-            }
+            pending |= {(module, word) for word in _statements(module).keys() & words}
+            pending |= {(one, word) for one in conftests for word in _fixtures(one) & set(words)}
             for helper, imported in re.findall(
                 r"support(?:\.| import )(\w+)(?: import (\w+)$)?", source
             ):
@@ -78,6 +77,12 @@ def _reached(tests: Path, path: Path, test: str) -> set[str]:
                 }
         pending -= visited
     return sources
+
+
+@functools.cache
+def _fixtures(conftest: Path) -> set[str]:
+    """Its other names, such as its imports, mean nothing in a test's file."""
+    return {name for name, (first, *_) in _statements(conftest).items() if "fixture" in first}
 
 
 @functools.cache

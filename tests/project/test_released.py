@@ -12,7 +12,7 @@ TEST = """
 from support.values import VALUE
 def helper(): return VALUE
 def test_one(client): assert helper()
-def test_other(): assert 1
+def test_other(): assert 1, "values"
 def test_guide(): open("docs/locks.md")
 def test_example(): open("examples/app.py")
 from coterie.old.place import Moved
@@ -21,7 +21,7 @@ def test_internal(patch): patch("coterie.old.place.LIMIT", Moved)
 FILES = {
     "tests/test_a.py": TEST,
     "tests/support/values.py": "VALUE = 2",
-    "tests/conftest.py": "def client(): 3",
+    "tests/conftest.py": "from support import values\n@fixture\ndef client(): 3",
     "docs/locks.md": "Prose\n```python\nlock()\n```",
     "examples/app.py": "serve()",
 }
