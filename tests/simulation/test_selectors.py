@@ -26,6 +26,7 @@ from coterie.protocols.queue.messages import (
     Row,
     Settlement,
 )
+from coterie.protocols.records import CLUSTER_VERSION
 from coterie.protocols.users.messages import PLUGIN, AddUser, RemoveUser
 
 from support.simulated_fleet import Fleet
@@ -445,7 +446,7 @@ def test_a_worker_changes_from_probes_to_watches_in_an_upgrade(ranked, monkeypat
     monkeypatch.setattr("coterie.clients.core.queues.selecting.watches.REFUSED_S", 10)
     site, names = Site(version=6), [A, A2, B]
     worker = Picker(site, names, room=1, ranked=ranked)
-    site.cluster.installed_version = 7
+    site.cluster.installed_version = CLUSTER_VERSION
     for step in (*[node.leave for node in site.nodes.values()], site.upgrade.finish):
         site.put(*names)
         step()
