@@ -84,7 +84,8 @@ PARTS = {
     "versions": Part(
         """compat/test_going_back.py compat/test_full_disks.py::test_rolling
         compat/test_fixtures.py::*recover compat/test_upgrade.py::*migrates
-        compat/test_upgrade.py::*one_redis compat/test_upgrade.py::*refilled""",
+        compat/test_upgrade.py::*one_redis compat/test_upgrade.py::*refilled
+        simulation/test_upgrade.py""",
         """*/migrations.py nodes/storage/ nodes/stores/ protocols/features.py
         protocols/raft/joining/ protocols/raft/snapshotting/ protocols/records.py
         protocols/versions.py""",
@@ -161,7 +162,7 @@ PARTS = {
         nodes/descriptors.py nodes/server/bulk_output.py nodes/server/fair_queue.py""",
     ),
     "commands": Part(
-        "*commands *views *local_cluster *typed_input *macos nodes/monitoring/",
+        "*commands *views *local_cluster *slow_start *typed_input *macos nodes/monitoring/",
         "__main__.py */cli/ */config/ nodes/admin/ nodes/demo/ nodes/local/ nodes/monitoring/",
     ),
     "runtime": Part(
@@ -169,7 +170,8 @@ PARTS = {
         "clients/runtime/ clients/sync.py",
     ),
     "raft": Part(
-        "simulation/test_one_fault.py::test_calls_succeed_during_the_fault",
+        """simulation/test_one_fault.py::test_calls_succeed_during_the_fault
+        simulation/test_strict.py""",
         f"protocols/raft/ {SIMULATOR}faults/",
     ),
     "clients": Part("clients/ simulation/test_programs.py", "clients/runtime/"),
