@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from ..errors import Code
 from ..plugin import Failure
@@ -13,11 +13,17 @@ from .messages import NODES_MAX, AddMember
 KEY_LENGTH = 40
 
 
-def dead_in_the_way(table: PlacementTable, addition: AddMember) -> Node | None:
-    """A dead member that has the new node's address, or the oldest one if the table is full."""
+def dead_in_the_way(
+    table: PlacementTable, addition: AddMember, long_silent: Collection[NodeId]
+) -> Node | None:
+    """A dead member that has the new node's address, or the oldest one if the table is full.
+
+    The `long_silent` count too, because the new node may be the spare that their repair needs.
+    """
     if addition.node in table.nodes:
         return None
-    dead = sorted((table.nodes[node] for node in table.dead), key=lambda row: row.added)
+    dead = [row for node, row in table.nodes.items() if node in table.dead or node in long_silent]
+    dead.sort(key=lambda row: (row.node not in table.dead, row.added))
     at_address = [row for row in dead if row.peer_endpoint == addition.peer_endpoint]
     return next(iter(at_address or (dead if len(table.nodes) >= NODES_MAX else ())), None)
 

@@ -241,12 +241,19 @@ class PlacementPlugin(Replicated):
 
     def _make_room(self, operations: Sequence[object]) -> Failure | None:
         """Otherwise dead members would stop a group of machines that replaces itself for ever."""
-        additions = (one for one in operations if isinstance(one, AddMember))
-        row = next(filter(None, (dead_in_the_way(self._table(), one) for one in additions)), None)
-        if row is None or not self._leads(CONTROL):
+        additions = [one for one in operations if isinstance(one, AddMember)]
+        if not additions or self._groups is None or not self._leads(CONTROL):
+            return None
+        table, live = self._table(), self._groups.live()
+        silent = [node for node in self._repair.long_silent(self.port.now()) if node not in live]
+        row = next(filter(None, (dead_in_the_way(table, one, silent) for one in additions)), None)
+        if row is None:
             return None
         if row.state != "leaving":
-            self._propose(row.node, [RemoveMember(row.node, row.added)])
+            removal = [RemoveMember(row.node, row.added)]
+            if refusal := self._check_removals(removal):
+                return refusal
+            self._propose(row.node, removal)
         return Failure(Code.BUSY, f"the dead member {row.node} is removed to make room; retry")
 
     def _reachable(self, operation: object) -> bool:

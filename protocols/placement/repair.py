@@ -60,6 +60,11 @@ class Repair:
             return Verdict(tuple(dead), delays_joins=True)
         return Verdict(tuple(sorted([*dead, *due])))
 
+    def long_silent(self, now: float) -> list[NodeId]:
+        """As of the last review. Without a spare node, they do not count as dead."""
+        silent = [node for node, (is_live, _) in self._changed_at.items() if not is_live]
+        return [node for node in silent if 0 < self._after_s <= self._age(node, now)]
+
     def _observe(self, table: PlacementTable, live: Collection[NodeId], now: float) -> None:
         before, self._changed_at = self._changed_at, {}
         for node in table.nodes:

@@ -124,3 +124,15 @@ def test_a_removal_that_overtakes_the_verdict_keeps_three_copies():
     table.apply(Moment(), RecordDead(("node1",)))
     assert not table.dead and {len(row) for row in table.target()} == {3}
     assert table.apply(Moment(), AddMember("x", *["node1"] * 3)).code is Code.SETTINGS_DIFFER
+
+
+@pytest.mark.parametrize("labelled", [False, True])
+def test_without_a_spare_node_a_long_silence_frees_the_address(labelled):
+    site, results = new_site("abc", labelled=labelled, repair_s=10), []
+    site.nodes["node1"].crash()
+    for count, silence_s in enumerate((5, 8), start=1):
+        site.run(silence_s)
+        site.sim.operator.request("placement", 0, AddMember("new", *["node1"] * 3), results.append)
+        site.until(lambda count=count: len(results) == count)
+    assert results[0].code is Code.SETTINGS_DIFFER
+    assert results[1] == Changed() and "node1" not in table_of(site).nodes
