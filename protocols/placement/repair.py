@@ -50,6 +50,8 @@ class Repair:
         silent = [node for node in table.placeable() if node not in live]
         if not self._after_s or not silent:
             return Verdict(tuple(dead))
+        # The joined nodes become members together, and one that has died must get no share.
+        silent += [node for node in joined if node not in live]
         labelled = self._labelled if table.has_zones() else joined
         ready = [node for node in joined if node in live and node in labelled]
         limit_s = min(self._after_s, REPLACED_AFTER_S) if ready else self._after_s

@@ -127,6 +127,23 @@ def test_a_removal_that_overtakes_the_verdict_keeps_three_copies():
 
 
 @pytest.mark.parametrize("labelled", [False, True])
+def test_a_newcomer_that_died_while_it_joined_is_replaced_too(labelled):
+    site = new_site("abcaa", nodes=3, labelled=labelled)
+    site.nodes["node1"].crash()
+    first = site.nodes[site.sim.membership.add()]
+    site.until(lambda: first.up, step_s=0.01)
+    site.until(lambda: site.leader(0).members[first.name].incarnation, step_s=0.001)
+    site.until(lambda: not labelled or first.name in table_of(site).labels, step_s=0.001)
+    first.crash()
+    site.until(lambda: not site.sim.operator.busy)
+    site.run(5)
+    assert table_of(site).nodes[first.name].state == "joining"
+    second = site.nodes[site.sim.membership.add()]
+    site.until(lambda: not second.health_problems(), within_s=15)
+    assert is_without(site, "node1", first.name)
+
+
+@pytest.mark.parametrize("labelled", [False, True])
 def test_without_a_spare_node_a_long_silence_frees_the_address(labelled):
     site, results = new_site("abc", labelled=labelled, repair_s=10), []
     site.nodes["node1"].crash()
