@@ -309,9 +309,9 @@ class SettingsCoordinator:
             self._to_self.append(message)
             return
         port.send(to, message)
-        others = [member.node for member in port.members() if member.node not in (to, port.node)]
-        if others:
-            port.send(others[0], replace(message, forward_to=to))
+        if others := [member for member in port.members() if member.node not in (to, port.node)]:
+            third = max(others, key=lambda member: member.voter)  # A dead member loses its vote.
+            port.send(third.node, replace(message, forward_to=to))
 
     # Time
 

@@ -44,7 +44,7 @@ class Port(FakePort):
         return GROUPS
 
     def members(self):
-        return [SimpleNamespace(node=node) for node in self.cluster.plugins]
+        return [SimpleNamespace(node=node, voter=True) for node in self.cluster.plugins]
 
     def note(self, text):
         self.cluster.notes.append(text)

@@ -21,6 +21,7 @@ from coterie.protocols.mesi.settings_coordinator import REPAIR_DELAY_S
 from coterie.protocols.mesi.state import settings
 from coterie.protocols.mesi.state.settings import DURABLE, HAS_KEYS, NO_SETTINGS
 from coterie.protocols.plugin import Failure
+from coterie.protocols.records import Member
 
 from support.settings_cluster import GROUPS, Port, SettingsCluster
 
@@ -41,10 +42,14 @@ def test_settings_reach_every_partition_before_the_response(external):
 
 @pytest.mark.parametrize("cut", [["n1n2"], ["n2n1"], ["n1n3", "n3n1"]])
 def test_settings_reach_a_partition_beyond_a_cut_link(monkeypatch, cut):
-    send = Port.send
-    monkeypatch.setattr(
-        Port, "send", lambda port, to, one: port.node + to in cut or send(port, to, one)
-    )
+    send, members = Port.send, Port.members
+
+    def send_if_possible(port, to, message):
+        if to != "dead" and port.node + to not in cut:
+            send(port, to, message)
+
+    monkeypatch.setattr(Port, "send", send_if_possible)
+    monkeypatch.setattr(Port, "members", lambda port: [Member("dead", 1, False), *members(port)])
     cluster = SettingsCluster()
     sequence = cluster.send(1, MAKE_VOLATILE)
     cluster.run(1)
