@@ -27,7 +27,8 @@ import zmq
 from ...bus.node_sockets import IO_THREADS, NodeSockets
 from ...bus.zeromq import descriptors
 from ...protocols.common.load import with_values
-from ...protocols.plugin import Failure, Plugin
+from ...protocols.placement.machine import PlacementTable
+from ...protocols.plugin import CONTROL, Failure, Plugin
 from ...protocols.raft.joining.bootstrap import SECOND_CLUSTER
 from ...protocols.raft.plugin import Raft
 from ...protocols.session.plugin import SessionPlugin
@@ -585,7 +586,8 @@ class NodeProcess:
 
     def _risks(self) -> list[Reason]:
         control = self.engine.log.configuration()
-        return list(risks(self.configuration, control.members if control else ()))
+        table = cast(PlacementTable, self.engine.replicas[CONTROL].machines["placement"])
+        return list(risks(self.configuration, control.members if control else (), table.dead))
 
     def _poll_health(self) -> list[Reason]:
         if self._health.is_still_healthy(monotonic_s()):

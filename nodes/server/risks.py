@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 
 from ...bus.connections.loop_socket import is_loopback
 from ...bus.zeromq import resolver
@@ -15,7 +15,9 @@ SAFE_PEERS_MIN = 3
 """With fewer, two lost disks can leave all configured nodes empty, and they create a cluster."""
 
 
-def risks(node: NodeConfiguration, members: Sequence[Member]) -> Iterator[Reason]:
+def risks(
+    node: NodeConfiguration, members: Sequence[Member], dead: Container[str] = ()
+) -> Iterator[Reason]:
     others = [member for member in members if member.node != node.name]
     is_local_cluster = node.parent_pipe is not None  # gets current peers at each start
     if is_local_cluster or len(others) == len(members):
@@ -28,8 +30,8 @@ def risks(node: NodeConfiguration, members: Sequence[Member]) -> Iterator[Reason
         message = f"{node.name} gives its peers a loopback address, which other hosts cannot reach"
         step = "restart it with its real address in --peers or, if it has none, in --advertise"
         yield Reason(Cause.SETTINGS, message, step)
-    elif others:
-        yield from _of_join(node, others) if node.join else _of_peers(node, members)
+    elif others := [member for member in others if member.node not in dead]:
+        yield from _of_join(node, others) if node.join else _of_peers(node, members, others)
 
 
 def _of_join(node: NodeConfiguration, others: Sequence[Member]) -> Iterator[Reason]:
@@ -44,14 +46,16 @@ def _of_join(node: NodeConfiguration, others: Sequence[Member]) -> Iterator[Reas
         yield _risk(node, "may not come back, because its --join names no other member", step)
 
 
-def _of_peers(node: NodeConfiguration, members: Sequence[Member]) -> Iterator[Reason]:
+def _of_peers(
+    node: NodeConfiguration, members: Sequence[Member], others: Sequence[Member]
+) -> Iterator[Reason]:
     configured = {peer.name: peer.peer_endpoint for peer in node.peers}
     named = [member for member in members if member.node in configured]
     dangers = []
     if node.may_bootstrap() and _trusts_silence(node, len(named), len(members)):
         dangers.append("could create a second cluster")
     if not any(
-        member.node != node.name and _overlap([configured[member.node]], [member.peer_endpoint])
+        member in others and _overlap([configured[member.node]], [member.peer_endpoint])
         for member in named
     ):
         dangers.append("may not come back, because its --peers name no other member")

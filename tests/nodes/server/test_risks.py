@@ -17,8 +17,8 @@ def configured(numbers="1", **flags):
     )
 
 
-def dangers(node, members):
-    text = " ".join(reason.message for reason in risks(node, configured(members).members))
+def dangers(node, members, dead=()):
+    text = " ".join(reason.message for reason in risks(node, configured(members).members, dead))
     return [danger for danger in (SECOND, STRANDED) if danger in text]
 
 
@@ -62,6 +62,13 @@ def test_a_peer_at_an_old_address_brings_nobody_back():
 def test_join_must_name_another_member(join, expected):
     node = dataclasses.replace(configured("123", bootstrap="majority"), join=(f"tcp://{join}",))
     assert dangers(node, "123") == expected and not node.raft_settings.may_bootstrap
+
+
+@pytest.mark.parametrize("join", [(), ("tcp://127.0.0.1:2000", "tcp://127.0.0.1:3000")])
+def test_a_dead_member_brings_nobody_back(join):
+    node = dataclasses.replace(configured("123"), join=join)
+    assert dangers(node, "12345", dead=["node2"]) == []
+    assert dangers(node, "12345", dead=["node2", "node3"]) == [STRANDED]
 
 
 def test_a_bootstrap_file_that_remains_is_reported(tmp_path):
