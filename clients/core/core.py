@@ -388,7 +388,7 @@ class Core:
         self._routes.on_disconnected(endpoint)
         self._control.on_disconnected(endpoint)
         if self.session is None and not self.closing:
-            self.probe()
+            self._discovery.probe_after_loss(endpoint)
 
     def receive_published(self, topic: bytes, frame: bytes, now: float) -> None:
         self.subscriptions.receive(self._codec, self.nodes.cluster, topic, frame, now)

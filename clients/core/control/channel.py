@@ -169,6 +169,7 @@ class ControlChannel:
             if (sent_at := self._discovery.on_response(endpoint, sequence)) is not None:
                 self._nodes.observe_response(sent_at, now)
                 self._on_located(endpoint, result, now)
+                self._discovery.probe_new_members()
             elif self._watch.on_accepted(endpoint, sequence, now):
                 self._on_located(endpoint, result, now)
             self._watch.extend(now)

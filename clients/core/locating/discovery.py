@@ -46,6 +46,7 @@ class Discovery:
         self._random = source
         self._nodes: dict[str, _Asked] = {}
         self._sent_at = self._missing_since = LONG_AGO
+        self._has_lost_node = False
 
     def locate(self, now: float) -> None:
         """Ask every node now, and repeat until `stop`."""
@@ -72,6 +73,19 @@ class Discovery:
             remember(node.recent, sequence, now, RECENT)
             if is_timed:
                 node.sent_at, node.waiting_since = now, min(node.waiting_since, now)
+
+    def probe_after_loss(self, endpoint: str) -> None:
+        """Ask for the members. A client that has closed the connection itself has lost no node."""
+        self._has_lost_node |= endpoint in self._outbox.nodes.endpoints
+        self.probe()
+
+    def probe_new_members(self) -> None:
+        """An idle client notices a member's death only if it has a connection to it. Once per loss,
+        because nodes that disagree on the members would keep the client asking."""
+        endpoints = self._outbox.nodes.endpoints
+        if self._has_lost_node and any(one not in self._nodes for one in endpoints):
+            self._has_lost_node = False
+            self.probe()
 
     def start(self, now: float) -> None:
         """Broadcast now, or shortly if the last broadcast was very recent."""

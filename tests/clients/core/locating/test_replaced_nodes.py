@@ -91,3 +91,28 @@ def test_a_member_is_forgotten_when_another_takes_its_place_and_learned_on_its_r
         for _ in range(2):  # A full table has room only after the first response.
             nodes.on_located("tcp://n1", replace(listed, dead=(dead,)), 0.0)
         assert sorted(nodes.endpoints) == sorted(f"tcp://{n}" for n in names if n != dead)
+
+
+class Grown(Cluster):
+    """n4 has joined, and only the leader knows that it is dead once `has_died`."""
+
+    has_joined = has_died = False
+
+    def _located(self, endpoint):
+        located = super()._located(endpoint)
+        dead = ("n4",) if self.has_died and endpoint == self.leader else ()
+        return replace(
+            located, members=located.members + members("n4") * self.has_joined, dead=dead
+        )
+
+
+@pytest.mark.parametrize("has_died", [False, True])
+def test_an_idle_client_connects_once_to_the_members_that_it_learns_of_after_a_loss(has_died):
+    client = CoreClient(cluster := Grown())
+    client.core.probe()
+    client.exchange()
+    cluster.has_joined, cluster.has_died, cluster.dead = True, has_died, ["tcp://n3", NEW[0]]
+    client.core.on_disconnected("tcp://n3")
+    client.exchange()
+    client.pass_time(60.0)
+    assert [endpoint for endpoint, _ in client.sent].count(NEW[0]) == 1
