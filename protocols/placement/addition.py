@@ -18,14 +18,16 @@ def dead_in_the_way(
 ) -> Node | None:
     """A dead member that has the new node's address, or the oldest one if the table is full.
 
-    The `long_silent` count too, because the new node may be the spare that their repair needs.
+    The `long_silent` give up their address too, because the new node may be the spare that their
+    repair needs. Those with a share keep their place, because their zone may only be cut off.
     """
     if addition.node in table.nodes:
         return None
     dead = [row for node, row in table.nodes.items() if node in table.dead or node in long_silent]
     dead.sort(key=lambda row: (row.node not in table.dead, row.added))
     at_address = [row for row in dead if row.peer_endpoint == addition.peer_endpoint]
-    return next(iter(at_address or (dead if len(table.nodes) >= NODES_MAX else ())), None)
+    unplaced = [row for row in dead if row.node not in table.placeable()]
+    return next(iter(at_address or (unplaced if len(table.nodes) >= NODES_MAX else ())), None)
 
 
 def check_key(addition: AddMember, keys: Mapping[NodeId, str]) -> Failure | None:

@@ -153,3 +153,14 @@ def test_without_a_spare_node_a_long_silence_frees_the_address(labelled):
         site.until(lambda count=count: len(results) == count)
     assert results[0].code is Code.SETTINGS_DIFFER
     assert results[1] == Changed() and "node1" not in table_of(site).nodes
+
+
+def test_a_lost_zone_keeps_its_places_in_a_full_table(monkeypatch):
+    site, results = new_site("abca", repair_s=1), []
+    for module in ("addition", "machine"):
+        monkeypatch.setattr(f"coterie.protocols.placement.{module}.NODES_MAX", 4)
+    site.lose("c")
+    site.run(6)
+    site.sim.operator.request("placement", 0, AddMember("new", *["new"] * 3), results.append)
+    site.until(lambda: results)
+    assert "node3" in table_of(site).staying() and results[0].code is Code.MALFORMED
