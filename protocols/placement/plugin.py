@@ -244,8 +244,7 @@ class PlacementPlugin(Replicated):
         additions = [one for one in operations if isinstance(one, AddMember)]
         if not additions or self._groups is None or not self._leads(CONTROL):
             return None
-        table, live = self._table(), self._groups.live()
-        silent = [node for node in self._repair.long_silent(self.port.now()) if node not in live]
+        table, silent = self._table(), self._long_silent(self._groups.live())
         row = next(filter(None, (dead_in_the_way(table, one, silent) for one in additions)), None)
         if row is None:
             return None
@@ -255,6 +254,9 @@ class PlacementPlugin(Replicated):
                 return refusal
             self._propose(row.node, removal)
         return Failure(Code.BUSY, f"the dead member {row.node} is removed to make room; retry")
+
+    def _long_silent(self, live: Sequence[NodeId]) -> list[NodeId]:
+        return [node for node in self._repair.long_silent(self.port.now()) if node not in live]
 
     def _reachable(self, operation: object) -> bool:
         """Reject malformed endpoints: every client would try to connect to them."""
@@ -464,10 +466,8 @@ class PlacementPlugin(Replicated):
             listed = configuration.keys if len(configuration.keys) == len(members) else ()
             live = groups.live()
             away = [node for node, _ in listed if node not in live]
-            rows = table.groups.values()
-            step = next_control_step(
-                us, members, table.nodes, rows, reserved, away, jointly, table.dead
-            )
+            rows, gone = table.groups.values(), (*table.dead, *self._long_silent(live))
+            step = next_control_step(us, members, table.nodes, rows, reserved, away, jointly, gone)
             if isinstance(step, Settled) and not jointly:
                 step = demotion(members, table.dead, live) or step
             if table.has_zones():

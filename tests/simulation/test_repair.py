@@ -2,6 +2,7 @@
 
 import pytest
 
+from coterie.bench.verification.simulation.node import SimulatedNode
 from coterie.protocols.errors import Code
 from coterie.protocols.placement.messages import AddMember, Changed, RecordDead, RemoveMember
 from coterie.protocols.plugin import Moment
@@ -164,3 +165,21 @@ def test_a_lost_zone_keeps_its_places_in_a_full_table(monkeypatch):
     site.sim.operator.request("placement", 0, AddMember("new", *["new"] * 3), results.append)
     site.until(lambda: results)
     assert "node3" in table_of(site).staying() and results[0].code is Code.MALFORMED
+
+
+def test_the_oldest_member_frees_its_address_though_a_dead_one_may_know_no_other_key(monkeypatch):
+    monkeypatch.setattr(SimulatedNode, "_usable_key", lambda node: f"key of {node.name}")
+    site, results = new_site("a" * 6, nodes=3, labelled=False, repair_s=5), []
+    for name in ("node1", "node2"):
+        site.sim.membership.add()
+        site.settle()
+        site.remove(name)
+        site.settle()
+    site.nodes["node4"].crash()
+    site.sim.membership.add()
+    site.until(lambda: is_without(site, "node4"))
+    site.nodes["node3"].crash()
+    site.run(8)
+    site.sim.operator.request("placement", 0, AddMember("new", *["node3"] * 3), results.append)
+    site.until(lambda: results)
+    assert results == [Changed()]
