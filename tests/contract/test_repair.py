@@ -78,7 +78,7 @@ def test_ten_machines_in_a_row_are_replaced_and_nothing_is_lost(
     with contextlib.ExitStack() as stack:
         group = Group(tmp_path, stack, has_zones, free_ports, until)
         group.start()
-        client = stack.enter_context(coterie.Client(group.endpoints(), timeout=30))
+        client = stack.enter_context(coterie.Client(group.endpoints()))
         with client.lock("leader") as grant:
             (writer := threading.Thread(target=write)).start()
             stack.callback(writer.join)
@@ -89,7 +89,7 @@ def test_ten_machines_in_a_row_are_replaced_and_nothing_is_lost(
                 assert not errors and len(written) > count
             done.set()
             writer.join()
-            with coterie.Client(group.endpoints(), timeout=30) as other:
+            with coterie.Client(group.endpoints()) as other:
                 assert not other.lock("leader").acquire(blocking=False)
                 assert sum(other.queue(f"jobs{n}").qsize() for n in range(12)) == len(written)
                 assert len(other.cache("pages").get_many(list(map(str, written)))) == len(written)

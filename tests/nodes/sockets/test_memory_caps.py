@@ -1,6 +1,5 @@
 """Runaway writers against a node with the default limits, under a cap on its memory."""
 
-import contextlib
 import itertools
 import json
 import os
@@ -56,7 +55,7 @@ def stored_bytes(cluster):
 
 
 def fill(cluster, writers, cap):
-    with cluster.client(timeout=60) as client:
+    with cluster.client() as client:
         while sum(write(cluster, client) for write in writers):
             pass
         assert stored_bytes(cluster) > cap // 3, "refused far from the cap"
@@ -80,12 +79,12 @@ def test_runaway_writers_get_full_and_the_node_restarts_and_refills(monkeypatch,
     with new_cluster(1) as cluster:
         fill(cluster, writers, cap)
         cluster.kill(0)
-        with contextlib.suppress(coterie.Unavailable):  # A busy machine loads the data slowly.
-            cluster.restart(0)
-        with cluster.client(timeout=300) as client:
+        cluster.restart(0)
+        until(lambda: collect(cluster.endpoints).available, "the node has loaded its data", 300)
+        with cluster.client() as client:
             assert client.cache("logins")["k"] == b"v"
         fill(cluster, writers, cap)
-        with cluster.client(timeout=60) as client:
+        with cluster.client() as client:
             client.cache("runaway").clear()
             for name in QUEUES:
                 client.queue(name).delete()
