@@ -6,6 +6,7 @@ back, if enough nodes run for that. Then each one returns, or the operator remov
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from .....protocols import features
@@ -17,7 +18,7 @@ from ..violation import Violation
 from . import process
 from .injector import Faults
 
-STEP_MAX_S, LATE_MAX_S, WATCH_S = 3.0, 8.0, 0.05
+STEP_MAX_S, LATE_MAX_S, MOVE_S, WATCH_S = 3.0, 8.0, 1.0, 0.05
 LONG_S = 60.0
 """With a longer wait, only a newcomer starts a repair within a run."""
 
@@ -65,13 +66,16 @@ class Deaths:
     def _revive(self, node: SimulatedNode) -> None:
         if not node.is_dead or self._cluster.nodes.get(node.name) is not node:
             return
+        self._before_return(node)
+        node.is_dead = False
+        self._cluster.restart(node, 0.0)
+
+    def _before_return(self, node: SimulatedNode) -> None:
         table = self._table()
         if table and node.name in table.dead and not self._has_dead_voter():
             self._reached.add("dead_member_returned")
-            if self._random.random() < 0.3:
+            if self._random.random() < 0.3 and not self._lacks_quorum():
                 node.wipe()
-        node.is_dead = False
-        self._cluster.restart(node, 0.0)
 
     def _groups(self) -> list[Any]:
         """The most advanced replica of each group on the running nodes."""
@@ -110,6 +114,9 @@ class Deaths:
             )
             if any(name not in dead for name in table.dead):
                 self._reached.add("member_dead")
+                for node in self._down():  # Some return while their copies move.
+                    if node.name in table.dead and self._random.random() < 0.5:
+                        self._later(self._random.random() * MOVE_S, partial(self._revive, node))
                 if members == self._seen[1] and self._seen[3] < spread:
                     raise Violation(f"{table.dead} count as dead, which costs a copy or a zone")
         scheduler = self._faults.scheduler
@@ -124,10 +131,13 @@ class Deaths:
             self._reached.add("repaired")
         membership = self._faults.membership
         for node in self._down():
-            node.is_dead = False
-            self._released.append(node)
             if membership.may_remove(node.name) and self._random.random() < 0.5:
                 membership.remove(node.name)
+            else:
+                self._before_return(node)
+            self._released.append(node)
+        for node in self._released:
+            node.is_dead = False
         for node in self._released:  # also if its removal was refused
             if node.name in membership.wanted or (not node.up and self._lacks_quorum()):
                 self._released.remove(node)
