@@ -16,7 +16,7 @@ from hypothesis import HealthCheck, settings
 
 import coterie
 
-from support import ports, tiers
+from support import ports, processes, tiers
 from support.clusters import new_cluster
 from support.healing import heal, settle_leaders
 from support.node_logs import NodeLogs
@@ -265,3 +265,14 @@ def interruptible() -> None:
     """A shell's background job ignores SIGINT, and so would all that it starts."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+# Fixtures for `contract/`, which imports no helper that uses private names.
+@pytest.fixture
+def free_ports():
+    return ports.find_free
+
+
+@pytest.fixture(name="until")
+def until_fixture():
+    return processes.until
