@@ -90,6 +90,7 @@ class MemoryBudget:
         self._caches = next((one.memory for one in plugins if isinstance(one, MesiPlugin)), None)
         self._available = self._uncounted = self._peak_resident = self._peak_counted = 0
         self._divide_at = 0.0
+        self._written = 0, 0
 
     def update(self, members: int) -> Limits:
         """Call it every few seconds: a container can be resized, and other memory changes."""
@@ -100,9 +101,13 @@ class MemoryBudget:
         self._uncounted = self._measure_uncounted(sum(uses))
         return self._divide(*uses)
 
-    def on_turn(self, now: float) -> None:
-        if now >= self._divide_at and self._available:
-            self._divide_at = now + DIVIDE_S
+    def on_turn(self, now: float, log_writes: int) -> None:
+        """The use grows only with the log or with volatile values, so an idle node does nothing."""
+        if now < self._divide_at or not self._available:
+            return
+        written = log_writes, self._caches.volatile if self._caches else 0
+        if written != self._written:
+            self._divide_at, self._written = now + DIVIDE_S, written
             self._divide(*self._uses())
 
     def _uses(self) -> tuple[int, int]:

@@ -395,7 +395,7 @@ class NodeProcess:
 
     def _take_turn(self) -> None:
         began = monotonic_s()
-        self._memory_budget.on_turn(began)
+        self._memory_budget.on_turn(began, self._turns.writer.durable)
         self._sockets.in_turn = True
         operations = self._turns.run(began)
         ended = monotonic_s()
