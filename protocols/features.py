@@ -116,3 +116,5 @@ PLUGIN_JOURNALS = 8
 """A third-party plugin is saved, compared and refilled on its own; see `third_party/journal.py`."""
 KEPT_DEAD_LETTERS = 8
 """Only a leader's entry drops dead letters for lack of room; see `queue/dead_letters.py`."""
+PUT_VARIANTS = 8
+"""Puts with one idempotency key and different options are different requests."""

@@ -135,7 +135,7 @@ class CacheBatchRoutes:
             async with self._windows.writes.room(len(rows) * WRITE_BYTES):
                 return await _write(cache, rows)
 
-        return await self._idempotency.once_shielded(request, f"set {cache.name}", write)
+        return await self._idempotency.once_shielded(request, write)
 
     @route("POST /api/cache/delete", Affected, NAME, body=KeysBody, is_batch=True)
     async def delete(self, request: Request) -> Response:
@@ -146,14 +146,14 @@ class CacheBatchRoutes:
             async with self._windows.writes.room(len(keys) * WRITE_BYTES):
                 return Response(Affected(await cache.delete_many(keys)))
 
-        return await self._idempotency.once_shielded(request, f"delete {cache.name}", delete)
+        return await self._idempotency.once_shielded(request, delete)
 
     @route("POST /api/cache/incr", KeyIncremented, NAME, body=IncrementBody, errors=[404, 409])
     async def incr(self, request: Request) -> Response:
         """Atomically add to a decimal value, and return the sum."""
         cache = self._cluster.cache(name_in_query(request), request)
         increment = partial(_increment, cache, request.json(IncrementBody))
-        return await self._idempotency.once_shielded(request, f"incr {cache.name}", increment)
+        return await self._idempotency.once_shielded(request, increment)
 
 
 async def _write(cache: AsyncCache, rows: list[Set]) -> Response:

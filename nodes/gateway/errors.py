@@ -29,6 +29,9 @@ from ...protocols.replica.replica import NO_PRINCIPAL
 RETRY_AFTER_S = "1"
 """Sent with 429 and 503."""
 
+ECHO_MAX = 1_000
+"""The characters of a message about an invalid request, which may quote any part of it."""
+
 STATUSES: dict[type[CoterieError], int] = {
     PermissionDenied: 403,
     Timeout: 408,
@@ -57,6 +60,9 @@ class HttpError(Exception):
         headers: dict[str, str] | None = None,
         **more: Any,
     ) -> None:
+        if error == "BadRequest" and len(message) > ECHO_MAX:
+            # The end says where the fault is.
+            message = f"{message[: ECHO_MAX // 2]}…{message[-ECHO_MAX // 4 :]}"
         super().__init__(message)
         self.status = status
         self.headers = headers or ({"Retry-After": RETRY_AFTER_S} if status in (429, 503) else {})

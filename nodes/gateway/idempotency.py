@@ -1,9 +1,10 @@
-"""Replays the response when a request is repeated with the same Idempotency-Key.
+"""Identifies a request with an Idempotency-Key, and replays its response.
 
-The cluster's records (`protocols/replica/idempotency.py`) make a request take effect once. This
-cache is local to the node. It serves clusters below version 7, and has what no record keeps, such
-as the bodies of settled messages. It never forgets a response early: while it is full, it refuses
-requests with new keys before they have any effect.
+Every route checks the permission first, then the record, and only then its limits.
+
+The cluster's records (`protocols/replica/idempotency.py`) make a request take effect once. The
+cache here is local to the node. It serves clusters below version 7, and has what no record keeps,
+such as the bodies of settled messages. It never forgets a response early.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ from functools import partial
 
 from ...clients.runtime.clock import now
 from ...protocols.replica.idempotency import DIGEST_BYTES
+from ...protocols.users.rules import NODE, Rights
+from ..access.control import OUT_OF_DATE
 from . import paths
 from .errors import HttpError
 from .routing import Request, Response
@@ -34,9 +37,11 @@ OVERHEAD_BYTES = 400
 class CachedResponse:
     """A cached response, with how often it was sent and whether any caller received it."""
 
-    __slots__ = ("confirm", "content", "expires_at", "failed", "sent", "size")
+    __slots__ = ("confirm", "content", "expires_at", "failed", "rights", "sent", "size")
 
-    def __init__(self, response: Response) -> None:
+    def __init__(self, response: Response, rights: Rights) -> None:
+        self.rights = rights
+        """Those that permitted the request."""
         self.expires_at = now() + CACHE_S
         self.content = response.content
         self.size = _size(response.content)
@@ -46,26 +51,35 @@ class CachedResponse:
 
 
 class IdempotencyCache:
-    """The cached responses of one node. Keys are scoped to their user."""
+    """The cached responses of one node.
 
-    def __init__(self) -> None:
+    `knows_users` tells whether the node's rules are current, and `records_keys` whether the cluster
+    keeps records.
+    """
+
+    def __init__(
+        self,
+        knows_users: Callable[[], bool] = lambda: True,
+        records_keys: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._knows_users = knows_users
+        self._records_keys = records_keys
         self._cache: OrderedDict[bytes, CachedResponse] = OrderedDict()
         self._cache_bytes = 0
         self._running: dict[bytes, asyncio.Task[Response]] = {}
         self._timer: asyncio.TimerHandle | None = None
 
     async def once_shielded(
-        self, request: Request, operation: str, handler: Callable[[], Awaitable[Response]]
+        self, request: Request, handler: Callable[[], Awaitable[Response]]
     ) -> Response:
         """Like `once`, for operations that cannot be undone. With a key, the operation continues if
         its caller disconnects, and concurrent repeats share its response."""
-        key = request.idempotency_key()
-        if not key:
+        if not request.idempotency_key():
             return await handler()
-        digest = fingerprint(request, operation, key)
+        digest = digest_of(request)
         task = self._running.get(digest)
         if task is None:
-            task = asyncio.ensure_future(self.once(request, operation, handler))
+            task = asyncio.ensure_future(self._once(digest, request.rights, handler))
             self._running[digest] = task
             task.add_done_callback(partial(self._ended, digest))
         return await asyncio.shield(task)
@@ -75,31 +89,34 @@ class IdempotencyCache:
         if not task.cancelled():
             task.exception()  # mark it as retrieved, in case the caller has left
 
-    async def once(
-        self, request: Request, operation: str, handler: Callable[[], Awaitable[Response]]
-    ) -> Response:
-        """Run the handler, or replay its earlier response to the same key."""
-        key = request.idempotency_key()
-        if not key:
+    async def once(self, request: Request, handler: Callable[[], Awaitable[Response]]) -> Response:
+        """Run the handler, or replay its earlier response to the same request."""
+        if not request.idempotency_key():
             return await handler()
-        digest = fingerprint(request, operation, key)
+        return await self._once(digest_of(request), request.rights, handler)
+
+    async def _once(
+        self, digest: bytes, rights: Rights, handler: Callable[[], Awaitable[Response]]
+    ) -> Response:
         self._expire()
         found = self._cache.get(digest)
-        if found is None:
-            self._require_space()
-            found = self._keep(digest, await handler())
-        return self._replay(digest, found)
+        if found is not None and _include(rights, found.rights):
+            if rights is not NODE and not self._knows_users():
+                raise HttpError(503, "Unavailable", OUT_OF_DATE.text)
+            return self._replay(digest, found)
+        # If the user has lost any rule, the cluster decides whether this request needed it.
+        if self._cache_bytes < CACHE_BYTES:
+            return self._replay(digest, self._keep(digest, await handler(), rights))
+        if self._records_keys():
+            return await handler()
+        wait_s = max(1, math.ceil(next(iter(self._cache.values())).expires_at - now()))
+        text = (
+            f"this node keeps {CACHE_BYTES >> 20} MiB of responses for Idempotency-Keys and "
+            "did nothing; retry later or at another node"
+        )
+        raise HttpError(429, "Busy", text, {"Retry-After": str(wait_s)})
 
-    def _require_space(self) -> None:
-        if self._cache_bytes >= CACHE_BYTES:
-            wait_s = max(1, math.ceil(next(iter(self._cache.values())).expires_at - now()))
-            text = (
-                f"this node keeps {CACHE_BYTES >> 20} MiB of responses for Idempotency-Keys and "
-                "did nothing; retry later or at another node"
-            )
-            raise HttpError(429, "Busy", text, {"Retry-After": str(wait_s)})
-
-    def _keep(self, digest: bytes, response: Response) -> CachedResponse:
+    def _keep(self, digest: bytes, response: Response, rights: Rights) -> CachedResponse:
         """Store a response. Of two concurrent receives, the first with messages counts."""
         first = self._cache.get(digest)
         if first is not None and getattr(first.content, "messages", True):
@@ -107,7 +124,7 @@ class IdempotencyCache:
                 response.confirm(False)
             return first
         self._forget(digest)
-        cached = self._cache[digest] = CachedResponse(response)
+        cached = self._cache[digest] = CachedResponse(response, rights)
         self._cache_bytes += cached.size
         if self._timer is None:
             self._on_timer()
@@ -147,19 +164,33 @@ class IdempotencyCache:
             self._cache_bytes -= found.size
 
 
-def fingerprint(request: Request, operation: str, key: str) -> bytes:
-    """Hash the path, operation, key and body. A different body makes a different request."""
+def digest_of(request: Request) -> bytes:
+    """Identify a request at every node: by its user, key, target, query, conditions and body."""
+    headers = [request.headers.get(n) for n in ("Idempotency-Key", "If-Match", "If-None-Match")]
+    target = [request.method, request.template, paths.decode(request.message)]
+    known_by = json.dumps([request.rights.user.id, target, sorted(request.query.items()), headers])
+    return _hash(request, known_by, "")
+
+
+def digest_of_put(request: Request) -> bytes:
+    """The form that nodes of every release give a put, so that a repeat outlasts an upgrade.
+
+    The partition adds the query, which it finds in the rows (`Put.variant`).
+    """
+    return _hash(request, "put", request.idempotency_key())
+
+
+def _hash(request: Request, operation: str, key: str) -> bytes:
     path = paths.decode(request.target.rest)
     known_by = f"{path}\n{operation}\n{key}\n".encode("utf-8", "surrogateescape")
     return hashlib.blake2b(known_by + request.body, digest_size=DIGEST_BYTES).digest()
 
 
-def digest_of(request: Request) -> bytes:
-    """Identify a request with an Idempotency-Key at every node."""
-    headers = [request.headers.get(n) for n in ("Idempotency-Key", "If-Match", "If-None-Match")]
-    target = [request.method, request.template, paths.decode(request.message)]
-    known_by = json.dumps([request.rights.user.id, target, sorted(request.query.items()), headers])
-    return fingerprint(request, known_by, "")
+def _include(rights: Rights, earlier: Rights) -> bool:
+    """Whether a user may still do all that it could."""
+    if rights is earlier or rights.user.admin:
+        return True
+    return not earlier.user.admin and set(earlier.user.rules) <= set(rights.user.rules)
 
 
 def _size(content: object) -> int:

@@ -69,7 +69,7 @@ def name_parameter(name: str, text: str) -> dict[str, Any]:
 
 IDEMPOTENCY_KEY = parameter(
     "Idempotency-Key", "deduplicates retries of this request", place="header",
-    pattern=r"^[!-~]{1,255}$",
+    pattern=r"^[!-~]([ -~]{0,253}[!-~])?$",
 )  # fmt: skip
 
 

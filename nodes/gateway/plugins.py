@@ -62,12 +62,11 @@ class PluginRoutes:
         """Send an operation or query to a plugin. The body holds its fields."""
         plugin, kind = self._find(request.name, paths.name(request.message))
         message = plugin_json.decode(kind, request)
-        key, wait_s, to_all = options = _options(plugin, message, request)
+        key, wait_s, to_all = _options(plugin, message, request)
         send = partial(self._send, request, plugin.name, message, key, wait_s, to_all)
-        operation = f"plugin {label_of(kind)} {options}"
         if kind in UNDO:
-            return await self._idempotency.once(request, operation, send)
-        response = await self._idempotency.once_shielded(request, operation, send)
+            return await self._idempotency.once(request, send)
+        response = await self._idempotency.once_shielded(request, send)
         # With `confirm`, a wait that has outlasted its caller's token gets no result.
         return msgspec.structs.replace(response, confirm=lambda _: None) if wait_s else response
 

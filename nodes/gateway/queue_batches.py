@@ -108,7 +108,7 @@ class QueueBatchRoutes:
     async def settle(self, request: Request) -> Response:
         """Acknowledge, return, extend or reject many messages."""
         queue = self._cluster.queue(name_in_query(request), request)
-        rows = _settlements(request.mended_json(SettleBody))
+        rows = _settlements(request.json(SettleBody, mend=True))
 
         async def settle() -> Response:
             result = gone = Settled((STALE,) * len(rows))
@@ -120,7 +120,7 @@ class QueueBatchRoutes:
             content = msgspec.json.encode(MessagesSettled(len(rows) - len(stale), stale))
             return Response(content + b"\n")
 
-        return await self._idempotency.once_shielded(request, f"settle {queue.name}", settle)
+        return await self._idempotency.once_shielded(request, settle)
 
 
 def _row(new: NewMessage) -> Row:

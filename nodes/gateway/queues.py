@@ -42,7 +42,8 @@ from ...protocols.queue.messages import (
 from ...protocols.queue.state.dedup import put_digest, with_derived_ids
 from .cluster import Cluster
 from .errors import HttpError
-from .idempotency import IdempotencyCache, digest_of, fingerprint
+from .idempotency import IdempotencyCache, digest_of, digest_of_put
+from .json_text import has_more_items
 from .locks import TOKEN_MAX, operation_number
 from .near_misses import has_stray_slash, is_mistyped_put
 from .openapi import name_parameter, parameter, query
@@ -225,9 +226,7 @@ class QueueRoutes:
         body = request.json(ReceiveBody)
         if has_stray_slash(request.target.rest):
             await self._require_queue(request)
-        return await self._idempotency.once(
-            request, "receive", lambda: self._receive(request, body)
-        )
+        return await self._idempotency.once(request, lambda: self._receive(request, body))
 
     async def _require_queue(self, request: Request) -> None:
         """A path that looks mistyped may use a queue, but not create one."""
@@ -263,7 +262,7 @@ class QueueRoutes:
     )
     async def nack(self, request: Request) -> Response:
         """Return a message for redelivery."""
-        body = request.mended_json(NackBody)
+        body = request.json(NackBody, mend=True)
         return await self._settle(request, body, NACK, body.delay, body.reason)
 
     @route(f"{ON_MESSAGE}/extend", MessageSettled, *MESSAGE, body=ExtendBody, errors=[409])
@@ -282,7 +281,7 @@ class QueueRoutes:
     )
     async def reject(self, request: Request) -> Response:
         """Move a message to the dead letters."""
-        body = request.mended_json(RejectBody)
+        body = request.json(RejectBody, mend=True)
         return await self._settle(request, body, REJECTED, reason=body.reason)
 
     async def _settle(
@@ -302,9 +301,7 @@ class QueueRoutes:
             return Response(MessageSettled())
 
         try:
-            return await self._idempotency.once_shielded(
-                request, f"{request.message} {verb}", settle
-            )
+            return await self._idempotency.once_shielded(request, settle)
         except StaleLease:
             text = f"message {message} was redelivered or removed; see GET /queue/NAME"
             raise HttpError(409, "StaleLease", text) from None
@@ -312,10 +309,9 @@ class QueueRoutes:
 
 async def put_rows(cluster: Cluster, queue: AsyncQueue, request: Request, rows: list[Row]) -> Put:
     """Store the rows, once for each Idempotency-Key."""
-    key = request.idempotency_key()
-    if not key:
+    if not request.idempotency_key():
         return Put(await queue._put_rows(tuple(rows)))
-    digest = fingerprint(request, "put", key)  # as in every release, for a repeat after an upgrade
+    digest = digest_of_put(request)
     if cluster.is_keyed(request):
         ids = await KeyedQueue(queue, put_digest(queue.name, digest)).put(tuple(rows))
     else:  # An atomic put has an operation of its own, which a record can answer.
@@ -377,10 +373,10 @@ def _bodies(request: Request) -> list[bytes]:
     if kind != "application/json" or not array.lstrip().startswith(b"["):
         return [request.body]
     try:
-        items = msgspec.json.decode(array, type=list[msgspec.Raw])
-        if len(items) > MANY_MAX:
-            text = f"{len(items)} messages exceed the limit of {MANY_MAX}; split the request"
+        if has_more_items(array, MANY_MAX):
+            text = f"the messages exceed the limit of {MANY_MAX}; split the request"
             raise HttpError(413, "TooLarge", text)
+        items = msgspec.json.decode(array, type=list[msgspec.Raw])
         return [
             msgspec.json.decode(item, type=str).encode()
             if bytes(item).startswith(b'"')

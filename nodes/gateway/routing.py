@@ -8,7 +8,6 @@ A name may contain slashes. Paths are matched before percent-decoding, so any na
 
 from __future__ import annotations
 
-import json
 import re
 from codecs import BOM_UTF8
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
@@ -20,7 +19,7 @@ import msgspec
 
 from ...clients.config import parsing
 from ...protocols.users.rules import NODE, Rights
-from . import paths
+from . import json_text, paths
 from .errors import HttpError
 from .permissions import ADMIN, PERMISSIONS, PUBLIC
 
@@ -30,7 +29,7 @@ BODY_BYTES_MAX = 64 * 1024
 BINARY_BYTES_MAX = 1024 * 1024
 BATCH_BYTES_MAX = 2 * BINARY_BYTES_MAX
 """It holds the largest message or value in base64."""
-KEY = re.compile(r"[\x21-\x7e]{1,255}")
+KEY = re.compile(r"[ -~]{1,255}")
 
 
 class Response(msgspec.Struct, frozen=True):
@@ -74,10 +73,14 @@ class Request(msgspec.Struct, frozen=True):
         """The first path parameter, decoded and validated. Raises `HttpError`."""
         return paths.name(self.target.rest)
 
-    def json(self, kind: type[B]) -> B:
-        """Decode the body, treating an empty one as `{}`. Raises `HttpError`."""
+    def json(self, kind: type[B], *, mend: bool = False) -> B:
+        """Decode the body, treating an empty one as `{}`. Raises `HttpError`.
+
+        `mend` replaces broken characters. A caller that cuts a reason may split one.
+        """
+        body = self.body.removeprefix(BOM_UTF8) or b"{}"
         try:
-            return msgspec.json.decode(self.body.removeprefix(BOM_UTF8) or b"{}", type=kind)
+            return json_text.decode(body, kind, mend=mend)
         except msgspec.DecodeError as error:
             cause = re.sub(r"`str` matching regex '\^\[ -~\].*'", "printable ASCII", str(error))
         except UnicodeDecodeError:
@@ -86,27 +89,16 @@ class Request(msgspec.Struct, frozen=True):
             cause = "it is nested too deeply"
         raise HttpError(400, "BadRequest", f"invalid request body: {cause}")
 
-    def mended_json(self, kind: type[B]) -> B:
-        """As `json`, but replace broken characters. A caller that cuts a reason may split one."""
-        try:
-            return self.json(kind)
-        except HttpError as error:
-            try:
-                found = json.loads(self.body.decode("utf-8-sig", "replace"))
-                body = json.dumps(found, ensure_ascii=False).encode(errors="replace")
-            except (ValueError, RecursionError):
-                raise error from None
-        return msgspec.structs.replace(self, body=body).json(kind)
-
     def idempotency_key(self) -> str:
         """Return the Idempotency-Key scoped to the user, or "" if absent. Raises `HttpError`."""
         key = self.headers.get("Idempotency-Key")
         if key is None:
             return ""
-        if not KEY.fullmatch(key):
+        if not KEY.fullmatch(key) or key.isspace():
             text = "Idempotency-Key must be 1 to 255 printable ASCII characters"
             raise HttpError(400, "BadRequest", text)
-        return key if self.rights is NODE else f"{self.rights.user.id} {key}"
+        # The node's keys have no scope, so one with a space could pass for a user's.
+        return key if self.rights is NODE and " " not in key else f"{self.rights.user.id} {key}"
 
 
 Handler = Callable[..., Awaitable[Response]]

@@ -144,7 +144,10 @@ class Gateway:
         self._replica = LocalReplica(engine)
         self._queues = Shared(QueueReader(self._cluster).read)
         self._caches = Shared(lambda: read_caches(self._cluster))
-        self._idempotency = IdempotencyCache()  # outlives the users' clients
+        # It outlives the users' clients.
+        self._idempotency = IdempotencyCache(
+            lambda: access is None or access.is_current(), self._records_keys
+        )
         self._pacer = Pacer()
         self._batch_windows = BatchWindows()
         self._streams = asyncio.Semaphore(STREAMS_MAX)
@@ -379,7 +382,7 @@ class Gateway:
 
     def _failed(self, status: int, message: str) -> web.StreamResponse:
         error = "BadRequest" if status < 500 else "CoterieError"
-        return self._response({"error": error, "message": message}, status, {})
+        return self._response(HttpError(status, error, message).body, status, {})
 
 
 def _third_party(plugins: Sequence[Plugin]) -> list[Plugin]:

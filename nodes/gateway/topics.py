@@ -59,7 +59,7 @@ class TopicRoutes:
         async def publish() -> Response:
             return Response(Published(await topic.publish(request.body)))
 
-        return await self._idempotency.once_shielded(request, "publish", publish)
+        return await self._idempotency.once_shielded(request, publish)
 
     @route("GET /topic/{name}", EVENT_STREAM, NAME)
     async def subscribe(self, request: Request) -> Response:

@@ -55,9 +55,7 @@ class TransactionRoutes:
     async def begin(self, request: Request) -> Response:
         """Begin a transaction; acquire its locks with POST /lock/{name}."""
         body = request.json(TransactionBody)
-        return await self._idempotency.once_shielded(
-            request, "begin", lambda: self._begin(request, body)
-        )
+        return await self._idempotency.once_shielded(request, lambda: self._begin(request, body))
 
     async def _begin(self, request: Request, body: TransactionBody) -> Response:
         async with self._sessions.session_for(request, body.session, body.ttl) as session:

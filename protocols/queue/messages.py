@@ -131,6 +131,10 @@ class Put(Operation, frozen=True, tag=3):
     rows: Annotated[tuple[Row, ...], Meta(max_length=10_000)]
     atomic: bool = False
 
+    def variant(self) -> object:
+        """What the digest of a keyed put omits: the options that its query gives to all rows."""
+        return [(r.delay_us, r.ttl_us, r.priority, r.group, r.headers) for r in self.rows[:1]]
+
 
 class Stored(Result, frozen=True, tag=4):
     """`ids[i]` is the id of `rows[i]`, or of the original for a duplicate. If there are fewer ids

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, TypeAlias
 
 import msgspec
 
@@ -26,6 +26,7 @@ from ..plugin import (
     Command,
     Failure,
     GroupId,
+    IdempotencyKey,
     Internal,
     Message,
     NodeId,
@@ -109,11 +110,15 @@ _SOFT_STATE = (UpdateCredit, ReportBusy, WatchQueues)
 """The queries that a leader answers without asking a majority."""
 
 
+_AdmittedPut: TypeAlias = tuple[str, Weight, IdempotencyKey | None]
+"""Its queue, its weight, and the place of its record."""
+
+
 class _Admitted(msgspec.Struct):
     """Wraps the `token` of a proposal that has reserved room for its puts."""
 
     token: Any
-    puts: list[tuple[str, Weight]]
+    puts: list[_AdmittedPut]
 
 
 class _Lingering(msgspec.Struct):
@@ -166,8 +171,9 @@ class QueuePlugin(ValidatingPlugin):
         self._dispatchers: dict[GroupId, Dispatcher] = {}
         self._disk: BodyDisk | None = None
         self._reader: BodyReader | None = None
-        self._puts: list[tuple[str, Weight]] = []
-        """The queue and weight of each admitted put in the request being validated."""
+        self._puts: list[_AdmittedPut] = []
+        """Those of the request being validated."""
+        self._keys_in_flight: dict[IdempotencyKey | None, None] = {}
         self._refused_for_room = False
         self._garbage = False
         self._scan_at = 0.0
@@ -246,9 +252,11 @@ class QueuePlugin(ValidatingPlugin):
             super().on_request(request)
             self._unreserve(self._puts)  # unless `_submit` has taken them over
 
-    def _unreserve(self, puts: list[tuple[str, Weight]]) -> None:
+    def _unreserve(self, puts: list[_AdmittedPut]) -> None:
         while puts:
-            self.quotas.reserve(*puts.pop(), -1)
+            name, weight, key = puts.pop()
+            self.quotas.reserve(name, weight, -1)
+            self._keys_in_flight.pop(key, None)
 
     def _validate(self, request: Request, operation: Any) -> Failure | None:
         if type(operation) is not Put:
@@ -261,14 +269,27 @@ class QueuePlugin(ValidatingPlugin):
             return None  # proposing will fail with NOT_LEADER
         group, name, quotas = request.group, operation.queue, self.quotas
         table, disk = self._table(group), self._disk
+        key = self._key_of(request, operation) if request.keys else None
+        if key and (key in self._keys_in_flight or table.shared.keyed.find(self.name, key)):
+            return None  # A repeat gets the first result, and needs no room.
         if disk is not None and quotas.is_behind(group, table, name, disk.source.unwritten_bytes):
             return DISK_IS_BEHIND
         if (refusal := quotas.admit(group, table, operation, weight, request.readable)) is not None:
             self._refused_for_room = True
             return refusal
-        self._puts.append((name, weight))
+        self._puts.append((name, weight, key))
+        if key:
+            self._keys_in_flight[key] = None
         dispatcher.on_put(name, len(operation.rows))
         return None
+
+    def _key_of(self, request: Request, put: Put) -> IdempotencyKey | None:
+        """Where the result of a put with an idempotency key is recorded."""
+        numbered = zip(request.sequences, request.operations, strict=True)
+        sequence = next(number for number, one in numbered if one is put)
+        key = request.keys.get(sequence) if request.keys else None
+        records, moment = self._table(request.group).shared.keyed, self.port.moment(request.group)
+        return key and records.locate(self.name, key, put, moment)
 
     def _submit(self, request: Request, command: Command, token: Any) -> None:
         dispatcher = self._dispatchers.get(request.group)

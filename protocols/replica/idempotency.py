@@ -13,11 +13,13 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
+from hashlib import blake2b
 from typing import Any, TypeAlias
 
 import msgspec
 
-from ..plugin import Failure, IdempotencyKey, Result
+from .. import features
+from ..plugin import Failure, IdempotencyKey, Moment, Result
 from .snapshot import CHUNK_BYTES
 
 KEPT_US = 300_000_000
@@ -151,6 +153,21 @@ class KeyedResults:
 
     def find(self, plugin: str, key: IdempotencyKey) -> bytes | None:
         return self.tables[plugin].find(key) if plugin in self.tables else None
+
+    def locate(
+        self, plugin: str, key: IdempotencyKey, operation: Any, moment: Moment
+    ) -> IdempotencyKey:
+        """Where the record of one of our operations is, or will be.
+
+        An operation whose digest omits a part of its request defines `variant`. A record from
+        before `features.PUT_VARIANTS` stands for all variants.
+        """
+        if not hasattr(operation, "variant") or not moment.supports(features.PUT_VARIANTS):
+            return key
+        if self.find(plugin, key) is not None:
+            return key
+        digest, step = key
+        return blake2b(_encode(operation.variant()), digest_size=8).digest() + digest, step
 
     def table_of(self, plugin: str) -> RecordTable:
         if plugin not in self.tables:

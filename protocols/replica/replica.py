@@ -392,9 +392,10 @@ class Replica:
         key = command.keys.get(moment.sequence)
         if key is None:
             return machine.apply(moment, operation)
+        digest, key = key[0], self.keyed.locate(plugin, key, operation, moment)
         if (recorded := self.keyed.find(plugin, key)) is not None:
             return self.codec.decode_recorded(plugin, recorded)
-        moment.digest = key[0]
+        moment.digest = digest
         result = machine.apply(moment, operation)
         moment.digest = b""
         if (recorded := self.codec.encode_recorded(plugin, operation, result)) is not None:

@@ -438,15 +438,18 @@ def test_another_wire_version_is_named_to_clients_and_peers(tmp_path):
             c.cache("c").get("k")
 
 
-@pytest.mark.parametrize("release", ["cee929fc"], indirect=True)
+@pytest.mark.parametrize("release", ["cee929fc", "d047d2ed"], indirect=True)
 def test_a_keyed_put_is_stored_once_across_the_upgrade(old, new, tmp_path):
     with contextlib.closing(Nodes(tmp_path, 1)) as nodes:
 
         def put(key):
-            url, body = f"http://127.0.0.1:{nodes.http_ports[0]}", {"messages": [{"body": ""}] * 2}
-            headers = {"Idempotency-Key": key}
-            return http_request(url, "POST", "/api/queue/put?name=q", body, headers=headers).json[
-                "ids"
+            url, headers = f"http://127.0.0.1:{nodes.http_ports[0]}", {"Idempotency-Key": key}
+            puts = {
+                "/api/queue/put?name=q": {"messages": [{"body": ""}] * 2},
+                "/queue/q?delay=9": b"",
+            }
+            return [
+                http_request(url, "POST", *one, headers=headers).json["ids"] for one in puts.items()
             ]
 
         ids = {}

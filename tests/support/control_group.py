@@ -188,11 +188,13 @@ class DirectPort(FakePort):
         session: int = 0,
         first: int = 1,
         group: int | None = None,
+        keys: Any = None,
     ) -> Request:
         numbers = range(first, first + len(operations))
         name, number = self.plugin.name, self.number if group is None else group
         until_us = self.group.time_us + 60_000_000 if number != CONTROL else 0
         request = Request(name, client, session, number, 0, until_us, list(numbers), operations)
+        request.keys = keys
         self.plugin.on_request(request)
         return request
 

@@ -252,7 +252,7 @@ class QueueViews:
             self._readings.expire()
             return Response(await self.one(Named(name), request.rights))
 
-        return await self._idempotency.once_shielded(request, f"configure {name}", configure)
+        return await self._idempotency.once_shielded(request, configure)
 
     @view("DELETE /api/queue")
     async def delete(self, query: Named, request: Request) -> QueueDeleted:

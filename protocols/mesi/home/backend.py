@@ -10,14 +10,19 @@ import msgspec
 
 from ...checking import select
 from ...errors import STORE_FAULT, Code
-from ...plugin import Command, Failure, GroupId, Internal, Port, Request, Result
+from ...plugin import Command, Failure, GroupId, IdempotencyKey, Internal, Port, Request, Result
 from ...replica.replica import leader_command
-from ..messages import ListKeys, Name, Set, WriteBack
+from ..messages import Cleared, Incremented, ListKeys, Name, Set, Taken, WriteBack, Written
 from ..state.machine import CacheMachine
 from ..state.table import Row
 from .directory import Route
 
 RETRY_S = 0.1
+
+decode_result: Callable[[bytes], Result] = msgspec.msgpack.Decoder(
+    Written | Incremented | Taken | Cleared
+).decode
+"""Reads what an idempotency key keeps of a write."""
 
 FetchKey = tuple[str, Name, int]
 
@@ -71,6 +76,16 @@ class Write:
         self.identity = (request.client, request.sequences[position])
         self.dirty = self.write_back is not None and self.write_back.term > 0
         """It carries a value that its client has already written locally."""
+
+    @property
+    def idempotency_key(self) -> IdempotencyKey | None:
+        return self.request.keys.get(self.identity[1]) if self.request.keys else None
+
+    def recorded(self, machine: CacheMachine) -> Result | None:
+        """The result of the durable write that it repeats. A repeat needs no room."""
+        key = self.idempotency_key
+        data = key and machine.keyed.find(self.request.plugin, key)
+        return decode_result(data) if data else None
 
 
 class Host(Protocol):

@@ -213,7 +213,9 @@ class ExternalBackend(Backend):
             resolved = Failure(Code.FULL, failure.text, (STORE_FAULT,))
         if self._machine.unsaved_bytes > UNSAVED_BYTES_MAX:
             resolved = BACKLOG
-        if isinstance(resolved, Failure):
+        if isinstance(resolved, Failure) and (recorded := write.recorded(self._machine)):
+            self._home.written([write], [recorded])
+        elif isinstance(resolved, Failure):
             # This bypasses deduplication, so an earlier copy of the request may have succeeded.
             detail = (*resolved.detail, NOT_REMEMBERED)
             self._home.written([write], [msgspec.structs.replace(resolved, detail=detail)])

@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Any
 
 from ...errors import Code
-from ...plugin import Failure, Request, Result
+from ...plugin import Failure, IdempotencyKey, Request, Result
 from ..messages import (
     READS_MAX,
     Add,
@@ -49,6 +49,7 @@ class Router(Backend):
         self._memory = memory
         self._quotas = quotas
         self._admitted: dict[tuple[int, int], tuple[str, int]] = {}
+        self._admitted_keys: dict[IdempotencyKey | None, None] = {}
         self._held: dict[str, list[Write]] = {}
         """By cache, the writes that wait for the decision on its settings."""
 
@@ -163,15 +164,21 @@ class Router(Backend):
         share, table = self._machine.share_of(cache), self._machine.tables.get(cache)
         if more <= 0 or (table is not None and 0 < share < table.memory + more):
             return None  # It replaces or evicts as much as it adds.
+        repeat = write.idempotency_key
+        if repeat and (repeat in self._admitted_keys or write.recorded(self._machine)):
+            return None
         refusal = self._quotas.admit(write.request, cache, more)
         if refusal is None:
             self._admitted[write.identity] = cache, more
+            if repeat:
+                self._admitted_keys[repeat] = None
         return refusal
 
     def written(self, writes: Sequence[Write]) -> None:
         for write in writes if self._admitted else ():
             if write.identity in self._admitted:
                 cache, more = self._admitted.pop(write.identity)
+                self._admitted_keys.pop(write.idempotency_key, None)
                 self._quotas.reserve(cache, -more)
                 self._memory.durable += more  # until it is measured again
 

@@ -29,19 +29,25 @@ from ..messages import (
     HOME_CHANGED,
     VALUES_LOST,
     Clear,
-    Cleared,
     Delete,
     Expire,
-    Incremented,
     Name,
     Reserve,
     Reserved,
-    Taken,
     Written,
 )
 from ..state.machine import CacheMachine
 from ..state.table import Row
-from .backend import Backend, Callback, Fetch, Host, Write, internal_command, query_machine
+from .backend import (
+    Backend,
+    Callback,
+    Fetch,
+    Host,
+    Write,
+    decode_result,
+    internal_command,
+    query_machine,
+)
 
 BLOCK = 1 << 20
 """Versions reserved by one log entry."""
@@ -58,8 +64,6 @@ LOST_WITH_HOME = Failure(OTHER_TERM.code, OTHER_TERM.text, (HOME_CHANGED, VALUES
 LATE = Failure(Code.STALE_REQUEST, "the request has finished or expired")
 CROWDED = Failure(Code.BUSY, "too many clients or unfinished writes at this partition; retry later")
 
-_decode_result = msgspec.msgpack.Decoder(Written | Incremented | Taken | Cleared).decode
-
 
 class VolatileBackend(Backend):
     def __init__(self, home: Host, memory: Memory) -> None:
@@ -72,7 +76,7 @@ class VolatileBackend(Backend):
         self.first_term = home.term
         """`windows` knows of every write that was applied from this term on."""
         self.windows: OrderedDict[int, Window] = OrderedDict()
-        self.keyed = RecordTable(home.machine.shortfall)
+        self.keyed = RecordTable(home.machine.keyed.shortfall)
         """Lost with the values, as the effects of its writes are."""
         self.on_changed: Callable[[Name], None] | None = None
         """Called for each write, eviction and expiry."""
@@ -131,7 +135,7 @@ class VolatileBackend(Backend):
             return None
         self.keyed.expire(self._port.log_time_us(self._group))
         data = self.keyed.find(request.keys[sequence])
-        return None if data is None else _decode_result(data)
+        return None if data is None else decode_result(data)
 
     # Reads
 

@@ -20,7 +20,7 @@ from ...common.sorted_keys import SortedKeys
 from ...errors import Code
 from ...limits.catalog import allowance_of, reserve_of
 from ...plugin import Failure, Moment, Result, StateMachine
-from ...replica.idempotency import Shortfall
+from ...replica.idempotency import KeyedResults
 from ...replica.replica import Replica
 from ..messages import (
     CLEARED,
@@ -125,7 +125,7 @@ class CacheMachine(StateMachine):
         self._volatile = volatile
         self._cleared = [] if cleared is None else cleared
         self._moment = Moment()
-        self.shortfall = Shortfall()
+        self.keyed = KeyedResults()
         self.tables: dict[str, Table] = {}
         self.unsaved: dict[Name, RowToSave] = {}
         self.unsaved_bytes = 0
@@ -172,7 +172,7 @@ class CacheMachine(StateMachine):
 
     def attach(self, replica: Replica) -> None:
         self._moment = replica.moment
-        self.shortfall = replica.keyed.shortfall
+        self.keyed = replica.keyed
 
     # Reads
 

@@ -11,6 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ...common.scopes import scoped_digest, user_of
+from ...plugin import Moment
 from ...replica.idempotency import DIGEST_BYTES, KeyedResults
 from ..messages import Put, Row, Stored, StoredRange
 from .records import DEDUP_MAX, STEP, DedupEntry
@@ -29,14 +30,15 @@ def put_digest(queue: str, digest: bytes) -> bytes:
     return blake2b(queue.encode(), digest_size=8).digest() + digest
 
 
-def find_recorded(keyed: KeyedResults, client: int, put: Put) -> Stored | None:
+def find_recorded(keyed: KeyedResults, moment: Moment, put: Put) -> Stored | None:
     """A gateway that has not yet heard of cluster version 7 repeats a put with derived ids."""
     matches = (_DERIVED_ID.fullmatch(row.dedup_id) for row in put.rows if row.dedup_id)
     if "queue" not in keyed.tables or not (derived := next(filter(None, matches), None)):
         return None
     digest = put_digest(put.queue, bytes.fromhex(derived[1]))
-    of_user = scoped_digest(user_of(client), digest)  # in a cluster with keys
-    if not (recorded := keyed.find("queue", (of_user, 0)) or keyed.find("queue", (digest, 0))):
+    of_user = scoped_digest(user_of(moment.client), digest)  # in a cluster with keys
+    keys = [keyed.locate("queue", (one, 0), put, moment) for one in (of_user, digest)]
+    if not (recorded := keyed.find("queue", keys[0]) or keyed.find("queue", keys[1])):
         return None
     try:
         return Stored(_decode_stored(recorded).ids)

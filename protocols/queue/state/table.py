@@ -220,9 +220,7 @@ class QueueTable(StateMachine):
         if queue is None:
             return NO_QUEUE
         self.dirty[queue.name] = None
-        if operation.atomic and (
-            stored := find_recorded(self.shared.keyed, moment.client, operation)
-        ):
+        if operation.atomic and (stored := find_recorded(self.shared.keyed, moment, operation)):
             return stored
         if moment.digest and queue.dedup.entries:
             rows = queue.dedup.as_first_sent(operation.rows, moment.digest)

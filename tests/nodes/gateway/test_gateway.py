@@ -229,8 +229,9 @@ def test_an_invalid_idempotency_key_is_rejected() -> None:
         return Request("POST", paths.Target("session", ""), {"Idempotency-Key": key}, b"")
 
     assert requested("0b54-1").idempotency_key() == "0b54-1"
+    assert requested("7 b").idempotency_key() != "7 b", "that is the key 'b' of user 7"
     assert Request("POST", paths.Target("session", ""), {}, b"").idempotency_key() == ""
-    for wrong in ("", " ", "a b", "é", "x" * 256, "a\n"):
+    for wrong in ("", " ", "é", "x" * 256, "a\n"):
         assert refused(requested(wrong).idempotency_key) == 400
 
 

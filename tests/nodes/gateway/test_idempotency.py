@@ -9,18 +9,21 @@ from coterie.nodes.gateway import idempotency, paths
 from coterie.nodes.gateway.errors import HttpError
 from coterie.nodes.gateway.queues import Received, ReceivedList
 from coterie.nodes.gateway.routing import Request, Response
+from coterie.protocols.users.messages import User
+from coterie.protocols.users.rules import NODE, Rights
 
 
 class Queue:
     """Leases a new message for each receive that gets through the cache."""
 
-    def __init__(self, body=""):
-        self.cache, self.body = idempotency.IdempotencyCache(), body
+    def __init__(self, body="", **options):
+        self.cache, self.body = idempotency.IdempotencyCache(**options), body
         self.ids, self.leased = count(), set()
 
-    async def receive(self, key):
-        request = Request("POST", paths.Target("queue", "q"), {"Idempotency-Key": key}, b"")
-        response = await self.cache.once(request, "receive", self._lease)
+    async def receive(self, key, rights=NODE):
+        headers = {"Idempotency-Key": key}
+        request = Request("POST", paths.Target("queue", "q"), headers, b"", rights=rights)
+        response = await self.cache.once(request, self._lease)
         response.confirm(True)
         return response.content.messages[0].id
 
@@ -92,4 +95,25 @@ def test_an_idle_cache_frees_its_responses(monkeypatch):
         assert (queue.cache._cache, queue.cache._cache_bytes) == ({}, 0)
 
     monkeypatch.setattr(idempotency, "CACHE_S", 0.01)
+    asyncio.run(main())
+
+
+def test_a_full_cache_leaves_a_request_to_the_clusters_records(monkeypatch):
+    async def main():
+        queue = Queue(records_keys=lambda: True)
+        assert [await queue.receive(key) for key in "aba"] == ["0", "1", "0"]
+        assert len(queue.cache._cache) == 1
+
+    monkeypatch.setattr(idempotency, "CACHE_BYTES", 1)
+    asyncio.run(main())
+
+
+def test_a_node_with_outdated_rules_replays_nothing_to_a_user():
+    async def main():
+        queue, user = Queue(knows_users=lambda: False), Rights(User("ann", id=9))
+        assert [await queue.receive("a", one) for one in (user, NODE, NODE)] == ["0", "1", "1"]
+        with pytest.raises(HttpError) as refused:
+            await queue.receive("a", user)
+        assert refused.value.status == 503
+
     asyncio.run(main())

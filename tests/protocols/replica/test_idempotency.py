@@ -19,6 +19,7 @@ from coterie.protocols.replica.restoring import restore
 from coterie.protocols.versions import CLUSTER
 
 from support.control_group import ControlGroup
+from support.queue_leader import Harness
 
 ROWS = (Row(b"x"),) * 1_000
 
@@ -140,3 +141,37 @@ def test_a_batch_does_not_decode_its_record_for_each_row(group, monkeypatch):
     for digest, first in ((b"a", 1), (b"b", 51), (b"a", 1)):
         assert [incr(group, digest, step) for step in range(50)] == [*range(first, first + 50)]
     assert idempotency._decode_steps.call_count == 1
+
+
+OPTIONS = [{"delay_us": 1}, {"ttl_us": 9**9}, {"priority": 1}, {"group": "g"}]
+PUTS = [Put("q", (Row(b"x", **one),), True) for one in ({}, *OPTIONS, {"headers": (("a", "b"),)})]
+
+
+def test_puts_with_one_key_and_other_options_are_other_requests(group):
+    def put_all():
+        return [tuple(send(group, "queue", put, (b"key", 0)).ids) for put in PUTS]
+
+    first = put_all()
+    assert len(set(first)) == len(PUTS) and put_all() == first
+
+
+def test_a_record_from_before_version_8_answers_its_repeat(group):
+    group.replica.moment.cluster_version = 7
+    first = send(group, "queue", PUTS[1], (b"key", 0)).ids
+    assert tuple(send(group, "queue", PUTS[2], (b"key", 0)).ids) == first, "as in that release"
+    group.replica.moment.cluster_version = 8
+    assert tuple(send(group, "queue", PUTS[1], (b"key", 0)).ids) == first
+
+
+@pytest.mark.parametrize("is_committed", [True, False])
+def test_a_repeated_put_needs_no_room(is_committed):
+    leader = Harness(memory_bytes=1 << 20)
+    leader.request(Declare("q", QueueSettings()))
+    put = Put("q", (Row(bytes(600_000)),), True)
+    for client, digest in enumerate((b"a", b"a", b"b"), 20):
+        leader.port.request([put], client=client, keys={1: (digest, 0)})
+        leader.turn(commit=is_committed)
+    leader.rest()
+    results = {request.client: result for request, (result,) in leader.port.responses}
+    assert tuple(results[21].ids) == results[20].ids
+    assert results[22].code is Code.FULL and not leader.plugin._keys_in_flight
