@@ -195,6 +195,11 @@ class ClientSockets(SocketSet):
         link = self._links.get(endpoint)
         return 0 if link is None else link.watchdog.bytes_moved()
 
+    def bytes_uploaded(self, endpoint: str) -> int:
+        """See `Watchdog.bytes_uploaded`."""
+        link = self._links.get(endpoint)
+        return 0 if link is None else link.watchdog.bytes_uploaded()
+
     def connected(self, endpoint: str) -> bool:
         """True if the endpoint is connected and takes frames now."""
         link = self._links.get(endpoint)

@@ -173,6 +173,10 @@ class Watchdog:
         self._count_upload(self._socket)
         return self._uploaded + sum(map(bytes_read, self._socket.monitor.connections()))
 
+    def bytes_uploaded(self) -> int:
+        """The backlog's part of the last `bytes_moved`."""
+        return self._uploaded
+
     def _is_uploading(self, socket: LoopSocket) -> bool:
         self._count_upload(socket)
         before, self._uploaded_at_check = self._uploaded_at_check, self._uploaded

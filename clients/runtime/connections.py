@@ -78,6 +78,7 @@ class Connections:
         sockets = self.sockets
         sockets.in_turn = True
         core.links.bytes_moved = sockets.bytes_moved
+        core.links.bytes_uploaded = sockets.bytes_uploaded
         try:
             outgoing: dict[str, list[bytes]] = {}
             for endpoint, frame in core.flush(now()):

@@ -45,8 +45,11 @@ class Bandwidth:
 
     def progress(self, one: str, other: str, now: float) -> int:
         """Stands for the kernel's byte count: it rises while the connection has bulk in a link."""
-        periods = [self._busy_s.get(pair, (0.0, 0.0)) for pair in ((one, other), (other, one))]
-        return round(1e6 * sum(min(now, until) for since, until in periods if since <= now))
+        return self.sent(one, other, now) + self.sent(other, one, now)
+
+    def sent(self, sender: str, to: str, now: float) -> int:
+        since, until = self._busy_s.get((sender, to), (0.0, 0.0))
+        return round(1e6 * min(now, until)) if since <= now else 0
 
     def mark_response(self, sender: str, to: str, frame: Any) -> Any:
         """Nodes know one route per client, so an express response is told by its number."""

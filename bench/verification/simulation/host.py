@@ -178,6 +178,7 @@ class SimulatedHost:
 
     def send(self, core: Core) -> None:
         core.links.bytes_moved = self._bytes_moved
+        core.links.bytes_uploaded = self._bytes_uploaded
         for endpoint, frame in core.flush(self.now()):
             self.network.send(self.scheduler.now, self.name, endpoint, frame)
         for endpoint, frame in core.express:
@@ -188,6 +189,9 @@ class SimulatedHost:
 
     def _bytes_moved(self, endpoint: str) -> int:
         return self.network.bandwidth.progress(self.name, endpoint, self.scheduler.now)
+
+    def _bytes_uploaded(self, endpoint: str) -> int:
+        return self.network.bandwidth.sent(self.name, endpoint, self.scheduler.now)
 
     def poll(self) -> None:
         """No frame arrives during a turn."""

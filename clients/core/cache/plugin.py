@@ -109,6 +109,7 @@ class CacheClientPlugin(ClientPlugin):
                 self._node_of,
                 self._core.pauses.before,
                 self._flowed_at,
+                self._progress_at,
             )
             self._writes = NearWrites(
                 self._core, self.cacher, self._clock, self.lost, self.submit, self._leave
@@ -134,6 +135,9 @@ class CacheClientPlugin(ClientPlugin):
 
     def _flowed_at(self, group: GroupId) -> float:
         return self._core.links.flowed_at(self._core.leader_of(group))
+
+    def _progress_at(self, group: GroupId) -> float:
+        return self._core.links.progress_at(self._core.leader_of(group))
 
     # For any thread
 
@@ -220,6 +224,8 @@ class CacheClientPlugin(ClientPlugin):
 
     def on_notification(self, notification: Notification, now: float) -> None:
         if type(notification) is NearNotification and self.cacher is not None:
+            if notification.grants.fills:  # They answer reads.
+                self._core.links.on_response(self._core.leader_of(notification.group) or "")
             self.cacher.granted(notification.group, notification.grants)
             self._complete_reads()
 

@@ -167,7 +167,7 @@ class PartitionRetries:
         links, oldest = self._outbox.links, group.oldest()
         progress_at = self._calls.backlog.last_progress_at(group)
         if oldest is None or links.may_hold(group.leader, oldest.submitted_at):
-            return max(progress_at, links.flowed_at(group.leader))
+            return max(progress_at, links.progress_at(group.leader))
         return progress_at
 
     def fail_timed_out(self, calls: Iterable[Call], group: Partition | None, now: float) -> None:

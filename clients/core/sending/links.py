@@ -2,7 +2,8 @@
 
 `protocols/common/resends.py` gives the rule. Every `Locate` and keepalive serves as a probe, so an
 idle client sends nothing for it. While a probe waits and bytes move, the link is *flowing*: the
-node is not silent, and the calls in the link do not time out.
+node is not silent, and the calls in the link are not repeated. They do not time out either, unless
+the bytes turn out to be notifications, which may go on for ever.
 
 A session must not wait behind its client's bulk. While probes do, a copy of each takes an
 *express* connection, which carries no bulk. So do copies of a queue's settlements.
@@ -44,9 +45,11 @@ class _Link:
         """When the last probe was sent, and the last one that has its response."""
         self.waiting_since = NEVER
         """For the response to a probe."""
-        self.sample: tuple[float, int] | None = None
-        """The time and value of the last byte count, unless a probe has returned since."""
-        self.flowed_at = self.bulk_sent_at = self.reconnected_at = LONG_AGO
+        self.sample: tuple[float, int, int] | None = None
+        """The time and values of the last byte counts, unless a probe has returned since."""
+        self.flowed_at = self.bulk_sent_at = self.reconnected_at = self.notified_at = LONG_AGO
+        self.carried_at = LONG_AGO
+        """The last `flowed_at` that is known to be due to requests or responses."""
 
     def on_bytes(self, moved_at: float, now: float) -> None:
         if self.waiting_since <= now - SERVICE_S:
@@ -59,6 +62,8 @@ class Links:
     def __init__(self, probe: Callable[[str], None]) -> None:
         self.bytes_moved: Callable[[str], int] = lambda _: 0
         """The driver's count for an endpoint. It changes while a frame is partly transferred."""
+        self.bytes_uploaded: Callable[[str], int] = lambda _: 0
+        """The part of that count that goes to the node."""
         self.one_way: dict[str, None] = {}
         """The endpoints whose connection the driver has yet to replace."""
         self._trickles: dict[str, tuple[float, int]] = {}
@@ -89,9 +94,13 @@ class Links:
 
     def on_response(self, endpoint: str) -> None:
         self._trickles.pop(endpoint, None)
+        link = self._links[endpoint]
+        link.carried_at = link.flowed_at
 
     def on_notification(self, endpoint: str, now: float) -> None:
-        if self._links[endpoint].waiting_since > now - SUSPECT_S:
+        link = self._links[endpoint]
+        link.notified_at = now
+        if link.waiting_since > now - SUSPECT_S:
             return
         start = self._trickles.get(endpoint)
         if start is None or start[0] <= now - LOST_S:
@@ -110,7 +119,7 @@ class Links:
     def on_unusable_frame(self, endpoint: str) -> None:
         """A node of another version or cluster answers no probe, so its bytes are no progress."""
         link = self._links[endpoint]
-        link.flowed_at, link.sample = LONG_AGO, None
+        link.flowed_at, link.carried_at, link.sample = LONG_AGO, LONG_AGO, None
 
     def on_reconnected(self, endpoint: str, now: float) -> None:
         link = self._links[endpoint]
@@ -131,16 +140,24 @@ class Links:
     def _sample(self, endpoint: str, now: float) -> _Link:
         link = self._links[endpoint]
         if link.sample is None or link.sample[0] < now:
-            count = self.bytes_moved(endpoint)
+            count, uploaded = self.bytes_moved(endpoint), self.bytes_uploaded(endpoint)
             if link.sample is not None and count > link.sample[1]:
                 link.on_bytes(link.sample[0], now)
-            link.sample = (now, count)
+                if uploaded > link.sample[2]:
+                    link.carried_at = link.flowed_at
+            link.sample = (now, count, uploaded)
         return link
 
     # Questions
 
     def flowed_at(self, endpoint: str | None) -> float:
         return self._links[endpoint].flowed_at
+
+    def progress_at(self, endpoint: str | None) -> float:
+        """When the link last moved what a call may wait for. A frame that is still arriving counts,
+        until it proves to be a notification."""
+        link = self._links[endpoint]
+        return link.flowed_at if link.flowed_at > link.notified_at else link.carried_at
 
     def has_answered(self, endpoint: str, since: float) -> bool:
         """Whether a probe has made the whole round trip since then."""
@@ -158,7 +175,7 @@ class Links:
         began at `since`. Later copies do not count, or one that is always refused would never end.
         """
         sent_at = min(call.sent_at, call.submitted_at + now - since)
-        if endpoint is None or call.state == UNSENT or self.flowed_at(endpoint) <= since:
+        if endpoint is None or call.state == UNSENT or self.progress_at(endpoint) <= since:
             return False
         self.watch(endpoint, now)
         return self.may_hold(endpoint, sent_at)

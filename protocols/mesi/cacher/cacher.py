@@ -82,7 +82,8 @@ class Cacher:
     and is not cached. `group_of` returns 0 while a name's group is unknown. A read fails with BUSY
     after `timeout_s`; `before(now, seconds)` says when that time began, without the process's own
     pauses. A read that waits in a full link does not fail: `flowed_at(group)` is when that link
-    last made progress. For `node_of`, see `Renewer`."""
+    last moved bytes, and `progress_at(group)` leaves out those of notifications.
+    For `node_of`, see `Renewer`."""
 
     def __init__(
         self,
@@ -93,6 +94,7 @@ class Cacher:
         node_of: NodeOf | None = None,
         before: Callable[[float, float], float] = operator.sub,
         flowed_at: Callable[[int], float] = lambda _: -FOREVER,
+        progress_at: Callable[[int], float] | None = None,
     ) -> None:
         self.name = name
         self.number = 0
@@ -127,7 +129,7 @@ class Cacher:
         self._sent: OrderedDict[int, float] = OrderedDict()
         self._timeout_s = timeout_s
         self._before = before
-        self._flowed_at = flowed_at
+        self._progress_at = progress_at or flowed_at
         self._probes = HomeProbes(flowed_at)
         self._scan_at = FOREVER
         self._sample_at = clock()
@@ -551,9 +553,11 @@ class Cacher:
         arrived_at = flight.waiters[0].arrived_at
         sent_at = min(flight.sent_at, arrived_at + 2 * self._timeout_s)  # Copies must not go on.
         if flight.first and not self._probes.have_overtaken(flight.group, sent_at):
-            return max(arrived_at, self._flowed_at(flight.group))
+            return max(arrived_at, self._progress_at(flight.group))
         if not flight.first:  # It waits for room, for at most twice the timeout.
-            return max(arrived_at, min(self._flowed_at(flight.group), arrived_at + self._timeout_s))
+            return max(
+                arrived_at, min(self._progress_at(flight.group), arrived_at + self._timeout_s)
+            )
         return arrived_at
 
     def _resend_or_probe(self, flight: InFlightFetch, now: float) -> None:

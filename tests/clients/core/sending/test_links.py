@@ -44,6 +44,22 @@ def test_the_timeout_counts_from_the_last_byte():
     assert type(call.result) is Unavailable
 
 
+@pytest.mark.parametrize("operation", [AddHere(1), GetHere()])
+@pytest.mark.parametrize("pause_s", [0.02, 1.0])
+@pytest.mark.parametrize("progress", ["none", "responses", "upload"])
+def test_notifications_do_not_extend_the_timeout(operation, pause_s, progress):
+    client, call, waiting = behind_a_queue(operation, moves_for_s=20)
+    links, leader = client.core.links, waiting[0][0]
+    if progress == "upload":
+        links.bytes_uploaded = links.bytes_moved
+    for _ in range(round(8 / pause_s)):
+        client.pass_time(pause_s)
+        links.on_notification(leader, client.now)
+        if progress == "responses":
+            links.on_response(leader)
+    assert call.completed == (progress == "none")
+
+
 def test_unusable_frames_do_not_extend_the_timeout():
     client, call, waiting = behind_a_queue(GetHere(), moves_for_s=20)
     for _ in range(30):
