@@ -43,5 +43,8 @@ def report_failed_job(message: BaseMessage, error: BaseException) -> None:
         report_in_thread(error)
     elif sys.stderr is not None:
         details = "".join(traceback.format_exception(error))
-        with suppress(OSError):  # A full disk or a dead log reader must not end the consumer.
-            print(f"coterie: {text}\n{details}", end="", file=sys.stderr, flush=True)
+        # A full disk, a dead log reader or a closed stream must not end the consumer.
+        with suppress(OSError, ValueError):
+            encoding = getattr(sys.stderr, "encoding", None) or "utf-8"
+            report = f"coterie: {text}\n{details}".encode(encoding, "backslashreplace")
+            print(report.decode(encoding), end="", file=sys.stderr, flush=True)

@@ -43,6 +43,18 @@ def test_a_consumer_outlasts_a_full_log(client, name, monkeypatch):
         until(lambda: jobs.stats()["dead"], "both attempts have run")
 
 
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_a_report_that_cannot_be_printed_ends_no_consumer(client, name, monkeypatch, is_closed):
+    monkeypatch.setattr(threading, "excepthook", threading.__excepthook__)
+    jobs, log = client.queue(name, max_deliveries=2), io.TextIOWrapper(io.BytesIO(), "ascii")
+    jobs.put(b"")
+    if is_closed:
+        log.close()
+    with contextlib.redirect_stderr(log), jobs.consume(lambda _: {}["é"], retry_delay=0.01):
+        until(lambda: jobs.stats()["dead"], "both attempts have run")
+    assert is_closed or rb"KeyError: '\xe9'" in log.buffer.getvalue()
+
+
 @pytest.mark.parametrize(
     ("first", "ttl", "fate"),
     [
