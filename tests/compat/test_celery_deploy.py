@@ -182,3 +182,17 @@ def test_an_old_sender_applies_the_arguments_of_a_large_new_site(short_heads, co
     stored = connection.transport.cluster.queue
     assert [message.priority for message in stored("capped").peek(9)] == [2]
     until(lambda: stored("brief").stats()["expired"], "the task expires")
+
+
+def test_an_old_worker_that_leaves_many_queues_shortens_no_lease(connection, old):
+    names = [f"q{n}" for n in range(3 * topology.HEAD_QUEUES)]
+    old(f"(queues := [kombu.Queue(n, auto_delete=True, expires=600) for n in {names}])")
+    old("(consumer := connection.Consumer(queues)).consume()")
+    view, lists = connection.transport.topology, connection.transport.cluster.cache("topology")
+    view._sweeper._pause_rounds = 1_000
+    for name in names:
+        Queue(name, expires=600)(connection).declare()
+    until(lambda: not view._checks, "the owner knows of all its queues")
+    old("consumer.cancel()")
+    # An old sweeper would delete a queue whose list has expired.
+    until(lambda: all(lists.ttl(f"owners/{name}") > 500 for name in names), "each list is renewed")

@@ -72,9 +72,9 @@ class Site(Fleet):
 
 
 class Picker:
-    def __init__(self, site, names, room, ranked=False):
+    def __init__(self, site, names, room, ranked=False, **options):
         self.site, self.client, self.held = site, site.worker(), []
-        self.selector = Selector(lambda _, leases: self.held.extend(leases), room)
+        self.selector = Selector(lambda _, leases: self.held.extend(leases), room, **options)
         self.subscriptions = {name: Subscription(name, SETTINGS, True) for name in names}
         ranks = {one: n if ranked else 0 for n, one in enumerate(self.subscriptions.values(), 1)}
         self.client._request(Select(selector=self.selector, ranks=ranks))
@@ -143,6 +143,33 @@ def test_only_the_urgent_messages_of_a_later_queue_overtake(other, ttl_us):
     worker.add_room(5)
     site.wait(SOON_S)
     assert worker.finish(6) == [A, other, other, A, A, A]
+
+
+@pytest.mark.parametrize("room", [1, 4, 16])
+@pytest.mark.parametrize("bulk", [[A2], [B], NEIGHBOURS[1:40]], ids=["near", "far", "many"])
+def test_a_backlog_of_higher_priority_starves_no_queue(bulk, room):
+    site = Site()
+    site.put(*bulk, count=120, priority=3)
+    site.put(A, count=2)
+    order = Picker(site, [A, *bulk], room).finish(90, each_s=0.005)
+    first, second = (n for n, name in enumerate(order) if name == A)
+    assert 20 <= first < 45 and second - first >= 20
+
+
+@pytest.mark.parametrize("options", [{"is_strict": True}, {"ranked": True}])
+def test_a_strict_order_gives_no_turns(options):
+    site = Site()
+    site.put(A, count=60, priority=3)
+    site.put(B)
+    assert Picker(site, [A, B], 2, **options).finish(61) == [A] * 60 + [B]
+
+
+def test_many_overdue_queues_leave_half_to_the_higher_priority():
+    site = Site()
+    site.put(A, count=60, priority=3)
+    site.put(*NAMES[-25:])
+    order = Picker(site, [A, *NAMES[-25:]], 1).finish(72, each_s=0.01)
+    assert set(order[:20]) == {A} and set(order[21::2]) == {A} and len(set(order)) == 26
 
 
 def test_an_urgent_message_that_another_took_lends_no_priority_to_its_queue():

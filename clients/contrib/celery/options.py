@@ -53,6 +53,7 @@ class TransportOptions:
         if not isinstance(steps, list | tuple | range) or any(type(n) is not int for n in steps):
             raise ValueError(f"priority_steps must be a list of whole numbers, not {steps!r}")
         self._steps = sorted(steps)
+        self.has_priority_steps = bool(steps)
 
     def stored_priority(self, priority: int) -> int:
         """With `priority_steps`, lower is first and a step's priorities are equal, as on Redis."""

@@ -84,8 +84,9 @@ class Channel(virtual.Channel):
         self._pid = os.getpid()
         self._settlements = Settlements(self._cluster.outage)
         parts = self._cluster.client._channel, connection.wakeup, self._settlements
-        self._fetcher = Fetcher(*parts, no_ack=False)
-        self._no_ack_fetcher = Fetcher(*parts, no_ack=True)
+        is_strict = self._options.has_priority_steps
+        self._fetcher = Fetcher(*parts, no_ack=False, is_strict=is_strict)
+        self._no_ack_fetcher = Fetcher(*parts, no_ack=True, is_strict=is_strict)
         self._subscriptions: dict[str, tuple[str, Fetcher]] = {}
         self._positions = itertools.count()
         self._unacked: dict[int, Message] = {}
@@ -328,6 +329,8 @@ class Channel(virtual.Channel):
         declared = self._topology.queue(queue)
         settings = self._cluster.configure(source, declared.get("max_deliveries"))
         if (named := self._named.pop(queue, None)) is not None:
+            if "expires" not in named:
+                self._topology.keep(queue)
             arguments = leftovers.in_force(declared, settings)
             leftovers.warn(queue, arguments, named, self._cluster.url, self._options.keyprefix)
 

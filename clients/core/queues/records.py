@@ -297,12 +297,14 @@ class Selector(msgspec.Struct, eq=False):
     """Receives from several subscriptions, one per queue, within one limit (`selecting/`).
 
     The core calls `on_result` with a list of `Lease`, or with the error that ends a subscription.
-    Its room is what the owner has `allowed` so far, less what it has `received`.
+    Its room is what the owner has `allowed` so far, less what it has `received`. If it `is_strict`,
+    a queue gets no turn while another has messages of a higher priority.
     """
 
     on_result: Callable[[Subscription, object], None]
     allowed: int = 0
     received: int = 0
+    is_strict: bool = False
 
 
 class Select(QueueRequest, eq=False, kw_only=True):

@@ -9,7 +9,8 @@ after each `WAKE_S`, until the message has gone. A watcher that already has an o
 a better one, and polls once it has used what it has. So a backlog causes no notifications.
 
 If all watchers got the same offers, all would race for the same messages. So a poll returns only
-its share of the best short queues, and first those that no other watcher is about to claim.
+its share of the best short queues, and first those that no other watcher is about to claim. It
+adds the queue of lower priority that has waited longest, so that the worker can give it a turn.
 
 This is soft state of one leader.
 """
@@ -142,6 +143,7 @@ class Watchers:
         ]
         if not rows:
             return []
+        eligible = [ready.offer for _, _, ready in rows]  # The one that was served last is last.
         rows.sort(key=itemgetter(0, 1))
         best = [ready for order, _, ready in rows if order == rows[0][0]]
         rivals = len(self.queues[best[0].offer.queue])
@@ -159,6 +161,8 @@ class Watchers:
         offers = [ready.offer for _, _, ready in rows[:count]]
         if count < len(rows):
             offers[-1] = replace(offers[-1], more=True)
+            lowest = offers[-1].priority
+            offers += islice((one for one in eligible if one.priority < lowest), 1)
         return offers
 
     def offer(self, name: str, store: MessageStore, supply: int) -> int:

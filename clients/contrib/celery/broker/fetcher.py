@@ -39,14 +39,20 @@ class _Source:
 
 
 class Fetcher:
-    """With `no_ack`, it has no prefetch limit."""
+    """With `no_ack`, it has no prefetch limit. `is_strict` is as in `Selector`."""
 
     spare = 0.0
     """The share of the limit that may be free without leaving a pool process idle."""
 
     def __init__(
-        self, channel: Channel, wakeup: Wakeup, settlements: Settlements, no_ack: bool
+        self,
+        channel: Channel,
+        wakeup: Wakeup,
+        settlements: Settlements,
+        no_ack: bool,
+        is_strict: bool = False,
     ) -> None:
+        self._is_strict = is_strict
         self._impl = self  # for `blocking`
         self._channel = channel
         self._wakeup = wakeup
@@ -60,7 +66,7 @@ class Fetcher:
     def after_fork(self) -> None:
         """The consumers stay with the parent."""
         self._lock = os_rlock()
-        self._selector = Selector(self._on_result)
+        self._selector = Selector(self._on_result, is_strict=self._is_strict)
         self._sources: dict[str, _Source] = {}
         self._tags: dict[str, _Source] = {}
         self._has_new_sources = False

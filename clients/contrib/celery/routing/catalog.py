@@ -8,8 +8,9 @@ Publishers route from a near cache, so routing costs no request. These are table
                        other declared arguments, and "deleted" while it only waits for the sweep
     temporary          queue -> true, for the temporary ones outside the head of `queues`
 
-`bound/QUEUE` names the exchanges of a queue, other than its namesake. The cache also holds the keys
-below, and those of owners.py, clock.py and unprefixed.py.
+`bound/QUEUE` names the exchanges of a queue, other than its namesake. `kept/QUEUE` marks a
+temporary queue that a worker has declared as permanent. The cache also holds the keys below,
+and those of owners.py, clock.py and unprefixed.py.
 
 Earlier releases see only the heads. Their senders give no sign of life, and silently drop a message
 that has no route. They also apply its queue's TTL and maximum priority. So routes and arguments go
@@ -69,6 +70,10 @@ def _merge_keys(some: list[str], others: list[str] | None) -> list[str]:
 
 def _bound_key(queue: str) -> str:
     return stored_name(f"bound/{queue}")
+
+
+def _kept_key(queue: str) -> str:
+    return stored_name(f"kept/{queue}")
 
 
 class Catalog:
@@ -149,7 +154,13 @@ class Catalog:
         for exchange in exchanges - {ALL_NAMED}:
             self.bindings(exchange).change(queue, lambda _: None)
 
+    def keep(self, queue: str) -> None:
+        self._cache.add(_kept_key(queue), b"")
+
+    def is_kept(self, queue: str) -> bool:
+        return _kept_key(queue) in self._cache
+
     def forget_queue(self, queue: str) -> None:
-        self._cache.delete(_bound_key(queue))
+        self._cache.delete_many([_bound_key(queue), _kept_key(queue)])
         self.queues.change(queue, lambda _: None)
         self.temporary.change(queue, lambda _: None)

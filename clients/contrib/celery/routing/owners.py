@@ -62,9 +62,9 @@ class Owners:
         self._id = uuid.uuid4().hex
         self._renewed_at: dict[str, float] = {}
 
-    def join_list(self, queue: str, lifetime_s: float, earlier_ttl_s: float) -> Lease:
+    def join_list(self, queue: str, lifetime_s: float, earlier_ttl_s: float) -> tuple[Lease, Rows]:
         """Own a queue by renewing its list. An earlier release may join at any time, and give that
-        only `earlier_ttl_s`."""
+        only `earlier_ttl_s`. Also return the owners."""
 
         def joined(owners: Rows) -> Rows:
             has_room = len(owners) < self._owners_max
@@ -74,7 +74,7 @@ class Owners:
         ttls = [lifetime_s, earlier_ttl_s, *_lifetimes(owners)]
         lease = Lease(_key(queue), max(ttls), min(ttls))
         self.renew(lease)
-        return lease
+        return lease, owners
 
     def join(self, queue: str, lifetime_s: float) -> Lease:
         """Own a queue under the connection's lease."""
@@ -126,10 +126,18 @@ class Owners:
     def forget(self, queue: str) -> None:
         self._cache.delete(_key(queue))
 
+    def _lists(self, queues: Iterable[str]) -> dict[str, Rows]:
+        names = {_key(queue): queue for queue in queues}
+        return {names[key]: parse(raw) for key, raw in self._cache.get_many(names).items()}
+
+    def earlier_owners(self, queues: list[str]) -> dict[str, set[str]]:
+        """Return those of an earlier release, for each queue that still has its list."""
+        lists = self._lists(queues) if queues else {}
+        return {queue: set(filter(is_earlier_release, owners)) for queue, owners in lists.items()}
+
     def in_use(self, queues: Iterable[str]) -> dict[str, Rows]:
         """Return the owners of those queues that are not abandoned."""
-        names = {_key(queue): queue for queue in queues}
-        lists = {names[key]: parse(raw) for key, raw in self._cache.get_many(names).items()}
+        lists = self._lists(queues)
         alive = self._alive(owner for owners in lists.values() for owner in owners)
 
         def is_dead(owner: str) -> bool:

@@ -27,8 +27,14 @@ class Sweeper:
     time to renew."""
 
     def __init__(
-        self, catalog: Catalog, owners: Owners, delete: Callable[[str], None], grace_s: float
+        self,
+        catalog: Catalog,
+        owners: Owners,
+        delete: Callable[[str], None],
+        is_needed: Callable[[str], bool],
+        grace_s: float,
     ) -> None:
+        self._is_needed = is_needed
         self._grace_s = grace_s
         self._confirm_at = 0.0
         self._catalog = catalog
@@ -72,6 +78,8 @@ class Sweeper:
 
     def _remove(self, queue: str) -> None:
         if self.is_abandoned(queue):
+            if self._is_needed(queue):
+                return
             self._delete(queue)
             self._owners.forget(queue)
             self._catalog.forget_queue(queue)

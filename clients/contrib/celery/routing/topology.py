@@ -3,6 +3,9 @@
 A declaration changes only what it names, because Celery declares a queue without arguments, and a
 direct exchange, whenever it sends to a name that it does not know.
 
+A declaration may be outdated, as in a deploy that makes a queue permanent. So a temporary queue is
+checked once more before it is deleted (`_is_needed`).
+
 Upkeep runs in *rounds*, at least three per `lease`. Most rounds only renew the leases that are due.
 """
 
@@ -22,7 +25,7 @@ from ....errors import CoterieError
 from ....runtime import forks
 from ..cluster import Cluster
 from .catalog import ALL_NAMED, HEAD_ROWS, PLAIN, UPGRADED, Catalog, arguments_of
-from .owners import RENEWALS, Lease, Owners
+from .owners import RENEWALS, Lease, Owners, is_earlier_release
 from .sweeper import Sweeper, sample
 
 logger = logging.getLogger("coterie.celery")
@@ -61,12 +64,17 @@ class Topology:
     def after_fork(self) -> None:
         """The parent's temporary queues stay the parent's."""
         self._ownership = Owners(self._owners, self._catalog.near, OWNERS_MAX)
+        grace_s = self._cluster.lease / RENEWALS
         self._sweeper = Sweeper(
-            self._catalog, self._ownership, self._delete, self._cluster.lease / RENEWALS
+            self._catalog, self._ownership, self._delete, self._is_needed, grace_s
         )
         self._owned: dict[str, _Owned] = {}
         self._leases: dict[str, Lease] = {}
         self._renew_at: dict[Lease, float] = {}
+        self._is_mixed = False
+        """Whether an earlier release seemed to be in use, at the last renewal of a declaration."""
+        self._earlier_owners: dict[str, set[str]] = {}
+        """Of each queue whose list is seldom renewed, as of the last round."""
         self._checks: dict[str, int] = {}
         """In how many rounds each queue is still to be restored, in case it was being deleted."""
         self._lock = threading.RLock()
@@ -122,7 +130,8 @@ class Topology:
 
         with self._lock:
             if queue not in self._owned and self._sweeper.is_abandoned(queue):
-                if merged(None)["expires"]:  # a new worker must not obey old commands
+                # A new worker must not obey old commands.
+                if merged(None)["expires"] and not self._is_needed(queue):
                     self.delete_queue(queue)
                 self._mark_deleted(queue)
             if merged(self.queue(queue))["expires"]:
@@ -150,6 +159,17 @@ class Topology:
             self._owned.pop(queue, None)
         self._delete(queue)
 
+    def keep(self, queue: str) -> None:
+        """A worker's settings make this queue permanent, whatever was declared before."""
+        if arguments_of(self.queue(queue)).get("expires"):
+            self._catalog.keep(queue)
+
+    def _is_needed(self, queue: str) -> bool:
+        """Whether a queue without owners has a consumer, or tasks for a worker that restarts."""
+        stats = self._cluster.queue(queue).stats()
+        has_tasks = stats["ready"] or stats["delayed"] or stats["leased"]
+        return bool(stats["consumers"] or (has_tasks and self._catalog.is_kept(queue)))
+
     def _delete(self, queue: str) -> None:
         self._catalog.unbind_all(queue)
         self._cluster.queue(queue).delete()
@@ -175,7 +195,9 @@ class Topology:
             return
         with self._lock, contextlib.suppress(CoterieError), outage.watch():
             # A renewal that held the lock may have timed out.
-            if not outage.ongoing and not self._ownership.leave(queue, self._cluster.lease):
+            if outage.ongoing or self._ownership.leave(queue, self._cluster.lease):
+                return
+            if self.queue(queue).get("expires") and not self._is_needed(queue):
                 self.delete_queue(queue)
 
     def bind(self, queue: str, exchange: str, key: str) -> None:
@@ -214,7 +236,9 @@ class Topology:
             # `lease`. Its settings may differ from ours, so expect that wherever it costs little.
             expects_cancel = auto_delete or len(self._owned) <= HEAD_QUEUES
             earlier_ttl_s = lease_s if expects_cancel else self._stored_lifetime_s(restored(row))
-            lease = self._ownership.join_list(queue, lifetime_s, earlier_ttl_s)
+            lease, owners = self._ownership.join_list(queue, lifetime_s, earlier_ttl_s)
+            self._earlier_owners[queue] = set(filter(is_earlier_release, owners))
+            self._is_mixed = catalog.is_mixed()
         else:
             lease = self._ownership.join(queue, lifetime_s)
             catalog.temporary.change(queue, lambda _: True)
@@ -292,9 +316,19 @@ class Topology:
             for queue, lease in self._leases.items()
             if not lease.is_list or lease.shortest_ttl_s > self._cluster.lease
         }
+        if self._is_mixed:
+            self._check_lists([queue for queue, lease in exposed.items() if lease.is_list])
         head = self._catalog.queues.head() if exposed else {}
         for queue, lease in exposed.items():
             if queue in head and not self._protects(lease, head[queue]):
+                self._checks[queue] = CHECKS_AFTER_LAPSE
+
+    def _check_lists(self, queues: list[str]) -> None:
+        """An earlier release that leaves a list gives it only `lease` more."""
+        before, self._earlier_owners = self._earlier_owners, self._ownership.earlier_owners(queues)
+        for queue in queues:
+            left = self._earlier_owners.get(queue)
+            if left is None or not left >= before.get(queue, set()):
                 self._checks[queue] = CHECKS_AFTER_LAPSE
 
     def _protects(self, lease: Lease, row: Mapping[str, Any]) -> bool:

@@ -1,7 +1,9 @@
 """Divides a selector's room among its queues, so that it leases only what it can hold.
 
 Room goes to the best offers first: by priority, then by the queue's rank, and then to the queue
-that was served longest ago. Spare room stands as credit at the *hot* queues, which deliver often.
+that was served longest ago. `turns.py` bounds the wait of a lower priority.
+
+Spare room stands as credit at the *hot* queues, which deliver often.
 A selector's only queue is always hot, and needs no watch.
 
 Where a leader refuses the watch, each empty queue has a probe in its place. A queue whose probe
@@ -28,19 +30,11 @@ from ..registry import QueueRegistry
 from ..streams import Streams
 from ..timeouts import OLDER_LEADER_S, POLL_S
 from .reservations import CLAIM, PROBE, STANDING, Reservation, Role
+from .turns import Choice, Turns
 from .watches import PATIENCE_S, Watch
 
 HOT_S = PARK_AFTER_S
 """A queue is hot while it delivers this often. After that, its stream would be parked."""
-
-
-class _Choice(NamedTuple):
-    """`size` messages that no claim covers. `more` is as in `Offer`."""
-
-    order: tuple[int, int]
-    queue: Reservation
-    size: int
-    more: bool
 
 
 class _Arrival(NamedTuple):
@@ -71,6 +65,7 @@ class Selection:
         self._results: list[tuple[Reservation, object]] = []
         self._arrivals: list[_Arrival] = []
         self._full_since = NEVER
+        self._turns = Turns()
 
     def wake(self) -> None:
         self.due_at = LONG_AGO
@@ -287,16 +282,23 @@ class Selection:
         choices = sorted(
             self._choices(), key=attrgetter("order", "queue.served_at", "queue.shuffle")
         )
+        for choice in self._turns.overdue(choices, room):
+            room -= 1
+            choices[choices.index(choice)] = choice._replace(size=choice.size - 1)
+            if self._add_claim(choice, 1, now):
+                self._turns.on_turn(choice)
         for _, group in groupby(choices, attrgetter("order")):
             equals = list(group)
-            for choice, count in _divide(room, equals):
-                room -= count
-                self._add_claim(choice, count, now)
+            shares = list(_divide(room, equals))
+            room -= sum([count for _, count in shares])
+            claimed = [share for share in shares if self._add_claim(*share, now)]
+            if not self._selector.is_strict:
+                self._turns.on_claimed(claimed, choices)
             if not room or any(choice.more for choice in equals):
                 return 0
         return room
 
-    def _choices(self) -> Iterator[_Choice]:
+    def _choices(self) -> Iterator[Choice]:
         offered: dict[Reservation, None] = {}
         for watch in self.watches.values():
             for name, offer in () if watch.is_silent else watch.offers.items():
@@ -304,17 +306,17 @@ class Selection:
                 if not queue.is_probing:
                     offered[queue] = None
                     size = _unclaimed(queue, offer.count)
-                    yield _Choice(offer.order(queue.rank), queue, size, offer.more)
+                    yield Choice(offer.order(queue.rank), queue, size, offer.more)
         for queue in self._buffered:
             if queue not in offered:
-                yield _Choice(queue.order, queue, _unclaimed(queue, 0), more=False)
+                yield Choice(queue.order, queue, _unclaimed(queue, 0), more=False)
 
-    def _add_claim(self, choice: _Choice, count: int, now: float) -> None:
-        """If the offer is stale, its room stays free until the leader has responded."""
+    def _add_claim(self, choice: Choice, count: int, now: float) -> bool:
+        """False if the offer is stale. Its room then stays free until the leader has responded."""
         queue = choice.queue
         assert queue.watch is not None
         if not queue.watch.check_freshness(now) and not queue.stream.buffer:
-            return
+            return False
         queue.watch.on_claimed(queue.name, max(0, count - len(queue.stream.buffer)))
         earlier = queue.count if queue.role is CLAIM else 0
         if not earlier or queue.served_at >= queue.claimed_at:
@@ -324,6 +326,7 @@ class Selection:
         self._set(queue, CLAIM, earlier + count, now)
         if was_spare or queue.stream.demand > queue.stream.allowance:
             self._ask(queue, now)
+        return True
 
     def _spread(self, room: int, now: float) -> None:
         """Make the standing credit add up to `room`. It stays where it is, which saves requests."""
@@ -368,7 +371,7 @@ def _unclaimed(queue: Reservation, offered: int) -> int:
     return 0 if queue.is_confirming else offered + len(queue.stream.buffer)
 
 
-def _divide(room: int, choices: list[_Choice]) -> Iterator[tuple[_Choice, int]]:
+def _divide(room: int, choices: list[Choice]) -> Iterator[tuple[Choice, int]]:
     """Share room evenly among the first choices."""
     served = sorted([choice for choice in choices if choice.size][:room], key=attrgetter("size"))
     for position, choice in enumerate(served):

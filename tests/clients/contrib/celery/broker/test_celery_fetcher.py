@@ -81,6 +81,16 @@ def test_a_consumer_counts_before_its_first_poll(cluster, strategy, count):
         until(lambda: total(connection, "consumers") == count, "each queue has its consumer")
 
 
+@pytest.mark.parametrize("steps", [None, [0, 3, 6, 9]])
+def test_only_priority_steps_keep_a_queue_behind_a_backlog(cluster, steps):
+    got = []
+    with connect(cluster.endpoints[0], priority_steps=steps) as connection:
+        send(connection, ["bulk"] * 40, priority=3)
+        send(connection, ["mail"], priority=9 if steps else 0)
+        with consumer(connection, ["bulk", "mail"], got, prefetch_count=1):
+            assert work(connection, got, 41).index("mail") == (40 if steps else 20)
+
+
 def test_the_order_of_queues_includes_a_later_consumer(cluster):
     got = []
     with connect(cluster.endpoints[0], queue_order_strategy="sorted") as connection:

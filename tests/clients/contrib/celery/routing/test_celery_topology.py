@@ -270,6 +270,39 @@ def test_the_last_consumer_deletes_a_queue(either_lease, connection, view):
     assert not view.bindings("x")
 
 
+@pytest.mark.parametrize("end", ["cancel", "sweep", "declare"])
+def test_a_later_temporary_declaration_deletes_no_consumers_queue(connection, view, end):
+    stored, temporary = connection.transport.cluster.queue("q"), Queue("q", auto_delete=True)
+    with connection.Consumer([Queue("q")]):
+        until(lambda: stored.stats()["consumers"], "the consumer counts")
+        stored.put(b"task", delay=900)
+        with connection.clone() as other:
+            consumer = other.Consumer([temporary])
+            if end == "cancel":
+                consumer.consume()
+                consumer.cancel()
+            expire_leases(other)
+        if end == "declare":
+            with connection.clone() as sender:
+                temporary(sender).declare()
+        sweep(view)
+        assert stored.stats()["delayed"] == 1
+
+
+def test_a_queue_that_a_worker_made_permanent_outlasts_its_restart(connection, view, monkeypatch):
+    monkeypatch.setattr(transport, "in_worker", lambda: True)
+    stored = connection.transport.cluster.queue("q")
+    with connection.clone() as old, connection.clone() as new:
+        with old.Consumer([Queue("q", auto_delete=True)]), new.Consumer([Queue("q")]):
+            stored.put(b"task", delay=900)
+        expire_leases(new)
+    until(lambda: not stored.stats()["consumers"], "both workers have gone")
+    sweep(view)
+    assert stored.purge() == 1
+    sweep(view)
+    assert not view.queue("q") and not view._catalog.is_kept("q")
+
+
 def test_an_owner_beyond_the_lists_limit_keeps_its_queue(connection, view, monkeypatch):
     monkeypatch.setattr(topology, "HEAD_QUEUES", 0)
     monkeypatch.setattr(topology, "OWNERS_MAX", 1)
