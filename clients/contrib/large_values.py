@@ -36,6 +36,8 @@ from ..errors import (
     TooLarge,
     Unsupported,
 )
+from ..runtime.sync_api import blocking
+from .part_room import room_of
 
 LARGE_BYTES_MAX = 64 << 20
 """Leaves room for the encoding of 32 MiB, such as base64."""
@@ -46,8 +48,13 @@ WRITE_MAX_S = 600
 READS_MAX = 5
 """A reader gives up on a value that is replaced faster than it can read."""
 
+NAMINGS_MAX = 1_000
+"""Attempts to find names under which a value's parts fit their partitions."""
+
 _HEAD = re.compile(re.escape(HEAD_MARK) + rb"([0-9a-f-]{32}) ([0-9]{1,5})")
 _PART = re.compile(r"chunk\.(?P<write>(?P<time>[0-9a-f]{9})-[0-9a-f]{22})\.\w+/(?P<key>.*)")
+
+_room_of = blocking(room_of)
 
 
 def is_part(name: str) -> bool:
@@ -84,7 +91,6 @@ class LargeValues:
     - `remote`: the same cache as `cache`, but linearizable and without a near cache.
     - `name_of`: makes a valid name of any text, and keeps its start.
     - `preambles`: what may precede a head. Writes use the first.
-    - `max_bytes`: the cache's limit, if it has one.
     """
 
     cache: Cache
@@ -92,7 +98,6 @@ class LargeValues:
     name_of: Callable[[str], str]
     preambles: tuple[bytes, ...] = (b"",)
     part_bytes: int = VALUE_BYTES_MAX
-    max_bytes: int | None = None
 
     # Reads
 
@@ -138,11 +143,15 @@ class LargeValues:
             return result is not False
         self._sweep()
         old = self.remote.get(name)  # in case the nodes cannot tell
+        # A write that its condition refuses must evict nothing either.
+        if write == self.cache.replace and old is None:
+            return False
+        if write == self.add and not self.discard_if_broken(key):
+            return False
         began_at = time.time()  # Unlike the monotonic clock, it counts a host's suspension.
-        head = self._store_parts(key, value, ttl)
-        stored = self.preambles[0] + HEAD_MARK + f"{head.write} {head.parts}\n".encode() + tag
+        head = self._store_parts(key, value, ttl, tag)
         try:
-            result, found = with_heads(write, name, stored, ttl=ttl)
+            result, found = with_heads(write, name, self._text_of(head, tag), ttl=ttl)
         except CoterieError as error:
             if not isinstance(error, Indeterminate) or error._is_effect_lost:
                 self._abandon(head)
@@ -198,26 +207,44 @@ class LargeValues:
             self._free(head)
         return True
 
-    def _store_parts(self, key: str, value: bytes, ttl: float | None) -> _Head:
-        too_large = TooLarge(f"{len(value)} bytes do not fit in max_bytes={self.max_bytes}")
-        if self.max_bytes and len(value) > self.max_bytes:
-            raise too_large
+    def _store_parts(self, key: str, value: bytes, ttl: float | None, tag: bytes) -> _Head:
         starts = range(0, len(value), self.part_bytes)
-        head = _Head(key, f"{int(time.time()):09x}-{secrets.token_hex(11)}", len(starts))
+        room = _room_of(self.remote)
+        too_large = TooLarge(f"{len(value)} bytes do not fit in the cache's max_bytes; raise that")
+        heads = (_new_head(key, len(starts)) for _ in range(NAMINGS_MAX))
+        head = next(heads)
+        if room is not None:
+            sizes = functools.partial(self._sizes, size=len(value), tag=tag)
+            fitting = (one for one in heads if room.holds(sizes(one)))
+            if not room.is_ample(sizes(head)) or not (found := next(fitting, None)):
+                raise too_large
+            head = found
         try:
             if self._hides_key(head):
                 self.remote.set(_owner(head.write), self.name_of(key).encode(), ttl=ttl)
             # One at a time, so that each has a whole timeout, and other calls get their turns.
             for name, start in zip(self._parts(head), starts, strict=True):
                 self.remote.set(name, value[start : start + self.part_bytes], ttl=ttl)
-            if self.max_bytes and not self._is_whole(head):  # The parts can evict each other.
+            if room is not None and not self._is_whole(head):  # Other writes have evicted a part.
                 raise too_large
         except BaseException:
             self._abandon(head)
             raise
         return head
 
+    def _sizes(self, head: _Head, size: int, tag: bytes) -> dict[str, int]:
+        """The entries of a write."""
+        name, parts = self.name_of(head.key), self._parts(head)
+        sizes = dict.fromkeys(self._names(head), len(name.encode()))
+        sizes |= {
+            one: min(self.part_bytes, size - n * self.part_bytes) for n, one in enumerate(parts)
+        }
+        return sizes | {name: len(self._text_of(head, tag))}
+
     # Names
+
+    def _text_of(self, head: _Head, tag: bytes) -> bytes:
+        return self.preambles[0] + HEAD_MARK + f"{head.write} {head.parts}\n".encode() + tag
 
     def _parse(self, key: str, stored: bytes | None) -> _Head | None:
         if stored is not None:
@@ -279,6 +306,10 @@ class LargeValues:
             head = self._parse(key, stored.get(key))
             if head is None or head.write != write:
                 self.remote.delete_many(names[write])
+
+
+def _new_head(key: str, parts: int) -> _Head:
+    return _Head(key, f"{int(time.time()):09x}-{secrets.token_hex(11)}", parts)
 
 
 def _owner(write: str) -> str:

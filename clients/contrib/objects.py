@@ -119,7 +119,7 @@ class ObjectCache:
             self.name, durable=options["durable"], max_bytes=max_bytes
         )
         preambles = (_PREAMBLES[framework], *_PREAMBLES.values())
-        self._large = LargeValues(self._cache, remote, _shortened, preambles, max_bytes=max_bytes)
+        self._large = LargeValues(self._cache, remote, _shortened, preambles)
 
     def get(self, key: str, default: Any = None) -> Any:
         data = self._call(self._cache.get, name := valid_name(key))

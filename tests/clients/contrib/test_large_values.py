@@ -223,6 +223,22 @@ def test_parts_that_evict_each_other_are_refused_and_freed(cluster):
     until(lambda: not len(cache.raw), "the parts are freed")
 
 
+@pytest.mark.parametrize("durable", [True, False])
+def test_a_refused_write_evicts_nothing(cluster, durable):
+    limited = backend(cluster, MAX_BYTES=240_000, DURABLE=durable, part_bytes=12_000)
+    limited.set_many(dict.fromkeys(map(str, range(400)), bytes(500)))
+    assert limited.set("taken", 1)
+    before = sorted(limited.raw.keys())
+    unaware = backend(cluster, limited.raw.name, DURABLE=durable, part_bytes=12_000)
+    for cache in (limited, unaware):
+        assert not any(cache.set("k", bytes(size)) for size in (150_000, 230_000, 999_000))
+        assert not cache.add("taken", bytes(30_000)) and not cache.set("k", bytes(30_000), xx=True)
+    assert sorted(limited.raw.keys()) == before
+    for number in range(10):  # Under random names, two of the parts would often share a partition.
+        assert limited.set("k", bytes([number]) * 45_000)
+        assert limited.get("k") == bytes([number]) * 45_000
+
+
 def test_nodes_that_report_no_heads_give_the_same_values(cache, monkeypatch):
     monkeypatch.setattr(caches, "note_head", lambda *_: None)
     assert cache.set("k", A, 50) and cache.set("k", B, 50) and cache.persist("k")

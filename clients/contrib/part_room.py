@@ -1,0 +1,51 @@
+"""Tells whether the parts of a large value fit in a cache's `max_bytes`, before any is written.
+
+Each partition has an equal share, and a part's name selects its partition. Parts beyond a share
+would evict other entries and then each other, only for the write to be refused.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from ...protocols.mesi.messages import GetSettings, Settings
+from ...protocols.mesi.state.table import memory_needed
+from ...protocols.placement.ring import partition_of
+from ..cache.cache import AsyncCache
+from ..cache.requests import broadcast
+from ..core.cache.near_writes import partition_key
+
+SAMPLES = 16
+"""A value that fits in none of so many placements would displace much of the cache."""
+
+
+class Room(NamedTuple):
+    cache: str
+    partitions: int
+    share_bytes: int
+
+    def holds(self, sizes: Mapping[str, int]) -> bool:
+        """Whether entries with these names and sizes can be stored together."""
+        groups = [partition_of(partition_key((self.cache, key)), self.partitions) for key in sizes]
+        return self._fit(groups, sizes)
+
+    def is_ample(self, sizes: Mapping[str, int]) -> bool:
+        """Whether they fit under many names. The samples are fixed, so the answer is too."""
+        draw, groups = random.Random(0).choices, range(self.partitions)
+        return any(self._fit(draw(groups, k=len(sizes)), sizes) for _ in range(SAMPLES))
+
+    def _fit(self, groups: list[int], sizes: Mapping[str, int]) -> bool:
+        used: Counter[int] = Counter()
+        for group, (key, size) in zip(groups, sizes.items(), strict=True):
+            used[group] += memory_needed(key, b"") + size
+        return max(used.values()) <= self.share_bytes
+
+
+async def room_of(cache: AsyncCache) -> Room | None:
+    """None without `max_bytes`, which another process may have set."""
+    partitions = await broadcast(cache._channel, GetSettings(cache.name))
+    shares = [one.share_bytes for one in partitions if type(one) is Settings]
+    return Room(cache.name, len(partitions), max(shares)) if any(shares) else None
