@@ -34,6 +34,7 @@ from ..errors import CoterieError, Full, Indeterminate, LockLost, TooLarge, Unav
 from ..locks.grant import Grant
 from ..locks.lock import AsyncLock
 from ..runtime.channel import Channel
+from .call_keys import CallKey
 from .requests import request_all
 
 T = TypeVar("T")
@@ -136,13 +137,17 @@ class Attempts:
             lock_name = scoped.encode()[:NAME_BYTES_MAX].decode(errors="ignore")
         return AttemptLock(self.channel, lock_name, shared, None if wait else 0)
 
-    async def load(self, name: str, latest: bool = False) -> Any:
+    async def load(self, name: CallKey, latest: bool = False) -> Any:
         """Return the stored result, or `ABSENT`. `latest` overrides a bounded cache's staleness."""
         if latest:
             return self._result(name, await self._read(name))
         for mark in (marks := self._marks):
-            if (value := await self._cache.get(name + mark, ABSENT)) is not ABSENT:
-                return self._decode(value, mark)
+            value = await self._cache.get(name + mark, ABSENT)
+            if (
+                value is not ABSENT
+                and (found := self._decode(value, mark, name.filled)) is not ABSENT
+            ):
+                return found
         if self._has_computed:  # so its user may take the lock, and `begin` reads both keys
             return ABSENT
         others = [name + mark for mark in MARKS if mark not in marks]
@@ -150,7 +155,7 @@ class Attempts:
 
     async def _read(self, name: str, *notices: str) -> dict[str, Any]:
         """Read a result's keys and some notices in one round trip. Return those that exist."""
-        cache, keys = self._cache, [name, name + EXTENDED, *notices]
+        cache, keys = self._cache, [str(name), name + EXTENDED, *notices]
         reads = await request_all(self.channel, [node_read(cache.name, key, False) for key in keys])
         return {
             key: None if key in notices else cache.decoded(read.value)
@@ -158,24 +163,26 @@ class Attempts:
             if expect(read, mesi.Entry).version
         }
 
-    def _result(self, name: str, values: dict[str, Any]) -> Any:
-        decoded = (self._decode(values[name + m], m) for m in MARKS if name + m in values)
+    def _result(self, name: CallKey, values: dict[str, Any]) -> Any:
+        decoded = (
+            self._decode(values[name + m], m, name.filled) for m in MARKS if name + m in values
+        )
         return next((found for found in decoded if found is not ABSENT), ABSENT)
 
     def _expect(self, mark: str) -> None:
         self._marks = tuple(dict.fromkeys((mark, *self._marks)))
 
-    def _decode(self, value: Any, mark: str) -> Any:
+    def _decode(self, value: Any, mark: str, filled: str) -> Any:
         self._expect(mark)
         try:
-            return self._format.decode(value, bool(mark))
+            return self._format.decode(value, bool(mark), filled)
         except (LookupError, TypeError, ValueError, AttributeError):
-            return ABSENT  # its class has changed or is not loaded, so compute it again
+            return ABSENT  # It is for other arguments, or its class has changed or is not loaded.
 
     async def delete(self, name: str) -> bool:
-        return bool(await self._cache.delete_many([name, name + EXTENDED]))
+        return bool(await self._cache.delete_many([name + mark for mark in MARKS]))
 
-    async def begin(self, name: str, lock: AttemptLock) -> Any:
+    async def begin(self, name: CallKey, lock: AttemptLock) -> Any:
         """Return the stored result, `DISMISSED`, or `ABSENT` if the holder is to compute it."""
         grant = lock._current()
         has_waited, dismissal = grant.token != grant.number, self._notice(grant.number)
@@ -196,10 +203,10 @@ class Attempts:
             waiters = await self._waiters(lock._current())
             await self._notify(waiters, RETRY if may_be_transient and not lock.is_retry else "")
 
-    async def finish(self, name: str, lock: AttemptLock, result: Any) -> Any:
+    async def finish(self, name: CallKey, lock: AttemptLock, result: Any) -> Any:
         """Store a result if possible. Then return its copy, as a hit would."""
         try:
-            data, extended, copy = self._format.encode(result)
+            data, extended, copy = self._format.encode(result, (name.filled, name.filled_now()))
             self._expect(MARKS[extended])
             self._has_computed = True
             waiters = await self._store(name + MARKS[extended], lock, data)

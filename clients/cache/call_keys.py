@@ -31,10 +31,14 @@ from .introspection import (
     is_pydantic,
     qualified_name,
 )
-from .keys import key
-from .names import class_name, function_suffix
+from .keys import key, key_and_filled
+from .names import class_name, function_suffix, warn_once
 
 _SYNCHRONIZATION = ("_thread", "threading", "asyncio.locks", "multiprocessing.synchronize")
+_UNSHARED = (
+    "%s captures a %s, which other processes cannot identify, so they neither share nor "
+    "invalidate its memoized results. To share them, pass key= to memoize()"
+)
 
 
 class _Argument(enum.Enum):
@@ -198,14 +202,17 @@ def _is_ambiguous(value: object) -> bool:
     return _is_immutable(value) and isinstance(_key_error(value), Ambiguous)
 
 
-@functools.lru_cache(1_024)
-def _warn_once(function: str, kind: str) -> None:
-    logging.getLogger("coterie").warning(
-        "%s captures a %s, which other processes cannot identify, so they neither share nor "
-        "invalidate its memoized results. To share them, pass key= to memoize()",
-        function,
-        kind,
-    )
+class CallKey(str):
+    """The key of a call. `filled` is the digest of its arguments' cached properties."""
+
+    filled: str
+    arguments: tuple[tuple[Any, ...], dict[str, Any]]
+
+    def filled_now(self) -> str:
+        """The function may have read some, or changed its arguments."""
+        with contextlib.suppress(TypeError):
+            return key_and_filled(*self.arguments)[1]
+        return self.filled
 
 
 class CallKeys:
@@ -247,7 +254,7 @@ class CallKeys:
 
     def _warn_if_unshared(self, identity: _Identity) -> None:
         if identity.tokens:
-            _warn_once(self.function_name, type(identity.tokens[0].target).__name__)
+            warn_once(_UNSHARED, self.function_name, type(identity.tokens[0].target).__name__)
 
     def _custom_key(
         self, custom: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -264,7 +271,7 @@ class CallKeys:
                 ) from None
             raise
 
-    def of(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+    def of(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallKey:
         """Return a call's key. Raises TypeError for unsupported arguments."""
         if not self._identity.complete:
             self._identify()
@@ -282,11 +289,14 @@ class CallKeys:
                     self._warn_if_unshared(identity)
             args, kwargs = bound.args, bound.kwargs
         try:
-            name = identity.name + key(*args, **kwargs)
+            text, filled = key_and_filled(args, kwargs)
         except TypeError as error:
             raise TypeError(
                 f"cannot memoize this call of {self.function_name}: {error}. Say what identifies "
                 "a call with key=, as in memoize(key=lambda self, n: (self.id, n))"
             ) from None
+        name = identity.name + text
         fits = name.isprintable() and len(name.encode()) < NAME_BYTES_MAX  # leaves room for a mark
-        return name if fits else key(name)
+        found = CallKey(name if fits else key(name))
+        found.filled, found.arguments = filled, (args, kwargs)
+        return found

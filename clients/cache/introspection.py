@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import builtins
 import contextlib
 import dataclasses
 import ipaddress
@@ -17,6 +18,7 @@ IP_TYPES = (
     ipaddress.IPv4Address, ipaddress.IPv4Interface, ipaddress.IPv4Network,
     ipaddress.IPv6Address, ipaddress.IPv6Interface, ipaddress.IPv6Network,
 )  # fmt: skip
+FROZENDICT: Any = getattr(builtins, "frozendict", None)  # since Python 3.15
 
 
 class Ambiguous(TypeError):

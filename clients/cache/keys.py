@@ -2,6 +2,9 @@
 
 A value becomes a key only if its whole state is known. Clients of different
 releases share keys, so state that older ones overlooked is appended only where there is some.
+
+A `cached_property` is not in a key, or `invalidate` would miss after it was read. But it may have
+been assigned, so a result is stored with a digest of those that were filled.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ import dataclasses
 import inspect
 import re
 from collections import Counter, OrderedDict, defaultdict, deque
+from contextvars import ContextVar
 from datetime import date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import Enum, Flag
@@ -22,6 +26,7 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 from .introspection import (
+    FROZENDICT,
     IP_TYPES,
     Ambiguous,
     attributes,
@@ -33,7 +38,7 @@ from .introspection import (
     model_state,
     real_type,
 )
-from .names import class_name
+from .names import class_name, warn_once
 
 KEY_BYTES_MAX = 200
 """Longer keys are replaced by their digest."""
@@ -48,6 +53,10 @@ _PATHS = (PosixPath, PurePosixPath, WindowsPath, PureWindowsPath)
 _ZONE_PACKAGES = ("datetime", "zoneinfo", "dateutil", "pendulum", "pydantic_core", "pytz")
 _SCALAR_PACKAGES = ("asyncpg", "numpy", "pandas")
 """Their subclasses of scalars keep state in C, and show it in their `repr`."""
+
+_filled: ContextVar[dict[int, str] | None] = ContextVar("filled", default=None)
+"""While cached properties count: the digests of their values, by id."""
+_UNKNOWN = "the state of the cached_property %s.%s is unknown; if it can differ, give memoize key="
 
 
 def key(*args: Any, **kwargs: Any) -> str:
@@ -65,10 +74,22 @@ def key(*args: Any, **kwargs: Any) -> str:
         kind = Ambiguous if isinstance(error, Ambiguous) else TypeError
         raise kind(f"no stable key can be built: {error}") from None
     text = f"({','.join(parts)})"
-    data = text.encode("utf-8", "backslashreplace")
-    if len(data) <= KEY_BYTES_MAX and text.isprintable():
-        return text
-    return f"({blake2b(data, digest_size=20).hexdigest()})"
+    fits = text.isprintable() and len(text.encode()) <= KEY_BYTES_MAX
+    return text if fits else f"({_digest(text)})"
+
+
+def key_and_filled(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, str]:
+    """Also return a digest of the arguments with their filled cached properties, or "" without."""
+    token = _filled.set(found := dict[int, str]())
+    try:
+        whole = key(*args, **kwargs)
+    finally:
+        _filled.reset(token)
+    return (key(*args, **kwargs), _digest(whole)) if found else (whole, "")
+
+
+def _digest(text: str) -> str:
+    return blake2b(text.encode("utf-8", "backslashreplace"), digest_size=20).hexdigest()
 
 
 def _keyword(name: str) -> str:
@@ -180,7 +201,9 @@ def _collection_state(value: Any) -> tuple[object, dict[str, Any]]:
         return dict(value), vars(value)
     if kind is defaultdict:
         return (dict(value), value.default_factory), {}
-    if kind is MappingProxyType and repr(value).startswith("mappingproxy({"):
+    if kind is FROZENDICT or (
+        kind is MappingProxyType and repr(value).startswith("mappingproxy({")
+    ):
         return dict(value), {}
     raise TypeError(
         f"the state of {kind.__module__}.{kind.__name__} is unknown; use numbers, text or bytes"
@@ -188,10 +211,17 @@ def _collection_state(value: Any) -> tuple[object, dict[str, Any]]:
 
 
 def _without_cached(kind: type, state: dict[str, Any]) -> dict[str, Any]:
-    """Reading a `cached_property` must not change a key, or `invalidate` would miss."""
     fields = fields_of(kind) if state else {}
-    return {
-        name: item
-        for name, item in state.items()
-        if name in fields or not is_cached_property(inspect.getattr_static(kind, name, None))
-    }
+    kept, found = {}, _filled.get()
+    for name, item in state.items():
+        if name in fields or not is_cached_property(inspect.getattr_static(kind, name, None)):
+            kept[name] = item
+        elif found is not None:
+            if id(item) not in found:
+                found[id(item)] = ""  # It may refer back to its owner.
+                try:
+                    found[id(item)] = _digest(key(item))
+                except TypeError:
+                    warn_once(_UNKNOWN, kind.__qualname__, name)
+            kept[name] = found[id(item)]
+    return kept

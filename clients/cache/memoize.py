@@ -28,7 +28,7 @@ from ..locks.holdings import held_locks_of
 from ..locks.lock import Lock
 from ..runtime.sync_api import blocking
 from .attempts import ABSENT, DISMISSED, Attempts, Store
-from .call_keys import CallKeys
+from .call_keys import CallKey, CallKeys
 from .requests import ttl_us
 
 R_co = TypeVar("R_co", covariant=True)
@@ -79,9 +79,9 @@ class AsyncMemoizer:
         running computation, which may have read outdated data."""
         return await _invalidate_key(self._attempts, self._keys.of(args, kwargs))
 
-    async def _miss(self, name: str, function: Callable[[], Any]) -> Any:
+    async def _miss(self, name: CallKey, function: Callable[[], Any]) -> Any:
         loop = asyncio.get_running_loop()
-        slot = (loop, name)  # a flight of an earlier loop, or of the parent's, never ends
+        slot = (loop, name, name.filled)  # an earlier loop's flight, or the parent's, never ends
         mine: asyncio.Future[Exception | None] = loop.create_future()
         try:
             while True:
@@ -107,7 +107,7 @@ class AsyncMemoizer:
             found = await self._attempt(name, function, wait=False)
         return await self._run(function) if found is ABSENT else found
 
-    async def _attempt(self, name: str, function: Callable[[], Any], wait: bool) -> Any:
+    async def _attempt(self, name: CallKey, function: Callable[[], Any], wait: bool) -> Any:
         """Load or compute a result under its lock. Return `ABSENT` if the caller must not wait."""
         attempts, grant, found = self._attempts, None, ABSENT
         lock = attempts.lock(name, wait=wait)
@@ -131,7 +131,7 @@ class AsyncMemoizer:
         return await result if inspect.isawaitable(result) else result
 
 
-async def _invalidate_key(attempts: Attempts, name: str) -> bool:
+async def _invalidate_key(attempts: Attempts, name: CallKey) -> bool:
     lock = attempts.lock(name, shared=True)
     if any(grant.name == lock.name for grant in held_locks_of(attempts.channel)):
         return await attempts.delete(name)  # called by that computation
@@ -191,8 +191,8 @@ class Memoizer:
 
     invalidate.__doc__ = AsyncMemoizer.invalidate.__doc__
 
-    def _miss(self, name: str, function: Callable[[], Any]) -> Any:
-        mine, slot = Flight(), (os.getpid(), name)  # a flight inherited by fork never ends
+    def _miss(self, name: CallKey, function: Callable[[], Any]) -> Any:
+        mine, slot = Flight(), (os.getpid(), name, name.filled)  # an inherited flight never ends
         try:
             while True:
                 flight = self._flights.setdefault(slot, mine)
@@ -220,7 +220,7 @@ class Memoizer:
             found = self._attempt(name, function, wait=False)
         return _not_awaitable(function()) if found is ABSENT else found
 
-    def _attempt(self, name: str, function: Callable[[], Any], wait: bool) -> Any:
+    def _attempt(self, name: CallKey, function: Callable[[], Any], wait: bool) -> Any:
         lock, grant, found = self._impl.lock(name, wait=wait), None, ABSENT
         try:
             with Lock(lock) as grant:

@@ -46,6 +46,7 @@ _GENERATED = ("_abc_impl", "__annotate", "model_fields", "model_computed_fields"
 _LIBRARIES = sys.stdlib_module_names | {"pydantic", "sqlmodel"}
 _REDEFINED = "%s has several definitions; rename one, unless all processes use them in one order"
 
+warn_once = functools.lru_cache(1_024)(logging.getLogger("coterie").warning)
 _known: dict[object, list[tuple[list[object], str]]] = {}
 """The definitions of each name, with their suffixes."""
 _suffixes: WeakKeyDictionary[type, dict[bool, str]] = WeakKeyDictionary()
@@ -71,6 +72,12 @@ def _digest(parts: list[object]) -> str:
     return f"#{blake2b(ascii(texts).encode(), digest_size=10).hexdigest()}" if texts else ""
 
 
+def _without_lines(code: CodeType) -> CodeType:
+    """An edit elsewhere in the module, or of a comment, makes no new definition."""
+    inner = (_without_lines(one) if type(one) is CodeType else one for one in code.co_consts)
+    return code.replace(co_firstlineno=1, co_linetable=b"", co_consts=tuple(inner))
+
+
 def _is_library(module: object) -> bool:
     return str(module).partition(".")[0] in _LIBRARIES
 
@@ -90,7 +97,7 @@ def _parts(
         yield from () if is_importable(value) else _class_parts(value, seen)
     elif kind is FunctionType:
         seen[id(value)] = value
-        yield value.__code__
+        yield _without_lines(value.__code__)
         is_generated, is_captured = _is_library(value.__globals__.get("__name__")), True
         inner = [inspect.unwrap(value)] if is_generated else [*closure(value).values()]
         inner += [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values()]
@@ -160,7 +167,7 @@ def function_suffix(name: str, function: Any, cache: str) -> str:
     code = function.__code__
     # The key of a nested function already has its line.
     scope = (code.co_qualname, code.co_firstlineno) if code.co_flags & inspect.CO_NESTED else ()
-    return _suffix([code], name, "def", cache, *scope)
+    return _suffix([_without_lines(code)], name, "def", cache, *scope)
 
 
 def class_name(kind: type, separator: str = ".", *, shows_fields: bool = False) -> str:

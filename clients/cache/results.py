@@ -2,7 +2,7 @@
 
 A value that plain MessagePack cannot represent becomes an array of an extension, which holds the
 name of its type, and its state. Decoding imports nothing. It builds only the types listed here,
-and the enums, named tuples, dataclasses and pydantic types that the program has already loaded.
+and the loaded enums, named tuples, dataclasses, pydantic types and subclasses of built-in types.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from enum import Enum
 from fractions import Fraction
 from pathlib import PosixPath, PurePosixPath, PureWindowsPath
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 from weakref import WeakKeyDictionary, WeakValueDictionary
 from zoneinfo import ZoneInfo
@@ -30,7 +30,9 @@ from ..codecs import Encoder
 from ..errors import TooLarge
 from .comparison import changed_part
 from .introspection import (
+    FROZENDICT,
     IP_TYPES,
+    attributes,
     dataclass_state,
     is_named_tuple,
     is_pydantic,
@@ -46,6 +48,26 @@ _FACTORIES = (None, list, set, dict, int, float, str, Counter, Decimal, deque)
 _Conversion = tuple[Callable[[Any], Any], Callable[[Any], Any]]
 
 
+class _Guarded(NamedTuple):
+    """A stored result, for arguments whose cached properties have one of these digests."""
+
+    filled: tuple[str, ...]
+    data: bytes
+    extended: bool
+
+
+class _Frozen(tuple[Any]):
+    """Holds a `frozendict`, which MessagePack would write as a plain map."""
+
+
+def _with_frozen_marked(value: Any) -> Any:
+    if FROZENDICT and type(value) is dict:
+        return dict(zip(*map(_with_frozen_marked, ([*value], [*value.values()])), strict=True))
+    if FROZENDICT and type(value) is list:
+        return list(map(_with_frozen_marked, value))
+    return _Frozen([value]) if type(value) is FROZENDICT else value
+
+
 def _clock(kind: type[datetime] | type[time]) -> _Conversion:
     return (
         lambda v: [v.replace(tzinfo=None).isoformat(), v.tzinfo, v.fold],
@@ -57,7 +79,8 @@ _TEXTUAL = (Decimal, Fraction, UUID, complex, PosixPath, PurePosixPath, PureWind
 _CONVERSIONS: dict[type, _Conversion] = {
     **{kind: (str, kind) for kind in _TEXTUAL},
     **{kind: (list, kind) for kind in (tuple, set, frozenset)},
-    **{kind: (dict, kind) for kind in (OrderedDict, Counter)},
+    **{kind: (dict, kind) for kind in (OrderedDict, Counter, FROZENDICT) if kind},
+    _Guarded: (list, _Guarded._make),
     int: (hex, lambda s: int(s, 16)),  # beyond 64 bits
     real_type(date): (str, real_type(date).fromisoformat),
     real_type(datetime): _clock(real_type(datetime)),
@@ -75,6 +98,13 @@ _CONVERSIONS: dict[type, _Conversion] = {
 }
 _BUILDERS = {kind.__name__: build for kind, (_, build) in _CONVERSIONS.items()}
 
+_BASES: dict[Any, Callable[[Any], Any]] = {
+    **{kind: lambda v, k=kind: k.__getnewargs__(v)[0] for kind in (str, bytes, int, float, tuple)},
+    **{kind: lambda v, k=kind: list(k.__iter__(v)) for kind in (list, set, frozenset)},
+    **{kind: lambda v, k=kind: dict(k.items(v)) for kind in (dict, OrderedDict)},
+}
+"""Reads the content of a subclass's instance, without calling what the subclass overrides."""
+
 _names: WeakKeyDictionary[type, str] = WeakKeyDictionary()
 _classes: WeakValueDictionary[str, type] = WeakValueDictionary()
 """Classes seen while encoding, by their stored names. Not all can be found in their module."""
@@ -88,14 +118,29 @@ class ResultFormat:
         self._encoder = encoder
         self._codec = ResultCodec()
 
-    def decode(self, value: Any, extended: bool) -> Any:
-        """Decode what the cache's `get` returned."""
+    def decode(self, value: Any, extended: bool, filled: str = "") -> Any:
+        """Decode what the cache's `get` returned. Raises LookupError if it is a result for
+        arguments with other cached properties."""
+        is_guarded = type(found := self._decoded(value, extended)) is _Guarded
+        if filled not in (found.filled if is_guarded else ("",)):
+            raise LookupError(filled)
+        return self._loaded(found.data, found.extended) if is_guarded else found
+
+    def _decoded(self, value: Any, extended: bool) -> Any:
         if self._encoder.loads is None:
             return self._codec.loads(value, extended)
         return self._codec.loads(b64decode(value), True) if extended else value
 
-    def encode(self, result: Any) -> tuple[bytes, bool, Any]:
+    def encode(self, result: Any, filled: tuple[str, ...] = ()) -> tuple[bytes, bool, Any]:
         """Return the bytes to store, whether they are extended, and their decoded copy."""
+        data, extended, copy = self._encoded(result)
+        if not any(filled):
+            return data, extended, copy
+        data, _ = self._codec.dumps(_Guarded(filled, data, extended))
+        value = data if self._encoder.loads is None else b64encode(data).decode()
+        return self._encoder.dumps(value), True, copy
+
+    def _encoded(self, result: Any) -> tuple[bytes, bool, Any]:
         if self._encoder.loads is None:
             return _verified(result, self._stored(*self._codec.dumps(result)))
         plain = None
@@ -123,8 +168,12 @@ class ResultFormat:
         return b""
 
     def _stored(self, value: Any, extended: bool) -> tuple[bytes, bool, Any]:
-        data, loads = self._encoder.dumps(value), self._encoder.loads
-        return data, extended, self.decode(loads(data) if loads else data, extended)
+        data = self._encoder.dumps(value)
+        return data, extended, self._loaded(data, extended)
+
+    def _loaded(self, data: bytes, extended: bool) -> Any:
+        loads = self._encoder.loads
+        return self._decoded(loads(data) if loads else data, extended)
 
 
 def _verified(result: Any, stored: tuple[bytes, bool, Any]) -> tuple[bytes, bool, Any]:
@@ -149,6 +198,7 @@ class ResultCodec:
 
     def dumps(self, result: Any) -> tuple[bytes, bool]:
         """Return the encoding, and whether it uses the extension."""
+        result = _with_frozen_marked(result)
         try:
             return msgpack.packb(result, strict_types=True), False
         except (TypeError, OverflowError):
@@ -159,6 +209,7 @@ class ResultCodec:
         return msgpack.unpackb(data, strict_map_key=False, list_hook=hook)
 
     def _reduce(self, value: Any) -> list[Any]:
+        value = value[0] if type(value) is _Frozen else value
         kind = real_type(type(value))
         if kind in _CONVERSIONS:
             name, state = kind.__name__, _CONVERSIONS[kind][0](value)
@@ -175,10 +226,13 @@ class ResultCodec:
                 state = str(value)
             elif _is_pydantic_zone(kind):
                 state = value.utcoffset(None).total_seconds()
+            elif (base := _base_of(kind)) not in (None, kind):
+                is_own_dict = kind.__dictoffset__ and vars(value) is value
+                state = [_BASES[base](value), None if is_own_dict else attributes(value, base)]
             else:
                 raise _unsupported(kind)
             name = self._name_of(kind)
-        return [msgpack.ExtType(_EXTENSION, name.encode()), state]
+        return [msgpack.ExtType(_EXTENSION, name.encode()), _with_frozen_marked(state)]
 
     def _name_of(self, kind: type) -> str:
         """A random second line lets this process tell classes with equal definitions apart."""
@@ -209,12 +263,28 @@ class ResultCodec:
             return _model(kind, state)
         if is_named_tuple(kind):
             return kind._make(state[field] for field in kind._fields)
+        if not dataclasses.is_dataclass(kind) and (base := _base_of(kind)):
+            return _subclass_instance(kind, base, *state)
         if any(field.name not in state for field in dataclasses.fields(kind)):
             raise TypeError(f"{name} has new fields")
         value = object.__new__(kind)  # __post_init__ already ran on this state
         for attribute, item in state.items():
             object.__setattr__(value, attribute, item)
         return value
+
+
+def _base_of(kind: type) -> Any:
+    return next(filter(_BASES.__contains__, kind.__mro__), None)
+
+
+def _subclass_instance(kind: type, base: Any, content: Any, state: dict[str, Any] | None) -> Any:
+    """Without `state`, it is a dict whose items are its attributes."""
+    value = base.__new__(kind, content)
+    if base.__hash__ is None:  # A mutable type gets its content afterwards.
+        base.__init__(value, content)
+    for attribute, item in ({"__dict__": value} if state is None else state).items():
+        object.__setattr__(value, attribute, item)
+    return value
 
 
 def _model(kind: Any, state: Any) -> Any:

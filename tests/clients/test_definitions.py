@@ -255,7 +255,11 @@ def test_the_codec_decides_only_where_nothing_preserves_a_result(codec):
         return ResultFormat(encoder_of(codec)).encode(result)[2]
 
     assert stored(("<p>",)) == ("<p>",)
-    assert stored((safestring.mark_safe("<p>"),)) == ["<p>"]
+    safe = safestring.mark_safe("<p>")
+    assert type(stored((safe,))[0]) is type(safe)
+    opaque = type("Html", (str,), {})("<p>")
+    opaque.origin = object()
+    assert stored((opaque,)) == ["<p>"]
 
 
 def test_its_size_does_not_change_the_form_of_a_result():
