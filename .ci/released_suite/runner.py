@@ -87,8 +87,20 @@ def build_tree(tree: Path, release: str, package: str | None) -> None:
                 (tree / name).parent.mkdir(parents=True, exist_ok=True)
                 shutil.copy(ROOT / name, tree / name)
     extract(tree, release, *FROM_THE_RELEASE)
+    if not package:
+        correct(tree, release)
     # The runbook's tests upgrade from an earlier release.
     (tree / ".git").write_bytes(b"gitdir: " + git("rev-parse", "--absolute-git-dir"))
+
+
+def correct(tree: Path, release: str) -> None:
+    """Apply the edits that `EXCEPTIONS` lists."""
+    for entry in tomllib.loads(EXCEPTIONS.read_text())["corrected"]:
+        for name, old, new in entry["edits"] if release in entry["releases"] else ():
+            file = tree / "tests" / name
+            if (text := file.read_text()).count(old) != 1:
+                sys.exit(f"{EXCEPTIONS}: {name} of {release} must have {old!r} once")
+            file.write_text(text.replace(old, new))
 
 
 def files_of(tree: Path, selection: list[str]) -> set[str]:
