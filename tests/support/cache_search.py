@@ -542,7 +542,7 @@ class Space:
 
     def _freeze_reader(self, one: Any) -> tuple[bytes, bytes]:
         # Without those times and probes, retries come soonest.
-        ignored = ("counts", "response_times", "_probes", "_flowed_at")
+        ignored = ("counts", "response_times", "_probes", "_progress_at")
         one.cacher.fetches._window_bytes, one.cacher.fetches._halved_at = WINDOW_BYTES, -FOREVER
         return self._part({k: v for k, v in one.cacher.__dict__.items() if k not in ignored}, ())
 
@@ -582,8 +582,8 @@ class Space:
         one.cacher = Cacher.__new__(Cacher)
         one.cacher.__dict__.update(pickle.loads(part[0])[0], counts=defaultdict(int))  # noqa: S301
         one.cacher.response_times = ResponseTimes()
-        one.cacher._flowed_at = lambda _: -FOREVER
-        one.cacher._probes = InstantProbes(one.cacher._flowed_at)
+        one.cacher._progress_at = lambda _: -FOREVER
+        one.cacher._probes = InstantProbes(one.cacher._progress_at)
         one.lru = one.cacher.open_lru("")
         return one
 
