@@ -27,6 +27,19 @@ class Gone:
         raise ImportError(self._text)
 
 
+class Moved(ModuleType):
+    """Passes patches on. It has no file, because the tests check that none is loaded twice."""
+
+    def __init__(self, name: str, target: ModuleType) -> None:
+        super().__init__(name)
+        vars(self).update({k: v for k, v in vars(target).items() if not k.startswith("__")})
+        vars(self)["_target"] = target
+
+    def __setattr__(self, name: str, value: object) -> None:
+        super().__setattr__(name, value)
+        setattr(self._target, name, value)
+
+
 def restore_imports(tree: Path, files: list[Path]) -> None:
     """Make the imports work that these files, and their helpers, take from the package `tree`."""
     manual = " ".join(page.read_text() for page in tree.glob("docs/**/*.md"))
@@ -36,7 +49,7 @@ def restore_imports(tree: Path, files: list[Path]) -> None:
         paths = {f"{module}.{name}"} if is_submodule else {module, f"{module}.{name}"}
         is_internal = module.startswith(f"{tree.name}.") and not paths & public
         if is_internal and not _exists(module, name):
-            setattr(_module(module), name, _find(tree, module, name))
+            setattr(_module(tree, module), name, _find(tree, module, name))
 
 
 def _imports(tree: Path, files: list[Path]) -> list[tuple[str, str]]:
@@ -60,13 +73,19 @@ def _exists(module: str, name: str) -> bool:
         return False
 
 
-def _module(name: str) -> ModuleType:
+def _module(tree: Path, name: str) -> ModuleType:
+    """One that has moved into a folder gets its old name too, so that patches reach it."""
     try:
         return importlib.import_module(name)
     except ModuleNotFoundError:
         parent, _, last = name.rpartition(".")
-        module = sys.modules[name] = ModuleType(name)
-        setattr(_module(parent), last, module)
+        moved = list(tree.parent.joinpath(*parent.split(".")).glob(f"*/{last}.py"))
+        module = sys.modules[name] = (
+            Moved(name, importlib.import_module(f"{parent}.{moved[0].parent.name}.{last}"))
+            if len(moved) == 1
+            else ModuleType(name)
+        )
+        setattr(_module(tree, parent), last, module)
         return module
 
 
