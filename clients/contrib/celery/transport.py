@@ -328,9 +328,10 @@ class Channel(virtual.Channel):
     def _configure(self, queue: str, source: Queue) -> None:
         declared = self._topology.queue(queue)
         settings = self._cluster.configure(source, declared.get("max_deliveries"))
+        if in_worker() and queue in self._auto_delete:
+            self._topology.keep(queue, False)
         if (named := self._named.pop(queue, None)) is not None:
-            if "expires" not in named:
-                self._topology.keep(queue)
+            self._topology.keep(queue, "expires" not in named)
             arguments = leftovers.in_force(declared, settings)
             leftovers.warn(queue, arguments, named, self._cluster.url, self._options.keyprefix)
 

@@ -154,8 +154,11 @@ class Catalog:
         for exchange in exchanges - {ALL_NAMED}:
             self.bindings(exchange).change(queue, lambda _: None)
 
-    def keep(self, queue: str) -> None:
-        self._cache.add(_kept_key(queue), b"")
+    def keep(self, queue: str, is_kept: bool) -> None:
+        if is_kept:
+            self._cache.set(_kept_key(queue), b"")
+        else:
+            self._cache.delete(_kept_key(queue))
 
     def is_kept(self, queue: str) -> bool:
         return _kept_key(queue) in self._cache

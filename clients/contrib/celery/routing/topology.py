@@ -159,16 +159,21 @@ class Topology:
             self._owned.pop(queue, None)
         self._delete(queue)
 
-    def keep(self, queue: str) -> None:
-        """A worker's settings make this queue permanent, whatever was declared before."""
-        if arguments_of(self.queue(queue)).get("expires"):
-            self._catalog.keep(queue)
+    def keep(self, queue: str, is_permanent: bool) -> None:
+        """The last worker to start says whether a queue is permanent, whatever others declare."""
+        is_doubtful = arguments_of(self.queue(queue)).get("expires")
+        if is_doubtful and is_permanent != self._catalog.is_kept(queue):
+            self._catalog.keep(queue, is_permanent)
 
-    def _is_needed(self, queue: str) -> bool:
-        """Whether a queue without owners has a consumer, or tasks for a worker that restarts."""
+    def _is_needed(self, queue: str, has_consumed: bool = False) -> bool:
+        """Whether a queue without owners is permanent for its workers, or has a consumer.
+
+        A connection counts as a busy consumer for a while after its last message.
+        """
+        if self._catalog.is_kept(queue):
+            return True
         stats = self._cluster.queue(queue).stats()
-        has_tasks = stats["ready"] or stats["delayed"] or stats["leased"]
-        return bool(stats["consumers"] or (has_tasks and self._catalog.is_kept(queue)))
+        return bool(stats["idle"] or stats["consumers"] > has_consumed)
 
     def _delete(self, queue: str) -> None:
         self._catalog.unbind_all(queue)
@@ -197,7 +202,7 @@ class Topology:
             # A renewal that held the lock may have timed out.
             if outage.ongoing or self._ownership.leave(queue, self._cluster.lease):
                 return
-            if self.queue(queue).get("expires") and not self._is_needed(queue):
+            if self.queue(queue).get("expires") and not self._is_needed(queue, has_consumed=True):
                 self.delete_queue(queue)
 
     def bind(self, queue: str, exchange: str, key: str) -> None:

@@ -293,14 +293,27 @@ def test_a_queue_that_a_worker_made_permanent_outlasts_its_restart(connection, v
     monkeypatch.setattr(transport, "in_worker", lambda: True)
     stored = connection.transport.cluster.queue("q")
     with connection.clone() as old, connection.clone() as new:
-        with old.Consumer([Queue("q", auto_delete=True)]), new.Consumer([Queue("q")]):
+        permanent = Queue("q", Exchange("x", "topic"), "k")
+        with old.Consumer([Queue("q", auto_delete=True)]), new.Consumer([permanent]):
             stored.put(b"task", delay=900)
         expire_leases(new)
     until(lambda: not stored.stats()["consumers"], "both workers have gone")
     sweep(view)
     assert stored.purge() == 1
     sweep(view)
-    assert not view.queue("q") and not view._catalog.is_kept("q")
+    assert "q" in view.bindings("x")
+
+    with connection.clone() as rolled_back, rolled_back.Consumer([Queue("q", auto_delete=True)]):
+        pass
+    assert not view.bindings("x") and not view._catalog.is_kept("q")
+
+
+def test_a_consumer_that_has_just_finished_a_message_deletes_its_queue(connection, view):
+    queue = Queue("q", Exchange("x", "topic"), "k", auto_delete=True)
+    with connection.Consumer([queue], callbacks=[lambda _, message: message.ack()]):
+        connection.Producer().publish("before", exchange="x", routing_key="k")
+        connection.drain_events(timeout=10)
+    assert not view.bindings("x")
 
 
 def test_an_owner_beyond_the_lists_limit_keeps_its_queue(connection, view, monkeypatch):
