@@ -143,10 +143,7 @@ class Attempts:
             return self._result(name, await self._read(name))
         for mark in (marks := self._marks):
             value = await self._cache.get(name + mark, ABSENT)
-            if (
-                value is not ABSENT
-                and (found := self._decode(value, mark, name.filled)) is not ABSENT
-            ):
+            if value is not ABSENT and (found := self._decode(value, mark, name)) is not ABSENT:
                 return found
         if self._has_computed:  # so its user may take the lock, and `begin` reads both keys
             return ABSENT
@@ -164,18 +161,16 @@ class Attempts:
         }
 
     def _result(self, name: CallKey, values: dict[str, Any]) -> Any:
-        decoded = (
-            self._decode(values[name + m], m, name.filled) for m in MARKS if name + m in values
-        )
+        decoded = (self._decode(values[name + m], m, name) for m in MARKS if name + m in values)
         return next((found for found in decoded if found is not ABSENT), ABSENT)
 
     def _expect(self, mark: str) -> None:
         self._marks = tuple(dict.fromkeys((mark, *self._marks)))
 
-    def _decode(self, value: Any, mark: str, filled: str) -> Any:
+    def _decode(self, value: Any, mark: str, name: CallKey) -> Any:
         self._expect(mark)
         try:
-            return self._format.decode(value, bool(mark), filled)
+            return self._format.decode(value, bool(mark), name.passes)
         except (LookupError, TypeError, ValueError, AttributeError):
             return ABSENT  # It is for other arguments, or its class has changed or is not loaded.
 
@@ -206,7 +201,7 @@ class Attempts:
     async def finish(self, name: CallKey, lock: AttemptLock, result: Any) -> Any:
         """Store a result if possible. Then return its copy, as a hit would."""
         try:
-            data, extended, copy = self._format.encode(result, (name.filled, name.filled_now()))
+            data, extended, copy = self._format.encode(result, name.guard())
             self._expect(MARKS[extended])
             self._has_computed = True
             waiters = await self._store(name + MARKS[extended], lock, data)

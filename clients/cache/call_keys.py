@@ -31,7 +31,7 @@ from .introspection import (
     is_pydantic,
     qualified_name,
 )
-from .keys import key, key_and_filled
+from .keys import filled_digests, key
 from .names import class_name, function_suffix, warn_once
 
 _SYNCHRONIZATION = ("_thread", "threading", "asyncio.locks", "multiprocessing.synchronize")
@@ -61,6 +61,7 @@ class _Identity:
         self, function: Any, cache: str, use_tokens: bool, with_defaults: bool = True
     ) -> None:
         self.tokens: list[_Token] = []
+        self.constants: list[object] = []
         self.complete = True
         self._cache = cache
         self._use_tokens = use_tokens
@@ -121,6 +122,7 @@ class _Identity:
             self.complete = False  # a class decorator runs before the class has its name
             return self._token(value)
         if _is_constant(value):
+            self.constants.append(value)
             return value
         if isinstance(value, ModuleType):
             return ["module", value.__name__]
@@ -203,16 +205,30 @@ def _is_ambiguous(value: object) -> bool:
 
 
 class CallKey(str):
-    """The key of a call. `filled` is the digest of its arguments' cached properties."""
+    """The key of a call. `before` has the digests of its cached properties, once it has missed."""
 
-    filled: str
-    arguments: tuple[tuple[Any, ...], dict[str, Any]]
+    arguments: object
+    before: dict[str, str]
 
-    def filled_now(self) -> str:
-        """The function may have read some, or changed its arguments."""
-        with contextlib.suppress(TypeError):
-            return key_and_filled(*self.arguments)[1]
-        return self.filled
+    def note_miss(self) -> tuple[object, ...]:
+        """Return what tells this call from others."""
+        self.before = filled_digests(self.arguments)
+        return self, *sorted(self.before.items())
+
+    def guard(self) -> dict[str, list[str]]:
+        """The digests that a call's properties may have to get this one's result.
+
+        The function has filled each that it read, so no other can matter.
+        """
+        after = {}
+        with contextlib.suppress(TypeError):  # It may have changed its arguments.
+            after = filled_digests(self.arguments)
+        read = {name: ["", digest] for name, digest in after.items()}
+        return read | {name: [digest] for name, digest in self.before.items()}
+
+    def passes(self, guard: dict[str, list[str]]) -> bool:
+        found = filled_digests(self.arguments, guard)
+        return all(found.get(name, "") in digests for name, digests in guard.items())
 
 
 class CallKeys:
@@ -289,14 +305,13 @@ class CallKeys:
                     self._warn_if_unshared(identity)
             args, kwargs = bound.args, bound.kwargs
         try:
-            text, filled = key_and_filled(args, kwargs)
+            name = identity.name + key(*args, **kwargs)
         except TypeError as error:
             raise TypeError(
                 f"cannot memoize this call of {self.function_name}: {error}. Say what identifies "
                 "a call with key=, as in memoize(key=lambda self, n: (self.id, n))"
             ) from None
-        name = identity.name + text
         fits = name.isprintable() and len(name.encode()) < NAME_BYTES_MAX  # leaves room for a mark
         found = CallKey(name if fits else key(name))
-        found.filled, found.arguments = filled, (args, kwargs)
+        found.arguments = args, kwargs, identity.constants
         return found

@@ -39,8 +39,9 @@ from .introspection import (
     loaded_class,
     real_type,
 )
-from .names import DEFINITIONS_MAX, class_name, holds_objects
+from .names import DEFINITIONS_MAX, class_name, holds_objects, warn_once
 
+_UNGUARDED = "a result cannot be stored with the cached_property %s; if that can differ, pass key="
 _EXTENSION = 67
 _FACTORIES = (None, list, set, dict, int, float, str, Counter, Decimal, deque)
 """The supported `defaultdict` factories. Positions are stored: append only."""
@@ -49,9 +50,9 @@ _Conversion = tuple[Callable[[Any], Any], Callable[[Any], Any]]
 
 
 class _Guarded(NamedTuple):
-    """A stored result, for arguments whose cached properties have one of these digests."""
+    """A stored result, for arguments whose cached properties pass `guard`."""
 
-    filled: tuple[str, ...]
+    guard: dict[str, list[str]]
     data: bytes
     extended: bool
 
@@ -118,27 +119,31 @@ class ResultFormat:
         self._encoder = encoder
         self._codec = ResultCodec()
 
-    def decode(self, value: Any, extended: bool, filled: str = "") -> Any:
-        """Decode what the cache's `get` returned. Raises LookupError if it is a result for
-        arguments with other cached properties."""
-        is_guarded = type(found := self._decoded(value, extended)) is _Guarded
-        if filled not in (found.filled if is_guarded else ("",)):
-            raise LookupError(filled)
-        return self._loaded(found.data, found.extended) if is_guarded else found
+    def decode(self, value: Any, extended: bool, passes: Callable[[Any], bool] = bool) -> Any:
+        """Decode what the cache's `get` returned. Raises LookupError if its guard is not passed."""
+        if type(found := self._decoded(value, extended)) is not _Guarded:
+            return found
+        if not passes(found.guard):
+            raise LookupError(found.guard)
+        return self._loaded(found.data, found.extended)
 
     def _decoded(self, value: Any, extended: bool) -> Any:
         if self._encoder.loads is None:
             return self._codec.loads(value, extended)
         return self._codec.loads(b64decode(value), True) if extended else value
 
-    def encode(self, result: Any, filled: tuple[str, ...] = ()) -> tuple[bytes, bool, Any]:
+    def encode(self, result: Any, guard: Any = None) -> tuple[bytes, bool, Any]:
         """Return the bytes to store, whether they are extended, and their decoded copy."""
         data, extended, copy = self._encoded(result)
-        if not any(filled):
-            return data, extended, copy
-        data, _ = self._codec.dumps(_Guarded(filled, data, extended))
-        value = data if self._encoder.loads is None else b64encode(data).decode()
-        return self._encoder.dumps(value), True, copy
+        if guard:
+            packed, _ = self._codec.dumps(guarded := _Guarded(guard, data, extended))
+            try:
+                value = packed if self._encoder.loads is None else b64encode(packed).decode()
+                return _verified(guarded, self._stored(value, True))[0], True, copy
+            except Exception as error:  # The codec takes no text, or the result is too large now.
+                reraise_if_from_signal(error)
+                warn_once(_UNGUARDED, ", ".join(sorted(guard)))
+        return data, extended, copy
 
     def _encoded(self, result: Any) -> tuple[bytes, bool, Any]:
         if self._encoder.loads is None:
@@ -280,10 +285,10 @@ def _base_of(kind: type) -> Any:
 def _subclass_instance(kind: type, base: Any, content: Any, state: dict[str, Any] | None) -> Any:
     """Without `state`, it is a dict whose items are its attributes."""
     value = base.__new__(kind, content)
-    if base.__hash__ is None:  # A mutable type gets its content afterwards.
-        base.__init__(value, content)
     for attribute, item in ({"__dict__": value} if state is None else state).items():
         object.__setattr__(value, attribute, item)
+    if base.__hash__ is None:  # A mutable type gets its content afterwards.
+        base.__init__(value, content)
     return value
 
 

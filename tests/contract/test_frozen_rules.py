@@ -12,6 +12,7 @@ import pathlib
 import pickle
 import sys
 import threading
+import types
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
@@ -212,6 +213,55 @@ def test_a_cached_property_selects_the_result(client, name, shop, codec, first, 
     assert [total(cart(shop, prices)) for prices in (first, second, second)] == expected
     assert len(shop.calls) == (1 if is_hit else 2)
     assert total.invalidate(cart(shop, [99])) and not list(client.cache(name).keys())
+
+
+def test_a_property_that_the_function_never_reads_makes_no_difference(client, name, shop):
+    @client.cache(name).memoize()
+    def ticket(one):
+        return uuid.uuid4()
+
+    assert len({ticket(cart(shop, prices)) for prices in (None, "read", [7])}) == 1
+
+
+def test_a_function_may_change_an_assigned_property(client, name, shop):
+    @client.cache(name).memoize()
+    def halve(one):
+        one.prices = [one.prices[0] // 2]
+        return one.prices
+
+    assert [halve(cart(shop, [price])) for price in (100, 50)] == [[50], [25]]
+
+
+def test_a_captured_value_counts_with_its_properties(client, name):
+    @dataclasses.dataclass(frozen=True)
+    class Tariff:
+        rate = functools.cached_property(lambda _: 1)
+
+    def priced(rate):
+        vars(tariff := Tariff())["rate"] = rate
+
+        @client.cache(name).memoize()
+        def price(count):
+            return count * tariff.rate
+
+        return price
+
+    assert [priced(rate)(10) for rate in (2, 3)] == [20, 30]
+
+
+@pytest.mark.parametrize(
+    ("codec", "result"),
+    [(types.SimpleNamespace(dumps=lambda n: b"%d" % n, loads=int), 1), ("json", "x" * 800_000)],
+    ids=["no text", "large"],
+)
+def test_a_result_that_cannot_carry_its_properties_is_stored(client, name, shop, codec, result):
+    @client.cache(name, codec=codec).memoize(key=lambda one: one)
+    def first(one):
+        shop.calls.append(one.prices)
+        return result
+
+    assert first(cart(shop, None)) == first(cart(shop, None)) == result
+    assert len(shop.calls) == 1
 
 
 def test_a_cached_property_may_refer_back_to_its_owner(client, name, shop):
