@@ -118,3 +118,5 @@ KEPT_DEAD_LETTERS = 8
 """Only a leader's entry drops dead letters for lack of room; see `queue/dead_letters.py`."""
 PUT_VARIANTS = 8
 """Puts with one idempotency key and different options are different requests."""
+LISTED_HOLDERS = 8
+"""The log lists who may hold a cache lease; see `mesi/home/holder_list.py`."""

@@ -210,7 +210,9 @@ class LargeValues:
     def _store_parts(self, key: str, value: bytes, ttl: float | None, tag: bytes) -> _Head:
         starts = range(0, len(value), self.part_bytes)
         room = _room_of(self.remote)
-        too_large = TooLarge(f"{len(value)} bytes do not fit in the cache's max_bytes; raise that")
+        too_large = TooLarge(
+            f"{len(value)} bytes do not fit; raise the cache's max_bytes, or the nodes' memory"
+        )
         heads = (_new_head(key, len(starts)) for _ in range(NAMINGS_MAX))
         head = next(heads)
         if room is not None:

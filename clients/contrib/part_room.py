@@ -1,7 +1,7 @@
-"""Tells whether the parts of a large value fit in a cache's `max_bytes`, before any is written.
+"""Tells whether the parts of a large value fit in their cache, before any is written.
 
-Each partition has an equal share, and a part's name selects its partition. Parts beyond a share
-would evict other entries and then each other, only for the write to be refused.
+Each partition has an equal share of `max_bytes`, and a part's name selects its partition. Parts
+beyond a share would evict other entries and then each other, only for the write to be refused.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from ...protocols.mesi.messages import GetSettings, Settings
+from ...protocols.mesi.messages import GetSettings, Settings, VolatileRoom
 from ...protocols.mesi.state.table import memory_needed
 from ...protocols.placement.ring import partition_of
 from ..cache.cache import AsyncCache
@@ -45,7 +45,10 @@ class Room(NamedTuple):
 
 
 async def room_of(cache: AsyncCache) -> Room | None:
-    """None without `max_bytes`, which another process may have set."""
-    partitions = await broadcast(cache._channel, GetSettings(cache.name))
+    """None if the cache evicts nothing. Another process may have set its `max_bytes`."""
+    partitions = await broadcast(cache._channel, GetSettings(cache.name, or_room=True))
+    if rooms := [one.bytes for one in partitions if type(one) is VolatileRoom]:
+        # A node's partitions borrow from each other, so they count as one.
+        return Room(cache.name, 1, sum(rooms)) if len(rooms) == len(partitions) else None
     shares = [one.share_bytes for one in partitions if type(one) is Settings]
     return Room(cache.name, len(partitions), max(shares)) if any(shares) else None

@@ -269,6 +269,12 @@ class Core:
         if partition is not None:
             self._outbox.query_partition(partition, plugin, query)
 
+    def find_leader(self, group: GroupId, term: int) -> None:
+        """Ask the nodes, unless the leader of this term or a later one is known."""
+        partition = self._routes.groups.get(group)
+        if partition is None or partition.term < term or partition.leader is None:
+            self._discovery.probe()
+
     def handle_node_responses(self, plugin: str, handler: NodeHandler) -> None:
         """Pass responses to `query_node` to `handler`. The core does not retry such queries."""
         self._node_handlers[plugin] = handler
@@ -378,6 +384,8 @@ class Core:
             self.links.on_reconnected(endpoint, now)
             self._control.on_reconnected(endpoint, now)
             self._partitions.on_reconnected(endpoint, now)
+            if self.subscriptions.topics:  # A node can notify only a client that it has heard from.
+                self._discovery.probe()
         self.nodes.wrong_ports.pop(endpoint, None)
         self._discovery.stop_waiting(endpoint)
         self.watch.on_connected(endpoint, now)

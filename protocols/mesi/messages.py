@@ -298,6 +298,8 @@ class LineRequests(Message, frozen=True):
     - `fetches`: (cache, key, mode), ordered after the acks.
     - `acks`: (cache, key, floor). It holds nothing older, and will cache nothing older that it
       requested before this `number`.
+    - `renounced`: it has ended its leases from before this term, accepts no more of them, and has
+      no dirty line.
     """
 
     number: int
@@ -305,6 +307,7 @@ class LineRequests(Message, frozen=True):
     renew: bool = False
     fetches: tuple[tuple[str, str, int], ...] = ()
     acks: tuple[tuple[str, str, int], ...] = ()
+    renounced: int = 0
 
 
 class LineGrants(Message, frozen=True):
@@ -314,6 +317,7 @@ class LineGrants(Message, frozen=True):
     - `leased`: the number of the `LineRequests` that the lease counts from; 0 for no extension.
     - `owed`: invalidations to acknowledge, as (cache, key, floor).
     - `shared`: lines downgraded from E to S.
+    - `renounce`: the home does not serve yet, and asks for `LineRequests.renounced`.
     """
 
     term: int
@@ -322,6 +326,7 @@ class LineGrants(Message, frozen=True):
     fills: tuple[Fill, ...] = ()
     owed: tuple[tuple[str, str, int], ...] = ()
     shared: tuple[Name, ...] = ()
+    renounce: bool = False
 
 
 @declare(
@@ -544,7 +549,16 @@ class Configure(Operation, frozen=True, tag=39):
 @since(2)
 @declare(permission=reads("cache"))
 class GetSettings(Query, frozen=True, tag=40):
+    """With `or_room`, a volatile cache without `max_bytes` may get a `VolatileRoom` instead."""
+
     cache: str
+    or_room: bool = False
+
+
+class VolatileRoom(Result, frozen=True, tag=64):
+    """This partition's part of what its leader has for all volatile values."""
+
+    bytes: int
 
 
 class Settings(Result, frozen=True, tag=41):
@@ -795,6 +809,15 @@ class ReportShortage(Message, frozen=True, tag=60):
     free: int
 
 
+@since(8)
+class ListHolders(Internal, frozen=True, tag=63):
+    """Change the list of the cachers that may have a lease. If it `is_open`, any may."""
+
+    added: tuple[str, ...] = ()
+    removed: tuple[str, ...] = ()
+    is_open: bool = False
+
+
 MESSAGES: tuple[type[Message], ...] = (
     Read, Entry, ReadMany, Entries, Set, Add, Cas, Delete, Take, Increment, Touch, Clear, Written,
     Taken, Incremented, Cleared, Size, Sized, ListKeys, KeyList, NearRequest, NearResponse,
@@ -803,5 +826,5 @@ MESSAGES: tuple[type[Message], ...] = (
     GetSettings, Settings, Reserve, Reserved, ListCaches, CacheList, RecordFailover,
     PrepareSettings, DecideSettings, RunStep, StepDone, RequestDecision, GetTtl, Ttl,
     RenewLeases, LeasesRenewed, NodeRenewal, HandoverChunk, HandoverAck, HandoverDone,
-    ReportShortage, DeleteSettings, DropSettings,
+    ReportShortage, DeleteSettings, DropSettings, ListHolders, VolatileRoom,
 )  # fmt: skip

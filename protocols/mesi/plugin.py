@@ -177,7 +177,7 @@ class MesiPlugin:
         )
         self.lru = self.cacher.open_lru("", self._lines, self._eviction)
         self._reads = CacherReads(self.cacher, self.lru, self._replies)
-        self._home_reads = HomeReads(port, {} if self._external else self.homes, self._reads)
+        self._home_reads = HomeReads(port, self.homes, self._reads, self._external)
         self._routes = Routes(port)
         self._quotas = Quotas(port, self.memory)
         self._renewals = Renewals(port, self.homes)
@@ -265,8 +265,10 @@ class MesiPlugin:
                 result = homes.get_many(request, position, operation)
                 entries += len(operation.keys)
             elif kind is Read:
+                homes.keep_confirmed(now)
                 result = reading.read(request, position, operation, now)  # type: ignore[arg-type]
             elif kind is ReadMany:
+                homes.keep_confirmed(now)
                 result = reading.read_many(request, position, operation, now)  # type: ignore[arg-type]
                 entries += len(operation.keys)  # type: ignore[union-attr]
             elif type(operation) is RenewLeases:
@@ -446,7 +448,10 @@ class MesiPlugin:
                 backend,
                 self.memory,
                 self._quotas,
+                self.cacher.name,
             )
+            home.on_confirmed = self.cacher.renewer.limit
+            home.on_confirmed(group, term, home.until)
             home.invalidations.private = self.private
             home.directory.on_recorded = self._limits.on_recorded
             self.homes[group] = home

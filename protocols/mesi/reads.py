@@ -201,13 +201,20 @@ class HomeReads:
     value copies it, so reading stops when the response is full.
     """
 
-    def __init__(self, port: Port, homes: Mapping[GroupId, Home], fallback: CacherReads) -> None:
+    def __init__(
+        self,
+        port: Port,
+        homes: Mapping[GroupId, Home],
+        fallback: CacherReads,
+        is_external: bool = False,
+    ) -> None:
         self.count = 0
         self.absent = 0
         """How many of those keys had no value."""
         self.frame_bytes = 0
         self._port = port
-        self._homes = homes
+        self._homes = {} if is_external else homes
+        self._all_homes = homes
         self._fallback = fallback
         self._clock = self._renew_at = 0.0
 
@@ -266,7 +273,7 @@ class HomeReads:
         return Entries(tuple(entries))
 
     def keep_confirmed(self, now: float) -> None:
-        """Volatile writes rely on the same read rounds."""
+        """Volatile writes, and the leases of this node's cacher, rely on the same read rounds."""
         if now >= self._renew_at:
             self._clock = now
             self._renew()
@@ -274,7 +281,7 @@ class HomeReads:
     def _renew(self) -> None:
         """Start all homes' rounds together, so that they share frames. While commits keep
         all homes confirmed, none needs a round."""
-        homes = [home for home in self._homes.values() if home.serving]
+        homes = [home for home in self._all_homes.values() if home.serving]
         confirmed_at = min([home.until for home in homes], default=0.0) - ROUND_S
         self._renew_at = confirmed_at + RENEW_S
         if self._clock >= self._renew_at:

@@ -63,7 +63,9 @@ class Renewals:
         # The owner of a dirty line needs all the time that it can get.
         has_owners = any(home.directory.owners for home in homes)
         may_shorten = not has_owners or all(one.request.may_shorten for one in batch.renewals)
-        if 0 <= late_s < SHORTEN_MAX_S and may_shorten:
+        # The lease of this node's cacher ends with the home's confirmation.
+        is_own = bool(homes) and any(one.cacher == homes[0].own_cacher for one in batch.renewals)
+        if 0 <= late_s < SHORTEN_MAX_S and may_shorten and not is_own:
             batch.shortened_us = int(late_s * 1.02e6) + 1
         for home in homes:
             if clock < home.until or batch.shortened_us:
@@ -94,7 +96,8 @@ def _renew(
         home = homes.get(group)
         holder = home.directory.holders.get(cacher) if home is not None else None
         fits = holder is not None and len(holder.missed) <= room
-        if not (home and holder and fits and home.directory.renew_lease(holder, now)):
+        is_listed = home is not None and home.holder_list.admits(cacher)
+        if not (home and holder and fits and is_listed and home.directory.renew_lease(holder, now)):
             refused.append(group)
             continue
         missed: Owed = ()

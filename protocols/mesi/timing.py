@@ -13,6 +13,10 @@ TAKEOVER_S = (LEASE_S + ROUND_S) * 1.02 + 0.01
 """A new home waits this long before it serves. The previous home may have granted leases until
 `ROUND_S` after it lost its majority."""
 
+RENOUNCED_TAKEOVER_S = ROUND_S * 1.02 + 0.01
+"""The same wait, if all holders have renounced their leases. The previous home, and the cacher of
+its node, may serve reads until `ROUND_S` after it lost its majority."""
+
 BOUNDED_S = 0.25
 """A line may serve bounded-staleness reads for this long after it was requested."""
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from coterie.protocols.mesi.cacher import Cacher
 from coterie.protocols.mesi.cacher.dirty import DirtyLines
 from coterie.protocols.mesi.cacher.eviction import LruCache
 from coterie.protocols.mesi.cacher.fetches import InFlightFetch
@@ -17,9 +18,11 @@ from coterie.protocols.mesi.handover.incoming import IncomingHandover
 from coterie.protocols.mesi.handover.leases import LeaseRecall
 from coterie.protocols.mesi.handover.values import ValueSender
 from coterie.protocols.mesi.home.directory import Directory
+from coterie.protocols.mesi.home.holder_list import HolderList
 from coterie.protocols.mesi.home.home import Home
 from coterie.protocols.mesi.home.outbox import Outbox
 from coterie.protocols.mesi.home.router import Router
+from coterie.protocols.mesi.home.takeover import Takeover
 from coterie.protocols.mesi.home.volatile import VolatileBackend
 from coterie.protocols.mesi.home.writes import WriteBatch, WriteScheduler
 from coterie.protocols.mesi.messages import Entry, Reserved
@@ -28,6 +31,7 @@ from coterie.protocols.mesi.timing import HOME_LEASE_S
 from coterie.protocols.replica.commands import Window
 
 from support import cache_search as search
+from support import safeguards_cache as removed
 
 pytestmark = pytest.mark.slow
 
@@ -209,9 +213,54 @@ def any_successor(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(IncomingHandover, "is_for", lambda self, home: self.done and home.may_inherit)
 
 
+def an_open_list_admits_while_it_closes(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(HolderList, "_next", property(lambda _: None, lambda *_: None), raising=False)
+
+
+def writes_grant_to_anyone(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Outbox, "grant_line", lambda self, *reply: self._replies.add(*reply))
+
+
+def an_open_list_is_empty(patch: pytest.MonkeyPatch) -> None:
+    def _on_log_applied(self: Takeover, confirmed: bool) -> None:
+        self._owing = dict(self._home.machine.listed or {})
+        self.flush(self._home.port.now())
+
+    patch.setattr(Takeover, "_on_log_applied", _on_log_applied)
+
+
+def an_answer_to_any_home(patch: pytest.MonkeyPatch) -> None:
+    on_renounced = Takeover.on_renounced
+    patch.setattr(
+        Takeover, "on_renounced", lambda self, name, _: on_renounced(self, name, self._home.term)
+    )
+
+
+def old_grants_after_the_answer(patch: pytest.MonkeyPatch) -> None:
+    granted = Cacher.granted
+
+    def forgetting(self: Cacher, group: int, grants: Any) -> None:
+        granted(self, group, grants)
+        if grants.renounce:
+            del self.leases[group]
+
+    patch.setattr(Cacher, "granted", forgetting)
+
+
 @pytest.mark.parametrize(
     ("rule", "name"),
     [
+        (removed.only_listed_cachers_get_leases, "newcomers"),
+        (an_open_list_admits_while_it_closes, "closing lists"),
+        (an_open_list_is_empty, "open lists"),
+        (writes_grant_to_anyone, "new owners"),
+        (removed.every_holder_must_renounce, "silent holders"),
+        (an_answer_to_any_home, "two failovers"),
+        (removed.a_new_home_outwaits_the_old_one, "lingering homes"),
+        (removed.a_renounced_lease_ends, "failovers"),
+        (old_grants_after_the_answer, "late grants"),
+        (removed.dirty_holders_renounce_nothing, "dirty failovers"),
+        (removed.an_unlisted_lease_ends_with_its_home, "own cachers"),
         (without(Directory, "miss"), "idle"),
         (without(Directory, "miss"), "idle clears"),
         (lease_without_missed, "idle old clients"),

@@ -16,6 +16,7 @@ import msgspec
 from coterie.nodes.stores.memory import MemoryStore
 from coterie.protocols.common.term_stamp import stamped
 from coterie.protocols.errors import Code
+from coterie.protocols.features import LISTED_HOLDERS
 from coterie.protocols.mesi.cacher import Cacher
 from coterie.protocols.mesi.handover import HandoverManager
 from coterie.protocols.mesi.home.directory import GRACE_S
@@ -55,6 +56,7 @@ from support.fake_port import FakePort
 
 GROUP = 1
 CACHE = "c"
+OWN = "own"
 
 
 class Stale(AssertionError):
@@ -64,10 +66,10 @@ class Stale(AssertionError):
 class Log:
     """Replicated state with deduplication. `gone` has each name's last deletion or clear."""
 
-    def __init__(self) -> None:
+    def __init__(self, version: int = LISTED_HOLDERS - 1) -> None:
         self.gone: dict[Name, int] = {}
         self.machine = CacheMachine()
-        self.moment = Moment(hints=[])
+        self.moment = Moment(hints=[], cluster_version=version)
         self.responses: dict[tuple[int, int], Result] = {}
 
     def apply(self, command: Command, time_us: int) -> list[Result]:
@@ -128,6 +130,9 @@ class HomePort(FakePort):
 
     def store(self, group: int, task: Any, token: Any) -> None:
         self.tasks.append((task, token))
+
+    def is_connected(self, client: int) -> bool:
+        return str(client) not in self.harness.cut_off
 
     def note(self, text: str) -> None:
         """The cache's logs are not checked here."""
@@ -200,8 +205,11 @@ class CacheHarness:
         by_node: bool = True,
         handovers: bool = False,
         idle: bool = False,
+        listing: bool = False,
     ) -> None:
-        """Without `by_node`, readers renew their leases as those of older releases do."""
+        """Without `by_node`, readers renew their leases as those of older releases do. With
+        `listing`, the log lists the holders, and the reader `OWN` is on the first home's node."""
+        self.listing = listing
         self.by_node, self.handovers = by_node, handovers
         self.idle = idle
         """Only real hits count as use. Otherwise readers renew whenever their timers run."""
@@ -214,7 +222,7 @@ class CacheHarness:
         """Merge identical messages in flight."""
         self.cut_off: tuple[str, ...] = ()
         """Unreachable destinations."""
-        self.log = Log()
+        self.log = Log(LISTED_HOLDERS if listing else LISTED_HOLDERS - 1)
         self.volatile = volatile
         if volatile:
             self.log.machine.apply(self.log.moment, Configure(CACHE, False, 0, 1))
@@ -289,11 +297,19 @@ class CacheHarness:
             if before is not None:
                 before.successor = None
         node, outputs = port.handovers, (self.replies, self.grant, self.announce)
-        home = Home(port, GROUP, self.term, *outputs, backend, node and node.memory)  # type: ignore[arg-type]
+        own = OWN if self.term == 1 else ""
+        home = Home(port, GROUP, self.term, *outputs, backend, node and node.memory, None, own)  # type: ignore[arg-type]
+        home.on_confirmed = self.limit_own if own else None
         self.homes[self.term] = home
         if node is not None:
             node.homes[GROUP] = home
             node.manager.on_opened(home)
+        if self.listing:
+            home.flush()
+
+    def limit_own(self, group: int, term: int, until: float) -> None:
+        if OWN in self.readers:
+            self.readers[OWN].cacher.renewer.limit(group, term, until)
 
     def hand_over(self) -> None:
         """Begin a planned transfer. The test then calls `elect`, or `fail_transfer`."""
@@ -431,7 +447,7 @@ class CacheHarness:
         reads, port.reads = port.reads, []
         for read in reads:
             home.confirmed(read)
-        if self.store is not None:
+        if self.store is not None or self.listing:
             home.flush()  # it may be ready to serve now
         self.settle(home)
 
@@ -665,13 +681,16 @@ class CacheHarness:
                     late = min(holder.until for holder in owing)
                     if self.now < late:
                         raise Stale("a write waits for a lease that was renewed meanwhile")
-        if self.handovers and self.peek_home(self.term).serving:
+        if (self.handovers or self.listing) and self.peek_home(self.term).serving:
             for one in self.readers.values():
                 if any(
                     line.lease.term < self.term and self.now < line.lease.until
                     for line in one.lru.lines.values()
                 ):
                     raise Stale(f"the new home serves while {one.name} may read an earlier line")
+            for term in self.homes if self.listing else ():
+                if term < self.term and self.now < self.peek_home(term).until:
+                    raise Stale(f"the new home serves while that of term {term} may")
         for one in thawed(self.readers):
             one.cacher.check()
             self._check_recorded(one)

@@ -35,11 +35,11 @@ from coterie.protocols.mesi.home.external import CHECKPOINT_S
 from coterie.protocols.mesi.messages import Set
 from coterie.protocols.mesi.replies import Replies
 from coterie.protocols.mesi.state.machine import CacheMachine
-from coterie.protocols.mesi.timing import HOME_LEASE_S, ROUND_S, TAKEOVER_S
+from coterie.protocols.mesi.timing import HOME_LEASE_S, RENOUNCED_TAKEOVER_S, ROUND_S, TAKEOVER_S
 from coterie.protocols.plugin import FOREVER
 
 from support import cache_harness
-from support.cache_harness import CacheHarness, Reader, Stale
+from support.cache_harness import OWN, CacheHarness, Reader, Stale
 
 TICK_S = 0.52
 """Two of these outlive a cacher's lease, and three its home's."""
@@ -61,6 +61,10 @@ class Scenario(NamedTuple):
     - `by_node`: readers renew with `RenewLeases`, and not as older releases do.
     - `handovers`: planned transfers. The first has begun at the start; all but the last may fail.
     - `keys`: those that are read. Only "k" is written.
+    - `listing`: the log lists the holders, and a new home asks them to renounce their leases. One
+      that is paused, cut off or of an older release is one whose messages are not delivered.
+    - `owned`: without it, the first of the `modifies` has yet to be sent.
+    - `closing`: the list is open at the start, and the entry that closes it is in flight.
     """
 
     name: str
@@ -89,6 +93,9 @@ class Scenario(NamedTuple):
     by_node: bool = True
     handovers: int = 0
     keys: str = "k"
+    listing: bool = False
+    closing: bool = False
+    owned: bool = True
 
 
 A, AB = ("a",), ("a", "b")
@@ -104,6 +111,11 @@ DIRTY = partial(Scenario, modifies=1, readers=TWO, warm=())
 
 IDLE = partial(Scenario, readers=A, warm=A, lapsed=True)
 MOVE = partial(Scenario, readers=A, warm=A, handovers=1, elections=1)
+FAILOVER = partial(
+    Scenario, readers=A, warm=A, writes=0, elections=1, ticks=1, listing=True,
+    tick_s=RENOUNCED_TAKEOVER_S + 0.001,
+)  # fmt: skip
+"""One tick lets a home serve only if all have renounced."""
 
 SMALL = (
     Scenario("orders", reads=2, writes=1),
@@ -148,6 +160,17 @@ SMALL = (
     MOVE("failed moves", reads=1, writes=0, handovers=2),
     MOVE("two moves", reads=1, writes=0, elections=2, copies=1, warm=()),
     DIRTY("dirty moves", writes=0, handovers=1, elections=1, direct=True),
+    FAILOVER("failovers", reads=1, writes=1),
+    FAILOVER("silent holders", readers=AB, warm=AB, replaced=True, copies=1),
+    FAILOVER("newcomers", reads=2, warm=(), refusals=1),
+    FAILOVER("closing lists", reads=1, warm=(), closing=True),
+    FAILOVER("open lists", reads=1, closing=True),
+    FAILOVER("lingering homes", reads=1, replaced=True, lingering=True, direct=True),
+    FAILOVER("late grants", reads=1, lapsed=True, lingering=True),
+    FAILOVER("two failovers", reads=1, elections=2, ticks=2, replaced=True),
+    FAILOVER("own cachers", reads=1, ticks=2, readers=(OWN,), warm=(OWN,), lingering=True),
+    FAILOVER("dirty failovers", modifies=1, reads=1, readers=TWO, warm=(), replaced=True),
+    FAILOVER("new owners", modifies=1, readers=ONE, warm=(), owned=False, refusals=1, direct=True),
 )
 LARGE = (
     IDLE("idle", reads=3, writes=2, copies=1, ticks=2, wakes=1),
@@ -192,6 +215,7 @@ def begin(scenario: Scenario) -> CacheHarness:
         volatile=scenario.volatile,
         by_node=scenario.by_node,
         handovers=scenario.handovers > 0,
+        listing=scenario.listing,
     )
     harness.set(b"0", 1)
     harness.run()
@@ -201,7 +225,10 @@ def begin(scenario: Scenario) -> CacheHarness:
     if scenario.external:
         harness.tick(CHECKPOINT_S)  # the log learns that the value is saved
         harness.run()
-    if scenario.modifies:
+    if scenario.closing:
+        harness.log.machine.listed, harness.home.holder_list._is_stale = None, True
+        harness.settle(harness.home)
+    if scenario.modifies and scenario.owned:
         harness.set_owned("1", b"owned")
         harness.run()
         assert harness.set_owned("1", b"dirty")
@@ -212,7 +239,11 @@ def begin(scenario: Scenario) -> CacheHarness:
         harness.tick(HOME_LEASE_S, wake=False)
     if scenario.handovers:
         harness.hand_over()
-    more = [max(0, scenario.modifies - 1), scenario.refusals, max(0, scenario.handovers - 1)]
+    more = [
+        max(0, scenario.modifies - scenario.owned),
+        scenario.refusals,
+        max(0, scenario.handovers - 1),
+    ]
     harness.left = [*scenario[1:10], *more]  # type: ignore[attr-defined]
     harness.reads.clear()
     harness.single, harness.lingering = True, scenario.lingering  # type: ignore[attr-defined]
@@ -273,7 +304,8 @@ def events(harness: Any) -> Iterator[Event]:
     if harness.volatile and harness.peek_home(harness.term).backend.volatile.machine.tables:
         yield ("evict",)
     if harness.direct:
-        yield ("get",)
+        for term in harness.homes if harness.listing else [harness.term]:
+            yield ("get", term)
     if left[WRITES]:
         for writer in harness.readers if harness.near else ("",):
             yield ("write", writer)
@@ -337,7 +369,8 @@ def happen(harness: Any, event: Event) -> None:
     elif kind == "evict":
         harness.evict()
     elif kind == "get":
-        home = harness.home  # Thawed: a shared copy would refer to another state's values.
+        # Thawed: a shared copy would refer to another state's values.
+        home = harness.homes[event[1]]
         harness.read_at_home(home.term)
     elif kind == "write":
         left[WRITES] -= 1
@@ -387,6 +420,7 @@ def vars_of(machine: CacheMachine) -> dict[str, Any]:
             "memory",
             "settings",
             "reserved",
+            "listed",
         )
     }
 
@@ -567,7 +601,7 @@ class Space:
         harness.__dict__.update(pickle.loads(frozen.rest))  # noqa: S301  (our own)
         harness.homes = Lazy(frozen.homes, self._thaw_home)
         harness.readers = Lazy(frozen.readers, self._thaw_reader)
-        log = harness.log = cache_harness.Log()
+        log = harness.log = cache_harness.Log(harness.log.moment.cluster_version)
         _, state = pickle.loads(frozen.log[0])  # noqa: S301
         log.moment.number, log.responses, log.gone, machine = state
         vars(log.machine).update(machine)
@@ -642,7 +676,7 @@ _LEFT_OUT = {
     "tries", "backoff_s", "_timer_id", "latencies", "harness", "machine", "_machine", "_replies",
     "_send", "_publish", "_respond", "_home", "_port", "_directory", "_outbox", "_backend",
     "_invalidations", "_lines", "_fetches", "contended", "_moment", "_hits", "_hits_read",
-    "_node_of",
+    "_node_of", "_holder_list", "_swept_at",
 }  # fmt: skip
 """Statistics, references to parts digested elsewhere, and delays shorter than a tick."""
 

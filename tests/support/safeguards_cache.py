@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from coterie.protocols.mesi.cacher import Cacher
 from coterie.protocols.mesi.cacher.dirty import DirtyLines
 from coterie.protocols.mesi.cacher.invalidation import Invalidator
+from coterie.protocols.mesi.cacher.renewal import Renewer
 from coterie.protocols.mesi.handover.leases import LeaseRecall
+from coterie.protocols.mesi.home.holder_list import HolderList
 from coterie.protocols.mesi.home.home import Home
 from coterie.protocols.mesi.home.router import Router
+from coterie.protocols.mesi.home.takeover import Takeover
 from coterie.protocols.mesi.home.writes import WriteScheduler
 from coterie.protocols.mesi.settings_coordinator import SettingsCoordinator
 from coterie.protocols.mesi.state.settings import SettingsTable
@@ -108,3 +112,58 @@ def a_commit_confirms_from_the_arrival_of_its_write(patch: Patch) -> None:
         self.until = self.port.clock() + ROUND_S
 
     patch.setattr(Home, "committed", committed)
+
+
+FAILOVER = {"one_fault": "isolate", "seconds": 2}
+TAKEOVER = "protocols/mesi/test_takeover.py::"
+
+
+@safeguard(**FAILOVER, test=TAKEOVER + "test_a_first_lease_waits_for_the_log")
+def only_listed_cachers_get_leases(patch: Patch) -> None:
+    """A lease does not wait until the log lists its cacher."""
+    patch.setattr(HolderList, "admits", lambda *_: True)
+
+
+@safeguard(**FAILOVER, test=TAKEOVER + "test_a_silent_holder_keeps_its_lease")
+def every_holder_must_renounce(patch: Patch) -> None:
+    """A new home serves after the first answer."""
+    on_renounced = Takeover.on_renounced
+
+    def for_all(self, cacher, term):
+        for name in list(self._owing or ()):
+            on_renounced(self, name, term)
+
+    patch.setattr(Takeover, "on_renounced", for_all)
+
+
+@safeguard(**FAILOVER, test=TAKEOVER + "test_a_home_serves_once_all_have_renounced")
+def a_renounced_lease_ends(patch: Patch) -> None:
+    """A cacher renounces its lease, and goes on using it."""
+    lease_of = Cacher._lease
+
+    def keeping(self, group, *session):
+        old = self.leases.get(group)
+        until, found = old and old.until, lease_of(self, group, *session)
+        if old is not None:
+            old.until = until
+        return found
+
+    patch.setattr(Cacher, "_lease", keeping)
+
+
+@safeguard(**FAILOVER, test=TAKEOVER + "test_a_home_serves_once_all_have_renounced")
+def a_new_home_outwaits_the_old_one(patch: Patch) -> None:
+    """A new home serves as soon as all holders have renounced their leases."""
+    patch.setattr("coterie.protocols.mesi.home.takeover.RENOUNCED_TAKEOVER_S", 0.0)
+
+
+@safeguard(**FAILOVER, test=TAKEOVER + "test_the_owner_of_a_dirty_line_keeps_its_lease")
+def dirty_holders_renounce_nothing(patch: Patch) -> None:
+    """A cacher renounces the lease of a dirty line."""
+    patch.setattr(DirtyLines, "has_lines_of", lambda *_: False)
+
+
+@safeguard(**FAILOVER, test=TAKEOVER + "test_the_cacher_of_the_old_home_is_not_awaited")
+def an_unlisted_lease_ends_with_its_home(patch: Patch) -> None:
+    """The cacher of a home's node has a full lease, although the next home does not ask it."""
+    patch.setattr(Renewer, "limit", lambda *_: None)

@@ -93,6 +93,7 @@ PATHS = {
     "revalidation": "a cacher served a line again after its lease had expired",
     "missed_invalidation": "a write passed over a holder without a lease",
     "handover": "a new home took over from its predecessor in a planned transfer",
+    "renounced_takeover": "a new home served early, because all holders renounced their leases",
     "values_handed_over": "a new home took over volatile values",
     "slow_volatile_write": "a volatile write completed over a slow link between nodes",
 }
@@ -185,6 +186,8 @@ class NodePaths:
         if plugin.handovers.counts["values_handed_over"]:
             yield "values_handed_over"
         for home in plugin.homes.values():
+            if home.serving and home.serving_at == home.takeover._earliest and home.machine.listed:
+                yield "renounced_takeover"
             if any(holder.missed for holder in home.directory.holders.values()):
                 yield "missed_invalidation"
             volatile = home.backend.volatile.machine

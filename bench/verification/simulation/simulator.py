@@ -17,6 +17,7 @@ import msgspec
 from ....protocols.plugin import CONTROL, Plugin
 from .checkers.bodies import unrepaired
 from .checkers.suite import Checkers
+from .checkers.takeovers import TakeoverChecker
 from .cluster import Cluster
 from .faults import disk, network, process
 from .faults.deaths import Deaths
@@ -201,6 +202,8 @@ class Simulation:
         if self.keys is not None:
             self.keys.start()
         self._paths.start()
+        if self.scenario.caches.enabled:
+            TakeoverChecker(self.scheduler, self.nodes, self.clients.hosts).start()
         if self.users is not None:
             self.users.start()
         if self.scenario.options.strict:

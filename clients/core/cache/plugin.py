@@ -226,6 +226,8 @@ class CacheClientPlugin(ClientPlugin):
         if type(notification) is NearNotification and self.cacher is not None:
             if notification.grants.fills:  # They answer reads.
                 self._core.links.on_response(self._core.leader_of(notification.group) or "")
+            if notification.grants.renounce:
+                self._core.find_leader(notification.group, notification.grants.term)
             self.cacher.granted(notification.group, notification.grants)
             self._complete_reads()
 

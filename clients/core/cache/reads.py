@@ -175,6 +175,8 @@ class NodeReads:
         if self._node is None:
             self._node = self._random.choice(self._endpoints)
             self._last_contact_at = now
+        elif self._node in self._core.nodes.disconnected:
+            self._node, self._last_contact_at = self._other_node(self._node), now
         by_node: defaultdict[str, list[ReadRequest]] = defaultdict(list)
         for lane in self._lanes.values():
             if lane.unsent:

@@ -125,6 +125,7 @@ class Cacher:
         )
         self._clock = clock
         self._unleased: dict[int, Lease] = {}  # By group, for lines that serve only bounded reads.
+        self._renounced: dict[int, int] = {}  # By group, the term whose home has asked.
         # Send times by message number, kept for as long as a lease could count from them.
         self._sent: OrderedDict[int, float] = OrderedDict()
         self._timeout_s = timeout_s
@@ -268,6 +269,10 @@ class Cacher:
 
     def granted(self, group: int, grants: LineGrants) -> None:
         lease = self._lease(group, grants.term, grants.session)
+        if grants.renounce:
+            if not self.dirty.has_lines_of(group):
+                self._renounced[group] = grants.term
+            return
         sent = self._sent.get(grants.leased) if grants.leased else None
         self._invalidate(group, grants.owed)
         self.renewer.responded(group)
@@ -378,9 +383,11 @@ class Cacher:
     # Leases
 
     def _lease(self, group: int, term: int, session: int) -> Lease | None:
-        """Return the session's lease; None if a later session has replaced it."""
+        """Return the session's lease, and end any earlier one. None if a later one exists."""
         lease = self.leases.get(group)
         if lease is None or (lease.term, lease.session) < (term, session):
+            if lease is not None:
+                lease.until = -FOREVER
             lease = self.leases[group] = Lease(group, term, session)
         return lease if (lease.term, lease.session) == (term, session) else None
 
@@ -457,6 +464,9 @@ class Cacher:
         for group in renewing:
             groups.setdefault(group, [])
         wanted: list[tuple[int, LineRequests]] = []
+        while self._renounced:
+            group, term = self._renounced.popitem()
+            wanted.append((group, LineRequests(self.number, self.lines.capacity(), renounced=term)))
         for group, flights in groups.items():
             wanted += self._line_requests(group, flights, group in renewing, now)
             if group in self._probes.due:

@@ -77,7 +77,8 @@ class OwnedLine(Line):
             return False
         if len(value) > self.reserved and not self.dirty_lines.reserve(self, len(value), now):
             return False
-        if self.generation.ended:  # After `reserve`, so that `close` finds each line that passes.
+        # After `reserve`, so that `close` and `has_lines_of` find each line that passes.
+        if self.generation.ended or now >= self.lease.until:
             return False
         try:
             self.cell[1] = (value, now + ttl_us / 1e6 if ttl_us else FOREVER)
@@ -156,6 +157,10 @@ class DirtyLines:
         for line in self.modified.copy():
             if line.name[0] in caches:
                 self.release(line.name)
+
+    def has_lines_of(self, group: int) -> bool:
+        lines = [*self.modified.copy(), *(one.line for one in self.pending.values())]
+        return any(line.lease.group == group for line in lines)
 
     def withhold(self, name: Name, floor: int) -> bool:
         """Whether an acknowledgement must wait for the line's write-back."""

@@ -37,16 +37,17 @@ COLD, CAPACITY, COHERENCE, LEASE, TTL = CAUSES = ("cold", "capacity", "coherence
 class Lease:
     """Covers one group's lines for one (term, session). Term 0 is for bounded reads only.
 
-    `sent_at` is when an extension was requested, until the home responds.
+    `sent_at` is when an extension was requested, until the home responds. `until` is less than
+    `granted_until` only for a lease from this node's own home.
     """
 
-    __slots__ = ("group", "lines", "sent_at", "session", "term", "until")
+    __slots__ = ("granted_until", "group", "lines", "sent_at", "session", "term", "until")
 
     def __init__(self, group: int, term: int, session: int, until: float = -FOREVER) -> None:
         self.group = group
         self.term = term
         self.session = session
-        self.until = until
+        self.until = self.granted_until = until
         self.lines = 0
         self.sent_at = -FOREVER
 

@@ -11,7 +11,7 @@ that sleeps for a second.
 One `RenewLeases` serves all homes on a node. A lease that it could not renew is requested with a
 `LineRequests`, whose sender also searches for the group's leader.
 
-Coherence rests only on `extend`. Everything else here decides which reads are hits.
+Coherence rests only on `extend` and `limit`. Everything else here decides which reads are hits.
 """
 
 from __future__ import annotations
@@ -53,6 +53,7 @@ class Renewer:
         self._has_missed = False
         """Since the last check, there was a miss that counts as a read."""
         self._missed_at = -FOREVER
+        self._limits: dict[int, tuple[int, float]] = {}
         self._leases = leases
         self._lines = lines
         self._dirty = dirty
@@ -60,10 +61,19 @@ class Renewer:
 
     def extend(self, lease: Lease, sent: float) -> None:
         """The home has granted the lease that was requested at `sent`."""
-        lease.until = max(lease.until, sent + LEASE_S)
+        lease.granted_until = max(lease.granted_until, sent + LEASE_S)
+        term, until = self._limits.get(lease.group, (0, FOREVER))
+        lease.until = min(lease.granted_until, until if term == lease.term else FOREVER)
         lease.sent_at = -FOREVER
         if self.check_at == FOREVER:
             self.check_at = _next_check(sent)
+
+    def limit(self, group: int, term: int, until: float) -> None:
+        """This node's own home is confirmed until then. The next home will not ask this cacher to
+        renounce, so its lease lasts no longer."""
+        self._limits[group] = term, until
+        if (lease := self._leases.get(group)) is not None and lease.term == term:
+            lease.until = min(lease.granted_until, until)
 
     def responded(self, group: int) -> None:
         if (lease := self._leases.get(group)) is not None:

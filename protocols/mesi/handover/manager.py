@@ -73,6 +73,8 @@ class HandoverManager:
 
     def on_opened(self, home: Home) -> None:
         incoming = self.incoming.get(home.group)
+        if incoming is not None and incoming.precedes(home):
+            home.takeover.end()  # A home that has served inherits no values.
         if incoming is not None and incoming.is_for(home) and not incoming.confirming:
             # Only the applied log tells which caches are volatile.
             incoming.confirming = True

@@ -3,10 +3,11 @@
 A home has a `Directory` of holders, a `WriteScheduler`, an `InvalidationTracker`, an `Outbox` and a
 `Backend` with the values.
 
-It serves nothing until the leases of earlier homes have expired, or its predecessor has closed and
-reported their end (`handover/`). So for `ROUND_S` after the start of a confirmed read round, and
-while it is open, no other home can have served, and it answers reads without a new round. It always
-records a holder before granting it a line.
+It serves nothing until the leases of earlier homes have expired or are renounced (`takeover.py`),
+or its predecessor has closed and reported their end (`handover/`).
+So for `ROUND_S` after the start of a confirmed read round, and while it is open, no other home can
+have served, and it answers reads without a new round. It always records a holder before granting it
+a line.
 
 A write that commits is as good as a read round that began when it arrived. A majority accepted
 its entry in this term after that time, so no later leader had been elected by then, and all earlier
@@ -19,7 +20,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from ...errors import Code
-from ...plugin import Failure, GroupId, Port, Request, Result
+from ...plugin import FOREVER, Failure, GroupId, Port, Request, Result
 from ..memory import Memory
 from ..messages import (
     LINEARIZABLE,
@@ -49,10 +50,12 @@ from ..state.machine import CacheMachine
 from ..timing import HOME_LEASE_S, ROUND_S, TAKEOVER_S, TTL_SHARE
 from .backend import Backend, Fetch, Host, Write, retry_later
 from .directory import Directory, Holder, Owner, Route
+from .holder_list import HolderList
 from .invalidation import InvalidationTracker
 from .listings import Listings
 from .outbox import Outbox, Publish, Send
 from .router import Router
+from .takeover import Takeover
 from .writes import WriteScheduler
 
 FETCHES_MAX = 100_000
@@ -109,6 +112,7 @@ class Home:
         backend: Callable[[Host], Backend],
         memory: Memory | None = None,
         quotas: Quotas | None = None,
+        own_cacher: str = "",
     ) -> None:
         machine = port.machine(group)
         assert isinstance(machine, CacheMachine)
@@ -126,6 +130,10 @@ class Home:
         self.paused = False
         """A handover is about to end, and new writes wait."""
         self.on_acks: Callable[[str, LineRequests], None] | None = None
+        self.on_confirmed: Callable[[GroupId, int, float], None] | None = None
+        """Gets the group, the term and each new `until`."""
+        self.own_cacher = own_cacher
+        """The name of this node's."""
         self.counts = {"fetches": 0}
         self._replies = replies
         self._line_requests: dict[str, PendingLineRequests] = {}
@@ -136,7 +144,9 @@ class Home:
         self._settling = False
 
         self.directory = Directory()
-        self.outbox = Outbox(group, term, self.directory, replies, send, publish)
+        self.holder_list = HolderList(self, self.directory, own_cacher)
+        self.takeover = Takeover(self, send)
+        self.outbox = Outbox(group, term, self.directory, self.holder_list, replies, send, publish)
         self.invalidations = InvalidationTracker(self.directory, self.outbox)
         self._memory = memory or Memory()
         self.backend = Router(self, backend(self), quotas or Quotas(port, self._memory))
@@ -208,10 +218,15 @@ class Home:
         reply_to: tuple[Request, int] | None = None,
     ) -> None:
         """Accept a cacher's acknowledgements, fetches and lease renewal."""
+        if line_requests.renounced:
+            self.takeover.on_renounced(cacher, line_requests.renounced)
+            return
         if line_requests.acks or not line_requests.capacity:
             self.writes.invalidated(self.invalidations.acknowledge(cacher, line_requests))
             if self.on_acks is not None:
                 self.on_acks(cacher, line_requests)
+            if not line_requests.capacity and self.serving:
+                self.holder_list.on_left(cacher)
         if not line_requests.fetches and not line_requests.renew:
             if reply_to is not None and not line_requests.capacity:
                 self._replies.add(*reply_to, NearResponse(LineGrants(self.term)))
@@ -236,7 +251,7 @@ class Home:
 
     def confirmed(self, read: ReadRound) -> None:
         """A majority has confirmed this node's leadership."""
-        self.until = max(self.until, read.began_at + ROUND_S)
+        self._confirm_until(max(self.until, read.began_at + ROUND_S))
         if read.done is not None:
             read.done(True)
         else:
@@ -246,7 +261,12 @@ class Home:
         """Extend a confirmation. One that has lapsed needs a round, which also waits until an
         outage is recorded."""
         if arrived_at < self.until < arrived_at + ROUND_S:
-            self.until = arrived_at + ROUND_S
+            self._confirm_until(arrived_at + ROUND_S)
+
+    def _confirm_until(self, until: float) -> None:
+        self.until = until
+        if self.on_confirmed is not None:
+            self.on_confirmed(self.group, self.term, until)
 
     def refused(self, read: ReadRound, failure: Failure) -> None:
         """Fail everything that waited for the round."""
@@ -327,7 +347,7 @@ class Home:
 
     def grants_leases(self) -> bool:
         """Leases must run out while the home is suspended or handing over."""
-        return self.serving and self.outbox.leasing and not self.closed
+        return not self.closed and self.serving and self.outbox.leasing
 
     def renews_leases(self) -> bool:
         return self.grants_leases() and self.backend.ready
@@ -348,6 +368,7 @@ class Home:
 
     def _extend_or_remind(self, holder: Holder, now: float) -> bool:
         """True if the holder may be told that its lease is extended."""
+        self.holder_list.request(holder.name, now)
         if self.directory.extend_lease(holder, now):
             return True
         # Writes wait for it from now on. Otherwise it could miss another before each request.
@@ -387,7 +408,10 @@ class Home:
                 result = self._grant_ownership(write, write.write_back.capacity, result)
             elif not write.dirty:
                 result = self._grant_to_writer(write, result)
-        self._replies.add(write.request, write.position, result)
+        if near and isinstance(result, Written | Owned) and result.term:
+            self.outbox.grant_line(write.request, write.position, result)
+        else:
+            self._replies.add(write.request, write.position, result)
 
     def _grant_ownership(self, write: Write, capacity: int, result: Written) -> Result:
         """As `_grant_to_writer`, and let the writer modify the line. It need not have a lease."""
@@ -416,6 +440,7 @@ class Home:
         # The write proved leadership, by its commit or by a read round.
         if not self.directory.extend_lease(holder, now):
             return result
+        self.holder_list.request(holder.name, now)
         self.directory.record(holder, write.name, write.operation.number, result.version, now)
         self.invalidations.trim(holder, now)
         return Written(True, result.version, self.term, holder.session, result.head)
@@ -508,6 +533,10 @@ class Home:
     # Called by the driver
 
     def deadline(self) -> float | None:
+        due, listing = self._deadline(), min(self.takeover.due_at, self.holder_list.deadline())
+        return listing if listing < (FOREVER if due is None else due) else due
+
+    def _deadline(self) -> float | None:
         due = self.backend.deadline()
         if not self.backend.ready:
             return self.invalidations.deadline() if due is None else due
@@ -516,7 +545,8 @@ class Home:
             is_behind = self._queries or self._line_requests
             own = self.port.now() if is_behind else self.invalidations.deadline()
             has_sessions = self.directory.holders or self.directory.lingering
-            if has_sessions and (own is None or self._sweep_at < own):
+            needs_sweep = has_sessions or self.holder_list.needs_sweeps()
+            if needs_sweep and (own is None or self._sweep_at < own):
                 own = self._sweep_at
         return own if due is None or (own is not None and own < due) else due
 
@@ -527,15 +557,20 @@ class Home:
     def flush(self) -> None:
         """Start everything that arrived in this turn."""
         now = self.port.now()
+        if now >= self.takeover.due_at:
+            self.takeover.flush(now)
         if not self.backend.ready:
             self.backend.prepare()
         elif self.serving or now >= self.serving_at:
             if not self.serving:
                 self.serving, self.may_inherit = True, False
                 self.directory.end_all()  # Their lines may be from before a suspension.
+                self.takeover.end()
+                self.holder_list.inherit(now)
                 self.pause(self.paused)
             if now >= self._sweep_at:
                 self._sweep_at = now + SWEEP_S
+                self.holder_list.sweep(now)
                 self.directory.end_idle(now)
             self.directory.sweep()
             if self._line_requests or self._queries:
@@ -544,7 +579,7 @@ class Home:
                 else:
                     self.port.read(self.group, self._take_waiting(now))
             self.settle()
-        if self.backend.remote:
+        if self.backend.remote or self.holder_list.waiting:
             self.settle()  # Writes that just finished may have unblocked more I/O.
 
     def is_idle(self) -> bool:
@@ -563,6 +598,7 @@ class Home:
             self._settling = False
         if self._listings.held:
             self._listings.advance()
+        self.holder_list.flush(self.serving)
         self.outbox.flush()
 
     def close(self) -> None:
@@ -573,6 +609,9 @@ class Home:
         self.backend.durable.fail_reads(LOST)
         self.writes.fail_all(LOST)
         self._listings.fail_all(LOST)
+        if self.holder_list.waiting:
+            self.holder_list.waiting.clear()
+            self.outbox.flush()
         requests = [one for pending in self._line_requests.values() for one in pending.requests]
         for request, position in [*requests, *self._queries]:
             self._replies.add(request, position, LOST)
@@ -585,7 +624,8 @@ class Home:
         if self.directory.sweep():
             return False
         # These refer back to the home, and a node must not leave that to the cycle collector.
-        self.on_acks = None
+        self.on_acks = self.on_confirmed = None
+        del self.holder_list, self.takeover, self.outbox, self.invalidations
         del self.backend
         del self.writes
         return True

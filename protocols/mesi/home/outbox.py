@@ -8,9 +8,10 @@ from typing import TypeAlias
 import msgspec
 
 from ...plugin import GroupId, Request
-from ..messages import Fill, Invalidate, LineGrants, Name, NearResponse
+from ..messages import Fill, Invalidate, LineGrants, Name, NearResponse, Owned, Written
 from ..replies import Replies
 from .directory import Directory, Holder, Route
+from .holder_list import HolderList
 
 FILLS_BYTES = 512 * 1024
 """Approximate size at which fills are split into another message."""
@@ -68,6 +69,7 @@ class Outbox:
         group: GroupId,
         term: int,
         directory: Directory,
+        holder_list: HolderList,
         replies: Replies,
         send: Send,
         publish: Publish,
@@ -77,10 +79,12 @@ class Outbox:
         self._group = group
         self._term = term
         self._directory = directory
+        self._holder_list = holder_list
         self._replies = replies
         self._send = send
         self._publish = publish
         self._grants: dict[str, PendingGrants] = {}
+        self._held_writes: list[tuple[Request, int, Written | Owned]] = []
         self._broadcasts: dict[str, list[tuple[str, int, tuple[str, ...]]]] = {}
 
     def to_cacher(self, cacher: str, route: Route) -> PendingGrants:
@@ -110,7 +114,22 @@ class Outbox:
         row = (name[1], floor, tuple(holder.name for holder in holders))
         self._broadcasts.setdefault(name[0], []).append(row)
 
+    def grant_line(self, request: Request, position: int, grant: Written | Owned) -> None:
+        """Respond to a write with a result that carries a lease."""
+        cacher = str(request.client)
+        if self._holder_list.admits(cacher):
+            self._replies.add(request, position, grant)
+        elif cacher in self._holder_list.waiting:
+            self._held_writes.append((request, position, grant))
+        else:
+            head = grant.head if type(grant) is Written else None
+            self._replies.add(request, position, Written(True, grant.version, head=head))
+
     def flush(self) -> None:
+        if self._held_writes:
+            held, self._held_writes = self._held_writes, []
+            for one in held:
+                self.grant_line(*one)
         if self._broadcasts:
             broadcasts, self._broadcasts = self._broadcasts, {}
             for cache, rows in broadcasts.items():
@@ -118,10 +137,13 @@ class Outbox:
         if self._grants:
             grants, self._grants = self._grants, {}
             for cacher, pending in grants.items():
-                self._deliver(cacher, pending)
+                if self.leasing and cacher in self._holder_list.waiting:
+                    self._grants[cacher] = pending
+                else:
+                    self._deliver(cacher, pending)
 
     def _deliver(self, cacher: str, pending: PendingGrants) -> None:
-        if not self.leasing:
+        if not self.leasing or not self._holder_list.admits(cacher):
             pending.session = pending.leased = 0
         pieces = pending.grants(self._term)
         for index, (request, position) in enumerate(pending.requests):

@@ -9,6 +9,7 @@ from typing import Any
 
 from ...errors import Code
 from ...plugin import Failure, IdempotencyKey, Request, Result
+from ..memory import volatile_room
 from ..messages import (
     READS_MAX,
     Add,
@@ -24,6 +25,7 @@ from ..messages import (
     Name,
     Set,
     Settings,
+    VolatileRoom,
 )
 from ..quotas import Quotas
 from ..state.table import Row, memory_needed
@@ -95,10 +97,17 @@ class Router(Backend):
             if type(query) is ListCaches:
                 self._home.reply(request, position, self._list(request, query))
             elif type(query) is GetSettings:
-                self._home.reply(request, position, self._machine.settings_of(query.cache))
+                self._home.reply(request, position, self._settings(query))
             else:
                 self._of(query.cache).query([(request, position)], began_at)
         return len(queries)
+
+    def _settings(self, query: GetSettings) -> Settings | VolatileRoom:
+        settings, memory = self._machine.settings_of(query.cache), self._memory
+        if not query.or_room or settings.durable or settings.share_bytes:
+            return settings
+        room = volatile_room(memory.limit, memory.durable, memory.default_limit)
+        return VolatileRoom(room // max(1, len(memory.machines)))
 
     def _list(self, request: Request, query: ListCaches) -> CacheList:
         count = max(1, min(query.count, READS_MAX))

@@ -44,6 +44,7 @@ from ..messages import (
     Increment,
     Incremented,
     KeyList,
+    ListHolders,
     ListKeys,
     Name,
     PrepareSettings,
@@ -144,6 +145,8 @@ class CacheMachine(StateMachine):
         """The offsets up to here are part of the operation number by now, and are used up."""
         self.failover_epoch = 0
         """The Sentinel epoch of the external store's primary."""
+        self.listed: dict[str, None] | None = None
+        """The cachers that may have a lease. None if any may."""
         self.evictions: dict[str, int] = {}
         """By cache. A statistic, not state."""
         self.on_evicted: Callable[[Name], None] | None = None
@@ -168,6 +171,7 @@ class CacheMachine(StateMachine):
             DropSettings: self._drop,
             Reserve: self._reserve,
             RecordFailover: self._record_failover,
+            ListHolders: self._list_holders,
         }
 
     def attach(self, replica: Replica) -> None:
@@ -269,6 +273,9 @@ class CacheMachine(StateMachine):
         if table.deleting or table.dropped != NEVER or self.skipped:
             deletions = table.dropped, list(table.deleting), self.skipped
             tail.append(msgspec.msgpack.encode(((), (), {}, self.reserved, 0, (), deletions)))
+        if self.listed is not None:
+            listed = list(self.listed)
+            tail.append(msgspec.msgpack.encode(((), (), {}, 0, 0, (), None, listed)))
         return chain(head, decisions, _chunks(tables, list(self.unsaved.values())), tail)
 
     def restore(self, chunk: bytes) -> None:
@@ -277,6 +284,8 @@ class CacheMachine(StateMachine):
         if decoded.deletions is not None:
             self.declarations.dropped, deleting, self.skipped = decoded.deletions
             self.declarations.deleting = dict.fromkeys(deleting)
+        if decoded.listed is not None:
+            self.listed = dict.fromkeys(decoded.listed)
         self.reserved = max(self.reserved, decoded.reserved)
         self.failover_epoch = self.failover_epoch or decoded.failover_epoch
         for cache, rows in decoded.tables:
@@ -288,6 +297,7 @@ class CacheMachine(StateMachine):
     def on_new_cluster(self) -> None:
         """Called by a restore or a recovery, whose groups may be from different moments."""
         self.declarations.reopen()
+        self.listed = None
 
     def footprint(self) -> int:
         return self.bytes + self.unsaved_bytes
@@ -457,6 +467,14 @@ class CacheMachine(StateMachine):
 
     def _record_failover(self, moment: Moment, operation: RecordFailover) -> Result:
         self.failover_epoch = operation.epoch
+        return Processed(1)
+
+    def _list_holders(self, moment: Moment, operation: ListHolders) -> Result:
+        listed = self.listed or {}
+        listed.update(dict.fromkeys(operation.added))
+        for name in operation.removed:
+            listed.pop(name, None)
+        self.listed = None if operation.is_open else listed
         return Processed(1)
 
     def _resolve(self, moment: Moment, operation: Resolve) -> Result:
@@ -635,9 +653,10 @@ class _Chunk(msgspec.Struct, array_like=True):
 
 
 class _AnyChunk(_Chunk):
-    """Only a partition that has deleted settings writes the last field."""
+    """Only a partition that has deleted settings, or lists its holders, writes these fields."""
 
     deletions: tuple[Attempt, list[str], int] | None = None
+    listed: list[str] | None = None
 
 
 _decode = msgspec.msgpack.Decoder(_AnyChunk).decode

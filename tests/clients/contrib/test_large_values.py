@@ -239,6 +239,16 @@ def test_a_refused_write_evicts_nothing(cluster, durable):
         assert limited.get("k") == bytes([number]) * 45_000
 
 
+def test_a_value_beyond_the_nodes_memory_evicts_nothing():
+    with new_cluster(1, env={"COTERIE_CACHE_MEMORY_BYTES": "4MiB"}) as small:
+        cache = backend(small, part_bytes=200_000)
+        cache.set_many(dict.fromkeys(map(str, range(200)), bytes(500)))
+        assert not cache.set("k", bytes(5 << 20))
+        assert len(cache.raw) == 200
+        assert cache.set("k", bytes(3 << 20)) and cache.get("k") == bytes(3 << 20)
+        cache.client.close()
+
+
 def test_nodes_that_report_no_heads_give_the_same_values(cache, monkeypatch):
     monkeypatch.setattr(caches, "note_head", lambda *_: None)
     assert cache.set("k", A, 50) and cache.set("k", B, 50) and cache.persist("k")

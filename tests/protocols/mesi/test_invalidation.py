@@ -1,5 +1,7 @@
 """The invalidation tracker on its own."""
 
+from types import SimpleNamespace
+
 from coterie.protocols.mesi.home.directory import Directory
 from coterie.protocols.mesi.home.invalidation import InvalidationTracker
 from coterie.protocols.mesi.home.outbox import Outbox
@@ -12,7 +14,9 @@ NAME = ("c", "k")
 
 def test_it_resends_to_a_silent_holder_until_the_lease_expires():
     directory, sent = Directory(), []
-    outbox = Outbox(1, 1, directory, Replies(), lambda _, to, *rest: sent.append(to), sent.append)
+    open_list = SimpleNamespace(admits=lambda _: True, waiting={})
+    outputs = Replies(), lambda _, to, *rest: sent.append(to), sent.append
+    outbox = Outbox(1, 1, directory, open_list, *outputs)
     tracker = InvalidationTracker(directory, outbox)
     for cacher in "ab":
         holder = directory.holder(cacher, cacher, 10, 0.0)
