@@ -202,7 +202,9 @@ class Driver:
         self._batched += 1
         if call.future is not None and call.done is None:
             self._in_flight += 1
-        if self._batched >= self._batch_limit and self._batched >= call.batch_min:
+        # A large call spreads over all partitions, so an early flush would make many small frames.
+        limit = BATCH_MAX if call.batched else self._batch_limit
+        if self._batched >= limit and self._batched >= call.batch_min:
             self._send()
         elif not self._flush_scheduled:
             self._flush_scheduled = True

@@ -61,6 +61,15 @@ class Deadlines(Generic[T]):
         if not items:
             self._close(tick)
 
+    def drop_all(self, deadline_us: int, numbers: Iterable[int]) -> None:
+        """Remove items that share a deadline."""
+        tick = deadline_us >> TICK_BITS
+        items = self._ticks[tick]
+        for number in numbers:
+            del items[number]
+        if not items:
+            self._close(tick)
+
     def _open(self, tick: int) -> dict[int, T]:
         if not self._ticks or tick < self._bound:
             self._bound = tick

@@ -27,7 +27,8 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
-from itertools import chain, islice
+from itertools import chain, groupby, islice
+from operator import attrgetter
 
 import msgspec
 from msgspec.structs import replace
@@ -63,6 +64,7 @@ from .dedup import DedupWindow
 from .files import BLOCK_ROWS
 from .fresh import UNLIMITED
 from .garbage import free_all, free_dead, free_ready
+from .lease_runs import RUN_MIN, plain_run
 from .outcomes import Outcomes
 from .records import (
     DEAD_MAX,
@@ -428,7 +430,8 @@ class Queue:
         store, outcomes, acked = self.store, [], []
         is_tracked, time_us = moment.supports(features.QUEUE_ACTIVITY), moment.real_time_us
         was_busy = is_tracked and moment.client in store.clients
-        for row in rows:
+        is_batch = is_tracked and len(rows) >= RUN_MIN
+        for row in self._settle_runs(moment, rows, outcomes, acked) if is_batch else rows:
             record = store.leased.get(row.id)
             if record is None or record.token != row.token:
                 outcomes.append(self._settle_late(moment, row, worker))
@@ -451,6 +454,27 @@ class Queue:
         if was_busy and moment.client not in store.clients:
             self._on_finished(moment.client, time_us)
         return tuple(outcomes)
+
+    def _settle_runs(
+        self, moment: Moment, rows: Sequence[Settlement], outcomes: list[int], acked: list[Record]
+    ) -> Iterator[Settlement]:
+        """Apply each plain run of starts or acks at once, and yield the other rows."""
+        for verb, same in groupby(rows, attrgetter("verb")):
+            run = list(same)
+            leases = plain_run(self.store, run) if len(run) >= RUN_MIN else None
+            if leases is not None and verb == ACK:
+                leases.take()
+                if not acked:
+                    self.outcomes.on_ack(moment.real_time_us, run[0].reason, leases.records[0].row)
+                acked += leases.records
+                self.acked += len(run)
+            elif leases is not None and verb == BEGIN and leases.are_undelivered():
+                leases.begin(moment.time_us + self.settings.visibility_us, moment.real_time_us)
+                self.delivered += len(run)
+            else:
+                yield from run
+                continue
+            outcomes += [DONE] * len(run)
 
     def _on_finished(self, client: int, time_us: int) -> None:
         finished = self.finished
