@@ -39,6 +39,7 @@ RIVALS = {
 @options.choice("--rival", (), list(RIVALS), "Compare only with this system; may be repeated.")
 @options.real("--seconds", 1.0, 0.1, 3600, "Duration of each measurement.")
 @options.integer("--pairs", 5, 1, 100, "Number of paired runs; medians are shown.")
+@options.one_leader
 @options.as_json
 @click.option(
     "--report",

@@ -24,6 +24,7 @@ from ...nodes.local.cluster import LocalCluster
 from ...protocols.plugin import CONTROL
 from ...protocols.session.messages import Describe, Described
 from ...protocols.users.messages import AddUser, User
+from .options import ONE_LEADER
 
 RESPONSE_TIMEOUT_S = 1.0
 NODES = 3
@@ -41,6 +42,10 @@ def cluster_endpoints(
     if endpoints:
         if secure:
             raise WrongUsage("--secure starts its own cluster; for a running one set COTERIE_KEYS")
+        if wants_one_leader():
+            raise WrongUsage(
+                "--one-leader starts its own cluster; give a running one's nodes --avoid-leading"
+            )
         addresses = [endpoint.strip() for endpoint in endpoints.split(",")]
         read_counters(addresses)
         yield addresses
@@ -53,16 +58,33 @@ def cluster_endpoints(
 def temporary_cluster(
     durability: str, nodes: int = NODES, **settings: Any
 ) -> Iterator[LocalCluster]:
+    env, one_leader = {"COTERIE_DURABILITY": durability}, wants_one_leader()
+    if one_leader and nodes > NODES:
+        raise WrongUsage(f"with over {NODES} nodes, none has all partitions; drop --one-leader")
     try:
         with (
-            LocalCluster(
-                nodes=nodes, env={"COTERIE_DURABILITY": durability}, **settings
-            ) as cluster,
+            LocalCluster(nodes=nodes, env=env, one_leader=one_leader, **settings) as cluster,
             as_user(cluster),
         ):
+            if one_leader:
+                _await_one_leader(cluster)
             yield cluster
     except Unavailable as error:
         raise NoQuorum(str(error)) from error
+
+
+def wants_one_leader() -> bool:
+    context = click.get_current_context(silent=True)
+    return context is not None and bool(context.meta.get(ONE_LEADER))
+
+
+def _await_one_leader(cluster: LocalCluster) -> None:
+    deadline = time.monotonic() + WAIT_S
+    with Administration(cluster.endpoints, keys=cluster.keys) as admin:
+        while any(admin.leader(group) != "node1" for group in range(admin.ring().partitions + 1)):
+            if time.monotonic() > deadline:
+                raise Unavailable(f"node1 does not lead all groups after {WAIT_S:g} s")
+            time.sleep(0.1)
 
 
 def as_user(cluster: LocalCluster) -> contextlib.AbstractContextManager[None]:

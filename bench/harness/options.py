@@ -64,4 +64,13 @@ endpoints = click.option(
 secure = click.option(
     "--secure", is_flag=True, help="Give the temporary cluster keys, and connect as a plain user."
 )
+ONE_LEADER = "coterie.one_leader"
+"""The key of that flag in `Context.meta`, where `temporary_cluster` finds it."""
+one_leader = click.option(
+    "--one-leader",
+    is_flag=True,
+    expose_value=False,
+    callback=lambda context, _, value: context.meta.update({ONE_LEADER: value}),
+    help="Let one node of the temporary cluster lead all partitions.",
+)
 as_json = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")

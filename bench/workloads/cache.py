@@ -17,7 +17,7 @@ import msgspec
 
 from ...clients.sync import Client
 from ..harness import options
-from ..harness.clusters import cluster_endpoints
+from ..harness.clusters import cluster_endpoints, wants_one_leader
 from ..harness.figures import report
 from ..harness.processes import Worker
 from ..harness.runs import Run, in_turns, middle, paired_ratio, run_workers
@@ -184,6 +184,7 @@ def line(found: dict[str, Any]) -> str:
     help="Store of the temporary cluster: embedded or redis://…",
 )
 @options.durability
+@options.one_leader
 @options.secure
 @options.as_json
 def cache(
@@ -211,8 +212,9 @@ def cache(
                 runs.append({"workload": name, **found})
                 if not as_json:
                     click.echo(line(runs[-1]))
+    leaders = ", one leader" if wants_one_leader() else ""
     text = (
         "values of 64 bytes, or 100 in the headline and write-back writes; "
-        f"store {store}, {durability}; clients on the same machine"
+        f"store {store}, {durability}{leaders}; clients on the same machine"
     )
     report({"store": store, "durability": durability, "runs": runs}, text, as_json)

@@ -60,6 +60,7 @@ class Cost(msgspec.Struct):
 @options.integer("--queues", 1, 1, 1000, "Queues to spread the puts over.")
 @options.seconds
 @options.durability
+@options.one_leader
 @options.as_json
 def cost(
     only: tuple[Kind, ...],

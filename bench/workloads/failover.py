@@ -221,6 +221,7 @@ async def measure(
 )
 @options.integer("--tasks", 16, 1, 10_000, "Concurrent tasks.")
 @options.durability
+@options.one_leader
 @options.as_json
 def failover(
     kills: int, signal: str, workload: Workload, tasks: int, durability: str, as_json: bool

@@ -118,6 +118,7 @@ def measure_items(name: str, load: HttpLoad, seconds: float) -> Figures:
 @options.choice("--at", "follower", ["leader", "follower"], "Node that receives the HTTP requests.")
 @options.only(WORKLOADS)
 @options.repeat
+@options.one_leader
 @options.as_json
 def http(
     connections: int, seconds: float, at: str, only: tuple[str, ...], repeat: int, as_json: bool

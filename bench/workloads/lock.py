@@ -28,6 +28,7 @@ MEASURING = (
     options.repeat,
     options.endpoints,
     options.durability,
+    options.one_leader,
     options.secure,
     click.option(
         "--bare/--no-bare",

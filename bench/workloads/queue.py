@@ -90,6 +90,7 @@ def measure(name: str, loads: list[QueueLoad]) -> Figures:
 @options.only(WORKLOADS)
 @options.endpoints
 @options.durability
+@options.one_leader
 @options.secure
 @options.as_json
 def queue(

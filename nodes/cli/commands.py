@@ -80,6 +80,9 @@ def configure(
 @click.option("--partitions", help=f"Partitions of a new cluster [{PARTITIONS}, or as saved].")
 @click.option("--election-timeout", help=SETTINGS["election_timeout"].help)
 @click.option("--heartbeat", help=SETTINGS["heartbeat"].help)
+@click.option(
+    "--one-leader", is_flag=True, help="Let node1 lead all that it can; faster on few cores."
+)
 @click.option("--detach", is_flag=True, help="Run in the background; stop with `down`.")
 def up(
     nodes: int | None,
@@ -87,6 +90,7 @@ def up(
     port: int | None,
     http_port: int | None,
     store: str | None,
+    one_leader: bool,
     detach: bool,
     **settings: str | None,
 ) -> NoReturn:
@@ -114,9 +118,10 @@ def up(
         if detach:
             lock.release()
             options += [] if http_port is None else ["--http-port", str(http_port)]
+            options += ["--one-leader"] if one_leader else []
             sys.exit(_detach(data, plans, options, env))
         with announcing([plan.endpoint for plan in plans]):
-            sys.exit(_serve(data, plans, options, env))
+            sys.exit(_serve(data, plans, options, env, one_leader))
     except PlanDiffers as error:
         raise WrongUsage(str(error)) from None
     except layout.DirectoryInUse as error:
@@ -154,13 +159,16 @@ def _plans(
     return layout.serving_http(plans, http_port) if http_port is not None else plans
 
 
-def _serve(data: Path, plans: list[NodePlan], options: list[str], env: dict[str, str]) -> int:
+def _serve(
+    data: Path, plans: list[NodePlan], options: list[str], env: dict[str, str], one_leader: bool
+) -> int:
     from ..local.live_view import live_view
     from ..local.supervisor import Supervisor
 
     if layout.load_layout(data) is None:
         layout.save_layout(data, plans)
-    cluster = Supervisor(data, plans, options, functools.partial(print, flush=True), env)
+    show = functools.partial(print, flush=True)
+    cluster = Supervisor(data, plans, options, show, env, one_leader)
     try:
         leader = cluster.await_ready()
         if leader is None and not cluster.leaving:

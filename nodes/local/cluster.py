@@ -9,6 +9,7 @@ import contextlib
 import os
 import tempfile
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
@@ -67,7 +68,8 @@ class LocalCluster:
     live: "embedded", a Redis URL, or comma-separated URLs of Redis Cluster nodes. `env` adds
     environment variables for the nodes. With `keys`, the nodes require keys, and `client()` uses
     the admin's unless it is given another. `partitions` is the count for a new cluster, by default
-    12. Nodes refuse to start on data that has another count.
+    12. Nodes refuse to start on data that has another count. With `one_leader`, the first node
+    leads all that it can.
 
     Nodes are indexed from 0 and named node1, node2, …. Each keeps its data in `data_dir/NAME` and
     its output in `data_dir/NAME.log`. The index of a removed node is never reused.
@@ -90,6 +92,7 @@ class LocalCluster:
         env: Mapping[str, str] | None = None,
         keys: bool = False,
         partitions: int | None = None,
+        one_leader: bool = False,
     ) -> None:
         if not 1 <= check_integer("nodes", nodes) <= NODES_MAX:
             raise ValueError(f"nodes={nodes}: must be from 1 to {NODES_MAX}")
@@ -108,6 +111,7 @@ class LocalCluster:
             raise ValueError(f"store: {error}") from None
         self._nodes = nodes
         self._use_keys = check_flag("keys", keys)
+        self._one_leader = check_flag("one_leader", one_leader)
         self._given = None if data_dir is None else parsing.path(data_dir).absolute()
         self._env = {**(env or {}), "COTERIE_STORE": store}
         if partitions is not None:
@@ -319,15 +323,14 @@ class LocalCluster:
         return NodePlan(f"node{number}", client, peer, publish, http)
 
     def _new_launch(self) -> Launcher:
+        launcher = partial(Launcher, env=self._env, one_leader=self._one_leader)
         if self._given is None:
             directory = Path(tempfile.mkdtemp(prefix="coterie-"))
-            return Launcher(_new_plans(self._nodes), directory, env=self._env, remove=True)
+            return launcher(_new_plans(self._nodes), directory, remove=True)
         self._given.mkdir(parents=True, exist_ok=True)
         try:
             self._lock = DirectoryLock(self._given)
-            return Launcher(
-                _load_or_create_layout(self._given, self._nodes), self._given, env=self._env
-            )
+            return launcher(_load_or_create_layout(self._given, self._nodes), self._given)
         except BaseException as error:
             self._release()
             if not isinstance(error, DirectoryInUse | PortInUse):

@@ -52,7 +52,8 @@ class Launcher:
     """The processes of one local cluster; each node keeps its data in `directory/NAME`.
 
     Different threads may handle different nodes. `remove` deletes the directory on close. `options`
-    and `env` add flags and variables for every node; `program` replaces `coterie node`.
+    and `env` add flags and variables for every node; `program` replaces `coterie node`. With
+    `one_leader`, all nodes but the first avoid leading.
     """
 
     def __init__(
@@ -64,7 +65,9 @@ class Launcher:
         env: Mapping[str, str] | None = None,
         remove: bool = False,
         program: Sequence[str] = NODE,
+        one_leader: bool = False,
     ) -> None:
+        self._one_leader = one_leader
         self.plans = list(plans)
         self.directory = directory
         self._remove = remove
@@ -139,6 +142,8 @@ class Launcher:
         for key, value in node_flags(self.plans, index, self.directory).items():
             arguments += [SETTINGS[key].flag, value]
         arguments += ["--parent-pipe", str(self._owner), *self._options]
+        if self._one_leader and index != self.indexes[0]:
+            arguments.append(SETTINGS["avoid_leading"].flag)
         environ = dict(self._environ)
         if self.write_key(index):
             environ[key_files.VARIABLE] = str(self._key_file(index))

@@ -61,6 +61,7 @@ class Supervisor:
         options: Sequence[str],
         output: Callable[[str], None],
         env: Mapping[str, str] | None = None,
+        one_leader: bool = False,
     ) -> None:
         """Start the nodes. The caller holds the directory lock and has checked the ports."""
         self._directory = directory
@@ -71,7 +72,7 @@ class Supervisor:
         self._reported: dict[int, int] = {}
         self._ready = False
         self._request = b""
-        self.launch = Launcher(plans, directory, options=options, env=env)
+        self.launch = Launcher(plans, directory, options=options, env=env, one_leader=one_leader)
         control = directory / CONTROL_FILE
         control.unlink(missing_ok=True)
         os.mkfifo(control, 0o600)
