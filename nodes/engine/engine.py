@@ -319,6 +319,12 @@ class Engine:
         self.log.on_durable(write_number)
         self.bodies.store.on_durable(write_number)
 
+    def durable_between_turns(self, write_number: WriteNumber) -> Effects:
+        """As `durable`. Return the responses that waited for it. Other effects wait for a turn."""
+        self.durable(write_number)
+        messages, self._effects.messages = self._effects.messages, {}
+        return Effects(messages=messages)
+
     def stored(self, plugin: str, group: GroupId, token: Any, outcome: Any) -> None:
         """Deliver the outcome of a store task. Call it once per task, within a turn."""
         requester: Any = self.called(plugin)

@@ -30,6 +30,9 @@ REDIRECT_S = 0.1
 LEAVING_POLL_S = 0.01
 """The longest interval between turns during a graceful stop."""
 
+LONE_OPERATIONS = 2
+"""A turn with more is part of a load, whose next requests must not wait for the disk."""
+
 BACKLOG_RECORDS = 16_384
 """More records than this waiting for the disk: clients' operations are refused as BUSY."""
 
@@ -48,7 +51,10 @@ class Writer(Protocol):
     def backlog(self) -> int: ...
     @property
     def hangs(self) -> bool: ...
+    @property
+    def is_quick(self) -> bool: ...
     def submit(self, write_number: WriteNumber, records: Sequence[Record]) -> None: ...
+    def submit_and_wait(self, write_number: WriteNumber, records: Sequence[Record]) -> None: ...
 
 
 class StoreTasks(Protocol):
@@ -108,7 +114,7 @@ class TurnRunner:
             self._transfer_leaderships(self.leaving_until)
         if self.space.failure is not None or writer.hangs:
             self.maintenance.transfer_leaderships(engine)
-        self._execute(engine.end())
+        self._execute(engine.end(), is_lone=operations <= LONE_OPERATIONS)
         self.maintenance.work(self.clock())
         return operations
 
@@ -135,18 +141,38 @@ class TurnRunner:
             self._redirect_until = min(until - TRANSFER_WAIT_S + STOP_MAX_S, now + REDIRECT_S)
         self.may_exit = now >= self._redirect_until
 
-    def _execute(self, effects: Effects) -> None:
+    def _execute(self, effects: Effects, is_lone: bool = False) -> None:
         engine, writer = self.engine, self.writer
         self.before_effects(effects)
-        writer.notify = engine.log.awaits_disk()
-        if writer.notify and writer.durable > self._durable:
-            self.schedule()
-        # Submitting the write before sending gives 16 % more throughput at 128 tasks.
-        if effects.records:
-            writer.submit(effects.write_number, effects.records)
-        self.send(engine, effects)
+        if is_lone and effects.records and engine.log.writes_alone() and writer.is_quick:
+            self.send(engine, effects)
+            self._write_at_once(effects)
+            self._watch_writes()
+        else:
+            self._watch_writes()
+            # Submitting the write before sending gives 16 % more throughput at 128 tasks.
+            if effects.records:
+                writer.submit(effects.write_number, effects.records)
+            self.send(engine, effects)
         if effects.disk_tasks:
             self.maintenance.submit(effects.disk_tasks)
         if effects.store_tasks:
             self.store.execute(effects.store_tasks)
         self.after_effects(effects)
+
+    def _watch_writes(self) -> None:
+        writer = self.writer
+        writer.notify = self.engine.log.awaits_disk()
+        if writer.notify and writer.durable > self._durable:
+            self.schedule()
+
+    def _write_at_once(self, effects: Effects) -> None:
+        """A node with nothing else to do waits briefly for its disk. The log's thread then has the
+        GIL to itself, and a follower needs no second turn to acknowledge."""
+        engine, writer = self.engine, self.writer
+        writer.submit_and_wait(effects.write_number, effects.records)
+        if writer.durable >= effects.write_number:
+            self._durable = writer.durable
+            self.send(engine, engine.durable_between_turns(self._durable))
+            if engine.log.has_entries_to_apply():
+                self.schedule()

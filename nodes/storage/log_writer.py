@@ -22,6 +22,9 @@ Write: TypeAlias = tuple[WriteNumber, Sequence[Record]]
 HANGS_S = 5.0
 """A node transfers its leaderships when a write takes longer than this."""
 
+WAIT_S = 0.003
+"""The longest that the loop waits for a write."""
+
 RECENT_WRITES, RECENT_S = 7, 30.0
 
 STALLED_RECORDS_MAX = 1_000_000
@@ -82,6 +85,9 @@ class LogWriter:
         self._call = call_soon_threadsafe
         self._queue: SimpleQueue[Write | None] = SimpleQueue()
         self._closing = threading.Event()
+        self._is_awaited = False
+        self._awaited: SimpleQueue[WriteNumber] = SimpleQueue()
+        self._last_write_s = 0.0
         self._submitted = 0
         self._written = 0
         self._times: deque[float] = deque(maxlen=1024)
@@ -124,6 +130,23 @@ class LogWriter:
             return
         self._submitted += len(records)
         self._queue.put((write_number, records))
+
+    @property
+    def is_quick(self) -> bool:
+        """Whether a write is likely to end within `WAIT_S`."""
+        is_idle = self._submitted == self._written and self._began == float("inf")
+        return is_idle and self._last_write_s < WAIT_S and self.failed is None
+
+    def submit_and_wait(self, write_number: WriteNumber, records: Sequence[Record]) -> None:
+        """As `submit`, and wait up to `WAIT_S` for the write. It turns `notify` off."""
+        self.notify, self._is_awaited = False, True
+        self.submit(write_number, records)
+        try:
+            while self._awaited.get(timeout=WAIT_S) < write_number:
+                pass  # That one ended just after its wait.
+        except Empty:
+            pass
+        self._is_awaited = False
 
     def write_times(self) -> tuple[float, float]:
         """Median and 99th percentile of the last 1,024 writes with their sync, in seconds.
@@ -181,11 +204,14 @@ class LogWriter:
                         return False
                 self._began = float("inf")
                 self._ended = time.perf_counter()
-                self._times.append(self._ended - began)
+                self._last_write_s = self._ended - began
+                self._times.append(self._last_write_s)
                 self._written += len(records)
             self.durable = writes[-1][0]
             if self.notify:
                 self._call(self._on_durable, self.durable)
+            elif self._is_awaited:
+                self._awaited.put(self.durable)
         elif not keep_running:
             return False
         self._request_compaction()

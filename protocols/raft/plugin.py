@@ -428,6 +428,19 @@ class Raft:
                 return True
         return False
 
+    def writes_alone(self) -> bool:
+        turn = self.turn
+        if len(turn.writing) != 1 or self.more or self.joining:
+            return False
+        role = turn.writing[0].role
+        uncommitted = sum([group.log.last_index - group.commit for group in turn.awake.values()])
+        return (
+            uncommitted == 1 if role is Role.LEADER else role is Role.FOLLOWER and not uncommitted
+        )
+
+    def has_entries_to_apply(self) -> bool:
+        return any(map(replication.awaits_own_disk, self.turn.touched))
+
     def _send_responses(self, responses: Sequence[tuple[NodeId, Message]]) -> None:
         for node, message in responses:
             if node == self.identity.node:

@@ -27,6 +27,9 @@ from .volume import LOG_BYTES_PER_S, SPEEDUP, Volume
 
 FIRST_SEGMENT_BYTES = 8 * 1024
 
+WAIT_SHARE = 0.3
+"""How often the loop waits for a lone write."""
+
 SHRINK_SHARE = 0.01
 """An oversized log shrinks after this share of the writes, and not only when it is quiet."""
 
@@ -84,6 +87,8 @@ class Storage:
         self.slow_until_s = 0.0
         self.stall_share = 0.0 if scenario.options.is_calm else 0.01
         """The share of syncs that stall although the disk is not slow."""
+        self._waits = scenario.stream(f"waits/{node.name}")
+        self._is_awaited = False
         self.in_flight: list[Record] = []
         self._empty = True
         """The disks have not been opened yet."""
@@ -235,6 +240,18 @@ class Storage:
             except DiskError as error:
                 self.node.on_submit_failed(error)
 
+    @property
+    def is_quick(self) -> bool:
+        return not self._writing and self._waits.random() < WAIT_SHARE
+
+    def submit_and_wait(self, write_number: int, records: Sequence[Record]) -> None:
+        """A turn takes no simulated time, so the write either ends at once or is not awaited."""
+        self.notify, self._is_awaited = False, self._waits.random() < 0.8
+        try:
+            self.submit(write_number, records)
+        finally:
+            self._is_awaited = False
+
     def _write(self) -> None:
         assert self.log is not None
         writes, self._writes = self._writes, []
@@ -283,16 +300,22 @@ class Storage:
             seconds += size / LOG_BYTES_PER_S
         if draw < self.stall_share or self.scheduler.now < self.slow_until_s:
             seconds += self.random.random() * 0.5
+        elif self._is_awaited:
+            self._end_write(number)
+            return
         self.scheduler.at(self.scheduler.now + seconds, self._written, self.node.life, number)
 
-    def _written(self, life: int, number: int) -> None:
-        if life != self.node.life or self.log is None:
-            return
+    def _end_write(self, number: int) -> None:
         self.disk.settle()
         records, self.in_flight = self.in_flight, []
         self._writing = False
         self.durable = number
         self.node.on_durable(records)
+
+    def _written(self, life: int, number: int) -> None:
+        if life != self.node.life or self.log is None:
+            return
+        self._end_write(number)
         try:
             self._maintain_segments()
             if self._writes:

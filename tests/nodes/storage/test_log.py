@@ -418,6 +418,39 @@ def test_queued_writes_become_one_batch() -> None:
     asyncio.run(run())
 
 
+def test_an_awaited_write_needs_no_callback(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coterie.nodes.storage.log_writer.WAIT_S", DEADLINE_S)
+
+    async def run() -> None:
+        driver = Driver(MemoryDisk())
+        for number in range(1, 4):
+            driver.writer.submit_and_wait(number, [entry(number)])
+            assert driver.writer.durable == number
+        driver.writer.close()
+        await asyncio.sleep(0)
+        assert driver.durable == []
+
+    asyncio.run(run())
+
+
+def test_the_loop_waits_only_once_for_a_hung_disk() -> None:
+    async def run() -> None:
+        disk = SlowDisk()
+        driver = Driver(disk)
+        disk.gate.clear()
+        try:
+            assert driver.writer.is_quick
+            driver.writer.submit_and_wait(1, [entry(1)])
+            assert not driver.writer.durable and not driver.writer.is_quick
+            driver.writer.notify = True
+        finally:
+            disk.gate.set()
+        await driver.until(lambda: driver.durable == [1])
+        driver.writer.close()
+
+    asyncio.run(run())
+
+
 def test_a_hung_write_is_reported_until_it_ends(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -230,3 +230,14 @@ def test_no_group_relies_on_a_node_that_lost_its_race():
     group = cluster.group("n1")
     group.peers["n2"].link.begin_standby(group.turn.beat + STANDBY_BEATS, SETTINGS.hedge_s)
     assert write(cluster, "b") == ["n2", "n3"]
+
+
+def test_a_leader_writes_alone_only_while_one_entry_is_uncommitted():
+    cluster = busy()
+    cluster.autosync = False
+    write(cluster, "a")
+    assert cluster.nodes["n1"].writes_alone() and cluster.nodes["n2"].writes_alone()
+    write(cluster, "b")
+    assert not cluster.nodes["n1"].writes_alone()
+    cluster.sync("n2")
+    assert not cluster.nodes["n2"].writes_alone()
