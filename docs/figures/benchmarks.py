@@ -30,6 +30,12 @@ TITLES = {
     "group_send": "Channels, `group_send` to 1,000 channels",
 }
 SECURE_TITLES = {"window": "puts", "end_to_end": "messages from put to ack"}
+MEASURED_ALONE = {
+    "end_to_end": "messages from put to ack",
+    "cache_modes": "the cache's targets",
+    "failover": "failover",
+    "cost_batches": "the cost per byte",
+}
 HTTP_TITLES = {
     "messages": "Messages from put to ack",
     "get": "Cache reads",
@@ -38,7 +44,16 @@ HTTP_TITLES = {
 
 
 def origin(results: Results) -> str:
-    return f"The figures were measured at commit {results.commit}, on {results.machine}."
+    later: dict[tuple[str, str], list[str]] = {}
+    for name, title in MEASURED_ALONE.items():
+        if (own := results.origins.get(name)) and own["commit"] != results.commit:
+            later.setdefault((own["commit"], own["machine"]), []).append(title)
+    lines = [f"The figures were measured at commit {results.commit}, on {results.machine}."]
+    lines += [
+        f"These are from commit {commit}, on {machine}: {', '.join(titles)}."
+        for (commit, machine), titles in later.items()
+    ]
+    return "\n".join(lines)
 
 
 def comparison(results: Results, names: Iterable[str], rivals: tuple[str, ...]) -> str:
@@ -88,7 +103,7 @@ def figures(run: Run, field: str = "ops_per_s", **where: str) -> list[float]:
 
 
 def targets(results: Results) -> str:
-    [cache] = results.runs("cache_modes")
+    cache, one_leader = results.runs("cache_modes")
     hits = f"{100 * median(figures(cache, 'hit_rate')):.0f} %"
     locks = [result["http"]["ops_per_s"] for result in results.rounds("http")]
     rows = (
@@ -97,6 +112,7 @@ def targets(results: Results) -> str:
         ("Messages put, received and acked", 15_000, figures(results.runs("end_to_end")[0])),
         (f"Cache operations, with {hits} local hits", 100_000, figures(cache, mode="durable")),
         ("The same without replication", 100_000, figures(cache, mode="volatile")),
+        ("The same replicated, with one leader (not the default)", 100_000, figures(one_leader)),
     )
     return table(
         ("Per second", "Target", "Median (range)"),

@@ -43,6 +43,10 @@ def of(*commands: str) -> Set:
     return Set(commands)
 
 
+def alone(listed: Set) -> Set:
+    return listed._replace(has_own_origin=True)
+
+
 def with_and_without_keys(command: str) -> Set:
     return of(f"{command} --seconds 2", f"{command} --seconds 2 --secure")
 
@@ -62,12 +66,17 @@ SETS = {
     "stores": compare(name for name in TITLES if name not in QUEUE_ROWS),
     "queues": compare(QUEUE_ROWS),
     "window": with_and_without_keys("queue --queues 1 --only window"),
-    "end_to_end": with_and_without_keys("queue --queues 1 --only end_to_end"),
-    "cache_modes": of(
-        "cache --only headline --mode durable --mode volatile --repeat 1 --seconds 2"
+    "end_to_end": alone(with_and_without_keys("queue --queues 1 --only end_to_end")),
+    "cache_modes": alone(
+        of(
+            "cache --only headline --mode durable --mode volatile --repeat 1 --seconds 2",
+            "cache --only headline --one-leader --repeat 1 --seconds 2",
+        )
     ),
     "http": of(only("http --seconds 1.5", (n for n in http.WORKLOADS if n != "python_100"))),
-    "failover": of(*(f"failover --kills 1 --workload {n}" for n in ("lock", "queue", "cache"))),
+    "failover": alone(
+        of(*(f"failover --kills 1 --workload {n}" for n in ("lock", "queue", "cache")))
+    ),
     "fleet": of("fleet --clients 200 --processes 4 --seconds 5"),
     "crowd": of("crowd --seconds 6"),
     "cost_paced": of(
@@ -75,9 +84,11 @@ SETS = {
         "cost --rate 150 --queues 96 --seconds 3 --nodes 9",
     ),
     "cost_processes": of("cost --processes 16 --seconds 2"),
-    "cost_batches": of(
-        "cost --only set --only put --batch 1000 --keys 300000 --seconds 2",
-        "cost --only set --only put --batch 100 --keys 10000 --body 10000 --seconds 2",
+    "cost_batches": alone(
+        of(
+            "cost --only set --only put --batch 1000 --keys 300000 --seconds 2",
+            "cost --only set --only put --batch 100 --keys 10000 --body 10000 --seconds 2",
+        )
     ),
     "site": Set(
         ("tests/clients/contrib/celery/test_celery_site.py -k steady",), has_own_origin=True
