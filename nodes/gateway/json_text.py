@@ -18,8 +18,8 @@ VALUES_MAX = 80_000
 """A batch of 1,000 messages, each with all options and 64 headers, has fewer."""
 
 _NEITHER_QUOTE_NOR_COMMA = bytes(range(256)).translate(None, b'",')
-_HIGH, _LOW = rb"[dD][89abAB][0-9a-fA-F]{2}", rb"[dD][c-fC-F][0-9a-fA-F]{2}"
-_LONE_SURROGATE = re.compile(rb"\\u(?:%b(?!\\u%b)|(?<!\\u%b\\u)%b)" % (_HIGH, _LOW, _HIGH, _LOW))
+_HIGH, _LOW = r"[dD][89abAB][0-9a-fA-F]{2}", r"[dD][c-fC-F][0-9a-fA-F]{2}"
+_LONE_SURROGATE = re.compile(rf"\\u(?:{_HIGH}(?!\\u{_LOW})|(?<!\\u{_HIGH}\\u){_LOW})")
 
 
 def decode(text: bytes, kind: type[T], *, mend: bool) -> T:
@@ -65,5 +65,6 @@ def _mended(text: bytes) -> bytes:
     # NUL stands in for an escaped backslash, so that each other backslash begins an escape.
     if b"\0" in text:  # No JSON has one.
         return text
-    marked = text.decode(errors="replace").encode().replace(b"\\\\", b"\0")
-    return _LONE_SURROGATE.sub(b"?", marked).replace(b"\0", b"\\\\")
+    # As text, because joining bytes takes 80 more bytes for each match.
+    marked = text.replace(b"\\\\", b"\0").decode(errors="replace")
+    return _LONE_SURROGATE.sub("?", marked).encode().replace(b"\0", b"\\\\")

@@ -142,6 +142,8 @@ class Engines:
         self.sequence += 1
         request = Request(plugin, client, session, group, 0, 10**8, [self.sequence], [operation])
         request.keys = key and {self.sequence: key}
+        if all(engine.log.leader(group)[0] != node for node, engine in self.engines.items()):
+            self.run(turns)  # A transfer is under way.
         node = self.leader(group)
         self.inboxes[node].append((self.engines[node].on_request, request))
         self.run(turns)

@@ -427,7 +427,7 @@ class Queue:
     def settle(
         self, moment: Moment, rows: Sequence[Settlement], worker: str = ""
     ) -> tuple[int, ...]:
-        store, outcomes, acked = self.store, [], []
+        store, outcomes, acked = self.store, list[int](), list[Record]()
         is_tracked, time_us = moment.supports(features.QUEUE_ACTIVITY), moment.real_time_us
         was_busy = is_tracked and moment.client in store.clients
         is_batch = is_tracked and len(rows) >= RUN_MIN

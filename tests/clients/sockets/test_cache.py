@@ -571,3 +571,12 @@ def test_a_large_batch_lets_the_loop_run(
         assert cache._lru is not None and not cache._lru.lines, "closing frees the lines"
 
     asyncio.run(main())
+
+
+def test_set_many_is_sent_in_few_flushes(client, name, monkeypatch) -> None:
+    cache, driver, flushed = client.cache(name), client._driver, []
+    cache["first"] = b""
+    send = driver._send
+    monkeypatch.setattr(driver, "_send", lambda: (flushed.append(driver._batched), send()))
+    cache.set_many(dict.fromkeys(map(str, range(1_000)), b""))
+    assert len([count for count in flushed if count]) <= 3 and sum(flushed) >= 1_000
