@@ -114,7 +114,7 @@ def a_commit_confirms_from_the_arrival_of_its_write(patch: Patch) -> None:
     patch.setattr(Home, "committed", committed)
 
 
-FAILOVER = {"one_fault": "isolate", "seconds": 2}
+FAILOVER = {"one_fault": "crash", "seconds": 2}
 TAKEOVER = "protocols/mesi/test_takeover.py::"
 
 
