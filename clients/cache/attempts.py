@@ -170,7 +170,7 @@ class Attempts:
     def _decode(self, value: Any, mark: str, name: CallKey) -> Any:
         self._expect(mark)
         try:
-            return self._format.decode(value, bool(mark), name.passes)
+            return self._format.decode(value, bool(mark), name)
         except (LookupError, TypeError, ValueError, AttributeError):
             return ABSENT  # It is for other arguments, or its class has changed or is not loaded.
 
@@ -201,7 +201,7 @@ class Attempts:
     async def finish(self, name: CallKey, lock: AttemptLock, result: Any) -> Any:
         """Store a result if possible. Then return its copy, as a hit would."""
         try:
-            data, extended, copy = self._format.encode(result, name.guard())
+            data, extended, copy = self._format.encode(result, name)
             self._expect(MARKS[extended])
             self._has_computed = True
             waiters = await self._store(name + MARKS[extended], lock, data)

@@ -31,7 +31,7 @@ from .introspection import (
     is_pydantic,
     qualified_name,
 )
-from .keys import filled_digests, key
+from .keys import filled_digest, key
 from .names import class_name, function_suffix, warn_once
 
 _SYNCHRONIZATION = ("_thread", "threading", "asyncio.locks", "multiprocessing.synchronize")
@@ -205,30 +205,18 @@ def _is_ambiguous(value: object) -> bool:
 
 
 class CallKey(str):
-    """The key of a call. `before` has the digests of its cached properties, once it has missed."""
+    """The key of a call. `filled` is the digest of the cached properties of its `values`."""
 
-    arguments: object
-    before: dict[str, str]
+    filled: str
+    values: tuple[Any, ...]
+    rejected: Any = None
+    """The stored result that was for other digests."""
 
-    def note_miss(self) -> tuple[object, ...]:
-        """Return what tells this call from others."""
-        self.before = filled_digests(self.arguments)
-        return self, *sorted(self.before.items())
-
-    def guard(self) -> dict[str, list[str]]:
-        """The digests that a call's properties may have to get this one's result.
-
-        The function has filled each that it read, so no other can matter.
-        """
-        after = {}
+    def digests(self) -> list[str]:
+        """Those that may get this call's result. The function may have read some properties."""
         with contextlib.suppress(TypeError):  # It may have changed its arguments.
-            after = filled_digests(self.arguments)
-        read = {name: ["", digest] for name, digest in after.items()}
-        return read | {name: [digest] for name, digest in self.before.items()}
-
-    def passes(self, guard: dict[str, list[str]]) -> bool:
-        found = filled_digests(self.arguments, guard)
-        return all(found.get(name, "") in digests for name, digests in guard.items())
+            return [self.filled] if self.filled else ["", filled_digest(*self.values)]
+        return [""]
 
 
 class CallKeys:
@@ -313,5 +301,6 @@ class CallKeys:
             ) from None
         fits = name.isprintable() and len(name.encode()) < NAME_BYTES_MAX  # leaves room for a mark
         found = CallKey(name if fits else key(name))
-        found.arguments = args, kwargs, identity.constants
+        found.values = (*args, *(kwargs[one] for one in sorted(kwargs)), *identity.constants)
+        found.filled = filled_digest(*found.values)
         return found

@@ -4,7 +4,7 @@ A value becomes a key only if its whole state is known. Clients of different
 releases share keys, so state that older ones overlooked is appended only where there is some.
 
 A `cached_property` is not in a key, or `invalidate` would miss after it was read. But it may have
-been assigned, so a result is stored with digests of those that were filled after the call.
+been assigned, so a result is stored with a digest of those that were filled.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ import dataclasses
 import inspect
 import re
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Iterable
 from contextvars import ContextVar
 from datetime import date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
@@ -22,7 +21,7 @@ from fractions import Fraction
 from hashlib import blake2b
 from pathlib import Path, PosixPath, PurePath, PurePosixPath, PureWindowsPath, WindowsPath
 from types import MappingProxyType, SimpleNamespace
-from typing import Any, NamedTuple
+from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -56,16 +55,8 @@ _ZONE_PACKAGES = ("datetime", "zoneinfo", "dateutil", "pendulum", "pydantic_core
 _SCALAR_PACKAGES = ("asyncpg", "numpy", "pandas")
 """Their subclasses of scalars keep state in C, and show it in their `repr`."""
 
-
-class _Search(NamedTuple):
-    """Counts the cached properties called `name`, or all. `digests` has their values, by id."""
-
-    name: str | None
-    seen: set[str]
-    digests: dict[int, str]
-
-
-_search: ContextVar[_Search | None] = ContextVar("search", default=None)
+_filled: ContextVar[dict[int, str] | None] = ContextVar("filled", default=None)
+"""While cached properties count: the keys of their values, by id."""
 _UNKNOWN = "the state of the cached_property %s is unknown; if it can differ, give memoize key="
 
 
@@ -88,20 +79,16 @@ def key(*args: Any, **kwargs: Any) -> str:
     return text if fits else f"({_digest(text)})"
 
 
-def filled_digests(arguments: Any, names: Iterable[str] | None = None) -> dict[str, str]:
-    """For each of these cached properties that is filled, a digest of `arguments` with it."""
-    if names is None:
-        _key_with(arguments, _Search("", names := set(), {}))
-    found = {name: (_key_with(arguments, one := _Search(name, set(), {})), one) for name in names}
-    return {name: _digest(text) for name, (text, one) in found.items() if name in one.seen}
-
-
-def _key_with(value: Any, search: _Search) -> str:
-    token = _search.set(search)
+def filled_digest(*values: Any) -> str:
+    """A digest of the values with their filled cached properties, or "" if none is filled."""
+    if all(type(value) in _PLAIN for value in values):
+        return ""
+    token = _filled.set(found := dict[int, str]())
     try:
-        return key(value)
+        text = key(*values)
     finally:
-        _search.reset(token)
+        _filled.reset(token)
+    return _digest(text) if found else ""
 
 
 def _digest(text: str) -> str:
@@ -228,23 +215,17 @@ def _collection_state(value: Any) -> tuple[object, dict[str, Any]]:
 
 def _without_cached(kind: type, state: dict[str, Any]) -> dict[str, Any]:
     fields = fields_of(kind) if state else {}
-    kept, search = {}, _search.get()
+    kept, found = {}, _filled.get()
     for name, item in state.items():
         if name in fields or not is_cached_property(inspect.getattr_static(kind, name, None)):
             kept[name] = item
-        elif search is not None:
-            search.seen.add(name)
-            if search.name in (name, None):
-                kept[name] = _value_digest(item, search, f"{kind.__qualname__}.{name}")
+        elif found is not None:
+            if id(item) not in found:
+                found[id(item)] = ""  # It may refer back to its owner.
+                try:
+                    found[id(item)] = key(item)
+                except Exception as error:  # Even reading a database row's field may raise.
+                    reraise_if_from_signal(error)
+                    warn_once(_UNKNOWN, f"{kind.__qualname__}.{name}")
+            kept[name] = found[id(item)]
     return kept
-
-
-def _value_digest(item: object, search: _Search, name: str) -> str:
-    if id(item) not in search.digests:
-        search.digests[id(item)] = ""  # It may refer back to its owner.
-        try:
-            search.digests[id(item)] = _key_with(item, _Search(None, set(), search.digests))
-        except Exception as error:  # Even reading a database row's field may raise.
-            reraise_if_from_signal(error)
-            warn_once(_UNKNOWN, name)
-    return search.digests[id(item)]

@@ -28,6 +28,7 @@ import msgpack  # type: ignore[import-untyped]
 from ...bus.signals import reraise_if_from_signal
 from ..codecs import Encoder
 from ..errors import TooLarge
+from .call_keys import CallKey
 from .comparison import changed_part
 from .introspection import (
     FROZENDICT,
@@ -41,7 +42,8 @@ from .introspection import (
 )
 from .names import DEFINITIONS_MAX, class_name, holds_objects, warn_once
 
-_UNGUARDED = "a result cannot be stored with the cached_property %s; if that can differ, pass key="
+_UNGUARDED = "a result of %s cannot record its cached properties; if they can differ, pass key="
+DIGESTS_KEPT = 16
 _EXTENSION = 67
 _FACTORIES = (None, list, set, dict, int, float, str, Counter, Decimal, deque)
 """The supported `defaultdict` factories. Positions are stored: append only."""
@@ -50,9 +52,9 @@ _Conversion = tuple[Callable[[Any], Any], Callable[[Any], Any]]
 
 
 class _Guarded(NamedTuple):
-    """A stored result, for arguments whose cached properties pass `guard`."""
+    """A stored result, for arguments whose cached properties have one of these digests."""
 
-    guard: dict[str, list[str]]
+    digests: list[str]
     data: bytes
     extended: bool
 
@@ -118,13 +120,19 @@ class ResultFormat:
     def __init__(self, encoder: Encoder) -> None:
         self._encoder = encoder
         self._codec = ResultCodec()
+        self._can_guard = True
 
-    def decode(self, value: Any, extended: bool, passes: Callable[[Any], bool] = bool) -> Any:
-        """Decode what the cache's `get` returned. Raises LookupError if its guard is not passed."""
-        if type(found := self._decoded(value, extended)) is not _Guarded:
+    def decode(self, value: Any, extended: bool, call: CallKey | None = None) -> Any:
+        """Decode what the cache's `get` returned. Raises LookupError if it is a result for
+        arguments with other cached properties."""
+        found, filled = self._decoded(value, extended), call.filled if call else ""
+        if type(found) is not _Guarded:
+            if filled and self._can_guard:
+                raise LookupError(filled)
             return found
-        if not passes(found.guard):
-            raise LookupError(found.guard)
+        if call and filled not in found.digests:
+            call.rejected = found
+            raise LookupError(filled)
         return self._loaded(found.data, found.extended)
 
     def _decoded(self, value: Any, extended: bool) -> Any:
@@ -132,17 +140,20 @@ class ResultFormat:
             return self._codec.loads(value, extended)
         return self._codec.loads(b64decode(value), True) if extended else value
 
-    def encode(self, result: Any, guard: Any = None) -> tuple[bytes, bool, Any]:
+    def encode(self, result: Any, call: CallKey | None = None) -> tuple[bytes, bool, Any]:
         """Return the bytes to store, whether they are extended, and their decoded copy."""
         data, extended, copy = self._encoded(result)
-        if guard:
-            packed, _ = self._codec.dumps(guarded := _Guarded(guard, data, extended))
+        if call and any(digests := call.digests()):
+            if call.rejected and call.rejected.data == data:  # Or two callers would take turns.
+                digests += call.rejected.digests[:DIGESTS_KEPT]
+            packed, _ = self._codec.dumps(guarded := _Guarded(digests, data, extended))
             try:
                 value = packed if self._encoder.loads is None else b64encode(packed).decode()
                 return _verified(guarded, self._stored(value, True))[0], True, copy
             except Exception as error:  # The codec takes no text, or the result is too large now.
                 reraise_if_from_signal(error)
-                warn_once(_UNGUARDED, ", ".join(sorted(guard)))
+                self._can_guard = False
+                warn_once(_UNGUARDED, call.partition("(")[0])
         return data, extended, copy
 
     def _encoded(self, result: Any) -> tuple[bytes, bool, Any]:
@@ -287,7 +298,10 @@ def _subclass_instance(kind: type, base: Any, content: Any, state: dict[str, Any
     value = base.__new__(kind, content)
     for attribute, item in ({"__dict__": value} if state is None else state).items():
         object.__setattr__(value, attribute, item)
-    if base.__hash__ is None:  # A mutable type gets its content afterwards.
+    if issubclass(base, dict):  # `OrderedDict.__init__` would call the subclass's `__setitem__`.
+        for item in content.items():
+            base.__setitem__(value, *item)
+    elif base.__hash__ is None:  # A mutable type gets its content afterwards.
         base.__init__(value, content)
     return value
 

@@ -215,12 +215,26 @@ def test_a_cached_property_selects_the_result(client, name, shop, codec, first, 
     assert total.invalidate(cart(shop, [99])) and not list(client.cache(name).keys())
 
 
-def test_a_property_that_the_function_never_reads_makes_no_difference(client, name, shop):
-    @client.cache(name).memoize()
-    def ticket(one):
-        return uuid.uuid4()
+def test_callers_that_fill_different_properties_share_an_equal_result(client, name, shop):
+    @client.cache(name).memoize(key=lambda one: one)
+    def label(one):
+        shop.calls.append(one)
+        return one.shop
 
-    assert len({ticket(cart(shop, prices)) for prices in (None, "read", [7])}) == 1
+    for prices in (None, "read", [7]) * 3:
+        assert label(cart(shop, prices)) == "books"
+    assert len(shop.calls) == 3
+
+
+def test_a_property_counts_even_if_the_call_leaves_it_unread(client, name, shop):
+    total = client.cache(name).memoize()(shop.total)
+
+    @client.cache(name).memoize(key=lambda one: one)
+    def invoice(one):
+        return total(one)
+
+    assert total(cart(shop, None)) == invoice(cart(shop, None)) == 1
+    assert invoice(cart(shop, [7])) == 7
 
 
 def test_a_function_may_change_an_assigned_property(client, name, shop):

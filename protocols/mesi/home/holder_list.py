@@ -30,7 +30,7 @@ DEPARTURES_MAX = 4
 NODE_IDLE_S = 10.0
 """A node's cacher stays listed for this long after its lease. The node may have restarted."""
 
-HOLD_S = 0.5
+HOLD_S = 0.25
 """If a newcomer is not listed within this time, its responses leave without a lease."""
 
 RETRY_S = 1.0
@@ -57,14 +57,17 @@ class HolderList:
         self._is_stale = True
         """The list may need a change."""
         self._is_changing = False
+        self._is_late = False
+        """The change in flight has outlasted a wait, so nobody else waits for it."""
         self._next: dict[str, None] | None = None
         """The list after the change in flight, unless that opens it."""
         self._retry_at = self._swept_at = -FOREVER
 
     def inherit(self, now: float) -> None:
-        """The home begins to serve. Its predecessor's holders are likely to return."""
-        self._lease_ends = dict.fromkeys(self._home.machine.listed or (), now)
-        self._lease_ends.pop(self._own, None)
+        """The home begins to serve. Its predecessor's clients are likely to return, but a node's
+        cacher may have died with its node."""
+        clients = filter(str.isdigit, self._home.machine.listed or ())
+        self._lease_ends, self._is_stale = dict.fromkeys(clients, now), True
 
     def admits(self, cacher: str) -> bool:
         """Whether it is listed, whatever becomes of the change in flight."""
@@ -77,7 +80,7 @@ class HolderList:
         """The directory has a lease for this cacher."""
         if not self.admits(cacher):
             self._is_stale = True
-            if now >= self._retry_at:
+            if now >= self._retry_at and not self._is_late:
                 self.waiting.setdefault(cacher, now + HOLD_S)
 
     def on_left(self, cacher: str) -> None:
@@ -107,6 +110,15 @@ class HolderList:
         self._is_stale |= bool(gone) or is_crowded != self._is_crowded
         self._is_crowded = is_crowded
 
+    def _forget_restarted(self, now: float) -> None:
+        """Only a node's latest cacher can answer."""
+        ends = self._lease_ends
+        of_nodes = sorted([name for name in ends if not name.isdigit()], key=ends.__getitem__)
+        latest = {route_of(name): name for name in of_nodes}
+        for name in of_nodes:
+            if name != latest[route_of(name)] and ends[name] <= now:
+                del ends[name]
+
     def _has_gone(self, cacher: str, idle_s: float) -> bool:
         route = route_of(cacher)
         if isinstance(route, str):
@@ -127,6 +139,7 @@ class HolderList:
         if is_serving and self._is_stale and not self._is_changing and now >= self._retry_at:
             self._propose()
         for name, until in list(self.waiting.items()):
+            self._is_late |= now >= until and self._is_changing
             if now >= until or now < self._retry_at or self.admits(name):
                 del self.waiting[name]
 
@@ -135,6 +148,7 @@ class HolderList:
         if not home.port.moment(home.group).supports(features.LISTED_HOLDERS):
             return
         self._note_leases(self._swept_at)
+        self._forget_restarted(home.port.now())
         listed, wanted = home.machine.listed, dict.fromkeys(self._lease_ends)
         self._is_stale = False
         if self._is_crowded or len(wanted) > LISTED_MAX:
@@ -151,6 +165,6 @@ class HolderList:
         home.port.propose(home.group, internal_command(change), Callback(home, self._on_changed))
 
     def _on_changed(self, results: Sequence[Result] | Failure) -> None:
-        self._is_changing, self._next = False, None
+        self._is_changing, self._is_late, self._next = False, False, None
         if isinstance(results, Failure):
             self._is_stale, self._retry_at = True, self._home.port.now() + RETRY_S

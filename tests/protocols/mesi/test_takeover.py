@@ -124,6 +124,29 @@ def test_a_newcomer_is_answered_while_the_log_is_stalled():
         harness.deliver()
     assert harness.reads == [("1", 0, "I")]
     assert not harness.readers["1"].lru.lines
+    harness.read("1")
+    harness.deliver()
+    harness.confirm()
+    while harness.wire:
+        harness.deliver()
+    assert len(harness.reads) == 2
+
+
+def test_a_restarted_nodes_earlier_cacher_is_unlisted():
+    harness = holding("node2.before")
+    wait(harness, TAKEOVER_S)
+    harness.readers["node2.after"] = Reader(harness, "node2.after")
+    harness.read("node2.after")
+    harness.run()
+    assert list(harness.log.machine.listed) == ["node2.after"]
+
+
+def test_a_new_home_unlists_the_cacher_of_a_dead_node():
+    harness = holding("1", "node2.dead")
+    harness.cut_off = ("node2.dead",)
+    fail_over(harness)
+    wait(harness, TAKEOVER_S + 0.001)
+    assert list(harness.log.machine.listed) == ["1"]
 
 
 def test_reads_of_an_idle_holder_cost_no_commit():
