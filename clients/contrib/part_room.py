@@ -17,6 +17,7 @@ from ...protocols.placement.ring import partition_of
 from ..cache.cache import AsyncCache
 from ..cache.requests import broadcast
 from ..core.cache.near_writes import partition_key
+from ..errors import Unsupported
 
 SAMPLES = 16
 """A value that fits in none of so many placements would displace much of the cache."""
@@ -47,6 +48,8 @@ class Room(NamedTuple):
 async def room_of(cache: AsyncCache) -> Room | None:
     """None if the cache evicts nothing. Another process may have set its `max_bytes`."""
     partitions = await broadcast(cache._channel, GetSettings(cache.name, or_room=True))
+    if any(isinstance(one, Unsupported) for one in partitions):
+        partitions = await broadcast(cache._channel, GetSettings(cache.name))
     if rooms := [one.bytes for one in partitions if type(one) is VolatileRoom]:
         # A node's partitions borrow from each other, so they count as one.
         return Room(cache.name, 1, sum(rooms)) if len(rooms) == len(partitions) else None

@@ -546,6 +546,7 @@ class Configure(Operation, frozen=True, tag=39):
     partitions: int
 
 
+@since(8, "or_room")
 @since(2)
 @declare(permission=reads("cache"))
 class GetSettings(Query, frozen=True, tag=40):

@@ -164,7 +164,7 @@ SMALL = (
     FAILOVER("silent holders", readers=AB, warm=AB, replaced=True, copies=1),
     FAILOVER("newcomers", reads=2, warm=(), refusals=1),
     FAILOVER("closing lists", reads=1, warm=(), closing=True),
-    FAILOVER("open lists", reads=1, closing=True),
+    FAILOVER("open lists", reads=1, copies=1, closing=True),
     FAILOVER("lingering homes", reads=1, replaced=True, lingering=True, direct=True),
     FAILOVER("late grants", reads=1, lapsed=True, lingering=True),
     FAILOVER("two failovers", reads=1, elections=2, ticks=2, replaced=True),

@@ -12,7 +12,7 @@ from .....protocols.mesi.cacher import Cacher
 from .....protocols.mesi.home.home import Home
 from .....protocols.mesi.timing import TAKEOVER_S
 from ..host import SimulatedHost
-from ..node import SimulatedNode, engines_of
+from ..node import SimulatedNode
 from ..scheduler import Scheduler
 from ..violation import Violation
 
@@ -31,29 +31,36 @@ class TakeoverChecker:
         self._clients = clients
 
     def start(self) -> None:
-        plugins: list[Any] = [engine._plugins["mesi"] for engine in engines_of(self._nodes)]
-        homes = [home for plugin in plugins for home in plugin.homes.values() if home.serving]
-        for home in homes:
-            if home.port.clock() < home.serving_at + TAKEOVER_S:
-                cachers = [*(plugin.cacher for plugin in plugins), *self._near_caches()]
-                if reader := next(_earlier_readers(home, homes, cachers), ""):
+        homes = {home: now for plugin, now in self._plugins() for home in plugin.homes.values()}
+        for home, now in homes.items():
+            if home.serving and now < home.serving_at + TAKEOVER_S:
+                readers = _earlier_readers(home, homes, dict(self._cachers()))
+                if reader := next(readers, ""):
                     raise Violation(f"term {home.term} of group {home.group} serves while {reader}")
         self._scheduler.at(self._scheduler.awake_s + SAMPLE_S, self.start)
 
-    def _near_caches(self) -> Iterator[Cacher]:
+    def _plugins(self) -> Iterator[tuple[Any, float]]:
+        """Each with its node's time. An engine's own stands still between turns."""
+        for node in self._nodes.values():
+            if node.engine is not None:
+                yield node.engine._plugins["mesi"], node.now()
+
+    def _cachers(self) -> Iterator[tuple[Cacher, float]]:
+        yield from ((plugin.cacher, now) for plugin, now in self._plugins())
         for host in self._clients.values():
             plugin: Any = None if host.crashed else host.driver.plugins.get("mesi")
             if plugin is not None and plugin.cacher is not None:
-                yield plugin.cacher
+                yield plugin.cacher, host.now()
 
 
-def _earlier_readers(home: Home, homes: list[Home], cachers: list[Cacher]) -> Iterator[str]:
-    for other in homes:
+def _earlier_readers(
+    home: Home, homes: Mapping[Home, float], cachers: Mapping[Cacher, float]
+) -> Iterator[str]:
+    for other, now in homes.items():
         is_earlier = other.group == home.group and other.term < home.term
-        if is_earlier and other.port.clock() < other.until:
+        if is_earlier and other.serving and now < other.until:
             yield f"the home of term {other.term} may serve a stale read"
-    for cacher in cachers:
-        now = cacher._clock()
+    for cacher, now in cachers.items():
         for lru in cacher.lines.by_cache.values():
             for name, line in lru.lines.items():
                 lease = line.lease
