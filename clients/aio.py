@@ -203,10 +203,19 @@ class AsyncClient:
         write_back: bool = False,
         durable: bool | None = None,
         max_bytes: int | None = None,
+        near_bytes: int | None = None,
     ) -> AsyncCache:
         """Return a coherent cache. See `Client.cache` for the arguments."""
         return AsyncCache(
-            self._channel, name, near, consistency, codec, write_back, durable, max_bytes
+            self._channel,
+            name,
+            near,
+            consistency,
+            codec,
+            write_back,
+            durable,
+            max_bytes,
+            near_bytes,
         )
 
     async def caches(self, *, after: str = "", limit: int = 1_000) -> list[CacheInfo]:

@@ -177,6 +177,7 @@ class Client:
         write_back: bool = False,
         durable: bool | None = None,
         max_bytes: int | None = None,
+        near_bytes: int | None = None,
     ) -> Cache:
         """Return a coherent, cluster-wide cache.
 
@@ -192,6 +193,8 @@ class Client:
             durable: False keeps values only in their home's memory, where they may be evicted or
                 lost. Stored at first use. None accepts the stored setting; the default is True.
             max_bytes: Evict beyond this size, including overhead. Stored at first use.
+            near_bytes: Also bound the near cache by the size of its values. A larger value is read
+                from the cluster.
 
         The first operation raises `SettingsDiffer` if the cache exists with other settings.
         """
@@ -203,6 +206,7 @@ class Client:
             durable=durable,
             max_bytes=max_bytes,
             write_back=write_back,
+            near_bytes=near_bytes,
         )
         return Cache(self._channel, impl)
 

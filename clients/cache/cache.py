@@ -7,6 +7,7 @@ near-cache hit takes no lock and stays on the calling thread.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import (
     AsyncIterator,
     Callable,
@@ -104,10 +105,16 @@ class AsyncCache(Named):
         write_back: bool = False,
         durable: bool | None = None,
         max_bytes: int | None = None,
+        near_bytes: int | None = None,
     ) -> None:
         check_name(name, "cache")
         if isinstance(near, bool) or not isinstance(near, int) or not 0 <= near <= NEAR_MAX:
             raise ValueError(f"near={near!r} must be an integer from 0 to {NEAR_MAX}")
+        if near_bytes is not None:
+            if type(near_bytes) is not int or near_bytes <= 0:
+                raise ValueError(f"near_bytes={near_bytes!r} must be a positive integer or None")
+            if not near:
+                raise ValueError("near_bytes bounds a near cache; also pass near=N")
         if consistency not in ("linearizable", "bounded"):
             text = "must be 'linearizable' or 'bounded' (up to 250 ms old)"
             raise ValueError(f"consistency={consistency!r}: {text}")
@@ -123,7 +130,7 @@ class AsyncCache(Named):
         self._now = channel.driver.now
         self._wanted = wanted(name, durable, max_bytes)
         self._durable = durable is not False
-        self._near = near
+        self._near, self._near_bytes = near, near_bytes or math.inf
         self._bounded = consistency == "bounded"
         self._encoder = encoder_of(codec)
         self._lru: LruCache | None = None
@@ -480,7 +487,7 @@ class AsyncCache(Named):
         driver.attach()
         plugin = driver.plugin(CacheClientPlugin)
         plugin.lost = self._lost
-        lru = plugin.open_lru(self.name, self._near)
+        lru = plugin.open_lru(self.name, self._near, self._near_bytes)
         if self._write_back and (cacher := plugin.cacher) is not None:
             self._dirty = cacher.dirty
             self._dirty.wake = driver.wake

@@ -18,7 +18,7 @@ from .names import valid_name
 from .urls import parse_url
 
 CLIENT_OPTIONS = ("keys", "session_ttl", "timeout")
-CACHE_OPTIONS = ("name", "durable", "near", "max_bytes", "consistency")
+CACHE_OPTIONS = ("name", "durable", "near", "near_bytes", "max_bytes", "consistency")
 
 PROBES = 8
 """Reads side by side, so that any of several partitions can respond."""
@@ -48,7 +48,8 @@ class Connection:
         key = tuple(settings.items())
         if (guarded := self._caches.get(key)) is None:
             cache = self.client.cache(**settings)
-            settings = settings | {"near": 0, "consistency": "linearizable", "codec": None}
+            settings = settings | {"near": 0, "near_bytes": None}
+            settings |= {"consistency": "linearizable", "codec": None}
             remote = AsyncCache(self._channel.driver, **settings)
             # A new key each time, or a node could answer from its cache of the store.
             probes = [lambda: remote.get(f"probe-{secrets.token_hex(8)}")] * PROBES

@@ -32,6 +32,8 @@ REPEATS = 3
 _KEY_LENGTH = struct.Struct(">Ix")
 """Ends a value that includes its key. Neither a pickle nor a number ends with a zero byte."""
 
+DEFAULT_NEAR = {"near": 1_000, "near_bytes": 32 << 20}
+
 _PREAMBLES = {
     "flask": pickle.dumps(None, 2),
     "django": b"this cached value is over 1 MiB; upgrade coterie, or delete the key",
@@ -109,7 +111,8 @@ class ObjectCache:
         own_options: tuple[str, ...] = (),
     ) -> None:
         name = f"{framework}-durable" if options.get("durable") else framework
-        options = {"name": name, "durable": False, "near": 1_000, **options}
+        near = {} if "near" in options else DEFAULT_NEAR
+        options = {"name": name, "durable": False, **near, **options}
         self.connection, self._cache, breaker = open_cache(location, options, own_options)
         self.name, self._call = self._cache.name, breaker.call
         self._no_room = (TooLarge,) if options["durable"] else (TooLarge, Full)

@@ -7,6 +7,7 @@ produces them.
 from __future__ import annotations
 
 import contextlib
+import math
 import random
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -96,9 +97,9 @@ class CacheClientPlugin(ClientPlugin):
         source = random.Random(port.client)
         return cls(port, environment.clock, environment.endpoints, source, port.timeout)
 
-    def open_lru(self, cache: str, lines: int) -> LruCache:
-        """Return a cache's near cache, with space for at least `lines`. Its capacity drops to 0 if
-        it is evicted."""
+    def open_lru(self, cache: str, lines: int, max_bytes: float = math.inf) -> LruCache:
+        """Return a cache's near cache, with space for at least `lines` and `max_bytes`. Its
+        capacity drops to 0 if it is evicted."""
         if self.cacher is None:
             name = str(self._core.client)
             self.cacher = Cacher(
@@ -115,8 +116,9 @@ class CacheClientPlugin(ClientPlugin):
                 self._core, self.cacher, self._clock, self.lost, self.submit, self._leave
             )
         self._core.subscriptions.topics[topic(cache)] = None
-        self._lrus.pop(cache, None)
+        before = self._lrus.pop(cache, None)
         lru = self._lrus[cache] = self.cacher.open_lru(cache, lines)
+        lru.max_bytes = max(max_bytes, lru.max_bytes) if lru is before else max_bytes
         if len(self._lrus) > NEAR_CACHES_MAX:
             busy = self.cacher.busy_caches()
             idle = (one for one in self._lrus if one not in busy and one != cache)

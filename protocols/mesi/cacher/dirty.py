@@ -42,7 +42,7 @@ class OwnedLine(Line):
         self.name = name
         self.version = self.as_of = line.version
         self.state = EXCLUSIVE
-        self.lease = line.lease
+        self.lease, self.size = line.lease, line.size
         self.fresh_until = -FOREVER
         self.used = False
         self.generation = UNCACHED

@@ -81,6 +81,7 @@ class Line:
         "fresh_until",
         "generation",
         "lease",
+        "size",
         "state",
         "until",
         "used",
@@ -108,6 +109,7 @@ class Line:
         self.fresh_until = fresh_until
         self.used = False
         self.generation = UNCACHED
+        self.size = len(value or b"")
 
     def write(self, value: bytes, ttl_us: int, now: float) -> bool:
         """Write locally if the line is owned (see `OwnedLine`), from any thread."""
@@ -122,10 +124,13 @@ class Line:
 
 
 class LruCache:
-    """Holds at most `capacity` lines and evicts the least recently used."""
+    """Holds at most `capacity` lines and `max_bytes` of values. Evicts the least recently used."""
 
     def __init__(self, capacity: int, clock: Callable[[], float]) -> None:
         self.capacity = capacity
+        self.max_bytes = FOREVER
+        self.bytes = 0
+        """Local writes do not count, because `DirtyLines` bounds them."""
         self.lines: OrderedDict[Name, Line] = OrderedDict()
         """Includes those of ended generations, until `sweep` frees them."""
         self._generations: dict[tuple[str, int], Generation] = {}
@@ -203,18 +208,21 @@ class LruCache:
             stronger = not line.lease.term and self._clock() < before.lease.until
             if (newer or stronger) and not before.generation.ended:
                 return
-            if before.owned:
+            if before.owned or line.size > self.max_bytes:
                 self.drop(name, COHERENCE)  # If it is dirty, `line` is older.
                 return
             self._release(name, before)
-        if self.capacity <= 0:
+        if self.capacity <= 0 or line.size > self.max_bytes:
             return
         if before is None and len(lines) >= self.capacity:
             self.evictions += 1
             self._on_removed(*self._evict(), CAPACITY)
         self._register(name, line)
-        self.longest = max(self.longest, len(line.value or b""))
+        self.longest = max(self.longest, line.size)
         self._place(name, line)
+        while self.bytes > self.max_bytes:
+            self.evictions += 1
+            self._on_removed(*self._evict(), CAPACITY)
 
     def _register(self, name: Name, line: Line) -> None:
         key = (name[0], line.lease.group)
@@ -226,11 +234,13 @@ class LruCache:
         generation.names[name] = None
         line.generation = generation
         line.lease.lines += 1
+        self.bytes += line.size
 
     def _release(self, name: Name, line: Line) -> None:
         generation = line.generation
         line.release()
         line.lease.lines -= 1
+        self.bytes -= line.size
         generation.names.pop(name, None)
         if not generation.names and not generation.ended:
             del self._generations[name[0], line.lease.group]
@@ -331,6 +341,8 @@ class LruCache:
     def check(self) -> None:
         """Assert the invariants; the simulator calls it."""
         assert len(self.lines) <= max(0, self.capacity), "the capacity is exact"
+        if self.capacity > 0:
+            assert self.bytes == sum(line.size for line in self.lines.values()) <= self.max_bytes
         generations = [*self._generations.values(), *self._ended]
         assert sum(len(generation.names) for generation in generations) == len(self.lines)
         assert all(name in line.generation.names for name, line in self.lines.items())
