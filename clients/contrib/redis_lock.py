@@ -5,8 +5,11 @@ Its errors are both coterie's and redis-py's, so that either kind of `except` ca
 
 from __future__ import annotations
 
+import atexit
+import logging
 import math
 import operator
+import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -56,12 +59,14 @@ class _Hold:
         self.released = False
         self.deadline = now() + (timeout or 0)
         if timeout:
+            _expiring[self] = os.getpid()
             threading.Thread(target=self._expire, name="coterie-lock-expiry", daemon=True).start()
 
     def _expire(self) -> None:
         with self.changed, suppress(CoterieError):
             while not self.ended and (left := self.deadline - now()) > 0:
                 self.changed.wait(min(left, threading.TIMEOUT_MAX))
+            del _expiring[self]
             self.release()
 
     def ensure_held(self) -> None:
@@ -87,6 +92,23 @@ class _Hold:
             self.ended = self.released = True
             self.changed.notify()
         self.lock.release()
+
+
+_expiring: dict[_Hold, int] = {}
+"""The holds that have a timeout, each with its process."""
+
+
+@atexit.register
+def _warn_of_unexpired_locks() -> None:
+    """On Redis such a lock outlives its process, which a cron job may rely on."""
+    for hold, pid in _expiring.copy().items():
+        if pid == os.getpid() and not hold.ended:
+            logging.getLogger("coterie").warning(
+                "The lock %r ends with this process, %.0f s before its timeout. To keep others out "
+                "until then, use cache.add(name, 1, timeout) on a durable cache",
+                hold.lock.name,
+                hold.deadline - now(),
+            )
 
 
 class RedisStyleLock:

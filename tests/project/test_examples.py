@@ -71,6 +71,19 @@ def test_the_lock_guide_fences_a_late_write(cluster, tmp_path):
     assert result.stderr == ""
 
 
+@pytest.mark.slow
+def test_the_lock_guides_leader_resigns_on_sigterm(cluster):
+    (source,) = [block for block in examples("docs/locks.md") if "c.election(" in block]
+    program = user_program(cluster.endpoints, source.replace("...", "signal.pause()"))
+    with cluster.client() as client:
+        try:
+            until(client.election("scheduler").leader, "the program to lead")
+            program.terminate()
+        finally:
+            code, _, errors = ended(program)
+        assert code == 0 and client.election("scheduler").leader() is None, errors
+
+
 def test_the_queue_guides_scheduler_survives_overload_and_skips_a_period_after_a_pause():
     names, clock, late = {"coterie": coterie}, [1], [0, 600, 2_000, 0]
     (recipe,) = [block for block in examples("docs/queues.md") if "def every" in block]

@@ -248,6 +248,49 @@ def test_sentry_traces_a_cache_with_the_settings_of_the_guide(cluster, root):
     assert "cache.put" in output and "cache.get" in output
 
 
+RATE_LIMITED = """
+import django
+from django.conf import settings
+from django.core.management import call_command
+from django.test import RequestFactory
+from django_ratelimit.core import is_ratelimited
+
+INSTALLED_APPS = ["django_ratelimit"]
+settings.configure(**{name: value for name, value in globals().items() if name.isupper()})
+django.setup()
+call_command("check", fail_level="WARNING")
+limit = {"group": "login", "key": "ip", "rate": "3/365d", "increment": True}
+print([is_ratelimited(RequestFactory().get("/"), **limit) for _ in range(2)])
+"""
+
+
+@pytest.mark.slow
+def test_the_guides_rate_limit_counts_across_processes(cluster, root):
+    blocks = re.findall(r"```python\n(.*?)```", (root / "docs/django.md").read_text(), re.S)
+    source, namespace = "".join(blocks[:3]), uuid.uuid4().hex
+    for port, endpoint in enumerate(cluster.endpoints, 7001):
+        address = f"{endpoint.removeprefix('tcp://')}/{namespace}"
+        source = source.replace(f"127.0.0.1:{port}", address)
+    for expected in ("[False, False]", "[False, True]"):
+        code, output, errors = ended(user_program(cluster.endpoints, source + RATE_LIMITED))
+        assert code == 0 and expected in output, errors
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("ending", "warns"), [("", True), ("lock.release()", False), ("os.fork() and os.wait()", True)]
+)
+def test_a_lock_that_ends_with_its_process_warns(cluster, name, ending, warns):
+    source = f"""
+from coterie.clients.contrib.django import CoterieCache
+cache = CoterieCache("", {{}})
+assert cache.lock("{name}/plain").acquire() and (lock := cache.lock("{name}", timeout=60)).acquire()
+{ending}
+"""
+    code, _, errors = ended(user_program(cluster.endpoints, source))
+    assert code == 0 and errors.count("cache.add") == errors.count(name) == warns, errors
+
+
 def test_another_version_keeps_the_expiry(cache):
     cache.set("a", 1, None)
     cache.set("b", 2, 10_000)

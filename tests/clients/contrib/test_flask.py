@@ -4,7 +4,7 @@ import re
 import uuid
 
 import pytest
-from flask import Flask, request
+from flask import Flask, request, session
 from flask_caching import Cache
 
 BACKEND = "coterie.clients.contrib.flask.CoterieCache"
@@ -87,6 +87,26 @@ def test_the_examples_run(cluster, root, page, cache, statuses):
     assert [scope["app"].test_client().get("/").status_code for _ in statuses] == statuses
     with cluster.client() as client:
         assert len(client.cache(f"{namespace}.{cache}")) == 1
+
+
+def test_the_guides_sessions_are_shared_by_two_sites(cluster, root):
+    source = "\n".join(
+        re.findall(r"```python\n(.*?)```", (root / "docs/flask.md").read_text(), re.S)
+    )
+    address = f"{cluster.endpoints[0].removeprefix('tcp://')}/{uuid.uuid4().hex}"
+
+    def visit():
+        session["visits"] = session.get("visits", 0) + 1
+        return str(session["visits"])
+
+    browsers = []
+    for _ in range(2):
+        exec(source.replace("127.0.0.1:7001", address), scope := {"__name__": __name__})  # noqa: S102
+        scope["app"].add_url_rule("/visit", view_func=visit)
+        browsers.append(scope["app"].test_client())
+    assert browsers[0].get("/visit").text == "1"
+    browsers[1].set_cookie("session", browsers[0].get_cookie("session").value)
+    assert [browser.get("/visit").text for browser in browsers] == ["2", "3"]
 
 
 def test_a_callable_prefix_separates_tenants(make):
