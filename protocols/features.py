@@ -120,3 +120,5 @@ PUT_VARIANTS = 8
 """Puts with one idempotency key and different options are different requests."""
 LISTED_HOLDERS = 8
 """The log lists who may hold a cache lease; see `mesi/home/holder_list.py`."""
+VOLATILE_ROOM = 8
+"""A home tells how much room its volatile values have; see `GetSettings.or_room`."""

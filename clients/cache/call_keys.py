@@ -209,8 +209,6 @@ class CallKey(str):
 
     filled: str
     values: tuple[Any, ...]
-    rejected: Any = None
-    """The stored result that was for other digests."""
 
     def digests(self) -> list[str]:
         """Those that may get this call's result. The function may have read some properties."""

@@ -43,7 +43,6 @@ from .introspection import (
 from .names import DEFINITIONS_MAX, class_name, holds_objects, warn_once
 
 _UNGUARDED = "a result of %s cannot record its cached properties; if they can differ, pass key="
-DIGESTS_KEPT = 16
 _EXTENSION = 67
 _FACTORIES = (None, list, set, dict, int, float, str, Counter, Decimal, deque)
 """The supported `defaultdict` factories. Positions are stored: append only."""
@@ -131,7 +130,6 @@ class ResultFormat:
                 raise LookupError(filled)
             return found
         if call and filled not in found.digests:
-            call.rejected = found
             raise LookupError(filled)
         return self._loaded(found.data, found.extended)
 
@@ -144,15 +142,13 @@ class ResultFormat:
         """Return the bytes to store, whether they are extended, and their decoded copy."""
         data, extended, copy = self._encoded(result)
         if call and any(digests := call.digests()):
-            if call.rejected and call.rejected.data == data:  # Or two callers would take turns.
-                digests += call.rejected.digests[:DIGESTS_KEPT]
             packed, _ = self._codec.dumps(guarded := _Guarded(digests, data, extended))
             try:
                 value = packed if self._encoder.loads is None else b64encode(packed).decode()
                 return _verified(guarded, self._stored(value, True))[0], True, copy
             except Exception as error:  # The codec takes no text, or the result is too large now.
                 reraise_if_from_signal(error)
-                self._can_guard = False
+                self._can_guard &= isinstance(error, TooLarge)
                 warn_once(_UNGUARDED, call.partition("(")[0])
         return data, extended, copy
 

@@ -3,6 +3,7 @@
 import asyncio
 import collections
 import contextvars
+import copy
 import dataclasses
 import datetime
 import functools
@@ -215,15 +216,13 @@ def test_a_cached_property_selects_the_result(client, name, shop, codec, first, 
     assert total.invalidate(cart(shop, [99])) and not list(client.cache(name).keys())
 
 
-def test_callers_that_fill_different_properties_share_an_equal_result(client, name, shop):
-    @client.cache(name).memoize(key=lambda one: one)
-    def label(one):
-        shop.calls.append(one)
-        return one.shop
+def test_one_large_result_leaves_the_others_checked(client, name, shop):
+    @client.cache(name, codec="json").memoize(key=lambda one, size: (one, size))
+    def padded(one, size):
+        return [sum(copy.copy(one).prices), "x" * size]
 
-    for prices in (None, "read", [7]) * 3:
-        assert label(cart(shop, prices)) == "books"
-    assert len(shop.calls) == 3
+    assert padded(cart(shop, [5]), 800_000)[0] == 5
+    assert [padded(cart(shop, prices), 1)[0] for prices in (None, [7])] == [1, 7]
 
 
 def test_a_property_counts_even_if_the_call_leaves_it_unread(client, name, shop):
