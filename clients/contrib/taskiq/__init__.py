@@ -1,0 +1,6 @@
+"""A broker, a result backend and a schedule source for taskiq."""
+
+from .broker import CoterieBroker
+from .stores import CoterieResultBackend, CoterieScheduleSource, ResultIsMissingError
+
+__all__ = ["CoterieBroker", "CoterieResultBackend", "CoterieScheduleSource", "ResultIsMissingError"]

@@ -1,0 +1,117 @@
+"""The result backend and the schedule source, on durable caches."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any, TypeVar
+
+from pydantic import BaseModel
+from taskiq import AsyncResultBackend, ScheduledTask, ScheduleSource, TaskiqResult
+from taskiq.abc.serializer import TaskiqSerializer
+from taskiq.depends.progress_tracker import TaskProgress
+from taskiq.exceptions import ResultGetError
+from taskiq.serializers import JSONSerializer
+
+from ...cache.keys import key
+from ...errors import TooLarge
+from .cluster import Cluster, call, logger
+from .deliveries import current
+
+T = TypeVar("T")
+
+
+class ResultIsMissingError(ResultGetError):
+    """The task has not finished, or its result has expired."""
+
+    __template__ = "The task has no result: wait for it with wait_result(), or raise the ttl"
+
+
+class CoterieResultBackend(AsyncResultBackend[T]):
+    """Keeps results and progress for `ttl`, or with None until they are deleted."""
+
+    def __init__(
+        self,
+        url: str = "coterie://",
+        *,
+        ttl: float | timedelta | str | None = "24h",
+        serializer: TaskiqSerializer | None = None,
+    ) -> None:
+        self.ttl = ttl
+        self.serializer = serializer or JSONSerializer()
+        self._cluster = Cluster(url)
+
+    async def shutdown(self) -> None:
+        await self._cluster.close()
+
+    async def set_result(self, task_id: str, result: TaskiqResult[T]) -> None:
+        try:
+            await self._write("results", task_id, result)
+        except TooLarge as error:  # Tell the caller, who would otherwise wait in vain.
+            changes = {"is_err": True, "return_value": None, "error": error}
+            await self._write("results", task_id, result.model_copy(update=changes))
+            raise
+
+    async def is_result_ready(self, task_id: str) -> bool:
+        return await self._read("results", task_id) is not None
+
+    async def get_result(self, task_id: str, with_logs: bool = False) -> TaskiqResult[T]:
+        if (data := await self._read("results", task_id)) is None:
+            raise ResultIsMissingError
+        result = TaskiqResult[Any].model_validate(self.serializer.loadb(data))
+        if not with_logs:
+            result.log = None
+        return result
+
+    async def set_progress(self, task_id: str, progress: TaskProgress[Any]) -> None:
+        await self._write("progress", task_id, progress)
+
+    async def get_progress(self, task_id: str) -> TaskProgress[Any] | None:
+        if (data := await self._read("progress", task_id)) is None:
+            return None
+        return TaskProgress[Any].model_validate(self.serializer.loadb(data))
+
+    async def _read(self, kind: str, task_id: str) -> bytes | None:
+        cache = self._cluster.cache(kind)
+        return await call(lambda: cache.get(key(task_id)), persist=current.get() is not None)
+
+    async def _write(self, kind: str, task_id: str, value: BaseModel) -> None:
+        cache, in_worker = self._cluster.cache(kind), current.get() is not None
+        data = self.serializer.dumpb(value.model_dump(mode="json"))
+        await call(lambda: cache.set(key(task_id), data, ttl=self.ttl), persist=in_worker)
+
+
+class CoterieScheduleSource(ScheduleSource):
+    """Keeps schedules that programs add and delete. Sources with different `name`s are separate."""
+
+    def __init__(self, url: str = "coterie://", *, name: str = "schedules") -> None:
+        self.name = name
+        self._cluster = Cluster(url)
+
+    async def shutdown(self) -> None:
+        await self._cluster.close()
+
+    async def add_schedule(self, schedule: ScheduledTask) -> None:
+        cache, data = self._cluster.cache(self.name), schedule.model_dump_json().encode()
+        in_worker = current.get() is not None
+        await call(lambda: cache.set(key(schedule.schedule_id), data), persist=in_worker)
+
+    async def delete_schedule(self, schedule_id: str) -> None:
+        await self._cluster.cache(self.name).delete(key(schedule_id))
+
+    async def get_schedules(self) -> list[ScheduledTask]:
+        """Waits out an outage. After an error, the scheduler would drop these for a minute."""
+        schedules = []
+        for name, data in (await call(self._read_all)).items():
+            try:
+                schedules.append(ScheduledTask.model_validate_json(data))
+            except ValueError:
+                logger.exception("Skipping the schedule %s, which cannot be decoded", name)
+        return schedules
+
+    async def _read_all(self) -> dict[str, bytes]:
+        cache = self._cluster.cache(self.name)
+        return await cache.get_many([name async for name in cache])
+
+    async def post_send(self, task: ScheduledTask) -> None:
+        if task.time is not None and task.cron is None and task.interval is None:
+            await call(lambda: self.delete_schedule(task.schedule_id))

@@ -1,0 +1,78 @@
+"""The adapters for Dramatiq and taskiq need nothing that a user's own adapter could not use."""
+
+import ast
+import importlib
+import importlib.util
+
+import pytest
+
+import coterie
+from coterie.clients.contrib.urls import parse_worker_url
+
+
+def private_uses(source, package):
+    """Imports of coterie's internals, and private attributes that the source does not define."""
+    nodes = list(ast.walk(ast.parse(source)))
+    own = {one.name for one in nodes if isinstance(one, ast.FunctionDef | ast.AsyncFunctionDef)}
+    attributes = [node for node in nodes if isinstance(node, ast.Attribute)]
+    own |= {node.attr for node in attributes if ast.unparse(node.value) == "self"} & {
+        node.attr for node in attributes if isinstance(node.ctx, ast.Store)
+    }
+    found = [node.attr for node in attributes if is_private(node.attr) and node.attr not in own]
+    for node in nodes:
+        if isinstance(node, ast.Import):
+            found += [one.name for one in node.names if one.name.startswith("coterie.")]
+        elif isinstance(node, ast.ImportFrom):
+            module = importlib.util.resolve_name("." * node.level + (node.module or ""), package)
+            found += [one.name for one in node.names if not may_import(module, one.name, package)]
+    return found
+
+
+def is_private(name):
+    return name.startswith("_") and not name.endswith("__")
+
+
+def may_import(module, name, package):
+    if module.startswith((package, "coterie.clients.contrib.urls")):
+        return True
+    if not module.startswith("coterie"):
+        return not is_private(name)
+    imported = getattr(importlib.import_module(module), name)
+    return name in coterie.__all__ and imported is getattr(coterie, name)
+
+
+@pytest.mark.parametrize("name", ["dramatiq", "taskiq"])
+def test_an_adapter_uses_only_public_names(root, name):
+    files = list((root / "clients/contrib" / name).glob("*.py"))
+    assert files
+    for file in files:
+        assert private_uses(file.read_text(), f"coterie.clients.contrib.{name}") == [], file
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "from ...errors import TRANSIENT_ERRORS",
+        "from ...core.queues.records import Subscription",
+        "import coterie.clients.errors",
+        "self.client._channel",
+        "self._message",
+    ],
+)
+def test_a_private_use_is_detected(source):
+    assert len(private_uses(source, "coterie.clients.contrib.dramatiq")) == 1
+
+
+def test_a_url_selects_the_client_and_the_queue_settings():
+    assert parse_worker_url("coterie://a,b:1/shop?keys=k&lease=3&max_deliveries=4") == (
+        "shop.",
+        {"endpoints": ["tcp://a:7001", "tcp://b:1"], "keys": "k", "session_ttl": 3},
+        {"visibility": 3, "max_deliveries": 4},
+    )
+    assert parse_worker_url("coterie://").queue == {"visibility": 10}
+
+
+@pytest.mark.parametrize("option", ["lease=0", "lease=1.5", "max_deliveries=", "leese=1"])
+def test_a_bad_option_is_named(option):
+    with pytest.raises(ValueError, match=option.partition("=")[0]):
+        parse_worker_url(f"coterie://?{option}")

@@ -1,0 +1,139 @@
+"""What the Dramatiq adapter does beyond Dramatiq's own tests, which `.ci/dramatiq` runs."""
+
+import json
+import threading
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+import dramatiq
+import pytest
+from dramatiq.errors import ConnectionFailed, QueueJoinTimeout
+from dramatiq.middleware import GroupCallbacks, Retries
+
+import coterie
+from coterie.clients.contrib.dramatiq import CoterieBroker, CoterieRateLimiterBackend
+from coterie.clients.contrib.dramatiq.cluster import this_thread
+
+from support.processes import until
+
+
+@pytest.fixture
+def url(cluster):
+    return f"coterie://{','.join(cluster.endpoints).replace('tcp://', '')}/{uuid.uuid4().hex}"
+
+
+@pytest.fixture
+def broker(url):
+    return CoterieBroker(url, middleware=[Retries()])
+
+
+@pytest.fixture
+def worker(broker):
+    worker = dramatiq.Worker(broker, worker_timeout=50, worker_threads=2)
+    worker.start()
+    yield worker
+    worker.stop()
+
+
+def test_join_waits_for_a_delay_and_flush_deletes_it_with_the_dead_letters(broker):
+    actor = dramatiq.actor(lambda: None, actor_name="a", broker=broker)
+    actor.send()
+    broker.queue("default").get(timeout=5).reject()
+    actor.send_with_options(delay=600_000)
+    with pytest.raises(QueueJoinTimeout):
+        broker.join("default", timeout=50)
+    broker.flush_all()
+    broker.join("default", timeout=5_000)
+    assert broker.queue("default").dead_letters() == []
+
+
+def test_a_consumer_holds_no_more_than_its_prefetch(broker):
+    actor = dramatiq.actor(lambda: None, actor_name="a", broker=broker)
+    for _ in range(3):
+        actor.send()
+    consumer = broker.consume("default", prefetch=2, timeout=50)
+    held = [until(lambda: next(consumer), "a message") for _ in range(2)]
+    assert next(consumer) is None
+    consumer.ack(held.pop())
+    consumer.requeue([*held, until(lambda: next(consumer), "the third message")])
+    consumer.close()
+    assert [broker.queue("default").get(timeout=5).deliveries for _ in range(2)] == [1, 1]
+
+
+def test_a_retry_keeps_its_options_and_leaves_no_copy(broker, worker):
+    seen = []
+
+    class Record(dramatiq.Middleware):
+        def before_process_message(self, broker, message):
+            seen.append(dict(message.options))
+
+    broker.add_middleware(Record())
+    actor = dramatiq.actor(lambda: 1 / (len(seen) // 3), actor_name="a", broker=broker)
+    actor.send_with_options(min_backoff=1, max_backoff=1)
+    broker.join("default", timeout=30_000)
+    worker.join()
+    assert [options.get("retries") for options in seen] == [None, 1, 2]
+    assert "ZeroDivisionError" in seen[2]["traceback"]
+    assert broker.queue("default").stats()["put"] == 1 and broker.copies.size() == 0
+
+
+def test_a_retry_that_is_too_large_is_a_dead_letter(broker, worker):
+    actor = dramatiq.actor(lambda text: 1 / 0, actor_name="a", broker=broker)
+    actor.send("x" * (2**20 - 250))
+    broker.join("default", timeout=30_000)
+    assert broker.queue("default").dead_letters()[0].reason.startswith("TooLarge")
+
+
+def test_odd_fields_do_not_stop_a_worker(broker, worker):
+    ran = threading.Event()
+    fields = dramatiq.actor(ran.set, actor_name="a", broker=broker).message().asdict()
+    for change in ({"actor_name": []}, {"options": 1}, {"queue_name": "other"}):
+        broker.queue("default").put(json.dumps(fields | change).encode())
+    broker.join("default", timeout=30_000)
+    assert ran.is_set() and broker.queue("default").stats()["dead"] == 2
+
+
+def test_a_group_calls_back_once(url, broker, worker, monkeypatch):
+    monkeypatch.setattr(dramatiq.broker, "global_broker", broker)
+    broker.add_middleware(GroupCallbacks(CoterieRateLimiterBackend(url)))
+    done = []
+    actor = dramatiq.actor(lambda value: done.append(value), actor_name="a", broker=broker)
+    group = dramatiq.group([actor.message(1) for _ in range(20)], broker=broker)
+    group.add_completion_callback(actor.message(2))
+    group.run()
+    broker.join("default", timeout=30_000)
+    assert done == [1] * 20 + [2]
+
+
+def test_a_sum_over_several_keys_never_exceeds_its_maximum(url):
+    backend, keys = CoterieRateLimiterBackend(url), ["a", "b", "c", "d"]
+
+    def take(key):
+        return backend.incr_and_sum(key, lambda: keys, 1, 5, 600_000)
+
+    with ThreadPoolExecutor(8) as pool:
+        taken = sum(pool.map(take, keys * 4))
+    assert taken + sum(map(take, keys * 2)) == 5
+
+
+@pytest.mark.parametrize("is_worker", [True, False])
+def test_a_write_whose_response_is_lost_counts_once(url, monkeypatch, is_worker):
+    backend = CoterieRateLimiterBackend(url)
+    backend.add("left", 2, 600_000)
+    cas = coterie.Cache.cas
+
+    def lose_response(*arguments):
+        cas(*arguments)
+        raise coterie.Indeterminate("no response")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(coterie.Cache, "cas", lose_response)
+        patch.setattr(this_thread, "is_worker", is_worker, raising=False)
+        if is_worker:
+            assert backend.decr("left", 1, 0, 600_000)
+        else:
+            with pytest.raises(ConnectionFailed):
+                backend.decr("left", 1, 0, 600_000)
+    assert not backend.decr("left", 2, 0, 600_000)
+    assert backend.cache.ttl(coterie.key("left")) is not None
+    assert backend.decr("left", 1, 0, 600_000)

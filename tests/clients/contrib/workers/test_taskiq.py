@@ -1,0 +1,165 @@
+"""What the taskiq adapter does beyond taskiq's own tests, which `.ci/taskiq` runs."""
+
+import asyncio
+import contextlib
+import uuid
+from datetime import UTC, datetime
+
+import pytest
+from taskiq import Context, ScheduledTask, TaskiqDepends, TaskiqMiddleware
+from taskiq.acks import AcknowledgeType
+from taskiq.depends.progress_tracker import ProgressTracker
+from taskiq.receiver import Receiver
+
+import coterie
+from coterie.clients.contrib.taskiq import (
+    CoterieBroker,
+    CoterieResultBackend,
+    CoterieScheduleSource,
+    ResultIsMissingError,
+)
+
+from support.processes import eventually
+
+
+@pytest.fixture
+def namespace():
+    return uuid.uuid4().hex
+
+
+@pytest.fixture
+def url(cluster, namespace):
+    return f"coterie://{','.join(cluster.endpoints).replace('tcp://', '')}/{namespace}"
+
+
+@pytest.fixture
+def broker(url):
+    return CoterieBroker(url).with_result_backend(CoterieResultBackend(url))
+
+
+@pytest.fixture
+def queue(client, namespace):
+    return client.queue(f"{namespace}.taskiq")
+
+
+@contextlib.asynccontextmanager
+async def working(broker, **options):
+    stop = asyncio.Event()
+    listener = asyncio.create_task(Receiver(broker, max_async_tasks=1, **options).listen(stop))
+    try:
+        yield
+    finally:
+        stop.set()
+        await listener
+        await broker.shutdown()
+
+
+def test_labels_select_the_priority_the_delay_and_the_queue(broker, queue, client, namespace):
+    ran = []
+
+    @broker.task("note")
+    async def note(value):
+        ran.append(value)
+
+    async def main():
+        for labels in ({"delay": 600}, {"queue_name": "other"}, {"priority": -1}, {"priority": 5}):
+            await note.kicker().with_labels(**labels).kiq(labels)
+        async with working(broker):
+            await eventually(lambda: len(ran) == 2, "two tasks")
+
+    asyncio.run(main())
+    assert ran == [{"priority": 5}, {"priority": -1}]
+    assert queue.stats()["delayed"] == client.queue(f"{namespace}.other").qsize() == 1
+
+
+def test_progress_is_seen_before_the_result_and_both_expire(broker, client, namespace):
+    go = asyncio.Event()
+
+    @broker.task("work")
+    async def work(progress: ProgressTracker = TaskiqDepends()):  # noqa: B008
+        await progress.set_progress("HALF", {"done": 1})
+        await go.wait()
+        return [1, 2]
+
+    async def main():
+        async with working(broker):
+            task = await work.kiq()
+            await eventually(task.get_progress, "the progress")
+            assert (await task.get_progress()).meta == {"done": 1}
+            with pytest.raises(ResultIsMissingError, match="wait_result"):
+                await broker.result_backend.get_result(task.task_id)
+            go.set()
+            assert (await task.wait_result(0.01, 30)).return_value == [1, 2]
+            return task.task_id
+
+    name = coterie.key(asyncio.run(main()))
+    for kind in ("results", "progress"):
+        assert 86_000 < client.cache(f"{namespace}.taskiq.{kind}").ttl(name) <= 86_400
+
+
+def test_a_task_that_a_middleware_drops_is_not_held(broker, queue):
+    class Broken(TaskiqMiddleware):
+        def pre_execute(self, message):
+            raise RuntimeError("broken")
+
+    broker.add_middlewares(Broken())
+    task = broker.register_task(lambda: None, "task")
+
+    async def main():
+        async with working(broker):
+            await task.kiq()
+            await eventually(queue.retrying, "the nack")
+
+    asyncio.run(main())
+    assert queue.retrying()[0].failure.text == "broken"
+
+
+def test_a_requeue_is_no_failure(broker, queue):
+    @broker.task("twice")
+    async def twice(context: Context = TaskiqDepends()):  # noqa: B008
+        if "X-Taskiq-requeue" not in context.message.labels:
+            await context.requeue()
+        return "again"
+
+    async def main():
+        async with working(broker):
+            assert (await (await twice.kiq()).wait_result(0.01, 30)).return_value == "again"
+
+    asyncio.run(main())
+    assert (queue.stats()["acked"], queue.stats()["failed"]) == (2, 0)
+
+
+@pytest.mark.parametrize(
+    ("ack_type", "dead"), [("when_received", 0), ("when_executed", 1), ("when_saved", 1)]
+)
+def test_a_failure_is_dead_unless_it_was_acked_first(broker, queue, ack_type, dead):
+    task = broker.register_task(lambda: 1 / 0, "task")
+
+    async def main():
+        async with working(broker, ack_type=AcknowledgeType(ack_type)):
+            assert (await (await task.kiq()).wait_result(0.01, 30)).is_err
+
+    asyncio.run(main())
+    assert (queue.stats()["dead"], queue.stats()["acked"]) == (dead, 1 - dead)
+
+
+def test_only_a_single_run_is_deleted_once_it_is_sent(url, client, namespace):
+    common = {"task_name": "task", "labels": {"a": 1}, "args": [1], "kwargs": {}}
+    cron = ScheduledTask(**common, cron="* * * * *", cron_offset="Europe/Paris")
+    once = ScheduledTask(**common, time=datetime(2100, 1, 1, tzinfo=UTC))
+    interval = ScheduledTask(**common, interval=5)
+    client.cache(f"{namespace}.taskiq.schedules").set("damaged", b"{")
+
+    async def main():
+        source = CoterieScheduleSource(url)
+        for schedule in (cron, once, interval):
+            await source.add_schedule(schedule)
+        found = await source.get_schedules()
+        assert len(found) == 3 and all(one in found for one in (cron, once, interval))
+        for schedule in found:
+            await source.post_send(schedule)
+        await source.delete_schedule(interval.schedule_id)
+        assert await source.get_schedules() == [cron]
+        await source.shutdown()
+
+    asyncio.run(main())
