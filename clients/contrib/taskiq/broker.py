@@ -8,6 +8,7 @@ from taskiq import AckableMessage, AsyncBroker, BrokerMessage
 
 from .cluster import Cluster, call
 from .deliveries import Delivery, Put, Source, Watcher, current, describe
+from .leases import Background, Leases
 
 
 class CoterieBroker(AsyncBroker):
@@ -17,11 +18,13 @@ class CoterieBroker(AsyncBroker):
         super().__init__()
         self.queue_name = queue_name
         self._cluster = Cluster(url)
+        self._background = Background()
         self._watcher = Watcher()
         self._watcher.set_broker(self)
 
     async def shutdown(self) -> None:
         try:
+            await self._background.finish()
             await super().shutdown()
         finally:
             await self._cluster.close()
@@ -44,10 +47,12 @@ class CoterieBroker(AsyncBroker):
         stored = (await call(queue.stats))["settings"]
         if not wanted.items() <= stored.items():
             await call(lambda: queue.configure(**wanted))
-        source = Source(queue, self._cluster.cache("retries"), (stored | wanted)["max_deliveries"])
-        leases = queue.messages(auto_extend=True)
+        max_deliveries = (stored | wanted)["max_deliveries"]
+        source = Source(queue, self._cluster.cache("retries"), max_deliveries, self._background)
+        leases = Leases(queue, self._background)
         try:
-            while lease := await call(lambda: anext(leases, None)):
+            while True:
+                lease = await leases.take()
                 delivery = Delivery(lease, source)
                 try:
                     body = await delivery.body()

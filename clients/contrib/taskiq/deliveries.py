@@ -23,6 +23,7 @@ from ...errors import StaleLease
 from ...queues.message import AsyncMessage
 from ...queues.queue import AsyncQueue
 from .cluster import call, logger
+from .leases import Background
 
 COPY_TTL_S = 7 * 86_400
 """How long a retry's copy outlasts its delay. Without it, the count of retries starts again."""
@@ -56,6 +57,7 @@ class Source(NamedTuple):
     queue: AsyncQueue
     copies: AsyncCache
     max_deliveries: int
+    background: Background
 
 
 class Delivery:
@@ -89,8 +91,8 @@ class Delivery:
         logger.error("Message %s of %r is dead: %s", self.lease.id, self.source.queue.name, reason)
         await self._settle(lambda: call(lambda: self.lease.reject(reason)))
 
-    async def nack(self, reason: str) -> None:
-        await self._settle(lambda: call(lambda: self.lease.nack(UNACKED_DELAY_S, reason=reason)))
+    def nack(self, reason: str) -> None:
+        self.source.background.settle(lambda: self.lease.nack(UNACKED_DELAY_S, reason=reason))
 
     async def _settle(self, action: Callable[[], Awaitable[None]]) -> None:
         try:
@@ -102,7 +104,7 @@ class Delivery:
 
     async def _finish(self) -> None:
         lease, retry, result = self.lease, self.retry, self.result
-        queue, copies, max_deliveries = self.source
+        queue, copies, max_deliveries, background = self.source
         # Half of the deliveries are kept for crashes. After that, the retry is a new message.
         if retry and self.failure and lease.deliveries < max_deliveries // 2:
             await call(lambda: copies.set(self._key(), retry.body, ttl=retry.delay_s + COPY_TTL_S))
@@ -113,9 +115,10 @@ class Delivery:
         # A middleware that retries through a schedule source leaves `NoResultError`.
         if self.failure and not retry and result and not isinstance(result.error, NoResultError):
             await call(lambda: lease.reject(self.failure))
-        else:
-            # Whoever acks before the task has ended relies on it not running again.
-            await call(lambda: lease.ack(wait=result is None))
+        elif result and lease.deliveries == 1 < max_deliveries:
+            await background.ack(lease)
+        else:  # Whoever acks early relies on it, and a crash could use up the last delivery.
+            await call(lease.ack)
         if lease.deliveries > 1:
             await call(lambda: copies.delete(self._key()))
 
@@ -127,7 +130,6 @@ class Watcher(TaskiqMiddleware):
     def __init__(self) -> None:
         super().__init__()
         self._unstarted: dict[str, list[Delivery]] = {}
-        self._nacks: set[asyncio.Task[None]] = set()
 
     def expect(self, delivery: Delivery) -> Callable[[], Awaitable[None]]:
         """Return the ack of a delivery that goes to taskiq now."""
@@ -170,6 +172,4 @@ class Watcher(TaskiqMiddleware):
         error = None if task.cancelled() else task.exception()
         reason = describe(error) if error else "NotAcked: the task ended without an ack"
         logger.error("Task %s will run again: %s", delivery.task_id, reason, exc_info=error)
-        nack = asyncio.create_task(delivery.nack(reason))
-        self._nacks.add(nack)
-        nack.add_done_callback(self._nacks.discard)
+        delivery.nack(reason)

@@ -71,8 +71,9 @@ class CoterieResultBackend(AsyncResultBackend[T]):
         return TaskProgress[Any].model_validate(self.serializer.loadb(data))
 
     async def _read(self, kind: str, task_id: str) -> bytes | None:
-        cache = self._cluster.cache(kind)
-        return await call(lambda: cache.get(key(task_id)), persist=current.get() is not None)
+        cache, in_worker = self._cluster.cache(kind), current.get() is not None
+        data: bytes | None = await call(lambda: cache.get(key(task_id)), persist=in_worker)
+        return data
 
     async def _write(self, kind: str, task_id: str, value: BaseModel) -> None:
         cache, in_worker = self._cluster.cache(kind), current.get() is not None

@@ -163,3 +163,26 @@ def test_only_a_single_run_is_deleted_once_it_is_sent(url, client, namespace):
         await source.shutdown()
 
     asyncio.run(main())
+
+
+def test_a_busy_worker_gives_back_the_rest_of_its_batch(broker, queue):
+    go, ran = asyncio.Event(), []
+
+    @broker.task("work")
+    async def work():
+        ran.append(1)
+        if len(ran) == 100:
+            await go.wait()
+
+    async def main():
+        await asyncio.gather(*(work.kiq() for _ in range(200)))
+        async with working(broker):
+            try:
+                await eventually(lambda: len(ran) == 100, "the long task")
+                await eventually(lambda: queue.stats()["leased"] == 1, "the others to return")
+            finally:
+                go.set()
+            await eventually(lambda: queue.stats()["acked"] == 200, "all tasks")
+
+    asyncio.run(main())
+    assert len(ran) == 200 and queue.stats()["failed"] == 0
