@@ -19,6 +19,8 @@ nav:
       - pytest.md
   - Frameworks:
       - celery.md
+      - dramatiq.md
+      - taskiq.md
       - django.md
       - channels.md
       - fastapi.md

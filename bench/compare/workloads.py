@@ -286,6 +286,8 @@ WORKLOADS = {
         "four workers, mixed jobs; prefetch 1", ("rabbitmq",), unit=OF_IDEAL, more=("mixed_100",)
     ),
     "celery": Workload("Celery, no-op tasks", ("redis",), needs="celery"),
+    "dramatiq": Workload("Dramatiq, no-op tasks", ("redis",), needs="dramatiq"),
+    "taskiq": Workload("taskiq, no-op tasks", ("redis",), needs="taskiq_redis"),
     "group_send": Workload("Channels, group_send to 1,000", ("redis",), needs="channels_redis"),
     "get_tasks": Workload(f"get, {TASKS} tasks", STORES, on_cache(reads, tasks=TASKS)),
     "get_many_tasks": Workload(

@@ -43,7 +43,7 @@ SLOW_IN_THE_GATE = """
 
 COUNT_AS_SLOW = """
     bench/verification/test_fuzz.py bus/sockets/test_relay.py bus/sockets/test_watchdog.py
-    clients/contrib/celery/*/ clients/contrib/test_frozen_time.py
+    clients/contrib/celery/*/ clients/contrib/test_frozen_time.py clients/contrib/workers/
     clients/contrib/test_large_values.py clients/contrib/test_limits.py
     clients/contrib/test_outages.py clients/sockets/test_background_acks.py
     clients/sockets/test_cache_commands.py clients/sockets/test_lifetimes.py
@@ -116,6 +116,13 @@ PARTS = {
     # What is built on the client.
     "celery": Part(covers="clients/contrib/celery/ .ci/celery"),
     "kombu": Part("clients/contrib/celery/", "clients/contrib/celery/ */selecting/"),
+    "dramatiq": Part(covers="clients/contrib/dramatiq/ .ci/dramatiq"),
+    "taskiq": Part(covers="clients/contrib/taskiq/ .ci/taskiq"),
+    "workers": Part(
+        "clients/contrib/workers/",
+        """clients/contrib/dramatiq/ clients/contrib/taskiq/ clients/contrib/urls.py
+        docs/dramatiq.md docs/taskiq.md""",
+    ),
     "adapters": Part(
         "clients/contrib/", "bus/timers.py clients/cache/ clients/contrib/ clients/runtime/clock.py"
     ),

@@ -28,7 +28,20 @@ class Coterie(System):
     def celery(self, seconds: float) -> float:
         from ..celery import consume_rate
 
-        return consume_rate(";".join(self.cluster.endpoints).replace("tcp", "coterie"), seconds)
+        return consume_rate(self._broker_url(), seconds)
+
+    def dramatiq(self, seconds: float) -> float:
+        from ..dramatiq import consume_rate
+
+        return consume_rate(self._broker_url(), seconds)
+
+    async def taskiq(self, seconds: float) -> float:
+        from ..taskiq import consume_rate
+
+        return await consume_rate(self._broker_url(), seconds)
+
+    def _broker_url(self) -> str:
+        return ";".join(self.cluster.endpoints).replace("tcp", "coterie")
 
     async def group_send(self, seconds: float) -> float:
         from ..channels import group_send_rate

@@ -46,7 +46,20 @@ class Redis(System):
     def celery(self, seconds: float) -> float:
         from ..celery import consume_rate
 
-        return consume_rate(f"redis://{HOST}:{self.port}", seconds)
+        return consume_rate(self._broker_url(), seconds)
+
+    def dramatiq(self, seconds: float) -> float:
+        from ..dramatiq import consume_rate
+
+        return consume_rate(self._broker_url(), seconds)
+
+    async def taskiq(self, seconds: float) -> float:
+        from ..taskiq import consume_rate
+
+        return await consume_rate(self._broker_url(), seconds)
+
+    def _broker_url(self) -> str:
+        return f"redis://{HOST}:{self.port}"
 
     async def group_send(self, seconds: float) -> float:
         from ..channels import group_send_rate

@@ -18,14 +18,14 @@ from coterie.bench.compare.workloads import WORKLOADS
 from support.processes import command_line
 
 SERVERS = ("redis-server", "etcd", "nats-server", "rabbitmq-server")
-CLIENTS = ("hiredis", "aetcd", "nats", "pika")
+CLIENTS = ("hiredis", "aetcd", "nats", "pika", "dramatiq", "taskiq_redis")
 MISSING = [name for name in SERVERS if not shutil.which(name)]
 MISSING += [name for name in CLIENTS if not importlib.util.find_spec(name)]
 NEEDS_RIVALS = pytest.mark.skipif(bool(MISSING), reason=f"not installed: {MISSING}")
 
 SMALL = """
-from coterie.bench.compare import celery, processes, workloads
-celery.TASKS_PER_SECOND = 500
+from coterie.bench.compare import celery, drain, processes, workloads
+celery.TASKS_PER_SECOND = drain.TASKS_PER_SECOND = 500
 processes.PROCESSES = 2
 workloads.RATE = 50
 workloads.BACKLOG_PER_SECOND = 2_000
