@@ -27,6 +27,8 @@ TITLES = {
     "lock_processes": "Acquire + release, 16 processes",
     "django_get": "Django `cache.get`, hot key",
     "celery": "Celery, no-op tasks",
+    "dramatiq": "Dramatiq, no-op tasks",
+    "taskiq": "taskiq, no-op tasks",
     "group_send": "Channels, `group_send` to 1,000 channels",
 }
 SECURE_TITLES = {"window": "puts", "end_to_end": "messages from put to ack"}

@@ -1,7 +1,5 @@
 """One node of a local cluster can lead everything."""
 
-import time
-
 import pytest
 
 import coterie
@@ -10,8 +8,8 @@ import coterie
 @pytest.mark.slow
 def test_the_first_node_leads_and_the_others_stand_in_for_it():
     with coterie.LocalCluster(partitions=3, one_leader=True) as cluster, cluster.client() as client:
-        while any(map(cluster.leader, range(4))):
-            time.sleep(0.1)
+        while any(map(cluster.leader, range(4))):  # The test's timeout bounds this.
+            pass
         prices = client.cache("prices", near=10)
         prices["apple"] = b"1.10"
         cluster.kill(0)

@@ -12,7 +12,7 @@ from ...cache.cache import Cache
 from ...queues.queue import Queue
 from ...sync import Client
 from ..names import valid_name
-from ..urls import parse_url
+from ..urls import parse_url, whole_number
 from .announcements import Announcements
 from .clock import Stopwatch
 from .outage import Outage
@@ -37,21 +37,13 @@ def stored_name(name: str, prefix: str = "") -> str:
     return kept if not hashed.startswith(prefix) and is_valid_name(kept) else hashed
 
 
-def _whole_number(options: dict[str, str], name: str, unit: str, most: int) -> int | None:
-    if (text := options.get(name)) is None:
-        return None
-    if not text.isdecimal() or not 1 <= int(text) <= most:
-        raise ValueError(f"{name} must be a whole number of {unit}, 1 to {most}, not {text!r}")
-    return int(text)
-
-
 class Cluster:
     """The client, name prefix and limits that a URL selects. Raises ValueError for a bad URL."""
 
     def __init__(self, url: str) -> None:
         endpoints, self.prefix, options = parse_url(url, ("keys", "lease", "max_deliveries"))
-        self.lease = _whole_number(options, "lease", "seconds", 3600) or 10
-        self._max_deliveries = _whole_number(options, "max_deliveries", "deliveries", 1_000_000)
+        self.lease = whole_number(options, "lease", "seconds", 3600) or 10
+        self._max_deliveries = whole_number(options, "max_deliveries", "deliveries", 1_000_000)
         self.max_deliveries = self._max_deliveries or MAX_DELIVERIES
         self.url = url
         self.client = Client(endpoints or None, keys=options.get("keys"), session_ttl=self.lease)

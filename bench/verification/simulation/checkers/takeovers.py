@@ -11,7 +11,6 @@ from typing import Any
 from .....protocols.mesi.cacher import Cacher
 from .....protocols.mesi.home.home import Home
 from .....protocols.mesi.timing import TAKEOVER_S
-from ..host import SimulatedHost
 from ..node import SimulatedNode
 from ..scheduler import Scheduler
 from ..violation import Violation
@@ -24,8 +23,9 @@ class TakeoverChecker:
         self,
         scheduler: Scheduler,
         nodes: Mapping[str, SimulatedNode],
-        clients: Mapping[str, SimulatedHost],
+        clients: Mapping[str, Any],
     ) -> None:
+        """`clients` has a `SimulatedHost` for each name."""
         self._scheduler = scheduler
         self._nodes = nodes
         self._clients = clients
