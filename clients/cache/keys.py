@@ -44,10 +44,9 @@ from .names import class_name, warn_once
 KEY_BYTES_MAX = 200
 """Longer keys are replaced by their digest."""
 
-_DATE, _DATETIME = real_type(date), real_type(datetime)
-_PLAIN = (str, bytes, int, float, complex, _DATE, timedelta, Decimal, Fraction, UUID)
+_PLAIN = (str, bytes, int, float, complex, real_type(date), timedelta, Decimal, Fraction, UUID)
 """Types whose `repr` identifies the value in every process."""
-_CLOCKS = (_DATETIME, time)
+_CLOCKS = (real_type(datetime), time)
 """The same, if the `repr` of their time zone identifies that."""
 _SCALARS = _CLOCKS + _PLAIN
 _PATHS = (PosixPath, PurePosixPath, WindowsPath, PureWindowsPath)
@@ -131,15 +130,16 @@ def _scalar_text(value: Any) -> str:
     if (real := real_type(kind)) is not kind:
         return _text(real(*value.__reduce_ex__(4)[1]))  # protocol 4 keeps `fold`
     base: Any = next(base for base in _SCALARS if issubclass(kind, base))
+    is_datetime = base is real_type(datetime)  # freezegun would replace a global for that class
     rest = _zone_state(value.tzinfo) if base in _CLOCKS and value.tzinfo is not None else {}
     if kind is time:
         return repr(value) + _suffix(rest)
     if kind.__module__.partition(".")[0] not in _SCALAR_PACKAGES:
         rest |= _enum_state(value) if issubclass(kind, Enum) else attributes(value, base)
-        if base is _DATETIME and kind.__repr__ is not base.__repr__:
+        if is_datetime and kind.__repr__ is not base.__repr__:
             rest[""] = base.__repr__(value)
-    if base is _DATETIME:
-        base = _DATE  # as in released keys
+    if is_datetime:
+        base = real_type(date)  # as in released keys
     shown, plain = repr(value), base.__repr__(value)  # a subclass's repr may hide the value
     if " at 0x" in shown:
         shown = ""

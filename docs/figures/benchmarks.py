@@ -37,6 +37,7 @@ MEASURED_ALONE = {
     "cache_modes": "the cache's targets",
     "failover": "failover",
     "cost_batches": "the cost per byte",
+    "workers": "Dramatiq and taskiq",
 }
 HTTP_TITLES = {
     "messages": "Messages from put to ack",
@@ -71,7 +72,8 @@ def comparison(results: Results, names: Iterable[str], rivals: tuple[str, ...]) 
 
 
 def stores(results: Results) -> str:
-    return comparison(results, results.rounds("stores")[0]["workloads"], ("redis", "etcd"))
+    names = [name for one in ("stores", "workers") for name in results.rounds(one)[0]["workloads"]]
+    return comparison(results, names, ("redis", "etcd"))
 
 
 def queues(results: Results) -> str:

@@ -60,10 +60,12 @@ def compare(names: Iterable[str]) -> Set:
 
 
 ROUNDS = 5
+WORKER_ROWS = ("dramatiq", "taskiq")
 QUEUE_ROWS = [name for name in TITLES if {"rabbitmq", "nats"} & {*WORKLOADS[name].rivals}]
 
 SETS = {
-    "stores": compare(name for name in TITLES if name not in QUEUE_ROWS),
+    "stores": compare(name for name in TITLES if name not in (*QUEUE_ROWS, *WORKER_ROWS)),
+    "workers": alone(compare(WORKER_ROWS)),
     "queues": compare(QUEUE_ROWS),
     "window": with_and_without_keys("queue --queues 1 --only window"),
     "end_to_end": alone(with_and_without_keys("queue --queues 1 --only end_to_end")),
