@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, TypeAlias
 
+import msgspec
 from msgspec import Meta
 
 from ..errors import Code
@@ -341,6 +342,11 @@ class NearRequest(Query, frozen=True, tag=20):
     lost acknowledgement is requested again. Delayed fills follow as `NearNotification`."""
 
     line_requests: LineRequests
+
+    def __trimmed__(self) -> list[object]:
+        """Keep the released encoding, unless it renounces."""
+        fields = msgspec.structs.astuple(self.line_requests)
+        return [self.__struct_config__.tag, fields if fields[-1] else fields[:-1]]
 
 
 @declare(value_bytes=_fill_bytes, background=True, label="Attended")

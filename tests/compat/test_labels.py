@@ -48,7 +48,7 @@ LABELS = {
         Inspected Expire Stepped Resolve Saved Report Reported Get GetMany WriteBack Owned
         Configure GetSettings Settings Reserve Reserved ListCaches CacheList RecordFailover
         PrepareSettings DecideSettings - - - GetTtl Ttl RenewLeases LeasesRenewed - - - -
-        - DeleteSettings DropSettings
+        - DeleteSettings DropSettings ListHolders VolatileRoom
     """,
     "_topic": "Publish Published UpdateFeed FeedState -",
     "_users": """

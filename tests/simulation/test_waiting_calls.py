@@ -78,7 +78,7 @@ def members(node, group=1):
 
 def test_many_waiters_share_one_poll_and_are_served_in_order(fleet, user):
     pops = [user.pop() for _ in range(200)]
-    fleet.wait(1)
+    fleet.wait(2)  # The cache's new home writes its list of holders once.
     fleet.requests.clear()
     replica = fleet.leader(1).engine.replicas[1]
     number = replica.number

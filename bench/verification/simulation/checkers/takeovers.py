@@ -66,6 +66,8 @@ def _earlier_readers(
                 lease = line.lease
                 if lease.group == home.group and 0 < lease.term < home.term and line.is_valid(now):
                     yield f"{cacher.name} may read a stale {name}"
+        if home.serving_at != home.takeover._earliest:
+            continue  # After a handover, a write-back may be stored and only lack its response.
         pending = [one.line for one in cacher.dirty.pending.values()]
         for line in (*cacher.dirty.modified, *pending):
             lease = line.lease
