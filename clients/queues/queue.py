@@ -25,6 +25,8 @@ from ...protocols.queue.messages import (
     DeleteQueue,
     Discard,
     EndDelays,
+    FindMessages,
+    FoundMessages,
     GetStats,
     Peek,
     Peeked,
@@ -513,6 +515,12 @@ class AsyncQueue(Named):
     async def _end_delays(self, ids: list[int]) -> int:
         return await self._apply_to_ids(EndDelays, ids)
 
+    async def _may_hold(self, ids: list[int]) -> tuple[int, ...]:
+        """Takes up to 1,000 ids. Needs cluster version 8."""
+        find = FindMessages(self.name, tuple(ids))
+        found: FoundMessages = await self._request(find, FoundMessages, FoundMessages(()))
+        return found.ids
+
     def _receive(self, count: int, limit: float | None) -> Awaitable[list[AsyncMessage]]:
         return self._inbox.receive(
             make_receiver(self.name, self._defaults, count, limit, self._now)
@@ -591,6 +599,7 @@ class Queue:
     _peek_soonest = blocking(AsyncQueue._peek_soonest)
     _peek_delayed = blocking(AsyncQueue._peek_delayed)
     _end_delays = blocking(AsyncQueue._end_delays)
+    _may_hold = blocking(AsyncQueue._may_hold)
     _get_stats = blocking(AsyncQueue._get_stats)
     join = blocking(AsyncQueue.join)
     _get = blocking(AsyncQueue.get)

@@ -855,6 +855,22 @@ class DropDeadLetters(Internal, frozen=True, tag=53):
     kept: int
 
 
+@since(8)
+@declare(permission=reads("queue"), key="queue")
+class FindMessages(Query, frozen=True, tag=54):
+    """For a client that stores data beside its messages, and must know when to free it."""
+
+    queue: str
+    ids: Annotated[tuple[int, ...], Meta(max_length=1_000)]
+
+
+class FoundMessages(Result, frozen=True, tag=55):
+    """The other ids are gone for good. These may be gone too, while older messages still wait for
+    their first lease."""
+
+    ids: tuple[int, ...]
+
+
 MESSAGES: tuple[type[Message], ...] = (
     Declare, Configure, Declared, Put, Stored, Settle, Settled, UpdateCredit, CreditUpdated,
     Delivered, WatchCondition, ConditionStatus, ConditionMet, Purge, DeleteQueue, Redrive, Counted,
@@ -863,5 +879,5 @@ MESSAGES: tuple[type[Message], ...] = (
     LostBodies, GiveUpBodies, Started, Take, Taken,
     SettleNamed, Discard, CountCauses, CauseCounts,
     GetActivity, Activity, ReportBusy, EndDelays, StoredRange, RecordLeases, RecordedLeases,
-    WatchQueues, Offers, Offered, DropDeadLetters,
+    WatchQueues, Offers, Offered, DropDeadLetters, FindMessages, FoundMessages,
 )  # fmt: skip

@@ -464,6 +464,13 @@ class MessageStore:
                 return container
         return None
 
+    def may_hold(self, ids: Sequence[int]) -> tuple[int, ...]:
+        """Batches have no index by id, so every id from their lowest on may be in one."""
+        lowest = self.fresh.oldest()[0] if self.fresh.count else UNLIMITED
+        if self.aside.fresh_count:
+            lowest = 0
+        return tuple(one for one in ids if one >= lowest or self.container_of(one) is not None)
+
     # --- dropping -------------------------------------------------------------------------------
 
     def forget(self, record: Record) -> None:

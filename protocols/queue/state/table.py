@@ -40,6 +40,8 @@ from ..messages import (
     EndDelays,
     Expire,
     FailureRow,
+    FindMessages,
+    FoundMessages,
     GetActivity,
     GetStats,
     GiveUpBodies,
@@ -154,6 +156,8 @@ class QueueTable(StateMachine):
         if type(query) is CountCauses:
             counts = queue.store.causes.commonest()
             return CauseCounts(counts, len(queue.store.dead) - sum(count for _, count in counts))
+        if type(query) is FindMessages:
+            return FoundMessages(queue.store.may_hold(query.ids))
         assert type(query) is Peek, query
         records, next_delayed = peek(queue, query, moment)
         if any(type(record.row) is SealedRow for record in records):
