@@ -298,8 +298,18 @@ def test_acks_and_purges_work_at_the_limit_of_all_nodes(disks):
         with cluster.client() as client:
             client.queue("kept").put_many(KEPT)
             names = fill_every_partition(client)
-            warning = "queues on node1, node2, node3 are at or near their disk limit"
-            until(lambda: warning in shell(cluster, "coterie status"), "status names the limit")
+
+            def names_the_limit():
+                """A node's limit falls while its log is long, so one node can refuse well before
+                the others are near theirs, and can take more later."""
+                with pytest.raises(coterie.Full) as refusal:
+                    while True:
+                        client.queue(names[0]).put_many(BATCH)
+                node = re.search(r"(node\d) has too little disk", str(refusal.value))[1]
+                warning = f"queues on [^;]*{node}[^;]* are at or near their disk limit"
+                return re.search(warning, shell(cluster, "coterie status"))
+
+            until(names_the_limit, "status names the limit")
             client.queue("short").put(b"x")
             for name in names:
                 client.queue(name).get(timeout=5).ack()
