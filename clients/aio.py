@@ -186,6 +186,10 @@ class AsyncClient:
         return await all_queues(self._driver)
 
     @on_loop()
+    async def _queues(self, prefix: str) -> list[dict[str, Any]]:
+        return await all_queues(self._driver, prefix)
+
+    @on_loop()
     async def _replicas(self) -> dict[int, list[str]]:
         return await replicas(self._driver)
 

@@ -1,4 +1,4 @@
-"""Stores values that exceed a cache's limit, for Django, Flask and Celery's results.
+"""Stores values that exceed a cache's limit, for Django, Flask and Celery.
 
 Such a value is split into *parts*, and its key holds a *head* that names them. Each write has its
 own part names, and stores its head last. So a reader gets one write's whole value or a miss.
@@ -141,7 +141,7 @@ class LargeValues:
             if found:
                 self._free(self._parse(key, found[name]))
             return result is not False
-        self._sweep()
+        self.sweep()
         old = self.remote.get(name)  # in case the nodes cannot tell
         # A write that its condition refuses must evict nothing either.
         if write == self.cache.replace and old is None:
@@ -185,6 +185,11 @@ class LargeValues:
         deleted, found = with_heads(self.cache.delete, name := self.name_of(key))
         self._free(self._parse(key, found.get(name, old)))
         return deleted
+
+    def delete_soon(self, key: str, stored: bytes) -> None:
+        """Delete a large value without waiting. `stored` is what the key holds."""
+        if (head := self._parse(key, stored)) is not None:
+            self._abandon(head, self.name_of(key))
 
     def delete_many(self, keys: list[str]) -> int:
         count, found = with_heads(self.cache.delete_many, list(map(self.name_of, keys)))
@@ -282,13 +287,13 @@ class LargeValues:
             with suppress(*TRANSIENT_ERRORS):  # The client keeps retrying a deletion.
                 self.remote.delete_many(self._names(head))
 
-    def _abandon(self, head: _Head) -> None:
+    def _abandon(self, head: _Head, *others: str) -> None:
         """Free the parts without waiting, which in an outage would take a second timeout."""
         remote = self.remote
-        for name in self._names(head):
+        for name in (*self._names(head), *others):
             remote._channel.submit_soon(remote._impl._write_call(Delete(remote.name, name)))
 
-    def _sweep(self) -> None:
+    def sweep(self) -> None:
         """Delete the abandoned parts of all keys, if this client has not done so lately."""
         timer = _sweep_timer(id(self.remote._channel), self.remote.name)
         if monotonic() < timer.due_at:

@@ -108,24 +108,24 @@ def stats_dict(status: QueueStats) -> dict[str, Any]:
     }
 
 
-async def all_queues(driver: Driver) -> list[dict[str, Any]]:
+async def all_queues(driver: Driver, prefix: str = "") -> list[dict[str, Any]]:
     """List all queues by name. Each partition is read at a different instant."""
     driver.attach()
-    first = await _queues_of(driver, 1)  # also learns the partition count
+    first = await _queues_of(driver, 1, prefix)  # also learns the partition count
     assert driver.core is not None
     others = range(2, driver.core.partitions + 1)
-    found = [first, *await asyncio.gather(*[_queues_of(driver, group) for group in others])]
+    rest = await asyncio.gather(*[_queues_of(driver, group, prefix) for group in others])
+    found = [first, *rest]
     return sorted((queue for queues in found for queue in queues), key=lambda queue: queue["name"])
 
 
-async def _queues_of(driver: Driver, group: int) -> list[dict[str, Any]]:
+async def _queues_of(driver: Driver, group: int, prefix: str) -> list[dict[str, Any]]:
     assert driver.core is not None
     queues: list[dict[str, Any]] = []
     after, more = "", True
     while more:
-        response = expect(
-            await driver.request(Call(PLUGIN, GetStats("", after), group=group)), QueueStatsList
-        )
+        call = Call(PLUGIN, GetStats(prefix, after), group=group)
+        response = expect(await driver.request(call), QueueStatsList)
         where = {"partition": group, "primary": driver.core.primary(group)}
         queues += [{**stats_dict(queue), **where} for queue in response.queues]
         more = len(response.queues) == LISTED_MAX

@@ -2,6 +2,7 @@
 
 import json
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from celery import Celery
@@ -196,3 +197,30 @@ def test_an_old_worker_that_leaves_many_queues_shortens_no_lease(connection, old
     old("consumer.cancel()")
     # An old sweeper would delete a queue whose list has expired.
     until(lambda: all(lists.ttl(f"owners/{name}") > 500 for name in names), "each list is renewed")
+
+
+def test_a_command_gets_the_replies_of_an_old_worker(app, connection, old):
+    old("(box := app.control.mailbox(connection))")
+    old("(node := box.Node('old', channel=connection.channel(), handlers={'ping': lambda _: 1}))")
+    old("node.listen()")
+    with ThreadPoolExecutor() as pool:
+        served = pool.submit(old, "connection.drain_events(timeout=30)")
+        assert app.control.ping(limit=1, timeout=30) == [{"old": 1}]
+        served.result()
+
+
+def test_an_old_command_gets_the_replies_of_a_new_worker(app, connection, old):
+    mailbox = app.control.mailbox(connection)
+    mailbox.Node("new", channel=connection.channel(), handlers={"ping": lambda _: 1}).listen()
+    with ThreadPoolExecutor() as pool:
+        replies = pool.submit(old, "app.control.ping(limit=1, timeout=30)")
+        connection.drain_events(timeout=30)
+        assert replies.result() == [{"new": 1}]
+
+
+def test_an_old_worker_keeps_a_large_task_as_a_dead_letter(app, connection, old):
+    app.send_task("t", ["x" * 2_000_000])
+    assert old("kombu.Queue('celery')(connection).get(no_ack=True)") is None
+    connection.transport.large_messages.sweep()
+    assert connection.transport.cluster.queue("celery").redrive() == 1
+    assert Queue("celery")(connection).get(no_ack=True).payload[0] == ["x" * 2_000_000]

@@ -480,8 +480,8 @@ def test_periodic_checks_are_skipped_only_while_all_groups_hibernate():
     cluster.run(2)
     survivor = cluster.others(cluster.leader(0))[0]
     monitor = cluster.monitors[cluster.nodes[survivor].engine]
-    results = [poll() for _ in range(15)]
-    assert not any(results) and 1 <= results.count([]) <= 3
+    results = [poll() for _ in range(60)]  # long enough for the groups' wake-ups to average out
+    assert not any(results) and 4 <= results.count([]) <= 12
     for name in cluster.others(survivor):
         cluster.nodes[name].crash(power=False)
     crashed_at = cluster.sim.scheduler.now

@@ -7,12 +7,15 @@ from pathlib import Path
 from celery import Celery
 from celery.worker.request import Request
 
-import coterie.clients.contrib.celery  # noqa: F401
+from coterie.clients.contrib.celery.broker import large_messages
 
 app = Celery(broker=os.environ["TEST_URL"], backend=os.environ["TEST_URL"])
 app.conf.task_acks_late = True
 app.conf.control_queue_expires = app.conf.event_queue_expires = 1
 app.conf.beat_schedule = {"tick": {"task": "record", "schedule": 0.2, "args": ["tick"]}}
+app.conf.worker_soft_shutdown_timeout = float(os.environ.get("TEST_SOFT_SHUTDOWN_S", 0))
+if limit := os.environ.get("TEST_MESSAGE_BYTES"):
+    large_messages.LARGE_BYTES_MAX = int(limit)
 
 
 class NotedRequest(Request):
@@ -42,3 +45,13 @@ def total(numbers):
 @app.task(name="text")
 def text(length):
     return "x" * length
+
+
+@app.task(name="length")
+def length(value):
+    return sum(map(len, value))
+
+
+@app.task(name="limited", rate_limit="1/h")
+def limited(label):
+    return record(label)

@@ -320,10 +320,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             try:
                 chord.part_returned(request, state, result)
             except TooLarge as error:
-                raise EncodeError(
-                    "a result over 1 MiB cannot be passed to a chord's body; return a reference "
-                    "to it, or make the body immutable"
-                ) from error
+                raise EncodeError(f"{error}, or make the chord's body immutable") from error
 
     def on_chord_part_lost(self, request: Any) -> None:
         """Record that a part's process died before it stored a result."""

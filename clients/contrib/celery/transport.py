@@ -22,17 +22,19 @@ from kombu.utils import json
 from ....bus.signals import is_from_signal
 from ....bus.timers import monotonic
 from ....protocols.queue.messages import ACK, NACK, OUTCOME_UNKNOWN, REJECTED
-from ...errors import TRANSIENT_ERRORS, Empty, PermissionDenied, Unavailable
+from ...errors import TRANSIENT_ERRORS, CoterieError, Empty, PermissionDenied, Unavailable
 from ...queues.message import Message
 from ...queues.queue import Queue
 from ...queues.requests import make_row
 from ...runtime import forks
-from .broker import leftovers
+from .broker import large_messages, leftovers
 from .broker.arguments import QueueArguments
 from .broker.delivery import Settlements, Wakeup
 from .broker.fetcher import Fetcher
 from .broker.heartbeats import HEARTBEAT, SUBSCRIBED, Heartbeats, reroute
+from .broker.large_messages import LargeMessages, PartsMissing
 from .broker.retry_guard import RetryGuard
+from .broker.unacked import Held, Unacked
 from .broker.unprefixed import MARK, Adoption, Mover
 from .clock import Origin, convert_deadlines
 from .cluster import Cluster, cluster_at
@@ -89,7 +91,12 @@ class Channel(virtual.Channel):
         self._no_ack_fetcher = Fetcher(*parts, no_ack=True, is_strict=is_strict)
         self._subscriptions: dict[str, tuple[str, Fetcher]] = {}
         self._positions = itertools.count()
-        self._unacked: dict[int, Message] = {}
+        self._large: LargeMessages = connection.large_messages
+        self._unacked = Unacked()
+        self._unbound: dict[str, str] = {}
+        """The queue that stands in for each reply queue; see replies.py."""
+        self._replies: list[Message] = []
+        """They need no ack, because kombu deletes their queue after the last one."""
         self._auto_delete: set[str] = set()
         self._named: dict[str, set[str]] = {}
         """The arguments that a worker has declared for each queue."""
@@ -158,6 +165,8 @@ class Channel(virtual.Channel):
     def queue_bind(
         self, queue: str, exchange: str = "", routing_key: str = "", *_: Any, **__: Any
     ) -> None:
+        if queue in self._unbound:
+            return
         with self._guard(transient=exchange in self._transient_exchanges):
             self._topology.bind(queue, exchange or "amq.direct", routing_key or "")
 
@@ -172,7 +181,10 @@ class Channel(virtual.Channel):
         return base.to_rabbitmq_queue_arguments(arguments, **options)
 
     def _new_queue(self, queue: str, **options: Any) -> None:
-        if not options:  # a passive declaration
+        if not options or queue in self._unbound:  # The first is a passive declaration.
+            return
+        if queue not in self._auto_delete and (name := self._topology.replies.open(queue)):
+            self._unbound[queue] = name
             return
         arguments = QueueArguments(queue, options.get("arguments"))
         if options.get("auto_delete") or options.get("exclusive"):
@@ -191,9 +203,12 @@ class Channel(virtual.Channel):
 
     def _flushed(self, queue: str) -> Queue:
         """Return the queue once it has what this process has published to it."""
-        stored = self._cluster.queue(queue)
+        stored = self._stored(queue)
         self._cluster.outbox.flush(stored.name)
         return stored
+
+    def _stored(self, queue: str) -> Queue:
+        return self._cluster.queue(self._unbound.get(queue, queue))
 
     def queue_declare(self, queue: str = "", passive: bool = False, **options: Any) -> Any:
         options = {} if passive else {"arguments": None, **options}
@@ -205,11 +220,19 @@ class Channel(virtual.Channel):
     ) -> None:
         if not (if_empty and self._size(queue)):
             self._settlements.wait()
-            self._flushed(queue)
+            stored = self._flushed(queue)
             with self._guard():
-                self._topology.delete_queue(queue)
+                if self._unbound.pop(queue, None):
+                    self._forget_replies()
+                    stored.delete()
+                else:
+                    self._topology.delete_queue(queue)
             self._heartbeats.stop(queue)
             self._auto_delete.discard(queue)
+
+    def _forget_replies(self) -> None:
+        while self._replies:
+            self._replies.pop()._mark_settled()
 
     def _has_queue(self, queue: str, **_: Any) -> bool:
         return bool(self._topology.queue(queue)) or self._size(queue) > 0
@@ -222,7 +245,11 @@ class Channel(virtual.Channel):
     def _purge(self, queue: str) -> int:
         stored = self._flushed(queue)
         with self._guard():
-            return stored.purge()
+            count = stored.purge()
+        if count:
+            with contextlib.suppress(CoterieError):  # Workers sweep too.
+                self._large.sweep()
+        return count
 
     def basic_publish(self, message: Any, exchange: str, routing_key: str, **_: Any) -> None:
         try:
@@ -252,6 +279,8 @@ class Channel(virtual.Channel):
             transient = True
 
         def route() -> list[str]:
+            if "ticket" in headers and (name := self._unbound_route(exchange, routing_key)):
+                return [name]
             # kombu gives None if there is no exchange and no routing key.
             return [queue for queue in self._lookup(exchange, routing_key) if queue is not None]
 
@@ -262,11 +291,32 @@ class Channel(virtual.Channel):
                 queues = route()
             put_in_all(queues, put, message)
 
+    def _unbound_route(self, exchange: str, routing_key: str) -> str | None:
+        name = self._topology.replies.name_of(f"{routing_key}.{exchange}")
+        if name and any(routing_key in keys for keys in self._topology.bindings(exchange).values()):
+            return None
+        return name
+
     def _put(self, queue: str, message: Any, **_: Any) -> None:
-        self._cluster.queue(queue)._put_row(make_row(**self._put_arguments(queue, message)))
+        self._store(queue, message, self._put_arguments(queue, message))
+
+    def _store(self, queue: str, message: Any, arguments: dict[str, Any]) -> None:
+        if not large_messages.is_large(arguments["body"]):
+            self._cluster.queue(queue)._put_row(make_row(**arguments))
+            return
+        stored = self._flushed(queue)
+
+        def put(stub: bytes) -> str:
+            return stored._put_row(make_row(stub, **arguments))
+
+        self._large.send(stored.name, arguments.pop("body"), message["headers"], put)
 
     def _put_later(self, queue: str, message: Any) -> None:
-        row, headers = make_row(**self._put_arguments(queue, message)), message["headers"]
+        arguments = self._put_arguments(queue, message)
+        if large_messages.is_large(arguments["body"]):  # It would exceed the outbox's bound.
+            self._store(queue, message, arguments)
+            return
+        row, headers = make_row(**arguments), message["headers"]
         task_id = headers.get("id") if "task" in headers else None
         self._used_outbox = True
         expendable = _is_expendable(message)
@@ -304,10 +354,10 @@ class Channel(virtual.Channel):
         def deliver(leased: Message) -> None:
             if no_ack:
                 reroute()
-            if (message := self._accept(leased, no_ack)) is not None:
+            if (message := self._accept(leased, no_ack, queue in self._unbound)) is not None:
                 callback(message)
 
-        source = self._cluster.queue(queue)
+        source = self._stored(queue)
         fetcher = self._no_ack_fetcher if no_ack else self._fetcher
         with self._guard():
             self._configure(queue, source)
@@ -360,7 +410,7 @@ class Channel(virtual.Channel):
         adopt = self._options.adopt_unprefixed
         if not self._options.keyprefix or adopt is False:
             return None
-        if self._declared(queue, "expires"):  # a temporary queue
+        if queue in self._unbound or self._declared(queue, "expires"):  # a temporary queue
             return None
         try:
             self._cluster.unprefixed.queue(queue).stats()
@@ -397,45 +447,80 @@ class Channel(virtual.Channel):
                     return self._accept(leased, no_ack)
         return None
 
-    def _accept(self, leased: Message, no_ack: bool) -> Any:
+    def _accept(self, leased: Message, no_ack: bool, is_reply: bool = False) -> Any:
         """Return the kombu message, or dead-letter a body that is none."""
         tag = next(self._delivery_tags)
         try:
             payload = json.loads(leased.body)
+            if key := large_messages.key_of(payload):
+                payload = json.loads(self._large.read(key))
             payload["properties"]["delivery_tag"] = tag
             payload["properties"]["delivery_info"]["redelivered"] = leased.deliveries > 1
             sender = payload["properties"].pop("clock_origin", None)
             if sender and (own := self._cluster.stopwatch.origin()):
                 convert_deadlines(payload["headers"], Origin(*sender), own)
             message = self.Message(payload, channel=self)
-        except Exception as error:
-            if is_from_signal(error):
-                self._count_unacked()
+        except BaseException as error:
+            self._count_unacked()
+            if is_from_signal(error) or not isinstance(error, Exception):
                 self._settlements.release([leased])
                 raise
-            logger.error("Rejecting %r, which is not a kombu message: %r", leased, error)
-            self._count_unacked()
-            self._settlements.add(leased, REJECTED, "not a kombu message")
-            self._settlements.wait()
+            self._refuse(leased, error)
             return None
-        if no_ack:
-            self._settlements.add(leased, ACK, OUTCOME_UNKNOWN)
+        if no_ack and is_reply and not key:
+            self._replies.append(leased)
+        elif no_ack:
+            self._ack(Held(leased, key))
         else:
-            self._unacked[tag] = leased
+            self._unacked.add(tag, Held(leased, key))
             self._count_unacked()
         return message
+
+    def _refuse(self, leased: Message, error: Exception) -> None:
+        if isinstance(error, TRANSIENT_ERRORS):
+            logger.warning("Returning %r, whose parts cannot be read now: %s", leased, error)
+            self._settlements.release([leased])
+            return
+        if isinstance(error, PartsMissing | CoterieError):
+            reason = f"a large message: {error}"
+            logger.error("Rejecting %r, which is %s", leased, reason)
+        else:
+            reason = "not a kombu message"
+            logger.error("Rejecting %r, which is %s: %r", leased, reason, error)
+        self._settlements.add(leased, REJECTED, reason)
+        self._settlements.wait()
+
+    def _ack(self, held: Held) -> None:
+        request = self._settlements.add(held.message, ACK, OUTCOME_UNKNOWN)
+        if held.large_key:
+            self._settlements.wait()
+            if request.completed and request.result is None:  # or else it may be redelivered
+                self._large.free(held.large_key)
+
+    def start_task(self, tag: int) -> bool:
+        """Return False if `drain` has returned the task. Any thread may call it."""
+        return self._unacked.start(tag)
+
+    def drain(self, unstarted: bool) -> None:
+        """Fetch no more, and return what was fetched. With `unstarted`, also return the delivered
+        tasks that have not passed `start_task`. A signal handler may call it."""
+        if self._pid == os.getpid():
+            self._fetcher.stop()
+            if unstarted:
+                self._unacked.return_unstarted()
 
     def _count_unacked(self) -> None:
         self._fetcher.set_unacked(len(self._unacked))
 
     def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
-        for tag in list(self._unacked) if multiple else [delivery_tag]:
-            if tag <= delivery_tag and (leased := self._unacked.pop(tag, None)):
-                self._settlements.add(leased, ACK, OUTCOME_UNKNOWN)
+        for tag in self._unacked.tags() if multiple else [delivery_tag]:
+            if tag <= delivery_tag and (held := self._unacked.take(tag)):
+                self._ack(held)
         self._count_unacked()
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
-        if leased := self._unacked.pop(delivery_tag, None):
+        if held := self._unacked.take(delivery_tag):
+            leased = held.message
             if requeue:
                 self._settlements.add(leased, NACK)
             else:
@@ -444,8 +529,8 @@ class Channel(virtual.Channel):
             self._count_unacked()
 
     def basic_recover(self, requeue: bool = False) -> None:
-        unacked, self._unacked = self._unacked, {}
-        self._settlements.release(unacked.values())
+        taken = filter(None, map(self._unacked.take, self._unacked.tags()))
+        self._settlements.release(held.message for held in taken)
         self._settlements.wait()
         self._count_unacked()
 
@@ -454,6 +539,7 @@ class Channel(virtual.Channel):
             for tag in list(self._subscriptions):
                 self.basic_cancel(tag)
             self.basic_recover()
+            self._forget_replies()
             if self._used_outbox:
                 self._cluster.outbox.flush()
         super().close()
@@ -491,6 +577,7 @@ class Transport(virtual.Transport):
         require_encryption("broker_use_ssl", self.client.ssl, cluster)
         self.cluster = cluster.with_keyprefix(self.options.keyprefix)
         self.topology = Topology(self.cluster)
+        self.large_messages = LargeMessages(self.cluster)
         self.guard = RetryGuard(self.client, cluster.outage)
         with self.guard.connecting():
             self.topology.ping()

@@ -26,6 +26,14 @@ logger = logging.getLogger("coterie.celery")
 SETTLING_MAX = 1_000
 
 
+def release_soon(message: Message) -> None:
+    """For a signal handler or the client's thread, which may neither take a lock nor wait."""
+    request = message._request(RELEASE)
+    request.persistent = True
+    message._mark_settled()
+    message._channel.submit_soon(request)
+
+
 class Settlements:
     """Acks, rejects and releases messages without waiting, so that many share one timeout.
 
@@ -49,7 +57,7 @@ class Settlements:
         self._is_held = False
         self._send()
 
-    def add(self, message: Message, verb: int, reason: str = "") -> None:
+    def add(self, message: Message, verb: int, reason: str = "") -> SettleRequest:
         channel, request = message._channel, message._request(verb, 0, reason)
         request.future, request.persistent = channel.future(), True
         message._mark_settled()
@@ -61,6 +69,7 @@ class Settlements:
         self._collect()
         if len(self._pending) >= SETTLING_MAX:
             self.wait()
+        return request
 
     def release(self, messages: Iterable[Message]) -> None:
         for message in messages:

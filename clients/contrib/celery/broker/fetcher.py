@@ -22,7 +22,7 @@ from ....queues.queue import Queue
 from ....runtime import forks, uwsgi
 from ....runtime.channel import Channel, on_loop
 from ....runtime.sync_api import blocking
-from .delivery import Settlements, Wakeup
+from .delivery import Settlements, Wakeup, release_soon
 
 BUFFER_MAX = 100
 BATCH_S = 0.05
@@ -60,6 +60,7 @@ class Fetcher:
         self._no_ack = no_ack
         self._limit = 0
         self._unacked = 0
+        self._is_stopped = False
         self.after_fork()
         forks.register(self)
 
@@ -116,6 +117,13 @@ class Fetcher:
         self._settlements.release(unused)
         self._wakeup.set()  # Only a poll refills the buffer, because the other queues may end too.
 
+    def stop(self) -> None:
+        """Fetch no more, and release the buffer. A signal handler may call it."""
+        self._is_stopped = True
+        if (loop := self._channel.driver.loop) is not None:
+            with contextlib.suppress(RuntimeError):  # the client has closed
+                loop.call_soon_threadsafe(self._release_buffer)
+
     def set_limit(self, limit: int) -> None:
         """0 is no limit."""
         self._limit = limit
@@ -132,7 +140,7 @@ class Fetcher:
         with self._lock:
             for error in self._errors.values():
                 raise error
-            if not self._buffer:
+            if not self._buffer or self._is_stopped:
                 self._report_room()
                 return False
             message = self._buffer.popleft()
@@ -159,7 +167,7 @@ class Fetcher:
         self._has_new_sources = False
 
     def _room(self) -> int:
-        if self._awaits_poll:
+        if self._awaits_poll or self._is_stopped:
             return 0
         most = min(BUFFER_MAX, self._limit - self._unacked) if self._limit else BUFFER_MAX
         return most - len(self._buffer)
@@ -191,11 +199,19 @@ class Fetcher:
             if isinstance(result, list):
                 self._received += len(result)
                 self._buffer.extend(Message(self._channel, lease, {}) for lease in result)
-                if not self._is_batching and self._is_nearly_full():
+                if self._is_stopped:
+                    self._release_buffer()
+                elif not self._is_batching and self._is_nearly_full():
                     self._start_batch()
             else:
                 self._errors[subscription.name] = unexpected(result)
         self._wakeup.set()
+
+    def _release_buffer(self) -> None:
+        with self._lock:
+            self._end_batch()  # It withdraws the room first, or the messages would come back.
+            while self._buffer:
+                release_soon(self._buffer.popleft())
 
     def _start_batch(self) -> None:
         if self._timer is not None:

@@ -11,7 +11,7 @@ start below zero by the number of parts, so that a part with a negative slot nee
 | Key | Value |
 |---|---|
 | `counter` | run * 2**32 + the last slot taken |
-| a slot's number | A record, or `VOID` |
+| a slot's number | A record, which may be a large value, or `VOID` |
 | `header` | A `Header`. Absent if an earlier release started the chord; its run is 0 |
 | `size` | The number of parts, without added ones |
 | `added.ID`, `added` | Marks an added part; counts such marks, possibly too few |
@@ -30,6 +30,7 @@ import time
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from ..cluster import stored_name
 from .store import Store
 
 VOID = b""
@@ -92,7 +93,7 @@ class ChordLog:
     def append(self, record: bytes) -> int:
         while True:
             slot = self._slot_of(self._store.incr(self._counter, 1, self.ttl))
-            if self._store.add(self._key(slot), record, self.ttl):
+            if self._store.add_large(self._key(slot), record, self.ttl):
                 return slot
 
     def count_addition(self, task_id: str) -> None:
@@ -129,7 +130,7 @@ class ChordLog:
         keys = [self._key(slot) for slot in slots]
         return [
             self._close(key) if record is None else record
-            for key, record in zip(keys, self._store.get_many(keys), strict=True)
+            for key, record in zip(keys, self._store.get_many_large(keys), strict=True)
         ]
 
     def renew(self, slots: range) -> bool:
@@ -138,7 +139,7 @@ class ChordLog:
             return False
         self._store.touch(self._counter, self.ttl)
         for name in ("header", "size", "added", "waste", *slots):
-            self._store.touch(self._key(name), self.ttl)
+            self._store.touch_large(self._key(name), self.ttl)
         return True
 
     def claim(self, seconds: float) -> bool:
@@ -161,10 +162,12 @@ class ChordLog:
         self._store.delete_many(map(self._adder_key, adders))
 
     def delete(self, *names: str | int) -> None:
-        self._store.delete_many(map(self._key, names))
+        self._store.delete_many_large(map(self._key, names))
 
     def _close(self, key: str) -> bytes:
-        return VOID if self._store.add(key, VOID, self.ttl) else self._store.get(key) or VOID
+        if self._store.add(key, VOID, self.ttl):
+            return VOID
+        return self._store.get_large(key) or VOID
 
     def _slot_of(self, counter: int) -> int:
         self.run = (counter + SLOTS_PER_RUN // 2) // SLOTS_PER_RUN
@@ -174,4 +177,4 @@ class ChordLog:
         self._store.set(self._key(name), str(value).encode(), self.ttl)
 
     def _key(self, name: str | int) -> str:
-        return f"{self.run:x}.{name}/{self.key}"
+        return stored_name(f"{self.run:x}.{name}/{self.key}")

@@ -26,6 +26,7 @@ from celery.result import GroupResult
 from kombu.utils.encoding import ensure_bytes
 
 from .....bus.timers import monotonic
+from ...large_values import check_size
 from ..retries import WorkerStopping
 from .chord_digests import Digests
 from .chord_log import VOID, ChordLog, Header, Progress
@@ -132,7 +133,7 @@ class Chord:
     def part_returned(self, request: Any, state: str, result: Any) -> None:
         log, task_id = self._log, str(request.id)
         if state == states.SUCCESS and _ignores_results(request.chord):
-            result = None  # It may be too large for a record.
+            result = None  # It may be large.
         encoded = self._backend.encode_result(result, state)
         slot = self._append([RETURNED, task_id, request.group_index, state, encoded])
         if self._is_early(slot):
@@ -163,7 +164,9 @@ class Chord:
         return slot < known.header.first_slot + known.size - 1
 
     def _append(self, record: list[Any]) -> int:
-        return self._log.append(ensure_bytes(self._backend.encode(record)))
+        encoded = ensure_bytes(self._backend.encode(record))
+        check_size(len(encoded), "result")
+        return self._log.append(encoded)
 
     def _read(self, slots: range) -> list[Any]:
         return [self._backend.decode(record) for record in self._log.read(slots) if record != VOID]

@@ -80,6 +80,13 @@ class Store:
         """Store a value of any size. Readers see the old value until the new one is whole."""
         self._call(self._large.store, self._cache.set, key, value, _ttl(ttl))
 
+    def add_large(self, key: str, value: bytes, ttl: float | None) -> bool:
+        """`key` must be a stored name, also in the other calls for this value."""
+        if len(value) <= CHUNK_BYTES:
+            return self.add(key, value, ttl)
+        large = self._large
+        return self._call(large.store, large.add, key, value, _ttl(ttl))
+
     def get_large(self, key: str) -> bytes | None:
         return self._call(self._large.join, key, self.get(key))
 
@@ -92,3 +99,6 @@ class Store:
 
     def delete_large(self, key: str) -> None:
         self._call(self._large.delete, key, self.get(key))
+
+    def delete_many_large(self, keys: Iterable[str]) -> None:
+        self._call(self._large.delete_many, list(keys))

@@ -6,6 +6,8 @@
     list/ID/LIFETIME   renews the list itself, because earlier releases can see the queue, and
                        would delete it once the list has expired
     ID                 an earlier release, which also renews the list
+
+An ID that starts with `REPLIES_BY_NAME` is of a release that has replies.py.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ RENEWALS = 3
 """The least number of renewals within the time that a lease lasts."""
 DISTURBED = b"a queue may have been deleted"
 """The value of an `alive` key, which is otherwise empty."""
+REPLIES_BY_NAME = "r-"
 
 
 class Lease(NamedTuple):
@@ -38,6 +41,10 @@ class Lease(NamedTuple):
 
 def is_earlier_release(owner: str) -> bool:
     return "/" not in owner
+
+
+def replies_by_name(owner: str) -> bool:
+    return owner.partition("/")[2].startswith(REPLIES_BY_NAME)
 
 
 def _has_own_lease(owner: str) -> bool:
@@ -59,7 +66,7 @@ class Owners:
         self._cache = cache
         self._near = near
         self._owners_max = owners_max
-        self._id = uuid.uuid4().hex
+        self._id = REPLIES_BY_NAME + uuid.uuid4().hex
         self._renewed_at: dict[str, float] = {}
 
     def join_list(self, queue: str, lifetime_s: float, earlier_ttl_s: float) -> tuple[Lease, Rows]:

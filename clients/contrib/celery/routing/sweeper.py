@@ -1,4 +1,4 @@
-"""Deletes the temporary queues that no connection owns.
+"""Deletes the temporary queues that no connection owns, and what lost messages leave behind.
 
 Any owner may sweep. Each does so less often the more of them there are, so a site's sweeps do not
 multiply with its workers, and need no election.
@@ -9,13 +9,17 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from .....bus.timers import monotonic
+from ..broker.large_messages import LargeMessages
 from .catalog import Catalog
 from .owners import Owners, is_earlier_release
+from .replies import Replies, is_unbound
 from .tables import JITTER
 
 PAUSE_ROUNDS_MAX = 100
 QUEUES_MAX = 250
 """A sweep looks at so many queues, chosen at random."""
+LISTING_ROUNDS = 10
+"""A connection lets so many rounds pass between two searches that ask every partition."""
 
 
 def sample(names: Collection[str], count: int) -> set[str]:
@@ -33,7 +37,12 @@ class Sweeper:
         delete: Callable[[str], None],
         is_needed: Callable[[str], bool],
         grace_s: float,
+        replies: Replies,
+        large_messages: LargeMessages,
     ) -> None:
+        self._replies = replies
+        self._large_messages = large_messages
+        self._list_at = 0.0
         self._is_needed = is_needed
         self._grace_s = grace_s
         self._confirm_at = 0.0
@@ -75,9 +84,15 @@ class Sweeper:
         catalog.shorten_head()
         sweepers = len({min(owners) for owners in in_use.values() if owners})
         self._pause_rounds = JITTER.randint(0, min(sweepers, PAUSE_ROUNDS_MAX))
+        if monotonic() >= self._list_at:
+            self._list_at = monotonic() + LISTING_ROUNDS * self._grace_s
+            self._suspects |= self._replies.stored()
+            self._large_messages.sweep()
 
     def _remove(self, queue: str) -> None:
-        if self.is_abandoned(queue):
+        if is_unbound(queue):
+            self._replies.delete_if_unused(queue)
+        elif self.is_abandoned(queue):
             if self._is_needed(queue):
                 return
             self._delete(queue)

@@ -14,7 +14,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-import re
 import threading
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -23,9 +22,11 @@ from .....bus.timers import monotonic
 from ....core.policy import next_keepalive
 from ....errors import CoterieError
 from ....runtime import forks
+from ..broker.large_messages import LargeMessages
 from ..cluster import Cluster
 from .catalog import ALL_NAMED, HEAD_ROWS, PLAIN, UPGRADED, Catalog, arguments_of
 from .owners import RENEWALS, Lease, Owners, is_earlier_release
+from .replies import REPLY_QUEUE, Replies
 from .sweeper import Sweeper, sample
 
 logger = logging.getLogger("coterie.celery")
@@ -35,8 +36,6 @@ OWNERS_MAX = 500
 HEAD_QUEUES = 4
 """A connection shows so many temporary queues to earlier releases, which costs a lease for each.
 That covers a worker's commands, events and replies."""
-REPLY_QUEUE = re.compile(r".+\.reply\..+\.pidbox")
-"""Each control command makes one. Only workers send to it, and the sweep notices earlier ones."""
 CHECKS_AFTER_LAPSE = 2
 """A sweeper may still be deleting the queue during the first."""
 
@@ -65,8 +64,15 @@ class Topology:
         """The parent's temporary queues stay the parent's."""
         self._ownership = Owners(self._owners, self._catalog.near, OWNERS_MAX)
         grace_s = self._cluster.lease / RENEWALS
+        self.replies = Replies(self._cluster, self._catalog, self._ownership)
         self._sweeper = Sweeper(
-            self._catalog, self._ownership, self._delete, self._is_needed, grace_s
+            self._catalog,
+            self._ownership,
+            self._delete,
+            self._is_needed,
+            grace_s,
+            self.replies,
+            LargeMessages(self._cluster),
         )
         self._owned: dict[str, _Owned] = {}
         self._leases: dict[str, Lease] = {}
@@ -258,6 +264,7 @@ class Topology:
     def _room(self, queue: str, auto_delete: bool) -> float:
         if len(self._owned) >= HEAD_QUEUES:
             return self._catalog.room(0)
+        # Only workers send to a reply queue, and the sweep notices those of earlier releases.
         is_always_shown = auto_delete and not REPLY_QUEUE.fullmatch(queue)
         return self._catalog.room(math.inf if is_always_shown else HEAD_ROWS)
 

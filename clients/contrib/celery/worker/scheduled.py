@@ -18,6 +18,7 @@ from kombu.utils import json
 
 from .....bus.signals import reraise_if_from_signal
 from .....protocols.queue.messages import PeekedRow
+from ..broker.large_messages import key_of, preview
 from .eta import eta_of, queues_of, soonest_first
 
 logger = logging.getLogger("coterie.celery")
@@ -65,14 +66,17 @@ def _describe(panel: Any, row: PeekedRow, room: int) -> tuple[dict[str, Any] | N
     consumer = panel.consumer.task_consumer
     try:
         channel = consumer.channel
-        message = channel.Message(json.loads(row.body), channel=channel, accept=consumer.accept)
-        request = Request(message, app=panel.app, hostname=panel.hostname)
+        stored = json.loads(row.body)
+        is_stub = key_of(stored) is not None
+        message = channel.Message(preview(stored), channel=channel, accept=consumer.accept)
+        request = Request(message, app=panel.app, hostname=panel.hostname, decoded=is_stub)
         eta = request.eta.isoformat()
     except Exception as error:
         reraise_if_from_signal(error)
         return None, 0
     for as_text in (False, True):  # Arguments may not suit the reply's size or serializer.
-        task = {"eta": eta, "priority": TIMER_PRIORITY, "request": request.info(safe=as_text)}
+        info = request.info(safe=as_text or is_stub)
+        task = {"eta": eta, "priority": TIMER_PRIORITY, "request": info}
         with contextlib.suppress(EncodeError):
             if (size := _reply_size(panel, task)) <= room or as_text:
                 return task, size

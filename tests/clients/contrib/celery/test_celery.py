@@ -20,7 +20,6 @@ from celery.app.task import Context
 from celery.exceptions import ChordError, TaskRevokedError
 from celery.schedules import crontab
 from kombu import Exchange, Queue
-from kombu.exceptions import EncodeError
 
 from coterie import Empty, TooLarge
 from coterie.clients.contrib.celery import _optional_hello
@@ -93,8 +92,8 @@ def test_results_control_and_events_on_each_pool(site, pool):
     with pytest.raises(TaskRevokedError):
         expired.get(WAIT)
     assert len(site.task("text", 2**21).delay().get(WAIT)) == 2**21
-    with pytest.raises(ChordError, match=EncodeError.__name__):  # too large for an argument
-        chord([site.task("text", n) for n in (1, 2**21)], app=site.app)(site.task("sum")).get(WAIT)
+    texts = chord([site.task("text", n) for n in (1, 2**21)], app=site.app)
+    assert texts(site.task("length")).get(WAIT) == 1 + 2**21
     inspect = site.app.control.inspect(["a@test"], timeout=WAIT)
     assert inspect.stats()["a@test"]["broker"]["transport"] == "coterie"
     assert inspect.conf()["a@test"].get("task_acks_late")
@@ -409,9 +408,10 @@ def test_an_eta_task_is_listed_until_it_is_revoked(site, pool):
 
 @pytest.mark.slow
 def test_a_result_that_is_too_large_to_pass_on_fails_whatever_waits_for_it(site):
+    site.env["TEST_MESSAGE_BYTES"] = "800000"
     site.start("worker -P solo -n a@test --without-mingle --without-gossip")
     step, app = partial(site.task, "sum"), site.app
-    for length in (900_000, 2**21):  # The first fits a chord's log, but no message.
+    for length in (900_000, 2**21):  # The second is also a large value in a chord's log.
         text = partial(site.task, "text", length)
         for canvas in (
             text() | step() | step(),
@@ -424,6 +424,48 @@ def test_a_result_that_is_too_large_to_pass_on_fails_whatever_waits_for_it(site)
             chord([text(), text()], step() | step(), app=app),
             chord([text(), text()], group(step(), step(), app=app), app=app),
         ):
-            with pytest.raises((TooLarge, EncodeError, ChordError), match="a reference"):
+            with pytest.raises((TooLarge, ChordError), match="a reference"):
                 canvas.delay().get(timeout=WAIT)
         assert (text() | step([1]).set(immutable=True)).delay().get(WAIT) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("pool", "stop"),
+    [
+        *((pool, signal.SIGTERM) for pool in ("prefork", "threads", "solo", "gevent")),
+        *([("prefork", signal.SIGQUIT)] if VERSION >= (5, 5) else []),
+    ],
+)
+def test_a_worker_that_shuts_down_returns_its_unstarted_tasks_at_once(site, pool, stop):
+    site.env["TEST_SOFT_SHUTDOWN_S"] = str(WAIT)
+    for label in ("first", "second"):
+        site.task("limited", label).delay()
+    site.task("record", "long", 3 * WAIT).delay()
+    for number in range(5):
+        site.task("record", number).delay()
+    options = "--prefetch-multiplier 6 --without-mingle --without-gossip"
+    worker = site.start(f"worker -P {pool} -c 1 -n a@test {options}")
+    until(lambda: "long" in site.runs(), "the long task runs", WAIT)
+    until(lambda: site.queue.stats()["leased"] >= 6, "the worker has prefetched")
+    started = set(site.runs())
+    worker.send_signal(stop)
+    left = 8 - len(started)
+    until(lambda: site.queue.stats()["ready"] == left, "all others are back")
+    assert worker.poll() is None and set(site.runs()) == started
+    assert [message.deliveries for message in site.queue.peek(8)] == [0] * left
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["threads", "solo", "gevent"])
+def test_no_returned_task_also_runs_on_the_worker_that_stops(site, pool):
+    for number in range(60):
+        site.task("record", number, 0.1).delay()
+    worker = site.start(f"worker -P {pool} -c 2 --prefetch-multiplier 10 --without-mingle")
+    until(lambda: len(site.runs()) > 2, "the worker runs tasks", WAIT)
+    worker.terminate()
+    assert worker.wait(WAIT) == 0
+    stats, ran = site.queue.stats(), len(site.runs())
+    assert ran < 20 and stats["ready"] + stats["leased"] >= 60 - ran
+    if pool != "gevent" or VERSION >= (5, 5):  # 5.4 does not ack the last tasks of a green pool.
+        assert (stats["ready"], stats["leased"]) == (60 - ran, 0)

@@ -297,11 +297,20 @@ def test_a_body_that_cannot_be_sent_fails(site):
         site.result.get(0.1)
 
 
-def test_an_oversized_result_is_an_encode_error_even_if_it_is_ignored(site):
+def test_an_oversized_result_is_an_encode_error_even_if_it_is_ignored(site, monkeypatch):
+    monkeypatch.setattr("coterie.clients.contrib.large_values.LARGE_BYTES_MAX", 2**19)
     site.start(["a"])
     for ignored in (False, True):
         with pytest.raises(EncodeError):
             site.backend.mark_as_done("a", "x" * 2**20, site.request("a", ignore_result=ignored))
+
+
+def test_a_large_result_reaches_the_body_and_leaves_no_part_in_the_log(site):
+    site.start(["a", "b"])
+    for task_id, result in (("a", "x" * 2**21), ("a", "x" * 2**21), ("b", 1)):
+        site.backend.mark_as_done(task_id, result, site.request(task_id, ignore_result=True))
+    assert site.sent == [["x" * 2**21, 1]]
+    assert not list(site.backend._store._cache.keys("chunk."))
 
 
 def test_a_part_may_have_a_large_result_if_the_body_is_immutable(site):

@@ -51,6 +51,15 @@ def test_only_tasks_that_the_worker_accepts_are_listed(panel):
     assert listed(panel) == ids
 
 
+def test_a_large_task_is_listed_and_found_without_its_parts(panel):
+    ids = [send(panel, "x" * size) for size in (1, 3_000_000, 1)]
+    panel.consumer.task_consumer.channel._cluster.cache("messages").clear()
+    assert listed(panel) == ids
+    assert scheduled._with_delayed(lambda _: [], panel)[1]["request"]["args"].startswith("('xxx")
+    rows = panel.queue._peek_soonest(0, 2).messages
+    assert [revocations._is_revoked(row, {ids[1]}) for row in rows] == [False, True]
+
+
 def test_a_long_list_is_cut_with_a_warning(panel, caplog):
     ids = [send(panel, "x" * 200_000) for _ in range(4)]
     assert listed(panel) == ids[:3]

@@ -1,0 +1,64 @@
+"""The messages that a channel has delivered and not yet settled.
+
+A signal handler returns the unstarted ones while pool threads start others, and it may take no
+lock. So each side writes its own mark before it reads the other's.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from ....queues.message import Message
+from .delivery import release_soon
+
+
+class Held(NamedTuple):
+    message: Message
+    large_key: str | None
+    """If the message is a stub; see large_messages.py."""
+
+
+class Unacked:
+    """Keys are delivery tags."""
+
+    def __init__(self) -> None:
+        self._held: dict[int, Held] = {}
+        self._started: set[int] = set()
+        self._returned: set[int] = set()
+        self._is_returning = False
+
+    def __len__(self) -> int:
+        return len(self._held)
+
+    def tags(self) -> list[int]:
+        return list(self._held)
+
+    def add(self, tag: int, held: Held) -> None:
+        self._held[tag] = held
+
+    def take(self, tag: int) -> Held | None:
+        """Only one caller gets it."""
+        held = self._held.pop(tag, None)
+        self._started.discard(tag)
+        return held
+
+    def start(self, tag: int) -> bool:
+        """Return False if the task has gone back to its queue, and must not run."""
+        self._started.add(tag)
+        if tag not in self._held:
+            self._started.discard(tag)
+        elif self._is_returning:
+            self._return(tag)
+        return tag not in self._returned
+
+    def return_unstarted(self) -> None:
+        """Release all that have not passed `start`, and any that ask later."""
+        self._is_returning = True
+        for tag in self.tags():
+            if tag not in self._started:
+                self._return(tag)
+
+    def _return(self, tag: int) -> None:
+        self._returned.add(tag)
+        if held := self.take(tag):
+            release_soon(held.message)

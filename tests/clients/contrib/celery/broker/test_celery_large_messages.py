@@ -1,0 +1,207 @@
+"""Messages that fit no queue: their parts last as long as the message does."""
+
+import uuid
+
+import pytest
+from celery import Celery
+from kombu import Connection, Queue
+
+import coterie
+from coterie.clients.contrib.celery.broker import large_messages
+from coterie.clients.queues.queue import Queue as StoredQueue
+from coterie.protocols.queue.messages import RELEASE
+
+from support.processes import until
+
+TEXT = "x" * 3_000_000
+
+
+@pytest.fixture
+def url(cluster):
+    return f"{cluster.endpoints[0].replace('tcp', 'coterie')}/{uuid.uuid4().hex}"
+
+
+@pytest.fixture
+def connection(url):
+    with Connection(url) as connection:
+        connection.connect()
+        yield connection
+
+
+@pytest.fixture
+def queue(connection):
+    queue = Queue("q")(connection)
+    queue.declare()
+    return queue
+
+
+@pytest.fixture
+def stored(connection):
+    return connection.transport.cluster.queue("q")
+
+
+@pytest.fixture
+def parts(connection):
+    return connection.transport.cluster.cache("messages")
+
+
+@pytest.fixture
+def sweep(connection):
+    return connection.transport.large_messages.sweep
+
+
+@pytest.fixture
+def send(connection, queue):
+    return lambda body=TEXT, **options: connection.Producer().publish(body, "q", **options)
+
+
+def test_it_survives_a_redelivery_and_a_redrive_and_is_freed_by_the_ack(
+    send, queue, stored, parts, sweep
+):
+    send()
+    for settle in ("requeue", "reject"):
+        sweep()
+        message = queue.get(no_ack=False)
+        sweep()
+        assert message.payload == TEXT
+        getattr(message, settle)()
+    sweep()
+    assert stored.redrive() == 1
+    message = queue.get(no_ack=False)
+    assert message.payload == TEXT and len(parts) == 5
+    message.ack()
+    assert not len(parts)
+
+
+def test_a_small_message_takes_no_other_request(send, queue, monkeypatch):
+    monkeypatch.setattr(queue.channel, "_large", None)
+    send("x" * 700_000)
+    message = queue.get(no_ack=False)
+    message.ack()
+    assert len(message.payload) == 700_000
+
+
+def test_a_consumer_without_acks_frees_it(send, queue, parts):
+    send()
+    assert queue.get(no_ack=True).payload == TEXT and not len(parts)
+
+
+def test_a_stale_ack_frees_nothing(send, queue, stored):
+    send()
+    first = queue.get(no_ack=False)
+    leased = queue.channel._unacked._held[first.delivery_tag].message
+    stored._impl._channel.submit_soon(leased._request(RELEASE))
+    until(stored.qsize, "the lease has ended")
+    second = queue.get(no_ack=False)
+    first.ack()
+    second.requeue()
+    assert queue.get(no_ack=False).payload == TEXT
+
+
+@pytest.mark.parametrize("end", ["purge", "delete", "discard", "expire", "overflow"])
+def test_a_sweep_frees_it_however_it_left_a_busy_queue(send, queue, stored, parts, sweep, end):
+    send(expiration=0.2 if end == "expire" else None)
+    if end == "discard":
+        queue.get(no_ack=False).reject()
+        stored.purge(dead=True)
+    elif end == "expire":
+        until(lambda: stored.stats()["expired"], "it expires")
+    elif end == "overflow":
+        stored.configure(max_length=1, on_full="drop_oldest")
+    else:
+        getattr(stored, end)()
+    send(TEXT + "kept")
+    sweep()
+    assert len(parts) == 5
+    assert queue.get(no_ack=False).payload == TEXT + "kept"
+
+
+def test_celerys_purge_frees_it_at_once(send, queue, parts):
+    send()
+    assert queue.purge() == 1 and not len(parts)
+
+
+def test_the_owner_of_a_temporary_queue_sweeps(url, send, stored, parts):
+    send()
+    stored.purge()
+    with Connection(f"{url}?lease=1") as worker:
+        Queue("commands", auto_delete=True)(worker).declare()
+        until(lambda: not len(parts), "the parts are freed")
+
+
+def test_an_older_cluster_frees_it_once_the_queue_is_empty(send, stored, parts, sweep, monkeypatch):
+    def refuse(*_):
+        raise coterie.Unsupported("needs cluster version 8")
+
+    monkeypatch.setattr(StoredQueue, "_may_hold", refuse)
+    send()
+    sweep()
+    assert len(parts) == 5
+    stored.purge()
+    sweep()
+    assert not len(parts)
+
+
+@pytest.mark.parametrize("is_queued", [True, False])
+def test_a_sender_that_never_learns_the_id_loses_and_leaks_nothing(
+    send, queue, parts, sweep, monkeypatch, is_queued
+):
+    def put(self, row):
+        sweep()  # The queue is empty, but the write is recent.
+        if is_queued:
+            put_row(self, row)
+        raise coterie.Indeterminate("no response")
+
+    put_row = StoredQueue._put_row
+    monkeypatch.setattr(StoredQueue, "_put_row", put)
+    with pytest.raises(Exception, match="no response"):
+        send()
+    assert len(parts) == 5
+    monkeypatch.setattr(large_messages, "WRITE_MAX_S", -5)
+    sweep()
+    assert len(parts) == (5 if is_queued else 0)
+
+
+def test_a_sender_that_was_paused_for_long_does_not_confirm(send, monkeypatch):
+    monkeypatch.setattr(large_messages, "WRITE_MAX_S", -5)
+    with pytest.raises(Exception, match="send it again"):
+        send()
+
+
+def test_a_refused_message_leaves_no_parts(send, stored, parts, monkeypatch):
+    stored.configure(max_length=1)
+    send("small")
+    with pytest.raises(coterie.Full):
+        send()
+    until(lambda: not len(parts), "the parts are freed")
+    monkeypatch.setattr(large_messages, "LARGE_BYTES_MAX", 2 << 20)
+    with pytest.raises(coterie.TooLarge, match="over 2 MiB"):
+        send()
+    assert not len(parts)
+
+
+def test_missing_parts_make_a_dead_letter_and_an_outage_does_not(
+    send, queue, stored, parts, monkeypatch
+):
+    def fail(*_):
+        raise coterie.Unavailable("no leader")
+
+    send()
+    with monkeypatch.context() as patch:
+        patch.setattr(large_messages.LargeMessages, "read", fail)
+        assert queue.get(no_ack=False) is None
+    until(stored.qsize, "it is back")
+    assert stored.peek()[0].deliveries == 0
+    parts.delete(next(parts.keys("chunk.")))
+    assert queue.get(no_ack=False) is None
+    assert "parts are missing" in stored.dead_letters()[0].reason
+
+
+def test_unconfirmed_tasks_keep_their_order_and_a_large_one_its_eta(url, queue, stored):
+    with Celery(broker=url, set_as_current=False) as app:
+        app.conf.broker_transport_options = {"confirm_publish": False}
+        for text in ("a", TEXT, "b"):
+            app.send_task("t", [text], queue="q")
+        app.send_task("t", [TEXT], queue="q", countdown=600)
+        assert [len(queue.get(no_ack=True).payload[0][0]) for _ in range(3)] == [1, len(TEXT), 1]
+    assert stored.stats()["delayed"] == 1

@@ -1,0 +1,111 @@
+"""Replies to control commands, whose queue is not in the catalog."""
+
+import contextlib
+import re
+import threading
+import uuid
+
+import pytest
+from celery import Celery
+
+from coterie.clients.contrib.celery.cluster import cluster_at
+from coterie.clients.contrib.celery.routing import catalog, owners
+
+from support.clusters import new_cluster
+from support.http_client import http_request
+from support.processes import until
+
+
+def app_on(cluster, query=""):
+    url = f"{cluster.endpoints[0].replace('tcp', 'coterie')}/{uuid.uuid4().hex}{query}"
+    return Celery(broker=url, set_as_current=False)
+
+
+@contextlib.contextmanager
+def worker(app, name, ping=lambda _: "pong"):
+    def serve():
+        while not stopping.is_set():
+            with contextlib.suppress(TimeoutError):
+                connection.drain_events(timeout=0.05)
+
+    stopping = threading.Event()
+    with app.connection() as connection:
+        mailbox = app.control.mailbox(connection)
+        mailbox.Node(name, channel=connection.default_channel, handlers={"ping": ping}).listen()
+        thread = threading.Thread(target=serve)
+        thread.start()
+        try:
+            yield connection.transport.topology
+        finally:
+            stopping.set()
+            thread.join()
+
+
+def test_a_ping_takes_at_most_seven_commits_and_leaves_nothing():
+    def commits():
+        text = http_request(cluster.http[0], "GET", "/metrics", headers={"Accept": "text/plain"})
+        found = re.findall(r"^coterie_\w*commit_index\S* (\S+)", text.body.decode(), re.M)
+        return sum(map(float, found))
+
+    with new_cluster(1) as cluster, app_on(cluster, "?lease=600") as app, worker(app, "a") as view:
+        assert app.control.ping(limit=1, timeout=30) == [{"a": "pong"}]
+        before = commits()
+        for _ in range(10):
+            assert app.control.ping(limit=1, timeout=30) == [{"a": "pong"}]
+        assert 30 <= commits() - before <= 70
+        assert not view.replies.stored() and list(view.queues()) == ["a.celery.pidbox"]
+
+
+def test_a_short_process_opens_no_near_cache_and_a_busy_one_does(cluster):
+    app = app_on(cluster)
+    probe = Celery(broker=app.conf.broker_url + "?lease=9", set_as_current=False)  # its own client
+    with app, probe, worker(app, "a"):
+        assert probe.control.ping(limit=1, timeout=30)
+        [cache] = cluster_at(probe.conf.broker_url).near_caches.values()
+        assert not cache._impl._near
+        for _ in range(catalog.REMOTE_READS):
+            probe.send_task("t")
+        assert cache._impl._lru.lines
+
+
+def test_one_earlier_worker_brings_the_binding_back(cluster, monkeypatch):
+    with app_on(cluster) as app, worker(app, "a") as view, contextlib.ExitStack() as stack:
+        with monkeypatch.context() as patch:
+            patch.setattr(owners, "REPLIES_BY_NAME", "")
+            stack.enter_context(worker(app, "b"))
+        assert len(app.control.ping(limit=2, timeout=30)) == 2
+        assert any("reply" in name for name in view.queues())
+
+
+def test_a_late_reply_does_not_count_for_the_next_command(cluster):
+    answers, may_answer = iter(["late", "in time"]), threading.Event()
+    app = app_on(cluster, "?lease=600")
+    with app, worker(app, "a", lambda _: may_answer.wait(30) and next(answers)) as view:
+        assert app.control.ping(timeout=0.01) == []
+        may_answer.set()
+        [name] = until(view.replies.stored, "the reply has its queue")
+        until(cluster_at(app.conf.broker_url).queue(name).qsize, "the reply is stored")
+        assert app.control.ping(limit=1, timeout=30) == [{"a": "in time"}]
+
+
+def test_a_sweep_deletes_only_reply_queues_without_a_consumer(cluster):
+    with app_on(cluster, "?lease=1") as app, app.connection() as connection:
+        site = connection.connect() and cluster_at(app.conf.broker_url)
+        replies = connection.transport.topology.replies
+        left, used = (replies.name_of(f"{name}.reply.celery.pidbox") for name in "ab")
+        for name in (left, used, "celery.pidbox-reply.mine"):
+            site.queue(name).put(b"reply")
+        with contextlib.closing(site.queue(used).messages(auto_extend=True)) as messages:
+            next(messages)
+            with worker(app, "a") as view:
+                until(lambda: left not in replies.stored(), "it is swept")
+                until(lambda: not view._sweeper._suspects, "the sweep has ended")
+            assert replies.stored() == {used}
+        assert site.queue("celery.pidbox-reply.mine").qsize() == 1
+
+
+@pytest.mark.parametrize("size", [10, 3_000_000])
+def test_a_reply_of_any_size_arrives_once(cluster, size):
+    with app_on(cluster, "?lease=1") as app, worker(app, "a", lambda _: "x" * size):
+        assert app.control.ping(timeout=3) == [{"a": "x" * size}]
+        assert not len(cluster_at(app.conf.broker_url).cache("messages"))
