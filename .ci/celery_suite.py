@@ -9,8 +9,8 @@ import re
 import socket
 import subprocess
 import sys
-from pathlib import Path
 
+import framework_suite
 import pytest
 from celery.result import allow_join_result
 
@@ -68,13 +68,7 @@ def allow_get():
 
 
 def rewrite(pattern, replacement):
-    found = 0
-    for path in Path("t/integration").glob("*.py"):
-        text, count = re.subn(pattern, replacement, path.read_text())
-        path.write_text(text)
-        found += count
-    if not found:
-        sys.exit(f"Celery's tests no longer contain {pattern!r}. Update {__file__}.")
+    framework_suite.rewrite(pattern, replacement, "t/integration")
 
 
 def adapt_tests(closed_port):

@@ -1,4 +1,4 @@
-"""What `dramatiq_suite.py` and `taskiq_suite.py` share. Each is a program and a pytest plugin."""
+"""What the frameworks' `*_suite.py` share. Each is a program and a pytest plugin."""
 
 import os
 import re
@@ -16,9 +16,9 @@ def new_url():
     return f"coterie:///{uuid.uuid4().hex}"
 
 
-def rewrite(pattern, replacement):
+def rewrite(pattern, replacement, folder="tests"):
     found = 0
-    for path in Path("tests").rglob("*.py"):
+    for path in Path(folder).rglob("*.py"):
         text, count = re.subn(pattern, replacement, path.read_text())
         path.write_text(text)
         found += count

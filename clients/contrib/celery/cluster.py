@@ -12,7 +12,7 @@ from ...cache.cache import Cache
 from ...queues.queue import Queue
 from ...sync import Client
 from ..names import valid_name
-from ..urls import parse_url, whole_number
+from ..urls import parse_worker_url
 from .announcements import Announcements
 from .clock import Stopwatch
 from .outage import Outage
@@ -41,12 +41,12 @@ class Cluster:
     """The client, name prefix and limits that a URL selects. Raises ValueError for a bad URL."""
 
     def __init__(self, url: str) -> None:
-        endpoints, self.prefix, options = parse_url(url, ("keys", "lease", "max_deliveries"))
-        self.lease = whole_number(options, "lease", "seconds", 3600) or 10
-        self._max_deliveries = whole_number(options, "max_deliveries", "deliveries", 1_000_000)
+        self.prefix, client_options, settings = parse_worker_url(url)
+        self.lease: int = settings["visibility"]
+        self._max_deliveries: int | None = settings.get("max_deliveries")
         self.max_deliveries = self._max_deliveries or MAX_DELIVERIES
         self.url = url
-        self.client = Client(endpoints or None, keys=options.get("keys"), session_ttl=self.lease)
+        self.client = Client(**client_options)
         self.encrypted = self.client._channel.driver.settings.keys is not None
         topology = self.cache("topology")
         self.outage = Outage(self.client._channel, topology.name)
