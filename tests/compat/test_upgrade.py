@@ -273,7 +273,10 @@ def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(
         nodes.check()
         if raises_version:
             too_old = rf"(lacks cluster|data is at) version {CLUSTER_VERSION}"
-            assert re.search(too_old, nodes.refusal(2, old))
+            codes = [76]
+            if release == "b7ca848":  # It decodes its snapshots before it reads any version.
+                too_old, codes = f"{too_old}|its contents make no sense here", [76, 65]
+            assert re.search(too_old, nodes.refusal(2, old, codes))
             shutil.rmtree(tmp_path / "node2")
             assert re.search(too_old, nodes.refusal(2, old))
     released = digests(old)

@@ -7,7 +7,7 @@ from pathlib import Path
 from celery import Celery
 from celery.worker.request import Request
 
-from coterie.clients.contrib.celery.broker import large_messages
+from coterie.clients.contrib.celery import large_messages
 
 app = Celery(broker=os.environ["TEST_URL"], backend=os.environ["TEST_URL"])
 app.conf.task_acks_late = True

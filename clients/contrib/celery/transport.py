@@ -27,17 +27,18 @@ from ...queues.message import Message
 from ...queues.queue import Queue
 from ...queues.requests import make_row
 from ...runtime import forks
-from .broker import large_messages, leftovers
+from . import large_messages
+from .broker import leftovers
 from .broker.arguments import QueueArguments
 from .broker.delivery import Settlements, Wakeup
 from .broker.fetcher import Fetcher
 from .broker.heartbeats import HEARTBEAT, SUBSCRIBED, Heartbeats, reroute
-from .broker.large_messages import LargeMessages, PartsMissing
 from .broker.retry_guard import RetryGuard
 from .broker.unacked import Held, Unacked
 from .broker.unprefixed import MARK, Adoption, Mover
 from .clock import Origin, convert_deadlines
 from .cluster import Cluster, cluster_at
+from .large_messages import LargeMessages, PartsMissing
 from .options import PRIORITY_MAX, TransportOptions, require_encryption
 from .outage import JUST_FAILED
 from .outbox import Outgoing

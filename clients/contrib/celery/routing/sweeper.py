@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from .....bus.timers import monotonic
-from ..broker.large_messages import LargeMessages
+from ..large_messages import LargeMessages
 from .catalog import Catalog
 from .owners import Owners, is_earlier_release
 from .replies import Replies, is_unbound

@@ -22,8 +22,8 @@ from .....bus.timers import monotonic
 from ....core.policy import next_keepalive
 from ....errors import CoterieError
 from ....runtime import forks
-from ..broker.large_messages import LargeMessages
 from ..cluster import Cluster
+from ..large_messages import LargeMessages
 from .catalog import ALL_NAMED, HEAD_ROWS, PLAIN, UPGRADED, Catalog, arguments_of
 from .owners import RENEWALS, Lease, Owners, is_earlier_release
 from .replies import REPLY_QUEUE, Replies

@@ -18,7 +18,7 @@ from kombu.utils import json
 
 from .....bus.signals import reraise_if_from_signal
 from .....protocols.queue.messages import PeekedRow
-from ..broker.large_messages import key_of, preview
+from ..large_messages import key_of, preview
 from .eta import eta_of, queues_of, soonest_first
 
 logger = logging.getLogger("coterie.celery")

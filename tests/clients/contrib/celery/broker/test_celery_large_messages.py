@@ -7,7 +7,7 @@ from celery import Celery
 from kombu import Connection, Queue
 
 import coterie
-from coterie.clients.contrib.celery.broker import large_messages
+from coterie.clients.contrib.celery import large_messages
 from coterie.clients.queues.queue import Queue as StoredQueue
 from coterie.protocols.queue.messages import RELEASE
 

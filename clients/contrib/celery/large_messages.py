@@ -18,11 +18,11 @@ from typing import Any, NamedTuple
 
 from kombu.utils import json
 
-from .....protocols.queue.admission import BODY_BYTES_MAX
-from ....errors import CoterieError, Indeterminate, PermissionDenied, TooLarge, Unsupported
-from ....queues.queue import PEEK_MAX, Queue
-from ...large_values import LARGE_BYTES_MAX, WRITE_MAX_S, LargeValues
-from ..cluster import Cluster, stored_name
+from ....protocols.queue.admission import BODY_BYTES_MAX
+from ...errors import CoterieError, Indeterminate, PermissionDenied, TooLarge, Unsupported
+from ...queues.queue import PEEK_MAX, Queue
+from ..large_values import LARGE_BYTES_MAX, WRITE_MAX_S, LargeValues
+from .cluster import Cluster, stored_name
 
 FIELD = "coterie_large"
 KEY_PREFIX = "message."
