@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import secrets
 from collections.abc import Callable
 from typing import Any
@@ -14,9 +15,9 @@ from dramatiq.results.backend import DEFAULT_TIMEOUT
 from dramatiq.results.result import wrap_exception, wrap_result
 
 from ...cache.keys import key as stored_key
-from ...errors import TooLarge
+from ..retrying import text_of
 from ..urls import parse_worker_url
-from .cluster import call, client_at, poll
+from .cluster import call, client_at, finishing, poll
 
 WRITES_MAX = 64
 """How many of its latest writes a counter remembers."""
@@ -44,25 +45,36 @@ class CoterieResultBackend(ResultBackend):
         return self.unwrap_result(self.encoder.decode(data))  # type: ignore[no-untyped-call]
 
     def store_result(self, message: Any, result: Any, ttl: int) -> None:
-        try:
-            self._write(message, wrap_result(result), ttl)  # type: ignore[no-untyped-call]
-        except TooLarge as error:  # Tell the caller, who would otherwise wait in vain.
-            self.store_exception(message, error, ttl)
-            raise
+        self._write(message, wrap_result(result), ttl)  # type: ignore[no-untyped-call]
 
     def store_exception(self, message: Any, exception: Exception, ttl: int) -> None:
-        self._write(message, wrap_exception(exception), ttl)  # type: ignore[no-untyped-call]
+        wrapped = wrap_exception(Exception())  # type: ignore[no-untyped-call]
+        wrapped["exn"] |= {"type": type(exception).__name__, "msg": text_of(exception)}
+        self._write(message, wrapped, ttl)
 
     def _write(self, message: Any, wrapped: Any, ttl_ms: int) -> None:
         name = stored_key(self.build_message_key(message))
         call(self.cache.set, name, self.encoder.encode(wrapped), ttl=ttl_ms / 1000)
 
 
+def _member_of(key: str) -> bytes | None:
+    """The id of the write, if it counts a finished member of a group."""
+    message = finishing()
+    if hasattr(message, "identity") and message.options.get("group_completion_uuid") == key:
+        return hashlib.blake2b(message.identity.encode(), digest_size=8).digest()
+    return None
+
+
+def _mark(key: str, write: bytes) -> str:
+    return stored_key("counted", key, write.hex())
+
+
 class CoterieRateLimiterBackend(RateLimiterBackend):
     """Counters for Dramatiq's rate limiters, barriers and group callbacks.
 
     A write whose response is lost must not count twice, or a barrier would open early. So each
-    counter is stored with the ids of its latest writes.
+    counter is stored with the ids of its latest writes. Nor may a group's member count twice if it
+    runs again. Its write has the same id each time, and gets a key once the counter drops that id.
     """
 
     def __init__(self, url: str = "coterie://") -> None:
@@ -112,7 +124,12 @@ class CoterieRateLimiterBackend(RateLimiterBackend):
 
     def _update(self, key: str, ttl_ms: int, change: Callable[[int | None], int | None]) -> bool:
         """Atomically replace a count with `change(count)`, unless that is None."""
-        name, write, ttl_s = stored_key(key), secrets.token_bytes(8), ttl_ms / 1000
+        name, member, ttl_s = stored_key(key), _member_of(key), ttl_ms / 1000
+        write = member or secrets.token_bytes(8)
+
+        def is_applied(writes: list[bytes]) -> bool:
+            may_be_dropped = member and len(writes) == WRITES_MAX
+            return write in writes or bool(may_be_dropped and _mark(key, write) in self.cache)
 
         def attempt() -> bool:
             while True:
@@ -124,10 +141,12 @@ class CoterieRateLimiterBackend(RateLimiterBackend):
                     if self.cache.add(name, (new, [write]), ttl=ttl_s):
                         return True
                     continue
-                if write not in writes:
+                if not is_applied(writes):
                     if (new := change(old)) is None:
                         self._ensure_expiry(name, ttl_s)
                         return False
+                    if member and len(writes) == WRITES_MAX:
+                        self.cache.set(_mark(key, writes[-1]), (0, ()), ttl=ttl_s)
                     if self.cache.cas(name, (new, [write, *writes][:WRITES_MAX]), version) is None:
                         continue
                 self.cache.touch(name, ttl_s)

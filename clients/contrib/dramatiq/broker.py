@@ -17,19 +17,19 @@ from typing import Any
 import dramatiq
 from dramatiq.common import q_name
 from dramatiq.errors import QueueJoinTimeout
+from dramatiq.middleware import TimeLimit
 
 from ...cache.keys import key
 from ...errors import Empty, StaleLease
 from ...queues.message import Message
 from ...queues.queue import Queue
+from ..retrying import COPY_TTL_S, TEXT_CHARACTERS, can_retry_in_place, describe
 from ..urls import parse_worker_url
-from .cluster import call, client_at, in_worker, logger, poll, this_thread
+from .cluster import call, call_once, client_at, in_worker, logger, poll, this_thread
 
 QUEUES_MAX = 1_000
 """Queue objects that a broker keeps for reuse."""
 BATCH_MAX = 1_000
-COPY_TTL_S = 7 * 86_400
-"""How long a retry's copy outlasts its delay. Without it, the count of retries starts again."""
 
 
 class CoterieBroker(dramatiq.Broker):
@@ -51,7 +51,17 @@ class CoterieBroker(dramatiq.Broker):
     def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
         if signal in ("worker_thread_boot", "consumer_thread_boot"):
             this_thread.is_worker = True
-        super().emit_after(signal, *args, **kwargs)
+        if signal not in ("process_message", "skip_message"):
+            super().emit_after(signal, *args, **kwargs)
+            return
+        for middleware in self.middleware:
+            if isinstance(middleware, TimeLimit):  # A wait for the cluster is not the actor's time.
+                middleware.after_process_message(self, args[0])  # type: ignore[no-untyped-call]
+        this_thread.finishing = args[0]
+        try:
+            super().emit_after(signal, *args, **kwargs)
+        finally:
+            this_thread.finishing = None
 
     def declare_queue(self, queue_name: str) -> None:
         if queue_name not in self.queues:
@@ -63,6 +73,8 @@ class CoterieBroker(dramatiq.Broker):
         self, message: dramatiq.Message[Any], *, delay: int | None = None
     ) -> dramatiq.Message[Any]:
         copy = message.copy()
+        if isinstance(message, Delivery) and "traceback" in copy.options:
+            copy.options["traceback"] = copy.options["traceback"][:TEXT_CHARACTERS]
         self.emit_before("enqueue", copy, delay)
         body, delay_s = copy.encode(), max(delay or 0, 0) / 1000
         if isinstance(message, Delivery) and message.can_retry_in_place():
@@ -100,10 +112,6 @@ def put(queue: Queue, body: bytes, delay_s: float) -> None:
     call(queue.put, body, delay=delay_s, dedup_id=dedup_id)
 
 
-def describe(error: BaseException | None) -> str:
-    return f"{type(error).__name__}: {error}" if error else "a middleware failed the message"
-
-
 class Delivery(dramatiq.MessageProxy):
     """A message in a worker. It knows its consumer, because Dramatiq may replace that meanwhile."""
 
@@ -119,9 +127,13 @@ class Delivery(dramatiq.MessageProxy):
         super().stuff_exception(exception)
         self.failure = describe(exception)
 
+    @property
+    def identity(self) -> str:
+        """It is the same in each delivery. Two sends of one message have the same `message_id`."""
+        return self.consumer._key(self.lease)
+
     def can_retry_in_place(self) -> bool:
-        # Half of the deliveries are kept for crashes. After that, the retry is a new message.
-        has_spare = self.lease.deliveries < self.consumer.max_deliveries // 2
+        has_spare = can_retry_in_place(self.lease.deliveries, self.consumer.max_deliveries)
         return bool(self.failure) and has_spare and not (self.retry or self.is_settled)
 
 
@@ -131,9 +143,10 @@ class Consumer(dramatiq.Consumer):
     def __init__(self, broker: CoterieBroker, name: str, prefetch: int, timeout_s: float) -> None:
         self._name, self._timeout_s = name, timeout_s
         self._queue, self._copies = broker.queue(name), broker.copies
-        stored, wanted = call(self._queue.stats)["settings"], broker.url.queue
+        # In an outage, Dramatiq makes a new consumer, and can stop meanwhile.
+        stored, wanted = call_once(self._queue.stats)["settings"], broker.url.queue
         if not wanted.items() <= stored.items():
-            call(self._queue.configure, **wanted)
+            call_once(self._queue.configure, **wanted)
         self.max_deliveries: int = (stored | wanted)["max_deliveries"]
         self._messages = self._queue.messages(auto_extend=True)
         self._received: deque[Message] = deque()
@@ -206,10 +219,9 @@ class Consumer(dramatiq.Consumer):
             message.stuff_exception(error)
             message.fail()
         if message.failed:
-            call(lease.reject, message.failure or describe(None))
+            call(lease.reject, message.failure or "a middleware failed the message")
         else:
-            # A group counts each run of a member, so keep the time for a second run short.
-            call(lease.ack, wait="group_completion_uuid" in message.options)
+            call(lease.ack, wait=False)
         if lease.deliveries > 1:
             call(self._copies.delete, self._key(lease))
 

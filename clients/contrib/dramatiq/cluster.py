@@ -2,7 +2,7 @@
 
 Dramatiq logs a middleware's error and then acks the message. A failed write would therefore lose a
 result or the rest of a pipeline. So a worker's threads repeat a call until it succeeds, while other
-threads get an error.
+threads get an error. If the cluster refuses such a write, the message becomes a dead letter.
 """
 
 from __future__ import annotations
@@ -12,12 +12,13 @@ import logging
 import threading
 import time
 from collections.abc import Callable
-from typing import ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 from dramatiq.errors import ConnectionFailed
 
-from ...errors import Busy, Indeterminate, Unavailable
+from ...errors import Busy, Full, Indeterminate, Unavailable
 from ...sync import Client
+from ..retrying import ROOM_WAIT_S
 from ..urls import parse_worker_url
 
 RETRY_S = 0.5
@@ -39,14 +40,32 @@ def in_worker() -> bool:
     return getattr(this_thread, "is_worker", False)
 
 
+def finishing() -> Any:
+    """The message whose middleware this thread runs after its actor, or None."""
+    return getattr(this_thread, "finishing", None)
+
+
+def call_once(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    try:
+        return function(*args, **kwargs)
+    except (Unavailable, Indeterminate, Busy) as error:
+        raise ConnectionFailed(error) from error  # type: ignore[no-untyped-call]
+
+
 def call(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Make a call that is safe to repeat. Outside a worker, an outage raises `ConnectionFailed`."""
+    deadline = time.monotonic() + ROOM_WAIT_S
     while True:
         try:
-            return function(*args, **kwargs)
-        except (Unavailable, Indeterminate, Busy) as error:
-            if not in_worker():
-                raise ConnectionFailed(error) from error  # type: ignore[no-untyped-call]
+            return call_once(function, *args, **kwargs)
+        except Exception as error:
+            is_outage = isinstance(error, ConnectionFailed) and in_worker()
+            may_fit = isinstance(error, Full) and finishing() and time.monotonic() < deadline
+            if not (is_outage or may_fit):
+                if message := finishing():
+                    message.stuff_exception(error)
+                    message.fail()
+                raise
             logger.warning("Waiting for the cluster: %s", error)
             time.sleep(RETRY_S)
 

@@ -2,13 +2,24 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncGenerator
 
 from taskiq import AckableMessage, AsyncBroker, BrokerMessage
 
+from ..retrying import describe
 from .cluster import Cluster, call
-from .deliveries import Delivery, Put, Source, Watcher, current, describe
+from .deliveries import Delivery, Put, Source, Watcher, current
 from .leases import Background, Leases
+
+
+def _number(message: BrokerMessage, label: str) -> float:
+    """taskiq passes each label as text, also None."""
+    value = message.labels.get(label)
+    try:
+        return 0.0 if value in (None, "", "None") else float(value)
+    except (TypeError, ValueError):
+        raise ValueError(f"the label {label} must be a number, not {value!r}") from None
 
 
 class CoterieBroker(AsyncBroker):
@@ -32,13 +43,15 @@ class CoterieBroker(AsyncBroker):
     async def kick(self, message: BrokerMessage) -> None:
         labels = message.labels
         queue = self._cluster.queue(labels.get("queue_name") or self.queue_name)
-        delay_s = max(float(labels.get("delay") or 0), 0.0)
-        put = Put(message.message, delay_s, int(labels.get("priority") or 0))
+        delay_s = max(_number(message, "delay"), 0.0)
+        put = Put(message.message, delay_s, int(_number(message, "priority")))
         delivery = current.get()
         if delivery and delivery.is_retried_by(message.task_id, queue):
             delivery.retry = put
+        elif self.is_scheduler_process:  # It repeats no send, and holds up no worker.
+            await put.send(queue, room_wait_s=math.inf)
         else:
-            await put.send(queue, persist=delivery is not None or self.is_scheduler_process)
+            await put.send(queue, persist=delivery is not None)
 
     async def listen(self) -> AsyncGenerator[AckableMessage, None]:
         if self._watcher not in self.middlewares:

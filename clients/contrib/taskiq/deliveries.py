@@ -22,18 +22,13 @@ from ...cache.keys import key
 from ...errors import StaleLease
 from ...queues.message import AsyncMessage
 from ...queues.queue import AsyncQueue
+from ..retrying import COPY_TTL_S, can_retry_in_place, describe
 from .cluster import call, logger
 from .leases import Background
 
-COPY_TTL_S = 7 * 86_400
-"""How long a retry's copy outlasts its delay. Without it, the count of retries starts again."""
 UNACKED_DELAY_S = 5
 
 current: ContextVar[Delivery | None] = ContextVar("coterie_delivery", default=None)
-
-
-def describe(error: BaseException) -> str:
-    return f"{type(error).__name__}: {error}"
 
 
 class Put(NamedTuple):
@@ -41,13 +36,14 @@ class Put(NamedTuple):
     delay_s: float
     priority: int
 
-    async def send(self, queue: AsyncQueue, persist: bool = True) -> None:
+    async def send(self, queue: AsyncQueue, persist: bool = True, room_wait_s: float = 0.0) -> None:
         dedup_id = uuid.uuid4().hex if persist else None
         await call(
             lambda: queue.put(
                 self.body, delay=self.delay_s, priority=self.priority, dedup_id=dedup_id
             ),
             persist=persist,
+            room_wait_s=room_wait_s,
         )
 
 
@@ -105,8 +101,7 @@ class Delivery:
     async def _finish(self) -> None:
         lease, retry, result = self.lease, self.retry, self.result
         queue, copies, max_deliveries, background = self.source
-        # Half of the deliveries are kept for crashes. After that, the retry is a new message.
-        if retry and self.failure and lease.deliveries < max_deliveries // 2:
+        if retry and self.failure and can_retry_in_place(lease.deliveries, max_deliveries):
             await call(lambda: copies.set(self._key(), retry.body, ttl=retry.delay_s + COPY_TTL_S))
             await call(lambda: lease.nack(retry.delay_s, reason=self.failure))
             return
@@ -170,6 +165,10 @@ class Watcher(TaskiqMiddleware):
         if delivery.is_settled:
             return
         error = None if task.cancelled() else task.exception()
-        reason = describe(error) if error else "NotAcked: the task ended without an ack"
+        if delivery.retry and not error and not task.cancelled():  # With manual acks, none follows.
+            delivery.source.background.settle(delivery.ack)
+            return
+        reason = describe(error) if error else delivery.failure
+        reason = reason or "NotAcked: the task ended without an ack"
         logger.error("Task %s will run again: %s", delivery.task_id, reason, exc_info=error)
         delivery.nack(reason)

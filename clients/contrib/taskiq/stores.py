@@ -13,7 +13,8 @@ from taskiq.exceptions import ResultGetError
 from taskiq.serializers import JSONSerializer
 
 from ...cache.keys import key
-from ...errors import TooLarge
+from ...errors import Full, TooLarge
+from ..retrying import ROOM_WAIT_S, describe
 from .cluster import Cluster, call, logger
 from .deliveries import current
 
@@ -46,9 +47,12 @@ class CoterieResultBackend(AsyncResultBackend[T]):
     async def set_result(self, task_id: str, result: TaskiqResult[T]) -> None:
         try:
             await self._write("results", task_id, result)
-        except TooLarge as error:  # Tell the caller, who would otherwise wait in vain.
-            changes = {"is_err": True, "return_value": None, "error": error}
-            await self._write("results", task_id, result.model_copy(update=changes))
+        except (Full, TooLarge) as error:
+            if delivery := current.get():  # It becomes a dead letter, which can be redriven.
+                delivery.failure = delivery.failure or describe(error)
+            if isinstance(error, TooLarge):  # Tell the caller, who would otherwise wait in vain.
+                changes = {"is_err": True, "return_value": None, "error": error}
+                await self._write("results", task_id, result.model_copy(update=changes))
             raise
 
     async def is_result_ready(self, task_id: str) -> bool:
@@ -78,7 +82,11 @@ class CoterieResultBackend(AsyncResultBackend[T]):
     async def _write(self, kind: str, task_id: str, value: BaseModel) -> None:
         cache, in_worker = self._cluster.cache(kind), current.get() is not None
         data = self.serializer.dumpb(value.model_dump(mode="json"))
-        await call(lambda: cache.set(key(task_id), data, ttl=self.ttl), persist=in_worker)
+        await call(
+            lambda: cache.set(key(task_id), data, ttl=self.ttl),
+            persist=in_worker,
+            room_wait_s=ROOM_WAIT_S,
+        )
 
 
 class CoterieScheduleSource(ScheduleSource):

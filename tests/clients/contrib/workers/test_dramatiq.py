@@ -4,14 +4,22 @@ import json
 import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import dramatiq
 import pytest
 from dramatiq.errors import ConnectionFailed, QueueJoinTimeout
-from dramatiq.middleware import GroupCallbacks, Retries
+from dramatiq.middleware import GroupCallbacks, Pipelines, Retries, TimeLimit
+from dramatiq.rate_limits import Barrier
+from dramatiq.results import ResultFailure, Results
 
 import coterie
-from coterie.clients.contrib.dramatiq import CoterieBroker, CoterieRateLimiterBackend
+from coterie.clients.contrib.dramatiq import (
+    CoterieBroker,
+    CoterieRateLimiterBackend,
+    CoterieResultBackend,
+)
+from coterie.clients.contrib.dramatiq import cluster as adapter
 from coterie.clients.contrib.dramatiq.cluster import this_thread
 
 from support.processes import until
@@ -137,3 +145,78 @@ def test_a_write_whose_response_is_lost_counts_once(url, monkeypatch, is_worker)
     assert not backend.decr("left", 2, 0, 600_000)
     assert backend.cache.ttl(coterie.key("left")) is not None
     assert backend.decr("left", 1, 0, 600_000)
+
+
+class UnprintableError(Exception):
+    def __str__(self):
+        raise RuntimeError
+
+
+@pytest.mark.parametrize("error", [UnprintableError(), ValueError("x" * 2**20)], ids=type)
+def test_any_error_is_retried_and_then_stored(url, broker, worker, error):
+    broker.add_middleware(Results(backend=(backend := CoterieResultBackend(url))))
+    runs = []
+
+    def fail():
+        runs.append(1)
+        raise error
+
+    actor = dramatiq.actor(fail, broker=broker, store_results=True, max_retries=1, max_backoff=1)
+    with pytest.raises(ResultFailure, match=type(error).__name__):
+        backend.get_result(actor.send(), block=True, timeout=30_000)
+    assert len(runs) == 2
+    assert broker.queue("default").dead_letters()[0].reason.startswith(type(error).__name__)
+
+
+@pytest.mark.parametrize("gets_room", [True, False])
+def test_a_refused_successor_is_not_lost(broker, worker, monkeypatch, caplog, gets_room):
+    monkeypatch.setattr(adapter, "ROOM_WAIT_S", 600 if gets_room else 0)
+    broker.add_middleware(Pipelines())
+    first = dramatiq.actor(lambda: 1, actor_name="a", broker=broker)
+    second = first.message().copy(queue_name="next")
+    successors = broker.queue("next")
+    successors.configure(max_length=1)
+    successors.put(b"older")
+    dramatiq.pipeline([first.message(), second], broker=broker).run()
+    if gets_room:
+        until(lambda: "Waiting for the cluster" in caplog.text, "the worker waits")
+    else:
+        assert until(broker.queue("default").dead_letters, "it is dead")[0].reason[:4] == "Full"
+    successors.get(timeout=5).ack()
+    assert broker.queue("default").redrive() == (not gets_room)
+    assert json.loads(successors.get(timeout=30).body)["args"] == [1]
+
+
+def test_the_time_limit_ends_with_the_actor(broker):
+    limit, calls = TimeLimit(), []
+    limit.after_process_message = lambda *_, **__: calls.append("limit")
+    later = dramatiq.Middleware()
+    later.after_process_message = lambda *_, **__: calls.append("store")
+    broker.add_middleware(limit)
+    broker.add_middleware(later)
+    broker.emit_after("process_message", object())
+    assert calls[:2] == ["limit", "store"]
+
+
+@pytest.mark.parametrize("size", [3, 80])
+def test_a_member_that_runs_again_counts_once(url, monkeypatch, size):
+    barrier = Barrier(CoterieRateLimiterBackend(url), "group")
+    barrier.create(size)
+
+    def finish(member):
+        message = SimpleNamespace(identity=str(member), options={"group_completion_uuid": "group"})
+        monkeypatch.setattr(this_thread, "finishing", message, raising=False)
+        return barrier.wait(block=False)
+
+    assert not any(map(finish, [*range(size - 1), *range(size - 1)]))
+    assert finish("last")
+
+
+def test_a_new_consumer_does_not_wait_out_an_outage(broker, monkeypatch):
+    def fail(_):
+        raise coterie.Unavailable("no leader")
+
+    monkeypatch.setattr(this_thread, "is_worker", True, raising=False)
+    monkeypatch.setattr(coterie.Queue, "stats", fail)
+    with pytest.raises(ConnectionFailed):
+        broker.consume("default")

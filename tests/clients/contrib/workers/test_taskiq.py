@@ -6,7 +6,7 @@ import uuid
 from datetime import UTC, datetime
 
 import pytest
-from taskiq import Context, ScheduledTask, TaskiqDepends, TaskiqMiddleware
+from taskiq import Context, ScheduledTask, SimpleRetryMiddleware, TaskiqDepends, TaskiqMiddleware
 from taskiq.acks import AcknowledgeType
 from taskiq.depends.progress_tracker import ProgressTracker
 from taskiq.receiver import Receiver
@@ -17,6 +17,7 @@ from coterie.clients.contrib.taskiq import (
     CoterieResultBackend,
     CoterieScheduleSource,
     ResultIsMissingError,
+    stores,
 )
 
 from support.processes import eventually
@@ -186,3 +187,88 @@ def test_a_busy_worker_gives_back_the_rest_of_its_batch(broker, queue):
 
     asyncio.run(main())
     assert len(ran) == 200 and queue.stats()["failed"] == 0
+
+
+class UnprintableError(Exception):
+    def __str__(self):
+        raise RuntimeError
+
+
+@pytest.mark.parametrize(
+    ("ack_type", "error"), [("manual", ValueError), ("when_saved", UnprintableError)]
+)
+def test_a_retry_counts_with_manual_acks_and_with_any_error(broker, ack_type, error):
+    broker.add_middlewares(SimpleRetryMiddleware())
+
+    @broker.task("flaky", retry_on_error=True)
+    async def flaky(context: Context = TaskiqDepends()):  # noqa: B008
+        if "_retries" not in context.message.labels:
+            raise error
+        return "again"
+
+    async def main():
+        async with working(broker, ack_type=AcknowledgeType(ack_type)):
+            assert (await (await flaky.kiq()).wait_result(0.01, 30)).return_value == "again"
+
+    asyncio.run(main())
+
+
+def test_the_scheduler_waits_for_room(broker, queue, caplog):
+    broker.is_scheduler_process = True
+    task = broker.register_task(lambda: None, "task")
+    queue.configure(max_length=1)
+    queue.put(b"older")
+
+    async def main():
+        sent = asyncio.create_task(task.kiq())
+        await eventually(lambda: "Waiting for the cluster" in caplog.text, "the wait")
+        queue.purge()
+        await sent
+        await broker.shutdown()
+
+    asyncio.run(main())
+    assert queue.qsize() == 1
+
+
+def test_a_task_whose_result_finds_no_room_is_a_dead_letter(broker, queue, monkeypatch):
+    async def refuse(*_, **__):
+        raise coterie.Full("no memory")
+
+    monkeypatch.setattr(stores, "ROOM_WAIT_S", 0)
+    monkeypatch.setattr(coterie.AsyncCache, "set", refuse)
+    task = broker.register_task(lambda: 1, "task")
+
+    async def main():
+        async with working(broker):
+            await task.kiq()
+            await eventually(queue.dead_letters, "the dead letter")
+
+    asyncio.run(main())
+    assert queue.dead_letters()[0].reason == "Full: no memory"
+
+
+def test_a_sync_task_sends_from_its_own_loop(broker):
+    child = broker.register_task(lambda: "child", "child")
+    parent = broker.register_task(lambda: asyncio.run(child.kiq()).task_id, "parent")
+
+    async def main():
+        async with working(broker):
+            task_id = (await (await parent.kiq()).wait_result(0.01, 30)).raise_for_error()
+            backend = broker.result_backend
+            await eventually(lambda: backend.is_result_ready(task_id.return_value), "the child")
+
+    asyncio.run(main())
+
+
+def test_a_label_that_is_no_number_is_named(broker, queue):
+    kicker = broker.register_task(lambda: None, "task").kicker
+
+    async def main():
+        await kicker().with_labels(delay=None, priority=1.0).kiq()
+        with pytest.raises(Exception) as refusal:
+            await kicker().with_labels(priority="high").kiq()
+        assert "the label priority" in str(refusal.value.__cause__)
+        await broker.shutdown()
+
+    asyncio.run(main())
+    assert [message.priority for message in queue.peek(2)] == [1]

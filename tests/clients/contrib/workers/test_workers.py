@@ -127,9 +127,10 @@ def test_what_cannot_run_is_dead_and_the_worker_goes_on(site_on, cluster):
     sent = site.app.send("large") + site.app.send("count", [(7,)])
     with site.worker():
         assert site.app.results(sent) == ["TooLarge", 7]
-        site.until(dead=4, acked=2)
+        site.until(dead=5, acked=1)
     reasons = [letter.reason for letter in site.queue.dead_letters()]
     assert sum(reason.startswith("DecodeError: ") for reason in reasons) == 3
+    assert sum(reason.startswith("TooLarge: ") for reason in reasons) == 1
     assert sum("absent" in reason for reason in reasons) == 1
     assert site.queue.stats()["settings"]["visibility"] == 2  # The worker has applied its URL.
 
