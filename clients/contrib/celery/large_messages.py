@@ -11,7 +11,9 @@ the value's head names the queue and the message's id, and `sweep` asks the queu
 from __future__ import annotations
 
 import contextlib
+import logging
 import secrets
+import threading
 import time
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
@@ -24,11 +26,15 @@ from ...queues.queue import PEEK_MAX, Queue
 from ..large_values import LARGE_BYTES_MAX, WRITE_MAX_S, LargeValues
 from .cluster import Cluster, stored_name
 
+logger = logging.getLogger("coterie.celery")
+
 FIELD = "coterie_large"
 KEY_PREFIX = "message."
 SHOWN_HEADERS = ("task", "id", "eta", "argsrepr", "kwargsrepr")
 """For `inspect scheduled`, revocations and dead letters, which read only the stub."""
 SHOWN_CHARACTERS = 1_024
+SWEEP_LEASES = 3
+"""The consumers of a queue together sweep about once in so many leases."""
 
 
 class PartsMissing(Exception):
@@ -74,6 +80,9 @@ def _age_s(key: str) -> float:
 class LargeMessages:
     def __init__(self, cluster: Cluster) -> None:
         self._client = cluster.client
+        self._lease_s = cluster.lease
+        self._sweeper: threading.Thread | None = None
+        self._closed = threading.Event()
         self._cache = cluster.cache("messages")
         self._values = LargeValues(self._cache, self._cache, stored_name)
 
@@ -108,6 +117,26 @@ class LargeMessages:
     def free(self, key: str) -> None:
         with contextlib.suppress(CoterieError):  # A sweep tries again.
             self._values.delete(key)
+
+    def keep_sweeping(self, consumed: Queue) -> None:
+        """Sweep in the background until `close`."""
+        if self._sweeper is None or not self._sweeper.is_alive():
+            self._sweeper = threading.Thread(
+                target=self._sweep_often, args=(consumed,), name="coterie-parts", daemon=True
+            )
+            self._sweeper.start()
+
+    def close(self) -> None:
+        self._closed.set()
+
+    def _sweep_often(self, consumed: Queue) -> None:
+        jitter = secrets.SystemRandom()
+        while not self._closed.wait(jitter.uniform(0.5, 1.5) * SWEEP_LEASES * self._lease_s):
+            try:
+                if jitter.random() * consumed.stats()["consumers"] < 1:
+                    self.sweep()
+            except CoterieError as error:
+                logger.info("Will look for the parts of lost messages again: %s", error)
 
     def sweep(self) -> None:
         """Free the values whose messages are gone."""

@@ -368,6 +368,8 @@ class Channel(virtual.Channel):
         self.connection.wakeup.reopen_if_inherited()
         if no_ack:
             self._listen_to_heartbeats(queue, callback)
+        else:
+            self._large.keep_sweeping(source)
         rank = None if no_ack else self._options.rank(queue, next(self._positions))
         fetcher.add(consumer_tag, source, rank, deliver)
         self._subscriptions[consumer_tag] = queue, fetcher
@@ -502,6 +504,13 @@ class Channel(virtual.Channel):
         """Return False if `drain` has returned the task. Any thread may call it."""
         return self._unacked.start(tag)
 
+    def has_returned(self, tag: int) -> bool:
+        return self._unacked.has_returned(tag)
+
+    def return_task(self, tag: int) -> None:
+        """For a task that has passed `start_task`, but will not run."""
+        self._unacked.give_back(tag)
+
     def drain(self, unstarted: bool) -> None:
         """Fetch no more, and return what was fetched. With `unstarted`, also return the delivered
         tasks that have not passed `start_task`. A signal handler may call it."""
@@ -611,6 +620,7 @@ class Transport(virtual.Transport):
         if self._pid == os.getpid():
             self.topology.close()
             self.heartbeats.close()
+            self.large_messages.close()
             if self._loop is not None:
                 self.unregister_from_event_loop(connection, self._loop)
         self.wakeup.close()

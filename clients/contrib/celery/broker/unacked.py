@@ -48,17 +48,20 @@ class Unacked:
         if tag not in self._held:
             self._started.discard(tag)
         elif self._is_returning:
-            self._return(tag)
-        return tag not in self._returned
+            self.give_back(tag)
+        return not self.has_returned(tag)
+
+    def has_returned(self, tag: int) -> bool:
+        return tag in self._returned
 
     def return_unstarted(self) -> None:
         """Release all that have not passed `start`, and any that ask later."""
         self._is_returning = True
         for tag in self.tags():
             if tag not in self._started:
-                self._return(tag)
+                self.give_back(tag)
 
-    def _return(self, tag: int) -> None:
+    def give_back(self, tag: int) -> None:
         self._returned.add(tag)
         if held := self.take(tag):
             release_soon(held.message)

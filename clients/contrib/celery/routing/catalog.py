@@ -1,6 +1,6 @@
 """The stored exchanges, queues and bindings of a site, in a durable cache.
 
-Busy publishers route from a near cache, which costs no request. These are tables (tables.py):
+Publishers route from a near cache, so routing costs no request. These are tables (tables.py):
 
     exchanges          exchange -> type
     bindings/EXCHANGE  queue -> routing keys
@@ -36,9 +36,6 @@ HEAD_ROWS = 128
 """A longer head of `queues` is too costly for each control command to rewrite."""
 HEAD_DEFAULT_ROWS = 32
 """The room for plain queues and direct exchanges, which an earlier release assumes anyway."""
-
-REMOTE_READS = 100
-"""A process opens its near cache after so many."""
 
 UPGRADED = "upgraded"
 """A key that exists once a release with shards has declared something."""
@@ -80,32 +77,32 @@ def _kept_key(queue: str) -> str:
     return stored_name(f"kept/{queue}")
 
 
-class _NearOnceBusy(Cache):
+class _NearOnDemand(Cache):
     """A near cache costs a commit in each partition that it reads, and again after the process
-    ends. A probe or a short script would never earn that back."""
+    ends. A probe that sends one control command would never earn that back."""
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(cluster.client._channel, cluster.cache("topology")._impl)
         self._with_near = cluster.cache("topology", near=CACHED_MAX)._impl
-        self._remote_reads = 0
 
-    def get(self, key: str, default: Any = None) -> Any:
-        if self._impl is not self._with_near:
-            self._remote_reads += 1
-            if self._remote_reads > REMOTE_READS:
-                self._impl = self._with_near
-        return super().get(key, default)
+    def on_use(self, name: str) -> None:
+        """Any queue or exchange but those of control commands opens the near cache."""
+        if not name.endswith(".pidbox"):
+            self._impl = self._with_near
 
 
 class Catalog:
     def __init__(self, cluster: Cluster) -> None:
         self._cache = cluster.cache("topology")
-        self.near = cluster.near_caches.setdefault(self._cache.name, _NearOnceBusy(cluster))
+        near = cluster.near_caches.setdefault(self._cache.name, _NearOnDemand(cluster))
+        assert isinstance(near, _NearOnDemand)
+        self.near = near
         self.exchanges = Table(self.near, "exchanges", _merge_types, "direct")
         self.queues = Table(self.near, "queues", _merge_queues, PLAIN)
         self.temporary = Table(self.near, "temporary", operator.or_, True)
 
     def bindings(self, exchange: str) -> Table:
+        self.near.on_use(exchange)
         return Table(self.near, f"bindings/{exchange}", _merge_keys, [])
 
     def is_mixed(self) -> bool:

@@ -18,8 +18,10 @@ from ..cluster import Cluster
 from .catalog import Catalog
 from .owners import Owners, replies_by_name
 
-REPLY_QUEUE = re.compile(r".+\.reply\.(?P<commands>.+\.pidbox)")
+REPLY_QUEUE = re.compile(r"[0-9a-f-]{36}\.reply\.(?P<commands>.+\.pidbox)")
 """Each control command makes one. The group is the exchange of the commands."""
+KEPT_S = 10.0
+"""A caller subscribes only after it has sent its command, so replies wait at least this long."""
 PREFIX = "celery.pidbox-reply."
 _UNBOUND = re.compile(re.escape(PREFIX) + "[0-9a-f]{32}")
 
@@ -66,5 +68,7 @@ class Replies:
 
     def delete_if_unused(self, name: str) -> None:
         stored = self._cluster.queue(name)
-        if not stored.stats()["consumers"]:
+        stats = stored.stats()
+        is_recent = stats["ready"] and stats["oldest"] < max(KEPT_S, self._cluster.lease)
+        if not (stats["consumers"] or stats["leased"] or is_recent):
             stored.delete()

@@ -1,4 +1,4 @@
-"""Deletes the temporary queues that no connection owns, and what lost messages leave behind.
+"""Deletes the temporary queues that no connection owns.
 
 Any owner may sweep. Each does so less often the more of them there are, so a site's sweeps do not
 multiply with its workers, and need no election.
@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from .....bus.timers import monotonic
-from ..large_messages import LargeMessages
 from .catalog import Catalog
 from .owners import Owners, is_earlier_release
 from .replies import Replies, is_unbound
@@ -19,7 +18,7 @@ PAUSE_ROUNDS_MAX = 100
 QUEUES_MAX = 250
 """A sweep looks at so many queues, chosen at random."""
 LISTING_ROUNDS = 10
-"""A connection lets so many rounds pass between two searches that ask every partition."""
+"""A connection lets so many rounds pass between two listings of the reply queues."""
 
 
 def sample(names: Collection[str], count: int) -> set[str]:
@@ -38,10 +37,8 @@ class Sweeper:
         is_needed: Callable[[str], bool],
         grace_s: float,
         replies: Replies,
-        large_messages: LargeMessages,
     ) -> None:
         self._replies = replies
-        self._large_messages = large_messages
         self._list_at = 0.0
         self._is_needed = is_needed
         self._grace_s = grace_s
@@ -87,7 +84,6 @@ class Sweeper:
         if monotonic() >= self._list_at:
             self._list_at = monotonic() + LISTING_ROUNDS * self._grace_s
             self._suspects |= self._replies.stored()
-            self._large_messages.sweep()
 
     def _remove(self, queue: str) -> None:
         if is_unbound(queue):

@@ -23,7 +23,6 @@ from ....core.policy import next_keepalive
 from ....errors import CoterieError
 from ....runtime import forks
 from ..cluster import Cluster
-from ..large_messages import LargeMessages
 from .catalog import ALL_NAMED, HEAD_ROWS, PLAIN, UPGRADED, Catalog, arguments_of
 from .owners import RENEWALS, Lease, Owners, is_earlier_release
 from .replies import REPLY_QUEUE, Replies
@@ -66,13 +65,7 @@ class Topology:
         grace_s = self._cluster.lease / RENEWALS
         self.replies = Replies(self._cluster, self._catalog, self._ownership)
         self._sweeper = Sweeper(
-            self._catalog,
-            self._ownership,
-            self._delete,
-            self._is_needed,
-            grace_s,
-            self.replies,
-            LargeMessages(self._cluster),
+            self._catalog, self._ownership, self._delete, self._is_needed, grace_s, self.replies
         )
         self._owned: dict[str, _Owned] = {}
         self._leases: dict[str, Lease] = {}
@@ -102,6 +95,7 @@ class Topology:
 
     def queue(self, queue: str) -> Mapping[str, Any]:
         """Return a queue's arguments, which are empty only if it was never declared."""
+        self._catalog.near.on_use(queue)
         return self._catalog.queues.get(queue) or {}
 
     def bindings(self, exchange: str) -> Mapping[str, list[str]]:

@@ -11,15 +11,27 @@ import functools
 from typing import Any
 
 from celery import Task, bootsteps, signals
-from celery.concurrency import solo, thread
+from celery.concurrency import prefork, solo, thread
+from celery.worker import state
 
 from ..transport import Channel
 
 
+def _channel_of(request: Any) -> Channel | None:
+    channel = getattr(getattr(request, "message", None), "channel", None)
+    return channel if isinstance(channel, Channel) else None
+
+
 def _may_start(request: Any) -> bool:
-    message = getattr(request, "message", None)
-    channel = getattr(message, "channel", None)
-    return not isinstance(channel, Channel) or channel.start_task(request.message.delivery_tag)
+    channel = _channel_of(request)
+    return channel is None or channel.start_task(request.message.delivery_tag)
+
+
+def _unless_returned(handle: Any, request: Any) -> None:
+    """After a wait for an ETA or a rate limit, Celery would record an expired task as revoked."""
+    channel = _channel_of(request)
+    if channel is None or not channel.has_returned(request.message.delivery_tag):
+        handle(request)
 
 
 def _request_of(options: dict[str, Any]) -> Any:
@@ -27,7 +39,7 @@ def _request_of(options: dict[str, Any]) -> Any:
 
 
 def _apply_in_child(apply: Any, /, *args: Any, **options: Any) -> Any:
-    """A pool of processes gets a task only when one of them is free, and cannot give it back."""
+    """A child process may begin the task at any time from now on."""
     return apply(*args, **options) if _may_start(_request_of(options)) else None
 
 
@@ -60,6 +72,8 @@ class Draining(bootsteps.StartStopStep):  # type: ignore[misc]
         is_here = pool.is_green or isinstance(pool, solo.TaskPool | thread.TaskPool)
         gate = _apply_here if is_here else _apply_in_child
         pool.apply_async = functools.partial(gate, pool.apply_async)
+        consumer = parent.consumer
+        consumer.on_task_request = functools.partial(_unless_returned, consumer.on_task_request)
         # At the signal, because a solo or green pool keeps the main thread until a task ends.
         signals.worker_shutting_down.connect(self._on_signal)
         if hasattr(parent, "wait_for_soft_shutdown"):  # Since 5.5. It precedes that signal.
@@ -68,19 +82,36 @@ class Draining(bootsteps.StartStopStep):  # type: ignore[misc]
             )
 
     def close(self, parent: Any) -> None:
-        consumer = getattr(parent.consumer, "task_consumer", None)
-        if isinstance(channel := getattr(consumer, "channel", None), Channel):
-            # Another strategy, such as that of celery-batches, starts its tasks without asking.
-            tasks = parent.app.tasks.values()
-            channel.drain(unstarted=all(task.Strategy == Task.Strategy for task in tasks))
+        """The event loop has stopped."""
+        if self._drain(parent) and _has_no_free_process(parent):
+            for request in set(state.reserved_requests) - set(state.active_requests):
+                if request.hostname == parent.hostname and (channel := _channel_of(request)):
+                    channel.return_task(request.message.delivery_tag)
+
+    def _drain(self, worker: Any) -> bool:
+        """Return whether delivered tasks can be returned."""
+        channel = getattr(getattr(worker.consumer, "task_consumer", None), "channel", None)
+        if not isinstance(channel, Channel):
+            return False
+        # Another strategy, such as that of celery-batches, starts its tasks without asking.
+        all_ask = all(task.Strategy == Task.Strategy for task in worker.app.tasks.values())
+        channel.drain(unstarted=all_ask)
+        return all_ask
 
     def _on_signal(self, sender: str, **_: object) -> None:
         if sender == self._worker.hostname:
-            self.close(self._worker)
+            self._drain(self._worker)
 
     def _drain_then(self, wait: Any) -> Any:
         self.close(self._worker)
         return wait()
+
+
+def _has_no_free_process(worker: Any) -> bool:
+    """Then a task that waits in the pool has reached no child. Autoscaling sends it such tasks."""
+    is_fair = isinstance(worker.pool, prefork.TaskPool) and worker.optimization != "fast"
+    running = [one for one in state.active_requests if one.hostname == worker.hostname]
+    return bool(is_fair and worker.use_eventloop and len(running) >= worker.pool.num_processes)
 
 
 def install(app: Any) -> None:

@@ -25,6 +25,7 @@ from coterie import Empty, TooLarge
 from coterie.clients.contrib.celery import _optional_hello
 from coterie.clients.contrib.celery.beat import Scheduler
 from coterie.clients.contrib.celery.clock import LIFETIME_S
+from coterie.clients.contrib.celery.worker import draining
 
 from support.processes import until
 
@@ -469,3 +470,27 @@ def test_no_returned_task_also_runs_on_the_worker_that_stops(site, pool):
     assert ran < 20 and stats["ready"] + stats["leased"] >= 60 - ran
     if pool != "gevent" or VERSION >= (5, 5):  # 5.4 does not ack the last tasks of a green pool.
         assert (stats["ready"], stats["leased"]) == (60 - ran, 0)
+
+
+@pytest.mark.slow
+def test_an_autoscaled_pool_returns_the_tasks_that_it_has_no_process_for(site):
+    for number in range(12):
+        site.task("record", number, 3 * WAIT).delay()
+    worker = site.start("worker --autoscale 4,1 -n a@test --without-mingle --without-gossip")
+    inspect = site.app.control.inspect(["a@test"])
+    until(lambda: len((inspect.active() or {}).get("a@test", ())) == 4, "all processes run", WAIT)
+    worker.terminate()
+    until(lambda: site.queue.stats()["ready"] == 8, "all others are back")
+    assert len(site.runs()) == 4
+
+
+def test_a_returned_task_is_not_checked_for_its_expiry(site):
+    site.task("record", "a").delay()
+    handled = []
+    with site.app.connection() as connection:
+        request = SimpleNamespace(message=Queue("celery")(connection).get(no_ack=False))
+        draining._unless_returned(handled.append, request)
+        request.message.channel.drain(unstarted=True)
+        draining._unless_returned(handled.append, request)
+        until(site.queue.qsize, "it is back")
+    assert handled == [request]

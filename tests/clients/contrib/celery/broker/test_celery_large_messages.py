@@ -121,12 +121,13 @@ def test_celerys_purge_frees_it_at_once(send, queue, parts):
     assert queue.purge() == 1 and not len(parts)
 
 
-def test_the_owner_of_a_temporary_queue_sweeps(url, send, stored, parts):
+def test_a_consumer_sweeps_until_its_connection_closes(url, send, stored, parts):
     send()
     stored.purge()
-    with Connection(f"{url}?lease=1") as worker:
-        Queue("commands", auto_delete=True)(worker).declare()
+    with Connection(f"{url}?lease=1") as worker, worker.Consumer([Queue("other")]):
+        thread = worker.transport.large_messages._sweeper
         until(lambda: not len(parts), "the parts are freed")
+    until(lambda: not thread.is_alive(), "the thread ends")
 
 
 def test_an_older_cluster_frees_it_once_the_queue_is_empty(send, stored, parts, sweep, monkeypatch):

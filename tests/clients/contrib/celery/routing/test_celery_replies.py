@@ -9,7 +9,7 @@ import pytest
 from celery import Celery
 
 from coterie.clients.contrib.celery.cluster import cluster_at
-from coterie.clients.contrib.celery.routing import catalog, owners
+from coterie.clients.contrib.celery.routing import owners, replies
 
 from support.clusters import new_cluster
 from support.http_client import http_request
@@ -56,15 +56,14 @@ def test_a_ping_takes_at_most_seven_commits_and_leaves_nothing():
         assert not view.replies.stored() and list(view.queues()) == ["a.celery.pidbox"]
 
 
-def test_a_short_process_opens_no_near_cache_and_a_busy_one_does(cluster):
+def test_a_probe_opens_no_near_cache_and_the_first_task_does(cluster):
     app = app_on(cluster)
     probe = Celery(broker=app.conf.broker_url + "?lease=9", set_as_current=False)  # its own client
     with app, probe, worker(app, "a"):
         assert probe.control.ping(limit=1, timeout=30)
         [cache] = cluster_at(probe.conf.broker_url).near_caches.values()
         assert not cache._impl._near
-        for _ in range(catalog.REMOTE_READS):
-            probe.send_task("t")
+        probe.send_task("t")
         assert cache._impl._lru.lines
 
 
@@ -88,20 +87,28 @@ def test_a_late_reply_does_not_count_for_the_next_command(cluster):
         assert app.control.ping(limit=1, timeout=30) == [{"a": "in time"}]
 
 
-def test_a_sweep_deletes_only_reply_queues_without_a_consumer(cluster):
+def test_a_sweep_deletes_only_reply_queues_that_nobody_waits_for(cluster, monkeypatch):
     with app_on(cluster, "?lease=1") as app, app.connection() as connection:
         site = connection.connect() and cluster_at(app.conf.broker_url)
-        replies = connection.transport.topology.replies
-        left, used = (replies.name_of(f"{name}.reply.celery.pidbox") for name in "ab")
+        view = connection.transport.topology.replies
+        left, used = (view.name_of(f"{uuid.uuid4()}.reply.celery.pidbox") for _ in range(2))
         for name in (left, used, "celery.pidbox-reply.mine"):
             site.queue(name).put(b"reply")
+        view.delete_if_unused(left)
+        assert left in view.stored(), "its caller may be about to subscribe"
+        monkeypatch.setattr(replies, "KEPT_S", 0)
         with contextlib.closing(site.queue(used).messages(auto_extend=True)) as messages:
             next(messages)
-            with worker(app, "a") as view:
-                until(lambda: left not in replies.stored(), "it is swept")
-                until(lambda: not view._sweeper._suspects, "the sweep has ended")
-            assert replies.stored() == {used}
+            with worker(app, "a") as topology:
+                until(lambda: left not in view.stored(), "it is swept")
+                until(lambda: not topology._sweeper._suspects, "the sweep has ended")
+            assert view.stored() == {used}
         assert site.queue("celery.pidbox-reply.mine").qsize() == 1
+
+
+def test_a_worker_may_be_named_like_a_reply_queue(cluster):
+    with app_on(cluster) as app, worker(app, "a"), worker(app, "sms.reply"):
+        assert len(app.control.ping(limit=2, timeout=30)) == 2
 
 
 @pytest.mark.parametrize("size", [10, 3_000_000])
