@@ -22,6 +22,7 @@ import coterie
 from coterie.protocols.placement.ring import partition_of
 
 from support.clusters import new_cluster
+from support.http_client import http_request
 from support.ports import free_base
 from support.processes import until
 from support.redis_server import NEEDED, RedisServer, redis_cluster, redis_server
@@ -232,6 +233,7 @@ def test_store_faults_reach_users_with_their_cause():
         assert 'coterie_store_up{node="node1"} 0.0' in get("/metrics?format=prometheus")
 
         cluster.restart(0)  # The new homes cannot even fence the store.
+        until(lambda: http_request(cluster.http[0], "GET", "/health").status == 200, "its start")
         until(lambda: "login" in store()["failure"], "a refused login")
         # The read goes first: a write that is sent on the old connection is indeterminate.
         all_refused(lambda: far.get("new"))
