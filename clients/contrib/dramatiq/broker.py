@@ -25,11 +25,13 @@ from ...queues.message import Message
 from ...queues.queue import Queue
 from ..retrying import COPY_TTL_S, TEXT_CHARACTERS, can_retry_in_place, describe
 from ..urls import parse_worker_url
-from .cluster import call, call_once, client_at, in_worker, logger, poll, this_thread
+from .cluster import call, call_once, client_at, finishing, in_worker, logger, poll, this_thread
 
 QUEUES_MAX = 1_000
 """Queue objects that a broker keeps for reuse."""
 BATCH_MAX = 1_000
+IDENTITY = "coterie_identity"
+"""The option by which a retry or a pipeline's next step counts as the same member of a group."""
 
 
 class CoterieBroker(dramatiq.Broker):
@@ -75,6 +77,8 @@ class CoterieBroker(dramatiq.Broker):
         copy = message.copy()
         if isinstance(message, Delivery) and "traceback" in copy.options:
             copy.options["traceback"] = copy.options["traceback"][:TEXT_CHARACTERS]
+        if isinstance(parent := finishing(), Delivery) and parent.is_continued_by(copy):
+            copy.options[IDENTITY] = parent.identity
         self.emit_before("enqueue", copy, delay)
         body, delay_s = copy.encode(), max(delay or 0, 0) / 1000
         if isinstance(message, Delivery) and message.can_retry_in_place():
@@ -130,7 +134,11 @@ class Delivery(dramatiq.MessageProxy):
     @property
     def identity(self) -> str:
         """It is the same in each delivery. Two sends of one message have the same `message_id`."""
-        return self.consumer._key(self.lease)
+        return str(self.options.get(IDENTITY) or self.consumer._key(self.lease))
+
+    def is_continued_by(self, message: dramatiq.Message[Any]) -> bool:
+        next_step = self.options.get("pipe_target") or {}
+        return message.message_id in (self.message_id, next_step.get("message_id"))
 
     def can_retry_in_place(self) -> bool:
         has_spare = can_retry_in_place(self.lease.deliveries, self.consumer.max_deliveries)

@@ -83,6 +83,12 @@ class Delivery:
     async def ack(self) -> None:
         await self._settle(self._finish)
 
+    async def ack_or_nack(self) -> None:
+        try:
+            await self.ack()
+        except Exception as error:  # An unsettled lease would be extended forever.
+            self.nack(describe(error))
+
     async def reject(self, reason: str) -> None:
         logger.error("Message %s of %r is dead: %s", self.lease.id, self.source.queue.name, reason)
         await self._settle(lambda: call(lambda: self.lease.reject(reason)))
@@ -166,7 +172,7 @@ class Watcher(TaskiqMiddleware):
             return
         error = None if task.cancelled() else task.exception()
         if delivery.retry and not error and not task.cancelled():  # With manual acks, none follows.
-            delivery.source.background.settle(delivery.ack)
+            delivery.source.background.settle(delivery.ack_or_nack)
             return
         reason = describe(error) if error else delivery.failure
         reason = reason or "NotAcked: the task ended without an ack"

@@ -82,7 +82,7 @@ class Draining(bootsteps.StartStopStep):  # type: ignore[misc]
             )
 
     def close(self, parent: Any) -> None:
-        """The event loop has stopped."""
+        """The event loop hands no further task to a child."""
         if self._drain(parent) and _has_no_free_process(parent):
             for request in set(state.reserved_requests) - set(state.active_requests):
                 if request.hostname == parent.hostname and (channel := _channel_of(request)):
@@ -109,9 +109,14 @@ class Draining(bootsteps.StartStopStep):  # type: ignore[misc]
 
 def _has_no_free_process(worker: Any) -> bool:
     """Then a task that waits in the pool has reached no child. Autoscaling sends it such tasks."""
-    is_fair = isinstance(worker.pool, prefork.TaskPool) and worker.optimization != "fast"
+    pool, is_fair = worker.pool, worker.optimization not in ("fast", "fcfs")
+    if not (isinstance(pool, prefork.TaskPool) and is_fair and worker.use_eventloop):
+        return False
     running = [one for one in state.active_requests if one.hostname == worker.hostname]
-    return bool(is_fair and worker.use_eventloop and len(running) >= worker.pool.num_processes)
+    try:
+        return bool(len(running) >= pool.num_processes)
+    except AttributeError:  # A cold shutdown has already stopped the pool.
+        return False
 
 
 def install(app: Any) -> None:

@@ -494,3 +494,14 @@ def test_a_returned_task_is_not_checked_for_its_expiry(site):
         draining._unless_returned(handled.append, request)
         until(site.queue.qsize, "it is back")
     assert handled == [request]
+
+
+@pytest.mark.slow
+def test_a_cold_shutdown_ends_cleanly_and_returns_all_tasks(site):
+    for number in range(4):
+        site.task("record", number, 3 * WAIT).delay()
+    worker = site.start("worker -c 1 -n a@test --without-mingle --without-gossip")
+    until(site.log.with_suffix(".accepted").exists, "a task runs", WAIT)
+    worker.send_signal(signal.SIGQUIT)
+    worker.wait(WAIT)
+    assert site.queue.stats()["ready"] == 4

@@ -220,3 +220,21 @@ def test_a_new_consumer_does_not_wait_out_an_outage(broker, monkeypatch):
     monkeypatch.setattr(coterie.Queue, "stats", fail)
     with pytest.raises(ConnectionFailed):
         broker.consume("default")
+
+
+def test_both_runs_of_a_pipelines_step_send_the_same_member(broker):
+    broker.add_middleware(Pipelines())
+    actor = dramatiq.actor(lambda: None, actor_name="a", broker=broker)
+    for _ in range(2):
+        dramatiq.pipeline([actor.message(), actor.message()], broker=broker).run()
+    consumer = broker.consume("default", prefetch=9, timeout=50)
+
+    def take(count):
+        return [until(lambda: next(consumer), "a message") for _ in range(count)]
+
+    one, other = take(2)
+    for finished in (one, one, other):
+        broker.emit_after("process_message", finished, result=1)
+    assert [step.identity for step in take(3)] == [one.identity, one.identity, other.identity]
+    assert one.identity != other.identity
+    consumer.close()

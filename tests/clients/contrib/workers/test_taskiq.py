@@ -272,3 +272,19 @@ def test_a_label_that_is_no_number_is_named(broker, queue):
 
     asyncio.run(main())
     assert [message.priority for message in queue.peek(2)] == [1]
+
+
+def test_a_refused_requeue_is_not_held_with_manual_acks(broker, queue):
+    @broker.task("again")
+    async def again(context: Context = TaskiqDepends()):  # noqa: B008
+        queue.configure(max_length=1)
+        queue.put(b"later", delay=600)
+        await context.requeue()
+
+    async def main():
+        async with working(broker, ack_type=AcknowledgeType("manual")):
+            await again.kiq()
+            await eventually(queue.retrying, "the nack")
+
+    asyncio.run(main())
+    assert queue.retrying()[0].failure.type == "Full"
