@@ -79,12 +79,14 @@ def test_one_earlier_worker_brings_the_binding_back(cluster, monkeypatch):
 def test_a_late_reply_does_not_count_for_the_next_command(cluster):
     answers, may_answer = iter(["late", "in time"]), threading.Event()
     app = app_on(cluster, "?lease=600")
-    with app, worker(app, "a", lambda _: may_answer.wait(30) and next(answers)) as view:
-        assert app.control.ping(timeout=0.01) == []
+    slow_worker = worker(app, "a", lambda _: may_answer.wait(30) and next(answers))
+    with app, slow_worker as view, app.connection() as connection:
+        mailbox = app.control.mailbox(connection)  # All its calls name the same reply queue.
+        assert mailbox.multi_call("ping", timeout=0.01) == []
         may_answer.set()
         [name] = until(view.replies.stored, "the reply has its queue")
         until(cluster_at(app.conf.broker_url).queue(name).qsize, "the reply is stored")
-        assert app.control.ping(limit=1, timeout=30) == [{"a": "in time"}]
+        assert mailbox.multi_call("ping", limit=1, timeout=30) == [{"a": "in time"}]
 
 
 def test_a_sweep_deletes_only_reply_queues_that_nobody_waits_for(cluster, monkeypatch):
