@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import secrets
 import threading
 import time
@@ -20,6 +21,7 @@ from typing import Any, NamedTuple
 
 from kombu.utils import json
 
+from ....bus.timers import monotonic
 from ....protocols.queue.admission import BODY_BYTES_MAX
 from ...errors import CoterieError, Indeterminate, PermissionDenied, TooLarge, Unsupported
 from ...queues.queue import PEEK_MAX, Queue
@@ -34,7 +36,7 @@ SHOWN_HEADERS = ("task", "id", "eta", "argsrepr", "kwargsrepr")
 """For `inspect scheduled`, revocations and dead letters, which read only the stub."""
 SHOWN_CHARACTERS = 1_024
 SWEEP_LEASES = 3
-"""The consumers of a queue together sweep about once in so many leases."""
+"""A sender, and the workers of a queue together, sweep about once in so many leases."""
 
 
 class PartsMissing(Exception):
@@ -81,6 +83,7 @@ class LargeMessages:
     def __init__(self, cluster: Cluster) -> None:
         self._client = cluster.client
         self._lease_s = cluster.lease
+        self._sweep_at = -math.inf
         self._sweeper: threading.Thread | None = None
         self._closed = threading.Event()
         self._cache = cluster.cache("messages")
@@ -95,6 +98,9 @@ class LargeMessages:
                 f"the message has {size} bytes, over {LARGE_BYTES_MAX >> 20} MiB. "
                 "Store its arguments elsewhere and send a reference"
             )
+        if monotonic() >= self._sweep_at:  # Plain kombu consumers do not sweep.
+            self._sweep_at = monotonic() + SWEEP_LEASES * self._lease_s
+            self.sweep()
         key = f"{KEY_PREFIX}{int(time.time()):x}-{secrets.token_hex(12)}"
         self._values.store(self._cache.set, key, body, None, json.dumps([queue, None]).encode())
         head = self._cache.get(key, b"").partition(b"\n")[0] + b"\n"

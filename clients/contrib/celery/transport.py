@@ -368,7 +368,7 @@ class Channel(virtual.Channel):
         self.connection.wakeup.reopen_if_inherited()
         if no_ack:
             self._listen_to_heartbeats(queue, callback)
-        else:
+        elif in_worker():
             self._large.keep_sweeping(source)
         rank = None if no_ack else self._options.rank(queue, next(self._positions))
         fetcher.add(consumer_tag, source, rank, deliver)

@@ -121,7 +121,16 @@ def test_celerys_purge_frees_it_at_once(send, queue, parts):
     assert queue.purge() == 1 and not len(parts)
 
 
-def test_a_consumer_sweeps_until_its_connection_closes(url, send, stored, parts):
+def test_a_sender_frees_what_earlier_messages_left(url, send, stored, parts):
+    send()
+    stored.purge()
+    with Connection(url) as sender:
+        sender.Producer().publish(TEXT, "q")
+    assert len(parts) == 5
+
+
+def test_a_worker_sweeps_until_its_connection_closes(url, send, stored, parts, monkeypatch):
+    monkeypatch.setattr("coterie.clients.contrib.celery.transport.in_worker", lambda: True)
     send()
     stored.purge()
     with Connection(f"{url}?lease=1") as worker, worker.Consumer([Queue("other")]):
