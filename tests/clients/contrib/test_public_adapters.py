@@ -9,6 +9,9 @@ import pytest
 import coterie
 from coterie.clients.contrib.urls import parse_worker_url
 
+SHARED = ("retrying", "urls")
+"""Parts of both adapters, which the same rule holds for."""
+
 
 def private_uses(source, package):
     """Imports of coterie's internals, and private attributes that the source does not define."""
@@ -33,7 +36,7 @@ def is_private(name):
 
 
 def may_import(module, name, package):
-    if module.startswith((package, "coterie.clients.contrib.urls")):
+    if module.startswith((package, *(f"coterie.clients.contrib.{one}" for one in SHARED))):
         return True
     if not module.startswith("coterie"):
         return not is_private(name)
@@ -45,6 +48,7 @@ def may_import(module, name, package):
 def test_an_adapter_uses_only_public_names(root, name):
     files = list((root / "clients/contrib" / name).glob("*.py"))
     assert files
+    files += [root / f"clients/contrib/{one}.py" for one in SHARED]
     for file in files:
         assert private_uses(file.read_text(), f"coterie.clients.contrib.{name}") == [], file
 
