@@ -392,6 +392,8 @@ def test_an_argument_can_be_changed_and_ends_with_its_queue(connection, auto_del
 def test_an_abandoned_queue_passes_on_no_arguments(connection):
     with connection.clone() as other:
         Queue("q", message_ttl=5, expires=60)(other).declare()
+        upkeep = other.transport.topology._thread
+    upkeep.join()  # A round that has begun would restore the owner.
     connection.transport.cluster.cache("topology").delete("owners/q")
     Queue("q")(connection).declare()
     assert declared(connection)[0] == {"ttl": None, "expires": None}
