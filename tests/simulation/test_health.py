@@ -480,8 +480,9 @@ def test_periodic_checks_are_skipped_only_while_all_groups_hibernate():
     cluster.run(2)
     survivor = cluster.others(cluster.leader(0))[0]
     monitor = cluster.monitors[cluster.nodes[survivor].engine]
-    results = [poll() for _ in range(60)]  # long enough for the groups' wake-ups to average out
-    assert not any(results) and 4 <= results.count([]) <= 12
+    results = [poll() for _ in range(60)]
+    # One check every 2 s, and two more whenever a group wakes, about every 5 s.
+    assert not any(results) and 7 <= results.count([]) <= 14
     for name in cluster.others(survivor):
         cluster.nodes[name].crash(power=False)
     crashed_at = cluster.sim.scheduler.now
