@@ -54,8 +54,6 @@ class Cluster:
         self.outbox = Outbox(self.client._channel, self.outage)
         self.announcements = Announcements(self.client._channel)
         self.unprefixed = self
-        self.near_caches: dict[str, Cache] = {}
-        """By name, for the views of all connections."""
 
     def with_keyprefix(self, keyprefix: str) -> Cluster:
         """Return a view whose names have kombu's `global_keyprefix` after the namespace."""

@@ -94,9 +94,7 @@ class _NearOnDemand(Cache):
 class Catalog:
     def __init__(self, cluster: Cluster) -> None:
         self._cache = cluster.cache("topology")
-        near = cluster.near_caches.setdefault(self._cache.name, _NearOnDemand(cluster))
-        assert isinstance(near, _NearOnDemand)
-        self.near = near
+        self.near = _NearOnDemand(cluster)
         self.exchanges = Table(self.near, "exchanges", _merge_types, "direct")
         self.queues = Table(self.near, "queues", _merge_queues, PLAIN)
         self.temporary = Table(self.near, "temporary", operator.or_, True)

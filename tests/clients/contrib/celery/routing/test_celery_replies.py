@@ -10,6 +10,7 @@ from celery import Celery
 
 from coterie.clients.contrib.celery.cluster import cluster_at
 from coterie.clients.contrib.celery.routing import owners, replies
+from coterie.clients.core.cache.plugin import CacheClientPlugin
 
 from support.clusters import new_cluster
 from support.http_client import http_request
@@ -60,11 +61,11 @@ def test_a_probe_opens_no_near_cache_and_the_first_task_does(cluster):
     app = app_on(cluster)
     probe = Celery(broker=app.conf.broker_url + "?lease=9", set_as_current=False)  # its own client
     with app, probe, worker(app, "a"):
+        driver = cluster_at(probe.conf.broker_url).client._channel.driver
         assert probe.control.ping(limit=1, timeout=30)
-        [cache] = cluster_at(probe.conf.broker_url).near_caches.values()
-        assert not cache._impl._near
+        assert driver.plugin(CacheClientPlugin).cacher is None
         probe.send_task("t")
-        assert cache._impl._lru.lines
+        assert driver.plugin(CacheClientPlugin).cacher is not None
 
 
 def test_one_earlier_worker_brings_the_binding_back(cluster, monkeypatch):
