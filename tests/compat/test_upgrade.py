@@ -441,7 +441,7 @@ def test_another_wire_version_is_named_to_clients_and_peers(tmp_path):
             c.cache("c").get("k")
 
 
-@pytest.mark.parametrize("release", ["cee929fc", "d047d2ed"], indirect=True)
+@pytest.mark.parametrize("release", ["cee929fc", "d047d2ed", "635a6bf4"], indirect=True)
 def test_a_keyed_put_is_stored_once_across_the_upgrade(old, new, tmp_path):
     with contextlib.closing(Nodes(tmp_path, 1)) as nodes:
 

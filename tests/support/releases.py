@@ -17,6 +17,7 @@ RELEASES = {
     "cb93b509": 5,
     "cee929fc": 6,
     "d047d2ed": 7,
+    "635a6bf4": 8,
 }
 """The cluster version of each released commit."""
 
@@ -27,7 +28,7 @@ BODY_FILES_SINCE = 3
 FULL_DISKS_SINCE = 4
 NODE_KEYS_SINCE = 5
 USER_UPDATES_SINCE = 5
-APPLICATIONS = ("application.py", *(f"application_{n}.py" for n in range(2, 8)))
+APPLICATIONS = ("application.py", *(f"application_{n}.py" for n in range(2, 9)))
 """One program for the features of each cluster version."""
 
 ROOT = Path(__file__).resolve().parents[2]
