@@ -1,8 +1,9 @@
 """Decides, on a leader, when dead letters must make room.
 
 A queue keeps them all until a replica is nearly out of memory or disk space. Then those that died
-first are dropped, but each queue keeps its latest ones. Only nodes know their limits, so the
-decision reaches the replicas as a `DropDeadLetters` entry.
+first are dropped, but each queue keeps its latest ones. A put that finds no room meanwhile is told
+to retry (`quotas.py`). Only nodes know their limits, so the decision reaches the replicas as a
+`DropDeadLetters` entry.
 """
 
 from __future__ import annotations
@@ -13,10 +14,10 @@ from typing import NamedTuple
 import msgspec
 
 from .. import features
+from ..limits.catalog import reserve_of
 from ..plugin import FOREVER, GroupId
 from .messages import DropDeadLetters
 from .quotas import MEMORY, Quotas
-from .state.outcomes import RECENT_US
 from .state.queue import Queue
 from .state.records import DEAD_MAX, STEP
 from .state.table import QueueTable
@@ -28,11 +29,9 @@ REVIEW_S = 1.0
 
 
 class DropSettings(NamedTuple):
-    """A queue keeps `kept` dead letters in any case. The limit's warning has `grace_s` before the
-    first drop, so a brief peak costs nothing."""
+    """A queue keeps `kept` dead letters in any case."""
 
     kept: int = DEAD_MAX
-    grace_s: float = 10.0
 
 
 class _Pressure(msgspec.Struct):
@@ -49,8 +48,10 @@ class Dropper:
         self.settings = DropSettings()
         self._quotas = quotas
         self._pressures: dict[GroupId, _Pressure] = {}
-        self._announced_until: dict[GroupId, float] = {}
-        """While the statistics report recent drops, further ones need no grace."""
+        quotas.can_drop = self._can_drop
+
+    def _can_drop(self, queue: Queue) -> bool:
+        return queue.store.dead.count > self.settings.kept
 
     def watch(self, led: Iterable[GroupId]) -> None:
         """Note which of these partitions are under pressure."""
@@ -58,10 +59,7 @@ class Dropper:
         self._pressures = {}
         for group in filter(self._quotas.nearly_full, led):
             if port.moment(group).supports(features.KEPT_DEAD_LETTERS):
-                now = port.now()
-                is_announced = now < self._announced_until.get(group, 0.0)
-                review_at = now if is_announced else now + self.settings.grace_s
-                self._pressures[group] = before.get(group) or _Pressure(review_at)
+                self._pressures[group] = before.get(group) or _Pressure(port.now())
 
     def deadline(self, group: GroupId) -> float:
         return self._pressures[group].review_at if group in self._pressures else FOREVER
@@ -74,17 +72,21 @@ class Dropper:
             del self._pressures[group]
             return []
         pressure, kept = self._pressures[group], self.settings.kept
-        queues = [queue for queue in table.queues.values() if queue.store.dead.count > kept]
+        queues = list(filter(self._can_drop, table.queues.values()))
         excess = sum(queue.store.dead.count - kept for queue in queues)
         died = 0 if pressure.excess is None else max(0, excess - pressure.excess)
-        # Disk space returns only with a compaction, so haste would drop far too many.
-        is_urgent = excess > 0 and MEMORY in limits
+        is_urgent = excess > 0 and (MEMORY in limits or not self._awaits_compaction(table))
         count = min(excess, died + (DROPS if is_urgent else STEP), DROPS_MAX)
         pressure.review_at = now if is_urgent else now + REVIEW_S
         pressure.excess = excess - count
-        if count:
-            self._announced_until[group] = now + RECENT_US / 1e6
         return list(_drops(queues, count, kept))
+
+    def _awaits_compaction(self, table: QueueTable) -> bool:
+        """Whether enough was dropped for now. Disk space returns only with a file's last row or its
+        compaction, so more haste would drop far too many."""
+        files = table.shared.files
+        unused = sum(files.uses[number].peak - files.uses[number].bytes for number in files.sparse)
+        return unused >= reserve_of(self._quotas.disk_bytes) // 2
 
 
 def _drops(queues: list[Queue], count: int, kept: int) -> Iterator[DropDeadLetters]:

@@ -570,13 +570,14 @@ class Compact(Internal, frozen=True, tag=30):
 
 class Shortage(Message, frozen=True):
     """A node has reached the reserve of one of its settings, and has `free` bytes left of `limit`.
-    `queue` holds the most: `bytes`."""
+    `queue` holds the most: `bytes`. With `can_drop`, dead letters are about to make room."""
 
     setting: str
     limit: int
     free: int
     queue: str
     bytes: int
+    can_drop: bool = False
 
 
 class ReportShortage(Message, frozen=True, tag=31):

@@ -43,6 +43,11 @@ PURGE_DEAD = "redrive the dead letters, or discard them with 'coterie queue purg
 
 DISK_IS_BEHIND = Failure(Code.BUSY, "message bodies are waiting for the leader's disk; retry later")
 
+DROPPING = Failure(Code.BUSY, "the oldest dead letters are being dropped to make room; retry later")
+
+WANTED_S = 1.0
+"""How long the room for a put that got `DROPPING` counts as wanted. Its client retries sooner."""
+
 
 class Weight(NamedTuple):
     """The estimated memory of a put: `resident` bytes can go to disk, and `fixed` cannot."""
@@ -56,6 +61,7 @@ class _Survey(Survey):
 
     setting: str = ""
     plain_bytes: int = 0
+    can_drop: bool = False
 
 
 class Quotas:
@@ -77,6 +83,11 @@ class Quotas:
         """The resident bytes of the puts in flight."""
         self.proposed_fixed = 0
         self.shortages = Shortages[tuple[Shortage, ...]]()
+        self.can_drop: Callable[[Queue], bool] = lambda _: False
+        """Whether a queue has dead letters that give way. The `Dropper` replaces it."""
+        self._wanted = (0, 0)
+        """The memory and disk space of the last put that got `DROPPING`."""
+        self._wanted_until = 0.0
         self._used: dict[str, int] | None = None
         self._surveys = Surveys[_Survey]()
         self._in_flight: dict[str, int] = {}
@@ -154,20 +165,23 @@ class Quotas:
         headroom = reserve_of(self.memory_bytes) // 2, reserve_of(self.disk_bytes) // 2
         found = [MEMORY] if self.crowds_caches else []
         for setting, _, _ in self._reached(*headroom):
-            if used[setting] >= WARNING_SHARE * self._most()[setting]:
+            if used[setting] >= WARNING_SHARE * self.limits()[setting]:
                 found.append(setting)
+        if self.port.now() < self._wanted_until:
+            found += [setting for setting, _, _ in self._reached(*self._wanted)]
         if self.shortages.reported:
             for _, reported in self.shortages.of(group, self.port.now()):
                 found += [shortage.setting for shortage in reported]
         return found
 
-    def _most(self) -> dict[str, int]:
+    def limits(self) -> dict[str, int]:
+        """The limits in force, by setting."""
         return {MEMORY: self.memory_bytes, DISK: max(1, min(self.disk_bytes, self._disk_ceiling))}
 
     def uses(self) -> Iterator[Use]:
         used = self.used()
         self.forget_usage()
-        for setting, most in self._most().items():
+        for setting, most in self.limits().items():
             yield _LIMITS[setting].use(used[setting], most, partial(self._largest, setting, most))
         if tables := [table for _, table in self.tables()]:
             fullest = max(tables, key=lambda table: len(table.queues))
@@ -194,6 +208,7 @@ class Quotas:
             names += len(table.queues)
             for name, queue in table.queues.items():
                 if share := self._share(setting, group, queue.store.usage):
+                    survey.can_drop |= self.can_drop(queue)
                     dedup_bytes = _dedup_bytes(setting, queue)
                     if share - dedup_bytes <= short:
                         survey.small_bytes += share
@@ -214,8 +229,9 @@ class Quotas:
         return [(name, limit, free) for name, limit, free in limits if free < reserve_of(limit)]
 
     def _shortage(self, setting: str, limit: int, free: int) -> Shortage:
-        largest = self._survey(setting, limit).largest
-        return Shortage(setting, limit, free, largest.name, largest.share)
+        survey = self._survey(setting, limit)
+        largest = survey.largest
+        return Shortage(setting, limit, free, largest.name, largest.share, survey.can_drop)
 
     # --- admission ---
 
@@ -234,6 +250,9 @@ class Quotas:
             total = sum(map(size, put.rows))
             is_plain = not any(row.delay_us or row.ttl_us or row.group for row in put.rows)
             if obstacle := self._obstacle(group, table, put.queue, count, total, is_plain):
+                if obstacle[1].can_drop:
+                    self._want(group, weight)
+                    return DROPPING
                 if (queue := table.queues.get(put.queue)) is not None:
                     queue.refused = (self.port.real_time_us(group), count, total)
                     self._note_refusal(put.queue, is_plain)
@@ -242,6 +261,12 @@ class Quotas:
                 survey.small_bytes += _estimate(survey.setting, count, total)
         self.reserve(put.queue, weight)
         return None
+
+    def _want(self, group: GroupId, weight: Weight) -> None:
+        """Let dead letters give way to a put, even if the node is not nearly full without it."""
+        memory = weight.fixed if self._spills(group) else weight.fixed + weight.resident
+        self._wanted = memory, weight.resident
+        self._wanted_until = self.port.now() + WANTED_S
 
     def _note_refusal(self, name: str, is_plain: bool) -> None:
         refused = self._refused_plain
@@ -377,7 +402,8 @@ class Quotas:
 
     def report(self) -> None:
         """Tell the leaders of this node's partitions when it has reached a reserve, or left it."""
-        full = self._reached(0, 0)
+        wanted = self._wanted if self.port.now() < self._wanted_until else (0, 0)
+        full = self._reached(*wanted)
 
         def message(groups: tuple[GroupId, ...]) -> ReportShortage:
             return ReportShortage(groups, tuple(self._shortage(*one) for one in full if groups))

@@ -243,7 +243,7 @@ def draw_drops(source: random.Random) -> DropSettings | None:
     """In some runs, nodes run short of memory, and queues then keep only a few dead letters."""
     if source.random() >= 0.7:
         return None
-    return DropSettings(kept=source.choice((0, 1, 2)), grace_s=source.choice((0.0, 0.3)))
+    return DropSettings(kept=source.choice((0, 1, 2)))
 
 
 class SmallDisks(msgspec.Struct, frozen=True):

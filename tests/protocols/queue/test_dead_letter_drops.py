@@ -3,6 +3,8 @@
 import pytest
 
 from coterie.protocols import features
+from coterie.protocols.errors import Code
+from coterie.protocols.plugin import Failure
 from coterie.protocols.queue import dead_letters
 from coterie.protocols.queue.dead_letters import REVIEW_S, DropSettings
 from coterie.protocols.queue.messages import (
@@ -16,7 +18,7 @@ from coterie.protocols.queue.messages import (
     Shortage,
 )
 from coterie.protocols.queue.plugin import MEMORY_BYTES
-from coterie.protocols.queue.quotas import DISK, MEMORY
+from coterie.protocols.queue.quotas import DISK, DROPPING, MEMORY
 from coterie.protocols.queue.state import queue as queue_module
 from coterie.protocols.queue.state.records import STEP
 
@@ -24,7 +26,7 @@ from support.backlog_leader import Leader
 from support.queue_leader import come
 from support.queue_partition import Partition
 
-KEPT, GRACE_S = 3, DropSettings().grace_s
+KEPT = 3
 
 
 @pytest.fixture
@@ -77,33 +79,42 @@ def test_only_an_older_cluster_drops_by_count_and_reports_it(monkeypatch, versio
 
 def test_the_warning_alone_drops_nothing(env):
     use_share(env, 0.8)
-    env.wait(10 * GRACE_S)
+    env.wait(100)
     assert len(dead(env)) == 10
 
 
 @pytest.mark.parametrize("setting", [MEMORY, DISK])
-def test_those_that_died_first_go_after_the_grace(env, setting):
+def test_those_that_died_first_go_at_once(env, setting):
     use_share(env, 100, setting)
-    env.wait(GRACE_S - 1)
-    assert len(dead(env)) == 10
-    env.wait(1)
     assert dead(env) == [2, 1, 0]
     (stats,) = env.request(GetStats("q", exact=True))[0].queues
     assert stats.dropped == stats.recently_dropped == 7
 
 
-def test_a_brief_peak_drops_nothing(env):
-    for _ in range(3):
-        use_share(env, 2)
-        env.wait(GRACE_S / 2)
-        use_share(env, 0.5)
-    assert len(dead(env)) == 10
+def test_a_put_is_not_refused_while_dead_letters_can_give_way(env):
+    quotas = env.plugin.quotas
+    kill(env, 200)
+    quotas.forget_usage()
+    quotas.memory_bytes = quotas.used()[MEMORY]
+    assert env.put(b"mail") == DROPPING
+    env.wait(0.1)
+    assert type(env.put(b"mail")) is not Failure
 
 
-def test_drops_end_with_the_pressure_and_resume_without_grace(env):
+def test_a_put_gets_full_once_only_the_kept_dead_letters_are_left(env):
+    use_share(env, 100)
+    assert env.put(b"mail").code == Code.FULL
+
+
+def test_a_put_is_told_to_retry_if_a_follower_can_drop(env):
+    short = Shortage(MEMORY, 100, free=-100, queue="q", bytes=1, can_drop=True)
+    env.plugin.on_message("node2", ReportShortage((1,), (short,)))
+    assert env.put(b"mail") == DROPPING
+
+
+def test_drops_end_with_the_pressure_and_resume(env):
     kill(env, 10, "short")
     use_share(env, 0.86)
-    env.wait(GRACE_S)
     left = len(dead(env))
     assert KEPT < left < 10 and len(dead(env, "short")) == 10
     use_share(env, 0.86)
@@ -113,9 +124,8 @@ def test_drops_end_with_the_pressure_and_resume_without_grace(env):
 
 def test_a_followers_shortage_counts(env):
     report = ReportShortage((1,), (Shortage(MEMORY, 1 << 20, free=0, queue="q", bytes=1),))
-    for _ in range(int(GRACE_S) + 2):
-        env.plugin.on_message("node2", report)
-        env.wait(1)
+    env.plugin.on_message("node2", report)
+    env.wait(1)
     assert dead(env) == [2, 1, 0]
 
 
@@ -123,14 +133,15 @@ def test_an_older_cluster_gets_no_entry(env):
     env.group.replica.moment.cluster_version = features.KEPT_DEAD_LETTERS - 1
     entries = len(env.group.log)
     use_share(env, 100)
-    env.pass_time(GRACE_S + REVIEW_S)
+    env.pass_time(REVIEW_S)
     env.turn()
     assert len(env.group.log) == entries
 
 
 def test_drops_keep_up_with_deaths(env):
-    dropper, now = env.plugin.dropper, env.port.clock + 2 * GRACE_S
-    use_share(env, 100)
+    dropper, now = env.plugin.dropper, env.port.clock + 1
+    env.plugin.quotas.memory_bytes = 1
+    dropper.watch([1])
     assert dropper.due(1, env.table, now) == [DropDeadLetters("q", 1, KEPT)]
     dropper.settings = DropSettings(kept=0)  # As if three more had died.
     assert sum(one.count for one in dropper.due(1, env.table, now)) > 3
