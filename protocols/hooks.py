@@ -30,6 +30,10 @@ class MachineHooks:
         """An estimate of the state's bytes, to notice that it has shrunk."""
         return RECORD_BYTES * int(self.size())
 
+    def memory_bytes(self: Any) -> int:
+        """For built-in machines: the memory of the state, as the node's limits count it."""
+        return 0
+
     def news(self: Any, moment: Moment, session: SessionId, number: int) -> Result | None:
         """The released name of `wait_state`."""
         state: Result | None = self.wait_state(moment, session, number)

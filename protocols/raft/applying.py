@@ -32,8 +32,8 @@ def apply_committed(group: Group, left: int, snapshots: Snapshots, digests: Dige
     if group.acknowledged and group.role is Role.LEADER:
         replication.advance_commit(group)
     replica = group.replica
-    if replica.applied < group.commit:
-        log, settings = group.log, group.settings
+    if replica.applied < group.commit and not group.is_unloaded:
+        log = group.log
         changed: dict[str | None, None] = {}
         for entry in log.between(replica.applied + 1, min(group.commit, replica.applied + left)):
             operations = _apply(group, entry, digests, changed)
@@ -53,10 +53,8 @@ def apply_committed(group: Group, left: int, snapshots: Snapshots, digests: Dige
             snapshots.reclaimer.on_applied(group.group)
         for plugin in changed:
             group.turn.port.changed(group.group, plugin)
-        if log.bytes > settings.tail_bytes:
-            compaction.trim(group)
-        elif log.bytes > settings.replicated_tail_bytes:
-            compaction.trim_replicated(group)
+        if log.bytes > snapshots.log_memory.kept_bytes:
+            snapshots.log_memory.trim(group)
     if group.reads.count:
         release_reads(group)
     return left

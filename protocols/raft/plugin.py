@@ -78,6 +78,9 @@ from .timing.timers import Timers
 HELD_MAX = 4_096
 """Proposals that may wait while a group measures an outage."""
 
+PEERS_BUSY = 4
+"""The followers that are assumed to fill their windows at once. Only those that lag do."""
+
 _HANDLERS: dict[type[Message], Callable[[Group, NodeId, Any], None]] = {
     AppendEntries: replication.on_append_entries,
     AppendAccepted: replication.on_append_accepted,
@@ -302,7 +305,7 @@ class Raft:
             if group.hibernating and type(message) is RequestPreVote and group.has_recent_leader():
                 return
             has_data = type(message) is AppendEntries and message.entries and group.group != CONTROL
-            if has_data and self.turn.application.data.is_behind():
+            if has_data and (self.turn.application.data.is_behind() or self._is_reloading(group)):
                 return  # as if it were lost; the leader sends it again
             group.touch()
             handler(group, sender, message)
@@ -316,6 +319,9 @@ class Raft:
             on_read_clock(group, sender, message)
         elif type(message) is ClockReading:
             self._on_clock_reading(group, sender, message)
+
+    def _is_reloading(self, group: Group) -> bool:
+        return group.is_unloaded and group.group not in self.snapshots.incoming
 
     def _on_clock_reading(self, group: Group, sender: NodeId, message: ClockReading) -> None:
         self.round_trips.on_response(sender, message.requested_us / 1e6, self.port.now())
@@ -502,7 +508,17 @@ class Raft:
         if held.time.skipped_us and held.proposals.commands:
             # Proposals that wait out a stall have no size yet, and one turn will encode them all.
             uncommitted += self.settings.uncommitted_bytes
+        snapshots = self.snapshots
+        if snapshots.replay_budget.is_overrun() or snapshots.log_memory.is_disk_behind():
+            uncommitted += self.settings.uncommitted_bytes
         return uncommitted
+
+    def set_memory(self, log_bytes: int, replication_bytes: int) -> None:
+        """Take the node's shares for applied entries, and for entries on their way to followers."""
+        self.snapshots.log_memory.set_share(log_bytes)
+        peers = max(1, len(self.groups[CONTROL].members) - 1)
+        window_bytes = max(self.settings.append_bytes, replication_bytes // min(peers, PEERS_BUSY))
+        self.turn.window_bytes = min(self.settings.window_bytes, window_bytes)
 
     def late_commands(self, group: GroupId) -> list[Command]:
         held = self.groups.get(group)
@@ -663,7 +679,8 @@ class Raft:
                 replication.after_acknowledging(group)
             proposing = group.proposals.commands and not group.time.skipped_us
             reading = group.reads.arrived or group.reads.is_postponed
-            if proposing or reading or group.replica.applied < group.commit:
+            applying_more = group.replica.applied < group.commit and not group.is_unloaded
+            if proposing or reading or applying_more:
                 group.touch()
             self.timers.schedule(group)
         if self.fetches.retention.followers:
@@ -671,7 +688,7 @@ class Raft:
         if self.beating:
             self.beating = False
             self.as_follower.respond(self.as_leader.send(idle))
-        self.more = bool(turn.touched or self.snapshots.released)
+        self.more = bool(turn.touched or self.snapshots.released or self.snapshots.unloader.is_busy)
         if self.turn.unsettled:
             self.turn.unsettled = False
             self.clocks.forget_deposed()
@@ -716,6 +733,7 @@ class Raft:
         self.digests.on_digested(group, index, digest)
 
     def on_fetched(self, group: GroupId, first: int, entries: Sequence[Entry]) -> None:
+        self.snapshots.on_fetched(group, first, entries)
         held = self.groups.get(group)
         if first == 1 and held and held.snapshot and held.replica.hosting.has_unskippable_past():
             entries = ()  # The follower gets the snapshot.
@@ -724,6 +742,7 @@ class Raft:
     def on_snapshot_fetched(
         self, group: GroupId, snapshot: Snapshot, offset: int, data: bytes
     ) -> None:
+        self.snapshots.on_snapshot_fetched(group, snapshot, offset, data)
         self.fetches.on_snapshot_fetched(group, snapshot, offset, data)
 
     # --- unused parts of the plugin interface ---

@@ -84,6 +84,10 @@ class RecordTable:
         self._decoded: tuple[bytes, dict[int, msgspec.Raw]] = b"", {}
         """The results last used. Each row of a cache's batch is a step of the same record."""
 
+    @property
+    def memory_bytes(self) -> int:
+        return self._bytes
+
     def find(self, key: IdempotencyKey) -> bytes | None:
         digest, step = key
         if digest not in self.records:
@@ -153,6 +157,14 @@ class KeyedResults:
 
     def find(self, plugin: str, key: IdempotencyKey) -> bytes | None:
         return self.tables[plugin].find(key) if plugin in self.tables else None
+
+    def memory_bytes(self) -> int:
+        return sum([table.memory_bytes for table in self.tables.values()])
+
+    def is_known(self, plugin: str, key: IdempotencyKey, operation: Any, moment: Moment) -> bool:
+        """Whether an operation's request has a record, so that it needs no new one."""
+        digest, _ = self.locate(plugin, key, operation, moment)
+        return plugin in self.tables and digest in self.tables[plugin].records
 
     def locate(
         self, plugin: str, key: IdempotencyKey, operation: Any, moment: Moment

@@ -302,6 +302,22 @@ class Replica:
         """An estimate of the machines' bytes, to notice that they have shrunk. Not replicated."""
         return sum(hook(machine, MachineHooks.footprint)() for machine in self.machines.values())
 
+    def memory_bytes(self) -> int:
+        """An estimate of the machines' memory, as the node's limits count it. Not replicated."""
+        return sum(hook(one, MachineHooks.memory_bytes)() for one in self.machines.values())
+
+    def stand_in_for(self, freed: Replica) -> None:
+        """Make this empty replica show another's position and body files, which stay on disk."""
+        self.applied = freed.applied
+        self.term = freed.term
+        self.moment.number = freed.number
+        self.moment.time_us = freed.time_us
+        self.moment.outage_us = freed.moment.outage_us
+        self.moment.cluster_version = freed.moment.cluster_version
+        self.body_files = Ledger()
+        for file in freed.body_files.live.values():
+            self.body_files.add(file)
+
     def schedule_digest(self) -> None:
         """Schedule the next state comparison."""
         if self.moment.supports(features.PLUGIN_JOURNALS):

@@ -20,7 +20,7 @@ def _as_damage() -> Iterator[None]:
     """Turn any exception into `DamagedSnapshot`."""
     try:
         yield
-    except (DamagedSnapshot, UnsupportedVersion):
+    except (DamagedSnapshot, UnsupportedVersion, MemoryError):
         raise
     except Exception as error:
         raise DamagedSnapshot(f"its contents cannot be loaded: {error!r}") from error

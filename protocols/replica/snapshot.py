@@ -119,7 +119,7 @@ class Reader:
                 found = self._check(item)
                 if found is not None:
                     yield found
-        except DamagedSnapshot:
+        except (DamagedSnapshot, MemoryError):
             raise
         except Exception as error:  # the unpacker raises many types on invalid input
             raise DamagedSnapshot(f"not a snapshot: {error}") from error

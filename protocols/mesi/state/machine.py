@@ -302,6 +302,9 @@ class CacheMachine(StateMachine):
     def footprint(self) -> int:
         return self.bytes + self.unsaved_bytes
 
+    def memory_bytes(self) -> int:
+        return self.memory + self.unsaved_bytes
+
     def size(self) -> int:
         return self._row_count + len(self.unsaved)
 

@@ -442,6 +442,9 @@ class QueueTable(StateMachine):
     def footprint(self) -> int:
         return self.shared.bytes
 
+    def memory_bytes(self) -> int:
+        return self.shared.memory
+
     def size(self) -> int:
         return sum(
             1 + queue.store.count + len(queue.dedup.entries) for queue in self.queues.values()

@@ -28,7 +28,7 @@ def has_room(group: Group, peer: Progress) -> bool:
     settings, inflight = group.settings, peer.inflight
     return not inflight or (
         len(inflight) < settings.window_messages
-        and peer.node_inflight.bytes < settings.window_bytes
+        and peer.node_inflight.bytes < group.turn.window_bytes
     )
 
 

@@ -18,14 +18,14 @@ from .state.group import NO_VOTE, Group, Role
 
 
 def on_election_timeout(group: Group) -> None:
-    """Start a pre-vote. A learner, or a node that is unfit, only forgets its leader."""
+    """Start a pre-vote. A learner, or a replica that could not lead, only forgets its leader."""
     if grace.postpone_election(group):
         return
     if not group.may_campaign:
         group.set_deadline(FOREVER)
         group.forget_leader()
         return
-    if not group.turn.is_fit:
+    if not group.turn.is_fit or group.is_unloaded:
         group.forget_leader()
         group.become_follower(group.term, None)
         return

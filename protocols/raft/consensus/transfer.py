@@ -104,7 +104,7 @@ def successor(group: Group) -> NodeId | None:
 
 def on_timeout_now(group: Group, sender: NodeId, message: TimeoutNow) -> None:
     # After a pause, the leader may have given up. If not, it repeats this with each heartbeat.
-    if group.turn.just_resumed() or not group.turn.accepts_transfers:
+    if group.turn.just_resumed() or not group.turn.accepts_transfers or group.is_unloaded:
         return
     from_leader = message.term == group.term and sender == group.leader
     # The leader chose us for our acknowledgements, which we may have forgotten (`rollback.py`).

@@ -11,15 +11,19 @@ LARGE_DIVISOR = 8
 """A snapshot is large above this part of `replay_bytes`."""
 
 
-def trim(group: Group) -> None:
+def trim(group: Group, tail_bytes: int) -> None:
     """Evict applied, durable entries from memory. Lagging peers get them from disk."""
-    _trim(group, group.settings.tail_bytes, group.disk.index)
+    _trim(group, tail_bytes, group.disk.index)
 
 
-def trim_replicated(group: Group) -> None:
-    """Evict what all peers have, or the logs would grow for hours and hold each value twice."""
-    limit = min([group.disk.index, *(peer.match for peer in group.peers.values())])
-    _trim(group, group.settings.replicated_tail_bytes, limit)
+def trim_replicated(group: Group, tail_bytes: int) -> None:
+    """Evict what all peers have, or the logs would grow for hours and hold each value twice.
+
+    A silent peer holds nothing back, because it can catch up from disk.
+    """
+    is_recent = group.turn.is_recent
+    matches = [peer.match for peer in group.peers.values() if is_recent(peer.last_contact_beat)]
+    _trim(group, tail_bytes, min([group.disk.index, *matches]))
 
 
 def _trim(group: Group, tail_bytes: int, limit: int) -> None:

@@ -26,6 +26,9 @@ RECORD_BYTES = 2048
 OPERATION_BYTES = 100
 """The memory of the objects around a small entry, which counts as two operations."""
 
+OVERRUN_FACTOR = 1.5
+"""Large requests wait while snapshots are so far behind that the budget is exceeded by this."""
+
 CHECKS = 32
 """How often the groups are visited while the node applies `replay_bytes`."""
 
@@ -34,6 +37,8 @@ class ReplayBudget:
     def __init__(self, turn: Turn[Group], groups: Mapping[GroupId, Group]) -> None:
         self.spare_memory_bytes = FOREVER
         """What the machine has left for a replay. The server keeps it current."""
+        self.least_bytes = turn.settings.replay_bytes
+        """What a replay may take in any case. A small machine lowers it."""
         self._turn = turn
         self._groups = groups
         self._check_at_bytes = 0
@@ -43,16 +48,28 @@ class ReplayBudget:
         turn = self._turn
         if turn.applied_bytes <= self._check_at_bytes:
             return None
-        groups = [group for group in self._groups.values() if group.replica.hosting.can_snapshot()]
+        groups = self._savable()
         if not self._is_exceeded(groups):
-            self._check_at_bytes = turn.applied_bytes + turn.settings.replay_bytes // CHECKS
+            self._check_at_bytes = turn.applied_bytes + self.least_bytes // CHECKS
             return None
         longest = max(groups, key=_memory)
         return longest if can_save(longest) else None
 
+    def is_overrun(self) -> bool:
+        """Whether entries come so much faster than snapshots that a restart would not fit."""
+        if self._turn.applied_bytes <= self._check_at_bytes:
+            return False
+        groups = self._savable()
+        size = sum(group.growth.replay_bytes for group in groups)
+        return size > OVERRUN_FACTOR * max(self.least_bytes, self.spare_memory_bytes)
+
+    def _savable(self) -> list[Group]:
+        groups = self._groups.values()
+        return [one for one in groups if one.replica.hosting.can_snapshot() and not one.is_unloaded]
+
     def _is_exceeded(self, groups: list[Group]) -> bool:
         size = sum(group.growth.replay_bytes for group in groups)
-        if size <= self._turn.settings.replay_bytes:
+        if size <= self.least_bytes:
             return False
         operations = sum(group.growth.replay_operations for group in groups)
         saved_bytes = sum(group.snapshot.size for group in groups if group.snapshot)

@@ -2,18 +2,19 @@
 
 One snapshot is written at a time. A group's next one waits until the WAL record of the previous one
 is durable, so the file that the WAL names always exists. A received snapshot takes effect only when
-it is completely on disk with the leader's digest.
+it is completely on disk with the leader's digest. The state that it replaces is freed first
+(`unloading.py`).
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from ...errors import Code
 from ...plugin import FOREVER, Failure, NodeId
-from ...records import GroupId, Snapshot, WriteNumber
+from ...records import Entry, GroupId, Snapshot, WriteNumber
 from ...replica.replica import Replica, Replicas
 from ...replica.restoring import Restoring
 from ...replica.snapshot import DamagedSnapshot
@@ -23,9 +24,11 @@ from ..consensus.state.group import Group, Role
 from ..consensus.state.turn import Turn
 from . import compaction
 from .digests import Digests
+from .log_memory import LogMemory
 from .reclaim import Reclaimer
 from .replay_budget import ReplayBudget
 from .rewriting import Rewriter
+from .unloading import Unloader
 
 DAMAGED_MAX = 3
 """The node stops after this many consecutive bad snapshots of one group."""
@@ -46,9 +49,13 @@ class IncomingSnapshot:
     """A snapshot being received. `offset` bytes have arrived.
 
     `replica` is set when it is complete, and `written` when saving it to our disk has started.
+    `log_end` is the last index and term of the group's log when the transfer began.
     """
 
-    def __init__(self, message: InstallSnapshot, replica: Replica) -> None:
+    def __init__(
+        self, message: InstallSnapshot, replica: Replica, log_end: tuple[int, int]
+    ) -> None:
+        self.log_end = log_end
         self.snapshot = message.snapshot
         self.term = message.term
         self.round = message.round
@@ -89,6 +96,7 @@ class Snapshots:
         self.reclaimer = Reclaimer(turn, groups, self.request)
         self.rewriter = Rewriter(turn, groups, self.schedule, self._is_saving)
         self.replay_budget = ReplayBudget(turn, groups)
+        self.log_memory = LogMemory(turn.settings, groups)
         self._captures: dict[GroupId, Capture] = {}
         self._unrecorded: dict[GroupId, Snapshot] = {}
         """Saved snapshots that wait for `ExternalData.needs_entries`."""
@@ -102,6 +110,7 @@ class Snapshots:
         self.damaged: dict[GroupId, int] = {}
         self.released: deque[Iterator[None]] = deque()
         """Discarded replicas, freed one step per turn."""
+        self.unloader = Unloader(turn, replicas, self.released)
         self._pending_drops: list[tuple[WriteNumber, GroupId]] = []
         self._paused_until = -FOREVER
         self.taken = self.installed = self.resumed = 0
@@ -129,6 +138,7 @@ class Snapshots:
         self._pending_drops.append((self.turn.written + 1, number))
         self.wanted.pop(number, None)
         self._drop(number)
+        self.unloader.forget(number)
         self.damaged.pop(number, None)
         self._captures.pop(number, None)
         self._unrecorded.pop(number, None)
@@ -150,6 +160,10 @@ class Snapshots:
                 self.digests.dropped(number)
         if self.released and next(self.released[0], self) is self:
             self.released.popleft()
+        self.unloader.is_busy = False
+        for number in list(self.unloader.freed_bytes):
+            if number not in self.incoming:
+                self.unloader.reload(self.groups[number])
         if self.rewriter.waiting:
             self.rewriter.advance()
         may_check = self.saving is None and not self.wanted
@@ -193,7 +207,7 @@ class Snapshots:
             stream = replica.snapshot(header.term, header.configuration_index, header.configuration)
             self.turn.port.save(number, header.index, header.term, stream)
             return
-        if not applied:
+        if not applied or group.is_unloaded:
             return  # scheduled for an incoming snapshot that was abandoned
         if not group.replica.hosting.can_snapshot():
             group.replica.postpone_snapshot()
@@ -272,6 +286,10 @@ class Snapshots:
             return
         incoming.last_contact_at = turn.port.now()
         incoming.round = message.round
+        if self.released and not incoming.offset:
+            # The states that are being freed still take their memory.
+            replication.respond_to_heartbeat(group, sender, message.round)
+            return
         try:
             incoming.take(message.offset, message.data)
         except DamagedSnapshot as damage:
@@ -306,11 +324,54 @@ class Snapshots:
             )
             if found.replica is not None or theirs <= ours:
                 return None
-        elif len(self.incoming) + len(self.released) >= self.turn.settings.incoming_snapshots:
-            return None  # A replaced replica takes as much memory until it is freed.
+        elif len(self.incoming) >= self.turn.settings.incoming_snapshots:
+            return None
+        if self.unloader.has_state_to_free(group):
+            if not self._may_unload(group):
+                return None
+            self.unloader.unload(group)
+        self.unloader.stop_reloading(number)
         self._drop(number)
-        incoming = self.incoming[number] = IncomingSnapshot(message, self.replicas.make(number))
+        log_end = group.log.last_index, group.log.last_term
+        incoming = IncomingSnapshot(message, self.replicas.make(number), log_end)
+        self.incoming[number] = incoming
         return incoming
+
+    def _may_unload(self, group: Group) -> bool:
+        """Whether the state is at rest, and could be loaded from disk as it is."""
+        is_at_rest = group.replica.applied == group.commit and not self._in_progress(group.group)
+        return is_at_rest and group.is_applied_durable() and self._is_recorded(group)
+
+    def incoming_bytes(self) -> int:
+        """The memory that the snapshots in transfer take, or that is reserved for them."""
+        sizes = dict(self.unloader.freed_bytes)
+        for number, incoming in self.incoming.items():
+            sizes[number] = max(sizes.get(number, 0), incoming.made.memory_bytes())
+        return sum(sizes.values())
+
+    def on_fetched(self, number: GroupId, first: int, entries: Sequence[Entry]) -> None:
+        """Pass entries from our own disk to a group that loads its state again."""
+        try:
+            self.unloader.on_fetched(number, first, entries)
+        except DamagedSnapshot as damage:
+            self._cannot_reload(number, damage)
+
+    def on_snapshot_fetched(
+        self, number: GroupId, snapshot: Snapshot, offset: int, data: bytes
+    ) -> None:
+        """As `on_fetched`, for a piece of our own snapshot."""
+        try:
+            self.unloader.on_snapshot_fetched(number, snapshot, offset, data)
+        except DamagedSnapshot as damage:
+            self._cannot_reload(number, damage)
+
+    def _cannot_reload(self, number: GroupId, damage: DamagedSnapshot) -> None:
+        self.unloader.stop_reloading(number)
+        text = (
+            f"group {number} cannot be loaded from this node's disk: {damage}. Move the data"
+            " directory away, and start the node with an empty one"
+        )
+        self.turn.port.stop(Failure(Code.CORRUPT_LOG, text))
 
     def _reconsider(self, number: GroupId, incoming: IncomingSnapshot) -> None:
         """Abandon a transfer that is obsolete or idle."""
@@ -322,6 +383,8 @@ class Snapshots:
         idle = self.turn.port.now() - incoming.last_contact_at > limit_s
         if group is None or incoming.snapshot.index <= group.commit or idle:
             self._drop(number)
+        elif group.is_unloaded and incoming.log_end != (group.log.last_index, group.log.last_term):
+            self._drop(number)  # A leader sends entries instead.
 
     def _install(self, group: Group, incoming: IncomingSnapshot, snapshot: Snapshot) -> bool:
         """Install a saved snapshot if its digest matches and it is still ahead of our log."""
@@ -334,10 +397,11 @@ class Snapshots:
         if newer:
             self.installed += 1
             self.released.append(group.replica.release())
+            self.unloader.forget(group.group)
             self.replicas[group.group] = incoming.replica
             group.install_snapshot(snapshot, incoming.replica)
             self.turn.application.data.on_installed(group)
-        elif compaction.is_newer(group, snapshot):
+        elif compaction.is_newer(group, snapshot) and not group.is_unloaded:
             group.record_snapshot(snapshot)
         if group.leader not in (None, group.node) and incoming.term == group.term:
             # Echo the round only to its own leader: a later one would confirm reads with it.

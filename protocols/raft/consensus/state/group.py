@@ -105,6 +105,8 @@ class Group:
         self.touched = False
         self.hibernating = False
         """See `links.py`."""
+        self.is_unloaded = False
+        """Whether `replica` is an empty stand-in; see `snapshotting/unloading.py`."""
         time_us = state.entries[-1].time_us if state.entries else replica.time_us
         self.time = LogClock(time_us, self.settings, counts_outages=group != CONTROL)
         self.growth = Growth(replica.number)
@@ -602,6 +604,19 @@ class Group:
         self.growth.on_snapshot_recorded(self.turn.written + 1)
         self.touch()
 
+    def unload(self, stand_in: Replica) -> None:
+        self.replica = stand_in
+        self.is_unloaded = True
+        self.turn.port.changed(self.group)
+
+    def reload(self, replica: Replica) -> None:
+        """End `unload` with a replica that has applied the same entries as the freed one."""
+        assert replica.applied == self.replica.applied, self.group
+        self.replica = replica
+        self.is_unloaded = False
+        self.turn.port.changed(self.group)
+        self.touch()
+
     def install_snapshot(self, snapshot: Snapshot, replica: Replica) -> None:
         """Switch to a received snapshot, already durable, and the replica restored from it.
 
@@ -618,6 +633,7 @@ class Group:
         self.record_snapshot(snapshot)
         self.disk.on_entries_recorded()
         self.replica = replica
+        self.is_unloaded = False
         self.turn.port.changed(self.group)
         self.commit = snapshot.index
         self.time.on_snapshot(replica.time_us)

@@ -92,6 +92,8 @@ class Turn(Generic[G]):
         self.written: WriteNumber = 0
         self.durable: WriteNumber = 0
         self.applied_bytes = 0
+        self.window_bytes = settings.window_bytes
+        """The entries that may be in flight to one node. A small machine lowers it."""
         self._inflight: dict[NodeId, BytesInFlight] = {}
         self.disk_reads: dict[DiskRead, int] = {}
         self.restarted = False
