@@ -16,8 +16,8 @@ from ...bus.frame import Kind, Malformed, VersionMismatch, unpack
 from ...protocols.common.load import is_urgent
 from ...protocols.common.resends import BULK_BYTES
 from ...protocols.common.scopes import DELEGATED, delegated
-from ...protocols.plugin import GroupId, Message, Query
-from ...protocols.session.messages import LeaderNotification
+from ...protocols.plugin import Failure, GroupId, Message, Query
+from ...protocols.session.messages import LeaderNotification, RoomNotification, RoomReserved
 from ..errors import CLOSED, Busy, CoterieError, Indeterminate
 from .calls import AbandonedCalls, Completions, Deadlines
 from .control.calls import CONTROL_PLUGINS, SESSION_ENDED, ControlCalls
@@ -129,9 +129,8 @@ class Core:
         self._routes = routes = PartitionMap(nodes, discovery)
         self._plugins = PluginHost(routes, outbox, discovery)
         self.watch.poll_handlers.append(self._plugins.on_notifications_lost)
-        self._partition_calls = PartitionCalls(
-            routes, completions, abandoned, Backlog(outbox, sizes), timeout
-        )
+        self._backlog = backlog = Backlog(outbox, sizes)
+        self._partition_calls = PartitionCalls(routes, completions, abandoned, backlog, timeout)
         self._partitions = PartitionChannel(
             self._partition_calls,
             routes,
@@ -374,6 +373,8 @@ class Core:
             for notification in envelope.notifications:
                 if type(notification) is LeaderNotification:
                     self._control.on_leader_notification(endpoint, notification, now)
+                elif type(notification) is RoomNotification:
+                    self._backlog.on_room(endpoint, notification.number, notification.granted, now)
                 else:
                     notify(notification, now)
 
@@ -409,7 +410,18 @@ class Core:
         elif plugin in self._node_handlers:
             self._node_handlers[plugin](endpoint, response.sequences, response.results, now)
         else:
+            if plugin == "session":
+                self._on_room_response(endpoint, response, now)
             self._control.on_response(endpoint, response, now)
+
+    def _on_room_response(
+        self, endpoint: str, response: ResponseFrame[Message], now: float
+    ) -> None:
+        for sequence, result in zip(response.sequences, response.results, strict=True):
+            if type(result) is RoomReserved:
+                self._backlog.on_room(endpoint, result.number, result.granted, now)
+            elif type(result) is Failure:
+                self._backlog.reservations.on_failure(endpoint, sequence)
 
     def _on_leaders(
         self, endpoint: str, led: Sequence[tuple[int, int, int]], count: int, now: float

@@ -73,6 +73,7 @@ class Call(msgspec.Struct, eq=False):
     - `done`: a callback that the core runs within the turn, in place of resolving `future`.
     - `cause`: the store fault for which it was last refused.
     - `cost`: its room in a window; 0 if it needs none. `lane` is set while it has that room.
+    - `size`: its encoded bytes, if it needs room in a window. With `is_reserved`, it had credit.
     - `batched`: part of a larger call. It waits for room as long as the cluster responds, because a
       refusal would waste the other parts.
     - `overloaded`: a node has refused a copy for overload, so late copies wait in its queue.
@@ -116,6 +117,8 @@ class Call(msgspec.Struct, eq=False):
     linger_s: float = 0.0
     idempotency_key: IdempotencyKey | None = None
     is_express: bool = False
+    size: int = 0
+    is_reserved: bool = False
 
     is_node_read: ClassVar[bool] = False
     """A thread may send it itself, to the node that its plugin's `endpoint_for` names, unless its
@@ -127,10 +130,13 @@ class Call(msgspec.Struct, eq=False):
 
 
 class Lane(msgspec.Struct, eq=False):
-    """One plugin's calls to one partition: those `held` back, and the cost `in_flight`."""
+    """One plugin's calls to one partition: those `held` back, and the cost `in_flight`. The bytes
+    in flight are split by whether they had credit."""
 
     held: deque[Call] = msgspec.field(default_factory=deque)
     in_flight: int = 0
+    reserved_bytes: int = 0
+    unreserved_bytes: int = 0
 
 
 class Session(msgspec.Struct, eq=False):

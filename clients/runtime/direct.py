@@ -144,6 +144,8 @@ class DirectPath:
             frame = core.direct.encode(attempt)
             if not 0 < len(frame) <= FRAME_BYTES_MAX or not self._is_connected(attempt.endpoint):
                 return False
+            if 0 < core.nodes.unreserved_bytes.get(attempt.endpoint, 0) < len(frame):
+                return False
             sent = attempt
             self._sockets.send(attempt.endpoint, frame)
             frame = self._sockets.receive(attempt.endpoint, PATIENCE_MS)

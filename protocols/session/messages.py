@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Annotated, NamedTuple, TypeAlias
+
+from msgspec import Meta
 
 from ..plugin import Failure, Internal, Message, Notification, Operation, Query, Result
 from ..records import Member
@@ -38,6 +40,9 @@ class Located(Result, frozen=True, tag=1):
     disk_full: bool = False
     dead: tuple[str, ...] = ()
     """The dead members that hold no replica of a partition. A client need not connect to them."""
+    unreserved_bytes: int = 0
+    """What a client may have in flight to this node's partitions without `ReserveRoom`. 0 from a
+    node that has no such limit."""
 
 
 @declare(permission=ANY_USER)
@@ -218,6 +223,40 @@ class ClientList(Result, frozen=True, tag=19):
     more: bool = False
 
 
+RESERVATION_S = 2.0
+"""A reservation ends this long after its last `ReserveRoom`."""
+
+ByteCount: TypeAlias = Annotated[int, Meta(ge=0, le=1 << 40)]
+
+
+@declare(permission=ANY_USER, urgent=True, prevalidated=True)
+class ReserveRoom(Query, frozen=True, tag=20):
+    """Reserve a node's memory for large requests. It responds immediately.
+
+    The client keeps `in_flight` bytes of its earlier reservations, and asks for `wanted` more. A
+    higher `number` replaces its last request, and the same one renews it. It has no `since`,
+    because it concerns one node: send it only to a node that has reported `unreserved_bytes`.
+    """
+
+    number: int
+    in_flight: ByteCount
+    wanted: ByteCount
+
+
+class RoomReserved(Result, frozen=True, tag=21):
+    """The client may send `granted` bytes. With 0, it waits for a `RoomNotification`."""
+
+    number: int
+    granted: int
+
+
+class RoomNotification(Notification, frozen=True, tag=22):
+    """A `RoomReserved` for a client that has waited."""
+
+    number: int
+    granted: int
+
+
 WAITING, GRANTED, GONE, FAILED = 0, 1, 2, 3
 """Wait states in `KeepAliveResponse.wait_states`."""
 
@@ -225,4 +264,5 @@ MESSAGES: tuple[type[Message], ...] = (
     Locate, Located, OpenSession, SessionOpened, RenewSession, SessionRenewed, EndSession,
     SessionEnded, ExpireSession, CleanUpSession, KeepAliveRequest, KeepAliveResponse, ListSessions,
     SessionList, Describe, Described, WatchLeaders, LeaderNotification, ListClients, ClientList,
+    ReserveRoom, RoomReserved, RoomNotification,
 )  # fmt: skip

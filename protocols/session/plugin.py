@@ -53,9 +53,12 @@ from .messages import (
     Located,
     OpenSession,
     RenewSession,
+    ReserveRoom,
+    RoomReserved,
     SessionRenewed,
     WatchLeaders,
 )
+from .reservations import Reservations
 from .watchers import LeaderWatchers
 
 EXPIRIES_MAX = 256
@@ -93,6 +96,7 @@ class SessionPlugin(ValidatingPlugin):
         self.connected: Callable[[], Sequence[ConnectedClient]] = tuple
         self.when_counted: Callable[[Callable[[], None]], None] = lambda respond: respond()
         """The server replaces it, to delay a status while it counts many queues."""
+        self.reservations = Reservations()
         self._led_at = -1.0
         self._led_here: tuple[tuple[int, int, int], ...] = ()
         self._keepalives = KeepaliveBatch()
@@ -118,6 +122,9 @@ class SessionPlugin(ValidatingPlugin):
             self.port.reply(request, [self._located() if added else _MANY_WATCHERS])
         elif type(operations[0]) is ListClients and len(operations) == 1:
             self.port.reply(request, [self._client_list()])
+        elif type(operations[0]) is ReserveRoom and len(operations) == 1:
+            granted = self.reservations.reserve(request.client, operations[0], self.port.now())
+            self.port.reply(request, [RoomReserved(operations[0].number, granted)])
         elif any(type(one) is KeepAliveRequest for one in operations):
             self._on_keepalive(request)
         else:
@@ -177,9 +184,16 @@ class SessionPlugin(ValidatingPlugin):
             located = self._located()
             for client, poll in watchers:
                 self.port.notify(client, LeaderNotification(located, poll))
+        for client, grant in self.reservations.advance(now):
+            self.port.notify(client, grant)
 
     def deadline(self) -> float | None:
-        times = (self._keepalives.due_s, self._watchers.deadline(), self._expiry_deadline())
+        times = (
+            self._keepalives.due_s,
+            self._watchers.deadline(),
+            self.reservations.deadline(),
+            self._expiry_deadline(),
+        )
         return min((at for at in times if at is not None and at < FOREVER), default=None)
 
     def _expiry_deadline(self) -> float | None:
@@ -209,6 +223,10 @@ class SessionPlugin(ValidatingPlugin):
             self._watchers.request_poll(table.sessions[expiry.session].client)
             proposals.append(expiry)
         self._propose(proposals)
+
+    def check(self) -> None:
+        super().check()
+        self.reservations.check()
 
     def _describe(self, request: Request) -> None:
         self.port.reply(request, [Described(msgspec.json.encode(self.port.describe()))])
@@ -355,6 +373,7 @@ class SessionPlugin(ValidatingPlugin):
             led=self._led(),
             partitions=self._partitions(),
             dead=self._dead(),
+            unreserved_bytes=self.reservations.unreserved_bytes,
         )
 
     def _table(self) -> SessionTable:

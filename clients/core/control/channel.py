@@ -21,6 +21,7 @@ from ....protocols.session.messages import (
     KeepAliveResponse,
     LeaderNotification,
     Located,
+    RoomReserved,
     SessionOpened,
 )
 from ..calls import AbandonedCalls, Completions
@@ -131,7 +132,7 @@ class ControlChannel:
 
     def on_response(self, endpoint: str, response: ResponseFrame[Message], now: float) -> None:
         calls, results = self._calls, response.results
-        if results and type(results[0]) is not Failure and type(results[0]) is not Located:
+        if results and type(results[0]) not in (Failure, Located, RoomReserved):
             self._last_contact_at = now
             self._suspected = False
         table = calls.session.open if calls.session is not None else {}
@@ -164,6 +165,7 @@ class ControlChannel:
     def _on_sessionless(self, endpoint: str, sequence: int, result: Message, now: float) -> None:
         if isinstance(result, Located):
             self._nodes.supported[endpoint] = (sequence, dict(result.supported))
+            self._nodes.unreserved_bytes[endpoint] = result.unreserved_bytes
             if result.leader == result.node:  # It may respond to a link's probe.
                 self._nodes.foreign.clear()
             if (sent_at := self._discovery.on_response(endpoint, sequence)) is not None:

@@ -2,23 +2,29 @@
 
 There is one window per node and plugin. So neither a slow node nor a flood of puts delays this
 client's other calls. The partitions of a node take turns, and each keeps its calls in order.
+
+The bytes of a call must also fit into the node's memory (`sending/reservations.py`).
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple, TypeAlias
 
-from ....protocols.common.load import cost_of, is_urgent
+from ....protocols.common.load import BYTES_PER_COST, cost_of, is_urgent
 from ....protocols.plugin import Failure, GroupId, Message
 from ..policy import LONG_AGO, SUSPECT_S
 from ..records import DONE, NOT_IN_FLIGHT, Call, Lane, Partition, remember
 from ..sending.outbox import Outbox
+from ..sending.reservations import Demand, Reservations
 from ..sending.window import SLOW_S, Window, WindowSizes
 
 SMALL_COST = 8
 """An idle lane may send one such call beyond the window, which others may have filled."""
+
+WANTED_BYTES = 1 << 20
+"""A request for room grows up to this size with the calls behind the first."""
 
 WindowKey: TypeAlias = tuple[str | None, str]
 """A leader's endpoint, or None while it is unknown, and a plugin."""
@@ -40,6 +46,7 @@ class Backlog:
         """The lanes that hold calls, the next one first."""
         self.given_up: dict[int, _GivenUp] = {}
         """By sequence number, the writes that have ended but may still be in a link."""
+        self.reservations = Reservations(outbox, sizes.unreserved_bytes)
         self._outbox = outbox
         self._sizes = sizes
         self._windows: dict[WindowKey, Window] = {}
@@ -48,6 +55,8 @@ class Backlog:
         """Outlasts a change of leader."""
         self._in_flight = 0
         """The cost in flight over all lanes."""
+        self._unreserved_bytes = 0
+        """In flight over all lanes."""
 
     def add(self, group: Partition, call: Call, too_old: float) -> bool:
         """Return False to refuse the call, because those ahead of it are `too_old` already."""
@@ -57,13 +66,18 @@ class Backlog:
             call.cost = 0
             group.unsent.append(call)
             return True
-        call.cost = cost_of((operation,), self._outbox.size_of(operation))
+        call.size = self._outbox.size_of(operation)
+        call.cost = cost_of((operation,), call.size)
         lane = group.lanes.get(call.plugin) or group.lanes.setdefault(call.plugin, Lane())
         if lane.held:
             if lane.held[0].submitted_at < too_old < group.last_contact_at and not call.batched:
                 return False
             lane.held.append(call)
-        elif self._in_flight < self._sizes.least and not self.given_up:  # no window can be full
+        elif (
+            self._in_flight < self._sizes.least  # no window can be full
+            and not self.given_up
+            and self._unreserved_bytes + call.size <= self._sizes.unreserved_bytes
+        ):
             self._admit(group, lane, call)
         else:
             lane.held.append(call)
@@ -73,11 +87,15 @@ class Backlog:
     def release(self, active: dict[GroupId, Partition], now: float) -> None:
         """Fill the windows. A partition's calls count at whichever node leads it now."""
         in_flight: Counter[WindowKey] = Counter()
+        demands: defaultdict[str | None, Demand] = defaultdict(Demand)
         for group in active.values():
+            demand = demands[group.leader]
             for plugin, lane in group.lanes.items():
                 in_flight[group.leader, plugin] += lane.in_flight
+                demand.unreserved += lane.unreserved_bytes
+                demand.reserved += lane.reserved_bytes
         if self.given_up:
-            self._count_given_up(in_flight, now)
+            self._count_given_up(in_flight, demands, now)
         for (number, plugin), (group, lane) in list(self.holding.items()):
             key = (group.leader, plugin)
             room = self._window(key).size - in_flight[key]
@@ -86,17 +104,41 @@ class Backlog:
                     continue
                 room = 1
             before = lane.in_flight
-            progress_at = self.last_progress_at(group)
-            while lane.held and lane.in_flight - before < room:
-                call = lane.held.popleft()
-                if call.state != DONE:
-                    # Its timeout counts the leader's silence, and not its wait for room.
-                    call.submitted_at = max(call.submitted_at, progress_at)
-                    self._admit(group, lane, call)
+            self._release_lane(group, lane, before + room, demands[group.leader], now)
+            if lane.held and lane.in_flight == before:
+                continue  # It stays first, so that it gets the credit that it has asked for.
             in_flight[key] += lane.in_flight - before
             del self.holding[number, plugin]
             if lane.held:
                 self.holding[number, plugin] = (group, lane)
+        self.reservations.update(demands, now)
+
+    def _release_lane(
+        self, group: Partition, lane: Lane, cost_max: float, demand: Demand, now: float
+    ) -> None:
+        """Admit a lane's calls until `cost_max` is in flight, or one lacks credit."""
+        progress_at = self.last_progress_at(group)
+        unreserved_max = self.reservations.unreserved_bytes(group.leader)
+        while lane.held and lane.in_flight < cost_max:
+            call = lane.held[0]
+            if call.state != DONE:
+                if demand.unreserved + call.size <= unreserved_max:
+                    demand.unreserved += call.size
+                elif self.reservations.take_credit(group.leader, call.size, now):
+                    demand.reserved += call.size
+                    call.is_reserved = True
+                else:
+                    _add_wanted(demand, lane)
+                    return
+                # Its timeout counts the leader's silence, and not its wait for room.
+                call.submitted_at = max(call.submitted_at, progress_at)
+                self._admit(group, lane, call)
+            lane.held.popleft()
+
+    def on_room(self, endpoint: str, number: int, granted: int, now: float) -> None:
+        """Handle a node's response to a request for room. Waiting in its line is progress."""
+        if self.reservations.on_response(endpoint, number, granted):
+            self._progress_at[endpoint] = now
 
     def keep_room(self, group: Partition, call: Call) -> None:
         """A large write that is given up still takes the link. If others got its room, callers
@@ -107,15 +149,21 @@ class Backlog:
             remember(self.given_up, call.sequence, write, self._sizes.most)
 
     def is_overdue(self, endpoint: str, now: float) -> bool:
-        """Whether a node is late with a write that was given up, while calls wait for room."""
+        """Whether a node is late with a write that was given up or with a reservation, while calls
+        wait for room."""
+        if self.reservations.is_overdue(endpoint, now):
+            return True
         writes = self.given_up.values() if self.holding else ()
         return any(one.endpoint == endpoint and one.sent_at <= now - SUSPECT_S for one in writes)
 
-    def _count_given_up(self, in_flight: Counter[WindowKey], now: float) -> None:
+    def _count_given_up(
+        self, in_flight: Counter[WindowKey], demands: defaultdict[str | None, Demand], now: float
+    ) -> None:
         links = self._outbox.links
         for sequence, (group, endpoint, plugin, cost, sent_at) in list(self.given_up.items()):
             if group.leader == endpoint and links.may_hold(endpoint, sent_at):
                 in_flight[endpoint, plugin] += cost
+                demands[endpoint].reserved += (cost - 1) * BYTES_PER_COST
                 links.watch(endpoint, now)
             else:
                 del self.given_up[sequence]
@@ -124,6 +172,11 @@ class Backlog:
         call.lane = lane
         lane.in_flight += call.cost
         self._in_flight += call.cost
+        if call.is_reserved:
+            lane.reserved_bytes += call.size
+        else:
+            lane.unreserved_bytes += call.size
+            self._unreserved_bytes += call.size
         group.unsent.append(call)
 
     def remove(self, call: Call) -> None:
@@ -131,6 +184,11 @@ class Backlog:
         if call.lane is not None:
             call.lane.in_flight -= call.cost
             self._in_flight -= call.cost
+            if call.is_reserved:
+                call.lane.reserved_bytes -= call.size
+            else:
+                call.lane.unreserved_bytes -= call.size
+                self._unreserved_bytes -= call.size
             call.lane = None
 
     def on_response(
@@ -154,3 +212,11 @@ class Backlog:
 
     def _window(self, key: WindowKey) -> Window:
         return self._windows.get(key) or self._windows.setdefault(key, Window(self._sizes))
+
+
+def _add_wanted(demand: Demand, lane: Lane) -> None:
+    """Count a lane's held calls among those that wait for credit."""
+    for call in lane.held:
+        if demand.wanted and demand.wanted + call.size > WANTED_BYTES:
+            return
+        demand.wanted += call.size

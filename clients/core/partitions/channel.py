@@ -58,8 +58,11 @@ class PartitionChannel:
                 calls.route(now)
             else:
                 self._discovery.search(PARTITION_COUNT, now)
-        if calls.backlog.holding:
+        if calls.backlog.holding or calls.backlog.reservations.open:
             calls.backlog.release(calls.active, now)
+            for group, _ in calls.backlog.holding.values():
+                if group.leader is None:  # Only its leader can give it room.
+                    self._discovery.search(group.number, now)
         for group in calls.active.values():
             if not group.unsent:
                 continue

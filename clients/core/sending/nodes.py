@@ -80,6 +80,8 @@ class Nodes:
         self.located: dict[str, tuple[float, Located]] = {}
         self.supported: dict[str, tuple[int, dict[str, int]]] = {}
         """Per endpoint, the sequence number of its last `Locate` and the versions it reported."""
+        self.unreserved_bytes: dict[str | None, int] = {}
+        """Per endpoint, that field of its last `Located`."""
         self.mismatch: tuple[float, str] | None = None
         """The time and description of the last response in another wire version."""
         self.wrong_ports: dict[str, str] = {}
@@ -161,6 +163,7 @@ class Nodes:
             self.disconnected.pop(endpoint, None)
             self.located.pop(endpoint, None)
             self.supported.pop(endpoint, None)
+            self.unreserved_bytes.pop(endpoint, None)
             self._taken.pop(endpoint, None)
             self.pruned = True
 
@@ -188,6 +191,7 @@ class Nodes:
         self._taken.pop(endpoint, None)
         self._replace_node_at(endpoint, located.node)
         self.located[endpoint] = (now, located)
+        self.unreserved_bytes[endpoint] = located.unreserved_bytes
         if located.disk_full or self._disk_full is not None:
             self._update_disk_full(now)
         has_room = len(self._reached_at) < ENDPOINTS_MAX or located.node in self._reached_at

@@ -17,7 +17,7 @@ from ....bus.frame import Kind, Malformed
 from ....protocols.common.resends import BULK_BYTES
 from ....protocols.errors import Code
 from ....protocols.plugin import CONTROL, Failure, GroupId, IdempotencyKey, Message, Query
-from ....protocols.session.messages import KeepAliveRequest, Locate, OpenSession
+from ....protocols.session.messages import KeepAliveRequest, Locate, OpenSession, ReserveRoom
 from ....protocols.traits import PREVALIDATED
 from ....protocols.versions import CLUSTER, unsupported
 from ..records import DONE, IS_QUERY, SENT, Call, Keepalive, Partition, Session
@@ -31,8 +31,8 @@ KEEPALIVE_ITEMS = 500
 UNSENDABLE = (TooLarge, Malformed, OverflowError, RecursionError, TypeError, UnicodeError)
 UNRESERVED = 1 << 64
 
-PROBES = (Locate, KeepAliveRequest, OpenSession)
-"""What a session depends on. A node answers these at once, and copies do no harm."""
+PROBES = (Locate, KeepAliveRequest, OpenSession, ReserveRoom)
+"""What a session or a reservation depends on. A node answers at once, and copies do no harm."""
 
 EXPRESS_BYTES_MAX = 32 << 10
 """Enough for a full batch of acks. A larger call would delay the session's keepalives."""

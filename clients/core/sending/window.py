@@ -25,6 +25,8 @@ class WindowSizes(NamedTuple):
     least: int = 64
     initial: int = 1_024
     most: int = 2_048
+    unreserved_bytes: int = 16 << 10
+    """What every node lets a client have in flight without a reservation."""
 
 
 class Window:
