@@ -122,3 +122,8 @@ LISTED_HOLDERS = 8
 """The log lists who may hold a cache lease; see `mesi/home/holder_list.py`."""
 VOLATILE_ROOM = 8
 """A home tells how much room its volatile values have; see `GetSettings.or_room`."""
+
+# Cluster version 9
+
+ROOM_FOR_MOVES = 9
+"""A partition moves only to a node that has room for it; see `placement/room.py`."""

@@ -63,6 +63,8 @@ LASTING = (
     Cause.ZONES,
     Cause.SLOW_DISK,
     Cause.SLOW_LINK,
+    Cause.MOVE_WAITS,
+    Cause.NO_ROOM_TO_REPAIR,
 )
 
 

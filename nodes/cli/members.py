@@ -23,7 +23,7 @@ from ...clients.errors import Busy, CorruptLog, CoterieError, PermissionDenied, 
 from ...protocols.placement.messages import MemberRow, Ring
 from ...protocols.plugin import CONTROL
 from ..admin.administration import WAIT_S, Administration
-from ..admin.diagnosis import Diagnosis, Report
+from ..admin.diagnosis import Diagnosis, Report, room
 from ..admin.diagnosis.members import removal_obstacle
 from ..admin.diagnosis.survey import newest_report
 from ..admin.diagnosis.zones import layout_problems, staying_zones
@@ -195,19 +195,28 @@ def _loaded(reports: Mapping[str, Report]) -> list[Report]:
 @endpoints_option
 @wait_option
 @timeout_option
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Begin even if the other nodes lack room. The partitions then wait for it.",
+)
 @json_option
-def remove(name: str, endpoints: str, wait: bool, timeout: float | None, as_json: bool) -> None:
+def remove(
+    name: str, endpoints: str, wait: bool, timeout: float | None, as_json: bool, force: bool = False
+) -> None:
     """Remove NODE permanently. Its key loses the admin role at once. Its partitions move away,
     then its key is revoked and it exits.
 
     A dead node is removed in the same way. A removal that would cost any group its quorum is
-    refused with exit code 69.
+    refused with exit code 69, and so is one for which the other nodes lack memory or disk space.
     """
     with administration(endpoints) as cluster:
         row = cluster.member(name)
         if row is None:
             known = ", ".join(row.node for row in cluster.members())
             raise WrongUsage(f"no node {name!r}; there are {known}")
+        if not force and row.state == "member":
+            _require_room(cluster.described(), name)
         cluster.remove(name)
         try:
             _warn_of_zones(cluster.described(), leaving=name)
@@ -234,6 +243,15 @@ def remove(name: str, endpoints: str, wait: bool, timeout: float | None, as_json
             f"warning: {name}'s key file keeps working, because the nodes still share a key; see"
             " 'Move from a shared key' in docs/security.md",
             err=True,
+        )
+
+
+def _require_room(reports: Mapping[str, Report], leaving: str) -> None:
+    if lacks := room.Forecast(reports).lacks_without(leaving):
+        raise NoQuorum(
+            f"cannot remove {leaving}, because its partitions do not fit:"
+            f" {', '.join(map(room.describe, lacks))}. Add a node first, raise those limits, or"
+            " delete data. With --force, the removal begins and waits for room"
         )
 
 
@@ -421,7 +439,8 @@ def _pending(progress: Progress, name: str) -> str:
         return "it has not connected yet; is it running?"
     notes = _removal_notes(progress.members, progress.reports) if leaving else ""
     moving = f"{progress.ring.remaining} groups are still moving; see: coterie member ls"
-    return notes + (progress.refill.note or moving)
+    waits = [str(one) for one in room.problems(progress.reports) if one.code == Cause.MOVE_WAITS]
+    return notes + (progress.refill.note or next(iter(waits), moving))
 
 
 def _cells(row: MemberRow) -> tuple[str, ...]:

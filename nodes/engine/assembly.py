@@ -20,7 +20,8 @@ from ...protocols.bodies.messages import MESSAGES as BODY_MESSAGES
 from ...protocols.bodies.service import BodyService
 from ...protocols.bodies.settings import BodySettings
 from ...protocols.bodies.store import Bodies
-from ...protocols.placement.messages import Labels
+from ...protocols.hooks import MachineHooks, hook
+from ...protocols.placement.messages import Labels, Size
 from ...protocols.plugin import CONTROL, ClientId, Plugin
 from ...protocols.raft.consensus.application import Application
 from ...protocols.raft.consensus.messages import SnapshotWanted, StoppedResponse
@@ -161,6 +162,7 @@ def assemble(
             settings.repair_s,
         )
         raft.hosted.avoids_leading = placement.avoids_leading
+        placement.room.size_of = lambda group: _size_of(replicas[group])
     if sessions := named.pop(SESSIONS, None):
         sessions.supported = raft.supported
         sessions.disk_full = engine.disk_full
@@ -172,6 +174,11 @@ def assemble(
         plugin.attach_body_files(store, bodies.repair, partial(engine.called, plugin.name))
         bodies.owners[plugin.name] = plugin.quotas.set_room
     return engine
+
+
+def _size_of(replica: Replica) -> Size:
+    caches = hook(replica.machines.get("mesi"), MachineHooks.memory_bytes)()
+    return Size(replica.memory_bytes() - caches, caches, replica.body_files.bytes)
 
 
 def attach_client_names(

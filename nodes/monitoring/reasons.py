@@ -36,6 +36,7 @@ class Cause(StrEnum):
     DEAD_MEMBER = "dead_member"
     NOT_MEMBER = "not_member"
     SPREADING = "spreading"
+    MOVE_WAITS = "move_waits"
     PLUGIN_RESYNC = "plugin_resync"
     # The node stays healthy: everything else works, and restarting it would not help.
     STORE = "store"
@@ -49,6 +50,7 @@ class Cause(StrEnum):
     KEYS = "keys"
     SETTINGS = "settings"
     ZONES = "zones"
+    NO_ROOM_TO_REPAIR = "no_room_to_repair"
     SLOW_DISK = "slow_disk"
     SLOW_LINK = "slow_link"
 
@@ -74,6 +76,7 @@ ADVISORY = frozenset(
         Cause.SETTINGS,
         Cause.IDEMPOTENCY,
         Cause.ZONES,
+        Cause.NO_ROOM_TO_REPAIR,
         Cause.SLOW_DISK,
         Cause.SLOW_LINK,
     }

@@ -10,6 +10,7 @@ FEATURES = {
     6: "adding and removing plugins, and the causes of failed jobs",
     7: "zones, and Idempotency-Keys on every route and node",
     8: "the replacement of dead members, and the containment of faulty plugins",
+    9: "moves of partitions that wait for room",
 }
 """The main features of each cluster version."""
 

@@ -85,7 +85,12 @@ class Placed(msgspec.Struct, array_like=True, frozen=True, gc=False):
     @property
     def moving(self) -> bool:
         """Whether the reported voters differ from the desired nodes."""
-        return sorted(self.nodes) != [member[0] for member in self.members if member[2]]
+        return sorted(self.nodes) != self.voters
+
+    @property
+    def voters(self) -> list[NodeId]:
+        """As last reported."""
+        return [node for node, _, voter in self.members if voter]
 
     def concerns(self, node: NodeId) -> bool:
         """Whether the node is a desired or a reported member."""
@@ -305,6 +310,8 @@ class PlacementTable(StateMachine):
         row = self.groups.get(operation.group)
         # Ignore a plan made before one of its nodes started to leave, or died.
         placeable = self.placeable()
+        if row is not None and self._moment.supports(features.ROOM_FOR_MOVES):
+            placeable += row.voters  # They keep their copies if a move is given up.
         if row is not None and operation.nodes and all(n in placeable for n in operation.nodes):
             self.groups[row.group] = msgspec.structs.replace(row, nodes=operation.nodes)
 

@@ -144,7 +144,10 @@ class CreatePartitions(Internal, frozen=True, tag=9):
 
 
 class Place(Internal, frozen=True, tag=10):
-    """These nodes should hold the group from now on, the preferred primary first."""
+    """These nodes should hold the group from now on, the preferred primary first.
+
+    From cluster version 9, it may name voters that are dead or leaving, to give up a move.
+    """
 
     group: int
     nodes: tuple[str, ...]
@@ -249,8 +252,35 @@ class RecordDead(Internal, frozen=True, tag=20):
     nodes: tuple[str, ...]
 
 
+class Size(Message, frozen=True):
+    """The bytes of a replica: the memory of its queues and of its caches, and its disk space."""
+
+    queues: int = 0
+    caches: int = 0
+    disk: int = 0
+
+
+class Capacity(Message, frozen=True):
+    """The bytes at which a node begins to refuse writes. `pool` is for queues and caches together,
+    and the next two are the operator's limits. 0 means no limit."""
+
+    pool: int = 0
+    queues: int = 0
+    caches: int = 0
+    disk: int = 0
+
+
+class RoomReport(Message, frozen=True, tag=21):
+    """A node's capacity, and its replicas' sizes by group. It sends them to the leader of group 0
+    while partitions have to move (cluster version 9)."""
+
+    capacity: Capacity
+    sizes: tuple[tuple[int, Size], ...]
+
+
 MESSAGES: tuple[type[Message], ...] = (
     AddMember, RemoveMember, Changed, TransferLeadership, TransferStarted, ListMembers, MemberList,
     DescribeRing, Ring, CreatePartitions, Place, RecordMembers, MembersReport, ReadState,
     StatePiece, FinishUpgrade, ReportBackup, SetPlugin, Labels, RecordLabels, RecordDead,
+    RoomReport,
 )  # fmt: skip

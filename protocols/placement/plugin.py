@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+import msgspec
+
 from .. import features
 from ..errors import Code
 from ..metrics import Metric, numbers
@@ -55,6 +57,7 @@ from .messages import (
     RecordMembers,
     RemoveMember,
     ReportBackup,
+    RoomReport,
     SetPlugin,
     TransferLeadership,
     TransferStarted,
@@ -74,6 +77,8 @@ from .reconciler import (
 )
 from .removal import check_removal
 from .repair import Repair, Verdict
+from .room import Lack
+from .room_reports import RoomReports
 from .zones import choose_voters
 
 REPLICATION = 3
@@ -133,6 +138,9 @@ class PlacementPlugin(Replicated):
 
     def __init__(self) -> None:
         self.is_endpoint: Callable[[str], bool] = is_endpoint
+        self.room = RoomReports()
+        self._waiting: dict[GroupId, Lack] = {}
+        """On the leader of group 0, the moves that wait for room."""
         self._groups: Groups | None = None
         self._due_at = 0.0
         self._changes = (0, 0)
@@ -332,17 +340,20 @@ class PlacementPlugin(Replicated):
     # --- events ---------------------------------------------------------------------------------
 
     def on_message(self, sender: NodeId, message: Message) -> None:
-        assert isinstance(message, MembersReport | Labels)
+        assert isinstance(message, MembersReport | Labels | RoomReport)
         if not self._leads(CONTROL):
             return
-        if isinstance(message, MembersReport):
+        if isinstance(message, RoomReport):
+            self.room.on_report(sender, message, self.port.now())
+            self._due_at = min(self._due_at, self.port.now() + BUSY_POLL_S)
+        elif isinstance(message, MembersReport):
             self._record(RecordMembers(message.group, message.index, message.members))
         elif self._table().awaits_labels(sender, message):
             self._propose(sender, [RecordLabels(sender, message.zone, message.avoids_leading)])
         else:
             self._repair.on_labels(sender)
 
-    def _tell_control(self, message: MembersReport | Labels) -> None:
+    def _tell_control(self, message: MembersReport | Labels | RoomReport) -> None:
         leader = self.port.leader(CONTROL)[0]
         if leader == self.port.node:
             self.on_message(leader, message)
@@ -373,6 +384,7 @@ class PlacementPlugin(Replicated):
             # Proposals of an earlier term are repeated if the log turns out to lack them.
             self._proposed = {}
             self._control_voters = ()
+            self._waiting = {}
             if self._groups is not None:
                 self._repair = Repair(self._repair_s)
             self._led_since = self.port.now()
@@ -420,9 +432,18 @@ class PlacementPlugin(Replicated):
         if table.found is not None:
             for row in list(table.groups.values()):
                 busy |= self._keep_copy(groups, table, row)
+            busy |= self._report_room(groups, table)
         for group in groups.led():
             busy |= self._lead(groups, table, group)
         return busy
+
+    def _report_room(self, groups: Groups, table: PlacementTable) -> bool:
+        """Tell the planner of this node's room. Returns whether a move is under way."""
+        if not (self._waits_for_room() and table.remaining()):
+            return False
+        if report := self.room.take_due(groups.held(), self.port.now()):
+            self._tell_control(report)
+        return any(row.moving for row in table.groups.values())
 
     def _keep_copy(self, groups: Groups, table: PlacementTable, row: Placed) -> bool:
         """Create or drop our replica of a group. Returns whether that is still pending."""
@@ -575,7 +596,12 @@ class PlacementPlugin(Replicated):
         if records:
             self._propose(-1, records)  # It has its own key, because a plan may be pending too.
             return True
-        steps = plan(table.target(), table.groups.values(), table.dead)
+        reports = self.room.recent(self.port.now()) if self._waits_for_room() else None
+        steps, waiting = plan(table.target(), table.groups.values(), table.dead, reports)
+        if waiting and not self._waiting:
+            lack = next(iter(waiting.values()))
+            self.port.note(f"a move waits, because {lack.node} has too little {lack.resource}")
+        self._waiting = waiting
         if steps:
             self._propose(CONTROL, steps)
         return bool(steps or joined) or any(row.state == "leaving" for row in table.nodes.values())
@@ -649,6 +675,11 @@ class PlacementPlugin(Replicated):
             "zones": table.zones(table.nodes) if table.has_zones() else {},
             "avoid_leading": list(filter(table.avoids_leading, table.nodes)),
             "has_unrecorded_labels": table.labels_of(self.port.node) != self._labels,
+            "room": {
+                "report": msgspec.to_builtins(self.room.own(self.port.groups())),
+                "holders": [list(row.nodes) for row in table.groups.values()],
+                "waiting": [[group, *lack] for group, lack in self._waiting.items()],
+            },
         }
 
     def metrics_of(self, status: Mapping[str, Any]) -> Iterator[Metric]:
@@ -658,6 +689,9 @@ class PlacementPlugin(Replicated):
         )
         for metric in numbers(self.name, status):
             yield metric._replace(text=text) if "backup_timestamp" in metric.name else metric
+
+    def _waits_for_room(self) -> bool:
+        return self.port.moment(CONTROL).supports(features.ROOM_FOR_MOVES)
 
     def _repairs(self) -> bool:
         return self.port.moment(CONTROL).supports(features.DEAD_MEMBERS)

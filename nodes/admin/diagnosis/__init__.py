@@ -9,7 +9,7 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from ...monitoring.reasons import ADVISORY, CLUSTER_ERRORS, Reason
-from . import limits, loaded_keys, members, outages, processes, replicas, round_trips
+from . import limits, loaded_keys, members, outages, processes, replicas, room, round_trips
 from .groups import Report
 from .survey import Node, Survey
 from .zones import Zone, layout_problems, list_zones, unused_labels
@@ -91,6 +91,7 @@ def _warnings(
         *members.silent(survey, bool(cluster_keys)),
         *members.dead(survey, bool(cluster_keys)),
         *members.removals(survey),
+        *room.problems(of_members),
         *replicas.problems(survey, errors, wrong_keys),
         *members.outsiders(survey),
         *processes.settings(survey),

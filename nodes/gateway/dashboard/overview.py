@@ -34,7 +34,13 @@ PAUSE_S = 0.1
 IDLE_S = 15.0
 """Unused connections are then closed, or they would keep retrying old addresses and keys."""
 
-_HARMLESS = (Cause.OVERRIDDEN, Cause.SETTINGS, Cause.ZONES, Cause.DEAD_MEMBER)
+_HARMLESS = (
+    Cause.OVERRIDDEN,
+    Cause.SETTINGS,
+    Cause.ZONES,
+    Cause.DEAD_MEMBER,
+    Cause.NO_ROOM_TO_REPAIR,
+)
 """These warnings leave the verdict "healthy"."""
 
 _LIMITS = (Cause.QUEUE_LIMIT, Cause.LIMIT)

@@ -97,7 +97,7 @@ def test_two_groups_move_at_a_time_until_the_placement_matches_the_ring() -> Non
     left = [remaining(place(after, 12, 3), groups)]
     assert left[0] > MOVING_MAX
     for _ in range(50):
-        for step in plan(place(after, 12, 3), groups):
+        for step in plan(place(after, 12, 3), groups).places:
             row = groups[step.group - 1]
             groups[step.group - 1] = Placed(row.group, step.nodes, row.index, row.members)
         assert sum(row.moving for row in groups) <= MOVING_MAX
@@ -109,9 +109,9 @@ def test_two_groups_move_at_a_time_until_the_placement_matches_the_ring() -> Non
         left.append(remaining(place(after, 12, 3), groups))
     assert all(now == then - 1 for then, now in pairwise(left)) and left[-1] == 0
     assert tuple(row.nodes for row in groups) == place(after, 12, 3)
-    assert not plan(place(after, 12, 3), groups)
+    assert not plan(place(after, 12, 3), groups).places
 
 
 def test_without_nodes_nothing_is_planned() -> None:
     groups = rows(place(NAMES[:3], 12, 3))
-    assert not plan(place_evenly((), 12, 3), groups)
+    assert not plan(place_evenly((), 12, 3), groups).places

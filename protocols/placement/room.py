@@ -1,0 +1,92 @@
+"""Decides whether a node has room for more partitions, from the nodes' `RoomReport`s.
+
+A node may take a partition if it then uses at most nine tenths of each limit, which leaves room for
+growth. It may also become as full as a node that holds the partition now. Otherwise a new machine
+could not replace a dead one in a nearly full cluster.
+
+The planner, `coterie status` and `coterie member remove` all use this rule.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from ..records import GroupId, NodeId
+from .messages import Capacity, RoomReport, Size
+
+FULLEST = 0.9
+
+TOLERANCE = 0.03
+"""Equal machines have slightly different limits."""
+
+GIVE_UP_MARGIN = 0.06
+"""A move under way is given up once the data has grown by this much more than a start allows."""
+
+RESOURCES = ("memory", "memory for queues", "memory for caches", "disk space")
+"""In the order of the fields of `Capacity`."""
+
+
+class Lack(NamedTuple):
+    """The node needs a limit that is higher by `bytes`."""
+
+    node: NodeId
+    resource: str
+    bytes: int
+
+
+class Room:
+    """`holders` are the nodes that have each partition, or are getting it."""
+
+    def __init__(
+        self, reports: Mapping[NodeId, RoomReport], holders: Mapping[GroupId, Iterable[NodeId]]
+    ) -> None:
+        self.reports = reports
+        self._sizes: dict[GroupId, Size] = {}
+        for report in reports.values():
+            for group, size in report.sizes:
+                known = self._sizes.get(group, size)
+                self._sizes[group] = max(known, size, key=_total)  # A replica may be behind.
+        self.held: dict[NodeId, dict[GroupId, None]] = {}
+        for group, nodes in holders.items():
+            for node in nodes:
+                self.add(node, group)
+
+    def add(self, node: NodeId, group: GroupId) -> None:
+        self.held.setdefault(node, {})[group] = None
+
+    def lack(
+        self,
+        node: NodeId,
+        groups: Iterable[GroupId],
+        givers: Sequence[NodeId],
+        margin: float = 0.0,
+    ) -> Lack | None:
+        """What a node that has reported lacks to hold these groups. `givers` have the new ones."""
+        used = self._used(groups)
+        theirs = [self._ratios(giver) for giver in givers if giver in self.reports]
+        for index, limit in enumerate(_limits(self.reports[node].capacity)):
+            allowed = max([FULLEST, *(ratios[index] + TOLERANCE for ratios in theirs)]) + margin
+            if 0 < allowed * limit < used[index]:
+                return Lack(node, RESOURCES[index], int(used[index] / allowed) - limit + 1)
+        return None
+
+    def _used(self, groups: Iterable[GroupId]) -> tuple[int, int, int, int]:
+        """What these groups use of each limit."""
+        sizes = [self._sizes[group] for group in groups if group in self._sizes]
+        queues = sum(size.queues for size in sizes)
+        caches = sum(size.caches for size in sizes)
+        return queues + caches, queues, caches, sum(size.disk for size in sizes)
+
+    def _ratios(self, node: NodeId) -> list[float]:
+        used = self._used(self.held.get(node, ()))
+        limits = _limits(self.reports[node].capacity)
+        return [part / limit if limit else 0.0 for part, limit in zip(used, limits, strict=True)]
+
+
+def _limits(capacity: Capacity) -> tuple[int, int, int, int]:
+    return capacity.pool, capacity.queues, capacity.caches, capacity.disk
+
+
+def _total(size: Size) -> int:
+    return size.queues + size.caches + size.disk

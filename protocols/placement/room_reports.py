@@ -1,0 +1,44 @@
+"""Carries the nodes' room to the leader of group 0, but only while partitions have to move."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from ..plugin import CONTROL, FOREVER
+from ..records import GroupId, NodeId
+from .messages import Capacity, RoomReport, Size
+
+REPORT_S = 0.25
+"""The least interval between a node's reports. It sends at least one a second."""
+
+VALID_S = 3.0
+
+
+class RoomReports:
+    """The node replaces `capacity` and `size_of`. Until then it has no limits."""
+
+    def __init__(self) -> None:
+        self.capacity: Callable[[], Capacity] = Capacity
+        self.size_of: Callable[[GroupId], Size] = lambda _: Size()
+        self._sent_at = -FOREVER
+        self._received: dict[NodeId, tuple[float, RoomReport]] = {}
+
+    def own(self, held: Iterable[GroupId]) -> RoomReport:
+        sizes = tuple((group, self.size_of(group)) for group in held if group != CONTROL)
+        return RoomReport(self.capacity(), sizes)
+
+    def take_due(self, held: Iterable[GroupId], now: float) -> RoomReport | None:
+        """This node's report, unless it has just sent one."""
+        if now < self._sent_at + REPORT_S:
+            return None
+        self._sent_at = now
+        return self.own(held)
+
+    def on_report(self, sender: NodeId, report: RoomReport, now: float) -> None:
+        self._received[sender] = now, report
+
+    def recent(self, now: float) -> dict[NodeId, RoomReport]:
+        """The reports that still count. The others are forgotten."""
+        received = self._received.items()
+        self._received = {node: one for node, one in received if now < one[0] + VALID_S}
+        return {node: report for node, (_, report) in self._received.items()}
