@@ -102,7 +102,9 @@ class NodeSockets(SocketSet):
         self._forwarded_at = -math.inf
         self._clients_traffic, self._peers_traffic = Traffic(), Traffic()
         self._published_traffic = Traffic()
-        self._send_limit = SendLimit(self.counters, self._send_direct)
+        self._send_limit = SendLimit(
+            self.counters, self._send_direct, lambda route: self._clients.disconnect(route)
+        )
         self._forwarder = Forwarder(context, self, self.send_client)
         self._on_opened: Callable[[bytes, str], None] = lambda *_: None
         self._on_closed: Callable[[bytes], None] = lambda _: None
@@ -357,6 +359,17 @@ class NodeSockets(SocketSet):
         for frame in frames:
             self._clients_traffic.sent(frame)
         return True
+
+    def has_room(self, route: bytes | None = None) -> bool:
+        """Whether a large frame should be sent now, to this client or to any."""
+        return self._send_limit.has_room(route)
+
+    def set_memory(self, unsent_bytes: int, published_bytes: int) -> None:
+        """Bound what waits for clients that do not read, and for subscribers that do not."""
+        self._send_limit.total_bytes = unsent_bytes
+        self._relayed.send_limit.total_bytes = unsent_bytes
+        self._forwarder.send_limit.total_bytes = unsent_bytes
+        self._publish_limit.backlog_bytes = published_bytes
 
     def _send_direct(self, route: bytes, part: bytes) -> bool:
         return self._client_router.send_to(route[self._routing_id], part)

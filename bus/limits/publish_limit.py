@@ -12,7 +12,7 @@ import select
 from ..connections.loop_socket import LoopSocket, SocketSet
 
 CHECK_BYTES = 4 * 1024 * 1024
-"""The connections are checked each time this much has been published."""
+"""The connections are checked each time this much has been published, or a quarter of the limit."""
 
 BACKLOG_BYTES = 64 * 1024 * 1024
 """A connection is closed if it stays full while this much is published. Subscribers share one copy
@@ -23,6 +23,7 @@ class PublishLimit:
     """Guards one XPUB. Positions are counts of the bytes published so far."""
 
     def __init__(self, owner: SocketSet, guarded: LoopSocket) -> None:
+        self.backlog_bytes = BACKLOG_BYTES
         self._owner = owner
         self._socket = guarded
         self._position = 0
@@ -32,13 +33,13 @@ class PublishLimit:
 
     def on_published(self, size: int) -> None:
         self._position += size
-        if self._position < self._checked_position + CHECK_BYTES:
+        if self._position < self._checked_position + min(CHECK_BYTES, self.backlog_bytes // 4):
             return
         earlier = self._full_since
         self._full_since = {}
         for descriptor, connection in self._full_connections().items():
             since = earlier.get(connection, self._checked_position)
-            if self._position - since < BACKLOG_BYTES:
+            if self._position - since < self.backlog_bytes:
                 self._full_since[connection] = since
             else:
                 self._socket.monitor.disconnect(descriptor, connection)

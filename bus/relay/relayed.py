@@ -29,7 +29,7 @@ class RelayedClients:
         self._incoming, self._counters = incoming, counters
         self._on_opened, self._on_closed = on_opened, on_closed
         self._known_links: dict[bytes, None] = {}
-        self._send_limit = SendLimit(counters, send)
+        self.send_limit = SendLimit(counters, send)
 
     def receive(self, link: bytes, message: bytes) -> None:
         envelope = decode(message)
@@ -50,7 +50,7 @@ class RelayedClients:
         return link is not None and self._incoming.descriptor(link) is not None
 
     def send(self, route: bytes, part: bytes) -> bool:
-        return self._send_limit.send(self.links[route], encode(Envelope(route, part)))
+        return self.send_limit.send(self.links[route], encode(Envelope(route, part)))
 
     def forget(self, route: bytes) -> None:
         if self.links.pop(route, None) is not None:
@@ -64,5 +64,5 @@ class RelayedClients:
         for route in [route for route in self.links if not self.is_open(route)]:
             self.forget(route)
         self._known_links = dict.fromkeys((*self.links.values(), link))
-        self._send_limit.on_route(link, descriptor)
+        self.send_limit.on_route(link, descriptor)
         return True

@@ -62,6 +62,12 @@ from .version_gate import VersionGate
 ROUTES_MAX = 100_000
 """Size of the LRU cache of client routes, which notifications need."""
 
+TOO_MANY_RECORDS = Failure(
+    Code.BUSY,
+    "the node has no memory left to record Idempotency-Keys; use fewer of them, such as one key for"
+    " a batch, or add memory",
+)
+
 _BODY_MESSAGES = frozenset(BODY_MESSAGES)
 
 
@@ -161,6 +167,8 @@ class Engine:
         self.access: Access | None = None
         self.refusing: Failure | None = None
         """While set (full or slow disk), client operations fail with this. Queries still run."""
+        self.records_are_full = False
+        """While set, operations with new idempotency keys are refused. The server sets it."""
 
     def _guarded(self, plugin: Plugin) -> Plugin:
         if not is_removable(plugin.name):
@@ -254,7 +262,24 @@ class Engine:
             return dict.fromkeys(range(len(operations)), self.refusing)
         if request.keys and (gated := self.gate.key_failures(request)):
             return gated
+        if request.keys and self.records_are_full and (new := self._with_new_keys(request)):
+            return dict.fromkeys(new, TOO_MANY_RECORDS)
         return self.gate.failures(request.plugin, request.group, operations)
+
+    def _with_new_keys(self, request: Request) -> list[int]:
+        """The positions of the operations for which this leader would add a record."""
+        if not self._leads(request.group) or is_removable(request.plugin):
+            return []
+        replica, keys = self.replicas[request.group], request.keys or {}
+        numbered = enumerate(zip(request.sequences, request.operations, strict=True))
+        return [
+            position
+            for position, (sequence, operation) in numbered
+            if sequence in keys
+            and not replica.keyed.is_known(
+                request.plugin, keys[sequence], operation, replica.moment
+            )
+        ]
 
     def refuse(self, request: Request, failure: Failure) -> None:
         """In place of `on_request`, respond to each of a request's operations with `failure`."""

@@ -12,7 +12,8 @@ from collections.abc import Coroutine
 
 from ...bus.zeromq import descriptors
 from .certificate import Certificate
-from .connections import REFUSAL_WAIT_S, Listener
+from .connections import CONNECTIONS_MAX, REFUSAL_WAIT_S, Listener
+from .small_reads import SmallReads
 
 HANDSHAKE_S = 3.0
 
@@ -34,6 +35,8 @@ class Acceptor:
     def __init__(
         self, listening: socket.socket, listener: Listener, tls: Certificate | None
     ) -> None:
+        self.tls_max = CONNECTIONS_MAX
+        """The connections with TLS for which the node has memory."""
         self._loop = asyncio.get_running_loop()
         self._listening, self._listener, self._tls = listening, listener, tls
         self._starting: set[asyncio.Task[None]] = set()
@@ -71,6 +74,9 @@ class Acceptor:
 
     def _admits(self, descriptor: int) -> bool:
         """Just above the ceiling, a connection may still take the place of an idle one."""
+        is_short_of_memory = self._tls is not None and self.tls_max < CONNECTIONS_MAX
+        if is_short_of_memory and self._listener.count + len(self._starting) >= self.tls_max:
+            return self._listener.evict()
         if descriptor < descriptors.ceiling(descriptors.FOR_HTTP):
             return True
         return self._listener.evict() and descriptor < descriptors.ceiling(descriptors.FOR_PEERS)
@@ -99,7 +105,10 @@ class Acceptor:
         timeout_s = HANDSHAKE_S if self._tls else None
         try:
             await self._loop.connect_accepted_socket(
-                self._listener, connection, ssl=context, ssl_handshake_timeout=timeout_s
+                lambda: SmallReads(self._listener()),
+                connection,
+                ssl=context,
+                ssl_handshake_timeout=timeout_s,
             )
         except OSError:  # the handshake failed, or the client has left
             connection.close()

@@ -17,6 +17,7 @@ from ...protocols.mesi.messages import Entries, Entry, Set, Written
 from ...protocols.mesi.state.machine import INTEGER_MAX
 from ...protocols.mesi.state.table import memory_needed
 from ...protocols.mesi.validation import VALUE_BYTES_MAX
+from ..memory_shares import MOST
 from .batches import MANY, convert_rows, invalid_field, text_or_binary
 from .cluster import Cluster
 from .dashboard.queries import NAME, Affected, name_in_query
@@ -26,7 +27,6 @@ from .pacing import BULK_IN_FLIGHT_BYTES, BulkWindow
 from .routing import Request, Response, route
 
 READ_BYTES_MAX = 4 << 20
-READS_AT_ONCE = 16
 WRITE_BYTES = 2 << 10
 """What the write of one key counts for in its window. Each is a call, however short its row."""
 
@@ -86,7 +86,7 @@ class BatchWindows:
     the node's loop and the requests for single keys."""
 
     def __init__(self) -> None:
-        self.reads = BulkWindow(READS_AT_ONCE * READ_BYTES_MAX)
+        self.reads = BulkWindow(MOST.http_batch_reads)
         self.writes = BulkWindow(BULK_IN_FLIGHT_BYTES)
 
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 from aiohttp import web
 
+from ..memory_shares import MOST
 from .event_source import EVENT_STREAM, error_event, is_event_source
 
 CONNECTIONS_MAX = 1_024
@@ -19,8 +20,16 @@ IDLE_S = 75.0
 LINGER_S = 2.0
 """How long an unwanted body is drained before the connection closes."""
 
-UNSENT_BYTES_MAX = 128 * 1024 * 1024
-"""Beyond this much of unsent responses, the connections that have waited longest are reset."""
+STALLED_S = 1.0
+"""A caller that has read nothing for this long is reset if another response needs its room."""
+
+READ_AHEAD_BYTES = 4 << 10
+"""aiohttp stops reading a body when twice this much waits for its handler."""
+
+TLS_CONNECTION_BYTES = 384 << 10
+"""The buffers that uvloop and OpenSSL keep for a connection that has carried a large body."""
+
+TLS_CONNECTIONS_MIN = 128
 
 PART_BYTES = 256 << 10
 """A TLS transport takes one write of any size without reporting a backlog, so we write in parts."""
@@ -44,10 +53,14 @@ Failed = Callable[[int, str], web.StreamResponse]
 class Connection(web.RequestHandler):
     """A connection that reports HTTP parse errors in the gateway's JSON error format."""
 
-    __slots__ = ("_failed", "_listener", "_refusal_cause", "_sending_bytes", "_writable")
+    __slots__ = (
+        "_failed", "_listener", "_refusal_cause", "_sending_bytes", "_writable", "has_room",
+    )  # fmt: skip
 
     def __init__(self, listener: Listener, failed: Failed, **settings: Any) -> None:
         super().__init__(listener, **settings)
+        self.has_room = False
+        """Whether a body is being read for which the node has room."""
         self._failed = failed
         self._listener = listener
         self._refusal_cause = ""
@@ -104,6 +117,14 @@ class Connection(web.RequestHandler):
         return response
 
 
+class _Paused(NamedTuple):
+    """A connection whose caller has read nothing since `since`, on the loop's clock."""
+
+    connection: Connection
+    transport: asyncio.Transport
+    since: float
+
+
 class Listener(web.Server):
     """Accepts connections up to a limit."""
 
@@ -115,12 +136,14 @@ class Listener(web.Server):
         self._failed = failed
         self._running_loop = loop
         self._limit = limit
+        self.unsent_max = MOST.http_unsent
+        """Beyond this, the connections that have waited longest are reset."""
         self._all: set[web.RequestHandler] = set()
         self._idle: OrderedDict[web.RequestHandler, None] = OrderedDict()
-        self._unsent: dict[web.RequestHandler, tuple[Connection, asyncio.Transport]] = {}
+        self._unsent: dict[web.RequestHandler, _Paused] = {}
         self.evicted = self.refused = 0
 
-    def __call__(self) -> web.RequestHandler:
+    def __call__(self) -> Connection:
         return Connection(
             self,
             self._failed,
@@ -132,6 +155,7 @@ class Listener(web.Server):
             max_field_size=FIELD_BYTES_MAX,
             max_headers=FIELDS_MAX,
             auto_decompress=False,
+            read_bufsize=READ_AHEAD_BYTES,
         )
 
     @property
@@ -179,14 +203,32 @@ class Listener(web.Server):
 
     def on_write_paused(self, handler: Connection) -> None:
         if handler.transport is not None:
-            self._unsent[handler] = handler, handler.transport
-        total = sum(connection.unsent_bytes for connection, _ in self._unsent.values())
-        while total > UNSENT_BYTES_MAX and len(self._unsent) > 1:
-            longest, transport = next(iter(self._unsent.values()))
-            total -= longest.unsent_bytes
-            self._forget(longest)
-            self.evicted += 1
-            transport.abort()
+            self._unsent[handler] = _Paused(handler, handler.transport, self._running_loop.time())
+        total = self._unsent_bytes()
+        while total > self.unsent_max and len(self._unsent) > 1:
+            total -= self._reset_longest()
+
+    def make_room(self, size: int) -> bool:
+        """Whether a response of this size could wait for its caller. Stalled callers give way."""
+        total = self._unsent_bytes()
+        stalled_since = self._running_loop.time() - STALLED_S
+        while self._unsent and total + size > self.unsent_max:
+            if next(iter(self._unsent.values())).since > stalled_since:
+                return False
+            total -= self._reset_longest()
+        return True
+
+    def _unsent_bytes(self) -> int:
+        return sum(paused.connection.unsent_bytes for paused in self._unsent.values())
+
+    def _reset_longest(self) -> int:
+        """Reset the connection that has waited longest, and return the bytes that this frees."""
+        longest = next(iter(self._unsent.values()))
+        freed = longest.connection.unsent_bytes
+        self._forget(longest.connection)
+        self.evicted += 1
+        longest.transport.abort()
+        return freed
 
     def on_write_resumed(self, handler: web.RequestHandler) -> None:
         self._unsent.pop(handler, None)

@@ -22,13 +22,12 @@ from ...clients.runtime.clock import now
 from ...protocols.replica.idempotency import DIGEST_BYTES
 from ...protocols.users.rules import NODE, Rights
 from ..access.control import OUT_OF_DATE
+from ..memory_shares import MOST
 from . import paths
 from .errors import HttpError
 from .routing import Request, Response
 
 CACHE_S = 60.0
-CACHE_BYTES = 256 * 1024 * 1024
-"""The requests in progress, whose number is bounded, may take the cache beyond this."""
 
 OVERHEAD_BYTES = 400
 """Memory of a cached response, message or header, apart from its text."""
@@ -62,6 +61,8 @@ class IdempotencyCache:
         knows_users: Callable[[], bool] = lambda: True,
         records_keys: Callable[[], bool] = lambda: False,
     ) -> None:
+        self.limit_bytes = MOST.http_stored_responses
+        """Below cluster version 7, the requests in progress may take the cache beyond this."""
         self._knows_users = knows_users
         self._records_keys = records_keys
         self._cache: OrderedDict[bytes, CachedResponse] = OrderedDict()
@@ -105,13 +106,18 @@ class IdempotencyCache:
                 raise HttpError(503, "Unavailable", OUT_OF_DATE.text)
             return self._replay(digest, found)
         # If the user has lost any rule, the cluster decides whether this request needed it.
-        if self._cache_bytes < CACHE_BYTES:
-            return self._replay(digest, self._keep(digest, await handler(), rights))
+        if self._cache_bytes < self.limit_bytes:
+            response = await handler()
+            # Hundreds of waiting receives may have passed the check together.
+            is_full = self._cache_bytes >= self.limit_bytes and digest not in self._cache
+            if is_full and self._records_keys():
+                return response
+            return self._replay(digest, self._keep(digest, response, rights))
         if self._records_keys():
             return await handler()
         wait_s = max(1, math.ceil(next(iter(self._cache.values())).expires_at - now()))
         text = (
-            f"this node keeps {CACHE_BYTES >> 20} MiB of responses for Idempotency-Keys and "
+            f"this node keeps {self.limit_bytes >> 20} MiB of responses for Idempotency-Keys and "
             "did nothing; retry later or at another node"
         )
         raise HttpError(429, "Busy", text, {"Retry-After": str(wait_s)})

@@ -109,7 +109,7 @@ class BulkWindow:
     """Admits requests in order, while those admitted have less than `limit_bytes`."""
 
     def __init__(self, limit_bytes: int) -> None:
-        self._limit_bytes = limit_bytes
+        self.limit_bytes = limit_bytes
         self._in_flight_bytes = 0
         self._first = asyncio.Lock()
         """Held by the request that is next."""
@@ -123,7 +123,7 @@ class BulkWindow:
     async def _wait_for_room(self, size: int) -> AsyncIterator[None]:
         try:
             async with asyncio.timeout(BULK_WAIT_S), self._first:
-                while self._in_flight_bytes >= self._limit_bytes:
+                while self._in_flight_bytes >= self.limit_bytes:
                     self._freed.clear()
                     await self._freed.wait()
         except TimeoutError:

@@ -70,7 +70,7 @@ class Reply(web.StreamResponse):
             if len(data) <= SMALL_BYTES and not transport.get_write_buffer_size():
                 transport.write(data)
             else:
-                connection = transport.get_protocol()
+                connection = request.protocol
                 assert isinstance(connection, Connection)
                 try:
                     async with asyncio.timeout(DELIVERY_S if confirm else None):

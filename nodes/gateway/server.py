@@ -31,13 +31,21 @@ from ..access.control import OUT_OF_DATE, TICK_S, AccessControl
 from ..config.configuration import NodeConfiguration
 from ..descriptors import with_descriptors
 from ..engine.engine import Engine
+from ..memory_shares import Shares
 from .about import VERSION, About
 from .acceptor import Acceptor
-from .cache_batches import BatchWindows, CacheBatchRoutes
+from .cache_batches import BatchWindows, CacheBatchRoutes, StoredEntries
 from .caches import CacheRoutes
 from .certificate import Certificate
 from .cluster import Cluster
-from .connections import CONNECTIONS_MAX, Listener
+from .connections import (
+    CONNECTIONS_MAX,
+    READ_AHEAD_BYTES,
+    TLS_CONNECTION_BYTES,
+    TLS_CONNECTIONS_MIN,
+    Connection,
+    Listener,
+)
 from .dashboard.caches import CacheViews, read_caches
 from .dashboard.clients import ClientViews
 from .dashboard.coordination import CoordinationViews
@@ -57,10 +65,11 @@ from .pacing import BULK_BYTES, BULK_IN_FLIGHT_BYTES, BulkWindow, Pacer
 from .permissions import ADMIN, FILTERED, PUBLIC
 from .plugins import PluginRoutes
 from .queue_batches import QueueBatchRoutes
-from .queues import QueueRoutes
-from .replies import HEADERS, Reply
+from .queues import QueueRoutes, ReceivedList
+from .replies import HEADERS, SMALL_BYTES, Reply
 from .routing import Request, Response, Route, Router, routes_of
 from .sessions import SessionRoutes
+from .shared_topics import Buffers
 from .topics import STREAMS_MAX, TopicRoutes
 from .transactions import TransactionRoutes
 from .uploads import Uploads
@@ -88,8 +97,12 @@ async def serve(
     *,
     health_status: Callable[[], dict[str, Any]],
     refresh_status: Callable[[], Awaitable[None]],
+    follow_memory: Callable[[Callable[[Shares, int], None]], None],
 ) -> int:
-    """Serve HTTP until the node stops, and return its exit code."""
+    """Serve HTTP until the node stops, and return its exit code.
+
+    `follow_memory` is `MemoryBudget.follow`.
+    """
     own = client_endpoint.replace("//0.0.0.0:", "//127.0.0.1:").replace("//[::]:", "//[::1]:")
     others = (member.client_endpoint for member in configuration.members)
     options = GatewayOptions(
@@ -107,6 +120,7 @@ async def serve(
     tls = with_descriptors(Certificate, certificate, key) if certificate else None
     try:
         await gateway.start(listening, tls)
+        follow_memory(gateway.set_memory)
         return await stopped
     finally:
         await gateway.close()
@@ -151,6 +165,7 @@ class Gateway:
         self._pacer = Pacer()
         self._batch_windows = BatchWindows()
         self._streams = asyncio.Semaphore(STREAMS_MAX)
+        self._stream_buffers = Buffers()
         proxied = self._routes_through(self._cluster, options.token)
         self._proxied = {route.path for route in proxied}
         about = self.about = About(status, self._cluster.responding, plugins)
@@ -205,7 +220,9 @@ class Gateway:
             TransactionRoutes(cluster, sessions, self._idempotency),
             QueueRoutes(cluster, self._idempotency),
             QueueBatchRoutes(cluster, self._idempotency),
-            TopicRoutes(cluster, self._idempotency, self._streams, self._pacer),
+            TopicRoutes(
+                cluster, self._idempotency, self._streams, self._pacer, self._stream_buffers
+            ),
             CacheRoutes(cluster),
             CacheBatchRoutes(cluster, self._idempotency, self._batch_windows),
             PluginRoutes(cluster, self._idempotency, self._plugins),
@@ -219,6 +236,16 @@ class Gateway:
         most = min(CONNECTIONS_MAX, descriptors.limit() // 2)  # the rest is for the bus
         self._listener = Listener(self._handle, self._failed, loop, most)
         self._acceptor = Acceptor(listening, self._listener, tls)
+
+    def set_memory(self, shares: Shares, free_bytes: int) -> None:
+        """Take the gateway's shares. Connections take from what the pool has free."""
+        assert self._listener is not None and self._acceptor is not None
+        self._uploads.set_memory(shares.http_uploads, shares.http_slow_uploads)
+        self._batch_windows.reads.limit_bytes = shares.http_batch_reads
+        self._listener.unsent_max = shares.http_unsent
+        self._idempotency.limit_bytes = shares.http_stored_responses
+        self._stream_buffers.limit_bytes = shares.http_streams
+        self._acceptor.tls_max = TLS_CONNECTIONS_MIN + free_bytes // 2 // TLS_CONNECTION_BYTES
 
     async def close(self) -> None:
         """Stop listening, drop the connections, end the gateway's session."""
@@ -250,7 +277,10 @@ class Gateway:
             if result.rest is not None:
                 self._responses[result.status] += 1
                 return await _stream(request, result)
-            return self._response(result.content, result.status, result.headers, result.confirm)
+            body = self._body_of(result.content)
+            if len(body) > SMALL_BYTES:
+                self._require_room(request, result, len(body))
+            return self._response(body, result.status, result.headers, result.confirm)
         except HttpError as error:
             response = self._error(request, error)
             drop_tracebacks(error)
@@ -264,8 +294,15 @@ class Gateway:
         finally:
             self._in_flight -= 1
         if result is not None and result.confirm is not None:
-            result.confirm(False)  # It could not be encoded.
+            result.confirm(False)  # It could not be encoded, or had no room.
         return response
+
+    def _require_room(self, request: web.BaseRequest, result: Response, size: int) -> None:
+        """Raise `HttpError` if a large response has no room, and its request can be repeated."""
+        is_read = request.method == "GET" or type(result.content) in (ReceivedList, StoredEntries)
+        if is_read and self._listener is not None and not self._listener.make_room(size):
+            text = "too many large responses wait for their callers at this node; retry later"
+            raise HttpError(429, "Busy", text)
 
     async def _dispatch(self, request: web.BaseRequest) -> Response:
         found = self._router.find(request.method, request.raw_path)
@@ -306,10 +343,22 @@ class Gateway:
     async def _upload(self, request: web.BaseRequest, route: Route, held: AsyncExitStack) -> bytes:
         """Read a body that is large or still on its way. Raises `HttpError`."""
         size = request.content_length or route.body_bytes  # A chunked body may reach the limit.
+        connection = request.protocol
+        assert isinstance(connection, Connection)
+
+        def read(most: int) -> Awaitable[bytes]:
+            connection.has_room = most > BULK_BYTES + 1
+            # aiohttp reads ahead by twice as much as it was asked for.
+            return request.content.read(
+                most if connection.has_room else min(most, READ_AHEAD_BYTES)
+            )
+
         try:
-            body = await self._uploads.receive(request.content.read, size, held)
+            body = await self._uploads.receive(read, size, held)
         except web.RequestPayloadError:
             raise HttpError(400, "BadRequest", "the body cannot be read") from None
+        finally:
+            connection.has_room = False
         if len(body) > route.body_bytes:
             raise _too_large(route)
         if route.raw or route.is_batch:
@@ -368,11 +417,13 @@ class Gateway:
         confirm: Callable[[bool], None] | None = None,
     ) -> web.StreamResponse:
         self._responses[status] += 1
-        body = content if isinstance(content, bytes) else self._encode(content) + b"\n"
-        response = Reply(body, status, headers, confirm)
+        response = Reply(self._body_of(content), status, headers, confirm)
         if status in (408, 413):
             response.force_close()  # the rest of the body may still be on its way
         return response
+
+    def _body_of(self, content: object) -> bytes:
+        return content if isinstance(content, bytes) else self._encode(content) + b"\n"
 
     def _error(self, request: web.BaseRequest, error: HttpError) -> web.StreamResponse:
         head = f"{request.method} {request.raw_path} {request.headers.get('Accept')}"

@@ -15,17 +15,45 @@ from ...clients.core.topics.records import Subscriber
 from ...clients.errors import CoterieError
 from ...clients.runtime.driver import Driver
 from ...clients.topics import AsyncSubscription, TopicMessage
+from ..memory_shares import MOST
 
 BUFFER_LENGTH = 1_000
 BUFFER_BYTES = 1 << 20
 """The buffer is in the node's memory."""
 
 
+class Buffers:
+    """Bounds the buffers of all topics together."""
+
+    def __init__(self) -> None:
+        self.limit_bytes = MOST.http_streams
+        self._sizes: dict[Recent, int] = {}
+        """By topic, the one that has gone longest without a message first."""
+        self._total_bytes = 0
+
+    def on_added(self, recent: Recent) -> None:
+        """Make room for a topic's new message by emptying the buffers of the quietest topics."""
+        self.forget(recent)
+        first, last = recent.kept.buffer[0], recent.kept.buffer[-1]
+        size = last.offset + len(last.body) - first.offset
+        while self._sizes and self._total_bytes + size > self.limit_bytes:
+            quietest = next(iter(self._sizes))
+            quietest.kept.buffer.clear()
+            self.forget(quietest)
+        self._sizes[recent] = size
+        self._total_bytes += size
+
+    def forget(self, recent: Recent) -> None:
+        self._total_bytes -= self._sizes.pop(recent, 0)
+
+
 class Recent(Subscriber):
     """Keeps a topic's latest messages. Reading removes none."""
 
-    def __init__(self, driver: Driver, topic: str) -> None:
+    def __init__(self, driver: Driver, topic: str, buffers: Buffers) -> None:
         super().__init__(topic, max_length=1, max_bytes=1)
+        self.last_number = 0
+        self._buffers = buffers
         self.kept = Subscriber(topic, BUFFER_LENGTH, BUFFER_BYTES)
         self.changed = asyncio.Event()
         self.error: CoterieError | None = None
@@ -35,6 +63,8 @@ class Recent(Subscriber):
     def add(self, body: bytes, gaps: int) -> None:
         self.kept.add(body, self.kept.gaps + (gaps != self.gaps))
         self.gaps = gaps
+        self.last_number = self.kept.buffer[-1].number
+        self._buffers.on_added(self)
         self._wake()
 
     async def open(self) -> None:
@@ -43,7 +73,10 @@ class Recent(Subscriber):
 
     async def close(self) -> None:
         self._watcher.cancel()
-        await self._subscription.close()
+        try:
+            await self._subscription.close()
+        finally:
+            self._buffers.forget(self)
 
     async def _watch(self) -> None:
         try:
@@ -62,7 +95,7 @@ class Reader:
 
     def __init__(self, recent: Recent) -> None:
         self._recent = recent
-        self._number = recent.kept.buffer[-1].number if recent.kept.buffer else 0
+        self._number = recent.last_number
 
     async def get(self, timeout_s: float) -> TopicMessage | None:
         """Return None if nothing arrives in time. Raises the error that ended the subscription."""
@@ -83,13 +116,14 @@ class Reader:
 class SharedTopics:
     """The topics that one user's streams read."""
 
-    def __init__(self) -> None:
+    def __init__(self, buffers: Buffers) -> None:
+        self._buffers = buffers
         self._topics: dict[str, Recent] = {}
 
     @contextlib.asynccontextmanager
     async def read(self, driver: Driver, name: str) -> AsyncIterator[Reader]:
         # Every stream subscribes at first, so that the leader checks its user's present rules.
-        own = Recent(driver, name)
+        own = Recent(driver, name, self._buffers)
         reader = Reader(own)
         await own.open()
         recent = self._topics.get(name)

@@ -18,7 +18,7 @@ from .idempotency import IdempotencyCache
 from .openapi import name_parameter
 from .pacing import Pacer
 from .routing import Request, Response, route
-from .shared_topics import SharedTopics
+from .shared_topics import Buffers, SharedTopics
 
 HEARTBEAT_S = 15.0
 """An idle stream gets a comment this often, so that proxies keep it open."""
@@ -43,13 +43,18 @@ class TopicRoutes:
     """All users' routes share `streams`, which bounds the open event streams."""
 
     def __init__(
-        self, cluster: Cluster, replayed: IdempotencyCache, streams: asyncio.Semaphore, pacer: Pacer
+        self,
+        cluster: Cluster,
+        replayed: IdempotencyCache,
+        streams: asyncio.Semaphore,
+        pacer: Pacer,
+        buffers: Buffers,
     ) -> None:
         self._cluster = cluster
         self._idempotency = replayed
         self._streams = streams
         self._pacer = pacer
-        self._shared = SharedTopics()
+        self._shared = SharedTopics(buffers)
 
     @route("POST /topic/{name}", Published, NAME, body="The message")
     async def publish(self, request: Request) -> Response:

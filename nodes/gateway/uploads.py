@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 
+from ..memory_shares import MOST
 from .errors import HttpError
 from .pacing import BULK_BYTES, BulkWindow
 
@@ -19,12 +20,6 @@ BODY_S = 10.0
 PROMPT_S = 0.25
 """A body that takes longer to read is slow."""
 
-PROMPT_BYTES = 64 << 20
-"""Of large bodies in memory. The others stay in their sockets."""
-
-SLOW_BYTES = 256 << 20
-"""Of slow bodies. Further ones are refused, because they would hold memory while they wait."""
-
 Read = Callable[[int], Awaitable[bytes]]
 """Returns up to so many bytes, and none at the end."""
 
@@ -33,8 +28,14 @@ class Uploads:
     """The bodies that one gateway holds."""
 
     def __init__(self) -> None:
-        self._prompt = BulkWindow(PROMPT_BYTES)
+        self._prompt = BulkWindow(MOST.http_uploads)
         self._slow_bytes = 0
+        self._slow_max = MOST.http_slow_uploads
+
+    def set_memory(self, prompt_bytes: int, slow_bytes: int) -> None:
+        """Further slow bodies are refused, because they would hold memory while they wait."""
+        self._prompt.limit_bytes = prompt_bytes
+        self._slow_max = slow_bytes
 
     async def receive(self, read: Read, size: int, held: AsyncExitStack) -> bytes:
         """Read a body of at most `size` bytes, which has its room until `held` closes.
@@ -61,7 +62,7 @@ class Uploads:
         return bytes(body)
 
     def _reserve_slow(self, size: int, held: AsyncExitStack) -> None:
-        if self._slow_bytes + size > SLOW_BYTES:
+        if self._slow_bytes and self._slow_bytes + size > self._slow_max:
             raise HttpError(429, "Busy", "too many slow uploads are in progress; retry later")
         self._slow_bytes += size
         held.callback(self._release_slow, size)

@@ -1,30 +1,37 @@
-"""Spreads the sending of large values over turns.
+"""Spreads the sending of large values over turns, and holds them back while the sockets are full.
 
 A read's size is not known when it is admitted, and many reads can complete at once, as when they
-wait for one key. Until they are encoded, their responses share that value.
-Receivers take turns. Small messages overtake the waiting ones, as they may on any network.
+wait for one key. Receivers take turns. Small messages overtake the waiting ones, as they may on any
+network.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Container, Hashable, Sequence
+from collections.abc import Callable, Container, Hashable, Sequence
 from typing import Any, NamedTuple
 
 from ...protocols.common.load import value_bytes
+from ...protocols.errors import OVERLOADED, Code
+from ...protocols.plugin import Failure, Query, Request
 from ..engine.engine import Effects
+from ..memory_shares import MOST
+
+REFUSED = Failure(
+    Code.BUSY, "too many large values wait to be sent; read less at once, or retry", (OVERLOADED,)
+)
 
 
 class OutputLimits(NamedTuple):
     """A turn sends `turn_bytes` of the messages whose values exceed `small_bytes`.
 
-    Beyond `waiting_bytes`, a receiver that already waits loses further messages, and requests them
-    again.
+    At most `waiting_bytes` wait, and the second half is only for receivers that do not wait yet.
+    Beyond that, reads are refused. Other messages are dropped, and their receivers ask again.
     """
 
     small_bytes: int = 16 << 10
     turn_bytes: int = 4 << 20
-    waiting_bytes: int = 256 << 20
+    waiting_bytes: int = MOST.waiting_output
 
 
 class _Waiting(NamedTuple):
@@ -37,20 +44,29 @@ class _Waiting(NamedTuple):
 
 
 class BulkOutput:
-    """`pace` must see the effects of every turn. It looks only at the output of `plugins`."""
+    """`pace` must see the effects of every turn. It looks only at the output of `plugins`.
 
-    def __init__(self, limits: OutputLimits, plugins: Container[str]) -> None:
+    `has_room` tells whether the sockets take a large frame for a client's route.
+    """
+
+    def __init__(
+        self, limits: OutputLimits, plugins: Container[str], has_room: Callable[[Any], bool]
+    ) -> None:
         self._plugins = plugins
-        self._limits = limits
+        self.limits = limits
+        self._has_room = has_room
         self.waiting_bytes = 0
+        self.is_blocked = False
+        """Whether all that waits is waiting for the sockets, and not for the next turn."""
         self._waiting: dict[Hashable, deque[_Waiting]] = {}
         """By client route or peer, the next one first."""
         self._bytes_left = 0
         self._dropped = 0
+        self._refused: list[Request] = []
 
     def pace(self, effects: Effects) -> int:
         """Take the excess out of `effects`, and add what is due. Return the number dropped."""
-        self._bytes_left = self._limits.turn_bytes
+        self._bytes_left = self.limits.turn_bytes
         self._dropped = 0
         if effects.responses:
             effects.responses = [
@@ -65,6 +81,9 @@ class BulkOutput:
             self._filter("messages", effects.messages)
         if self._waiting:
             self._release(effects)
+        while self._refused:
+            request = self._refused.pop()
+            effects.responses.append((request, [REFUSED] * len(request.operations)))
         return self._dropped
 
     def _filter(self, field: str, batches: dict[tuple[Any, str], list[Any]]) -> None:
@@ -81,22 +100,34 @@ class BulkOutput:
         self, receiver: Hashable, field: str, key: Any, item: Any, messages: Sequence[Any]
     ) -> bool:
         size = value_bytes(messages)
-        if size <= self._limits.small_bytes:
+        if size <= self.limits.small_bytes:
             return True
-        if not self._waiting and self._bytes_left > 0:
+        waiting = _Waiting(field, key, item, size)
+        if not self._waiting and self._bytes_left > 0 and self._may_send(receiver, waiting):
             self._bytes_left -= size
             return True
-        if self.waiting_bytes >= self._limits.waiting_bytes and receiver in self._waiting:
-            self._dropped += 1
-        else:
-            self._waiting.setdefault(receiver, deque()).append(_Waiting(field, key, item, size))
+        limit_bytes = self.limits.waiting_bytes // (2 if receiver in self._waiting else 1)
+        if self.waiting_bytes < limit_bytes:
+            self._waiting.setdefault(receiver, deque()).append(waiting)
             self.waiting_bytes += size
+        elif key is None and all(isinstance(one, Query) for one in item[0].operations):
+            self._refused.append(item[0])
+        else:
+            self._dropped += 1
         return False
 
+    def _may_send(self, receiver: Hashable, waiting: _Waiting) -> bool:
+        """Windows bound what goes to peers."""
+        return waiting.field == "messages" or self._has_room(receiver)
+
     def _release(self, effects: Effects) -> None:
+        blocked = {}
         while self._waiting and self._bytes_left > 0:
             receiver = next(iter(self._waiting))
             waiting = self._waiting.pop(receiver)
+            if not self._may_send(receiver, waiting[0]):
+                blocked[receiver] = waiting
+                continue
             first = waiting.popleft()
             if waiting:
                 self._waiting[receiver] = waiting
@@ -106,3 +137,5 @@ class BulkOutput:
                 effects.responses.append(first.item)
             else:
                 getattr(effects, first.field).setdefault(first.key, []).append(first.item)
+        self.is_blocked = not self._waiting
+        self._waiting = blocked | self._waiting

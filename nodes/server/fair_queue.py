@@ -21,6 +21,7 @@ from ...protocols.common.load import BYTES_PER_COST, ITEMS_PER_COST, cost_of, is
 from ...protocols.errors import OVERLOADED, Code
 from ...protocols.plugin import Failure, Request
 from ..engine.engine import Engine
+from ..memory_shares import MOST
 from ..monitoring.overload import OverloadMeter
 
 SERVING_S = 0.010
@@ -49,7 +50,7 @@ class Limits(NamedTuple):
     uncommitted_bytes: int = 2 << 20
     unwritten_bytes: int = 8 << 20
     wait_s: float = 2.0
-    waiting_bytes: int = 128 << 20
+    waiting_bytes: int = MOST.requests
 
 
 class _Waiting(NamedTuple):
@@ -93,6 +94,9 @@ class FairQueue:
         self._bulk_bytes = 0
         """What this turn has taken. Raft counts it only when the turn ends."""
         self._expire_at = 0.0
+
+    def set_memory(self, waiting_bytes: int) -> None:
+        self._limits = self._limits._replace(waiting_bytes=waiting_bytes)
 
     def begin_turn(self) -> None:
         self._cost_left = self._limits.turn_cost

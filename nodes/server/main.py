@@ -16,6 +16,7 @@ from ..storage.disk import DirectoryInUse, DiskError
 from ..storage.wal import CorruptLog, ForeignLog
 from ..system import use_one_heap
 from .bootstrap_files import SecondCluster
+from .out_of_memory import exit_out_of_memory, is_out_of_memory
 from .process import EXIT_DISK, EXIT_REFUSED, NodeProcess
 
 EXIT_FAULT, EXIT_DATA = 1, 65
@@ -27,7 +28,12 @@ def run(configuration: NodeConfiguration) -> int:
     logs.configure(configuration.name, configuration.log_level, configuration.log_format)
 
     async def serve() -> int:
-        return await NodeProcess(configuration, asyncio.get_running_loop()).run()
+        try:
+            return await NodeProcess(configuration, asyncio.get_running_loop()).run()
+        except Exception as error:
+            if is_out_of_memory(error):
+                exit_out_of_memory()
+            raise
 
     try:
         # Loop overhead in a 270 us turn is 45 us with uvloop and 75 us with asyncio's loop.

@@ -5,6 +5,8 @@ eighth before its limit, so a runaway writer of one kind leaves room for the oth
 
 The pool counts their own estimates, and not the resident size, which stays high after a deletion.
 It shrinks if much else is resident: empty queues, locks, connections, or what the estimates miss.
+
+The buffers' shares (`memory_shares.py`) follow what the pool has free.
 """
 
 from __future__ import annotations
@@ -14,18 +16,14 @@ from typing import NamedTuple
 
 from ...protocols.limits.catalog import reserve_of
 from ...protocols.mesi.plugin import MesiPlugin
+from ...protocols.placement.messages import Capacity
 from ...protocols.plugin import Plugin
 from ...protocols.queue.plugin import QueuePlugin
-from ...protocols.queue.quotas import MEMORY
+from ...protocols.queue.quotas import DISK, MEMORY
 from ..config.configuration import NodeConfiguration
 from ..machine_memory import available_bytes
+from ..memory_shares import MIB, Shares, pool_of, shares_of
 from ..system import resident_bytes
-
-POOL_SHARE = 0.85
-"""The rest is for snapshots in progress, and for what the estimates miss."""
-
-PROCESS_BYTES = 96 << 20
-"""The interpreter, the logs in memory and the buffers of connections."""
 
 RESIDENT_SHARE = 0.9
 """For the pool and all else that has been resident."""
@@ -37,6 +35,9 @@ PROMISED_SHARE = 0.75
 
 DIVIDE_S = 0.05
 """While the node is busy. With older limits, two fast writers could both take the free memory."""
+
+FREE_STEP_BYTES = 8 * MIB
+"""The shares follow the pool's free memory in such steps."""
 
 
 class Limits(NamedTuple):
@@ -56,6 +57,10 @@ def _limit(available: int, left: int) -> int:
     return max(least_limit(available), left >> 20 << 20)
 
 
+def _pool(available: int, uncounted: int) -> int:
+    return min(pool_of(available), int(available * RESIDENT_SHARE) - uncounted)
+
+
 def divide(
     available: int,
     queues_use: int,
@@ -64,11 +69,11 @@ def divide(
     *,
     evictable: int = 0,
     promised: int = 0,
+    incoming: int = 0,
 ) -> Limits:
     """Of `caches_use`, the `evictable` bytes give way to queues. Caches may grow to `promised`
-    bytes whatever the queues use."""
-    pool = int(available * POOL_SHARE) - PROCESS_BYTES
-    pool = min(pool, int(available * RESIDENT_SHARE) - uncounted)
+    bytes whatever the queues use. Snapshots in transfer have `incoming` bytes of the pool."""
+    pool = _pool(available, uncounted) - incoming
     kept_for_caches = max(caches_use - evictable, min(promised, int(pool * PROMISED_SHARE)))
     for_caches = _limit(available, pool - queues_use)
     return Limits(
@@ -79,36 +84,65 @@ def divide(
 
 
 class MemoryBudget:
-    """`wake` gives the named plugin a turn."""
+    """`wake` gives the named plugin a turn. `incoming_bytes` is `Snapshots.incoming_bytes`."""
 
     def __init__(
-        self, node: NodeConfiguration, plugins: Sequence[Plugin], wake: Callable[[str], object]
+        self,
+        node: NodeConfiguration,
+        plugins: Sequence[Plugin],
+        wake: Callable[[str], object],
+        incoming_bytes: Callable[[], int] = int,
     ) -> None:
+        self.available = 0
+        self.on_divided: Callable[[Limits], None] = lambda _: None
+        self._incoming_bytes = incoming_bytes
+        self._followers: list[Callable[[Shares, int], None]] = []
+        self._followed = 0, 0
+        """The available and the free bytes that the followers have their shares of."""
         self._node = node
         self._wake = wake
         self._queues = next((one.quotas for one in plugins if isinstance(one, QueuePlugin)), None)
         self._caches = next((one.memory for one in plugins if isinstance(one, MesiPlugin)), None)
-        self._available = self._uncounted = self._peak_resident = self._peak_counted = 0
+        self._uncounted = self._peak_resident = self._peak_counted = 0
         self._divide_at = 0.0
         self._written = 0, 0
+
+    def follow(self, follower: Callable[[Shares, int], None]) -> None:
+        """Call `follower` with the shares and the pool's free bytes, now and when they change."""
+        self._followers.append(follower)
+        if self.available:
+            follower(shares_of(*self._followed), self._followed[1])
 
     def update(self, members: int) -> Limits:
         """Call it every few seconds: a container can be resized, and other memory changes."""
         is_local_cluster = self._node.parent_pipe is not None
         sharers = max(members, len(self._node.peers)) if is_local_cluster else 1
-        self._available = available_bytes(sharers)
+        self.available = available_bytes(sharers)
         uses = self._uses()
-        self._uncounted = self._measure_uncounted(sum(uses))
+        self._uncounted = self._measure_uncounted(sum(uses) + self._incoming_bytes())
         return self._divide(*uses)
 
     def on_turn(self, now: float, log_writes: int) -> None:
         """The use grows only with the log or with volatile values, so an idle node does nothing."""
-        if now < self._divide_at or not self._available:
+        if now < self._divide_at or not self.available:
             return
         written = log_writes, self._caches.volatile if self._caches else 0
         if written != self._written:
             self._divide_at, self._written = now + DIVIDE_S, written
             self._divide(*self._uses())
+
+    def capacity(self) -> Capacity:
+        """The bytes at which this node's large queues and caches get `Full`."""
+        node = self._node
+        pool = max(least_limit(self.available), _pool(self.available, self._uncounted))
+        queues = node.queue_memory_bytes if node.has_queue_memory else 0
+        disk = self._queues.limits()[DISK] if self._queues else 0
+        return Capacity(
+            pool=pool - reserve_of(pool),
+            queues=queues - reserve_of(queues),
+            caches=node.cache_memory_bytes,
+            disk=disk - reserve_of(disk),
+        )
 
     def _uses(self) -> tuple[int, int]:
         """Of the queues, and of the caches."""
@@ -122,25 +156,38 @@ class MemoryBudget:
     def _divide(self, queues_use: int, caches_use: int) -> Limits:
         queues, caches, given = self._queues, self._caches, self._node.cache_memory_bytes
         evictable = caches.volatile if caches and not given else 0
+        incoming = self._incoming_bytes()
         limits = divide(
-            self._available,
+            self.available,
             queues_use,
             caches_use,
             self._uncounted,
             evictable=evictable,
             promised=given + reserve_of(given),
+            incoming=incoming,
         )
         if queues and not self._node.has_queue_memory:
             room = limits.caches - (caches_use - evictable)
             crowds_caches = not given and room < reserve_of(limits.caches) // 2
             if (queues.memory_bytes, queues.crowds_caches) != (limits.queues, crowds_caches):
-                queues.set_memory(limits.queues, overdraft_max=least_limit(self._available))
+                queues.set_memory(limits.queues, overdraft_max=least_limit(self.available))
                 queues.crowds_caches = crowds_caches
                 self._wake(QueuePlugin.name)
         if caches and not given and caches.default_limit != limits.caches:
             caches.default_limit = limits.caches
             self._wake(MesiPlugin.name)
+        pool = _pool(self.available, self._uncounted)
+        self._share_out(pool - incoming - queues_use - caches_use)
+        self.on_divided(limits)
         return limits
+
+    def _share_out(self, free: int) -> None:
+        free = max(0, free) // FREE_STEP_BYTES * FREE_STEP_BYTES
+        if (self.available, free) != self._followed:
+            self._followed = self.available, free
+            shares = shares_of(self.available, free)
+            for follower in self._followers:
+                follower(shares, free)
 
     def _measure_uncounted(self, counted: int) -> int:
         """What a deletion has freed is still resident, so the peaks are compared too. But values
@@ -148,6 +195,6 @@ class MemoryBudget:
         resident = resident_bytes()
         self._peak_resident = max(self._peak_resident, resident)
         self._peak_counted = max(self._peak_counted, counted)
-        if resident > self._available * RESIDENT_SHARE:
+        if resident > self.available * RESIDENT_SHARE:
             return resident - counted
         return min(resident - counted, self._peak_resident - self._peak_counted)

@@ -57,11 +57,13 @@ from ..storage.space import SpaceMonitor
 from ..stores.dispatcher import Store, StoreDispatcher
 from ..system import monotonic_s, processor_s, raise_descriptor_limit, resident_bytes
 from . import bootstrap_files
+from .buffers import Buffers
 from .catch_up import CatchUp, backlog_of
 from .gc_policy import Collector
 from .housekeeping import Housekeeping
 from .key_watcher import KeyWatcher
 from .memory_budget import MemoryBudget
+from .out_of_memory import MemoryWatch, exit_out_of_memory, is_out_of_memory
 from .overrides import overrides
 from .peers import RETRY_S, PeerLinks
 from .permissions import enforce
@@ -78,6 +80,9 @@ SWITCH_S = 0.0005
 
 TIMER_S = 0.001
 """The resolution of the loop's timers."""
+
+SOCKETS_POLL_S = 0.005
+"""How often a node with waiting output looks whether its clients have read."""
 
 
 class NodeProcess:
@@ -196,7 +201,19 @@ class NodeProcess:
             self.engine.bodies.store,
             self._space,
         )
-        self._memory_budget = MemoryBudget(configuration, plugins, self.engine.called)
+        self._memory_budget = MemoryBudget(
+            configuration, plugins, self.engine.called, self.engine.log.snapshots.incoming_bytes
+        )
+        self._buffers = Buffers(
+            budget=self._memory_budget,
+            engine=self.engine,
+            raft=self.engine.log,
+            plugins=plugins,
+            sockets=self._sockets,
+            requests=self._requests,
+            sender=self._sender,
+        )
+        self._memory_watch = MemoryWatch(configuration.name)
         self._housekeeping.on_period = self._divide_memory
         self._maintenance = DiskMaintenance(
             storage.snapshots,
@@ -302,6 +319,7 @@ class NodeProcess:
         self._housekeeping.begin()
         try:
             self._turns.start(monotonic_s())
+            self._buffers.attach()
             self._divide_memory()
             self._schedule()
             logs.log(
@@ -331,6 +349,7 @@ class NodeProcess:
                 self._plugins,
                 health_status=self._health_status,
                 refresh_status=self._census.refresh,
+                follow_memory=self._memory_budget.follow,
             )
             return int(await serving)
         finally:
@@ -386,6 +405,8 @@ class NodeProcess:
             self._stop(EXIT_SOFTWARE, str(error))
         except UnsupportedVersion as error:
             self._stop(EXIT_REFUSED, str(error))
+        except MemoryError:
+            exit_out_of_memory()
         except Exception:
             # A bug. Stop before later turns act on half-updated state.
             self._stop(EXIT_SOFTWARE, "internal error")
@@ -414,6 +435,8 @@ class NodeProcess:
             at = min(at or resume, resume)
         if self._turns.leaving_until is not None:
             at = min(at or now + LEAVING_POLL_S, now + LEAVING_POLL_S)
+        if self._sender.awaits_sockets():
+            at = min(at or now + SOCKETS_POLL_S, now + SOCKETS_POLL_S)
         if at is None:
             return
         if at <= now:
@@ -429,7 +452,7 @@ class NodeProcess:
 
     def _on_timer(self) -> None:
         self._timer_at = float("inf")
-        if self._turns.leaving_until is not None:
+        if self._turns.leaving_until is not None or self._sender.awaits_sockets():
             self._schedule()
         else:
             self._set_timer(monotonic_s())
@@ -471,6 +494,8 @@ class NodeProcess:
     def _on_write_failed(self, error: Exception) -> None:
         """Exit on a disk error. After a failed write or sync the contents are unknown, so it is
         never retried; damaged data is never used."""
+        if is_out_of_memory(error):
+            exit_out_of_memory()
         logs.log(logs.critical, "stop", reason=f"disk error: {str(error) or repr(error)}")
         identities.forget_boot(self._storage.directory, error)
         # Send nothing more: a response could depend on data that is not on disk.
@@ -503,8 +528,8 @@ class NodeProcess:
     def _divide_memory(self) -> None:
         control = self.engine.log.configuration()
         with contextlib.suppress(OSError):  # Without a free descriptor, the limits stay.
-            limits = self._memory_budget.update(len(control.members) if control else 0)
-            cast(Raft, self.engine.log).snapshots.replay_budget.spare_memory_bytes = limits.replay
+            self._memory_budget.update(len(control.members) if control else 0)
+            self._memory_watch.check(self._memory_budget.available)
 
     def _retry_peers(self) -> None:
         if not self._stopped.done():
@@ -587,7 +612,8 @@ class NodeProcess:
     def _risks(self) -> list[Reason]:
         control = self.engine.log.configuration()
         table = cast(PlacementTable, self.engine.replicas[CONTROL].machines["placement"])
-        return list(risks(self.configuration, control.members if control else (), table.dead))
+        members = control.members if control else ()
+        return [*risks(self.configuration, members, table.dead), *self._memory_watch.risks]
 
     def _poll_health(self) -> list[Reason]:
         if self._health.is_still_healthy(monotonic_s()):

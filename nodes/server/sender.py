@@ -32,6 +32,7 @@ class Sockets(Protocol):
     def send_express(self, node: str, /, *frames: bytes) -> object: ...
     def send_client(self, route: bytes, /, *frames: bytes) -> object: ...
     def publish(self, topic: bytes, frame: bytes) -> object: ...
+    def has_room(self, route: bytes, /) -> bool: ...
 
 
 class Sender:
@@ -54,11 +55,20 @@ class Sender:
         self._counters = counters
         self._clock = clock
         self._numbering = Numbering()
-        self._bulk = BulkOutput(limits or OutputLimits(), paced)
+        self._bulk = BulkOutput(limits or OutputLimits(), paced, sockets.has_room)
 
     def has_work(self) -> bool:
         """Whether output waits for another turn."""
-        return self._bulk.waiting_bytes > 0
+        return self._bulk.waiting_bytes > 0 and not self._bulk.is_blocked
+
+    def awaits_sockets(self) -> bool:
+        """Whether output waits for clients to read. No event says when they have."""
+        return self._bulk.waiting_bytes > 0 and self._bulk.is_blocked
+
+    def set_memory(self, waiting_bytes: int, unsent_bytes: int) -> None:
+        """A turn's output must fit into the part of `unsent_bytes` that waiting leaves free."""
+        turn_bytes = min(OutputLimits().turn_bytes, unsent_bytes // 4)
+        self._bulk.limits = OutputLimits(turn_bytes=turn_bytes, waiting_bytes=waiting_bytes)
 
     def pace(self, effects: Effects) -> None:
         """Leave in `effects` what this turn sends."""

@@ -78,6 +78,8 @@ class Bodies:
         """When a file was last added to them. The repair resets it."""
         self.unwritten: dict[FileName, bytes] = {}
         self.unwritten_bytes = 0
+        self.unwritten_max = settings.unwritten_bytes
+        """A small machine lowers it."""
         self.room = Room()
         """The node keeps it current."""
         self._is_full = False
@@ -187,7 +189,7 @@ class Bodies:
         return group not in self.wanted or not any(self.missing(group))
 
     def is_behind(self) -> bool:
-        return self.unwritten_bytes > self.settings.unwritten_bytes
+        return self.unwritten_bytes > self.unwritten_max
 
     def needs_entries(self, group: GroupId, number: int) -> bool:
         return any(name.group == group and name.number <= number for name in self._only_in_wal)

@@ -183,6 +183,11 @@ class MesiPlugin:
         self._renewals = Renewals(port, self.homes)
         self._settings = SettingsCoordinator(port, self.homes, self._replies)
 
+    def set_memory(self, lines_bytes: int, read_bytes: int) -> None:
+        """Bound the values in the node's cacher, and those that one turn copies for readers."""
+        self.lru.max_bytes = lines_bytes
+        self._home_reads.turn_bytes_max = read_bytes
+
     def machine(self, group: GroupId) -> CacheMachine | None:
         return CacheMachine(self._cleared) if group != CONTROL else None
 
@@ -558,6 +563,7 @@ class MesiPlugin:
                 home.on_deadline()
 
     def flush(self) -> None:
+        self._home_reads.end_turn()
         if self._cleared and self._cleared[-1].free():
             self._cleared.pop()
         if self._closed and self._closed[-1].free():

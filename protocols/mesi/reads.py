@@ -11,7 +11,7 @@ from typing import Any
 
 from ..checking import is_valid_name
 from ..errors import OVERLOADED, Code
-from ..plugin import RESPONSES_BYTES, Failure, GroupId, Port, Request, Result
+from ..plugin import FOREVER, RESPONSES_BYTES, Failure, GroupId, Port, Request, Result
 from .cacher import Cacher
 from .cacher.eviction import Line, LruCache
 from .home.home import Home
@@ -212,6 +212,9 @@ class HomeReads:
         self.absent = 0
         """How many of those keys had no value."""
         self.frame_bytes = 0
+        self.turn_bytes = 0
+        self.turn_bytes_max = FOREVER
+        """What one turn may copy for all frames. The server sets it."""
         self._port = port
         self._homes = {} if is_external else homes
         self._all_homes = homes
@@ -220,14 +223,18 @@ class HomeReads:
 
     def begin_frame(self) -> None:
         self._clock = self._port.clock()
+        self.turn_bytes += self.frame_bytes
         self.frame_bytes = 0
+
+    def end_turn(self) -> None:
+        self.turn_bytes = self.frame_bytes = 0
 
     def get(self, request: Request, position: int, get: Get) -> Result | None:
         """Return the result, or None if it is sent later."""
         home = self._homes.get(get.group)
         if home is None:
             return _NOT_HOME
-        if self.frame_bytes >= RESPONSES_BYTES:
+        if self.frame_bytes >= RESPONSES_BYTES or self.turn_bytes >= self.turn_bytes_max:
             return _FRAME_FULL
         if self._clock >= self._renew_at:
             self._renew()
@@ -243,7 +250,7 @@ class HomeReads:
     def get_many(self, request: Request, position: int, get: GetMany) -> Result | None:
         if not len(get.keys) == len(get.groups) <= READS_MAX:
             return _BAD_GROUPS
-        if self.frame_bytes >= RESPONSES_BYTES:
+        if self.frame_bytes >= RESPONSES_BYTES or self.turn_bytes >= self.turn_bytes_max:
             return _FRAME_FULL
         homes, cache, clock = self._homes, get.cache, self._clock
         if clock >= self._renew_at:

@@ -188,6 +188,11 @@ class QueuePlugin(ValidatingPlugin):
         self._disk = BodyDisk(source, repair, self.spill_settings, self.cache_bytes, wake)
         self._reader, self.quotas.spills = self._disk.reader, True
 
+    def set_cache_memory(self, share_bytes: int) -> None:
+        """Bound the cache of blocks by the node's share too."""
+        if self._reader is not None:
+            self._reader.cache_bytes = min(self.cache_bytes, share_bytes)
+
     def start(self, port: Port) -> None:
         self.port = self.quotas.port = port
 

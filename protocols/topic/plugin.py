@@ -7,7 +7,7 @@ its client then knows that it may have missed messages.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal
 
@@ -46,6 +46,10 @@ _TOO_LARGE = Failure(
 )
 
 
+BLOCKED_POLL_S = 0.005
+"""How often the relay looks whether full sockets have room again."""
+
+
 class TopicPlugin(Replicated):
     name = PLUGIN
     follows_cluster_version = True
@@ -57,12 +61,17 @@ class TopicPlugin(Replicated):
         self.access_policy = AccessPolicy("topic", status=listing("topics"), trim=self._trim)
         self.feeds = Feeds()
         self.limits = RelayLimits()
+        self.has_room: Callable[[], bool] = lambda: True
+        """Whether the node's sockets take a large notification. The server replaces it."""
         self._led: dict[GroupId, tuple[int, float]] = {}
         """The term of each group that this node leads, and when that began."""
 
     def start(self, port: Port) -> None:
         super().start(port)
-        self._relay = Relay(port, self.feeds, self.limits)
+        self._relay = Relay(port, self.feeds, self.limits, lambda: self.has_room())
+
+    def set_memory(self, waiting_bytes: int) -> None:
+        self._relay.set_memory(waiting_bytes)
 
     def machine(self, group: GroupId) -> None:
         return None
@@ -104,7 +113,9 @@ class TopicPlugin(Replicated):
         self._relay.begin_turn()
 
     def deadline(self) -> float | None:
-        return self.port.now() if self._relay.has_work else self.feeds.next_expiry()
+        if not self._relay.has_work:
+            return self.feeds.next_expiry()
+        return self.port.now() + (BLOCKED_POLL_S if self._relay.is_blocked else 0.0)
 
     def on_deadline(self) -> None:
         work = 0

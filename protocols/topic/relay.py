@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import heapq
 from collections import OrderedDict, deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from hashlib import blake2b
 from itertools import count
 from typing import NamedTuple
@@ -33,6 +33,9 @@ REFUSED = Failure(
     (OVERLOADED,),
 )
 LEADER_LOST = Failure(Code.LEADER_LOST, "the leader changed; some subscribers may have the message")
+
+BULK_BYTES = 4_096
+"""Larger publishes wait while the node's sockets are full."""
 
 
 class RelayLimits(NamedTuple):
@@ -73,9 +76,17 @@ class _Lane(msgspec.Struct):
 
 
 class Relay:
-    """Each turn calls `begin_turn`, and `add` for each confirmed publish."""
+    """Each turn calls `begin_turn`, and `add` for each confirmed publish.
 
-    def __init__(self, port: Port, feeds: Feeds, limits: RelayLimits) -> None:
+    `has_room` tells whether the node's sockets take a large notification.
+    """
+
+    def __init__(
+        self, port: Port, feeds: Feeds, limits: RelayLimits, has_room: Callable[[], bool]
+    ) -> None:
+        self.is_blocked = False
+        """Whether the last step found the sockets full."""
+        self._has_room = has_room
         self._port = port
         self._feeds = feeds
         self._limits = limits
@@ -93,6 +104,9 @@ class Relay:
     def has_work(self) -> bool:
         return bool(self._schedule)
 
+    def set_memory(self, waiting_bytes: int) -> None:
+        self._limits = self._limits._replace(waiting_bytes=waiting_bytes)
+
     def begin_turn(self) -> None:
         self._cost_left = self._limits.turn_cost
         self._work()
@@ -107,7 +121,8 @@ class Relay:
         subscribers = self._feeds.subscribers(group, rows)
         size = size_of(rows)
         copies = 1 + max(subscribers, default=0)
-        weight_bytes = min(size * copies, limit // 4)  # Any publish fits an idle node.
+        # Any publish fits an idle node, but none counts less than its memory on a busy one.
+        weight_bytes = min(size * copies, max(limit // 4, size if self._weight_bytes else 0))
         topic = rows[0][1] if rows else ""
         lane = self._lanes.get((group, topic)) or _Lane(group, topic, deque())
         # A lane gets at most as much as is still free, so that it leaves room for others.
@@ -138,6 +153,7 @@ class Relay:
     def _work(self) -> None:
         while self._schedule and self._cost_left > 0:
             self._virtual_time, number, lane, steps = self._schedule[0]
+            self.is_blocked = False
             cost = next(steps, None)
             if cost is None:
                 heapq.heappop(self._schedule)
@@ -151,7 +167,12 @@ class Relay:
         while lane.waiting:
             taken = _take(lane.waiting)
             batches = [waiting.batch for waiting in taken]
-            yield from self._feeds.relay(lane.group, batches, self._port.notify)
+            is_bulk = sum([batch.size for batch in batches]) > BULK_BYTES
+            for cost in self._feeds.relay(lane.group, batches, self._port.notify):
+                yield cost
+                while is_bulk and not self._has_room():
+                    self.is_blocked = True
+                    yield self._limits.turn_cost
             for waiting in taken:
                 lane.weight_bytes -= waiting.weight_bytes
                 self._remember(waiting)

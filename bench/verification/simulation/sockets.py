@@ -107,6 +107,7 @@ class SimulatedSockets:
     ) -> None:
         self.inbox: deque[tuple[str, Any]] = deque()
         self.outgoing: list[tuple[Any, Any]] = []
+        self.are_full = False
         self._codec = codec
         self._subscribers = subscribers
         self._nodes = nodes
@@ -155,6 +156,9 @@ class SimulatedSockets:
         return [self._current]
 
     receive_peers = receive_clients
+
+    def has_room(self, route: Any = None) -> bool:
+        return not self.are_full
 
     def pause_clients(self, seconds: float) -> None:
         """A slow network does the same."""

@@ -59,7 +59,7 @@ class BodyReader:
 
     def __init__(self, source: BodySource, cache_bytes: int, wake: Callable[[], object]) -> None:
         self._source = source
-        self._cache_bytes = cache_bytes
+        self.cache_bytes = cache_bytes
         self._ahead_bytes = min(AHEAD_BYTES, cache_bytes // 4)
         self._wake = wake
         self.cached_bytes = 0
@@ -229,7 +229,7 @@ class BodyReader:
         if address not in self._cache:
             self.cached_bytes += len(block)
             self._cache[address] = block, index
-        while self.cached_bytes > self._cache_bytes and len(self._cache) > 1:
+        while self.cached_bytes > self.cache_bytes and len(self._cache) > 1:
             _, (evicted, _) = self._cache.popitem(last=False)
             self.cached_bytes -= len(evicted)
 

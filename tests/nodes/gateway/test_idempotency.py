@@ -9,6 +9,7 @@ from coterie.nodes.gateway import idempotency, paths
 from coterie.nodes.gateway.errors import HttpError
 from coterie.nodes.gateway.queues import Received, ReceivedList
 from coterie.nodes.gateway.routing import Request, Response
+from coterie.nodes.memory_shares import MOST
 from coterie.protocols.users.messages import User
 from coterie.protocols.users.rules import NODE, Rights
 
@@ -62,7 +63,7 @@ def test_a_response_is_replayed_for_a_minute_under_load(clock):
 
 def test_a_full_cache_refuses_new_keys_before_they_take_effect(clock):
     async def main():
-        queue = Queue("x" * (idempotency.CACHE_BYTES // 256))
+        queue = Queue("x" * (MOST.http_stored_responses // 256))
         ids = [await queue.receive(str(number)) for number in range(256)]
         clock[0] = 15.0
         with pytest.raises(HttpError) as refused:
@@ -98,13 +99,23 @@ def test_an_idle_cache_frees_its_responses(monkeypatch):
     asyncio.run(main())
 
 
-def test_a_full_cache_leaves_a_request_to_the_clusters_records(monkeypatch):
+def test_a_full_cache_leaves_a_request_to_the_clusters_records():
     async def main():
         queue = Queue(records_keys=lambda: True)
+        queue.cache.limit_bytes = 1
         assert [await queue.receive(key) for key in "aba"] == ["0", "1", "0"]
         assert len(queue.cache._cache) == 1
 
-    monkeypatch.setattr(idempotency, "CACHE_BYTES", 1)
+    asyncio.run(main())
+
+
+def test_receives_that_waited_together_do_not_overfill_the_cache():
+    async def main():
+        queue = Queue(records_keys=lambda: True)
+        queue.cache.limit_bytes = 1
+        await asyncio.gather(*[queue.receive(str(key)) for key in range(100)])
+        assert (len(queue.leased), len(queue.cache._cache)) == (100, 1)
+
     asyncio.run(main())
 
 

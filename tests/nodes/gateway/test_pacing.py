@@ -9,8 +9,10 @@ import pytest
 from multidict import CIMultiDict
 
 from coterie.nodes.gateway import pacing, server, uploads
+from coterie.nodes.gateway.connections import Connection
 from coterie.nodes.gateway.errors import HttpError
 from coterie.nodes.gateway.routing import Response, Router
+from coterie.nodes.memory_shares import MOST
 
 MIB = 1 << 20
 CHUNK = 32 << 10
@@ -49,6 +51,7 @@ class Site:
 
         headers = CIMultiDict({"Host": "localhost", "Content-Type": "application/json"})
         request = SimpleNamespace(method=method, raw_path=path, headers=headers)
+        request.protocol = Connection.__new__(Connection)
         request.can_read_body = bool(body)
         request.content_length = None if chunked else len(body)
         request.content = SimpleNamespace(
@@ -100,8 +103,8 @@ def test_large_bodies_wait_for_each_other_but_small_ones_do_not(monkeypatch):
         await site.take_turns(100)
         assert site.log.count("cache") == pacing.BULK_IN_FLIGHT_BYTES // MIB
         assert "queue" in site.log
-        waiting = len(flood) - uploads.PROMPT_BYTES // MIB
-        assert site.read_bytes == uploads.PROMPT_BYTES + waiting * (pacing.BULK_BYTES + 1)
+        waiting = len(flood) - MOST.http_uploads // MIB
+        assert site.read_bytes == MOST.http_uploads + waiting * (pacing.BULK_BYTES + 1)
         with monkeypatch.context() as patch, pytest.raises(HttpError) as refused:
             patch.setattr(pacing, "BULK_WAIT_S", 0)
             await site.request("PUT", "/cache/c/k", bytes(MIB))
@@ -148,7 +151,7 @@ def test_stalled_uploads_hold_up_no_other(monkeypatch, stalls_at):
 def test_slow_uploads_are_bounded_and_give_their_room_back(monkeypatch, ending):
     site = Site(monkeypatch)
     monkeypatch.setattr(uploads, "PROMPT_S", 0)
-    monkeypatch.setattr(uploads, "SLOW_BYTES", 2 * MIB)
+    site.gateway._uploads.set_memory(MOST.http_uploads, 2 * MIB)
     monkeypatch.setattr(uploads, "BODY_S", 0.2 if ending == "timeout" else uploads.BODY_S)
 
     async def run():
@@ -174,8 +177,8 @@ def test_slow_uploads_are_bounded_and_give_their_room_back(monkeypatch, ending):
 
 
 def test_long_polls_with_large_bodies_hold_up_no_upload(monkeypatch):
-    monkeypatch.setattr(uploads, "PROMPT_BYTES", MIB)
     site = Site(monkeypatch)
+    site.gateway._uploads.set_memory(MIB, MOST.http_slow_uploads)
 
     async def run():
         padded = b"{}".ljust(2 * CHUNK)

@@ -8,7 +8,7 @@ import pytest
 from coterie.clients.runtime.wire_codec import codec_for
 from coterie.nodes.engine.engine import Effects
 from coterie.nodes.monitoring.counters import Counters
-from coterie.nodes.server.bulk_output import OutputLimits
+from coterie.nodes.server.bulk_output import REFUSED, OutputLimits
 from coterie.nodes.server.sender import Sender
 from coterie.protocols.common.load import with_values
 from coterie.protocols.mesi import messages as mesi
@@ -18,6 +18,7 @@ from coterie.protocols.registry import builtin
 MIB = 1 << 20
 PER_TURN = OutputLimits().turn_bytes // MIB
 LARGE = mesi.Entry(1, bytes(MIB))
+READ, TAKE = mesi.Read("c", "k"), mesi.Take("c", "k")
 GRANTS = mesi.LineGrants(1, 1, fills=(mesi.Fill("c", "k", 0, 1, 1, 1, bytes(MIB)),))
 ENGINE = SimpleNamespace(
     identity=SimpleNamespace(cluster=1, node="n1", incarnation=1),
@@ -30,6 +31,7 @@ ENGINE = SimpleNamespace(
 class Node:
     def __init__(self, **limits):
         self.counters = Counters()
+        self.full = set()
         self.sender = Sender(
             codec_for([]),
             self,
@@ -44,6 +46,9 @@ class Node:
 
     send_peer = send_client
 
+    def has_room(self, receiver):
+        return receiver not in self.full
+
     def turn(self, **effects):
         """Return the whole MiB sent, by receiver."""
         self.sent = defaultdict(int)
@@ -57,8 +62,8 @@ class Node:
         return turns
 
 
-def responses(route, result, count):
-    request = Request("mesi", 1, 0, 0, 0, 0, [1], [mesi.Read("c", "k")], route)
+def responses(route, result, count, operation=READ):
+    request = Request("mesi", 1, 0, 0, 0, 0, [1], [operation], route)
     return [(request, [result])] * count
 
 
@@ -87,7 +92,26 @@ def test_small_responses_never_wait_and_receivers_take_turns():
 
 
 def test_a_full_backlog_drops_only_for_receivers_that_wait():
-    node = Node(waiting_bytes=2 * MIB)
-    node.turn(responses=responses("a", LARGE, PER_TURN + 5) + responses("b", LARGE, 1))
+    node = Node(waiting_bytes=4 * MIB)
+    node.turn(responses=responses("a", LARGE, PER_TURN + 5, TAKE) + responses("b", LARGE, 1))
     assert node.drain() == [{"a": 2, "b": 1}]
     assert node.counters.dropped["send_full"] == 3
+
+
+def test_reads_beyond_the_bound_get_busy_however_many_clients_wait():
+    node = Node(waiting_bytes=4 * MIB)
+    node.full.update(range(100))
+    effects = Effects(
+        responses=[one for client in range(100) for one in responses(client, LARGE, 1)]
+    )
+    node.sender.pace(effects)
+    assert [results for _, results in effects.responses] == [[REFUSED]] * 96
+
+
+def test_output_waits_for_a_full_socket_without_taking_turns():
+    node = Node()
+    node.full.add("a")
+    assert node.turn(responses=responses("a", LARGE, 2) + responses("b", LARGE, 1)) == {"b": 1}
+    assert node.sender.awaits_sockets() and not node.sender.has_work()
+    node.full.clear()
+    assert node.turn() == {"a": 2}

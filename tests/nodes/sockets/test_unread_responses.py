@@ -17,13 +17,10 @@ SIZE = 32 * 2**20
 
 @pytest.mark.parametrize(("limit", "unsent_max"), [(1, 10 * SIZE), (10, SIZE)])
 @pytest.mark.parametrize("secure", [False, True])
-def test_the_oldest_unread_response_is_dropped_at_a_limit(
-    limit, unsent_max, secure, tls, monkeypatch
-):
+def test_the_oldest_unread_response_is_dropped_at_a_limit(limit, unsent_max, secure, tls):
     chain, key = map(Path, tls.values())
     serving = Certificate(chain, key).context() if secure else None
     trusting = ssl.create_default_context(cafile=chain) if secure else None
-    monkeypatch.setattr(connections, "UNSENT_BYTES_MAX", unsent_max)
 
     async def respond(request):
         return replies.Reply(bytes(SIZE), 200, {})
@@ -31,6 +28,7 @@ def test_the_oldest_unread_response_is_dropped_at_a_limit(
     async def run():
         loop = asyncio.get_running_loop()
         listener = connections.Listener(respond, None, loop, limit)
+        listener.unsent_max = unsent_max
         async with await loop.create_server(listener, "127.0.0.1", 0, ssl=serving) as server:
             streams = []
             for _ in range(2):
@@ -71,3 +69,24 @@ def test_small_pipelined_responses_wait_for_their_reader(monkeypatch):
             return sent
 
     assert 0 < uvloop.run(run()) < count
+
+
+def test_a_further_large_response_has_no_room_until_the_first_caller_counts_as_stalled(monkeypatch):
+    async def respond(request):
+        return replies.Reply(bytes(SIZE), 200, {})
+
+    async def run():
+        loop = asyncio.get_running_loop()
+        listener = connections.Listener(respond, None, loop, 10)
+        listener.unsent_max = SIZE
+        async with await loop.create_server(listener, "127.0.0.1", 0) as server:
+            reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
+            writer.write(b"GET / HTTP/1.0\r\n\r\n")
+            await reader.readuntil(b"\r\n\r\n")
+            monkeypatch.setattr(connections, "STALLED_S", 3_600)
+            assert not listener.make_room(SIZE) and not listener.evicted
+            monkeypatch.setattr(connections, "STALLED_S", 0)
+            assert listener.make_room(SIZE) and listener.evicted == 1
+            writer.close()
+
+    uvloop.run(run())

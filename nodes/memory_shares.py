@@ -1,0 +1,104 @@
+"""The table that divides a node's memory: stored data, the idle process, and each buffer.
+
+Stored data has the pool. The buffers divide what the pool and the idle process leave, and half of
+what is free in the pool. Each has its `LEAST` on the smallest node when that is full. With more
+memory they all grow in step, up to `MOST`.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+MIB = 1 << 20
+
+SMALLEST_NODE_BYTES = 256 * MIB
+
+IDLE_BYTES = 72 * MIB
+"""The interpreter and its libraries, with the HTTP gateway."""
+
+POOL_SHARE = 0.85
+POOL_DEDUCTION_BYTES = 96 * MIB
+
+
+class Shares(NamedTuple):
+    """The bytes of each buffer. A docstring says what happens when that buffer has no room."""
+
+    requests: int
+    """Requests with a reservation, and the fair queue. Their senders wait."""
+    unreserved_requests: int
+    """What clients send without a reservation. They reserve room for the rest."""
+    waiting_output: int
+    """Large responses and notifications that are not encoded yet. Reads get `Busy`."""
+    unsent_output: int
+    """What clients have yet to acknowledge. Output waits, and stalled connections are closed."""
+    publications: int
+    """Invalidations for subscribers that do not read. Their connections are closed."""
+    topic_relay: int
+    """Publishes that wait for their subscribers' turn. Further ones get `Busy`."""
+    log_tail: int
+    """Applied entries. Followers get the older ones from disk."""
+    replication: int
+    """Entries on their way to followers. The leader waits for acknowledgements."""
+    unwritten_bodies: int
+    """Body files on their way to disk. A follower takes no entries."""
+    body_cache: int
+    """Blocks of body files. The least recently used are evicted."""
+    cached_lines: int
+    """The values that the node caches for HTTP readers. They are evicted."""
+    idempotency_records: int
+    """The results that partitions keep for Idempotency-Keys. Requests with new keys get `Busy`."""
+    superseded_state: int
+    """An allowance for replaced values that a snapshot in progress still needs. Large requests wait
+    while snapshots are behind (`ReplayBudget.is_overrun`)."""
+    http_uploads: int
+    """Request bodies. Further ones stay in their sockets."""
+    http_slow_uploads: int
+    """Request bodies that arrive slowly. Further ones get 429."""
+    http_batch_reads: int
+    """Batches of keys that are being read. Further ones wait."""
+    http_unsent: int
+    """Responses that callers have yet to read. Large reads get 429."""
+    http_stored_responses: int
+    """Responses for Idempotency-Keys. The cluster's records answer the repeats of others."""
+    http_streams: int
+    """The messages of topics with event streams. The oldest are evicted."""
+
+
+_LEAST_AND_MOST_MIB = {
+    "requests": (6, 128),
+    "unreserved_requests": (4, 256),
+    "waiting_output": (4, 256),
+    "unsent_output": (4, 256),
+    "publications": (2, 64),
+    "topic_relay": (4, 256),
+    "log_tail": (4, 208),
+    "replication": (4, 16),
+    "unwritten_bodies": (8, 64),
+    "body_cache": (2, 16),
+    "cached_lines": (2, 100),
+    "idempotency_records": (1, 768),
+    "superseded_state": (4, 16),
+    "http_uploads": (3, 64),
+    "http_slow_uploads": (2, 256),
+    "http_batch_reads": (4, 64),
+    "http_unsent": (2, 128),
+    "http_stored_responses": (1, 256),
+    "http_streams": (1, 60),
+}
+
+LEAST = Shares(**{name: least * MIB for name, (least, _) in _LEAST_AND_MOST_MIB.items()})
+MOST = Shares(**{name: most * MIB for name, (_, most) in _LEAST_AND_MOST_MIB.items()})
+
+
+def pool_of(available: int) -> int:
+    """The bytes that queues and caches may store together."""
+    return int(available * POOL_SHARE) - POOL_DEDUCTION_BYTES
+
+
+def shares_of(available: int, free: int = 0) -> Shares:
+    """The buffers of a node with `available` bytes, whose pool has `free` bytes left."""
+    left = available - pool_of(available) - IDLE_BYTES + free // 2
+    full_growth = sum(MOST) - sum(LEAST)
+    growth = min(max(0, left - sum(LEAST)), full_growth)
+    pairs = zip(LEAST, MOST, strict=True)
+    return Shares(*[least + (most - least) * growth // full_growth for least, most in pairs])

@@ -1,0 +1,76 @@
+"""Gives each buffer of a node its share of the memory. The gateway sets its own."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from ...bus.node_sockets import NodeSockets
+from ...protocols.mesi.plugin import MesiPlugin
+from ...protocols.placement.plugin import PlacementPlugin
+from ...protocols.plugin import Plugin
+from ...protocols.queue.plugin import QueuePlugin
+from ...protocols.raft.plugin import Raft
+from ...protocols.session.plugin import SessionPlugin
+from ...protocols.topic.plugin import TopicPlugin
+from ..engine.engine import Engine
+from ..memory_shares import MOST, Shares, shares_of
+from .fair_queue import FairQueue
+from .memory_budget import Limits, MemoryBudget
+from .sender import Sender
+
+CLIENTS_PER_SHARE = 256
+"""So many clients fit into `unreserved_requests` if all send as much as they may."""
+
+
+@dataclass(kw_only=True, slots=True, eq=False)
+class Buffers:
+    """The holders of one node. Call `attach` once the engine has started."""
+
+    budget: MemoryBudget
+    engine: Engine
+    raft: Raft
+    plugins: Sequence[Plugin]
+    sockets: NodeSockets
+    requests: FairQueue
+    sender: Sender
+    shares: Shares = MOST
+
+    def attach(self) -> None:
+        self.budget.follow(self._set_shares)
+        self.budget.on_divided = self._on_divided
+        for plugin in self.plugins:
+            if isinstance(plugin, PlacementPlugin):
+                plugin.room.capacity = self.budget.capacity
+
+    def _set_shares(self, shares: Shares, _free_bytes: int) -> None:
+        self.shares = shares
+        self.requests.set_memory(shares.requests)
+        self.sender.set_memory(shares.waiting_output, shares.unsent_output)
+        self.sockets.set_memory(shares.unsent_output, shares.publications)
+        self.raft.set_memory(shares.log_tail, shares.replication)
+        self.engine.bodies.store.unwritten_max = shares.unwritten_bodies
+        # Clients remember this limit, and a restart comes without notice. So both assume a full
+        # pool. A restart replays the log before it uses the other buffers.
+        when_full = shares_of(self.budget.available)
+        replay_bytes = min(self.raft.settings.replay_bytes, sum(when_full) // 2)
+        self.raft.snapshots.replay_budget.least_bytes = replay_bytes
+        for plugin in self.plugins:
+            if isinstance(plugin, SessionPlugin):
+                reservations = plugin.reservations
+                reservations.room_bytes = shares.requests
+                reservations.unreserved_bytes = when_full.unreserved_requests // CLIENTS_PER_SHARE
+            elif isinstance(plugin, QueuePlugin):
+                plugin.set_cache_memory(shares.body_cache)
+            elif isinstance(plugin, MesiPlugin):
+                plugin.set_memory(shares.cached_lines, shares.waiting_output)
+            elif isinstance(plugin, TopicPlugin):
+                plugin.set_memory(shares.topic_relay)
+                plugin.has_room = self.sockets.has_room
+
+    def _on_divided(self, limits: Limits) -> None:
+        self.raft.snapshots.replay_budget.spare_memory_bytes = limits.replay
+        share = self.shares.idempotency_records
+        records = sum([replica.keyed.memory_bytes() for replica in self.engine.replicas.values()])
+        # On a large machine, only the limit of each partition applies.
+        self.engine.records_are_full = share < MOST.idempotency_records and records >= share
