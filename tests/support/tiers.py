@@ -99,6 +99,12 @@ PARTS = {
         "bench/sockets/ bench/test_",
         "bench/commands.py bench/compare/ bench/harness/ bench/workloads/",
     ),
+    "full-site": Part(
+        "chaos/test_full_site.py",
+        """*memory *quotas.py bench/verification/chaos/full_site/ bus/limits/ bus/zeromq/options.py
+        nodes/gateway/idempotency.py nodes/gateway/uploads.py nodes/server/fair_queue.py
+        protocols/limits/ protocols/raft/snapshotting/""",
+    ),
     "chaos": Part("chaos/", "bench/verification/chaos/ bench/verification/histories/"),
     "paths": Part(covers=SIMULATOR),
     "simulator": Part(

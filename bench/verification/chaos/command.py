@@ -1,8 +1,8 @@
 """The `coterie chaos` command.
 
 It exits 0 if all histories are valid and the cluster converged, 1 if a history is invalid or a
-strict run saw a violation, and 70 if a process crashed, or the cluster did not serve during a
-single fault or did not recover.
+strict run or a full site saw a violation, and 70 if a process crashed, or the cluster did not serve
+during a single fault or did not recover.
 """
 
 from __future__ import annotations
@@ -27,6 +27,9 @@ from ....clients.config import parsing
 from ....protocols.versions import CLUSTER_VERSION
 from . import release, workloads
 from .faults import KINDS
+from .full_site.events import EVENTS as SITE_EVENTS
+from .full_site.report import SiteReport
+from .full_site.run import SiteOptions, SiteRun
 from .mix import APIS, USERS_SINCE, Mix, draw
 from .report import Report
 from .run import Options, Run
@@ -41,6 +44,9 @@ STOPPING = b"stopping: ending all processes and removing their data\n"
 
 STRICT_ONLY = ("strict", "one_dead", "real_sizes", "events")
 EVERY_MODE = ("minutes", "nodes", "seed", "data", "failures", "secure", "as_json")
+SITE_ONLY = ("full_site", "node_memory", "zones")
+SITE_FLAGS = (*SITE_ONLY, "minutes", "nodes", "seed", "data", "failures", "events", "as_json")
+NODE_MEMORY_MIN = 256 << 20
 
 
 def _some(
@@ -56,6 +62,16 @@ def _some(
         return chosen
 
     return parse
+
+
+def _node_memory(context: click.Context, parameter: click.Parameter, value: str) -> int:
+    try:
+        size = parsing.size(value)
+    except ValueError as error:
+        raise click.BadParameter(f"{value!r} {error}") from None
+    if size < NODE_MEMORY_MIN:
+        raise click.BadParameter(f"a full site needs at least {NODE_MEMORY_MIN >> 20}MiB")
+    return size
 
 
 @click.command("chaos")
@@ -115,8 +131,16 @@ def _some(
 @click.option("--real-sizes", is_flag=True,
               help="In a strict run: 100,000 near lines per worker, 2,000 queues and a backlog of "
               "128 MiB.")  # fmt: skip
-@click.option("--events", default="", callback=_some(tuple(EVENTS)), metavar="KIND,…",
-              help=f"Events of a strict run [all]: {', '.join(EVENTS)}.")  # fmt: skip
+@click.option("--full-site", is_flag=True,
+              help="Capped nodes that are 90 % full, 400 busy clients and one fault at a time. "
+              "No other node may end.")  # fmt: skip
+@click.option("--node-memory", default="384MiB", show_default=True, callback=_node_memory,
+              metavar="SIZE", help="In a full site: the cap of each node.")  # fmt: skip
+@click.option("--zones", type=click.IntRange(3, 9),
+              help="In a full site: spread the nodes over this many zones [none].")  # fmt: skip
+@click.option("--events", default="", callback=_some(tuple(EVENTS | SITE_EVENTS)), metavar="KIND,…",
+              help=f"Events of a strict run [all]: {', '.join(EVENTS)}. "
+              f"Of a full site: {', '.join(SITE_EVENTS)}.")  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print the report as one JSON object.")
 def chaos(
     minutes: float,
@@ -139,6 +163,9 @@ def chaos(
     strict: bool,
     one_dead: bool,
     real_sizes: bool,
+    full_site: bool,
+    node_memory: int,
+    zones: int | None,
     events: tuple[str, ...],
     as_json: bool,
 ) -> NoReturn:
@@ -152,13 +179,29 @@ def chaos(
     A strict run draws no mix and needs no root. Its nodes have keys unless --no-secure is given,
     and keep their data in a temporary directory. From 15 minutes on, it also fails if memory,
     descriptors or threads grow.
+
+    A full site needs Linux, but no root. It keeps the logs of a failed run only with --failures.
     """
     if seed is None:
         seed = random.SystemRandom().randrange(1_000_000)
     nodes = nodes or (5 if one_dead else 3)
-    _refuse_other_modes_flags(strict=strict or one_dead)
+    _refuse_other_modes_flags(strict=strict or one_dead, full_site=full_site)
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, _interrupt)
+    if full_site:
+        _check_site(nodes, zones)
+        site_options = SiteOptions(
+            minutes=minutes,
+            nodes=nodes,
+            zones=zones or 0,
+            node_memory_bytes=node_memory,
+            seed=seed,
+            events=_site_events(events, nodes),
+            directory=data,
+            failures=failures.absolute() if _is_given("failures") else None,
+        )
+        _echo(f"chaos: {nodes} nodes, seed {seed}, {', '.join(site_options.events)}")
+        _exit(SiteRun(site_options, _echo).go(), as_json=as_json)
     if strict or one_dead:
         keys = secure is not False
         strict_options = StrictOptions(
@@ -199,19 +242,48 @@ def _echo(text: str) -> None:
     click.echo(text, err=True)
 
 
-def _exit(report: Report | StrictReport, *, as_json: bool) -> NoReturn:
+def _exit(report: Report | StrictReport | SiteReport, *, as_json: bool) -> NoReturn:
     click.echo(json.dumps(report.as_dict()) if as_json else report.text())
     sys.exit({"violated": EXIT_VIOLATED, "broken": EXIT_BROKEN}.get(report.result, 0))
 
 
-def _refuse_other_modes_flags(*, strict: bool) -> None:
-    context = click.get_current_context()
-    for parameter in context.command.params:
+def _is_given(name: str) -> bool:
+    return click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE
+
+
+def _refuse_other_modes_flags(*, strict: bool, full_site: bool) -> None:
+    for parameter in click.get_current_context().command.params:
         name = parameter.name or ""
-        given = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
-        if given and name not in EVERY_MODE and (name in STRICT_ONLY) != strict:
+        flag = parameter.opts[0]
+        if not _is_given(name):
+            continue
+        if full_site:
+            if name not in SITE_FLAGS:
+                raise click.UsageError(f"{flag} cannot be used with --full-site")
+        elif name in SITE_ONLY:
+            raise click.UsageError(f"{flag} needs --full-site")
+        elif name not in EVERY_MODE and (name in STRICT_ONLY) != strict:
             rule = "cannot be used with" if strict else "needs"
-            raise click.UsageError(f"{parameter.opts[0]} {rule} --strict or --one-dead")
+            also = ", or --full-site" if name in SITE_FLAGS else ""
+            raise click.UsageError(f"{flag} {rule} --strict or --one-dead{also}")
+
+
+def _check_site(nodes: int, zones: int | None) -> None:
+    if nodes < 3:
+        raise click.BadParameter("this mode needs at least 3", param_hint="--nodes")
+    if zones is not None and zones > nodes:
+        raise click.BadParameter(f"there are only {nodes} nodes", param_hint="--zones")
+    if not sys.platform.startswith("linux"):
+        raise click.UsageError("--full-site needs Linux, to cap and measure the nodes' memory")
+
+
+def _site_events(chosen: tuple[str, ...], nodes: int) -> tuple[str, ...]:
+    """The chosen events of a full site, or all that fit it. A repair needs a fourth node."""
+    possible = tuple(kind for kind in SITE_EVENTS if nodes > 3 or kind != "repair")
+    if not set(chosen) <= set(possible):
+        text = f"a full site of {nodes} nodes has {', '.join(possible)}"
+        raise click.BadParameter(text, param_hint="--events")
+    return chosen or possible
 
 
 def _events(chosen: tuple[str, ...], nodes: int, *, keys: bool, one_dead: bool) -> tuple[str, ...]:

@@ -1,0 +1,98 @@
+"""The full site: its flags, its verdict, and a short run on real nodes."""
+
+from __future__ import annotations
+
+import json
+import resource
+import sys
+
+import pytest
+from click.testing import CliRunner
+
+from coterie.bench.verification.chaos.command import chaos
+from coterie.bench.verification.chaos.full_site import run
+from coterie.bench.verification.chaos.full_site.report import SiteReport
+
+from support.processes import coterie
+
+needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+
+
+@needs_linux
+@pytest.mark.parametrize(
+    ("arguments", "words"),
+    [
+        ("--zones 3", "--zones needs --full-site"),
+        ("--strict --node-memory 1GiB", "--node-memory needs --full-site"),
+        ("--events kill", "--events needs --strict or --one-dead, or --full-site"),
+        ("--strict --events backup", "this mode has restart"),
+        ("--full-site --strict", "--strict cannot be used with --full-site"),
+        ("--full-site --faults kill", "--faults cannot be used with --full-site"),
+        ("--full-site --node-memory much", "is not a number of bytes"),
+        ("--full-site --node-memory 384", "at least 256MiB"),
+        ("--full-site --nodes 2", "at least 3"),
+        ("--full-site --zones 4", "only 3 nodes"),
+        ("--full-site --events repair", "a full site of 3 nodes has kill"),
+    ],
+)
+def test_flags_that_do_not_fit_are_refused(monkeypatch, arguments, words):
+    monkeypatch.setattr("signal.signal", lambda number, handler: None)
+    ran = CliRunner().invoke(chaos, arguments.split())
+    assert ran.exit_code == 2 and words in ran.output
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "broken", "losses", "result", "words"),
+    [
+        ({"ok": 1, "Busy": 9, "Full": 9, "HTTP 429": 9, "Timeout": 9}, [], [], "clean", "9 Busy"),
+        ({"Full": 9}, [], [], "violated", "no call succeeded in the bursts of writes"),
+        ({"ok": 1, "HTTP 500": 2}, [], [], "violated", "writes got 2 times HTTP 500"),
+        ({"ok": 1}, [], ["a value is lost"], "violated", "a value is lost"),
+        ({}, ["node2 ended"], [], "broken", "node2 ended"),
+    ],
+)
+def test_the_verdict(outcomes, broken, losses, result, words):
+    report = SiteReport(nodes=3, node_memory_mib=384, seed=1, outcomes={"writes": outcomes})
+    report.judge(broken, losses)
+    assert report.result == result and words in report.text()
+    assert len(report.failures) == (result != "clean")
+
+
+@needs_linux
+@pytest.mark.slow
+def test_a_node_that_ends_beside_the_faulted_one_fails_the_run(tmp_path, monkeypatch):
+    def two_faults(site, operator, data):
+        cluster = site._cluster
+        assert resource.prlimit(cluster.pid(1), resource.RLIMIT_DATA)[0] == 384 << 20
+        with operator._down("kill", cluster.kill, [0]):
+            operator.wait("no sample", lambda: "" if "kill" in site._last_seen.get(1, "") else "no")
+            cluster.kill(1)
+            operator.check()
+
+    monkeypatch.setattr(run.SiteRun, "_fill", two_faults)
+    options = run.SiteOptions(
+        minutes=1,
+        nodes=3,
+        zones=3,
+        node_memory_bytes=384 << 20,
+        seed=1,
+        events=("kill",),
+        directory=tmp_path,
+        failures=None,
+    )
+    report = run.SiteRun(options, print).go()
+    (failure,) = report.failures
+    assert report.result == "broken" and failure.startswith('during "kill node1"')
+    assert "node2 ended with signal SIGKILL" in failure and "node=node2" in failure
+    assert list(tmp_path.iterdir()) == []
+
+
+@needs_linux
+@pytest.mark.slow
+def test_no_other_node_of_a_full_site_ends(tmp_path):
+    options = ("--seed", 1, "--minutes", 1, "--events", "snapshots", "--data", tmp_path)
+    ran = coterie("chaos", "--full-site", "--json", *options, cwd=tmp_path, deadline_s=1500)
+    assert ran.returncode == 0, f"{ran.stdout}\n{ran.stderr}"
+    report = json.loads(ran.stdout)
+    assert report["fill"]["at the start"] >= 0.85 and report["events"]["snapshots"] > 0
+    assert list(tmp_path.iterdir()) == []
