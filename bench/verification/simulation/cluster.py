@@ -51,6 +51,7 @@ class Cluster:
         network.on_cut = self.connections.on_cut
         network.on_heal = self.connections.heal
         self.on_response: Callable[[Request, Sequence[Result]], None] = lambda *_: None
+        self.after_turn: Callable[[SimulatedNode], None] = lambda _: None
         self.noticed = 0
         self.down_until_s = 0.0
         """No node is restarted before this time."""

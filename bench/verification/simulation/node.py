@@ -23,7 +23,8 @@ from ....nodes.storage.space import SpaceMonitor
 from ....nodes.storage.wal import CorruptLog
 from ....protocols import features
 from ....protocols.bodies.messages import BlocksFetched, DiskReport, FetchBlocks, FilesInUse
-from ....protocols.placement.messages import Labels
+from ....protocols.placement.messages import Capacity, Labels, RoomReport
+from ....protocols.placement.plugin import PlacementPlugin
 from ....protocols.plugin import CONTROL, Failure, Message, Request, Result
 from ....protocols.queue.plugin import QueuePlugin
 from ....protocols.raft.consensus.messages import (
@@ -70,6 +71,7 @@ FIRST_VERSION: dict[type[Message], int] = {
     SnapshotWanted: 7,
     StoppedResponse: 7,
     PluginState: 8,
+    RoomReport: 9,
 }
 """A node of an earlier cluster version cannot decode these peer messages."""
 
@@ -102,6 +104,7 @@ class Host(Protocol):
     installed_version: int
     connections: Connections
     on_response: Callable[[Request, Sequence[Result]], None]
+    after_turn: Callable[[SimulatedNode], None]
 
     def configured_for(self, node: SimulatedNode) -> list[Member]: ...
     def may_bootstrap(self, node: SimulatedNode) -> bool: ...
@@ -149,6 +152,8 @@ class SimulatedNode:
         self.key = ""
         """Its own public key, which outlasts its disks."""
         self.labels = Labels()
+        self.capacity: Callable[[], Capacity] = Capacity
+        """Its room for partitions, which a fault replaces."""
         self.rolled_back = False
         self._screen: Screen | None = None
         self.paused_until_s = 0.0
@@ -271,6 +276,11 @@ class SimulatedNode:
                 lambda *_: None,
             )
         self._build_process(engine)
+        self.scenario.shares.give(
+            cast(Raft, engine.log), plugins, self.version, self._sockets.has_room
+        )
+        placement = next(one for one in plugins if isinstance(one, PlacementPlugin))
+        placement.room.capacity = lambda: self.capacity()
         if (small := self.scenario.small_disks) is not None:
             quotas = next(one for one in plugins if isinstance(one, QueuePlugin)).quotas
             bodies = engine.bodies.store
@@ -287,6 +297,11 @@ class SimulatedNode:
     def reload_key(self) -> None:
         if self.engine is not None:
             cast(Raft, self.engine.log).use_key(self._usable_key())
+            self._schedule_now()
+
+    def set_sockets_full(self, are_full: bool) -> None:
+        if self.engine is not None:
+            self._sockets.are_full = are_full
             self._schedule_now()
 
     def on_disconnected(self, peer: str) -> None:
@@ -478,6 +493,7 @@ class SimulatedNode:
             self._turns.run(now)
         except ProcessEnded:
             return
+        self.host.after_turn(self)
         if engine.now >= self._health_due:
             is_healthy = not self._health.check(engine.now)
             self._health_due = engine.now + (HEALTHY_POLL_S if is_healthy else POLL_S)
@@ -547,3 +563,8 @@ class SimulatedNode:
 def engines_of(nodes: Mapping[str, SimulatedNode]) -> list[Engine]:
     """The engines of the nodes that are up."""
     return [node.engine for node in nodes.values() if node.engine is not None]
+
+
+def is_loaded(engine: Engine, group: GroupId) -> bool:
+    """Whether a node has a group's state, and not a stand-in while it gets a snapshot."""
+    return group in engine.replicas and not cast(Raft, engine.log).groups[group].is_unloaded

@@ -27,6 +27,11 @@ PATHS = {
     "node_key_refused": "a node refused a peer whose key it did not know, or no longer",
     "snapshot_transfer": "a replica installed a snapshot from its leader",
     "snapshot_resumed": "a snapshot transfer went on under another leader",
+    "snapshot_interrupted": "a transfer broke after its receiver had freed the old state",
+    "state_reloaded": "a replica that had freed its state loaded it from its own disk again",
+    "move_waited_for_room": "a partition waited, because its new node had no room",
+    "request_reserved": "a client reserved a node's memory for a request",
+    "reservation_waited": "a client waited for a node's memory",
     "rollback": "a node was found to have restarted from an older disk",
     "member_dead": "a silent member was declared dead",
     "dead_member_returned": "a member came back after its copies had moved",
@@ -138,6 +143,8 @@ class NodePaths:
         if meter.refused:
             yield "overload_refusal"
         raft: Any = engine.log
+        if raft.snapshots.unloader.reloaded:
+            yield "state_reloaded"
         if any(group.following.link is not None for group in raft.groups.values()):
             yield "hibernation"
         if any(link.silent and link.groups.tokens for link in raft.turn.links.values()):
@@ -171,6 +178,10 @@ class NodePaths:
         if engine.bodies.repair.repaired:
             yield "body_repair"
         sessions: Any = engine._plugins["session"]
+        if sessions.reservations.reserved_bytes:
+            yield "request_reserved"
+        if sessions.reservations._waiting:
+            yield "reservation_waited"
         if any(request.operations[0].linger_us for request in sessions._keepalives._held):
             yield "quiet_renewal"
         queues: Any = engine._plugins["queue"]

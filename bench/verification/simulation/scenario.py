@@ -38,12 +38,14 @@ from .mix import (
     draw_topics,
 )
 from .network import Conditions, draw_conditions
+from .shares import NodeShares, draw_shares
 
 STRICT_GROUPS = 4
 
 PLUGINS_SHARE = 0.25
 ZONES_SHARE = 0.25
 DEATHS_SHARE = 0.25
+MEMORY_FAULTS_SHARE = 0.4
 SMALL_DISKS_SHARE = 0.25
 SMALL_DISKS_USERS_SHARE = 0.4
 
@@ -127,6 +129,9 @@ class Scenario:
             self.drawn.groups = max(2, self.drawn.groups)
         self.settings = self.deployment.adjust(draw_settings(source, self.drawn.groups))
         self.flow = draw_flow_control(self.stream("flow control"), self.deployment)
+        self.shares = NodeShares()
+        if not (options.groups or self.deployment.production):
+            self.shares = draw_shares(self.stream("shares"))
         self.conditions = draw_conditions(source)
         self.caches = CacheSetup(self.stream("caches"), self.drawn.groups)
         self.listed_cache = draw_listed_cache(self.stream("listed cache"), self.caches)
@@ -156,6 +161,9 @@ class Scenario:
         if self.has_deaths:
             repair_s = source.choice((0.5, 2.0, self.settings.repair_s))
             self.settings = msgspec.structs.replace(self.settings, repair_s=repair_s)
+        source = self.stream("has memory faults")
+        has_partitions = is_free and self.drawn.groups > 1
+        self.has_memory_faults = has_partitions and source.random() < MEMORY_FAULTS_SHARE
         has_drops = self.queues and not (has_chosen or self.deployment.production)
         self.drops = draw_drops(self.stream("drops")) if has_drops else None
         self.codec = shared_codec([*self.plugins(), Visitor()])
@@ -260,6 +268,7 @@ class Scenario:
                 f"topics    {self.topics}",
                 f"bodies    {self.queue_storage} {self.body_settings}",
                 f"disks     {self.small_disks}",
+                f"memory    {self.shares} {self.has_memory_faults}",
                 f"zones     {self.has_zones}",
                 f"network   {self.conditions}",
                 f"settings  {settings}",

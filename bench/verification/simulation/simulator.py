@@ -10,11 +10,12 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
 from ....protocols.plugin import CONTROL, Plugin
+from ....protocols.raft.plugin import Raft
 from .checkers.bodies import unrepaired
 from .checkers.suite import Checkers
 from .checkers.takeovers import TakeoverChecker
@@ -23,6 +24,7 @@ from .faults import disk, network, process
 from .faults.deaths import Deaths
 from .faults.first_disk import FirstDiskLoss
 from .faults.injector import Faults, Kinds
+from .faults.memory import MemoryFaults
 from .faults.replacement import DiskReplacer
 from .faults.rollback import waits_for_lost_log
 from .faults.routine import Routine
@@ -218,6 +220,8 @@ class Simulation:
             self.zones.start()
         if self.deaths is not None:
             self.deaths.start()
+        if self.scenario.has_memory_faults:
+            MemoryFaults(self.faults, self.checkers.reached).start()
         if self.shortage is not None:
             self.shortage.start()
         if self.scenario.options.replace_disks:
@@ -286,6 +290,8 @@ class Simulation:
         leaders = [engine.log.leader(CONTROL) for engine in engines]
         if leaders[0][0] is None or any(leader != leaders[0] for leader in leaders):
             return f"group 0 has no leader on whom all agree: {leaders}"
+        if any(cast(Raft, engine.log).snapshots.unloader.freed_bytes for engine in engines):
+            return "a group is unloaded"
         if missing := unrepaired(self.nodes):  # before the lag that its redeliveries cause
             return missing
         applied = [engine.replicas[CONTROL].applied for engine in engines]

@@ -93,12 +93,11 @@ def test_those_that_died_first_go_at_once(env, setting):
 
 def test_a_put_is_not_refused_while_dead_letters_can_give_way(env):
     quotas = env.plugin.quotas
-    kill(env, 200)
-    quotas.forget_usage()
+    large = bytes(quotas.used()[MEMORY] // 4)
     quotas.memory_bytes = quotas.used()[MEMORY]
-    assert env.put(b"mail") == DROPPING
+    assert env.put(large, delay_us=1) == DROPPING
     env.wait(0.1)
-    assert type(env.put(b"mail")) is not Failure
+    assert type(env.put(large, delay_us=1)) is not Failure
 
 
 def test_a_put_gets_full_once_only_the_kept_dead_letters_are_left(env):

@@ -16,7 +16,7 @@ from .....protocols.queue.state.records import SealedRow
 from ...histories.history import Value
 from ...histories.queues import check_queue
 from ..mix import LONG_LEASE_US
-from ..node import SimulatedNode, engines_of
+from ..node import SimulatedNode, engines_of, is_loaded
 from ..scheduler import Scheduler
 from ..violation import Violation
 from .base import Checker, Client, History
@@ -154,7 +154,7 @@ class QueueChecker(Checker):
         return [
             engine
             for engine in engines_of(self.nodes)
-            if group in engine.replicas and engine.replicas[group].applied >= committed
+            if is_loaded(engine, group) and engine.replicas[group].applied >= committed
         ]
 
     def _is_drained(self, name: str) -> bool:

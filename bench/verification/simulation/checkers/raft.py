@@ -36,7 +36,7 @@ from .....protocols.replica.replica import Replica
 from .....protocols.third_party.replica_plugins import plugins_of
 from .....protocols.versions import stage_of
 from ..counter import Visitor
-from ..node import SimulatedNode
+from ..node import SimulatedNode, is_loaded
 from ..violation import Violation
 from .elections import ElectionChecker, electorates, is_quorum
 from .real_time import RealTimeChecker
@@ -165,7 +165,7 @@ class RaftChecker:
         engine.log.check()
         self._elections.check_quorum(node)
         for group, replica in engine.replicas.items():
-            if replica.applied != view.checked.get(group):
+            if replica.applied != view.checked.get(group) and is_loaded(engine, group):
                 view.checked[group] = replica.applied
                 replica.check()
             leader, term = engine.log.leader(group)
@@ -271,7 +271,8 @@ class RaftChecker:
         view.moments[group] = moment
         if self._moments.setdefault((group, applied), moment) != moment:
             raise Violation(f"{node.name}: number, time {moment} at entry {applied} of {group}")
-        if applied % CHECKPOINT == 0:
+        assert node.engine is not None
+        if applied % CHECKPOINT == 0 and is_loaded(node.engine, group):
             self.compare_state(node, group)
 
     def _committed(self, node: SimulatedNode, group: GroupId, shadow: Shadow) -> None:

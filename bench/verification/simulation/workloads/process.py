@@ -54,6 +54,8 @@ class Process:
         ttl_s = max(ttl_s, deployment.slowdown)
         self.timeout_s = max(timeout_s, 0.5 * deployment.slowdown)
         windows = self.scenario.flow.windows
+        least_bytes = min(windows.unreserved_bytes, self.scenario.shares.unreserved_bytes)
+        windows = windows._replace(unreserved_bytes=least_bytes)
         self.host = SimulatedHost(cluster, name, source, ttl_s, self.timeout_s, windows)
         self.host.lag_s = source.choice((0.0, 0.0005, 0.003))
         self.host.after_send.append(self._observe)
