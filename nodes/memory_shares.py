@@ -1,8 +1,8 @@
 """The table that divides a node's memory: stored data, the idle process, and each buffer.
 
-Stored data has the pool. The buffers divide what the pool and the idle process leave, and half of
-what is free in the pool. Each has its `LEAST` on the smallest node when that is full. With more
-memory they all grow in step, up to `MOST`.
+Stored data has the pool. The buffers divide what the pool, the idle process and the connections
+leave, and half of what is free in the pool. Each has its `LEAST` on the smallest node when that is
+full. With more memory they all grow in step, up to `MOST`.
 """
 
 from __future__ import annotations
@@ -16,6 +16,9 @@ SMALLEST_NODE_BYTES = 256 * MIB
 IDLE_BYTES = 72 * MIB
 """The interpreter and its libraries, with the HTTP gateway."""
 
+CONNECTIONS_BYTES = 32 * MIB
+"""The sockets and sessions of 400 clients. More of them shrink the pool (`memory_budget.py`)."""
+
 POOL_SHARE = 0.85
 POOL_DEDUCTION_BYTES = 96 * MIB
 
@@ -24,7 +27,7 @@ class Shares(NamedTuple):
     """The bytes of each buffer. A docstring says what happens when that buffer has no room."""
 
     requests: int
-    """Requests with a reservation, and the fair queue. Their senders wait."""
+    """Requests with a reservation, and their copies on the way to the log. Their senders wait."""
     unreserved_requests: int
     """What clients send without a reservation. They reserve room for the rest."""
     waiting_output: int
@@ -65,7 +68,7 @@ class Shares(NamedTuple):
 
 
 _LEAST_AND_MOST_MIB = {
-    "requests": (6, 128),
+    "requests": (8, 128),
     "unreserved_requests": (4, 256),
     "waiting_output": (4, 256),
     "unsent_output": (4, 256),
@@ -73,7 +76,7 @@ _LEAST_AND_MOST_MIB = {
     "topic_relay": (4, 256),
     "log_tail": (4, 208),
     "replication": (4, 16),
-    "unwritten_bodies": (8, 64),
+    "unwritten_bodies": (6, 64),
     "body_cache": (2, 16),
     "cached_lines": (2, 100),
     "idempotency_records": (1, 768),
@@ -92,12 +95,13 @@ MOST = Shares(**{name: most * MIB for name, (_, most) in _LEAST_AND_MOST_MIB.ite
 
 def pool_of(available: int) -> int:
     """The bytes that queues and caches may store together."""
-    return int(available * POOL_SHARE) - POOL_DEDUCTION_BYTES
+    leaves_least_shares = available - IDLE_BYTES - CONNECTIONS_BYTES - sum(LEAST)
+    return min(int(available * POOL_SHARE) - POOL_DEDUCTION_BYTES, leaves_least_shares)
 
 
 def shares_of(available: int, free: int = 0) -> Shares:
     """The buffers of a node with `available` bytes, whose pool has `free` bytes left."""
-    left = available - pool_of(available) - IDLE_BYTES + free // 2
+    left = available - pool_of(available) - IDLE_BYTES - CONNECTIONS_BYTES + free // 2
     full_growth = sum(MOST) - sum(LEAST)
     growth = min(max(0, left - sum(LEAST)), full_growth)
     pairs = zip(LEAST, MOST, strict=True)

@@ -7,11 +7,14 @@ import ctypes
 import resource
 import subprocess
 import sys
+import threading
 import time
 from functools import partial
 from pathlib import Path
 
 DESCRIPTORS = 8_192
+
+THREAD_STACK_BYTES = 2 << 20
 
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
@@ -36,6 +39,11 @@ def use_one_heap() -> None:
     """Call it before any thread starts. `malloc_trim` does not shrink the heaps of threads."""
     if _IS_GLIBC:
         _LIBC.mallopt(_M_ARENA_MAX, 1)
+
+
+def use_small_stacks() -> None:
+    """Call it before any thread starts. `ulimit -d` and `-v` count each stack, used or not."""
+    threading.stack_size(THREAD_STACK_BYTES)
 
 
 def release_free_memory() -> None:

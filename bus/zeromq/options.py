@@ -11,6 +11,7 @@ They avoid two cases in which libzmq 4.3.5 aborts the process on a disconnect:
 
 from __future__ import annotations
 
+import contextlib
 from typing import Any, TypeAlias
 
 import zmq
@@ -18,12 +19,25 @@ import zmq
 RawContext: TypeAlias = "zmq.Context[Any]"
 RawSocket: TypeAlias = "zmq.Socket[Any]"
 
+ZERO_COPY_RECV = 10
+"""A context option of zmq_ctx_set(3). It is a draft, so pyzmq has no name for it."""
+
 HANDSHAKE_S = 3
 
 CLIENT_IDLE_S = 4
 """How long a node leaves a client's idle connection without a TCP keepalive probe. Probing
 thousands every second is costly. But after a cut link, a client may need its dead connection's
 descriptor before its session ends."""
+
+
+def copy_small_messages(context: RawContext) -> None:
+    """Make a received message take only its own size. Call it before the context has sockets.
+
+    By default, each one pins the 18 KB buffer that it was read into (libzmq issue 2830). A slow
+    node can have hundreds of them waiting from each client.
+    """
+    with contextlib.suppress(zmq.ZMQError):  # libzmq before 4.2.5 lacks the option.
+        context.set(ZERO_COPY_RECV, 0)
 
 
 def new_socket(

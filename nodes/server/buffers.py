@@ -19,6 +19,10 @@ from .fair_queue import FairQueue
 from .memory_budget import Limits, MemoryBudget
 from .sender import Sender
 
+REQUEST_COPIES = 3
+"""A write in progress is also a log entry, a WAL batch and frames to followers, though not all at
+the same time."""
+
 CLIENTS_PER_SHARE = 256
 """So many clients fit into `unreserved_requests` if all send as much as they may."""
 
@@ -58,7 +62,7 @@ class Buffers:
         for plugin in self.plugins:
             if isinstance(plugin, SessionPlugin):
                 reservations = plugin.reservations
-                reservations.room_bytes = shares.requests
+                reservations.room_bytes = shares.requests // REQUEST_COPIES
                 reservations.unreserved_bytes = when_full.unreserved_requests // CLIENTS_PER_SHARE
             elif isinstance(plugin, QueuePlugin):
                 plugin.set_cache_memory(shares.body_cache)

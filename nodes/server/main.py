@@ -14,7 +14,7 @@ from ..identity import ForeignDirectory, UnreadableIdentity
 from ..monitoring import logs
 from ..storage.disk import DirectoryInUse, DiskError
 from ..storage.wal import CorruptLog, ForeignLog
-from ..system import use_one_heap
+from ..system import use_one_heap, use_small_stacks
 from .bootstrap_files import SecondCluster
 from .out_of_memory import exit_out_of_memory, is_out_of_memory
 from .process import EXIT_DISK, EXIT_REFUSED, NodeProcess
@@ -25,6 +25,7 @@ EXIT_FAULT, EXIT_DATA = 1, 65
 def run(configuration: NodeConfiguration) -> int:
     """Run a node until it stops, and return the exit code."""
     use_one_heap()  # before the log's thread starts
+    use_small_stacks()
     logs.configure(configuration.name, configuration.log_level, configuration.log_format)
 
     async def serve() -> int:

@@ -26,6 +26,7 @@ import zmq
 
 from ...bus.node_sockets import IO_THREADS, NodeSockets
 from ...bus.zeromq import descriptors
+from ...bus.zeromq.options import copy_small_messages
 from ...protocols.common.load import with_values
 from ...protocols.placement.machine import PlacementTable
 from ...protocols.plugin import CONTROL, Failure, Plugin
@@ -106,6 +107,7 @@ class NodeProcess:
         raise_descriptor_limit()
         self._waiting = contextlib.ExitStack()
         self._context: zmq.Context[Any] = zmq.Context(io_threads=IO_THREADS)
+        copy_small_messages(self._context)
         with contextlib.ExitStack() as undo:
             undo.callback(self._context.term)
             progress = StartProgress(configuration.data_dir, monotonic_s)

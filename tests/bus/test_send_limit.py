@@ -1,6 +1,7 @@
 """The limit that clients share when they do not read."""
 
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 
@@ -37,3 +38,42 @@ def test_a_route_that_reconnects_keeps_its_limit_when_its_old_descriptor_is_reus
     for route, descriptor in (b"link", 1), (b"link", 2), (b"other", 1):
         limit.on_route(route, descriptor)
     assert sum(limit.send(b"link", MESSAGE) for _ in range(100)) == 65
+
+
+@pytest.fixture
+def small_node(monkeypatch):
+    """Twenty clients share 8 MiB. `acked` has what each has acknowledged."""
+    node = SimpleNamespace(now=0.0, acked=dict.fromkeys(range(20), 1), closed=[])
+    monkeypatch.setattr(send_limit, "bytes_acked", node.acked.get)
+    monkeypatch.setattr(send_limit, "monotonic", lambda: node.now)
+    node.limit = send_limit.SendLimit(Counter(), lambda *_: True, node.closed.append)
+    node.limit.total_bytes = 8 * MIB
+    for descriptor in node.acked:
+        node.limit.on_route(b"%d" % descriptor, descriptor)
+    return node
+
+
+def test_one_message_for_each_of_many_clients_stays_within_the_total(small_node):
+    limit = small_node.limit
+    assert sum(limit.send(b"%d" % number, MESSAGE) for number in range(20)) == 8
+    assert limit.send(b"19", b"small")
+
+
+def test_senders_wait_before_anything_is_dropped(small_node):
+    limit = small_node.limit
+    for number in range(4):
+        limit.send(b"%d" % number, MESSAGE)
+    assert not limit.has_room(b"0") and limit.has_room(b"4")
+    for number in (4, 5):
+        limit.send(b"%d" % number, MESSAGE)
+    assert not limit.has_room(b"6")
+
+
+def test_only_the_clients_that_read_nothing_lose_their_connections(small_node):
+    limit = small_node.limit
+    for number in range(7):
+        limit.send(b"%d" % number, MESSAGE)
+    small_node.now += send_limit.STALLED_S
+    small_node.acked[0] += 1_000
+    assert limit.has_room(b"7")
+    assert small_node.closed == [b"%d" % number for number in range(1, 7)]

@@ -9,7 +9,16 @@ import pytest
 
 import coterie
 from coterie.nodes import memory_shares
-from coterie.nodes.memory_shares import IDLE_BYTES, LEAST, MIB, MOST, Shares, pool_of, shares_of
+from coterie.nodes.memory_shares import (
+    CONNECTIONS_BYTES,
+    IDLE_BYTES,
+    LEAST,
+    MIB,
+    MOST,
+    Shares,
+    pool_of,
+    shares_of,
+)
 
 ROOT = Path(coterie.__file__).resolve().parent
 SIZES_MIB = [256, 257, 300, 384, 512, 768, *(1 << power for power in range(10, 17))]
@@ -90,7 +99,7 @@ def test_the_shares_and_the_stored_data_fit_into_the_node(mib, used):
     available = mib * MIB
     stored = int(used * pool_of(available))
     shares = shares_of(available, pool_of(available) - stored)
-    assert IDLE_BYTES + stored + sum(shares) <= available
+    assert IDLE_BYTES + CONNECTIONS_BYTES + stored + sum(shares) <= available
     assert all(least <= one <= most for least, one, most in zip(LEAST, shares, MOST, strict=True))
 
 
@@ -123,3 +132,8 @@ def test_the_manual_has_the_table():
     rows = re.findall(r"^\| `(\w+)` \|.*\| (\d+) \| (\d+) \|$", text, re.MULTILINE)
     pairs = zip(Shares._fields, LEAST, MOST, strict=True)
     assert rows == [(name, str(least >> 20), str(most >> 20)) for name, least, most in pairs]
+
+
+@pytest.mark.parametrize(("mib", "pool_mib"), [(256, 90), (384, 218), (467, 300), (1024, 774)])
+def test_only_a_small_node_gives_up_some_of_its_pool(mib, pool_mib):
+    assert pool_of(mib * MIB) // MIB == pool_mib
