@@ -222,9 +222,13 @@ def writes_grant_to_anyone(patch: pytest.MonkeyPatch) -> None:
 
 
 def an_open_list_is_empty(patch: pytest.MonkeyPatch) -> None:
+    on_log_applied = Takeover._on_log_applied
+
     def _on_log_applied(self: Takeover, confirmed: bool) -> None:
-        self._owing = dict(self._home.machine.listed or {})
-        self.flush(self._home.port.now())
+        machine = self._home.machine
+        with patch.context() as inner:
+            inner.setattr(machine, "listed", machine.listed or {})
+            on_log_applied(self, confirmed)
 
     patch.setattr(Takeover, "_on_log_applied", _on_log_applied)
 
@@ -255,7 +259,7 @@ def old_grants_after_the_answer(patch: pytest.MonkeyPatch) -> None:
         (an_open_list_is_empty, "open lists"),
         (writes_grant_to_anyone, "new owners"),
         (removed.every_holder_must_renounce, "silent holders"),
-        (an_answer_to_any_home, "two failovers"),
+        (an_answer_to_any_home, "late requests"),
         (removed.a_new_home_outwaits_the_old_one, "lingering homes"),
         (removed.a_renounced_lease_ends, "failovers"),
         (old_grants_after_the_answer, "late grants"),

@@ -51,6 +51,7 @@ from coterie.protocols.mesi.state.machine import CacheMachine
 from coterie.protocols.mesi.store import Load
 from coterie.protocols.mesi.timing import HOME_LEASE_S, TAKEOVER_S
 from coterie.protocols.plugin import Command, Failure, Moment, Operation, Query, Request, Result
+from coterie.protocols.records import CLUSTER_VERSION
 
 from support.fake_port import FakePort
 
@@ -66,7 +67,7 @@ class Stale(AssertionError):
 class Log:
     """Replicated state with deduplication. `gone` has each name's last deletion or clear."""
 
-    def __init__(self, version: int = LISTED_HOLDERS - 1) -> None:
+    def __init__(self, version: int = CLUSTER_VERSION) -> None:
         self.gone: dict[Name, int] = {}
         self.machine = CacheMachine()
         self.moment = Moment(hints=[], cluster_version=version)
@@ -205,11 +206,11 @@ class CacheHarness:
         by_node: bool = True,
         handovers: bool = False,
         idle: bool = False,
-        listing: bool = False,
+        version: int = CLUSTER_VERSION,
     ) -> None:
-        """Without `by_node`, readers renew their leases as those of older releases do. With
-        `listing`, the log lists the holders, and the reader `OWN` is on the first home's node."""
-        self.listing = listing
+        """Without `by_node`, readers renew their leases as those of older releases do.
+        `version` is the cluster's. The reader `OWN` is on the first home's node."""
+        self.listing = version >= LISTED_HOLDERS
         self.by_node, self.handovers = by_node, handovers
         self.idle = idle
         """Only real hits count as use. Otherwise readers renew whenever their timers run."""
@@ -222,7 +223,7 @@ class CacheHarness:
         """Merge identical messages in flight."""
         self.cut_off: tuple[str, ...] = ()
         """Unreachable destinations."""
-        self.log = Log(LISTED_HOLDERS if listing else LISTED_HOLDERS - 1)
+        self.log = Log(version)
         self.volatile = volatile
         if volatile:
             self.log.machine.apply(self.log.moment, Configure(CACHE, False, 0, 1))
@@ -375,6 +376,11 @@ class CacheHarness:
         if not bounded:
             self.known[name] = max(self.known.get(name, 0), version)
         self.reads.append((reader, entry.version, entry.state))
+
+    def version_of(self, sequence: int, client: int = 99) -> int:
+        """Return the version of a write that has returned. The list of holders uses some up."""
+        result: Any = self.results[client, sequence]
+        return int(result.version)
 
     def deleted(self, name: Name) -> int:
         """Return the version that an absent key counts as."""

@@ -25,6 +25,7 @@ import msgspec
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
+from coterie.protocols.features import LISTED_HOLDERS
 from coterie.protocols.mesi.cacher import Cacher
 from coterie.protocols.mesi.cacher.dirty import OwnedLine
 from coterie.protocols.mesi.cacher.eviction import Line
@@ -37,6 +38,7 @@ from coterie.protocols.mesi.replies import Replies
 from coterie.protocols.mesi.state.machine import CacheMachine
 from coterie.protocols.mesi.timing import HOME_LEASE_S, RENOUNCED_TAKEOVER_S, ROUND_S, TAKEOVER_S
 from coterie.protocols.plugin import FOREVER
+from coterie.protocols.records import CLUSTER_VERSION
 
 from support import cache_harness
 from support.cache_harness import OWN, CacheHarness, Reader, Stale
@@ -61,10 +63,13 @@ class Scenario(NamedTuple):
     - `by_node`: readers renew with `RenewLeases`, and not as older releases do.
     - `handovers`: planned transfers. The first has begun at the start; all but the last may fail.
     - `keys`: those that are read. Only "k" is written.
-    - `listing`: the log lists the holders, and a new home asks them to renounce their leases. One
-      that is paused, cut off or of an older release is one whose messages are not delivered.
+    - `version`: the cluster's. From `LISTED_HOLDERS` on, a new home asks the holders to renounce
+      their leases. One that is paused, cut off or of an older release is one whose messages are
+      not delivered.
     - `owned`: without it, the first of the `modifies` has yet to be sent.
     - `closing`: the list is open at the start, and the entry that closes it is in flight.
+    - `asked_twice`: the second home has granted a lease, and a copy of its request to renounce
+      the first home's is in flight.
     """
 
     name: str
@@ -93,13 +98,17 @@ class Scenario(NamedTuple):
     by_node: bool = True
     handovers: int = 0
     keys: str = "k"
-    listing: bool = False
+    version: int = CLUSTER_VERSION
     closing: bool = False
     owned: bool = True
+    asked_twice: bool = False
 
 
 A, AB = ("a",), ("a", "b")
 ONE, TWO = ("1",), ("1", "2")
+
+UNLISTED = LISTED_HOLDERS - 1
+"""A cluster that has not finished its upgrade has no list of holders."""
 
 STORES = Scenario(
     "stores", 2, 0, ticks=1, elections=1, silences=1, clears=1, readers=A, warm=(), external=True,
@@ -112,9 +121,8 @@ DIRTY = partial(Scenario, modifies=1, readers=TWO, warm=())
 IDLE = partial(Scenario, readers=A, warm=A, lapsed=True)
 MOVE = partial(Scenario, readers=A, warm=A, handovers=1, elections=1)
 FAILOVER = partial(
-    Scenario, readers=A, warm=A, writes=0, elections=1, ticks=1, listing=True,
-    tick_s=RENOUNCED_TAKEOVER_S + 0.001,
-)  # fmt: skip
+    Scenario, readers=A, warm=A, writes=0, elections=1, ticks=1, tick_s=RENOUNCED_TAKEOVER_S + 0.001
+)
 """One tick lets a home serve only if all have renounced."""
 
 SMALL = (
@@ -122,7 +130,7 @@ SMALL = (
     Scenario("copies", reads=1, writes=1, copies=1),
     Scenario("leases", reads=1, writes=1, ticks=3, readers=A, warm=A),
     Scenario("renewals", writes=1, ticks=4, tick_s=0.4, wakes=3, readers=A, warm=A),
-    Scenario("homes", reads=1, writes=1, elections=1, ticks=2, readers=A, warm=A),
+    Scenario("homes", reads=1, writes=1, elections=1, ticks=1, readers=A, warm=A),
     Scenario("retries", writes=1, elections=1, retries=1, ticks=2, readers=A, warm=A),
     Scenario("restarts", reads=1, writes=1, restarts=1, readers=AB, warm=AB),
     Scenario("clears", reads=1, writes=1, clears=1, readers=ONE, warm=ONE, near=True),
@@ -157,20 +165,25 @@ SMALL = (
     DIRTY("idle owners", reads=2, writes=0, lapsed=True, keys="kl"),
     MOVE("moves", direct=True),
     MOVE("volatile moves", warm=(), direct=True, volatile=True),
-    MOVE("failed moves", reads=1, writes=0, handovers=2),
+    MOVE("failed moves", reads=1, writes=0, handovers=2, warm=()),
     MOVE("two moves", reads=1, writes=0, elections=2, copies=1, warm=()),
     DIRTY("dirty moves", writes=0, handovers=1, elections=1, direct=True),
     FAILOVER("failovers", reads=1, writes=1),
-    FAILOVER("silent holders", readers=AB, warm=AB, replaced=True, copies=1),
+    FAILOVER("silent holders", reads=1, readers=AB, warm=AB, replaced=True, copies=1),
     FAILOVER("newcomers", reads=2, warm=(), refusals=1),
     FAILOVER("closing lists", reads=1, warm=(), closing=True),
     FAILOVER("open lists", reads=1, copies=1, closing=True),
     FAILOVER("lingering homes", reads=1, replaced=True, lingering=True, direct=True),
     FAILOVER("late grants", reads=1, lapsed=True, lingering=True),
     FAILOVER("two failovers", reads=1, elections=2, ticks=2, replaced=True),
+    FAILOVER("late requests", reads=1, elections=2, replaced=True, asked_twice=True),
     FAILOVER("own cachers", reads=1, ticks=2, readers=(OWN,), warm=(OWN,), lingering=True),
     FAILOVER("dirty failovers", modifies=1, reads=1, readers=TWO, warm=(), replaced=True),
     FAILOVER("new owners", modifies=1, readers=ONE, warm=(), owned=False, refusals=1, direct=True),
+    Scenario("old homes", reads=1, elections=1, ticks=2, readers=A, warm=A, version=UNLISTED),
+    DIRTY("old dirty homes", elections=1, replaced=True, ticks=1, tick_s=1.2, version=UNLISTED),
+    MOVE("old moves", direct=True, version=UNLISTED),
+    MOVE("old failed moves", reads=1, writes=0, handovers=2, version=UNLISTED),
 )
 LARGE = (
     IDLE("idle", reads=3, writes=2, copies=1, ticks=2, wakes=1),
@@ -215,7 +228,7 @@ def begin(scenario: Scenario) -> CacheHarness:
         volatile=scenario.volatile,
         by_node=scenario.by_node,
         handovers=scenario.handovers > 0,
-        listing=scenario.listing,
+        version=scenario.version,
     )
     harness.set(b"0", 1)
     harness.run()
@@ -256,6 +269,14 @@ def begin(scenario: Scenario) -> CacheHarness:
             harness.commit()  # the store is asked to wipe
     if scenario.replaced:
         happen(harness, ("elect", False))
+    if scenario.asked_twice:
+        harness.confirm()
+        [request] = harness.wire
+        harness.run()
+        harness.tick(scenario.tick_s, wake=False)
+        harness.read("a")
+        harness.run()
+        harness.wire.append(request)
     return harness
 
 

@@ -50,7 +50,7 @@ def test_every_read_of_a_held_line_hits_while_another_key_is_written(harness):
     harness.set(b"v", 1)
     harness.advance(1)
     harness.read("1")
-    harness.advance(0.4)
+    harness.advance(0.55)  # A first lease also waits for a commit.
     for step in range(300):
         if step % 4 == 0:  # The reader nearly always owes an acknowledgement.
             key = f"other{step // 4 % 15}"

@@ -54,7 +54,7 @@ def test_concurrent_misses_share_one_load() -> None:
     harness.confirm()
     assert [task.names for task, _ in harness.ports[1].tasks] == [((CACHE, "k"),)]
     harness.run()
-    assert [version for _, version, _ in harness.reads] == [1] * 1000
+    assert [version for _, version, _ in harness.reads] == [harness.version_of(1)] * 1000
 
 
 def test_a_truncated_load_is_continued(
@@ -70,7 +70,8 @@ def test_a_truncated_load_is_continued(
         harness.readers["a"].cacher.read((CACHE, key), ((CACHE, key), "a", 0, False), harness.now)
     harness.turn_of(harness.readers["a"])
     harness.run()
-    assert sorted(version for _, version, _ in harness.reads) == [1, 2, 3, 4, 5]
+    written = [harness.version_of(number) for number in range(5)]
+    assert sorted(version for _, version, _ in harness.reads) == written
 
 
 def test_a_failed_sample_reaches_no_reader(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -509,8 +510,7 @@ def test_an_idle_home_records_a_failover_for_the_next_home(monkeypatch):
 
 
 def test_a_failover_is_recorded_only_once_the_cluster_reaches_version_3():
-    harness = CacheHarness((), external=True)
-    harness.log.moment.cluster_version = 2
+    harness = CacheHarness((), external=True, version=2)
     harness.store.restart(failover=True)
     replaced(harness)
     harness.run()
@@ -671,10 +671,10 @@ def test_a_read_of_a_hot_key_goes_before_the_writes_that_wait():
     harness.read("a")
     harness.run()
     [(_, version, _)] = harness.reads
-    assert version <= 2
+    assert version <= harness.version_of(2)
     harness.read("a")
     harness.run()
-    assert harness.reads[-1][1] == 9
+    assert harness.reads[-1][1] == harness.version_of(9)
 
 
 def with_a_write_behind_a_read():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coterie.protocols.checking import BAD_NAME
+from coterie.protocols.features import LISTED_HOLDERS
 from coterie.protocols.mesi.cacher.cacher import SAMPLE_S
 from coterie.protocols.mesi.cacher.eviction import SAMPLE_EVERY, SAMPLES_MAX
 from coterie.protocols.mesi.home.home import ReadRound
@@ -12,6 +13,7 @@ from coterie.protocols.mesi.home.invalidation import RESEND_S, UNICAST_MAX
 from coterie.protocols.mesi.messages import LINEARIZABLE, LineRequests, NearRequest
 from coterie.protocols.mesi.timing import HOME_LEASE_S, ROUND_S
 from coterie.protocols.mesi.validation import validate
+from coterie.protocols.records import CLUSTER_VERSION
 
 from support.cache_harness import CACHE, CacheHarness
 
@@ -116,18 +118,22 @@ def test_a_commit_does_not_renew_a_lapsed_confirmation() -> None:
     assert (99, 2) in harness.results and harness.read_at_home(harness.term) is None
 
 
-def test_a_new_home_waits_for_earlier_leases() -> None:
+@pytest.mark.parametrize("version", [LISTED_HOLDERS - 1, CLUSTER_VERSION])
+def test_a_new_home_waits_for_earlier_leases(version: int) -> None:
     """Which was confirmed just before the election, and gave it to one who did not know better."""
-    harness = CacheHarness(["a"])
+    harness = CacheHarness(["a"], version=version)
     harness.set(b"1", 1)
+    harness.read("a", "other")  # lists it
     harness.run()
+    harness.reads.clear()
     harness.home.confirmed(ReadRound(harness.home, harness.now, {}, []))
     harness.elect()
     harness.now += ROUND_S - 0.001
     harness.read("a")
     harness.deliver()
     harness.deliver()
-    assert harness.reads == [("a", 1, "E")], "the old home answered at once"
+    assert harness.reads == [("a", harness.version_of(1), "E")], "the old home answered at once"
+    harness.cut_off = ("a",)
     harness.set(b"2", 2)
     while (99, 2) not in harness.results:
         harness.tick(0.01, wake=False)

@@ -129,6 +129,7 @@ def test_a_listing_passes_expired_keys_one_step_per_turn(volatile, monkeypatch):
     harness.log.machine._moment = harness.log.moment
     for number in range(8):
         harness.request(Set(CACHE, f"k{number}", b"", 1000 * (number not in (4, 7))), number)
+    harness.home.read_barrier(lambda confirmed: None)  # so that the listing needs no round
     harness.run()
     harness.now += 0.01
     harness.log.moment.time_us += 10_000

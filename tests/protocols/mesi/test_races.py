@@ -46,7 +46,8 @@ def overtaken() -> CacheHarness:
     harness.run()
     harness.read("a")
     harness.deliver()
-    harness.confirm()  # the fill is on its way
+    harness.confirm()
+    harness.commit()  # "a" is listed, and the fill is on its way
     harness.set(b"1", 1)
     deliver(harness, "home1", "request")
     deliver(harness, "a", "invalidate")
@@ -59,17 +60,19 @@ def overtaken() -> CacheHarness:
 def test_a_fill_that_an_invalidation_overtook_is_not_kept() -> None:
     harness = overtaken()
     harness.run()
-    assert [version for _, version, _ in harness.reads] == [1], "who came before it is answered"
+    versions = [version for _, version, _ in harness.reads]
+    assert versions == [harness.version_of(0)], "who came before it is answered"
     assert harness.read("a") is None, "no hit"
     harness.run()
-    assert harness.reads[-1][1] == 2
+    assert harness.reads[-1][1] == harness.version_of(1)
 
 
 def test_a_read_after_an_ack_does_not_share_an_earlier_fetch() -> None:
     harness = overtaken()
     harness.read("a")  # begins after the write returned
     harness.run()
-    assert [version for _, version, _ in harness.reads] == [1, 2]
+    versions = [version for _, version, _ in harness.reads]
+    assert versions == [harness.version_of(0), harness.version_of(1)]
 
 
 def test_a_deletion_is_not_undone_by_a_fill_in_flight() -> None:
@@ -191,7 +194,7 @@ def test_an_old_sharer_is_not_stale_after_failover() -> None:
         if not harness.reads:
             harness.tick(0.05, wake=False)
             harness.run()
-    assert [read[:2] for read in harness.reads] == [("b", 2)]
+    assert [read[:2] for read in harness.reads] == [("b", harness.version_of(1))]
     assert harness.read("a") is None, "no hit"
 
 
@@ -204,6 +207,7 @@ def test_a_write_retried_over_a_failover_returns_after_the_old_leases() -> None:
     harness.elect()
     harness.depose(1)
     harness.wire.clear()
+    harness.cut_off = ("a",)
     harness.retry(1)
     harness.run()
     assert (99, 1) not in harness.results, (
@@ -224,7 +228,8 @@ def test_a_dead_writer_leaves_its_value_behind() -> None:
     harness.restart("1")
     harness.read("2")
     harness.run()
-    assert harness.reads[-1][1] == 2 and harness.readers["2"].lru.lines[K].value == b"last words"
+    assert harness.reads[-1][1] == harness.version_of(1, client=1)
+    assert harness.readers["2"].lru.lines[K].value == b"last words"
 
 
 def test_concurrent_misses_share_one_fetch() -> None:
@@ -303,10 +308,10 @@ def test_a_late_write_does_not_acknowledge_a_later_line() -> None:
     harness.deliver()  # the first write waits for the reader
     harness.commit()
     harness.run()
-    assert [harness.results[1, sequence].version for sequence in (1, 2)] == [2, 1]  # type: ignore[attr-defined]
+    assert harness.version_of(1, client=1) > harness.version_of(2, client=1)
     assert harness.read("1") is None, "no hit"
     harness.run()
-    assert harness.reads[-1][1] == 2
+    assert harness.reads[-1][1] == harness.version_of(1, client=1)
 
 
 def test_a_writer_keeps_no_line_whose_value_was_given_less_time_meanwhile() -> None:

@@ -170,8 +170,9 @@ GET, GET_MANY = Get("c", "k", 1), GetMany("c", ("k", "absent"), (1, 1))
 
 def test_reads_at_a_home_cache_nothing_and_count_as_hits():
     node = HomeNode()
-    assert node.request(GET) == Entry(1, b"v")
-    assert node.request(GET_MANY) == Entries((Entry(1, b"v"), Entry(0)))
+    entry = Entry(node.harness.version_of(1), b"v")
+    assert node.request(GET) == entry
+    assert node.request(GET_MANY) == Entries((entry, Entry(0)))
     status = node.plugin.status()
     assert status["homes"]["reads"] == status["cacher"]["hits"] == 3
     assert not node.plugin.lru.lines
@@ -241,7 +242,7 @@ def test_a_write_is_proposed_in_a_turn_that_also_had_home_reads():
     node = HomeNode()
     node.plugin.flush()
     node.plugin.on_request(Request("mesi", 1, 0, 1, 0, 0, [1], [Set("c", "other", b"")]))
-    assert node.request(GET) == Entry(1, b"v")
+    assert node.request(GET) == Entry(node.harness.version_of(1), b"v")
     node.plugin.flush()
     assert node.harness.home.port.proposals
 
@@ -268,6 +269,7 @@ def test_large_fills_are_spread_over_rounds():
 def test_postponing_a_fetch_sends_its_cacher_nothing():
     harness = HomeNode(bytes(MIB)).harness
     cachers = [f"x{number}" for number in range(20)]
+    harness.log.machine.listed.update(dict.fromkeys(cachers))
     for cacher in cachers:
         fetch = LineRequests(1, 10, True, (("c", "k", LINEARIZABLE),))
         harness.home.on_line_requests(cacher, "n2", fetch)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from coterie.protocols.features import LISTED_HOLDERS
 from coterie.protocols.mesi.home.directory import IDLE_S
 from coterie.protocols.mesi.home.holder_list import DEPARTURES_MAX, HOLD_S
 from coterie.protocols.mesi.home.home import SWEEP_S
@@ -11,14 +12,15 @@ from coterie.protocols.mesi.home.takeover import ASK_S
 from coterie.protocols.mesi.messages import LineRequests
 from coterie.protocols.mesi.state.machine import CacheMachine
 from coterie.protocols.mesi.timing import RENOUNCED_TAKEOVER_S, ROUND_S, TAKEOVER_S
+from coterie.protocols.records import CLUSTER_VERSION
 
 from support.cache_harness import OWN, CacheHarness, Reader
 
 SOON_S = RENOUNCED_TAKEOVER_S + 0.001
 
 
-def holding(*readers: str, listing: bool = True) -> CacheHarness:
-    harness = CacheHarness(readers, listing=listing, idle=True)
+def holding(*readers: str, version: int = CLUSTER_VERSION) -> CacheHarness:
+    harness = CacheHarness(readers, version=version, idle=True)
     harness.set(b"old", 1)
     harness.run()
     for reader in readers:
@@ -75,7 +77,7 @@ def test_a_lost_request_is_repeated():
 
 
 def test_an_older_cluster_lists_nobody_and_waits():
-    harness = holding("1", listing=False)
+    harness = holding("1", version=LISTED_HOLDERS - 1)
     assert harness.log.machine.listed is None
     fail_over(harness)
     wait(harness, SOON_S)
@@ -102,7 +104,7 @@ def test_the_cacher_of_the_old_home_is_not_awaited():
 
 
 def test_a_first_lease_waits_for_the_log():
-    harness = CacheHarness(("1",), listing=True)
+    harness = CacheHarness(("1",))
     harness.read("1")
     harness.deliver()
     harness.confirm()
@@ -115,7 +117,7 @@ def test_a_first_lease_waits_for_the_log():
 
 
 def test_a_newcomer_is_answered_while_the_log_is_stalled():
-    harness = CacheHarness(("1",), listing=True)
+    harness = CacheHarness(("1",))
     harness.read("1")
     harness.deliver()
     harness.confirm()
