@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 CHUNK = 256
 """A chunk is split when it has twice this many entries."""
@@ -43,12 +43,44 @@ class Deadlines:
         times.insert(place, deadline_us)
         names.insert(place, name)
         if len(names) >= 2 * CHUNK:
-            halves = (times[:CHUNK], names[:CHUNK]), (times[CHUNK:], names[CHUNK:])
-            self.chunks[number : number + 1] = halves
-            self._bounds.insert(number, (times[CHUNK - 1], names[CHUNK - 1]))
+            self._split(number)
         self.count += 1
         if number == place == 0:
             self.first_us = deadline_us
+
+    def add_all(self, unsorted: Iterable[tuple[int, str]]) -> None:
+        """Add pairs. Those that belong between the same two neighbours are inserted together."""
+        pairs = sorted(unsorted)
+        if not pairs:
+            return
+        if not self.chunks:
+            self.chunks.append((array("q"), []))
+        new_times = array("q", [pair[0] for pair in pairs])
+        new_names = [pair[1] for pair in pairs]
+        start = 0
+        while start < len(pairs):
+            number, place = self._find(*pairs[start])
+            times, names = self.chunks[number]
+            if place < len(names):
+                stop = bisect_right(pairs, (times[place], names[place]), start)
+            elif number < len(self._bounds):
+                stop = bisect_right(pairs, self._bounds[number], start)
+            else:
+                stop = len(pairs)
+            times[place:place] = new_times[start:stop]
+            names[place:place] = new_names[start:stop]
+            while len(self.chunks[number][1]) >= 2 * CHUNK:
+                self._split(number)
+                number += 1
+            start = stop
+        self.count += len(pairs)
+        self.first_us = self.chunks[0][0][0]
+
+    def _split(self, number: int) -> None:
+        times, names = self.chunks[number]
+        parts = (times[:CHUNK], names[:CHUNK]), (times[CHUNK:], names[CHUNK:])
+        self.chunks[number : number + 1] = parts
+        self._bounds.insert(number, (times[CHUNK - 1], names[CHUNK - 1]))
 
     def remove(self, deadline_us: int, name: str) -> str:
         """Remove a pair, which must exist. Return the string object that it had."""

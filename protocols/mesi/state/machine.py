@@ -289,8 +289,8 @@ class CacheMachine(StateMachine):
         self.reserved = max(self.reserved, decoded.reserved)
         self.failover_epoch = self.failover_epoch or decoded.failover_epoch
         for cache, rows in decoded.tables:
-            for key, row in rows:
-                self._store((cache, key), row)
+            if rows:
+                self._store_new(cache, dict(rows))
         for keep in decoded.unsaved:
             self._add_unsaved(RowToSave(*keep))
 
@@ -551,12 +551,34 @@ class CacheMachine(StateMachine):
             self.shrink(name[0], share, 0 if is_exact else OLD_DEADLINE_BYTES - DEADLINE_BYTES)
         return before
 
+    def _add_table(self, cache: str) -> Table:
+        table = self.tables[cache] = Table.empty(self._volatile or self.share_of(cache) > 0)
+        self.names.add(cache)
+        return table
+
+    def _store_new(self, cache: str, rows: dict[str, Row]) -> None:
+        """As `_store` for each row, but faster. The cache must have none of the keys."""
+        table = self.tables.get(cache) or self._add_table(cache)
+        assert table.rows.keys().isdisjoint(rows), "a key is stored twice"
+        table.rows.update(zip(rows, map(pack, rows.values()), strict=True))
+        for key in sorted(rows):  # Neighbours find their chunk in the processor's cache.
+            table.order.add(key)
+        timed = [(row.deadline_us, key) for key, row in rows.items() if row.deadline_us]
+        first_us = table.deadlines.first_us
+        table.deadlines.add_all(timed)
+        if table.deadlines.first_us != first_us:
+            self._move_first_deadline(cache, table.deadlines, first_us)
+        size = len("".join(rows).encode()) + sum([len(row.value) for row in rows.values()])
+        memory = size + table.row_bytes * len(rows) + DEADLINE_BYTES * len(timed)
+        table.bytes += size
+        table.memory += memory
+        self.bytes += size + ROW_BYTES * len(rows)
+        self.memory += memory
+        self._row_count += len(rows)
+
     def _store(self, name: Name, row: Row) -> Row | None:
         cache, key = name
-        table = self.tables.get(cache)
-        if table is None:
-            table = self.tables[cache] = Table.empty(self._volatile or self.share_of(cache) > 0)
-            self.names.add(cache)
+        table = self.tables.get(cache) or self._add_table(cache)
         packed = table.rows.get(key)
         before = None if packed is None else unpack(packed)
         if before is None:
@@ -598,10 +620,13 @@ class CacheMachine(StateMachine):
         if to_us:
             index.add(to_us, key)
         if index.first_us != first_us:
-            if index.count:
-                self.deadlines.add(index.first_us, cache)
-            if first_us:
-                self.deadlines.remove(first_us, cache)
+            self._move_first_deadline(cache, index, first_us)
+
+    def _move_first_deadline(self, cache: str, index: Deadlines, from_us: int) -> None:
+        if index.count:
+            self.deadlines.add(index.first_us, cache)
+        if from_us:
+            self.deadlines.remove(from_us, cache)
 
     def _account(self, table: Table, name: Name, row: Row, sign: int) -> None:
         """Add a row to the sizes (ADD), or take it out (REMOVE)."""
