@@ -6,6 +6,7 @@ are replicated state, including their order and the wording of a type.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Container, Iterable, Iterator
 from itertools import chain, islice
 from operator import attrgetter
@@ -69,7 +70,9 @@ class Cause(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def memory(self) -> int:
-        return CAUSE_BYTES + sum(map(text_memory, (self.type, self.text, self.worker)))
+        return (
+            CAUSE_BYTES + text_memory(self.type) + text_memory(self.text) + text_memory(self.worker)
+        )
 
 
 _PACKING = Packing(msgspec.msgpack.Decoder(Cause).decode, attrgetter("memory"), DEAD.page_entries)
@@ -109,6 +112,17 @@ class Labels:
             self._counts[label] = count
             self._ranking.add(_rank(label, count))
             self._usage.add_fixed(label_memory(label))
+
+    def count_all(self, labels: Iterable[str]) -> None:
+        """As `count(label, 1)` for each label."""
+        singles = []
+        for label, count in Counter(labels).items():
+            if count == 1 and label not in self._counts:
+                singles.append(label)
+            else:
+                self.count(label, count)
+        for label in self._single.add_absent(singles):
+            self.count(label, 1)
 
     def free(self) -> Iterator[None]:
         while self._single.clear_step(STEP) or self._counts:
@@ -152,6 +166,12 @@ class Causes:
         if (cause := self.live.pop(message, None)) is not None:
             self.dead.add(message, cause)
             self.labels.count(cause.label, 1)
+
+    def add_dead(self, messages: list[int], causes: list[Cause]) -> None:
+        """As `set` and `mark_dead` for each of these dead letters, which have no cause yet."""
+        self._usage.add_fixed(sum([cause.memory for cause in causes]))
+        self.dead.extend(messages, causes)
+        self.labels.count_all([cause.label for cause in causes])
 
     def drop(self, message: int) -> None:
         if self.dead.count and (cause := self.dead.get(message)) is not None:

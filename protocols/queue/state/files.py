@@ -13,8 +13,8 @@ from __future__ import annotations
 import zlib
 from array import array
 from collections.abc import Iterable, Sequence
-from itertools import accumulate
-from operator import itemgetter
+from itertools import accumulate, groupby
+from operator import attrgetter, itemgetter
 
 import msgspec
 
@@ -129,6 +129,21 @@ class Files:
             use.starts[queue] = start
         use.masks[first.block] |= mask(first.position, count)
         use.bytes += total + count * ROW_BYTES
+
+    def claim_rows(self, queue: str, rows: Iterable[SealedRow]) -> None:
+        """As `claim` for each row, but a block at a time."""
+        for (file, block), neighbours in groupby(rows, attrgetter("file", "block")):
+            used = total = 0
+            for row in neighbours:
+                used |= 1 << row.position
+                total += row.size + ROW_BYTES
+            use = self.uses[file]
+            lowest_bit = used & -used
+            start = (block, lowest_bit.bit_length() - 1)
+            if start < use.starts.setdefault(queue, start):
+                use.starts[queue] = start
+            use.masks[block] |= used
+            use.bytes += total
 
     def restored(self) -> None:
         self.sparse = {number: None for number, use in self.uses.items() if use.is_sparse}

@@ -7,12 +7,16 @@ so that a peek can pass over them without unpacking their records.
 from __future__ import annotations
 
 from bisect import insort
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import groupby
+from operator import attrgetter
 
 from .packed.pairs import SortedPairs
 from .records import FIRST_PRIORITY, Record
 
 NEVER = (1 << 64) - 1
+
+_priority = attrgetter("row.priority")
 
 
 class Order:
@@ -48,13 +52,23 @@ class Order:
         return [lane.first[0] for lane in self._lanes.values()]
 
     def add(self, record: Record) -> None:
-        level = FIRST_PRIORITY - record.row.priority
+        lane = self._lane(record.row.priority)
+        lane.add(record.id, record.expires_us if record.row.ttl_us else NEVER)
+        self.count += 1
+
+    def add_all(self, records: Iterable[Record]) -> None:
+        for priority, alike in groupby(sorted(records, key=_priority), _priority):
+            pairs = [(one.id, one.expires_us if one.row.ttl_us else NEVER) for one in alike]
+            self._lane(priority).add_all(pairs)
+            self.count += len(pairs)
+
+    def _lane(self, priority: int) -> SortedPairs:
+        level = FIRST_PRIORITY - priority
         lane = self._lanes.get(level)
         if lane is None:
             lane = self._lanes[level] = SortedPairs("QQ")
             insort(self._levels, level)
-        lane.add(record.id, record.expires_us if record.row.ttl_us else NEVER)
-        self.count += 1
+        return lane
 
     def remove(self, record: Record) -> None:
         level = FIRST_PRIORITY - record.row.priority

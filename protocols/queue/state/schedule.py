@@ -6,7 +6,7 @@ and a queue in which a million have passed does not hide those of the others.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
 
 from .deadlines import TICK_BITS, Deadlines
@@ -28,6 +28,11 @@ class Schedule:
     def add(self, deadline_us: int, message: int) -> None:
         self.entries.add(deadline_us, message)
         if self._timer is None or deadline_us < self._timer[0]:
+            self._reset_timer()
+
+    def add_all(self, entries: Iterable[tuple[int, int]]) -> None:
+        self.entries.add_all(entries)
+        if self.entries.count:
             self._reset_timer()
 
     def drop(self, deadline_us: int, message: int) -> None:

@@ -8,11 +8,12 @@ out: a `FilePart` describes each before the first message that refers to it.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from itertools import groupby
+from itertools import groupby, starmap
 from operator import itemgetter
 from typing import Any, TypeAlias
 
 import msgspec
+from msgspec.structs import astuple
 
 from ...replica.body_files import BodyFile
 from ..messages import QueueSettings, Row
@@ -29,6 +30,9 @@ CHUNK_RECORDS, CHUNK_BYTES = 1_000, 64 * 1024
 
 ENCODED_BYTES = 40
 """Approximate encoded size of a record without body and headers."""
+
+BULK_MIN = 8
+"""Fewer records are restored faster one by one."""
 
 WAITING, DELAYED, LEASED, DEAD, NOTES = 0, 1, 2, 3, 4
 
@@ -331,8 +335,31 @@ def _dedup(chunks: _Chunks, records: list[DedupEntry]) -> Iterator[bytes]:
 
 
 def restore(queues: dict[str, Queue], shared: Shared, chunk: bytes) -> None:
-    """Load the next chunk into `queues`."""
-    for part in _decode(chunk):
+    """Load the next chunk into `queues`.
+
+    Each chunk goes straight into the indexes. Sorting them once at the end would be a little
+    faster, but would stall the node and need a second copy of each.
+    """
+    for kind, run in groupby(_decode(chunk), type):
+        parts: list[Any] = list(run)
+        if kind is CausePart:
+            _restore_causes(queues[next(reversed(queues))].store, parts)
+        else:
+            _restore_parts(queues, shared, parts)
+
+
+def _restore_causes(store: MessageStore, parts: list[CausePart]) -> None:
+    dead = []
+    for part in parts:
+        if part.id in store.dead:
+            dead.append(part)
+        else:
+            store.causes.set(part.id, part.cause)
+    store.causes.add_dead([part.id for part in dead], [part.cause for part in dead])
+
+
+def _restore_parts(queues: dict[str, Queue], shared: Shared, parts: list[Part]) -> None:
+    for part in parts:
         if type(part) is QueuePart:
             end_queue(queues)
             queue = Queue(part.name, shared, part.settings)
@@ -369,19 +396,13 @@ def _restore_messages(queue: Queue, part: Part) -> None:
     elif type(part) is RecordPart:
         _restore_records(store, part.place, part.records)
     elif type(part) is SealedRecordPart:
-        for row in (record.row for record in part.records):
-            files.claim(queue.name, row, 1, row.size)
-        _restore_records(store, part.place, [record.plain() for record in part.records])
+        _restore_sealed(store, part.place, part.records)
     elif type(part) is AsidePart:
         for priority, sealed in part.batches:
             files.claim(queue.name, sealed, sealed.count, sealed.total)
             store.put_sealed(priority, sealed, aside=True)
         for message in part.ids:
             store.set_aside(store.waiting[message])
-    elif type(part) is CausePart:
-        store.causes.set(part.id, part.cause)
-        if part.id in store.dead:
-            store.causes.mark_dead(part.id)
     elif type(part) is OutcomesPart:
         queue.outcomes.failures = part.failures
     elif type(part) is StartPart:
@@ -392,6 +413,31 @@ def _restore_messages(queue: Queue, part: Part) -> None:
         assert type(part) is DedupPart
         for entry in part.records:
             queue.dedup.add(entry, queue.settings.dedup_us)
+
+
+def _restore_sealed(store: MessageStore, place: int, sealed: list[SealedRecord]) -> None:
+    rows = [record.row for record in sealed]
+    records = list(starmap(Record, map(astuple, sealed)))  # `plain`, without its call
+    store.shared.files.claim_rows(store.name, rows)
+    if len(records) < BULK_MIN or not _may_put_all(place, records):
+        _restore_records(store, place, records)
+        return
+    total = store.usage.add_sealed_records(rows)
+    if place == WAITING:
+        store.put_all_waiting(records, total)
+    elif place == DELAYED:
+        store.put_all_delayed(records, total)
+    elif place == DEAD:
+        store.put_all_dead(records)
+    else:
+        store.notes.extend([record.id for record in records], records)
+
+
+def _may_put_all(place: int, records: list[Record]) -> bool:
+    """Whether none of them needs an index of leases, groups or suspects."""
+    if place in (WAITING, DELAYED):
+        return not any(record.row.group or record.reason for record in records)
+    return place != LEASED
 
 
 def _restore_records(store: MessageStore, place: int, records: list[Record]) -> None:

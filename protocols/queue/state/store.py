@@ -198,6 +198,15 @@ class MessageStore:
         else:
             self._rank(record)
 
+    def put_all_waiting(self, records: Sequence[Record], total: int) -> None:
+        """As `put_waiting` for sealed records of `total` bytes, without groups or suspects."""
+        self.waiting.extend([record.id for record in records], records)
+        self.ready_times.add_all([(record.due_us or record.at_us, 0) for record in records])
+        self.retrying += sum([record.deliveries > 0 for record in records])
+        self.bytes += total
+        self.ttls.add_all([(one.expires_us, one.id) for one in records if one.row.ttl_us])
+        self.order.add_all(records)
+
     def take_waiting(self, record: Record) -> None:
         self.waiting.remove(record.id, record)
         self.ready_times.remove(record.due_us or record.at_us)
@@ -278,6 +287,13 @@ class MessageStore:
         self.delays.add(record.due_us, record.id)
         if record.row.group:
             self._join_group(record)
+
+    def put_all_delayed(self, records: Sequence[Record], total: int) -> None:
+        """As `put_delayed` for sealed records of `total` bytes, without groups."""
+        self.delayed.extend([record.id for record in records], records)
+        self.retrying += sum([record.deliveries > 0 for record in records])
+        self.bytes += total
+        self.delays.add_all([(record.due_us, record.id) for record in records])
 
     def take_delayed(self, record: Record) -> None:
         self.delayed.remove(record.id, record)
@@ -374,6 +390,13 @@ class MessageStore:
         self.dead_order.add(record.id)
         self.causes.mark_dead(record.id)
         self.usage.add_fixed(text_memory(record.reason))
+        self._reset_dead_timer()
+
+    def put_all_dead(self, records: Sequence[Record]) -> None:
+        """As `put_dead` for sealed records that have no cause yet."""
+        self.dead.extend([record.id for record in records], records)
+        self.dead_order.add_all([(record.id, 0) for record in records])
+        self.usage.add_fixed(sum([text_memory(record.reason) for record in records]))
         self._reset_dead_timer()
 
     def split_off_note(self, record: Record) -> Record:

@@ -87,6 +87,14 @@ class Usage:
             self.add_rows((row,), size(row))
             self.unsealed[record.id] = None
 
+    def add_sealed_records(self, rows: Sequence[SealedRow]) -> int:
+        """As `add_record` for the record of each row. Return the size of the bodies and headers."""
+        groups = sum([len(row.group) for row in rows])
+        total = sum([row.size for row in rows])
+        self.add_fixed(len(rows) * (RECORD_BYTES + MESSAGE_BYTES) + groups)
+        self.add_sealed(len(rows), total)
+        return total
+
     def drop_records(self, records: Iterable[Record]) -> None:
         """Every ack comes here, so the totals change once, as does a run of a block's rows."""
         first: SealedRow | None = None

@@ -106,3 +106,53 @@ def test_values_that_were_passed_over_are_packed_later():
         packed[key] = "a"
     packed.pack(80)
     assert usage.fixed == usage.totals.packed - 160 * 500
+
+
+@pytest.mark.parametrize("majors", [3, 1_000])
+def test_pairs_that_are_added_together_are_a_sorted_list(majors, monkeypatch):
+    monkeypatch.setattr(pairs, "CHUNK", 4)
+    source, model, packed = random.Random(majors), [], pairs.SortedPairs("QB")
+    for step in range(60):
+        count = source.choice([0, 1, 5, 40])
+        added = [(source.randrange(majors), source.randrange(9)) for _ in range(count)]
+        packed.add_all(added)
+        model = sorted(model + added)
+        assert list(packed) == model and packed.count == len(model)
+        assert all(len(chunk) <= 8 for chunk, _ in packed._chunks)
+        for pair in source.sample(model, len(model) if step == 30 else len(model) // 4):
+            packed.remove(*pair)
+            model.remove(pair)
+
+
+@pytest.mark.parametrize("length", [5, pages.PAGE_BYTES // 3])
+def test_an_extended_map_is_a_dict_with_small_pages(length):
+    usage = Usage(Totals())
+    source, model, packed = random.Random(1), {0: "!object"}, pages.PagedMap(PACKING, usage)
+    packed.add(0, "!object")
+    keys = source.sample(range(1, 1_000), 200)
+    while keys:
+        count = source.choice([0, 3, 8, 30])
+        added = {key: f"{key}".ljust(length) for key in keys[:count]}
+        del keys[:count]
+        if source.random() < 0.5:
+            packed.pack()  # The next entry begins a page.
+        packed.extend(list(added), list(added.values()))
+        model |= added
+        assert list(packed.capture()) == list(model.items())
+        assert all(packed[key] == value for key, value in added.items())
+        assert_charged(packed, usage)
+    assert max(page.size for page in packed._pages) < pages.PAGE_BYTES + 2 * length
+
+
+def test_names_that_are_added_together_keep_those_that_exist():
+    usage = Usage(Totals())
+    source, model, packed = random.Random(1), {"é7": [1]}, names.PackedNames(usage)
+    packed.add("é7", [1])
+    for count in (0, 1, 5, 200, 33, 200):
+        added = [f"é{number}" for number in source.sample(range(400), count)]
+        assert sorted(packed.add_absent(added)) == sorted(model.keys() & added)
+        model = {name: [] for name in added} | model
+        assert list(packed) == sorted(model)
+        assert all(packed.get(name) == value for name, value in model.items())
+        assert max(len(msgspec.msgpack.decode(one)) for one in packed._chunks) <= 2 * names.CHUNK
+        assert_charged(packed, usage)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 from msgspec import Raw
@@ -19,6 +19,7 @@ CHUNK_OVERHEAD_BYTES = 110
 _encode = msgspec.msgpack.Encoder().encode
 _decode_chunk = msgspec.msgpack.Decoder(dict[bytes, Raw]).decode
 _decode_value = msgspec.msgpack.Decoder(list[int]).decode
+_EMPTY = Raw(_encode(()))
 
 
 class PackedNames:
@@ -49,6 +50,22 @@ class PackedNames:
         entries = _decode_chunk(self._chunks[place])
         entries[key] = Raw(_encode(value))
         self._write(place, entries)
+
+    def add_absent(self, names: Iterable[str]) -> list[str]:
+        """Add distinct names with an empty value. Return those left out, because they exist."""
+        keys = sorted(map(str.encode, names))
+        if keys and not self._chunks:
+            self._insert(0, b"", {})
+        present: list[bytes] = []
+        stop = len(keys)
+        while stop:
+            place = bisect_right(self._bounds, keys[stop - 1]) - 1
+            start = bisect_left(keys, self._bounds[place], 0, stop)
+            entries = _decode_chunk(self._chunks[place])
+            present += filter(entries.__contains__, keys[start:stop])
+            self._write(place, dict.fromkeys(keys[start:stop], _EMPTY) | entries)
+            stop = start
+        return [key.decode() for key in present]
 
     def pop(self, name: str) -> list[int] | None:
         if not self._chunks:
@@ -86,8 +103,12 @@ class PackedNames:
 
     def _write(self, place: int, entries: dict[bytes, Raw]) -> None:
         if len(entries) > 2 * CHUNK:
-            upper = sorted(entries)[CHUNK:]
-            self._insert(place + 1, upper[0], {key: entries.pop(key) for key in upper})
+            keys = sorted(entries)
+            for number in range(1, len(keys) // CHUNK):
+                start = number * CHUNK
+                is_last = len(keys) - start < 2 * CHUNK
+                part = keys[start:] if is_last else keys[start : start + CHUNK]
+                self._insert(place + number, part[0], {key: entries.pop(key) for key in part})
         # The copy frees the spare capacity of the encoder's buffer.
         chunk = bytes(memoryview(_encode(entries)))
         self._usage.add_packed(len(chunk) - len(self._chunks[place]))

@@ -13,9 +13,9 @@ from __future__ import annotations
 import zlib
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache
-from itertools import chain, islice
+from itertools import chain, islice, repeat
 from typing import Generic, NamedTuple, TypeVar
 
 import msgspec
@@ -57,8 +57,13 @@ class Page(msgspec.Struct, frozen=True, gc=False):
 
     @classmethod
     def of(cls, entries: dict[int, Raw]) -> Page:
-        plain = _encode((list(entries), list(entries.values())))
-        return cls(zlib.compress(plain, 1), len(entries), len(plain), (1 << len(entries)) - 1)
+        return cls.compress(_encode((list(entries), list(entries.values()))), len(entries))
+
+    @classmethod
+    def compress(cls, plain: bytes, slots: int) -> Page:
+        # By default, zlib spends most of its time clearing tables that a page never fills.
+        packer = zlib.compressobj(level=1, memLevel=4)
+        return cls(packer.compress(plain) + packer.flush(), slots, len(plain), (1 << slots) - 1)
 
     @property
     def memory(self) -> int:
@@ -172,6 +177,32 @@ class PagedMap(Mapping[int, V]):
             if self._packable >= self._packing.page_entries:
                 self._pack_recent()
 
+    def extend(self, keys: Sequence[int], values: Sequence[V]) -> None:
+        """As `add` for each entry, but a page at a time. All values must be packable."""
+        length = self._packing.page_entries
+        places: list[tuple[int, int]] = []
+        start = 0
+        while start < len(keys):
+            stop = start + length
+            may_be_page = not self._recent and stop <= len(keys)
+            if may_be_page and self._add_page(keys[start:stop], values[start:stop]):
+                places += zip(keys[start:stop], repeat(self._last_number))
+                start = stop
+            else:
+                self.add(keys[start], values[start])
+                start += 1
+        self._index.add_all(places)
+
+    def _add_page(self, keys: Sequence[int], values: Sequence[V]) -> bool:
+        """Append a page, without indexing it. False if the entries are too large for one."""
+        plain = _encode((keys, values))
+        if len(plain) > PAGE_BYTES:
+            return False
+        self._last_number += 1
+        self._append(Page.compress(plain, len(keys)), sum(map(self._packing.saving, values)))
+        self.count += len(keys)
+        return True
+
     def __setitem__(self, key: int, value: V) -> None:
         """Replace a value that had to stay an object with one that `pack` can pack."""
         if key in self._recent:
@@ -254,12 +285,14 @@ class PagedMap(Mapping[int, V]):
                 self._loose[key] = value
         if not self._recent:
             self._recent.clear()
-        page = Page.of(entries)
+        self._append(Page.of(entries), saved)
+        if self._fits_previous(len(self._pages) - 1):
+            self._rewrite(len(self._pages) - 1)
+
+    def _append(self, page: Page, saved: int) -> None:
         self._pages.append(page)
         self._numbers.append(self._last_number)
         self._usage.add_packed(page.memory, saved)
-        if self._fits_previous(len(self._pages) - 1):
-            self._rewrite(len(self._pages) - 1)
 
     def _fits_previous(self, place: int) -> bool:
         if not 0 < place < len(self._pages):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import compress
 
 CHUNK = 512
@@ -78,6 +78,28 @@ class SortedPairs:
         minors.insert(slot, minor)
         if len(majors) > 2 * CHUNK:
             self._split(place)
+
+    def add_all(self, unsorted: Iterable[tuple[int, int]]) -> None:
+        """Add pairs. Those that belong between the same two neighbours are inserted together."""
+        pairs = sorted(unsorted)
+        if pairs and not self.count:
+            self.add(*pairs.pop(0))
+        new_majors = array(self._codes[0], [pair[0] for pair in pairs])
+        new_minors = array(self._codes[1], [pair[1] for pair in pairs])
+        start = 0
+        while start < len(pairs):
+            place, slot = self._locate(*pairs[start])
+            majors, minors = self._chunks[place]
+            stop = len(pairs)
+            if slot < len(majors):
+                stop = bisect_right(pairs, (majors[slot], minors[slot]), start)
+            majors[slot:slot] = new_majors[start:stop]
+            minors[slot:slot] = new_minors[start:stop]
+            while len(self._chunks[place][0]) > 2 * CHUNK:
+                self._split(place)
+                place += 1
+            start = stop
+        self.count += len(pairs)
 
     def remove(self, major: int, minor: int = 0) -> None:
         """Remove a pair, which must exist."""
