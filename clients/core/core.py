@@ -100,6 +100,8 @@ class Core:
         """A lower bound on the free call slots, recounted when it reaches 0."""
         self._close_by = NEVER
         self._aborted = False
+        self._notifier = ""
+        """The endpoint that sent the latest notification."""
 
         self._outbox = outbox = Outbox(codec, self.client, nodes)
         self.links = outbox.links
@@ -268,11 +270,10 @@ class Core:
         if partition is not None:
             self._outbox.query_partition(partition, plugin, query)
 
-    def find_leader(self, group: GroupId, term: int) -> None:
-        """Ask the nodes, unless the leader of this term or a later one is known."""
-        partition = self._routes.groups.get(group)
-        if partition is None or partition.term < term or partition.leader is None:
-            self._discovery.probe()
+    def answer(self, group: GroupId, plugin: str, query: Query) -> None:
+        """As `send_oneway`, but to the node whose notification is being handled. It may lead the
+        partition without this client knowing."""
+        self._outbox.query_group_at(self._notifier, group, plugin, query)
 
     def handle_node_responses(self, plugin: str, handler: NodeHandler) -> None:
         """Pass responses to `query_node` to `handler`. The core does not retry such queries."""
@@ -367,6 +368,7 @@ class Core:
             self._on_response(endpoint, plugin, envelope, now)
         elif type(envelope) is NotificationFrame:
             self.links.on_notification(endpoint, now)
+            self._notifier = endpoint
             if plugin in self.listeners:
                 self.listeners[plugin](envelope.notifications)
             notify = self._plugins.by_name.get(plugin, self._control).on_notification

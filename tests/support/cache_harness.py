@@ -605,7 +605,9 @@ class CacheHarness:
             one.cacher.renewer._hits = -1
         for group, line_requests in one.cacher.flush(self.now):
             assert group == GROUP
-            self.send(f"home{self.believes[one.name]}", ("line_requests", one.name, line_requests))
+            # A renunciation goes to the node that asked, which may lead a later term by now.
+            term = max(self.believes[one.name], line_requests.renounced)
+            self.send(f"home{term}", ("line_requests", one.name, line_requests))
         for node, renewal in one.cacher.take_renewals(self.now):
             self.send(node, ("renew", one.name, renewal))
         responded, one.cacher.completed = one.cacher.completed, []

@@ -228,9 +228,9 @@ class CacheClientPlugin(ClientPlugin):
         if type(notification) is NearNotification and self.cacher is not None:
             if notification.grants.fills:  # They answer reads.
                 self._core.links.on_response(self._core.leader_of(notification.group) or "")
-            if notification.grants.renounce:
-                self._core.find_leader(notification.group, notification.grants.term)
             self.cacher.granted(notification.group, notification.grants)
+            for group, renunciation in self.cacher.take_renunciations():
+                self._core.answer(group, PLUGIN, NearRequest(renunciation))
             self._complete_reads()
 
     def _on_published(self, publisher: NodeId, message: Message, now: float) -> None:

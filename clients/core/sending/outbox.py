@@ -204,8 +204,12 @@ class Outbox:
 
     def query_partition(self, group: Partition, plugin: str, query: Query) -> int:
         """Send an untracked query to a partition's leader. Return its sequence number."""
+        return self.query_group_at(group.leader, group.number, plugin, query)
+
+    def query_group_at(self, endpoint: str | None, group: int, plugin: str, query: Query) -> int:
+        """As `query_partition`, but to any node."""
         sequence = self.new_sequence()
-        self._emit(group.leader, Header(plugin, group.number), [sequence], [query])
+        self._emit(endpoint, Header(plugin, group), [sequence], [query])
         return sequence
 
     def query_node(

@@ -463,15 +463,21 @@ class Cacher:
             renewing |= self._probes.due
         for group in renewing:
             groups.setdefault(group, [])
-        wanted: list[tuple[int, LineRequests]] = []
-        while self._renounced:
-            group, term = self._renounced.popitem()
-            wanted.append((group, LineRequests(self.number, self.lines.capacity(), renounced=term)))
+        wanted = self.take_renunciations() if self._renounced else []
         for group, flights in groups.items():
             wanted += self._line_requests(group, flights, group in renewing, now)
             if group in self._probes.due:
                 self._probes.on_sent(group, self.number, now)
         return wanted
+
+    def take_renunciations(self) -> list[tuple[int, LineRequests]]:
+        """Return the answers to new homes, as (group, message). `flush` returns those left."""
+        answers = []
+        while self._renounced:
+            group, term = self._renounced.popitem()
+            answer = LineRequests(self.number, self.lines.capacity(), renounced=term)
+            answers.append((group, answer))
+        return answers
 
     def take_renewals(self, now: float) -> list[tuple[str, RenewLeases]]:
         """Return the renewals to send after `flush`, as (node, message)."""

@@ -3,6 +3,9 @@
 Once it has applied the log, it asks each listed cacher (`holder_list.py`) to renounce its lease.
 If all do, only the previous home's own confirmation is left to wait for. A cacher that is silent,
 has a dirty line or is of an older release does not answer, and the home waits for a full lease.
+
+Each cacher is asked once, because a lost request costs only that wait. Repeats would come just when
+the nodes are too busy to read the answers.
 """
 
 from __future__ import annotations
@@ -14,9 +17,6 @@ from ..timing import RENOUNCED_TAKEOVER_S
 from .backend import Host
 from .holder_list import route_of
 from .outbox import Send
-
-ASK_S = 0.03
-"""The interval between requests. A client may have to find this home before it can answer."""
 
 
 class Takeover:
@@ -32,30 +32,30 @@ class Takeover:
         """None until the log is applied."""
         self._has_ended = False
 
-    def flush(self, now: float) -> None:
-        """Call it once `due_at` has come."""
-        home, self.due_at = self._home, FOREVER
-        if self._owing is None:
-            home.read_barrier(self._on_log_applied)
-        elif self._owing:
-            self.due_at = now + ASK_S
-            for cacher in list(self._owing):
-                request = LineGrants(home.term, renounce=True)
-                self._send(home.group, route_of(cacher), cacher, request)
-        else:
-            home.serving_at = min(home.serving_at, self._earliest)
+    def begin(self) -> None:
+        """Wait for the log, and then ask the holders. Call it once `due_at` has come."""
+        self.due_at = FOREVER
+        self._home.read_barrier(self._on_log_applied)
 
     def _on_log_applied(self, confirmed: bool) -> None:
-        listed = self._home.machine.listed
-        if confirmed and listed is not None and not self._has_ended:
-            self._owing = dict(listed)
-            self.flush(self._home.port.now())
+        home = self._home
+        listed = home.machine.listed
+        if not confirmed or listed is None or self._has_ended:
+            return
+        self._owing = dict(listed)
+        request = LineGrants(home.term, renounce=True)
+        for cacher in listed:
+            self._send(home.group, route_of(cacher), cacher, request)
+        self._serve_if_renounced()
 
     def on_renounced(self, cacher: str, term: int) -> None:
         if term == self._home.term and self._owing and cacher in self._owing:
             del self._owing[cacher]
-            if not self._owing:
-                self.flush(self._home.port.now())
+            self._serve_if_renounced()
+
+    def _serve_if_renounced(self) -> None:
+        if self._owing == {}:
+            self._home.serving_at = min(self._home.serving_at, self._earliest)
 
     def end(self) -> None:
         """Ask no more, and leave `serving_at` as it is."""
