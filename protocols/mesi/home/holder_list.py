@@ -21,8 +21,9 @@ from ..messages import ListHolders
 from .backend import Callback, Host, internal_command
 from .directory import IDLE_S, Directory, Route
 
-LISTED_MAX = 2_000
-"""With more holders, the list is open."""
+LISTED_MAX = 500
+"""With more holders, the list is open. Busy nodes could take longer to ask them all than to wait
+for their leases, and would delay other requests meanwhile."""
 
 DEPARTURES_MAX = 4
 """With more between two sweeps, the list is open."""
