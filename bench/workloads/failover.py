@@ -29,6 +29,7 @@ from ..harness import options
 from ..harness.clusters import NODES, WAIT_S, await_free_vote, caught_up, temporary_cluster
 from ..harness.figures import report
 from ..harness.loops import Operation, background
+from .idle_caches import idle_caches
 
 POLL_S = 0.002
 """Polling interval for the new leader."""
@@ -191,9 +192,10 @@ async def measure(
     tasks: int,
     kills: int,
     signal: str,
+    prepare: Callable[[], None],
     progress: Callable[[int, Kill], None],
 ) -> list[Kill]:
-    """Run all kills under load, calling `progress` after each."""
+    """Run all kills under load, calling `prepare` before each and `progress` after it."""
     group = CONTROL if workload == "lock" else 1
     await asyncio.to_thread(cluster.leader, group)  # Partitions bootstrap after group 0.
     with Administration(cluster.endpoints) as administration:
@@ -205,6 +207,7 @@ async def measure(
         async with background(load) as check_load:
             failover = Failover(cluster, group, signal, gaps, check_load)
             for number in range(1, kills + 1):
+                await asyncio.to_thread(prepare)
                 found.append(await failover.kill())
                 progress(number, found[-1])
     return found
@@ -220,11 +223,20 @@ async def measure(
     "Tasks acquire and release, put and ack, or set and get.",
 )
 @options.integer("--tasks", 16, 1, 10_000, "Concurrent tasks.")
+@options.integer(
+    "--idle-near-caches", 0, 0, 10_000, "Further clients, which read once before each kill."
+)
 @options.durability
 @options.one_leader
 @options.as_json
 def failover(
-    kills: int, signal: str, workload: Workload, tasks: int, durability: str, as_json: bool
+    kills: int,
+    signal: str,
+    workload: Workload,
+    tasks: int,
+    idle_near_caches: int,
+    durability: str,
+    as_json: bool,
 ) -> None:
     """Kill the leader repeatedly and show how long clients stall. For queues and caches, it is the
     partition's leader."""
@@ -240,8 +252,11 @@ def failover(
 
     if not as_json:
         click.echo(row(HEAD))
-    with temporary_cluster(durability) as cluster:
-        found = asyncio.run(measure(cluster, workload, tasks, kills, signal, progress))
+    with (
+        temporary_cluster(durability) as cluster,
+        idle_caches(cluster.endpoints, idle_near_caches) as read,
+    ):
+        found = asyncio.run(measure(cluster, workload, tasks, kills, signal, read, progress))
     figures = {}
     for name in Kill.__struct_fields__[1:]:
         values = [getattr(kill, name) for kill in found]
@@ -253,7 +268,10 @@ def failover(
         f"{kills} SIG{signal} to the leader of {NODES} nodes, {tasks} tasks ({workload}), "
         f"{durability}"
     )
+    if idle_near_caches:
+        text += f", {idle_near_caches:,} idle near caches"
     head = {"signal": signal, "workload": workload, "tasks": tasks, "nodes": NODES}
+    head["idle_near_caches"] = idle_near_caches
     report({**head, "durability": durability, **figures, "kills": found}, text, as_json)
 
 

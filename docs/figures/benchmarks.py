@@ -148,8 +148,10 @@ def failover(results: Results) -> str:
         spread((result["task_gap_ms"]["max"] / 1000 for result in run.rounds), "s")
         for run in results.runs("failover")
     )
+    idle = results.runs("failover")[0].rounds[0].get("idle_near_caches")
+    beside = f" beside {idle:,} idle near caches" if idle else ""
     return (
-        f"When a leader crashes, locks pause for {lock}, queues for {queue} and caches "
+        f"When a leader crashes{beside}, locks pause for {lock}, queues for {queue} and caches "
         f"for {cache}. Clients retry by themselves."
     )
 

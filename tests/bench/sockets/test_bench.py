@@ -139,6 +139,11 @@ def test_the_gaps_of_a_partition_are_measured(workload: str) -> None:
     assert found["workload"] == workload and found["gap_ms"]["max"] > 0
 
 
+def test_a_failover_is_measured_beside_idle_near_caches() -> None:
+    found = measured("failover", "--kills", "2", "--workload", "cache", "--idle-near-caches", "5")
+    assert found["idle_near_caches"] == 5 and len(found["kills"]) == 2
+
+
 def test_gaps_are_those_between_completed_operations() -> None:
     gaps = Gaps(2, 10.0)
     gaps.completed(0, 11.0)
