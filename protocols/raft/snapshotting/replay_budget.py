@@ -3,6 +3,9 @@
 A restart holds all entries after the snapshots in memory, and applies them. They share one budget,
 which grows with the snapshots. Beyond it, the group with the most takes a snapshot. Equally busy
 groups thus take turns, and each gets to twice its share before it pays for one.
+
+A write takes over twice as long to replay if it has an entry to itself. So entries count besides
+their bytes and operations, but at most as much again, which at most doubles the snapshots.
 """
 
 from __future__ import annotations
@@ -28,6 +31,9 @@ OPERATION_BYTES = 100
 
 OVERRUN_FACTOR = 1.5
 """Large requests wait while snapshots are so far behind that the budget is exceeded by this."""
+
+ENTRY_WORK_BYTES = 512
+"""Reading and decoding an entry takes as long as replaying this much of a batch."""
 
 CHECKS = 32
 """How often the groups are visited while the node applies `replay_bytes`."""
@@ -68,10 +74,12 @@ class ReplayBudget:
         return [one for one in groups if one.replica.hosting.can_snapshot() and not one.is_unloaded]
 
     def _is_exceeded(self, groups: list[Group]) -> bool:
+        entries = sum(group.growth.replay_entries for group in groups)
         size = sum(group.growth.replay_bytes for group in groups)
+        size += min(size, ENTRY_WORK_BYTES * entries)
         if size <= self.least_bytes:
             return False
-        operations = sum(group.growth.replay_operations for group in groups)
+        operations = entries + sum(group.growth.replay_operations for group in groups)
         saved_bytes = sum(group.snapshot.size for group in groups if group.snapshot)
         records = sum(group.growth.count_records(group.replica.size) for group in groups)
         records += saved_bytes // RECORD_BYTES

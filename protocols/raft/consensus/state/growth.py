@@ -18,7 +18,7 @@ class Growth:
         """What has been copied to later WAL segments since."""
         self.rewritten_at = 0
         """`Turn.applied_bytes` at the last such copy."""
-        self.replay_bytes = self.replay_operations = 0
+        self.replay_bytes = self.replay_operations = self.replay_entries = 0
         """What a restart would apply. Unlike `bytes`, which all replicas count alike, these also
         start anew at a snapshot that only this node takes."""
         self.saved_records: int | None = None
@@ -28,9 +28,10 @@ class Growth:
         self.bytes += size
         self.replay_bytes += size
         self.replay_operations += operations
+        self.replay_entries += 1
 
     def on_saving(self) -> None:
-        self.replay_bytes = self.replay_operations = 0
+        self.replay_bytes = self.replay_operations = self.replay_entries = 0
         self.saved_records = None
 
     def count_records(self, count: Callable[[], int]) -> int:
