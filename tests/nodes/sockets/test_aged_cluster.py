@@ -22,6 +22,8 @@ from support.ports import free_base
 
 SCALE = float(os.environ.get("AGED_SCALE", "1"))
 SESSIONS, DELAYED, DEAD, QUEUES = (int(SCALE * n) for n in (1_000_000, 2_000_000, 250_000, 5_000))
+LONE_WRITES, WRITERS = SESSIONS // 2, 6
+"""More writes than a restart may replay. So few writers seldom share an entry."""
 BATCH, DAY_S, WAIT_S = 500, 86_400, 600
 REMINDERS = [f"reminders-{n}" for n in range(4)]
 IMPORTS = [f"imports-{n}" for n in range(5)]
@@ -60,6 +62,14 @@ async def fill(cluster):
             await queue.put_many([task(n) for n in batch], delay=delay_s)
         for batch in batches(SESSIONS):
             await client.cache("sessions").set_many(dict(map(session, batch)), ttl=14 * DAY_S)
+        await asyncio.gather(*(write_alone(client, first) for first in range(WRITERS)))
+
+
+async def write_alone(client, first):
+    """End the log as a site's traffic does, with writes that are slower to replay than batches."""
+    sessions = client.cache("sessions")
+    for number in range(first, LONE_WRITES, WRITERS):
+        await sessions.set(*session(number), ttl=14 * DAY_S)
 
 
 def read_data(cluster):
