@@ -189,7 +189,7 @@ class FileBuilder:
         self._rows += rows
         self._used += total + len(rows) * ROW_BYTES
         self._work_left -= len(rows) + OBJECT_WORK
-        if min(self.room) <= 0:
+        if len(self._rows) >= BLOCK_ROWS or self._used >= self._block_bytes:
             self._end_block()
 
     def finish(self, files: Files) -> None:

@@ -9,7 +9,6 @@ record is soon packed (`packed/pages.py`).
 from __future__ import annotations
 
 import msgspec
-from msgspec.structs import astuple
 
 from ...plugin import Moment
 from ..messages import Row
@@ -115,9 +114,6 @@ class SealedRecord(Record, frozen=True):
     """A `Record`, for decoding its row."""
 
     row: SealedRow
-
-    def plain(self) -> Record:
-        return Record(*astuple(self))
 
 
 class DedupEntry(msgspec.Struct, array_like=True, frozen=True, gc=False):

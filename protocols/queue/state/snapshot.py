@@ -9,14 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import groupby, starmap
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Any, TypeAlias
 
 import msgspec
 from msgspec.structs import astuple
 
 from ...replica.body_files import BodyFile
-from ..messages import QueueSettings, Row
+from ..messages import QueueSettings
 from .causes import Cause
 from .outcomes import Failures
 from .packed.pages import PagedMap
@@ -292,16 +292,21 @@ def _sealed(chunks: _Chunks, priority: int, batches: list[SealedBatch]) -> Itera
 
 def _records(chunks: _Chunks, place: int, records: Iterable[Record]) -> Iterator[bytes]:
     def add(records: list[Record]) -> None:
-        for sealed, run in groupby(records, lambda record: type(record.row) is SealedRow):
+        for kind, run in groupby(records, attrgetter("row.__class__")):
             alike: list[Any] = list(run)
-            for record in alike if sealed else ():
-                chunks.describe(record.row.file)
-            chunks.add((SealedRecordPart if sealed else RecordPart)(place, alike))
+            if kind is SealedRow:
+                for file in dict.fromkeys([record.row.file for record in alike]):
+                    chunks.describe(file)
+                chunks.add(SealedRecordPart(place, alike))
+            else:
+                chunks.add(RecordPart(place, alike))
 
     def sizes() -> Iterator[int]:
         for record in records:
             pending.append(record)
-            yield _resident_size(record.row) + len(record.reason)
+            row = record.row
+            resident = len(row.group) if type(row) is SealedRow else size(row)
+            yield resident + len(record.reason)
 
     pending: list[Record] = []  # only one chunk's records are unpacked at a time
     for _ in chunks.cut(sizes()):
@@ -318,10 +323,6 @@ def _aside(chunks: _Chunks, parts: list[AsidePart]) -> Iterator[bytes]:
             chunks.describe(batch.file)
             total += len(batch.index)
         yield from chunks.add_whole(part, total)
-
-
-def _resident_size(row: Row) -> int:
-    return len(row.group) if type(row) is SealedRow else size(row)
 
 
 def _dedup(chunks: _Chunks, records: list[DedupEntry]) -> Iterator[bytes]:
@@ -417,7 +418,7 @@ def _restore_messages(queue: Queue, part: Part) -> None:
 
 def _restore_sealed(store: MessageStore, place: int, sealed: list[SealedRecord]) -> None:
     rows = [record.row for record in sealed]
-    records = list(starmap(Record, map(astuple, sealed)))  # `plain`, without its call
+    records = list(starmap(Record, map(astuple, sealed)))
     store.shared.files.claim_rows(store.name, rows)
     if len(records) < BULK_MIN or not _may_put_all(place, records):
         _restore_records(store, place, records)

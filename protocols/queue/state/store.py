@@ -453,6 +453,8 @@ class MessageStore:
         """Move the rows of these records, and then fresh ones, into the file until it is full."""
         usage = self.usage
         builder.begin_queue(self.name)
+        moved: list[Record] = []
+        sealed_rows: list[SealedRow] = []
         for message in ids:
             if builder.full:
                 break
@@ -465,11 +467,13 @@ class MessageStore:
                 block=builder.block, position=builder.position, size=total,
             )  # fmt: skip
             builder.add((row,), total)
-            usage.drop_record(record)
-            container[message] = record = replace(record, row=sealed)
-            usage.add_record(record)
+            container[message] = replace(record, row=sealed)
+            moved.append(record)
+            sealed_rows.append(sealed)
             if row.group:
                 self.groups.pack(row.group)
+        usage.drop_records(moved)
+        usage.add_sealed_records(sealed_rows)
         self.fresh.seal(builder, usage)
         self.pack(len(ids))
 

@@ -274,7 +274,6 @@ class PagedMap(Mapping[int, V]):
         size = saved = 0
         while self._packable and len(entries) < self._packing.page_entries and size < PAGE_BYTES:
             key, value = self._recent.popitem(last=False)
-            self._index.add(key, self._last_number)
             if saving := self._packing.saving(value):
                 entries[key] = encoded = Raw(_encode(value))
                 size += len(encoded)
@@ -283,6 +282,7 @@ class PagedMap(Mapping[int, V]):
             else:
                 entries[key] = _PLACEHOLDER
                 self._loose[key] = value
+        self._index.add_all(zip(entries, repeat(self._last_number)))
         if not self._recent:
             self._recent.clear()
         self._append(Page.of(entries), saved)

@@ -6,6 +6,7 @@ A packed record is still charged for its entries in the indexes of its `MessageS
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import astuple
 
 from ..records import MESSAGE_BYTES, RECORD_BYTES, Record, SealedRecord, SealedRow, text_memory
 from .pages import Packing
@@ -18,7 +19,7 @@ _decode_sealed = msgspec.msgpack.Decoder(SealedRecord).decode
 
 
 def _decode(encoded: msgspec.Raw) -> Record:
-    return _decode_sealed(encoded).plain()
+    return Record(*astuple(_decode_sealed(encoded)))
 
 
 def _waiting_saving(record: Record) -> int:
