@@ -47,7 +47,7 @@ def small_node(monkeypatch):
     monkeypatch.setattr(send_limit, "bytes_acked", node.acked.get)
     monkeypatch.setattr(send_limit, "monotonic", lambda: node.now)
     node.limit = send_limit.SendLimit(Counter(), lambda *_: True, node.closed.append)
-    node.limit.total_bytes = 8 * MIB
+    node.limit.total_bytes = 8 * MIB - 100
     for descriptor in node.acked:
         node.limit.on_route(b"%d" % descriptor, descriptor)
     return node
@@ -73,6 +73,7 @@ def test_only_the_clients_that_read_nothing_lose_their_connections(small_node):
     limit = small_node.limit
     for number in range(7):
         limit.send(b"%d" % number, MESSAGE)
+    assert not limit.has_room(b"7")
     small_node.now += send_limit.STALLED_S
     small_node.acked[0] += 1_000
     assert limit.has_room(b"7")
