@@ -308,11 +308,13 @@ class PlacementTable(StateMachine):
 
     def _place(self, operation: Place) -> None:
         row = self.groups.get(operation.group)
+        if row is None or not operation.nodes:
+            return
         # Ignore a plan made before one of its nodes started to leave, or died.
         placeable = self.placeable()
-        if row is not None and self._moment.supports(features.ROOM_FOR_MOVES):
-            placeable += row.voters  # They keep their copies if a move is given up.
-        if row is not None and operation.nodes and all(n in placeable for n in operation.nodes):
+        stays_put = sorted(operation.nodes) == row.voters
+        gives_up = stays_put and self._moment.supports(features.ROOM_FOR_MOVES)
+        if gives_up or all(node in placeable for node in operation.nodes):
             self.groups[row.group] = msgspec.structs.replace(row, nodes=operation.nodes)
 
     def _record_dead(self, nodes: Collection[NodeId]) -> None:

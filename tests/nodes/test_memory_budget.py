@@ -154,3 +154,17 @@ def test_other_resident_memory_lowers_the_limit_but_freed_memory_does_not(monkey
     assert limit(500, 900) < 500
     assert limit(500, 600) == 677
     assert limit(100, 950) < 100  # The freed memory was not reused.
+
+
+def test_the_shares_follow_the_free_pool_and_the_snapshots_in_transfer(monkeypatch):
+    monkeypatch.setattr(memory_budget, "available_bytes", lambda _: GIB)
+    monkeypatch.setattr(memory_budget, "resident_bytes", int)
+    cache, incoming, followed = MesiPlugin(), [0], []
+    cache.memory.measure_durable = int
+    node = NodeConfiguration.from_options({})
+    budget = MemoryBudget(node, [Harness().plugin, cache], str, lambda: incoming[0])
+    budget.follow(lambda shares, _: followed.append(sum(shares) // MIB))
+    pool = budget.update(members=1).queues
+    incoming[0] = 400 * MIB
+    assert budget.update(members=1).queues == pool - 400 * MIB
+    assert followed[0] - followed[1] == 200

@@ -721,7 +721,8 @@ def test_a_node_may_go_while_what_it_published_is_unread() -> None:
     run(test)
 
 
-def test_a_subscriber_that_does_not_read_is_disconnected(foreign: zmq.Context[Any]) -> None:
+@pytest.mark.parametrize("share", [publish_limit.BACKLOG_BYTES, 12 << 20])
+def test_a_subscriber_that_does_not_read_is_disconnected(foreign, share) -> None:
     async def test() -> None:
         node = Node()
         reader = SlowCaller()
@@ -736,7 +737,8 @@ def test_a_subscriber_that_does_not_read_is_disconnected(foreign: zmq.Context[An
             silent.connect(sockets.publish_endpoint)
             await eventually(lambda: sockets.counters["subscriptions"] == 2, "the subscriptions")
             frame = bytes(1 << 20)
-            for _ in range(2 * publish_limit.BACKLOG_BYTES // len(frame)):
+            sockets.set_memory(share, share)
+            for _ in range(2 * share // len(frame)):
                 sockets.publish(b"t", frame)
                 await eventually(lambda: reader.sockets.receive_published(TURN), "the frame")
             assert sockets.counters["send_full"] == 1

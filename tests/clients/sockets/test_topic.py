@@ -190,7 +190,7 @@ def test_event_streams_share_a_subscription(cluster, client, name, monkeypatch):
 
 def test_a_stream_that_is_behind_or_has_a_gap_is_flagged_alone(monkeypatch):
     async def main():
-        recent = shared_topics.Recent(None, "t")
+        recent = shared_topics.Recent(None, "t", shared_topics.Buffers())
         slow, fast = shared_topics.Reader(recent), shared_topics.Reader(recent)
         for body, gaps, missed in ((b"a", 0, False), (b"b", 0, False), (b"c", 1, True)):
             recent.add(body, gaps)
@@ -199,6 +199,21 @@ def test_a_stream_that_is_behind_or_has_a_gap_is_flagged_alone(monkeypatch):
         assert await slow.get(0) == TopicMessage(b"b", True)
 
     monkeypatch.setattr(shared_topics, "BUFFER_LENGTH", 2)
+    asyncio.run(main())
+
+
+def test_the_quietest_topics_give_up_their_buffers_and_flag_the_loss():
+    async def main():
+        buffers = shared_topics.Buffers()
+        buffers.limit_bytes = 2_500
+        topics = [shared_topics.Recent(None, name, buffers) for name in "abc"]
+        readers = [shared_topics.Reader(recent) for recent in topics]
+        for recent in topics:
+            recent.add(bytes(1_000), 0)
+        assert [len(recent.kept.buffer) for recent in topics] == [0, 1, 1]
+        topics[0].add(b"next", 0)
+        assert await readers[0].get(0) == TopicMessage(b"next", True)
+
     asyncio.run(main())
 
 

@@ -254,6 +254,15 @@ def test_a_home_copies_no_more_values_than_it_sends(queries):
     assert node.plugin.status()["homes"]["reads"] == RESPONSES_BYTES // MIB
 
 
+def test_a_turn_copies_no_more_values_than_the_nodes_share():
+    node = HomeNode(bytes(MIB))
+    node.plugin.set_memory(lines_bytes=MIB, read_bytes=2 * MIB)
+    results = [node.request(GET) for _ in range(4)]
+    assert [type(result) for result in results] == [Entry, Entry, Failure, Failure]
+    node.plugin.flush()
+    assert type(node.request(GET)) is Entry
+
+
 def test_large_fills_are_spread_over_rounds():
     harness = HomeNode(bytes(MIB)).harness
     home = harness.home

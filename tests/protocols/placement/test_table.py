@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -157,6 +158,17 @@ def test_only_nodes_that_stay_are_placed(table: Table) -> None:
         assert table.groups[1] == before
     table.do(Place(1, ("c", "b")))
     assert table.groups[1].nodes == ("c", "b") and table.groups[1].moving
+
+
+@pytest.mark.parametrize("version", [8, 9])
+def test_from_version_9_a_move_can_be_given_up_for_a_voter_that_leaves(table, version):
+    table.do(add("d"))
+    table.do(RecordMembers(1, 5, tuple((node, 1, True) for node in "abc")))
+    table.do(RemoveMember("a"))
+    table.do(Place(1, ("b", "c")))
+    table.attach(SimpleNamespace(moment=Moment(cluster_version=version)))
+    table.do(Place(1, ("b", "c", "a")))
+    assert ("a" in table.groups[1].nodes) == (version == 9)
 
 
 def test_a_node_that_moved_is_known_by_its_new_address(table: Table) -> None:

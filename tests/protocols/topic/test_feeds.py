@@ -488,3 +488,17 @@ def test_a_feed_that_ends_during_a_relay_gets_no_more(leader):
     leader.send(1, message())
     leader.send(CROWD[-1], UpdateFeed(0, 2, close=True))
     assert [client for client, _ in chain(*run_turns(leader))] == list(CROWD[:-1])
+
+
+def test_a_large_publish_waits_for_the_sockets_between_its_subscribers(leader, writer):
+    for number in range(3, 8):
+        Client(number, leader).subscribe()
+    leader.plugin.has_room = lambda: len(leader.notifications) < 2
+    writer.request(PublishRequest(topic="t", body=bytes(5_000)))
+    leader.send(writer.client, writer.next_call().operation)
+    leader.plugin.flush()
+    assert len(leader.notifications) == 2 and not leader.responses
+    assert leader.plugin.deadline() > leader.now(), "it does not spin"
+    leader.plugin.has_room = lambda: True
+    leader.plugin.flush()
+    assert len(leader.notifications) == 5 and leader.responses
