@@ -51,8 +51,8 @@ class Shares(NamedTuple):
     idempotency_records: int
     """The results that partitions keep for Idempotency-Keys. Requests with new keys get `Busy`."""
     superseded_state: int
-    """An allowance for replaced values that a snapshot in progress still needs. Large requests wait
-    while snapshots are behind (`ReplayBudget.is_overrun`)."""
+    """An allowance for snapshots and backups in progress: their buffers, and the replaced values
+    that they still need. Large requests wait while snapshots are behind."""
     http_uploads: int
     """Request bodies. Further ones stay in their sockets."""
     http_slow_uploads: int
@@ -80,7 +80,7 @@ _LEAST_AND_MOST_MIB = {
     "body_cache": (2, 16),
     "cached_lines": (2, 100),
     "idempotency_records": (1, 768),
-    "superseded_state": (4, 16),
+    "superseded_state": (12, 16),
     "http_uploads": (3, 64),
     "http_slow_uploads": (2, 256),
     "http_batch_reads": (4, 64),

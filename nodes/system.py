@@ -15,12 +15,13 @@ from pathlib import Path
 DESCRIPTORS = 8_192
 
 THREAD_STACK_BYTES = 2 << 20
+LARGE_BLOCK_BYTES = 256 << 10
 
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 _LIBC = ctypes.CDLL(None)
 _IS_GLIBC = hasattr(_LIBC, "malloc_trim")
-_M_ARENA_MAX = -8
+_M_MMAP_THRESHOLD, _M_ARENA_MAX = -3, -8
 
 monotonic_s = partial(time.clock_gettime, _CLOCK)
 """Seconds, monotonic; on Linux time spent suspended counts too."""
@@ -39,6 +40,12 @@ def use_one_heap() -> None:
     """Call it before any thread starts. `malloc_trim` does not shrink the heaps of threads."""
     if _IS_GLIBC:
         _LIBC.mallopt(_M_ARENA_MAX, 1)
+
+
+def map_large_blocks() -> None:
+    """Keep large blocks out of the heap, where they leave holes. Each then costs page faults."""
+    if _IS_GLIBC:
+        _LIBC.mallopt(_M_MMAP_THRESHOLD, LARGE_BLOCK_BYTES)
 
 
 def use_small_stacks() -> None:

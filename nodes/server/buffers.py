@@ -15,6 +15,7 @@ from ...protocols.session.plugin import SessionPlugin
 from ...protocols.topic.plugin import TopicPlugin
 from ..engine.engine import Engine
 from ..memory_shares import MOST, Shares, shares_of
+from ..system import map_large_blocks
 from .fair_queue import FairQueue
 from .memory_budget import Limits, MemoryBudget
 from .sender import Sender
@@ -22,6 +23,9 @@ from .sender import Sender
 REQUEST_COPIES = 3
 """A write in progress is also a log entry, a WAL batch and frames to followers, though not all at
 the same time."""
+
+SMALL_NODE_BYTES = 768 << 20
+"""Below this, the holes that large requests leave in the heap would take too much."""
 
 CLIENTS_PER_SHARE = 256
 """So many clients fit into `unreserved_requests` if all send as much as they may."""
@@ -49,6 +53,8 @@ class Buffers:
 
     def _set_shares(self, shares: Shares, _free_bytes: int) -> None:
         self.shares = shares
+        if self.budget.available < SMALL_NODE_BYTES:
+            map_large_blocks()
         self.requests.set_memory(shares.requests)
         self.sender.set_memory(shares.waiting_output, shares.unsent_output)
         self.sockets.set_memory(shares.unsent_output, shares.publications)

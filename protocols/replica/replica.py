@@ -306,6 +306,11 @@ class Replica:
         """An estimate of the machines' memory, as the node's limits count it. Not replicated."""
         return sum(hook(one, MachineHooks.memory_bytes)() for one in self.machines.values())
 
+    def discard_effects(self) -> None:
+        """Forget the notifications and new body files of entries that were applied before."""
+        self.take_notifications()
+        self.body_files.take_created()
+
     def stand_in_for(self, freed: Replica) -> None:
         """Make this empty replica show another's position and body files, which stay on disk."""
         self.applied = freed.applied

@@ -13,7 +13,7 @@ LABELS = {
     "session": """
         Locate Located OpenSession SessionOpened KeepAlive KeptAlive EndSession SessionEnded
         ExpireSession EmptySession Pulse Pulsed ListSessions SessionList Describe Described
-        WatchLeaders - ListClients ClientList
+        WatchLeaders - ListClients ClientList ReserveRoom RoomReserved -
     """,
     "lock": """
         Acquire Granted Queued Release Released - Inspect ListLocks LockStates Graph GraphEdges
@@ -32,7 +32,7 @@ LABELS = {
     "placement": """
         AddMember RemoveMember Changed HandOver HandingOver ListMembers MemberList DescribeRing
         Ring Found Place Report - ReadState StatePiece FinishUpgrade ReportBackup SetPlugin
-        - RecordLabels RecordDead
+        - RecordLabels RecordDead -
     """,
     "queue": """
         Declare Configure Declared Put Stored Settle Settled Attend Attended - Await Awaited -

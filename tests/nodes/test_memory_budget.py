@@ -79,7 +79,7 @@ def test_a_resource_limit_is_not_shared(tmp_path, monkeypatch):
     assert available_bytes(3, tmp_path) == 600
 
 
-@pytest.mark.parametrize("available", [512 * MIB, GIB, 24 * GIB])
+@pytest.mark.parametrize("available", [520 * MIB, GIB, 24 * GIB])
 def test_queues_and_caches_draw_on_one_pool(available):
     pool = divide(available, 0, 0).queues
     assert available * 0.85 - 97 * MIB < pool < available * 0.85

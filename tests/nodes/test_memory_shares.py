@@ -42,6 +42,7 @@ HOLDERS = {
     "bus/limits/send_limit.py BACKLOG_BYTES": "unsent_output",
     "nodes/gateway/cache_batches.py READ_BYTES_MAX": "http_batch_reads",
     "nodes/gateway/pacing.py BULK_IN_FLIGHT_BYTES": "http_uploads",
+    "nodes/server/buffers.py SMALL_NODE_BYTES": NO_MEMORY,
     "nodes/server/bulk_output.py turn_bytes": "unsent_output",
     "nodes/server/fair_queue.py unwritten_bytes": "requests",
     "nodes/server/housekeeping.py CACHE_BYTES": NO_MEMORY,
@@ -134,6 +135,6 @@ def test_the_manual_has_the_table():
     assert rows == [(name, str(least >> 20), str(most >> 20)) for name, least, most in pairs]
 
 
-@pytest.mark.parametrize(("mib", "pool_mib"), [(256, 90), (384, 218), (467, 300), (1024, 774)])
+@pytest.mark.parametrize(("mib", "pool_mib"), [(256, 82), (384, 210), (520, 346), (1024, 774)])
 def test_only_a_small_node_gives_up_some_of_its_pool(mib, pool_mib):
     assert pool_of(mib * MIB) // MIB == pool_mib

@@ -10,7 +10,7 @@ import pytest
 from coterie.__main__ import EX_USAGE, cli
 from coterie.bench.verification.chaos import command as chaos
 from coterie.clients.cli import child_process, supervisor
-from coterie.nodes.server import main, process
+from coterie.nodes.server import main, out_of_memory, process
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 
@@ -66,8 +66,9 @@ def error_codes(kind=click.ClickException):
 def test_the_table_lists_exactly_the_exit_codes_of_the_code(generator):
     assert list(generator["commands"](cli))  # imports every command, and so its errors
     of_lock = {supervisor.NOT_FOUND, supervisor.NOT_EXECUTABLE, child_process.LOST}
-    everything = {EX_USAGE} | of_lock | error_codes() | constants(main, process, chaos)
+    of_node = constants(main, out_of_memory, process)
+    everything = {EX_USAGE} | of_lock | error_codes() | of_node | constants(chaos)
     assert documented_codes() == everything
     assert documented_codes("`lock`") >= of_lock
     assert documented_codes("`chaos`") == constants(chaos)
-    assert documented_codes("`node`") == constants(main, process) - {0, 1}
+    assert documented_codes("`node`") == of_node - {0, 1}

@@ -510,8 +510,8 @@ def number_and_time_are_in_the_snapshot(patch: Patch) -> None:
 def only_what_is_applied_leaves_memory(patch: Patch) -> None:
     """The log is trimmed beyond what is applied."""
 
-    def trim(found: Any) -> None:
-        found.log.trim(found.log.surplus(found.settings.tail_bytes, found.log.last_index))
+    def trim(found: Any, tail_bytes: int) -> None:
+        found.log.trim(found.log.surplus(tail_bytes, found.log.last_index))
 
     patch.setattr(compaction, "trim", trim)
 

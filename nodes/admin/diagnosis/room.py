@@ -96,7 +96,7 @@ def problems(reports: Mapping[str, Report]) -> list[Reason]:
 def _waiting(reports: Mapping[str, Report]) -> Iterator[Reason]:
     lacks: dict[str, dict[int, Lack]] = {}
     for report in reports.values():
-        for group, *fields in report["placement"].get("room", {}).get("waiting", ()):
+        for group, *fields in report.get("placement", {}).get("room", {}).get("waiting", ()):
             lack = Lack(*fields)
             lacks.setdefault(lack.node, {})[group] = lack
     for node, by_group in lacks.items():

@@ -77,8 +77,7 @@ class _Reload:
         last_number = replica.number + self.group.settings.apply_operations
         while self.entries and replica.number < last_number and not self.is_complete:
             replica.apply(self.entries.popleft())
-            replica.take_notifications()
-            replica.body_files.take_created()
+            replica.discard_effects()
             if replica.number >= replica.digest_at:
                 replica.schedule_digest()
 

@@ -198,7 +198,7 @@ def test_seeds_combine_the_features() -> None:
 
 
 def test_most_upgrades_take_the_newest_step_and_the_others_begin_at_every_version() -> None:
-    runs = [Scenario(seed, Options()) for seed in range(1, 1001)]
+    runs = [Scenario(seed, Options()) for seed in range(1, 2001)]
     mixed = [run for run in runs if len({mode.durable for mode in run.caches.modes}) == 2]
     versions = [run.deployment.first_version for run in mixed]
     assert set(versions) == set(range(1, CLUSTER_VERSION + 1))

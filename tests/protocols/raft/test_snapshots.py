@@ -687,13 +687,16 @@ def test_a_replaced_replica_is_freed_without_further_input(cluster: RaftCluster)
 
 def test_a_transfer_waits_until_replaced_replicas_are_freed(cluster: RaftCluster) -> None:
     snapshots, group = cluster.nodes["n3"].snapshots, cluster.group("n3")
-    offer = InstallSnapshot(0, group.term, 0, cluster.compact("n1"), 0, b"")
-    snapshots.released.extend(iter([None]) for _ in range(SMALL.incoming_snapshots))
-    snapshots.on_install(group, "n1", offer)
-    assert not snapshots.incoming
+    snapshot = cluster.compact("n1")
+    piece = InstallSnapshot(
+        0, group.term, 0, snapshot, 0, cluster.disks["n1"].snapshots[0, snapshot][:32]
+    )
+    snapshots.released.append(iter([None]))
+    snapshots.on_install(group, "n1", piece)
+    assert snapshots.incoming[0].offset == 0
     cluster.flush("n3")
-    snapshots.on_install(group, "n1", offer)
-    assert snapshots.incoming
+    snapshots.on_install(group, "n1", piece)
+    assert snapshots.incoming[0].offset == 32
 
 
 def test_a_diverging_snapshot_is_refused_and_the_third_time_the_node_stops(
@@ -880,6 +883,6 @@ def test_a_deferred_snapshot_still_gets_a_response(cluster: RaftCluster) -> None
 
 def _incoming(cluster: RaftCluster, name: Snapshot) -> Any:
     message = InstallSnapshot(0, 2, 1, name, 0, b"")
-    made = IncomingSnapshot(message, cluster.nodes["n3"].replicas.make(0))
+    made = IncomingSnapshot(message, cluster.nodes["n3"].replicas.make(0), (0, 0))
     made.last_contact_at = cluster.time
     return made
