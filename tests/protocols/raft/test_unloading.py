@@ -3,7 +3,12 @@
 import pytest
 
 from coterie.protocols.errors import Code
-from coterie.protocols.raft.consensus.messages import InstallSnapshot, RequestPreVote
+from coterie.protocols.raft.consensus.messages import (
+    AppendEntries,
+    InstallSnapshot,
+    RequestPreVote,
+    TimeoutNow,
+)
 from coterie.protocols.raft.consensus.state.group import Role
 from coterie.protocols.raft.settings import Settings
 
@@ -79,6 +84,33 @@ def test_the_state_comes_back_from_disk_if_the_next_leader_sends_entries(cluster
     assert (snapshots.installed, snapshots.unloader.reloaded) == (0, 1)
     assert cluster.texts("n3", GROUP) == cluster.texts("n2", GROUP)
     assert len(cluster.texts("n3", GROUP)) == 25
+
+
+def test_entries_end_a_transfer_at_once_and_wait_until_the_state_is_back(cluster):
+    begin_transfer(cluster)
+    isolate(cluster, "n3")
+    group, snapshots = cluster.group("n3", GROUP), cluster.nodes["n3"].snapshots
+    last, applied = group.log.last_index, group.replica.applied
+    first, second = cluster.disks["n2"].read(GROUP, last + 1, 1_000)[:2]
+    work = cluster.work
+    cluster.work = lambda name, **more: 0 if name == "n3" else work(name, **more)
+    for entry in (first, second):
+        before = entry.index - 1, entry.term
+        cluster.hand(
+            "n1", "n3", AppendEntries(GROUP, group.term, *before, entry.index, 0, (entry,))
+        )
+    assert not snapshots.incoming
+    assert (group.log.last_index, group.replica.applied) == (last + 1, applied)
+    cluster.work = work
+    cluster.flush("n3")
+    assert len(cluster.texts("n3", GROUP)) == 13
+
+
+def test_an_unloaded_replica_accepts_no_leadership(cluster):
+    begin_transfer(cluster)
+    group = cluster.group("n3", GROUP)
+    cluster.hand("n1", "n3", TimeoutNow(GROUP, group.term))
+    assert group.role is Role.FOLLOWER
 
 
 def test_an_unloaded_replica_does_not_campaign_and_takes_no_snapshot(cluster):
