@@ -50,7 +50,8 @@ class PartitionMap:
 
     def last_contact_at(self, number: GroupId) -> float:
         """When a partition's leader last responded."""
-        return self.groups[number].last_contact_at
+        group = self.groups.get(number)
+        return LONG_AGO if group is None else group.last_contact_at
 
     def log_time_us(self, number: GroupId, now: float) -> int | None:
         """Estimate a partition's log time, or return None if there is no recent report."""

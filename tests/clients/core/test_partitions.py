@@ -851,3 +851,7 @@ def test_a_client_whose_cluster_is_gone_closes_in_time(cluster: PartitionedClust
     assert client.core.closed and client.core.deadline() is None
     assert [type(result) for result in ended] == [CoterieError]
     assert PingedTally.name == "tally"
+
+
+def test_a_partition_that_was_never_used_has_had_no_contact():
+    assert TallyClient(PartitionedCluster()).core.last_contact_at(1) < 0
