@@ -290,9 +290,9 @@ def wait_for_replication(
 ) -> None:
     """Wait until every member is up, caught up and voting, and no partition has to move.
 
-    Run it before you stop the next node. It also waits through a loss of quorum, but not for a dead
-    member that has been replaced. At the timeout it exits 69 if `coterie status` would fail, and
-    otherwise 75.
+    Run it before you stop the next node. It also waits through a loss of quorum. It does not wait
+    for a dead member that has been replaced, or for a move that only evens out the nodes and has no
+    room. At the timeout it exits 69 if `coterie status` would fail, and otherwise 75.
     """
     deadline = _deadline(timeout)
     addresses, refill = listed(endpoints), Refill()
@@ -317,7 +317,8 @@ def wait_for_replication(
             if not obstacle:
                 break
             if time.monotonic() >= deadline:
-                steps = [f"\n  {p}" for p in found.pending if p.next_step != WAIT]
+                waits = [one for one in found.problems if one.code == Cause.MOVE_WAITS]
+                steps = [f"\n  {p}" for p in (*found.pending, *waits) if p.next_step != WAIT]
                 error = NotInTime if status.ok else NoQuorum
                 raise error(f"timed out: {obstacle}{''.join(steps)}")
     if as_json:
@@ -336,7 +337,7 @@ def _obstacle(cluster: Administration, found: Diagnosis, refill: Refill) -> tupl
         return 0, found.errors[0].message
     try:
         changing = [row for row in cluster.members() if row.state != "member"]
-        moves = cluster.ring().remaining
+        moves = max(0, cluster.ring().remaining - len(room.waiting_groups(found.problems)))
     except (Unavailable, Busy) as error:
         return 0, str(error)
     obstacles = [refill.note] if refill.nodes else []

@@ -162,6 +162,7 @@ def assemble(
             settings.repair_s,
         )
         raft.hosted.avoids_leading = placement.avoids_leading
+        engine.postponed_moves = placement.room.postponed
         placement.room.size_of = lambda group: _size_of(replicas[group])
     if sessions := named.pop(SESSIONS, None):
         sessions.supported = raft.supported

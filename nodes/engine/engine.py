@@ -167,6 +167,8 @@ class Engine:
         self.access: Access | None = None
         self.refusing: Failure | None = None
         """While set (full or slow disk), client operations fail with this. Queries still run."""
+        self.postponed_moves: Callable[[float], Sequence[GroupId]] = lambda _: ()
+        """The groups whose moves wait for room at a time. The assembly replaces it."""
         self.records_are_full = False
         """While set, operations with new idempotency keys are refused. The server sets it."""
 

@@ -141,6 +141,7 @@ class HealthMonitor:
         assert isinstance(raft, Raft)
         self._raft = raft
         self._host = engine.host
+        self._postponed_moves = engine.postponed_moves
         self._bodies = engine.bodies.store
         self._node = raft.identity.node
         self._progress: dict[GroupId, _Progress] = {}
@@ -168,8 +169,10 @@ class HealthMonitor:
             self._healthy_until = -FOREVER
             return [disk_full(self._node)]  # it follows no leader, for that reason alone
         causes = [(CONTROL, self._control_cause(table, lag[CONTROL]))]
+        postponed = self._postponed_moves(now)
         for row, nodes in zip(table.groups.values(), table.target(), strict=True):
-            cause = self._partition_cause(row, self._node in nodes, lag.get(row.group), now)
+            targeted = self._node in nodes and row.group not in postponed
+            cause = self._partition_cause(row, targeted, lag.get(row.group), now)
             causes.append((row.group, cause))
         if table.dead and not self._proven and not self._raft.turn.restarted:
             # The next machine is replaced on this signal, and a dead voter is a failure already.

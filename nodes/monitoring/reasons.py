@@ -76,6 +76,7 @@ ADVISORY = frozenset(
         Cause.SETTINGS,
         Cause.IDEMPOTENCY,
         Cause.ZONES,
+        Cause.MOVE_WAITS,
         Cause.NO_ROOM_TO_REPAIR,
         Cause.SLOW_DISK,
         Cause.SLOW_LINK,

@@ -278,9 +278,15 @@ class RoomReport(Message, frozen=True, tag=21):
     sizes: tuple[tuple[int, Size], ...]
 
 
+class MovesWait(Message, frozen=True, tag=22):
+    """Answers a `RoomReport`: the moves of these groups wait for room."""
+
+    groups: tuple[int, ...]
+
+
 MESSAGES: tuple[type[Message], ...] = (
     AddMember, RemoveMember, Changed, TransferLeadership, TransferStarted, ListMembers, MemberList,
     DescribeRing, Ring, CreatePartitions, Place, RecordMembers, MembersReport, ReadState,
     StatePiece, FinishUpgrade, ReportBackup, SetPlugin, Labels, RecordLabels, RecordDead,
-    RoomReport,
+    RoomReport, MovesWait,
 )  # fmt: skip

@@ -51,6 +51,7 @@ from .messages import (
     MemberList,
     MemberRow,
     MembersReport,
+    MovesWait,
     ReadState,
     RecordDead,
     RecordLabels,
@@ -340,12 +341,17 @@ class PlacementPlugin(Replicated):
     # --- events ---------------------------------------------------------------------------------
 
     def on_message(self, sender: NodeId, message: Message) -> None:
+        if isinstance(message, MovesWait):
+            self.room.on_moves_wait(message.groups, self.port.now())
+            return
         assert isinstance(message, MembersReport | Labels | RoomReport)
         if not self._leads(CONTROL):
             return
         if isinstance(message, RoomReport):
             self.room.on_report(sender, message, self.port.now())
             self._due_at = min(self._due_at, self.port.now() + BUSY_POLL_S)
+            if self._waiting:
+                self._tell(sender, MovesWait(tuple(self._waiting)))
         elif isinstance(message, MembersReport):
             self._record(RecordMembers(message.group, message.index, message.members))
         elif self._table().awaits_labels(sender, message):
@@ -354,11 +360,14 @@ class PlacementPlugin(Replicated):
             self._repair.on_labels(sender)
 
     def _tell_control(self, message: MembersReport | Labels | RoomReport) -> None:
-        leader = self.port.leader(CONTROL)[0]
-        if leader == self.port.node:
-            self.on_message(leader, message)
-        elif leader is not None:
-            self.port.send(leader, message)
+        if (leader := self.port.leader(CONTROL)[0]) is not None:
+            self._tell(leader, message)
+
+    def _tell(self, node: NodeId, message: Message) -> None:
+        if node == self.port.node:
+            self.on_message(node, message)
+        else:
+            self.port.send(node, message)
 
     def on_applied(self, group: GroupId, token: Any, results: Sequence[Result]) -> None:
         if isinstance(token, Request):

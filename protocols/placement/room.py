@@ -1,8 +1,8 @@
 """Decides whether a node has room for more partitions, from the nodes' `RoomReport`s.
 
 A node may take a partition if it then uses at most nine tenths of each limit, which leaves room for
-growth. It may also become as full as a node that holds the partition now. Otherwise a new machine
-could not replace a dead one in a nearly full cluster.
+growth. It may also become as full as a node that has all of the same partitions. Otherwise a new
+machine could not replace a dead one in a nearly full cluster of three.
 
 The planner, `coterie status` and `coterie member remove` all use this rule.
 """
@@ -63,8 +63,13 @@ class Room:
         margin: float = 0.0,
     ) -> Lack | None:
         """What a node that has reported lacks to hold these groups. `givers` have the new ones."""
+        groups = list(groups)
         used = self._used(groups)
-        theirs = [self._ratios(giver) for giver in givers if giver in self.reports]
+        theirs = [
+            self._ratios(giver)
+            for giver in givers
+            if giver in self.reports and all(group in self.held.get(giver, ()) for group in groups)
+        ]
         for index, limit in enumerate(_limits(self.reports[node].capacity)):
             allowed = max([FULLEST, *(ratios[index] + TOLERANCE for ratios in theirs)]) + margin
             if 0 < allowed * limit < used[index]:

@@ -22,6 +22,15 @@ class RoomReports:
         self.size_of: Callable[[GroupId], Size] = lambda _: Size()
         self._sent_at = -FOREVER
         self._received: dict[NodeId, tuple[float, RoomReport]] = {}
+        self._postponed: tuple[GroupId, ...] = ()
+        self._postponed_until = -FOREVER
+
+    def on_moves_wait(self, groups: tuple[GroupId, ...], now: float) -> None:
+        self._postponed, self._postponed_until = groups, now + VALID_S
+
+    def postponed(self, now: float) -> tuple[GroupId, ...]:
+        """The groups whose moves wait for room, as the leader has last said."""
+        return self._postponed if now < self._postponed_until else ()
 
     def own(self, held: Iterable[GroupId]) -> RoomReport:
         sizes = tuple((group, self.size_of(group)) for group in held if group != CONTROL)

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from coterie.__main__ import cli
-from coterie.nodes.admin.diagnosis import room
+from coterie.nodes.admin.diagnosis import Diagnosis, room
 from coterie.nodes.cli import members
 from coterie.nodes.monitoring.reasons import Cause
 from coterie.protocols.placement.balance import place_evenly
@@ -80,3 +80,13 @@ def test_a_removal_that_cannot_fit_must_be_forced(monkeypatch, full, flags, is_r
     assert cluster.remove.called == is_removed
     if not is_removed:
         assert result.exit_code == 69 and "b lacks 18.5 MiB of memory" in result.output
+
+
+@pytest.mark.parametrize(("remaining", "is_complete"), [(1, True), (2, False)])
+def test_member_wait_passes_over_a_move_that_has_no_room(remaining, is_complete):
+    cluster = MagicMock()
+    cluster.members.return_value, cluster.ring.return_value = [], Ring(1, 3, (), remaining)
+    problems = room.problems(site("abcd", 0.8, waiting=[[3, "b", "memory", MIB]]))
+    found = Diagnosis(*[0] * len(Diagnosis._fields))._replace(problems=problems)
+    _, obstacle = members._obstacle(cluster, found, MagicMock(nodes=()))
+    assert (not obstacle) == is_complete

@@ -11,6 +11,7 @@ from typing import Any
 
 from ....clients.errors import CoterieError
 from ....nodes.admin.administration import CLOSE_ENTRIES, Administration
+from ....nodes.admin.diagnosis import room
 from ....nodes.identity import FILE
 from ....nodes.local.cluster import LocalCluster
 from ....protocols.plugin import CONTROL
@@ -97,7 +98,7 @@ class ObservedCluster(LocalCluster):
 
     def unconverged(self) -> str:
         """Describe what has not converged. Return "" when every node is up and caught up, and no
-        group is moving."""
+        group is moving. A move may wait for room."""
         plans = {self.name(index): index for index in self.indexes}
         down = [name for name, index in plans.items() if not self.running(index)]
         if down:
@@ -112,8 +113,8 @@ class ObservedCluster(LocalCluster):
                 found = _behind(described, incarnations)
                 if found:
                     return found
-                left = cluster.ring().remaining
-                return f"{left} groups move" if left else ""
+                left = cluster.ring().remaining - len(room.waiting_groups(room.problems(described)))
+                return f"{left} groups move" if left > 0 else ""
         except CoterieError as error:
             return str(error)
 

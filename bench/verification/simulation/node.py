@@ -23,7 +23,7 @@ from ....nodes.storage.space import SpaceMonitor
 from ....nodes.storage.wal import CorruptLog
 from ....protocols import features
 from ....protocols.bodies.messages import BlocksFetched, DiskReport, FetchBlocks, FilesInUse
-from ....protocols.placement.messages import Capacity, Labels, RoomReport
+from ....protocols.placement.messages import Capacity, Labels, MovesWait, RoomReport
 from ....protocols.placement.plugin import PlacementPlugin
 from ....protocols.plugin import CONTROL, Failure, Message, Request, Result
 from ....protocols.queue.plugin import QueuePlugin
@@ -72,6 +72,7 @@ FIRST_VERSION: dict[type[Message], int] = {
     StoppedResponse: 7,
     PluginState: 8,
     RoomReport: 9,
+    MovesWait: 9,
 }
 """A node of an earlier cluster version cannot decode these peer messages."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 
 import msgspec
@@ -91,6 +91,11 @@ def describe(lack: Lack) -> str:
 def problems(reports: Mapping[str, Report]) -> list[Reason]:
     """The moves that wait for room. If none does, the losses that could not be repaired."""
     return list(_waiting(reports)) or list(_unrepairable(Forecast(reports)))
+
+
+def waiting_groups(reasons: Iterable[Reason]) -> set[int]:
+    """The groups whose moves wait for room."""
+    return {group for one in reasons if one.code == Cause.MOVE_WAITS for group in one.groups}
 
 
 def _waiting(reports: Mapping[str, Report]) -> Iterator[Reason]:

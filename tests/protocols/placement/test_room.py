@@ -70,6 +70,14 @@ def test_a_new_machine_may_become_as_full_as_the_old_ones():
     assert found.places == [Place(1, tuple("abd"))]
 
 
+def test_survivors_do_not_lift_each_other_past_their_limits():
+    rows = [placed(1, "abc"), placed(2, "abd"), placed(3, "bcd"), placed(4, "acd")]
+    sizes = [Size(caches=300), Size(caches=300), Size(caches=300), Size(caches=20)]
+    same = dict.fromkeys("abd", Capacity(pool=1_000))
+    found = planned(rows, ["abd"] * 4, sizes, "c", **same)
+    assert list(found.waiting) == [1, 3, 4]
+
+
 def test_a_move_that_outgrows_its_room_is_given_up_before_the_node_is_full():
     def places(size):
         rows = [placed(1, "bad", voters="abc")]
