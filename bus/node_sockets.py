@@ -360,9 +360,14 @@ class NodeSockets(SocketSet):
             self._clients_traffic.sent(frame)
         return True
 
-    def has_room(self, route: bytes | None = None) -> bool:
+    def has_room(self, route: bytes | None = None, size: float = math.inf) -> bool:
         """Whether a large frame should be sent now, to this client or to any."""
-        return self._send_limit.has_room(route)
+        relayed = self._relayed
+        if route is None:
+            return self._send_limit.has_room() and relayed.send_limit.has_room()
+        if route in relayed.links:
+            return relayed.send_limit.has_room(None, size)  # Its link is not its own.
+        return self._send_limit.has_room(route, size)
 
     def set_memory(self, unsent_bytes: int, published_bytes: int) -> None:
         """Bound what waits for clients that do not read, and for subscribers that do not."""

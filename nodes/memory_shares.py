@@ -2,7 +2,8 @@
 
 Stored data has the pool. The buffers divide what the pool, the idle process and the connections
 leave, and half of what is free in the pool. Each has its `LEAST` on the smallest node when that is
-full. With more memory they all grow in step, up to `MOST`.
+full. With more memory they all grow in step, up to `MOST`. The other half of what is free goes to
+the `BORROWERS`.
 """
 
 from __future__ import annotations
@@ -92,6 +93,11 @@ _LEAST_AND_MOST_MIB = {
 LEAST = Shares(**{name: least * MIB for name, (least, _) in _LEAST_AND_MOST_MIB.items()})
 MOST = Shares(**{name: most * MIB for name, (_, most) in _LEAST_AND_MOST_MIB.items()})
 
+BORROWERS = (
+    "unsent_output", "idempotency_records", "http_slow_uploads", "http_unsent", "http_streams",
+)  # fmt: skip
+"""These refuse or drop when they have no room, where the others mostly wait."""
+
 
 def pool_of(available: int) -> int:
     """The bytes that queues and caches may store together."""
@@ -105,4 +111,8 @@ def shares_of(available: int, free: int = 0) -> Shares:
     full_growth = sum(MOST) - sum(LEAST)
     growth = min(max(0, left - sum(LEAST)), full_growth)
     pairs = zip(LEAST, MOST, strict=True)
-    return Shares(*[least + (most - least) * growth // full_growth for least, most in pairs])
+    grown = Shares(*[least + (most - least) * growth // full_growth for least, most in pairs])
+    loan = free // 2 // len(BORROWERS)
+    return grown._replace(
+        **{name: min(getattr(grown, name) + loan, getattr(MOST, name)) for name in BORROWERS}
+    )

@@ -12,6 +12,9 @@ bound too. Senders that can wait ask `has_room` first:
 | half | Connections with a backlog wait |
 | three quarters | All wait, and the connections that make no progress are closed |
 | all | Large messages are dropped |
+
+Slow readers of large values can hold all of that for long. So a modest message is exempt, as long
+as the modest backlogs take less than a quarter.
 """
 
 from __future__ import annotations
@@ -27,6 +30,8 @@ from ..zeromq.tcp_info import bytes_acked
 
 SMALL_BYTES = 4 * 1024
 """Messages up to this size are not counted."""
+
+MODEST_BYTES = 256 * 1024
 
 RESERVED_BYTES = 1024 * 1024
 """A connection is behind if more than this is unacknowledged."""
@@ -75,6 +80,8 @@ class SendLimit:
         self._progress_at: dict[bytes, float] = {}
         """For each route with any backlog, when that began or last fell."""
         self._unacknowledged_bytes = 0
+        self._modest_bytes = 0
+        """The sum of the backlogs up to `MODEST_BYTES`."""
         self._refresh_at = 0.0
 
     def on_route(self, route: bytes, descriptor: int) -> None:
@@ -85,9 +92,9 @@ class SendLimit:
         self._routes[descriptor] = route
         self._connections[route] = _Connection(descriptor)
 
-    def has_room(self, route: bytes | None = None) -> bool:
+    def has_room(self, route: bytes | None = None, size: float = math.inf) -> bool:
         """Whether a large message should be sent now, to this route or to any."""
-        if self._is_below(self.total_bytes / 2):
+        if self._is_below(self.total_bytes / 2) or self._is_exempt(route, size):
             return True
         if route in self._progress_at:
             return False
@@ -97,12 +104,17 @@ class SendLimit:
         """Return False if the message was dropped."""
         if len(message) <= SMALL_BYTES:
             return self._send(route, message)
-        if not (self._is_below(self.total_bytes) and self._is_within_limit(route)):
+        fits = self._is_below(self.total_bytes) or self._is_exempt(route, len(message))
+        if not (fits and self._is_within_limit(route)):
             self._counters["send_full"] += 1
             return False
         if sent := self._send(route, message):
             self._on_sent(route, len(message))
         return sent
+
+    def _is_exempt(self, route: bytes | None, size: float) -> bool:
+        backlog = self._connections[route].backlog if route in self._progress_at else 0
+        return backlog + size <= MODEST_BYTES and self._modest_bytes < self.total_bytes / 4
 
     @property
     def _crowded_bytes(self) -> float:
@@ -162,11 +174,16 @@ class SendLimit:
         elif backlog < connection.backlog or not connection.backlog:
             self._progress_at[route] = monotonic()
         self._unacknowledged_bytes += backlog - connection.backlog
+        self._modest_bytes += _if_modest(backlog) - _if_modest(connection.backlog)
         connection.backlog = backlog
         self._behind_bytes -= self._behind.pop(route, 0)
         if backlog > RESERVED_BYTES:
             self._behind[route] = backlog
             self._behind_bytes += backlog
+
+
+def _if_modest(backlog: int) -> int:
+    return backlog if backlog <= MODEST_BYTES else 0
 
 
 def _is_full(descriptor: int) -> bool:

@@ -113,7 +113,10 @@ class Core:
         self._completions = completions = Completions()
         abandoned = AbandonedCalls()
 
-        self._control_calls = ControlCalls(plugins, outbox, completions, abandoned, sizes.initial)
+        self._backlog = backlog = Backlog(outbox, sizes)
+        self._control_calls = ControlCalls(
+            plugins, outbox, completions, abandoned, sizes.initial, backlog.control
+        )
         self._sessions = SessionManager(self._control_calls, outbox, discovery, name, session_ttl)
         self._control = ControlChannel(
             self._control_calls,
@@ -131,7 +134,6 @@ class Core:
         self._routes = routes = PartitionMap(nodes, discovery)
         self._plugins = PluginHost(routes, outbox, discovery)
         self.watch.poll_handlers.append(self._plugins.on_notifications_lost)
-        self._backlog = backlog = Backlog(outbox, sizes)
         self._partition_calls = PartitionCalls(routes, completions, abandoned, backlog, timeout)
         self._partitions = PartitionChannel(
             self._partition_calls,
@@ -287,6 +289,8 @@ class Core:
         self._sessions.check_expiry(now)
         self._partitions.flush(self.not_after_us, now)
         self._control.flush(now)
+        if self._backlog.control.waiting:
+            self._backlog.release(self._partition_calls.active, now)
         outbox = self._outbox
         self.express = outbox.take_express(now) if outbox.probes or outbox.express else ()
         return outbox.take(now)

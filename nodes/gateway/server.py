@@ -299,7 +299,9 @@ class Gateway:
 
     def _require_room(self, request: web.BaseRequest, result: Response, size: int) -> None:
         """Raise `HttpError` if a large response has no room, and its request can be repeated."""
-        is_read = request.method == "GET" or type(result.content) in (ReceivedList, StoredEntries)
+        is_read = request.method == "GET" or type(result.content) is StoredEntries
+        if type(result.content) is ReceivedList:
+            is_read = "Idempotency-Key" not in request.headers  # With one, its leases would stay.
         if is_read and self._listener is not None and not self._listener.make_room(size):
             text = "too many large responses wait for their callers at this node; retry later"
             raise HttpError(429, "Busy", text)

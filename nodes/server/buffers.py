@@ -43,6 +43,7 @@ class Buffers:
     requests: FairQueue
     sender: Sender
     shares: Shares = MOST
+    _when_full: Shares = MOST
 
     def attach(self) -> None:
         self.budget.follow(self._set_shares)
@@ -62,7 +63,7 @@ class Buffers:
         self.engine.bodies.store.unwritten_max = shares.unwritten_bodies
         # Clients remember this limit, and a restart comes without notice. So both assume a full
         # pool. A restart replays the log before it uses the other buffers.
-        when_full = shares_of(self.budget.available)
+        when_full = self._when_full = shares_of(self.budget.available)
         replay_bytes = min(self.raft.settings.replay_bytes, sum(when_full) // 2)
         self.raft.snapshots.replay_budget.least_bytes = replay_bytes
         for plugin in self.plugins:
@@ -78,9 +79,18 @@ class Buffers:
                 plugin.set_memory(shares.topic_relay)
                 plugin.has_room = self.sockets.has_room
 
+    def lasting_bytes(self) -> int:
+        """What would not drain within seconds if stored data grew, and so counts in the pool."""
+        records = max(0, self._record_bytes() - self._when_full.idempotency_records)
+        return self.raft.snapshots.incoming_bytes() + records
+
+    def _record_bytes(self) -> int:
+        return sum([replica.keyed.memory_bytes() for replica in self.engine.replicas.values()])
+
     def _on_divided(self, limits: Limits) -> None:
         self.raft.snapshots.replay_budget.spare_memory_bytes = limits.replay
         share = self.shares.idempotency_records
-        records = sum([replica.keyed.memory_bytes() for replica in self.engine.replicas.values()])
-        # On a large machine, only the limit of each partition applies.
-        self.engine.records_are_full = share < MOST.idempotency_records and records >= share
+        is_small = (
+            share < MOST.idempotency_records
+        )  # Otherwise only each partition's limit applies.
+        self.engine.records_are_full = is_small and self._record_bytes() >= share

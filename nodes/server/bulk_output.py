@@ -46,11 +46,11 @@ class _Waiting(NamedTuple):
 class BulkOutput:
     """`pace` must see the effects of every turn. It looks only at the output of `plugins`.
 
-    `has_room` tells whether the sockets take a large frame for a client's route.
+    `has_room` tells whether the sockets take a frame of a size for a client's route.
     """
 
     def __init__(
-        self, limits: OutputLimits, plugins: Container[str], has_room: Callable[[Any], bool]
+        self, limits: OutputLimits, plugins: Container[str], has_room: Callable[[Any, int], bool]
     ) -> None:
         self._plugins = plugins
         self.limits = limits
@@ -79,6 +79,7 @@ class BulkOutput:
             self._filter("notifications", effects.notifications)
         if effects.messages:
             self._filter("messages", effects.messages)
+        self.is_blocked = False
         if self._waiting:
             self._release(effects)
         while self._refused:
@@ -103,7 +104,8 @@ class BulkOutput:
         if size <= self.limits.small_bytes:
             return True
         waiting = _Waiting(field, key, item, size)
-        if not self._waiting and self._bytes_left > 0 and self._may_send(receiver, waiting):
+        is_next = not self._waiting or (self.is_blocked and receiver not in self._waiting)
+        if is_next and self._bytes_left > 0 and self._may_send(receiver, waiting):
             self._bytes_left -= size
             return True
         limit_bytes = self.limits.waiting_bytes // (2 if receiver in self._waiting else 1)
@@ -118,7 +120,7 @@ class BulkOutput:
 
     def _may_send(self, receiver: Hashable, waiting: _Waiting) -> bool:
         """Windows bound what goes to peers."""
-        return waiting.field == "messages" or self._has_room(receiver)
+        return waiting.field == "messages" or self._has_room(receiver, waiting.size)
 
     def _release(self, effects: Effects) -> None:
         blocked = {}

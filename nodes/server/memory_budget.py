@@ -72,7 +72,7 @@ def divide(
     incoming: int = 0,
 ) -> Limits:
     """Of `caches_use`, the `evictable` bytes give way to queues. Caches may grow to `promised`
-    bytes whatever the queues use. Snapshots in transfer have `incoming` bytes of the pool."""
+    bytes whatever the queues use. Other holders have `incoming` bytes of the pool."""
     pool = _pool(available, uncounted) - incoming
     kept_for_caches = max(caches_use - evictable, min(promised, int(pool * PROMISED_SHARE)))
     for_caches = _limit(available, pool - queues_use)
@@ -84,7 +84,10 @@ def divide(
 
 
 class MemoryBudget:
-    """`wake` gives the named plugin a turn. `incoming_bytes` is `Snapshots.incoming_bytes`."""
+    """`wake` gives the named plugin a turn.
+
+    `incoming_bytes` returns what takes from the pool for a while, such as snapshots in transfer.
+    """
 
     def __init__(
         self,

@@ -204,7 +204,7 @@ class NodeProcess:
             self._space,
         )
         self._memory_budget = MemoryBudget(
-            configuration, plugins, self.engine.called, self.engine.log.snapshots.incoming_bytes
+            configuration, plugins, self.engine.called, lambda: self._buffers.lasting_bytes()
         )
         self._buffers = Buffers(
             budget=self._memory_budget,

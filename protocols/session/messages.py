@@ -241,6 +241,8 @@ class ReserveRoom(Query, frozen=True, tag=20):
     number: int
     in_flight: ByteCount
     wanted: ByteCount
+    is_slow: bool = False
+    """Whether its last large request took long, as on a slow link."""
 
 
 class RoomReserved(Result, frozen=True, tag=21):

@@ -4,7 +4,9 @@ libzmq reads whatever arrives, and its limits count the messages of each connect
 one would let every client put its largest request into the node's memory. So a client reserves room
 first (`clients/core/sending/reservations.py`), and keeps it until it has the responses.
 
-Clients get room in the order in which they began to wait. None of this is replicated.
+A grant is held for the whole upload. So slow clients, modest requests and all others wait in
+separate lines, and a line that holds nothing may always take one request. Within a line, clients
+get room in the order in which they began to wait. None of this is replicated.
 """
 
 from __future__ import annotations
@@ -21,9 +23,23 @@ SPARE_DIVISOR = 4
 """A client that waits for nobody gets this part of what is free in the first half of the room. That
 saves it the next round trips, and leaves the second half to exact reservations."""
 
+MODEST_BYTES = 256 << 10
+
+
+class _Line:
+    """Its clients get room while all reservations take at most the part `share` of it."""
+
+    def __init__(self, share: float) -> None:
+        self.share = share
+        self.reserved_bytes = 0
+        self.waiting: OrderedDict[ClientId, None] = OrderedDict()
+
 
 class _Reservation(msgspec.Struct):
+    """Its bytes count in `line`, which is that of the client's last grant."""
+
     request: ReserveRoom
+    line: _Line
     expires_at: float
     granted: int = 0
 
@@ -35,10 +51,17 @@ class Reservations:
         self.room_bytes = 0
         self.unreserved_bytes = 0
         """What each client may have in flight without a reservation. 0 means any amount."""
-        self.reserved_bytes = 0
         self._reservations: OrderedDict[ClientId, _Reservation] = OrderedDict()
         """Ordered by expiry."""
-        self._waiting: OrderedDict[ClientId, None] = OrderedDict()
+        self._modest, self._large, self._slow = self._lines = _Line(1), _Line(1), _Line(0.5)
+
+    @property
+    def reserved_bytes(self) -> int:
+        return sum([line.reserved_bytes for line in self._lines])
+
+    @property
+    def has_waiters(self) -> bool:
+        return any(line.waiting for line in self._lines)
 
     def reserve(self, client: ClientId, request: ReserveRoom, now: float) -> int:
         """Replace or renew a client's reservation. Return what it has been granted so far."""
@@ -46,33 +69,34 @@ class Reservations:
         if present is not None and request.number < present.request.number:
             return 0
         if present is None or request.number > present.request.number:
-            self._end(client)
-            present = self._reservations[client] = _Reservation(request, now)
-            self.reserved_bytes += request.in_flight
-            if not request.wanted:
-                self._waiting.pop(client, None)
-            elif not self._waiting and self._fits(request):
-                self._grant(present)
-            else:
-                self._waiting[client] = None
+            line = self._line_of(request)
+            self._end(client, keeps_place_in=line if request.wanted else None)
+            held_in = line if present is None else present.line
+            present = self._reservations[client] = _Reservation(request, held_in, now)
+            held_in.reserved_bytes += request.in_flight
+            if request.wanted and not line.waiting and self._fits(request, line):
+                self._grant(present, line)
+            elif request.wanted:
+                line.waiting[client] = None
         present.expires_at = now + RESERVATION_S
         self._reservations.move_to_end(client)
         return present.granted
 
     def advance(self, now: float) -> Iterator[tuple[ClientId, RoomNotification]]:
         """End the expired reservations, and yield the grants for the clients that waited."""
+        if not self._reservations:
+            return
         while now >= self.deadline():
-            client = next(iter(self._reservations))
-            self._end(client)
-            self._waiting.pop(client, None)
-        while self._waiting:
-            client = next(iter(self._waiting))
-            reservation = self._reservations[client]
-            if not self._fits(reservation.request):
-                return
-            del self._waiting[client]
-            self._grant(reservation)
-            yield client, RoomNotification(reservation.request.number, reservation.granted)
+            self._end(next(iter(self._reservations)))
+        for line in self._lines:
+            while line.waiting:
+                client = next(iter(line.waiting))
+                reservation = self._reservations[client]
+                if not self._fits(reservation.request, line):
+                    break
+                del line.waiting[client]
+                self._grant(reservation, line)
+                yield client, RoomNotification(reservation.request.number, reservation.granted)
 
     def deadline(self) -> float:
         """When the next reservation expires."""
@@ -80,22 +104,34 @@ class Reservations:
             return reservation.expires_at
         return FOREVER
 
-    def _fits(self, request: ReserveRoom) -> bool:
-        """Any request fits an idle node."""
-        return not self.reserved_bytes or self.reserved_bytes + request.wanted <= self.room_bytes
+    def _line_of(self, request: ReserveRoom) -> _Line:
+        if request.is_slow:
+            return self._slow
+        return self._modest if request.wanted <= MODEST_BYTES else self._large
 
-    def _grant(self, reservation: _Reservation) -> None:
+    def _fits(self, request: ReserveRoom, line: _Line) -> bool:
+        has_room = self.reserved_bytes + request.wanted <= self.room_bytes * line.share
+        return has_room or not (line.reserved_bytes or request.in_flight)
+
+    def _grant(self, reservation: _Reservation, line: _Line) -> None:
+        request = reservation.request
         free = self.room_bytes // 2 - self.reserved_bytes
-        spare = 0 if self._waiting else free // SPARE_DIVISOR
-        reservation.granted = max(reservation.request.wanted, spare)
-        self.reserved_bytes += reservation.granted
+        spare = 0 if self.has_waiters else free // SPARE_DIVISOR
+        reservation.granted = max(request.wanted, spare)
+        reservation.line.reserved_bytes -= request.in_flight
+        reservation.line = line
+        line.reserved_bytes += request.in_flight + reservation.granted
 
-    def _end(self, client: ClientId) -> None:
-        """Free a reservation's room. Its client keeps its place among those that wait."""
+    def _end(self, client: ClientId, keeps_place_in: _Line | None = None) -> None:
+        """Free a reservation's room."""
         if (reservation := self._reservations.pop(client, None)) is not None:
-            self.reserved_bytes -= reservation.request.in_flight + reservation.granted
+            reservation.line.reserved_bytes -= reservation.request.in_flight + reservation.granted
+            line = self._line_of(reservation.request)
+            if line is not keeps_place_in:
+                line.waiting.pop(client, None)
 
     def check(self) -> None:
-        held = [one.request.in_flight + one.granted for one in self._reservations.values()]
-        assert sum(held) == self.reserved_bytes
-        assert not any(self._reservations[client].granted for client in self._waiting)
+        for line in self._lines:
+            held = [one for one in self._reservations.values() if one.line is line]
+            assert sum(one.request.in_flight + one.granted for one in held) == line.reserved_bytes
+            assert not any(self._reservations[client].granted for client in line.waiting)

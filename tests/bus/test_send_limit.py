@@ -78,3 +78,10 @@ def test_only_the_clients_that_read_nothing_lose_their_connections(small_node):
     small_node.acked[0] += 1_000
     assert limit.has_room(b"7")
     assert small_node.closed == [b"%d" % number for number in range(1, 7)]
+
+
+def test_modest_messages_pass_slow_readers_but_have_a_bound_too(small_node):
+    limit, modest = small_node.limit, bytes(send_limit.MODEST_BYTES)
+    limit.send(b"0", bytes(9 * MIB))
+    assert limit.has_room(b"1", len(modest)) and not limit.has_room(b"1", MIB)
+    assert sum(limit.send(b"%d" % number, modest) for number in range(1, 20)) == 8

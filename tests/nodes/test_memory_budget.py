@@ -167,4 +167,4 @@ def test_the_shares_follow_the_free_pool_and_the_snapshots_in_transfer(monkeypat
     pool = budget.update(members=1).queues
     incoming[0] = 400 * MIB
     assert budget.update(members=1).queues == pool - 400 * MIB
-    assert followed[0] - followed[1] == 200
+    assert 350 < followed[0] - followed[1] <= 400

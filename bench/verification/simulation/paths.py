@@ -180,7 +180,7 @@ class NodePaths:
         sessions: Any = engine._plugins["session"]
         if sessions.reservations.reserved_bytes:
             yield "request_reserved"
-        if sessions.reservations._waiting:
+        if sessions.reservations.has_waiters:
             yield "reservation_waited"
         if any(request.operations[0].linger_us for request in sessions._keepalives._held):
             yield "quiet_renewal"

@@ -157,7 +157,7 @@ class SimulatedSockets:
 
     receive_peers = receive_clients
 
-    def has_room(self, route: Any = None) -> bool:
+    def has_room(self, route: Any = None, size: float = 0) -> bool:
         return not self.are_full
 
     def pause_clients(self, seconds: float) -> None:

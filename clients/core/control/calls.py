@@ -29,6 +29,7 @@ from ..operations import (
 )
 from ..policy import LONG_AGO
 from ..records import CANCELLING, DONE, IS_QUERY, SENT, UNSENT, WAITING, Call, Session
+from ..sending.control_credit import ControlCredit
 from ..sending.outbox import Outbox
 from .cancellations import PendingCancellations
 
@@ -53,9 +54,11 @@ class ControlCalls:
         completions: Completions,
         abandoned: AbandonedCalls,
         window: int,
+        credit: ControlCredit,
     ) -> None:
         """At most `window` calls of each plugin await a response."""
         self._window = window
+        self._credit = credit
         self._holding: dict[str, bool] = {}
         self._sent: defaultdict[str, list[int]] = defaultdict(list)
         """The sequence numbers of those calls, and of some that have one by now."""
@@ -175,6 +178,10 @@ class ControlCalls:
             for call in calls[: self._window - len(sent)]:
                 call.submitted_at = now
         while calls and (room := self._window - len(sent)) > 0:
+            if plugin not in CONTROL_PLUGINS:
+                room = self._credit.count_admitted(calls[:room], now)
+                if not room:
+                    break
             batch = [call for call in calls[:room] if call.state != DONE]
             del calls[:room]
             self._outbox.send(plugin, batch, session, now)

@@ -16,15 +16,20 @@ from ....protocols.common.load import BYTES_PER_COST, cost_of, is_urgent
 from ....protocols.plugin import Failure, GroupId, Message
 from ..policy import LONG_AGO, SUSPECT_S
 from ..records import DONE, NOT_IN_FLIGHT, Call, Lane, Partition, remember
+from ..sending.control_credit import ControlCredit
 from ..sending.outbox import Outbox
 from ..sending.reservations import Demand, Reservations
 from ..sending.window import SLOW_S, Window, WindowSizes
+from .write_order import is_overwrite
 
 SMALL_COST = 8
 """An idle lane may send one such call beyond the window, which others may have filled."""
 
 WANTED_BYTES = 1 << 20
 """A request for room grows up to this size with the calls behind the first."""
+
+WRITE_BACKS = "write-backs"
+"""The lane of large write-backs. They need credit, but pass the client's other calls."""
 
 WindowKey: TypeAlias = tuple[str | None, str]
 """A leader's endpoint, or None while it is unknown, and a plugin."""
@@ -47,6 +52,7 @@ class Backlog:
         self.given_up: dict[int, _GivenUp] = {}
         """By sequence number, the writes that have ended but may still be in a link."""
         self.reservations = Reservations(outbox, sizes.unreserved_bytes)
+        self.control = ControlCredit(outbox, self.reservations)
         self._outbox = outbox
         self._sizes = sizes
         self._windows: dict[WindowKey, Window] = {}
@@ -61,16 +67,20 @@ class Backlog:
     def add(self, group: Partition, call: Call, too_old: float) -> bool:
         """Return False to refuse the call, because those ahead of it are `too_old` already."""
         operation = call.operation
+        name = call.plugin
         # A wait would keep its room for long.
         if call.waits or not call.cost or is_urgent(operation):
-            call.cost = 0
-            group.unsent.append(call)
-            return True
+            if not self._is_large_write_back(call):
+                call.cost = 0
+                group.unsent.append(call)
+                return True
+            name = WRITE_BACKS
         call.size = self._outbox.size_of(operation)
         call.cost = cost_of((operation,), call.size)
-        lane = group.lanes.get(call.plugin) or group.lanes.setdefault(call.plugin, Lane())
+        lane = group.lanes.get(name) or group.lanes.setdefault(name, Lane())
         if lane.held:
-            if lane.held[0].submitted_at < too_old < group.last_contact_at and not call.batched:
+            may_refuse = not call.batched and name is not WRITE_BACKS
+            if lane.held[0].submitted_at < too_old < group.last_contact_at and may_refuse:
                 return False
             lane.held.append(call)
         elif (
@@ -81,8 +91,13 @@ class Backlog:
             self._admit(group, lane, call)
         else:
             lane.held.append(call)
-            self.holding[group.number, call.plugin] = (group, lane)
+            self.holding[group.number, name] = (group, lane)
         return True
+
+    def _is_large_write_back(self, call: Call) -> bool:
+        if call.waits or not is_overwrite(call):
+            return False
+        return self._outbox.size_of(call.operation) > self._sizes.unreserved_bytes
 
     def release(self, active: dict[GroupId, Partition], now: float) -> None:
         """Fill the windows. A partition's calls count at whichever node leads it now."""
@@ -94,6 +109,7 @@ class Backlog:
                 in_flight[group.leader, plugin] += lane.in_flight
                 demand.unreserved += lane.unreserved_bytes
                 demand.reserved += lane.reserved_bytes
+        self.control.add_demand(demands, now)
         if self.given_up:
             self._count_given_up(in_flight, demands, now)
         for (number, plugin), (group, lane) in list(self.holding.items()):
@@ -134,6 +150,11 @@ class Backlog:
                 call.submitted_at = max(call.submitted_at, progress_at)
                 self._admit(group, lane, call)
             lane.held.popleft()
+
+    def on_completed(self, endpoint: str, call: Call, now: float) -> None:
+        """Note how long a call with credit took, which decides the line for its next."""
+        slow_s = self._outbox.nodes.allow_for_latency(SLOW_S)
+        self.reservations.slow[endpoint] = now - call.sent_at > slow_s
 
     def on_room(self, endpoint: str, number: int, granted: int, now: float) -> None:
         """Handle a node's response to a request for room. Waiting in its line is progress."""

@@ -106,6 +106,8 @@ class PartitionChannel:
                 self._retries.on_failure(endpoint, group, call, result, now)
             else:  # `calls.finish`, inlined on the hot path
                 del table[sequence]
+                if call.is_reserved:
+                    backlog.on_completed(endpoint, call, now)
                 backlog.remove(call)
                 call.state = DONE
                 if not call.completed:

@@ -44,6 +44,8 @@ class Reservations:
 
     def __init__(self, outbox: Outbox, least_bytes: int) -> None:
         self.open: dict[str, _Reservation] = {}
+        self.slow: dict[str, bool] = {}
+        """By endpoint, whether the last call with credit took long."""
         self._outbox = outbox
         self._least_bytes = least_bytes
 
@@ -96,7 +98,8 @@ class Reservations:
             del self.open[endpoint]
 
     def _replace(self, endpoint: str, demand: Demand, now: float) -> None:
-        request = ReserveRoom(self._outbox.new_sequence(), demand.reserved, demand.wanted)
+        is_slow = self.slow.get(endpoint, False)
+        request = ReserveRoom(self._outbox.new_sequence(), demand.reserved, demand.wanted, is_slow)
         before = self.open.get(endpoint)
         reservation = self.open[endpoint] = _Reservation(request)
         if before is not None:

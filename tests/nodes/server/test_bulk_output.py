@@ -46,7 +46,7 @@ class Node:
 
     send_peer = send_client
 
-    def has_room(self, receiver):
+    def has_room(self, receiver, size):
         return receiver not in self.full
 
     def turn(self, **effects):
@@ -115,3 +115,10 @@ def test_output_waits_for_a_full_socket_without_taking_turns():
     assert node.sender.awaits_sockets() and not node.sender.has_work()
     node.full.clear()
     assert node.turn() == {"a": 2}
+
+
+def test_a_client_with_room_passes_those_that_fill_the_buffer():
+    node = Node(waiting_bytes=4 * MIB)
+    node.full.update(range(4))
+    node.turn(responses=[one for client in range(4) for one in responses(client, LARGE, 1)])
+    assert node.turn(responses=responses("fast", LARGE, 1)) == {"fast": 1}

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from coterie.protocols.session.messages import RESERVATION_S, ReserveRoom, RoomNotification
-from coterie.protocols.session.reservations import Reservations
+from coterie.protocols.session.reservations import MODEST_BYTES, Reservations
 
 
 @pytest.fixture
@@ -58,7 +58,28 @@ def test_grants_stay_within_the_room(room, seed):
     source, now = random.Random(seed), 0.0
     for number in range(2_000):
         now += source.random() * 0.2
-        room.reserve(source.randrange(20), ReserveRoom(number, 0, source.randrange(400)), now)
+        room.reserve(
+            source.randrange(20),
+            ReserveRoom(number, 0, source.randrange(400), source.random() < 0.3),
+            now,
+        )
         list(room.advance(now))
         room.check()
-        assert room.reserved_bytes <= room.room_bytes
+        assert room.reserved_bytes <= room.room_bytes + 400, "an idle line may take one more"
+
+
+def test_slow_clients_hold_up_no_other(room):
+    granted = [room.reserve(client, ReserveRoom(1, 0, 2_000, True), 0.0) for client in range(4)]
+    assert granted == [2_000, 0, 0, 0]
+    assert room.reserve(9, ReserveRoom(1, 0, 700), 0.0) == 700
+
+
+def test_a_modest_request_passes_the_large_ones(room):
+    for client in range(4):
+        room.reserve(client, ReserveRoom(1, 0, MODEST_BYTES + 1), 0.0)
+    assert room.reserve(9, ReserveRoom(1, 0, 700), 0.0) == 700
+
+
+def test_a_client_takes_no_idle_line_for_more_than_it_has_in_flight(room):
+    room.reserve(1, ReserveRoom(1, 0, 900), 0.0)
+    assert room.reserve(1, ReserveRoom(2, 900, 900, True), 0.0) == 0

@@ -1,5 +1,7 @@
 """Large calls wait in their clients until the node has room, and small ones cost nothing more."""
 
+from functools import partial
+
 import msgspec
 import pytest
 
@@ -7,10 +9,12 @@ from coterie.bus.frame import Kind
 from coterie.clients.core.core import Call
 from coterie.clients.errors import Unavailable
 from coterie.protocols.errors import Code
-from coterie.protocols.mesi.messages import Set, Written
+from coterie.protocols.mesi.messages import Set, WriteBack, Written
 from coterie.protocols.plugin import Failure
+from coterie.protocols.records import CLUSTER_VERSION
 from coterie.protocols.session.messages import ReserveRoom, RoomReserved
 from coterie.protocols.session.reservations import Reservations
+from coterie.protocols.versions import CLUSTER as CLUSTER_NAME
 
 from support.client_harness import CLUSTER, ENDPOINTS
 from support.partition_harness import PartitionedCluster, TallyClient
@@ -39,7 +43,8 @@ class SmallNodes(PartitionedCluster):
 
     def _located(self, endpoint):
         limit = self.rooms[endpoint].unreserved_bytes
-        return msgspec.structs.replace(super()._located(endpoint), unreserved_bytes=limit)
+        located, supported = super()._located(endpoint), ((CLUSTER_NAME, CLUSTER_VERSION),)
+        return msgspec.structs.replace(located, unreserved_bytes=limit, supported=supported)
 
     def _results(self, endpoint, plugin, request):
         if type(operation := request.operations[0]) is not ReserveRoom:
@@ -85,16 +90,21 @@ class SmallNodes(PartitionedCluster):
             client.exchange()
 
 
-def write(client, size=LARGE):
-    call = Call("mesi", Set("c", "k", bytes(size)), group=1)
+def write(client, size=LARGE, kind=Set):
+    call = Call("mesi", kind("c", "k", bytes(size)), group=1)
     client.submit(call)
     client.exchange()
     return call
 
 
-def test_a_node_gets_no_more_large_writes_at_once_than_it_has_room_for():
+@pytest.mark.parametrize(
+    "kind",
+    [Set, partial(WriteBack, ttl_us=0, number=1, capacity=1, term=1)],
+    ids=["set", "dirty line"],
+)
+def test_a_node_gets_no_more_large_writes_at_once_than_it_has_room_for(kind):
     nodes = SmallNodes()
-    calls = [write(client) for client in nodes.connect(20) for _ in range(2)]
+    calls = [write(client, kind=kind) for client in nodes.connect(20) for _ in range(2)]
     batches = list(iter(nodes.finish, 0))
     assert max(batches) == 2 and sum(batches) == 40
     assert all(type(call.result) is Written for call in calls)
@@ -164,3 +174,36 @@ def test_a_user_whom_the_node_refuses_gets_that_error(size):
     nodes.refusal = Failure(Code.PERMISSION_DENIED, "unknown user")
     nodes.refuse = lambda *_: nodes.refusal
     assert write(client, size).result == nodes.refusal
+
+
+def test_a_client_whose_write_took_long_asks_in_the_line_of_the_slow():
+    nodes = SmallNodes()
+    (client,) = nodes.connect()
+    room = nodes.rooms[nodes.leaders[1]]
+    for seconds, is_slow in ((0.5, True), (0.0, False)):
+        write(client)
+        nodes.pass_time(seconds)
+        nodes.finish()
+        write(client)
+        assert bool(room._slow.reserved_bytes) == is_slow
+        nodes.finish()
+
+
+def test_a_large_operation_in_group_0_waits_for_room():
+    nodes = SmallNodes()
+    nodes.leaders[1] = nodes.leader
+    *others, client = nodes.connect(3)
+    for other in others:
+        write(other)
+    client.core._control_calls.add_plugins(["mesi"])
+    call = Call("mesi", Set("c", "k", bytes(LARGE)))
+    nodes.handle, handle = (
+        lambda to, frame: [] if len(frame) > LARGE else handle(to, frame),
+        nodes.handle,
+    )
+    client.submit(call)
+    client.exchange()
+    nodes.pass_time(1)
+    assert not any(len(frame) > LARGE for _, frame in client.sent)
+    nodes.finish()
+    assert any(len(frame) > LARGE for _, frame in client.sent)
