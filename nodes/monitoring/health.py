@@ -171,7 +171,8 @@ class HealthMonitor:
         causes = [(CONTROL, self._control_cause(table, lag[CONTROL]))]
         postponed = self._postponed_moves(now)
         for row, nodes in zip(table.groups.values(), table.target(), strict=True):
-            targeted = self._node in nodes and row.group not in postponed
+            is_optional = row.group in postponed and _is_whole(row, table)
+            targeted = self._node in nodes and not is_optional
             cause = self._partition_cause(row, targeted, lag.get(row.group), now)
             causes.append((row.group, cause))
         if table.dead and not self._proven and not self._raft.turn.restarted:
@@ -301,6 +302,12 @@ class HealthMonitor:
         # replaced our disk watches only us.
         replaced = any(node == self._node for node, _ in removed)
         return Cause.UNDER_REPLICATED if replaced and not complete_without_us else None
+
+
+def _is_whole(row: Placed, table: PlacementTable) -> bool:
+    """Whether a partition has all its voters on nodes that stay."""
+    staying = [node for node in row.voters if node in table.placeable()]
+    return table.found is not None and len(staying) >= table.found.replication
 
 
 def _last_known(group: Group) -> int:
