@@ -366,7 +366,7 @@ class NodeSockets(SocketSet):
         if route is None:
             return self._send_limit.has_room() and relayed.send_limit.has_room()
         if route in relayed.links:
-            return relayed.send_limit.has_room(None, size)  # Its link is not its own.
+            return relayed.send_limit.has_room(relayed.links[route], size)
         return self._send_limit.has_room(route, size)
 
     def set_memory(self, unsent_bytes: int, published_bytes: int) -> None:

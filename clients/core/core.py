@@ -289,8 +289,9 @@ class Core:
         self._sessions.check_expiry(now)
         self._partitions.flush(self.not_after_us, now)
         self._control.flush(now)
-        if self._backlog.control.waiting:
-            self._backlog.release(self._partition_calls.active, now)
+        backlog, active = self._backlog, self._partition_calls.active
+        if backlog.control.has_demand or (backlog.reservations.open and not active):
+            backlog.release(active, now)
         outbox = self._outbox
         self.express = outbox.take_express(now) if outbox.probes or outbox.express else ()
         return outbox.take(now)

@@ -34,6 +34,9 @@ WAITING_MAX = 65_536
 LOST_KEYS_MAX = 10_000
 ABOVE_ALL_VERSIONS = 1 << 64
 
+DIRTY_FACTOR = 8
+"""The dirty lines may take this many times what a node allows without a reservation."""
+
 LOCAL = Written(True, 0)
 """The result of a local write, which has no version yet."""
 
@@ -114,6 +117,7 @@ class NearWrites:
         # An owned line saves whole commits, so it is worth an eviction sooner.
         cached = not busy or lru.admits(name, len(cacher.flights), gathers and not call.own)
         if cached and call.own:
+            self._follow_smallest_node()
             number, capacity = cacher.begin_write(name, now), cacher.lines.capacity()
             operation = WriteBack(*name, operation.value, operation.ttl_us, number, capacity)
         elif cached:
@@ -122,6 +126,10 @@ class NearWrites:
         sent.batched, sent.expires_at = call.batched, call.expires_at
         call.sent = sent
         self.pacer.add(sent, call.durable)
+
+    def _follow_smallest_node(self) -> None:
+        if limits := [limit for limit in self._core.nodes.unreserved_bytes.values() if limit]:
+            self._dirty.bytes_max = DIRTY_FACTOR * min(limits)
 
     def cancel_write(self, call: WriteRequest, now: float) -> None:
         """Keep an abandoned write from overwriting a later one (`partitions/write_order.py`)."""

@@ -186,7 +186,7 @@ class ControlCalls:
             del calls[:room]
             self._outbox.send(plugin, batch, session, now)
             sent += [call.sequence for call in batch]
-        self._holding[plugin] = bool(calls)
+        self._holding[plugin] = bool(calls) and not self._credit.is_leader_silent(now)
 
     def resubmit(self, call: Call) -> None:
         """Start over under a new sequence number. The old attempt must have left nothing."""

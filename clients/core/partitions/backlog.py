@@ -20,16 +20,9 @@ from ..sending.control_credit import ControlCredit
 from ..sending.outbox import Outbox
 from ..sending.reservations import Demand, Reservations
 from ..sending.window import SLOW_S, Window, WindowSizes
-from .write_order import is_overwrite
 
 SMALL_COST = 8
 """An idle lane may send one such call beyond the window, which others may have filled."""
-
-WANTED_BYTES = 1 << 20
-"""A request for room grows up to this size with the calls behind the first."""
-
-WRITE_BACKS = "write-backs"
-"""The lane of large write-backs. They need credit, but pass the client's other calls."""
 
 WindowKey: TypeAlias = tuple[str | None, str]
 """A leader's endpoint, or None while it is unknown, and a plugin."""
@@ -67,20 +60,16 @@ class Backlog:
     def add(self, group: Partition, call: Call, too_old: float) -> bool:
         """Return False to refuse the call, because those ahead of it are `too_old` already."""
         operation = call.operation
-        name = call.plugin
         # A wait would keep its room for long.
         if call.waits or not call.cost or is_urgent(operation):
-            if not self._is_large_write_back(call):
-                call.cost = 0
-                group.unsent.append(call)
-                return True
-            name = WRITE_BACKS
+            call.cost = 0
+            group.unsent.append(call)
+            return True
         call.size = self._outbox.size_of(operation)
         call.cost = cost_of((operation,), call.size)
-        lane = group.lanes.get(name) or group.lanes.setdefault(name, Lane())
+        lane = group.lanes.get(call.plugin) or group.lanes.setdefault(call.plugin, Lane())
         if lane.held:
-            may_refuse = not call.batched and name is not WRITE_BACKS
-            if lane.held[0].submitted_at < too_old < group.last_contact_at and may_refuse:
+            if lane.held[0].submitted_at < too_old < group.last_contact_at and not call.batched:
                 return False
             lane.held.append(call)
         elif (
@@ -91,13 +80,8 @@ class Backlog:
             self._admit(group, lane, call)
         else:
             lane.held.append(call)
-            self.holding[group.number, name] = (group, lane)
+            self.holding[group.number, call.plugin] = (group, lane)
         return True
-
-    def _is_large_write_back(self, call: Call) -> bool:
-        if call.waits or not is_overwrite(call):
-            return False
-        return self._outbox.size_of(call.operation) > self._sizes.unreserved_bytes
 
     def release(self, active: dict[GroupId, Partition], now: float) -> None:
         """Fill the windows. A partition's calls count at whichever node leads it now."""
@@ -144,7 +128,7 @@ class Backlog:
                     demand.reserved += call.size
                     call.is_reserved = True
                 else:
-                    _add_wanted(demand, lane)
+                    demand.add_wanted(one.size for one in lane.held)
                     return
                 # Its timeout counts the leader's silence, and not its wait for room.
                 call.submitted_at = max(call.submitted_at, progress_at)
@@ -167,6 +151,7 @@ class Backlog:
         if call.lane is not None and call.cost > 1 and call.copies > 0 and group.leader:
             sent_at = call.submitted_at if call.sent_at == NOT_IN_FLIGHT else call.sent_at
             write = _GivenUp(group, group.leader, call.plugin, call.cost, sent_at)
+            self.reservations.slow[group.leader] = True
             remember(self.given_up, call.sequence, write, self._sizes.most)
 
     def is_overdue(self, endpoint: str, now: float) -> bool:
@@ -233,11 +218,3 @@ class Backlog:
 
     def _window(self, key: WindowKey) -> Window:
         return self._windows.get(key) or self._windows.setdefault(key, Window(self._sizes))
-
-
-def _add_wanted(demand: Demand, lane: Lane) -> None:
-    """Count a lane's held calls among those that wait for credit."""
-    for call in lane.held:
-        if demand.wanted and demand.wanted + call.size > WANTED_BYTES:
-            return
-        demand.wanted += call.size

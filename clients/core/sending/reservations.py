@@ -7,7 +7,7 @@ credit is used once, so a busy client queues again behind the others.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 import msgspec
 
@@ -17,6 +17,9 @@ from .outbox import Outbox
 
 CREDIT_S = RESERVATION_S / 2
 """Credit lasts this long after the last request, so that it ends before the node forgets it."""
+
+WANTED_BYTES = 1 << 20
+"""A request for room grows up to this size with the calls behind the first."""
 
 RENEW_S = KEEPALIVE_S / 2
 """Shorter than the interval of the client's periodic check, so that each check renews."""
@@ -28,6 +31,13 @@ class Demand(msgspec.Struct):
     unreserved: int = 0
     reserved: int = 0
     wanted: int = 0
+
+    def add_wanted(self, sizes: Iterable[int]) -> None:
+        """Count the first of some waiting calls."""
+        for size in sizes:
+            if self.wanted and self.wanted + size > WANTED_BYTES:
+                return
+            self.wanted += size
 
 
 class _Reservation(msgspec.Struct):

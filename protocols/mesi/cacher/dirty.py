@@ -114,6 +114,8 @@ class DirtyLines:
         self.flush_at = FOREVER
         self.wake: Callable[[], None] | None = None
         """Tells the driver, from any thread, that `flush_at` was set."""
+        self.bytes_max = DIRTY_BYTES_MAX
+        """Small nodes lower it, because a write-back cannot wait for room."""
         self._bytes = 0
         self._lines = lines
 
@@ -122,7 +124,7 @@ class DirtyLines:
         more = size - line.reserved
         if len(self.modified) + len(self.pending) >= DIRTY_MAX:
             return False
-        if self._bytes + more > DIRTY_BYTES_MAX:
+        if self._bytes + more > min(self.bytes_max, DIRTY_BYTES_MAX):
             return False
         self._bytes += more
         if line.reserved < 0:

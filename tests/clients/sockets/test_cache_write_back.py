@@ -245,3 +245,11 @@ def test_no_write_is_local_until_an_interrupted_one_is_given_up(
 
 def interrupt(waiter):
     raise KeyboardInterrupt
+
+
+def test_small_nodes_get_large_values_written_through(cluster, name, monkeypatch):
+    monkeypatch.setattr("coterie.clients.core.cache.near_writes.DIRTY_FACTOR", 0.001)
+    with cluster.client() as client:
+        cache = client.cache(name, near=10, write_back=True)
+        until(lambda: cache.set("k", b"small") == 0, "a local write")
+        assert cache.set("k", bytes(100_000)) > 0

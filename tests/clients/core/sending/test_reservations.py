@@ -1,15 +1,14 @@
 """Large calls wait in their clients until the node has room, and small ones cost nothing more."""
 
-from functools import partial
-
 import msgspec
 import pytest
 
 from coterie.bus.frame import Kind
 from coterie.clients.core.core import Call
+from coterie.clients.core.records import SENT
 from coterie.clients.errors import Unavailable
 from coterie.protocols.errors import Code
-from coterie.protocols.mesi.messages import Set, WriteBack, Written
+from coterie.protocols.mesi.messages import Set, Written
 from coterie.protocols.plugin import Failure
 from coterie.protocols.records import CLUSTER_VERSION
 from coterie.protocols.session.messages import ReserveRoom, RoomReserved
@@ -90,21 +89,16 @@ class SmallNodes(PartitionedCluster):
             client.exchange()
 
 
-def write(client, size=LARGE, kind=Set):
-    call = Call("mesi", kind("c", "k", bytes(size)), group=1)
+def write(client, size=LARGE):
+    call = Call("mesi", Set("c", "k", bytes(size)), group=1)
     client.submit(call)
     client.exchange()
     return call
 
 
-@pytest.mark.parametrize(
-    "kind",
-    [Set, partial(WriteBack, ttl_us=0, number=1, capacity=1, term=1)],
-    ids=["set", "dirty line"],
-)
-def test_a_node_gets_no_more_large_writes_at_once_than_it_has_room_for(kind):
+def test_a_node_gets_no_more_large_writes_at_once_than_it_has_room_for():
     nodes = SmallNodes()
-    calls = [write(client, kind=kind) for client in nodes.connect(20) for _ in range(2)]
+    calls = [write(client) for client in nodes.connect(20) for _ in range(2)]
     batches = list(iter(nodes.finish, 0))
     assert max(batches) == 2 and sum(batches) == 40
     assert all(type(call.result) is Written for call in calls)
@@ -189,21 +183,44 @@ def test_a_client_whose_write_took_long_asks_in_the_line_of_the_slow():
         nodes.finish()
 
 
-def test_a_large_operation_in_group_0_waits_for_room():
+def control_writes(client, count, size):
+    """Submit a third party's operations to group 0, which never responds to them."""
+    client.core._control_calls.add_plugins(["mesi"])
+    client.lose = lambda _, frame: len(frame) > size
+    calls = [Call("mesi", Set("c", "k", bytes(size))) for _ in range(count)]
+    client.submit(*calls)
+    client.exchange()
+    return calls
+
+
+@pytest.mark.parametrize(("count", "size"), [(1, LARGE), (10, 10_000)])
+def test_operations_in_group_0_wait_for_room(count, size):
     nodes = SmallNodes()
     nodes.leaders[1] = nodes.leader
     *others, client = nodes.connect(3)
     for other in others:
         write(other)
-    client.core._control_calls.add_plugins(["mesi"])
-    call = Call("mesi", Set("c", "k", bytes(LARGE)))
-    nodes.handle, handle = (
-        lambda to, frame: [] if len(frame) > LARGE else handle(to, frame),
-        nodes.handle,
-    )
-    client.submit(call)
-    client.exchange()
-    nodes.pass_time(1)
-    assert not any(len(frame) > LARGE for _, frame in client.sent)
+    calls = control_writes(client, count, size)
+    assert sum(size for call in calls if call.state == SENT) < 16 << 10
     nodes.finish()
-    assert any(len(frame) > LARGE for _, frame in client.sent)
+    assert all(call.state == SENT for call in calls)
+
+
+def test_a_client_of_group_0_alone_gives_its_room_back():
+    nodes = SmallNodes()
+    client = TallyClient(nodes)
+    (call,) = control_writes(client, 1, LARGE)
+    assert nodes.rooms[nodes.leader].reserved_bytes
+    client.core._control_calls.finish(call, None)
+    client.exchange()
+    assert not nodes.rooms[nodes.leader].reserved_bytes
+
+
+def test_an_operation_in_group_0_times_out_while_its_leader_is_silent():
+    nodes = SmallNodes()
+    client = TallyClient(nodes, timeout=2.0)
+    client.acquire("opens the session")
+    nodes.dead += ENDPOINTS
+    (call,) = control_writes(client, 1, LARGE)
+    client.pass_time(3)
+    assert type(call.result) is Unavailable
