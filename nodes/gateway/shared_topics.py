@@ -50,10 +50,10 @@ class Buffers:
 class Recent(Subscriber):
     """Keeps a topic's latest messages. Reading removes none."""
 
-    def __init__(self, driver: Driver, topic: str, buffers: Buffers) -> None:
+    def __init__(self, driver: Driver, topic: str, buffers: Buffers | None = None) -> None:
         super().__init__(topic, max_length=1, max_bytes=1)
         self.last_number = 0
-        self._buffers = buffers
+        self._buffers = buffers or Buffers()
         self.kept = Subscriber(topic, BUFFER_LENGTH, BUFFER_BYTES)
         self.changed = asyncio.Event()
         self.error: CoterieError | None = None

@@ -190,7 +190,7 @@ def test_event_streams_share_a_subscription(cluster, client, name, monkeypatch):
 
 def test_a_stream_that_is_behind_or_has_a_gap_is_flagged_alone(monkeypatch):
     async def main():
-        recent = shared_topics.Recent(None, "t", shared_topics.Buffers())
+        recent = shared_topics.Recent(None, "t")
         slow, fast = shared_topics.Reader(recent), shared_topics.Reader(recent)
         for body, gaps, missed in ((b"a", 0, False), (b"b", 0, False), (b"c", 1, True)):
             recent.add(body, gaps)
