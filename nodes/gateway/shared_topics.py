@@ -23,12 +23,12 @@ BUFFER_BYTES = 1 << 20
 
 
 class Buffers:
-    """Bounds the buffers of all topics together."""
+    """Bounds the memory of the recent messages that all event streams read."""
 
     def __init__(self) -> None:
         self.limit_bytes = MOST.http_streams
         self._sizes: dict[Recent, int] = {}
-        """By topic, the one that has gone longest without a message first."""
+        """The bytes that each topic keeps, the one with the oldest last message first."""
         self._total_bytes = 0
 
     def on_added(self, recent: Recent) -> None:

@@ -90,7 +90,6 @@ class Buffers:
     def _on_divided(self, limits: Limits) -> None:
         self.raft.snapshots.replay_budget.spare_memory_bytes = limits.replay
         share = self.shares.idempotency_records
-        is_small = (
-            share < MOST.idempotency_records
-        )  # Otherwise only each partition's limit applies.
+        # On a large machine, only each partition's limit applies.
+        is_small = share < MOST.idempotency_records
         self.engine.records_are_full = is_small and self._record_bytes() >= share

@@ -41,7 +41,7 @@ def exit_out_of_memory() -> NoReturn:
 
 
 class MemoryWatch:
-    """`risks` are for the node's status report."""
+    """Warns of a node that is too small or nearly out of memory. `risks` go into its status."""
 
     def __init__(self, node: str) -> None:
         self.risks: list[Reason] = []

@@ -31,6 +31,8 @@ class _InFlight:
 
 
 class ControlCredit:
+    """Decides which of a client's calls to group 0 fit into the leader's room."""
+
     def __init__(self, outbox: Outbox, reservations: Reservations) -> None:
         self._outbox = outbox
         self._reservations = reservations

@@ -56,7 +56,7 @@ class _Reload:
             turn.port.fetch_snapshot(group.group, group.snapshot, self.offset, size)
 
     def on_piece(self, snapshot: Snapshot, data: bytes) -> None:
-        """Raises `DamagedSnapshot`."""
+        """Restore the next piece of the group's own snapshot. Raises `DamagedSnapshot`."""
         assert self.restoring is not None
         self.restoring.feed(data)
         self.offset += len(data)
@@ -65,7 +65,7 @@ class _Reload:
             self.restoring = None
 
     def on_entries(self, first: int, entries: Sequence[Entry]) -> None:
-        """Raises `DamagedSnapshot` if the log lacks entries that the state had applied."""
+        """Keep entries for `apply`. Raises `DamagedSnapshot` if the log keeps lacking them."""
         self.entries.extend(entries)
         self.misses = 0 if entries else self.misses + 1
         if self.misses > MISSES_MAX:
@@ -87,7 +87,7 @@ class _Reload:
 
 
 class Unloader:
-    """`released` is the node's list of the replicas that are being freed."""
+    """Unloads and reloads a node's groups. `released` lists the replicas that are being freed."""
 
     def __init__(
         self, turn: Turn[Group], replicas: Replicas, released: deque[Iterator[None]]
@@ -117,12 +117,12 @@ class Unloader:
         self._released.append(old.release())
 
     def stop_reloading(self, number: GroupId) -> None:
-        """A leader sends a snapshot after all."""
+        """Free what a group's reload has built so far."""
         if (reload := self._reloads.pop(number, None)) is not None:
             self._released.append(reload.replica.release())
 
     def forget(self, number: GroupId) -> None:
-        """The group was dropped, or has installed a snapshot."""
+        """Stop tracking a group that was dropped, or has installed a snapshot."""
         self.stop_reloading(number)
         self.freed_bytes.pop(number, None)
 
@@ -153,14 +153,14 @@ class Unloader:
         self._turn.application.data.on_installed(group)
 
     def on_fetched(self, number: GroupId, first: int, entries: Sequence[Entry]) -> None:
-        """Raises `DamagedSnapshot`."""
+        """Pass entries to the reload that asked for them. Raises `DamagedSnapshot`."""
         if (reload := self._take_read(EntriesRead(number, first))) is not None:
             reload.on_entries(first, entries)
 
     def on_snapshot_fetched(
         self, number: GroupId, snapshot: Snapshot, offset: int, data: bytes
     ) -> None:
-        """Raises `DamagedSnapshot`."""
+        """Pass a piece to the reload that asked for it. Raises `DamagedSnapshot`."""
         if (reload := self._take_read(SnapshotRead(number, offset, snapshot.digest))) is not None:
             reload.on_piece(snapshot, data)
 

@@ -34,7 +34,7 @@ class ZonedLauncher(Launcher):
 
 
 class CappedCluster(ObservedCluster):
-    """`down` is the node that a fault has taken down, if any."""
+    """A local cluster with a cap on each node's memory. A fault has taken the node `down`."""
 
     def __init__(self, nodes: int, zones: int, cap_bytes: int, directory: Path | None) -> None:
         super().__init__(nodes, env={"COTERIE_REPAIR_AFTER": str(REPAIR_AFTER_S)})

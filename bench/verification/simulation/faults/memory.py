@@ -53,7 +53,7 @@ class MemoryFaults:
             self._faults.cluster.restart(node, self._random.random() * AWAY_MAX_S)
 
     def _squeeze(self, node: SimulatedNode) -> None:
-        """A new node, or else this one, has no room for partitions: at once, or in its moves."""
+        """Take a node's room for partitions away for a while. It prefers a newly added node."""
         faults, source = self._faults, self._random
         if added := faults.membership.add():
             node = faults.cluster.nodes[added]
