@@ -30,6 +30,10 @@ class MachineHooks:
         """An estimate of the state's bytes, to notice that it has shrunk."""
         return RECORD_BYTES * int(self.size())
 
+    def may_unload(self: Any) -> bool:
+        """For built-in machines of group 0: whether a follower works with an empty one."""
+        return False
+
     def memory_bytes(self: Any) -> int:
         """For built-in machines: the memory of the state, as the node's limits count it."""
         return 0

@@ -123,6 +123,9 @@ class CoordinationTable:
         self._sessions = sessions
         self._waiters.alive = sessions.sessions
 
+    def may_unload(self) -> bool:
+        return True
+
     def release(self) -> list[Any]:
         return [*self.store.release(), self._apply]
 

@@ -154,6 +154,9 @@ class LockTable:
     def deadlines_pending(self) -> bool:
         return bool(self.deferrals.until)
 
+    def may_unload(self) -> bool:
+        return True
+
     def release(self) -> list[Any]:
         return [*self.index.release(), self._apply]
 

@@ -323,6 +323,23 @@ class Replica:
         for file in freed.body_files.live.values():
             self.body_files.add(file)
 
+    def unloadable(self) -> list[str]:
+        """The machines of group 0 that have records, and that a follower can do without."""
+        return [
+            name
+            for name, machine in self.machines.items()
+            if hook(machine, MachineHooks.may_unload)() and machine.size()
+        ]
+
+    def hand_over(self, empty: Replica) -> None:
+        """Swap the `unloadable` machines for those of an empty replica."""
+        names = self.unloadable()
+        for name in names:
+            machine = self.machines[name]
+            self.machines[name] = empty.machines[name]
+            empty.machines[name] = machine
+        self._attach([self.machines[name] for name in names])
+
     def schedule_digest(self) -> None:
         """Schedule the next state comparison."""
         if self.moment.supports(features.PLUGIN_JOURNALS):

@@ -2,7 +2,7 @@
 
 The group is then *unloaded*. Its log, its snapshot file and its vote stay as they are, so a crash
 loses nothing. An empty replica stands in for the state. The group applies nothing, takes no
-snapshot and does not campaign.
+snapshot and does not campaign. Group 0 keeps the small tables that every node reads meanwhile.
 
 Usually the new snapshot is installed. But the next leader may have the entries that the last one
 lacked, and send those. The group then loads its state from its own disk again, as a restart would.
@@ -104,17 +104,26 @@ class Unloader:
         self._reloads: dict[GroupId, _Reload] = {}
 
     def has_state_to_free(self, group: Group) -> bool:
-        """Every part of a node reads group 0, so its state stays until the new one is complete."""
-        return group.group != CONTROL and group.replica.applied > 0 and not group.is_unloaded
+        if group.is_unloaded:
+            return False
+        if group.group == CONTROL:
+            return bool(group.replica.unloadable())
+        return group.replica.applied > 0
 
     def unload(self, group: Group) -> None:
         """Free the state. The disk must have all that it takes to load it again."""
         old = group.replica
         self.freed_bytes[group.group] = old.memory_bytes()
-        stand_in = self._replicas[group.group] = self._replicas.make(group.group)
-        stand_in.stand_in_for(old)
-        group.unload(stand_in)
-        self._released.append(old.release())
+        empty = self._replicas.make(group.group)
+        if group.group == CONTROL:
+            old.hand_over(empty)
+            group.unload(old)
+            self._released.append(empty.release())
+        else:
+            empty.stand_in_for(old)
+            self._replicas[group.group] = empty
+            group.unload(empty)
+            self._released.append(old.release())
 
     def stop_reloading(self, number: GroupId) -> None:
         """Free what a group's reload has built so far."""
