@@ -26,6 +26,15 @@ class Timer(Protocol):
     def cancel(self) -> None: ...
 
 
+def until_next_period(loop: asyncio.AbstractEventLoop, period_s: float) -> float:
+    """The delay until the loop's clock is a multiple of `period_s`, and at least half a period.
+
+    Chores that use it share their wake-ups, which cost an idle process more than the chores do.
+    """
+    delay_s = period_s - loop.time() % period_s
+    return delay_s if delay_s > period_s / 2 else delay_s + period_s
+
+
 class RealTimeLoop(asyncio.SelectorEventLoop):
     """An event loop of our own, whose clock freezegun does not stop."""
 

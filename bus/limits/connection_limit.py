@@ -18,6 +18,7 @@ from time import monotonic
 
 from ..connections.loop_socket import SocketSet
 from ..connections.reconnect import Listener
+from ..timers import until_next_period
 from ..zeromq import descriptors
 from ..zeromq.monitor import Monitor
 
@@ -100,7 +101,9 @@ class ConnectionLimit:
 
     def _on_timer(self) -> None:
         relaxed = not self.full and descriptors.lowest_free() < descriptors.limit() // 2
-        delay_s = RELAXED_CHECK_S if relaxed and not self._accepted else CHECK_S
+        delay_s = CHECK_S
+        if relaxed and not self._accepted:
+            delay_s = until_next_period(self._owner.loop, RELAXED_CHECK_S)
         self._timer = self._owner.loop.call_later(delay_s, self._on_timer)
         self.enforce()
 

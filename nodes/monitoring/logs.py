@@ -16,6 +16,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from ...bus.timers import until_next_period
 from ...protocols.plugin import CONTROL
 from ...protocols.records import Configuration
 from ..config.parsers import LogFormat
@@ -135,7 +136,7 @@ class ChangeLogger:
 
     def begin(self) -> None:
         """Poll until `end`."""
-        delay_s = HEALTHY_POLL_S if self._causes == [] else POLL_S
+        delay_s = until_next_period(self._loop, HEALTHY_POLL_S) if self._causes == [] else POLL_S
         self._timer = self._loop.call_later(delay_s, self._on_timer)
 
     def end(self) -> None:

@@ -14,6 +14,8 @@ import asyncio
 import gc
 import sys
 
+from ...bus.timers import until_next_period
+
 YOUNG = 50_000
 """Allocations between young collections, each of which takes 1 to 2 ms."""
 
@@ -60,7 +62,8 @@ class Collector:
         if now >= self._measure_at:
             self._measure_at = now + MEASURE_INTERVAL_S
             self._collect_if_grown(now)
-        self._timer = self._loop.call_later(FREEZE_INTERVAL_S, self._freeze_survivors)
+        delay_s = until_next_period(self._loop, FREEZE_INTERVAL_S)
+        self._timer = self._loop.call_later(delay_s, self._freeze_survivors)
 
     def _collect_if_grown(self, now: float) -> None:
         blocks = sys.getallocatedblocks()

@@ -7,6 +7,7 @@ import contextlib
 import shutil
 from collections.abc import Callable
 
+from ...bus.timers import until_next_period
 from ...protocols.bodies.service import BodyService
 from ...protocols.bodies.store import Bodies
 from ...protocols.limits.catalog import ALLOWANCE_BYTES, ALLOWANCE_DIVISOR
@@ -94,7 +95,8 @@ class Housekeeping:
 
     def _schedule(self) -> None:
         if not self._closed:
-            self._timer = self._loop.call_later(PERIOD_S, self._submit)
+            delay_s = until_next_period(self._loop, PERIOD_S)
+            self._timer = self._loop.call_later(delay_s, self._submit)
 
     def _submit(self) -> None:
         self.on_period()

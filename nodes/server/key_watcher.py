@@ -8,6 +8,7 @@ from typing import Any
 
 from ...bus.node_sockets import NodeSockets
 from ...bus.security.keys import KeyFileError
+from ...bus.timers import until_next_period
 from ...clients.config.key_files import KeyFile
 from ...protocols.raft.joining.bootstrap import REMOVED
 from ...protocols.raft.plugin import Raft
@@ -69,7 +70,8 @@ class KeyWatcher:
         }
 
     def _poll(self) -> None:
-        self._timer = self._sockets.loop.call_later(POLL_S, self._poll)
+        loop = self._sockets.loop
+        self._timer = loop.call_later(until_next_period(loop, POLL_S), self._poll)
         self._denials.clear()
         refusals = set(self._sockets.credentials.refusals.values())
         for reason in refusals - self._refusals:

@@ -36,6 +36,9 @@ PROMISED_SHARE = 0.75
 DIVIDE_S = 0.05
 """While the node is busy. With older limits, two fast writers could both take the free memory."""
 
+IDLE_UPDATE_S = 10.0
+"""How often a node without requests or writes reads its limits, which takes several files."""
+
 FREE_STEP_BYTES = 8 * MIB
 """The shares follow the pool's free memory in such steps."""
 
@@ -109,12 +112,22 @@ class MemoryBudget:
         self._uncounted = self._peak_resident = self._peak_counted = 0
         self._divide_at = 0.0
         self._written = 0, 0
+        self._update_at = 0.0
+        self._activity = 0
 
     def follow(self, follower: Callable[[Shares, int], None]) -> None:
         """Call `follower` with the shares and the pool's free bytes, now and when they change."""
         self._followers.append(follower)
         if self.available:
             follower(shares_of(*self._followed), self._followed[1])
+
+    def take_update(self, now: float, activity: int) -> bool:
+        """Whether a periodic `update` is due. `activity` counts the node's requests and writes."""
+        if activity == self._activity and now < self._update_at:
+            return False
+        self._activity = activity
+        self._update_at = now + IDLE_UPDATE_S
+        return True
 
     def update(self, members: int) -> Limits:
         """Call it every few seconds: a container can be resized, and other memory changes."""

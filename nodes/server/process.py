@@ -528,6 +528,9 @@ class NodeProcess:
         self._schedule()
 
     def _divide_memory(self) -> None:
+        activity = self._counters.operations + self._writer.durable
+        if not self._memory_budget.take_update(monotonic_s(), activity):
+            return
         control = self.engine.log.configuration()
         with contextlib.suppress(OSError):  # Without a free descriptor, the limits stay.
             self._memory_budget.update(len(control.members) if control else 0)

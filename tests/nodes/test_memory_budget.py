@@ -168,3 +168,11 @@ def test_the_shares_follow_the_free_pool_and_the_snapshots_in_transfer(monkeypat
     incoming[0] = 400 * MIB
     assert budget.update(members=1).queues == pool - 400 * MIB
     assert 350 < followed[0] - followed[1] <= 400
+
+
+def test_an_idle_node_reads_its_limits_less_often_until_it_has_work():
+    budget = MemoryBudget(NodeConfiguration.from_options({}), [], str)
+    due = [now for now in range(0, 24, 2) if budget.take_update(now, activity=0)]
+    assert due == [0, 10, 20]
+    assert budget.take_update(24, activity=1)
+    assert budget.take_update(26, activity=2)

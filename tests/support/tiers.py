@@ -103,6 +103,7 @@ PARTS = {
         "chaos/test_full_site.py",
         """*memory *quotas.py bench/verification/chaos/full_site/ bus/limits/ bus/zeromq/options.py
         nodes/gateway/idempotency.py nodes/gateway/uploads.py nodes/server/fair_queue.py
+        nodes/server/buffers.py clients/core/sending/reservations.py
         protocols/limits/ protocols/raft/snapshotting/""",
     ),
     "chaos": Part("chaos/", "bench/verification/chaos/ bench/verification/histories/"),
