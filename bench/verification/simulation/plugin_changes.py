@@ -175,6 +175,9 @@ class PluginChanges:
             or raft.groups[GROUP].voters < 3
         ):
             return
+        is_leader = raft.leader(GROUP)[0] == node.name
+        if is_leader and not engine.host.code.has_successor(NAME, GROUP):
+            return  # With a fault of its followers too, the leader rightly fails the calls.
         guest.stop("a comparison", Diverged(), engine.replicas[GROUP].applied)
         raft.groups[GROUP].touch()
         yield from self._count()
